@@ -1,37 +1,37 @@
-"""The core of spore: decides, and does nothing.
+"""The core of spore, which makes all replication decisions and performs no I/O.
 
-Pure: no I/O, no clock, no global randomness, no asyncio; time and chance are arguments. `node` performs what is decided
-here on sockets and disks, `simulations` on fakes, so that both run the same code.
+It uses no clock, global randomness or asyncio: time and randomness are arguments. `node` executes its effects on
+sockets and disks, and `simulations` executes them on fakes, so both run the same code.
 
-Follow one artifact through it. A file is closed in a watched folder; `node.ingest.ingestor` has its bytes made safe and
-hashed (`chunks`) and hands a `Put` (`events`) to `NodeCore.handle` (`replica`). `copies.acceptance` stamps a record
-(`clock`, `values`) and emits `Log` and `Commit` (`effects`). When `Durable` comes back (`context`), the record is told
-to both ring neighbours (`gossip.news`) and a debt is opened (`copies.debts`): K receipts are owed. `placement.ranking`
-orders the stores that may hold it, `transfers.outbound` offers it to the first K. On the other node `transfers.inbound`
-reserves room and takes the bytes; what is larger than 1 MiB it mostly fetches by itself, in pieces
-(`transfers.swarms`). `transfers.publication` brings them under their name (`names`), commits the holding, and only then
-a receipt is sent. Back home the receipt settles the debt, `transfers.release` frees the log entry, and
-`copies.retention` looks whether an older version may go. All other nodes hear of the record, too. Where `copies.policy`
-wants a copy (by role, pin or broadcast), `transfers.inbound` fetches it though nobody offers it.
+The path of one artifact:
 
-The rooms, from above; each imports only from below, and opens with what it decides:
+1. `node.ingest` spools and hashes a file (`chunks`), and passes a `Put` event to `NodeCore.handle` (`core`).
+2. `replication.acceptance` creates a record and emits `Log` and `Commit`.
+3. After `Durable`, `gossip.rumors` sends the record to both ring neighbours, and `replication.pending` tracks the
+   artifact until it has K receipts (durable acknowledgements), where K is `min_copies`.
+4. `placement.ranking` ranks the eligible stores, and `transfers.outbound` offers the artifact to the first K.
+5. On a receiver, `transfers.inbound` reserves space and receives the data, above 1 MiB usually in pieces
+   (`transfers.swarms`). `transfers.publication` renames the file into place and commits a holding. Only then is the
+   receipt sent.
+6. On the origin, `transfers.release` frees the WAL entry, and `replication.retention` drops old versions.
+7. Other nodes fetch the artifact if `replication.policy` wants a copy there (by role, pin or broadcast).
 
-    replica                 composes the rooms: each event and message goes to one handler
-    departure, upkeep       leaving without loss; what time and full disks ask for
-    transfers               how bytes move
-    copies                  which copies there should be
-    gossip                  what nodes tell each other
-    events, context         what the driver says; what all rooms share
-    effects, wire, recent   what the driver does; messages as bytes; the manifest as it was last read
-    messages, catalogue     what nodes say; what the manifest is asked
-    swim, sketch, placement, links
-    chunks, clock, writers  digests; stamps; who counts as one writer
-    values, fleet           what all speak of; the hosts file
-    names, multimap, meaning
+The layers, from the top. Each imports only from those below it.
 
-A new message goes into `messages` and `wire.codec`, its handler into the table of `replica`; a new event or effect into
-`events` or `effects`. Another default of a kind goes into `fleet`. A new setting goes there, too, and into
-`node.config.schema`, which reads it; name it among the later settings in `meaning`, or two releases disagree on one
-hosts file, and drop nothing.
-A message about who is alive goes into `swim.claims`, `wire.claims` and `swim.machine`.
+    core                          routes each event and message to one handler
+    shutdown, maintenance         leaving without data loss; periodic tasks and eviction
+    transfers                     moving data
+    replication                   which copies should exist
+    gossip                        membership and metadata exchange
+    events, context               the core's input; state that all components share
+    catalog_cache, effects, wire  the manifest cache; the core's output; message encoding
+    catalog, messages, verdict    manifest queries; peer messages; the verdict of `spore safe`
+    sketch, swim, placement, links
+    chunks, clock, frameworks     digests; timestamps; which nodes count as one writer
+    values, fleet                 the replicated rows; the hosts file
+    names, multimap, config_hash, backoff, errors
+
+A new message goes into `messages`, `wire.codec` and the handler table of `core`; a membership message goes into
+`swim.claims`, `wire.claims` and `swim.machine`. A new setting goes into `fleet` and `node.config.schema`. Also list it
+among the later settings in `config_hash`, or two releases hash one hosts file differently and delete no old versions.
 """

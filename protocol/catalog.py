@@ -1,8 +1,7 @@
-"""The core's read-only view of the manifest: bounded look-ups by key, of committed rows only.
+"""The core's read-only view of the manifest: bounded lookups of committed rows by key.
 
-`storage.manifest` implements it over SQLite, `simulations.fakes.manifest` over dictionaries; one contract suite
-tests both.
-The core asks through `recent`, which remembers.
+`storage.manifest` implements it over SQLite and `simulations.fakes.manifest` over dictionaries; one contract suite
+tests both. The core reads it through `catalog_cache`.
 """
 
 from __future__ import annotations
@@ -13,16 +12,16 @@ from typing import NamedTuple, Protocol
 from protocol.sketch.sketch import Sketch
 from protocol.values import Digest, Holding, HoldingKey, Member, NodeId, Place, Record, RecordKey, StoreId
 
-VERSIONS_MAX = 256  # versions of one name looked at at once; retention keeps far fewer
-SHARERS_MAX = 256  # records looked at that share one digest
-MANY_ROWS_MAX = 20_000  # rows of one look-up for many keys: 100 ms of work; a message names 2,000 keys at most
-HOLDERS_MAX = 4096  # holdings looked at for one digest: more than any fleet has stores
+VERSIONS_MAX = 256  # versions of one name per lookup; retention keeps far fewer
+SHARERS_MAX = 256  # records with the same digest per lookup
+MANY_ROWS_MAX = 20_000  # rows per multi-key lookup: 100 ms of work; a message names 2,000 keys at most
+HOLDERS_MAX = 4096  # holdings of one digest per lookup: more than any fleet has stores
 
-Holders = tuple[tuple[NodeId, StoreId], ...]  # of present holdings, sorted
+Holders = tuple[tuple[NodeId, StoreId], ...]  # from present holdings, sorted
 
 
 class StoredPage(NamedTuple):
-    """Contents of our own store. A content has one row for each origin and kind among its live records."""
+    """A page of the digests in our store, with one row for each origin and kind among a digest's live records."""
 
     rows: list[tuple[Digest, NodeId, str, Holders]]  # sorted
     last: Digest | None  # where the next page begins; None at the end
@@ -36,7 +35,9 @@ class Catalog(Protocol):
         ...
 
     def sharers(self, digest: Digest) -> tuple[Record, ...]:
-        """Live records with this digest, in key order; of more than `SHARERS_MAX` any so many."""
+        """Live records with this digest, in key order. If there are more than `SHARERS_MAX`, any subset of that
+        size.
+        """
         ...
 
     def holding(self, key: HoldingKey) -> Holding | None: ...
@@ -46,23 +47,23 @@ class Catalog(Protocol):
         ...
 
     def statements(self, digest: Digest) -> tuple[Holding, ...]:
-        """What was last said of a digest, withdrawals too, ordered by (node, store), at most `HOLDERS_MAX`."""
+        """All holdings of a digest, including retracted ones, ordered by (node, store), at most `HOLDERS_MAX`."""
         ...
 
     def below(self, prefix: str, limit: int) -> tuple[Record, ...]:
-        """Records whose names begin with this and a "/", in key order, at most so many."""
+        """Up to `limit` records whose names begin with `prefix` and a slash, in key order."""
         ...
 
     def versions_of(self, names: Collection[str]) -> dict[str, tuple[Record, ...]] | None:
-        """`versions` of many names at once; None where that is more than `MANY_ROWS_MAX` rows."""
+        """`versions` of many names, or None if that exceeds `MANY_ROWS_MAX` rows."""
         ...
 
     def statements_of(self, digests: Collection[Digest]) -> dict[Digest, tuple[Holding, ...]] | None:
-        """`statements` of many digests at once; None where that is more than `MANY_ROWS_MAX` rows."""
+        """`statements` of many digests, or None if that exceeds `MANY_ROWS_MAX` rows."""
         ...
 
     def places_at(self, paths: Collection[str]) -> dict[str, Place]:
-        """`place` of many paths at once, without those where there is none."""
+        """`place` of many paths. Unknown paths are omitted."""
         ...
 
     def member(self, node: NodeId) -> Member | None: ...
@@ -72,23 +73,23 @@ class Catalog(Protocol):
         ...
 
     def places(self, digest: Digest) -> tuple[Place, ...]:
-        """Where our own store has a digest, ordered by path."""
+        """The files in our store that have this digest, ordered by path."""
         ...
 
     def places_among(self, digests: Collection[Digest]) -> dict[Digest, tuple[Place, ...]] | None:
-        """`places` of many digests at once; None where that is more than `MANY_ROWS_MAX` rows."""
+        """`places` of many digests, or None if that exceeds `MANY_ROWS_MAX` rows."""
         ...
 
     def stored(self, after: Digest, limit: int) -> StoredPage:
-        """The next `limit` digests that have a place here. Begin with b""."""
+        """The next `limit` digests that have a file in our store. Begin with b""."""
         ...
 
     def held_in(self, store: StoreId, digests: Collection[Digest]) -> list[Digest]:
-        """Those of the digests of which a store has a present holding, sorted."""
+        """The digests among these for which `store` has a present holding, sorted."""
         ...
 
     def place(self, path: str) -> Place | None: ...
 
     def sketch(self) -> Sketch:
-        """Of all committed rows: records, present holdings, members (see fingerprints.py). Only to be read."""
+        """The sketch of all committed records, present holdings and members. Callers must not modify it."""
         ...

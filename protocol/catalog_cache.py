@@ -1,17 +1,14 @@
-"""What the core looked up or committed last, in memory: the manifest asked once where it was asked ten times.
+"""An in-memory cache of manifest lookups, which avoids about nine queries in ten.
 
-The core is the only writer of the manifest, so it knows what a look-up would find: what it found before, changed by
-every batch that has become durable since. `committed` repeats on the kept answers what the manifest does with a batch
-(see storage/manifest/writes.py); an answer that a batch changes in a way that cannot be told from here is let go.
+The core is the manifest's only writer, so `committed` keeps the cache correct by applying each durable batch as
+storage/manifest/writes.py does. An entry is evicted if the effect of a batch on it cannot be determined here.
 
-An answer about a digest may be read while batches are under way, and hold some of them already. Repeating those
-changes nothing in the end: they come in order, and the last word is the same. What a name or a path had *before* a
-batch must be exact, since it says which digests the batch concerns; so an answer about a name or a path is not kept
-while a batch that changes it is under way (`begin`). After a failure, or where the manifest refused a row, everything
-is let go.
+A lookup by digest may already include some uncommitted batches. Applying those again is harmless, because batches are
+applied in order and the last one wins. The state of a name or path *before* a batch must be exact, since it tells which
+digests the batch affects. A lookup by name or path is therefore not cached while a batch that changes it is in flight
+(`begin`). The cache is cleared after a failed commit or a rejected row.
 
-Memory: five tables of at most `KEPT_MAX` answers each, of at most `ANSWER_ROWS_MAX` rows: about 10 MB when full of
-records with usual names.
+Memory: five tables of at most `KEPT_MAX` entries with at most `ANSWER_ROWS_MAX` rows each, typically 10 MB when full.
 """
 
 from __future__ import annotations
@@ -36,15 +33,15 @@ from protocol.values import (
     newer,
 )
 
-KEPT_MAX = 8_192  # answers of each kind: what a burst of small artifacts has under way
-ANSWER_ROWS_MAX = 16  # copies and versions of one artifact: few; longer answers are looked up each time
+KEPT_MAX = 8_192  # entries per table: the number of small artifacts that a burst has in flight
+ANSWER_ROWS_MAX = 16  # an artifact has few copies and versions; longer results are not cached
 
 Key = TypeVar("Key")
 Answer = TypeVar("Answer")
 
 
 class BoundedCache(Generic[Key, Answer]):
-    """A bounded table. Two halves: when the younger is full, the older goes; what is asked again becomes young."""
+    """An approximate LRU cache with two generations. When the young one is full, the old one is discarded."""
 
     def __init__(self) -> None:
         self._young: dict[Key, Answer] = {}
@@ -72,7 +69,7 @@ class BoundedCache(Generic[Key, Answer]):
 
 
 class CatalogCache:
-    """A `Catalog` in front of the manifest's."""
+    """A `Catalog` that caches the lookups of another."""
 
     def __init__(self, catalog: Catalog) -> None:
         self._catalog = catalog
@@ -81,15 +78,15 @@ class CatalogCache:
         self._sharers: BoundedCache[Digest, tuple[Record, ...]] = BoundedCache()
         self._places: BoundedCache[Digest, tuple[Place, ...]] = BoundedCache()
         self._at: BoundedCache[str, tuple[Place, ...]] = BoundedCache()  # one place, or none
-        self._changing: dict[str, int] = {}  # batches under way, by the name or the path that they change
+        self._changing: dict[str, int] = {}  # the number of in-flight batches that change each name or path
 
-    # --- look-ups ---
+    # --- lookups ---
 
     def record(self, key: RecordKey) -> Record | None:
         versions = self._versions.get(key.name)
         if versions is None:
             return self._catalog.record(key)
-        for version in versions:  # a generator takes three times as long, ten times for each artifact
+        for version in versions:  # a generator is three times slower, and this runs ten times per artifact
             if version.key == key:
                 return version
         return None
@@ -141,7 +138,7 @@ class CatalogCache:
     def sketch(self) -> Sketch:
         return self._catalog.sketch()
 
-    # --- looking up many at once ---
+    # --- multi-key lookups ---
 
     def expect(
         self,
@@ -150,9 +147,10 @@ class CatalogCache:
         paths: Collection[str] = (),
         placed: Collection[Digest] = (),
     ) -> None:
-        """The versions of these names, the statements about these digests, the places at these paths and those of these
-        digests are about to be asked for: what is not known yet is read together. One alone is read when it is asked
-        for."""
+        """Prefetch versions by name, holdings by digest, places by path, and places by digest (`placed`).
+
+        A single key is not prefetched.
+        """
         still = self._changing
         if len(names) > 1:
             _expect(self._versions, (name for name in names if name not in still), self._catalog.versions_of)
@@ -164,7 +162,7 @@ class CatalogCache:
             _expect(self._at, (path for path in paths if path not in still), self._look_at_all)
 
     def let_go(self, digests: Iterable[Digest]) -> None:
-        """What was stated about these will not be asked for again soon."""
+        """Evict the cached holdings of digests that will not be looked up again soon."""
         for digest in digests:
             self._statements.drop(digest)
 
@@ -184,27 +182,27 @@ class CatalogCache:
         found = self._catalog.places_at(paths)
         return {path: (found[path],) if path in found else () for path in paths}
 
-    # --- what changes them ---
+    # --- updates ---
 
     def begin(self, batch: Batch) -> None:
-        """A batch is on its way; `committed` or `ended` follows."""
+        """Note that a batch is in flight. `committed` or `ended` must follow."""
         for label in _labels(batch):
             self._changing[label] = self._changing.get(label, 0) + 1
 
     def ended(self, batch: Batch) -> None:
-        """A batch is under way no longer, and what became of it is not known from here."""
+        """Note that a batch is no longer in flight, without applying it."""
         for label in _labels(batch):
             left = self._changing.pop(label) - 1
             if left:
                 self._changing[label] = left
 
     def forget(self) -> None:
-        """What the manifest did is not known from here: ask it again."""
+        """Clear the cache."""
         for table in (self._versions, self._statements, self._sharers, self._places, self._at):
             table.clear()
 
     def committed(self, batch: Batch) -> None:
-        """A batch is durable: what is dropped is dropped first, as in the manifest."""
+        """Apply a durable batch, deletions first, as the manifest does."""
         self.ended(batch)
         for key in batch.forget_records:
             self._drop_record(key)
@@ -222,7 +220,7 @@ class CatalogCache:
     def _drop_record(self, key: RecordKey) -> None:
         before = self._versions.get(key.name)
         if before is None:
-            self._sharers.clear()  # whose digest it had is not known here
+            self._sharers.clear()  # the record's digest is unknown here
             return
         for version in before:
             if version.key == key:
@@ -234,7 +232,7 @@ class CatalogCache:
         if before is None:
             self._sharers.clear() if record.state is not State.LIVE else self._sharers.drop(record.digest)
             return
-        if not before:  # the first one
+        if not before:
             self._versions.put(record.name, (record,))
             self._share(record)
             return
@@ -259,7 +257,7 @@ class CatalogCache:
         before = self._statements.get(holding.digest)
         if before is None:
             return
-        if not before:  # the first one: of a million rows that a newcomer hears, a third
+        if not before:  # a fast path for a third of the rows that a new node receives
             self._statements.put(holding.digest, (holding,))
             return
         ours = next((h for h in before if h.node == holding.node and h.store == holding.store), None)
@@ -276,7 +274,7 @@ class CatalogCache:
     def _put_place(self, path: str, place: Place | None) -> None:
         before = self._at.get(path)
         if before is None:
-            self._places.clear()  # which digest lay there is not known here
+            self._places.clear()  # the path's previous digest is unknown here
         for old in before or ():
             self._change_places(old.digest, path, None)
         self._at.put(path, () if place is None else (place,))
@@ -292,7 +290,7 @@ class CatalogCache:
 
 
 def _labels(batch: Batch) -> Iterator[str]:
-    """The names and paths that a batch changes. One that is both is merely looked up a little more often."""
+    """Yield the names and paths that a batch changes. A name that equals a path only causes extra lookups."""
     for key in batch.forget_records:
         yield key.name
     yield from batch.forget_places
@@ -317,7 +315,7 @@ def _ask(
 
 
 def _keep(kept: BoundedCache[Key, tuple[Answer, ...]], key: Key, answer: tuple[Answer, ...]) -> None:
-    """Keep an answer, unless it is long: a longer one may also be cut, and then a batch would not complete it."""
+    """Cache a result unless it is long: a long one may be truncated, and then batches cannot keep it correct."""
     if len(answer) <= ANSWER_ROWS_MAX:
         kept.put(key, answer)
     else:
@@ -329,7 +327,7 @@ def _expect(
     keys: Iterable[Key],
     look_up: Callable[[Collection[Key]], dict[Key, tuple[Answer, ...]] | None],
 ) -> None:
-    """Keep the answers for those keys of which none is kept; as many as the table takes without losing them again."""
+    """Load the uncached keys, at most as many as the table holds without evicting them again."""
     unknown = [key for key in dict.fromkeys(keys) if kept.get(key) is None][: KEPT_MAX // 2]
     if len(unknown) > 1:
         for key, answer in (look_up(unknown) or {}).items():

@@ -24,7 +24,7 @@ def chunk_count(size: int) -> int:
 
 
 def chunk_length(size: int, index: int) -> int:
-    """Bytes of chunk `index` of an artifact of `size` bytes."""
+    """Return the length in bytes of chunk `index` of an artifact of `size` bytes."""
     return min(CHUNK_BYTES, size - index * CHUNK_BYTES)
 
 
@@ -33,22 +33,22 @@ def chunk_digest(chunk: bytes | bytearray | memoryview) -> Digest:
 
 
 def root_digest(size: int, leaves: Iterable[Digest]) -> Digest:
-    """The artifact's digest from its size (8 bytes, little endian) and its chunk digests in order."""
+    """Return an artifact's digest, from its size (8 bytes, little endian) and its chunk digests in order."""
     root = blake3(size.to_bytes(8, "little"), derive_key_context=ROOT_CONTEXT)
     root.update(b"".join(leaves))
     return root.digest()
 
 
 def list_matches(digest: Digest, size: int, leaves: Sequence[Digest]) -> bool:
-    """Whether a chunk list from anywhere is the list of this artifact."""
+    """Whether an untrusted chunk list belongs to the artifact with this digest and size."""
     if len(leaves) != chunk_count(size) or any(len(leaf) != DIGEST_BYTES for leaf in leaves):
-        return False  # the root is over joined bytes: it does not say where one leaf ends and the next begins
+        return False  # the root hashes the concatenation, so it does not fix the boundaries between leaves
     return root_digest(size, leaves) == digest
 
 
 def digest_of(content: bytes) -> tuple[Digest, Digest]:
-    """Digest and plain BLAKE3 of bytes that are in memory."""
-    if 0 < len(content) <= CHUNK_BYTES:  # most are: thousands a second, and no chunk to gather
+    """Return the artifact digest and the plain BLAKE3 hash of bytes in memory."""
+    if 0 < len(content) <= CHUNK_BYTES:  # the common case, thousands per second
         return root_digest(len(content), (chunk_digest(content),)), blake3(content).digest()
     hasher = Hasher()
     hasher.update(content)
@@ -57,9 +57,9 @@ def digest_of(content: bytes) -> tuple[Digest, Digest]:
 
 @dataclass(slots=True)
 class Hasher:
-    """Digest, plain BLAKE3 and chunk list in one pass over bytes of any block size.
+    """Computes digest, plain BLAKE3 and chunk list in one pass over blocks of any size.
 
-    Blocks that are whole chunks are hashed where they lie; other sizes are gathered into one chunk buffer.
+    Whole chunks are hashed in place; smaller blocks are collected in a buffer.
     """
 
     size: int
@@ -89,14 +89,14 @@ class Hasher:
             self._close_chunk_if(len(self._gathered) == CHUNK_BYTES)
 
     def add_chunk(self, chunk: bytes | bytearray | memoryview, leaf: Digest) -> None:
-        """As `update`, for the next chunk, whose digest another thread has made of these same bytes."""
+        """Like `update`, for the next chunk, whose digest `leaf` another thread has already computed."""
         assert not self.size % CHUNK_BYTES, "only the last chunk is short"
         self._plain.update(chunk)
         self.size += len(chunk)
         self.leaves.append(leaf)
 
     def finish(self) -> tuple[Digest, Digest, list[Digest]]:
-        """Digest, plain BLAKE3, chunk digests. The hasher is spent afterwards."""
+        """Return the digest, the plain BLAKE3 hash and the chunk digests. The hasher cannot be used again."""
         self._close_chunk_if(bool(self._gathered))
         return root_digest(self.size, self.leaves), self._plain.digest(), self.leaves
 
@@ -107,7 +107,7 @@ class Hasher:
 
 
 def split_leaves(packed: bytes) -> tuple[Digest, ...]:
-    """Chunk digests from their concatenation, as it is stored and sent."""
+    """Split a stored or received chunk list into chunk digests."""
     return tuple(packed[at : at + DIGEST_BYTES] for at in range(0, len(packed), DIGEST_BYTES))
 
 

@@ -1,8 +1,8 @@
-"""Hybrid logical clocks: stamps that order versions although no two wall clocks agree.
+"""Hybrid logical clocks: timestamps that order versions although wall clocks disagree.
 
-A stamp is one integer: 48 bits of milliseconds, 16 bits of counter (Kulkarni et al., "Logical Physical Clocks",
-2014). Stamps below `SCANNED_MAX` are kept for files found without knowledge of what they replace: they rank below
-every written version (see `scanned`).
+A timestamp is one integer: 48 bits of milliseconds and 16 bits of counter (Kulkarni et al., "Logical Physical Clocks",
+2014). Timestamps below `SCANNED_MAX` are reserved for files that a scan found without knowing their history. They rank
+below every version whose write was observed (see `scanned`).
 """
 
 from __future__ import annotations
@@ -12,35 +12,38 @@ from collections import deque
 from protocol.values import MODIFIED, SAVED, Hlc, Record, number_in
 
 COUNTER_BITS = 16
-HLC_MAX = (1 << 63) - 1  # SQLite integers are signed: stamps stay below this until the year 6429
-FOLLOWED_MAX = HLC_MAX - (1 << 40)  # our clock follows no stamp above: each of ours must have room for its successors
-UNHEARD = 1_000 << COUNTER_BITS  # numbers left out above one of an earlier life: it may have gone on from there
+HLC_MAX = (1 << 63) - 1  # SQLite integers are signed; enough until the year 6429
+FOLLOWED_MAX = HLC_MAX - (1 << 40)  # the clock ignores higher timestamps, so that it can always advance
+UNHEARD = 1_000 << COUNTER_BITS  # skipped above a timestamp of an earlier run, which may have issued more
 FUTURE_MS_MAX = 5 * 60 * 1000  # our clock does not follow a peer's that is further ahead than this
-SCANNED_MAX = 1 << 34  # a written stamp has milliseconds above bit 16; seconds fit 34 bits until the year 2514
+SCANNED_MAX = 1 << 34  # the seconds of a scanned file fit 34 bits until the year 2514
 LEADS_MAX = 256  # moments remembered for `stamp_at`; most files are ingested within seconds of being written
 
 
 def stamp_ms(hlc: Hlc) -> int:
-    """Milliseconds since 1970 that a written stamp stands for."""
+    """Return the milliseconds since 1970 of a timestamp that is not from a scan."""
     return hlc >> COUNTER_BITS
 
 
 def written_ms(hlc: Hlc) -> int:
-    """When a version was written, in milliseconds since 1970, or, where nobody knows that, its file modified."""
+    """Return when a version was written, in milliseconds since 1970. For a scanned file, its modification time."""
     return hlc * 1000 if hlc < SCANNED_MAX else stamp_ms(hlc)
 
 
 def modified_ns(record: Record) -> int:
-    """When the file of a version was last modified, in nanoseconds since 1970. Its copies say the same, so that the
-    newest file is the same one everywhere. Of what had no file, or is of an older release: when it was written."""
+    """Return the modification time of a version's file, in nanoseconds since 1970.
+
+    Replicas get the same time, so that the same file is the newest on every node. A version without a file, or from an
+    older release, uses the time of its timestamp.
+    """
     stated = number_in(record.meta, MODIFIED)
     return min(written_ms(record.hlc) * 1_000_000, HLC_MAX) if stated is None else stated
 
 
 def saved_stamp(record: Record) -> Hlc:
-    """Return the save time that ranks a version among other names (see copies/save_times.py).
+    """Return the save time that ranks a version among other names (see replication/save_times.py).
 
-    It is the time that the record states, else the modification time if that is plausible, else the stamp.
+    It is the time that the record states, else the modification time if that is plausible, else the timestamp.
     """
     saved = number_in(record.meta, SAVED)
     if saved is not None:
@@ -52,21 +55,20 @@ def saved_stamp(record: Record) -> Hlc:
 
 
 def age_ms(hlc: Hlc, now_ms: int) -> int:
-    """How old a version is."""
     return now_ms - written_ms(hlc)
 
 
 class HybridClock:
-    """Hands out stamps of one node, each above every stamp it made by its own clock or followed before."""
+    """Issues one node's timestamps, each above all that it has issued from its own clock or followed before."""
 
     def __init__(self, last: Hlc = 0) -> None:
         self.last = last
         self._leads: deque[tuple[int, int]] = deque(maxlen=LEADS_MAX)  # (now_ms, ms of `last`) while `last` was ahead
 
     def stamp(self, now_ms: int, above: Hlc = 0) -> Hlc:
-        """A new stamp: above all of ours, and above `above` (the version it replaces), however far ahead that is.
+        """Return a new timestamp above all of ours and above `above`, the version that it replaces.
 
-        What is within reach is followed, so that no later stamp is the same one.
+        The clock follows `above` unless it is too far in the future, so that no later timestamp repeats this one.
         """
         reach_ms = max(now_ms + FUTURE_MS_MAX, stamp_ms(self.last))
         self.last = max(self.last + 1, now_ms << COUNTER_BITS)
@@ -78,13 +80,13 @@ class HybridClock:
         return above + 1
 
     def observe(self, hlc: Hlc, now_ms: int) -> None:
-        """Follow a peer's stamp, unless it lies more than `FUTURE_MS_MAX` ahead of our own wall clock."""
+        """Follow a peer's timestamp, unless it is more than `FUTURE_MS_MAX` ahead of our wall clock."""
         if stamp_ms(hlc) <= now_ms + FUTURE_MS_MAX:
             self.last = max(self.last, hlc)
             self._note_lead(now_ms)
 
     def stamp_at(self, then_ms: int) -> Hlc:
-        """Return the stamp of an earlier moment: its time, or more if this clock had already seen a later stamp then.
+        """Return the timestamp of an earlier moment: its time, or more if this clock had seen a later one by then.
 
         A checkpoint saved on a node whose clock is slow thus ranks above the checkpoint that the run resumed from.
         """
@@ -97,25 +99,27 @@ class HybridClock:
             self._leads.append((now_ms, last_ms))
 
     def restate(self, hlc: Hlc) -> None:
-        """Never fall behind what we ourselves once said, even if our wall clock did.
+        """Advance to a timestamp that this node issued earlier, even if the wall clock has since gone back.
 
-        What lies above `FOLLOWED_MAX` no clock of ours has said: following it would leave no stamp to go on with.
+        A timestamp above `FOLLOWED_MAX` cannot be ours, and following it would exhaust the range.
         """
         if hlc <= FOLLOWED_MAX:
             self.last = max(self.last, hlc)
 
     def begin(self, last: Hlc, life: int) -> None:
-        """Go on above the last stamp of earlier lives. A machine that was set back to an old image has given the next
-        ones already, and forgotten it: where the wall clock is behind, each life begins at another place above."""
+        """Start above the last timestamp of earlier runs, at an offset that differs from run to run.
+
+        A machine restored from an old image has already issued the next timestamps, and its wall clock may be behind.
+        """
         self.restate(last)
         self.restate(last + life % UNHEARD)
 
     def remember(self, hlc: Hlc) -> None:
-        """A peer knows this of an earlier life of ours, which we do not: others may have heard what was said next."""
+        """Advance well past one of our timestamps that only a peer remembers: other peers may have seen later ones."""
         self.restate(hlc)
         self.restate(hlc + UNHEARD)
 
 
 def scanned(mtime_s: int) -> Hlc:
-    """The stamp of a file found without manifest knowledge: below every written version, ordered by modification."""
+    """Return the timestamp of a file of unknown history: below every observed write, ordered by modification time."""
     return min(max(mtime_s, 1), SCANNED_MAX - 1)

@@ -1,7 +1,7 @@
-"""The hash of what a hosts file means, on which nodes must agree before any of them drops something.
+"""The config hash: nodes delete replicas and old versions only while they all agree on it.
 
-Settings that the first release did not have count only where they are set: else the two halves of a fleet that is being
-upgraded would not agree on their hosts file, and drop nothing.
+Settings added after the first release are hashed only if they are set. Otherwise the two halves of a fleet would
+disagree during an upgrade, and delete nothing.
 """
 
 import json
@@ -34,8 +34,7 @@ _LATER_OF_STORAGES: Mapping[str, object] = {
 
 
 def policy_hash(fleet: Mapping[str, Any]) -> str:
-    """SHA-256, in hex, of the canonical JSON: equal for files that mean the same, whatever their wording. `fleet` is
-    what `dataclasses.asdict` makes of one, and is used up."""
+    """Return the hex SHA-256 of the canonical JSON of `dataclasses.asdict(fleet)`. Modifies its argument."""
     meaning = {name: value for name, value in fleet.items() if name not in _FOLLOWING}
     for host in meaning["hosts"].values():
         del host["ephemeral_by"], host["downlink"]

@@ -1,8 +1,8 @@
-"""What the parts of one replica share: identity, clock, catalogue, the effects of the current event.
+"""The state that all components of one `NodeCore` share: identity, clock, catalog and the current event's effects.
 
-Also the *journal*: every durable effect gets the next sequence number and a continuation that runs when `Durable`
-reaches it. Until then its rows are visible here (so that a second put of the same name ranks above the first) but are
-told to nobody; when it fails they are forgotten, as if never heard.
+It also tracks commits. Each durable effect gets a sequence number and a callback that runs when `Durable` reaches it.
+Until then its rows are in an overlay: lookups here see them, so that a second put of a name ranks above the first, but
+no peer learns of them. If the commit fails, the rows are discarded.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from protocol.messages import Message
 from protocol.names import kind_in
 from protocol.values import Batch, Digest, Holding, HoldingKey, NodeId, Place, Record, RecordKey, State, StoreId, newer
 
-COPIES_MAX = 100_000  # ten kinds from each of 10,000 members; beyond, policy is looked up each time
+COPIES_MAX = 100_000  # cached `min_copies` results: ten kinds from each of 10,000 members
 
 Continuation = Callable[[], None]
 Failure = Callable[[str], None]
@@ -30,7 +30,7 @@ Failure = Callable[[str], None]
 
 @dataclass(slots=True)
 class Started:
-    """A durable effect under way."""
+    """A commit in flight."""
 
     seq: int
     batch: Batch
@@ -40,7 +40,7 @@ class Started:
 
 @dataclass(slots=True)
 class Context:
-    """One replica's shared state. Machines read and emit through it; only `NodeCore.handle` sets `now_ms`."""
+    """One node's shared state. Components read it and emit effects through it; only `NodeCore.handle` sets `now_ms`."""
 
     node: NodeId
     store: StoreId
@@ -53,7 +53,7 @@ class Context:
     _kinds: dict[str, Kind] = field(default_factory=dict)
     _routing: Routing | None = None
     _egress: int | None = None
-    notice_seconds: float = 0.0  # before the end of this machine
+    notice_seconds: float = 0.0  # how long before its preemption this machine is warned
     adopted: dict[RecordKey, None] = field(default_factory=dict)  # at most what the WAL holds
     writers: Writers = field(default_factory=Writers)
     _copies: dict[tuple[str, NodeId], int] = field(default_factory=dict)
@@ -61,23 +61,23 @@ class Context:
     _started: deque[Started] = field(default_factory=deque)
     _records: dict[str, dict[RecordKey, Record]] = field(default_factory=dict)
     _holdings: dict[HoldingKey, Holding] = field(default_factory=dict)
-    _places: dict[str, tuple[Batch, Place | None]] = field(default_factory=dict)  # by path; None: being forgotten
-    _coming: dict[Digest, int] = field(default_factory=dict)  # batches that make these bytes needed here
-    _logging: dict[int, Record] = field(default_factory=dict)  # by the commit that follows the entry
-    _naming: dict[int, frozenset[RecordKey]] = field(default_factory=dict)  # by publication: what takes its final name
+    _places: dict[str, tuple[Batch, Place | None]] = field(default_factory=dict)  # by path; None: being deleted
+    _coming: dict[Digest, int] = field(default_factory=dict)  # the number of in-flight batches that need each digest
+    _logging: dict[int, Record] = field(default_factory=dict)  # in-flight WAL entries, by the commit that follows
+    _naming: dict[int, frozenset[RecordKey]] = field(default_factory=dict)  # records being published, by operation
 
     def __post_init__(self) -> None:
         self.change_fleet(self.fleet)
         self.writers.know(self.node, self.store)
 
-    # --- facts ---
+    # --- configuration ---
 
     @property
     def host(self) -> Host:
         return self.fleet.host(self.node)
 
     def change_fleet(self, fleet: Fleet) -> None:
-        """Another hosts file is in force."""
+        """Switch to a reloaded hosts file."""
         self.fleet = fleet
         self._kinds = {kind.name: kind for kind in fleet.kinds}
         self._routing = None
@@ -87,7 +87,7 @@ class Context:
 
     @property
     def routing(self) -> Routing:
-        """This node's routing; put together once for each hosts file."""
+        """This node's routing, cached until the hosts file changes."""
         if self._routing is None:
             self._routing = self.fleet.routing_for(self.node)
         return self._routing
@@ -98,8 +98,7 @@ class Context:
         return self._egress
 
     def min_copies(self, record: Record) -> int:
-        """How many receipts policy asks for, or whoever put it, if that is more. The former is remembered by kind and
-        origin, of which there are few."""
+        """Return the receipts that a version needs: the policy's number, or the number its put asked for if higher."""
         key = (record.kind, record.origin)
         copies = self._copies.get(key)
         if copies is None:
@@ -112,7 +111,7 @@ class Context:
         return max(copies, record.copies_asked) if record.meta else copies
 
     def know_holders(self, roots: frozenset[NodeId]) -> bool:
-        """Returns whether the roots have changed, and `min_copies` possibly with them."""
+        """Set the roots that could hold copies. Returns whether they changed, and possibly `min_copies` with them."""
         changed, self._holders = roots != self._holders, roots
         if changed:
             self._copies.clear()
@@ -130,18 +129,18 @@ class Context:
         return self._kinds.get(kind_in(name))
 
     def writer(self, node: NodeId) -> NodeId:
-        """Who counts as the writer of what this node makes."""
+        """Return the writer that a node belongs to (see frameworks.py)."""
         return self.writers.of(node, self.fleet)
 
     def expired(self, record: Record) -> bool:
-        """Whether a version is older than its kind allows, by our clock; certificates bound how wrong that may be."""
+        """Whether a version is older than `expire_after` by our clock. Certificate validity bounds the clock error."""
         kind = self.kind(record.name)
         if kind is None or kind.expire_after_seconds is None:
             return False
         return age_ms(record.hlc, self.now_ms) > kind.expire_after_seconds * 1000
 
     def accepted_here(self, record: Record) -> bool:
-        """Whether our own log answers for it: what was put here, and what was adopted from a disk of another node."""
+        """Whether our WAL is responsible for a version: it was put here, or adopted from another node's disk."""
         return record.origin == self.node or record.key in self.adopted
 
     # --- effects ---
@@ -155,12 +154,12 @@ class Context:
     def send(self, peer: NodeId, message: Message) -> None:
         self.out.append(Send(peer, message))
 
-    # --- the journal ---
+    # --- commits ---
 
     def commit(
         self, batch: Batch, then: Continuation, failed: Failure | None = None, entry: Entry | None = None
     ) -> None:
-        """Start a commit (after a WAL entry, when one is given); `then` runs once both are on the disk."""
+        """Start a commit, preceded by a WAL entry if one is given. `then` runs once both are on disk."""
         if entry is not None:
             self._seq += 1
             self.emit(Log(self._seq, entry))
@@ -173,26 +172,28 @@ class Context:
 
     @property
     def last_commit(self) -> int:
-        """The number of the commit that was begun last."""
+        """The sequence number of the most recently started commit."""
         return self._seq
 
     def is_committing(self, upto: int) -> bool:
-        """Whether any commit up to this one is on its way to the disk."""
+        """Whether any commit up to this sequence number is in flight."""
         return bool(self._started) and self._started[0].seq <= upto
 
     @property
     def has_unlogged_puts(self) -> bool:
-        """Whether the log entry of anything that was just accepted is on its way to the disk: no debt is open yet."""
+        """Whether the WAL entry of an accepted artifact is in flight. The backlog does not list such an artifact
+        yet.
+        """
         return bool(self._logging)
 
     def accepted_now(self) -> list[Digest]:
-        """The bytes whose log entries are on their way to the disk."""
+        """Return the digests whose WAL entries are in flight."""
         return [record.digest for record in self._logging.values()]
 
     def durable(self, upto: int, refused: bool = False) -> None:
-        """Everything up to here is on the disk: rows leave the overlay, continuations run in order.
+        """Complete all commits up to `upto`: remove their rows from the overlay and run their callbacks in order.
 
-        With `refused`, but for some rows that the manifest could not take: it is asked what there is.
+        `refused` means that the manifest rejected some rows, so the cache is cleared instead of updated.
         """
         if refused:
             self.catalog.forget()
@@ -205,15 +206,15 @@ class Context:
         self._forget_entries(upto)
 
     def _expect(self, upto: int) -> None:
-        """Of what was accepted here it is asked who holds the bytes."""
+        """Prefetch the holdings of the artifacts that these commits accept."""
         batches = takewhile(lambda started: started.seq <= upto, self._started)
         records = (record for each in batches for record in each.batch.rows.records)
         self.catalog.expect(digests=[record.digest for record in records if self.accepted_here(record)])
 
     def failed(self, first: int, upto: int, error: str) -> None:
-        """These are not on the disk: nothing of them was told, and now nothing of them is known."""
+        """Discard the commits up to `upto`, and run the failure callbacks of those from `first` on."""
         self.catalog.forget()
-        ended = []  # all of them first: telling may fail as well, and what stayed would pass for durable next time
+        ended = []  # remove all first: a callback may raise, and a commit left behind would later pass for durable
         while self._started and self._started[0].seq <= upto:
             ended.append(self._started.popleft())
             self._hide(ended[-1].batch)
@@ -261,10 +262,10 @@ class Context:
             if left:
                 self._coming[digest] = left
 
-    # --- look-ups that see what is under way ---
+    # --- lookups that include in-flight commits ---
 
     def versions(self, name: str) -> list[Record]:
-        """Versions of a name, newest first, with those still on their way to the disk."""
+        """Return the versions of a name, newest first, including uncommitted ones."""
         known = self.catalog.versions(name)
         started = self._records.get(name)
         if not started:
@@ -278,51 +279,51 @@ class Context:
         return versions[0] if versions else None
 
     def knows_among(self, record: Record, versions: list[Record]) -> bool:
-        """As `knows_record`, when the versions of its name are at hand."""
+        """Like `knows_record`, for a caller that already has the versions of the name."""
         if len(versions) >= VERSIONS_MAX:
-            return self.knows_record(record)  # the list may be cut
+            return self.knows_record(record)  # the list may be truncated
         return any(version.key == record.key and version.state >= record.state for version in versions)
 
     def under_way(self, record: Record) -> bool:
-        """Whether a commit of this record, or a publication of its bytes, was started and not answered yet."""
+        """Whether a commit or a publication of this record is in flight."""
         return self.is_naming(record) or record.key in self._records.get(record.name, {})
 
     def is_naming(self, record: Record) -> bool:
-        """Whether a publication of its bytes is under way."""
+        """Whether a publication of this record is in flight."""
         return any(record.key in keys for keys in self._naming.values())
 
     def naming(self, publication: int, records: Iterable[Record]) -> None:
-        """These are being published: until the manifest has their places, a file may show what it does not know."""
+        """Note that records are being published: their files may appear before the manifest lists them."""
         self._naming[publication] = frozenset(record.key for record in records)
 
     def named(self, publication: int) -> None:
-        """It is answered and committed."""
+        """Note that a publication is complete and committed."""
         self._naming.pop(publication, None)
 
     def knows_record(self, record: Record) -> bool:
-        """Whether this record (in this state) is committed or on its way."""
+        """Whether this record, in this state or a later one, is committed or in flight."""
         ours = self._records.get(record.name, {}).get(record.key) or self.catalog.record(record.key)
         return ours is not None and ours.state >= record.state
 
     def rumors(self, holding: Holding) -> bool:
-        """Whether this statement replaces what we know of it."""
+        """Whether a holding is newer than the one that we have under its key."""
         key = holding.key
         return newer(self._holdings.get(key) or self.catalog.holding(key), holding)
 
     def holds(self, digest: Digest) -> bool:
-        """Whether our own store holds a digest, whichever member of an NFS group said so (committed or on its way)."""
+        """Whether any node on our root has a holding of a digest for our store, committed or in flight."""
         started = self._holdings.get(HoldingKey(digest, self.node, self.store))
         if started is not None:
             return started.present
         return any(holding.store == self.store for holding in self.catalog.holdings(digest))
 
     def held_among(self, digests: Collection[Digest]) -> tuple[Digest, ...]:
-        """Those that our store holds by a committed statement which we are not withdrawing. One look-up for all."""
+        """Return the digests that our store holds by a committed holding that is not being retracted."""
         withdrawing = {holding.digest for holding in self._holdings.values() if not holding.present}
         return tuple([each for each in self.catalog.held_in(self.store, digests) if each not in withdrawing])
 
     def states(self, digest: Digest) -> bool:
-        """Whether we say ourselves that our store holds a digest (committed or on its way)."""
+        """Whether this node itself has a present holding of a digest, committed or in flight."""
         key = HoldingKey(digest, self.node, self.store)
         ours = self._holdings.get(key) or self.catalog.holding(key)
         return ours is not None and ours.present
@@ -332,34 +333,34 @@ class Context:
         return any(v.state is State.DELETED and v.order > record.order for v in self.versions(record.name))
 
     def places(self, digest: Digest) -> list[Place]:
-        """Where our own store has a digest, or is about to; a path about to hold other bytes, or none, is left out."""
+        """Return our files with a digest, as they will be once all in-flight commits are done."""
         known = [p for p in self.catalog.places(digest) if p.path not in self._places]
         if digest not in self._coming:
             return known
         return known + [p for _, p in self._places.values() if p is not None and p.digest == digest]
 
     def place(self, path: str) -> Place | None:
-        """What our own store has, or is about to have, at a path."""
+        """Return the file at a path, as it will be once all in-flight commits are done."""
         started = self._places.get(path)
         return started[1] if started is not None else self.catalog.place(path)
 
     def coming(self, digest: Digest) -> bool:
-        """Whether a version with these bytes, or a place for them, is on its way to the disk."""
+        """Whether a version or a place with this digest is being committed."""
         return digest in self._coming
 
     def logging(self, digest: Digest, name: str = "") -> bool:
-        """Whether a WAL entry of our own that protects these bytes (under this name) is on its way to the disk."""
+        """Whether a WAL entry for this digest, and for `name` if given, is in flight."""
         return any(
             record.digest == digest and record.name == (name or record.name) for record in self._logging.values()
         )
 
     def holding(self, digest: Digest, present: bool) -> Holding:
-        """Our own statement about a digest, with the next number of our own sequence."""
+        """Create a holding of this node for a digest, with a new sequence number."""
         return Holding(self.node, self.store, digest, self.clock.stamp(self.now_ms), present)
 
 
 def _bytes_of(batch: Batch) -> list[Digest]:
-    """The digests that a batch makes needed here: of its live versions and of its places."""
+    """Return the digests of a batch's live versions and places."""
     return [r.digest for r in batch.rows.records if r.state is State.LIVE] + [p.digest for p in batch.places]
 
 

@@ -1,7 +1,7 @@
-"""The replica: one node's decisions, composed. `handle(event, now_ms)` returns effects; it is the only way in.
+"""The state machine of one node. `NodeCore.handle(event, now_ms)` is the only call that changes it.
 
-Every branch on *what happened* is in this file; the rooms decide what follows. They share a `Context`
-and call each other only through what is wired here.
+This module routes each event and message to a component. The components share a `Context`, and call each other only
+through the references that are wired here.
 """
 
 from __future__ import annotations
@@ -52,14 +52,14 @@ from protocol.transfers.swarms import TIMER
 from protocol.transfers.sync_requests import SyncRequests
 from protocol.values import Batch, Holding, NodeId, Record, Rows, State, StoreId
 
-TICK_MS = 1_000  # time-outs, dials, retention and retries are looked at this often
+TICK_MS = 1_000  # between checks of timeouts, dials, retention and retries
 HEAL_MS = 5_000  # after a failed commit, an empty one probes the disk this often
-TRANSFERS_PER_BOOT = 1 << 32  # transfer numbers of one life never meet those of the next
-PUMP_AT_ONCE_MAX = 1_000  # wanted artifacts looked through for each news of a holding; above, the tick does it
+TRANSFERS_PER_BOOT = 1 << 32  # keeps the transfer numbers of different runs apart
+PUMP_AT_ONCE_MAX = 1_000  # with more wanted artifacts than this, a new holding leaves fetching to the tick
 
 
 class NodeCore:
-    """One node's core. Holds what is under way; everything lasting is in the catalogue and the WAL."""
+    """One node's state machine. It holds only transient state; the rest is in the manifest and the WAL."""
 
     def __init__(
         self,
@@ -72,8 +72,10 @@ class NodeCore:
         base: Base = NOTHING,
         many_rows: int = MANY_ROWS,
     ) -> None:
-        """`base`: who is believed alive from the start; a simulation shares one among thousands of nodes.
-        `many_rows`: a node that lacks this many rows reads a peer's tables."""
+        """`base` lists the nodes believed alive at the start; a simulation shares one among thousands of nodes.
+
+        A node that lacks at least `many_rows` rows uses snapshot sync.
+        """
         self.ctx = ctx = Context(node, store, fleet, CatalogCache(catalog))
         self.boot = boot
         self.members = Membership(ctx, random, boot, base)
@@ -163,7 +165,7 @@ class NodeCore:
 
     def _reader_of_each_message(self) -> dict[type, Callable[[NodeId, Any], None]]:
         return {
-            m.Hello: lambda peer, message: None,  # the session layer has read it; a second one says nothing new
+            m.Hello: lambda peer, message: None,  # the session layer has read the first; ignore repeats
             m.Farewell: self.shutdown.on_farewell,
             m.Goodbye: self._on_goodbye,
             m.RowsMessage: lambda peer, message: self.rumors.on_rows(peer, message.rows, message.backlog),
@@ -188,7 +190,7 @@ class NodeCore:
         }
 
     def handle(self, event: e.Event, now_ms: int) -> Effects:
-        """Everything that follows from one event, in the order in which it is to be started."""
+        """Process one event, and return its effects in the order in which the driver must start them."""
         self.ctx.now_ms = now_ms
         self._handlers[type(event)](event)
         self._follow_lives()
@@ -204,10 +206,10 @@ class NodeCore:
         return out
 
     def hello(self) -> m.Hello:
-        """What this node says first on a new session."""
+        """Return the first message of a new session."""
         return self.members.hello(self.boot)
 
-    # --- life ---
+    # --- startup and timers ---
 
     def _on_boot(self, event: e.Boot) -> None:
         self.ctx.clock.begin(event.last_hlc, self.members.instance)
@@ -220,7 +222,7 @@ class NodeCore:
         for backup in event.backups:
             self._on_backup_verified(backup)
         reached_ms = max(self.ctx.now_ms, stamp_ms(event.last_hlc))
-        for entry in event.pending:  # logged, perhaps never committed: its stamp is not given twice
+        for entry in event.pending:  # logged but perhaps never committed: do not reuse its timestamp
             self.ctx.clock.observe(entry.record.hlc, reached_ms)
             self.ctx.clock.restate(min(entry.record.hlc, event.last_hlc) or entry.record.hlc)
             self._restore(entry)
@@ -230,7 +232,7 @@ class NodeCore:
         self.ctx.emit(SetTimer("tick", self.ctx.now_ms + TICK_MS))
 
     def _restore(self, entry: Entry) -> None:
-        """An artifact accepted in an earlier life and not released: its row may be lost, its promise is not."""
+        """Resume replicating an unreleased WAL entry of an earlier run. Its manifest row may have been lost."""
         record = entry.record
         if record.origin != self.ctx.node:
             self.ctx.adopted[record.key] = None
@@ -259,7 +261,7 @@ class NodeCore:
         )
 
     def _restore_the_rest(self) -> None:
-        """Entries whose rows met a failing disk at the start: the WAL still promises them, so they are tried again."""
+        """Retry the WAL entries whose rows could not be committed at startup."""
         if self.acceptance.healthy:
             entries, self._unrestored = self._unrestored, []
             for entry in entries:
@@ -272,7 +274,7 @@ class NodeCore:
         self.acceptance.restored(record)
 
     def _on_timer(self, event: e.Timer) -> None:
-        """After each event the plan is looked at: its own timer needs to do nothing more."""
+        """Dispatch a timer. `PLAN` needs no handler, because `handle` steps the evacuation after every event."""
         if event.token == WAKE:
             self.members.wake()
         elif event.token == TIMER:
@@ -309,15 +311,15 @@ class NodeCore:
         self.shutdown.leave_if_done()
 
     def _hold_nothing_more(self, stopping: bool, accept_puts: bool) -> None:
-        """This node will be gone: it takes nothing more for others, and, when it leaves now, nothing of its own."""
-        leaving = self.shutdown.is_leaving  # the end of a drain does not end a notice or a shutdown, nor the reverse
+        """Stop or resume accepting replicas (`stopping`) and local puts (`accept_puts`)."""
+        leaving = self.shutdown.is_leaving  # a drain, a notice and a shutdown each end independently
         stopping = stopping or leaving or self.shutdown.has_notice or self.drain.active
         accept_puts = accept_puts and not leaving
         self.inbound.stopping, self.acceptance.stopping = stopping, not accept_puts
         if stopping:
             self.members.state(accepting=False)
         if stopping and accept_puts:
-            self._state_pending()  # at once; who leaves now says it with its goodbye
+            self._state_pending()  # a node that leaves now reports its backlog in its goodbye instead
 
     def _state_pending(self) -> None:
         own = [*(pending.record for pending in self.backlog.own_open()), *self.repair.own_waiting()]
@@ -326,16 +328,16 @@ class NodeCore:
         if batch is not None:
             self.ctx.commit(batch, lambda: self.rumors.tell(batch.rows), lambda error: self.members.untold(batch))
 
-    # --- what was committed ---
+    # --- committed rows ---
 
     def _tell(self, rows: Rows, knowing: Collection[NodeId] = ()) -> None:
         self.rumors.tell(rows, knowing)
 
     def _on_rows_committed(self, rows: Rows, backlog: bool) -> None:
-        """Rows are committed, ours or a peer's: everybody concerned looks at them."""
+        """Pass newly committed rows, ours or a peer's, to every component that they affect."""
         if any(map(self.members.has_lost_store, rows.members)):
             self.sweep.hurry(self.ctx.now_ms)  # its copies stop counting, so repair begins
-        if sum(self.members.on_member(member) for member in rows.members):  # every one is heard
+        if sum(self.members.on_member(member) for member in rows.members):  # `any` would skip the later members
             self.outbound.stop_barred()
             self._replan()
         self.sweep.on_records(len(rows.records))
@@ -357,7 +359,7 @@ class NodeCore:
         self._refetch(rows)
 
     def _expect_settled(self, holdings: Sequence[Holding]) -> None:
-        """Of what has enough copies now it is asked where it lies here, and under which names."""
+        """Prefetch local paths and versions for artifacts that these holdings may make durable."""
         unreplicated = [
             pending.record for holding in holdings for pending in self.backlog.of(holding.digest) if pending.own
         ]
@@ -382,7 +384,7 @@ class NodeCore:
             self.backlog.backups.on_verified(event)
 
     def _refetch(self, rows: Rows) -> None:
-        """Bytes of ours are gone or damaged: they are fetched again only where copies are too few without them."""
+        """Fetch a lost or damaged local copy again, but only if the other copies are too few."""
         for holding in rows.holdings:
             if holding.node == self.ctx.node and not holding.present:
                 for record in self.ctx.catalog.sharers(holding.digest):
@@ -390,22 +392,22 @@ class NodeCore:
                         self.inbound.fetch_again(record)
 
     def _consider(self, rows: Rows, backlog: bool) -> None:
-        """New records: should their bytes lie here too? (New holdings are found as sources when they are needed.)"""
+        """Queue the new records that this node should fetch. New holdings may provide a source for queued ones."""
         self.inbound.on_records([r for r in rows.records if self.policy.concerns(r)], backlog)
         if rows.holdings and len(self.inbound.wanted) <= PUMP_AT_ONCE_MAX:
             self.inbound.pump()
 
     def _note_declaration(self, record: Record) -> None:
-        """A node was removed or came back; or a name was pinned here, or broadcast: then its bytes are fetched."""
+        """Apply a control record: a node's removal or return, or a pin or broadcast, which starts a fetch."""
         if self.removed_nodes.on_record(record):
-            self.sweep.hurry(self.ctx.now_ms)  # what a removed node held is no copy any more: repair begins
+            self.sweep.hurry(self.ctx.now_ms)  # a removed node's copies stop counting, so repair begins
             self._replan()
         name = self.declarations.on_record(record)
         if name and (wanted := self.ctx.current(name)) is not None:
             self.inbound.consider(wanted)
 
     def _enqueue_again(self, record: Record, kept: bool) -> None:
-        """It was accepted just now, or may have been: a start finds what was logged and not released."""
+        """Enqueue a version that was just accepted, or that was found unreleased in the WAL at startup."""
         self._enqueue(record, kept=kept, anew=True)
 
     def _enqueue(self, record: Record, copies: int = 0, kept: bool = False, anew: bool = False) -> None:
@@ -415,7 +417,7 @@ class NodeCore:
             self.evacuation.enqueue(pending)
 
     def _on_settled(self, pending: PendingReplication) -> None:
-        """K receipts are committed: the artifact takes its final path here, and its WAL entry may go."""
+        """Handle an artifact that reached K committed receipts: publish it locally and release its WAL entry."""
         if pending.own:
             self.releases.on_settled(pending.record, pending.removed)
         self.retention.committed(pending.record)
@@ -431,7 +433,7 @@ class NodeCore:
             self.ctx.report("info", "disk_recovered", "the disk accepts writes again")
 
     def _on_durable_failed(self, event: e.DurableFailed) -> None:
-        """Nothing of the group was told. Accept nothing more until a probe reaches the disk."""
+        """Discard the failed commits, and accept nothing until a probe commit succeeds."""
         self.acceptance.healthy = self.inbound.recording = False
         self._healing = False
         self._heal_due_ms = self.ctx.now_ms + HEAL_MS
@@ -474,7 +476,7 @@ class NodeCore:
         if name := self.capabilities.met(event.peer, event.hello.folders):
             self.acceptance.declare(e.Declare(0, name))
         self.outbound.on_return(event.peer)
-        if lived:  # its row may say something else by now; whoever comes to life is looked at with all others who do
+        if lived:  # its row may have changed; `_apply_liveness_changes` handles a peer that was down
             self._replan()
 
     def _on_session_down(self, peer: NodeId, why: str) -> None:
@@ -488,7 +490,7 @@ class NodeCore:
         self.outbound.session_down(event.peer)
 
     def _follow_lives(self) -> None:
-        """Somebody came to life, or ceased to live: what counts, and what is owed to whom, is looked at anew."""
+        """Recount receipts and replan replication after nodes came up or went down."""
         changes = self.members.take_changes()
         for node in changes:
             if not self.members.is_alive(node):
@@ -505,7 +507,7 @@ class NodeCore:
             self.shutdown.exit()
 
     def _on_message(self, event: e.Received) -> None:
-        """Of a peer that said goodbye, or whose session has just ended, whatever was in flight is void."""
+        """Dispatch a message, unless its sender has said goodbye or its session has ended."""
         if event.peer in self.members.sessions:
             self._readers[type(event.message)](event.peer, event.message)
 
@@ -532,7 +534,7 @@ class NodeCore:
         self.audits.cancel(event.request)
 
     def _replan(self) -> None:
-        """Other stores count now, or may receive: what is owed to whom is looked at anew."""
+        """Recount receipts and replan all pending replications, because the eligible stores changed."""
         self.members.count_holders()
         self.backlog.recount()
         self.outbound.replan_all()
@@ -543,14 +545,14 @@ class NodeCore:
     # --- flushing and leaving ---
 
     def _on_scanned(self, event: e.Scanned) -> None:
-        """A page for the sweep, or for a drain: their numbers never meet."""
+        """Pass a scanned page to the sweep and the drain, whose operation numbers are disjoint."""
         if event.op > 0:
             withdraw_former(self.ctx, self.members, (h for _, held in event.page for h in held), self._tell)
         self.sweep.on_scanned(event)
         self.drain.on_scanned(event)
 
     def _depart(self, event: e.Flush | e.Notice) -> None:
-        """What of our own waits to be repaired is owed at once, whatever the reason."""
+        """Start a flush or act on a notice. Our own artifacts in the repair queue are enqueued at once."""
         for record in self.repair.take_own():
             self._enqueue(record)
         if isinstance(event, e.Flush):

@@ -1,8 +1,8 @@
-"""What the core asks of the world. `node` performs these on sockets and disks, `simulations` on fakes.
+"""The core's output. The driver executes these effects: `node` on sockets and disks, `simulations` on fakes.
 
-A *durable* effect (`Log`, `Commit`) carries a sequence number and only starts: the driver joins the durable effects of
-any number of events into one group and answers with `Durable(upto)` or `DurableFailed`. Within a group, logs reach
-the disk before commits. Everything else is performed in the order given, after what came before has *started*.
+A *durable* effect (`Log`, `Commit`) carries a sequence number and completes asynchronously. The driver groups the
+durable effects of any number of events, and answers with `Durable` or `DurableFailed`. Within a group, logs reach the
+disk before commits. Every other effect is executed in order, after the preceding ones have *started*.
 """
 
 from __future__ import annotations
@@ -18,22 +18,24 @@ from protocol.verdict import CopyReport
 
 @dataclass(frozen=True, slots=True)
 class Inline:
-    """Source of an accepted artifact: the bytes themselves, at most 64 KiB; they stand in the WAL entry."""
+    """Source of an accepted artifact: the bytes themselves, at most 64 KiB, stored in the WAL entry."""
 
     content: bytes
 
 
 @dataclass(frozen=True, slots=True)
 class PrivateCopy:
-    """Source of an accepted artifact: a private file below `.spore/`, fsynced before the core hears of it."""
+    """Source of an accepted artifact: a private file below `.spore/`, fsynced before the `Put`."""
 
     place: Place
 
 
 @dataclass(frozen=True, slots=True)
 class Referenced:
-    """Source of an accepted artifact: the user's own file, too large to copy, under a second name of ours where it can
-    have one (see `names.held_path`). A write to it before it is sent is a loss; without that name a removal is, too."""
+    """Source of an accepted artifact: the user's file, too large to copy, hard-linked if possible (`names.held_path`).
+
+    If the file is modified before it is replicated, the version is lost. Without the hard link, also if it is deleted.
+    """
 
     place: Place
 
@@ -43,7 +45,7 @@ Source = Inline | PrivateCopy | Referenced
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """What stands in the WAL for one accepted artifact until it is durable elsewhere."""
+    """The WAL entry that protects one accepted artifact until it is replicated."""
 
     record: Record
     source: Source
@@ -67,14 +69,14 @@ class Commit:
 
 @dataclass(frozen=True, slots=True)
 class Release:
-    """The WAL entries of these records are delivered (or superseded): they need not survive."""
+    """Release the WAL entries of these records, which are replicated or superseded."""
 
     records: tuple[Record, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class Send:
-    """Send a message over the session with `peer`; dropped when there is none (a session end tells the core)."""
+    """Send a message over the session with `peer`. Without a session it is dropped, and `SessionDown` says so."""
 
     peer: NodeId
     message: Message
@@ -82,7 +84,7 @@ class Send:
 
 @dataclass(frozen=True, slots=True)
 class Dial:
-    """Try to open a session. Success shows as `SessionUp`, failure as `DialFailed`."""
+    """Try to open a session. Answered by `SessionUp` or `DialFailed`."""
 
     peer: NodeId
     address: str
@@ -90,7 +92,7 @@ class Dial:
 
 @dataclass(frozen=True, slots=True)
 class Hangup:
-    """Close the session with `peer` after what was sent; the sentence goes to the log."""
+    """Close the session with `peer` after the queued messages, and log `why`."""
 
     peer: NodeId
     why: str
@@ -98,7 +100,7 @@ class Hangup:
 
 @dataclass(frozen=True, slots=True)
 class Admit:
-    """Answers `Challenged`: let this life of `peer` in, or, with a sentence, turn it away."""
+    """Answers `Challenged`: admit this instance of `peer`, or reject it with `refusal`."""
 
     peer: NodeId
     instance: int
@@ -107,12 +109,14 @@ class Admit:
 
 @dataclass(frozen=True, slots=True)
 class StreamRows:
-    """Send committed rows of the manifest to `peer` as `RowsMessage` pages, with back-pressure: every one, or those
-    with these fingerprints that are there (at most `wire.FINGERPRINTS_MAX`)."""
+    """Send committed rows to `peer` as `RowsMessage` pages, with back-pressure.
+
+    `only` selects rows by fingerprint (at most `FINGERPRINTS_MAX`); None sends all.
+    """
 
     peer: NodeId
     only: tuple[int, ...] | None = None
-    backlog: bool = False  # said in each page
+    backlog: bool = False  # copied into each page
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,7 +128,7 @@ class StreamPrints:
 
 @dataclass(frozen=True, slots=True)
 class ComparePrints:
-    """Compare a page with what the manifest has there: send the peer what it lacks, and ask it for what we lack."""
+    """Compare a page of fingerprints with the manifest: send the rows that the peer lacks and request the others."""
 
     peer: NodeId
     prints: Prints
@@ -132,7 +136,7 @@ class ComparePrints:
 
 @dataclass(frozen=True, slots=True)
 class ServeTable:
-    """Send `peer` the `TablePage` that it wants; before the first one, all members."""
+    """Send `peer` the requested `TablePage`, preceded by all members if it is the first page."""
 
     peer: NodeId
     wanted: TableWanted
@@ -140,14 +144,14 @@ class ServeTable:
 
 @dataclass(frozen=True, slots=True)
 class TakeRows:
-    """Commit those rows whose names, or keys, the manifest does not know. Answered by `RowsTaken`, in order."""
+    """Commit the rows whose names or keys are new to the manifest. Answered by `RowsTaken`, in order."""
 
     rows: TableRows
 
 
 @dataclass(frozen=True, slots=True)
 class Upload:
-    """Send the bytes of these parcels to `peer` in one stream. Answered by `Uploaded`."""
+    """Send the data of these offer items to `peer` in one stream. Answered by `Uploaded`."""
 
     transfer: int
     peer: NodeId
@@ -157,7 +161,7 @@ class Upload:
 
 @dataclass(frozen=True, slots=True)
 class Abandon:
-    """End an upload of ours before its time: others are worth the uplink more. Answered by its `Uploaded`."""
+    """Abort an upload to free the uplink for others. Answered by its `Uploaded`."""
 
     transfer: int
     why: str
@@ -165,20 +169,20 @@ class Abandon:
 
 @dataclass(frozen=True, slots=True)
 class Fetch:
-    """Get one artifact from any of `sources`, by ranges, into staging. Answered by `Arrived` under our own name."""
+    """Download one artifact from any of `sources` into staging. Answered by `Arrived`, with our own node as `peer`."""
 
     transfer: int
     record: Record
     sources: tuple[NodeId, ...]
     priority: Priority = "normal"
-    direct: bool = False  # not through a relay: this is for one
+    direct: bool = False  # do not use a relay: this node is the relay
 
 
 @dataclass(frozen=True, slots=True)
 class Pull:
-    """Get one run of chunks of an artifact from one node that holds it, or has so much of it, into staging.
+    """Download one range of chunks from `source` into staging. Answered by exactly one `Pulled` with this `number`.
 
-    `transfer` is our own, for which room is reserved; `number` is the pull's, answered by `Pulled`, once.
+    `transfer` is our own transfer, for which space is reserved.
     """
 
     number: int
@@ -190,17 +194,17 @@ class Pull:
 
 @dataclass(frozen=True, slots=True)
 class CutPull:
-    """This pull is of no use any more: end it. Its answer, if it still comes, is for nobody."""
+    """Cancel a pull. A late `Pulled` for it is ignored."""
 
     number: int
 
 
 @dataclass(frozen=True, slots=True)
 class Reserve:
-    """Reserve disk room for what is about to arrive from `peer`, before its first byte. Answered by `Reserved`.
+    """Reserve disk space for a transfer before its first byte arrives. Answered by `Reserved`.
 
-    Incoming transfers are known by (peer, the sender's number); our own fetches stand under our own name. Chunks that
-    earlier tries left in staging are reported, so that only what is missing is asked for.
+    A transfer is identified by the peer and the sender's number; our own fetches use our own node as `peer`. The answer
+    accounts for chunks that earlier attempts left in staging, so that only the missing ones are requested.
     """
 
     peer: NodeId
@@ -210,7 +214,7 @@ class Reserve:
 
 @dataclass(frozen=True, slots=True)
 class Unreserve:
-    """Give back what a transfer reserved: it ended, or will not come. Verified chunks stay in staging."""
+    """Release the space that a finished or cancelled transfer reserved. Verified chunks stay in staging."""
 
     peer: NodeId
     transfer: int
@@ -218,10 +222,10 @@ class Unreserve:
 
 @dataclass(frozen=True, slots=True)
 class Publication:
-    """One record to publish from staging (or from a place we have). `path` None: as a private version.
+    """One record to publish from staging or from a local copy. If `path` is None, it is stored as a private file.
 
-    What lies at `path` makes room if it has the digest `over`. Any other file there is a user's own and stays as it is:
-    then the bytes go to `beside`, or, where that is None, become a private version.
+    An existing file at `path` is moved aside if its digest is `over`. Any other file there belongs to a user and is not
+    touched: the data is then stored at `beside`, or as a private file if `beside` is None.
     """
 
     record: Record
@@ -232,7 +236,7 @@ class Publication:
 
 @dataclass(frozen=True, slots=True)
 class Publish:
-    """Verify, fsync, rename, fsync the folder. Answered by `Published`, for all of them at once."""
+    """Verify, fsync and rename each item, and fsync its directory. Answered by one `Published` for all items."""
 
     op: int
     items: tuple[Publication, ...]
@@ -240,13 +244,12 @@ class Publish:
 
 @dataclass(frozen=True, slots=True)
 class Unlink:
-    """Remove these files of ours, each only if its stat is still that of the place (a changed file is the user's).
+    """Delete these files, each only if its stat still matches its place: a modified file belongs to the user.
 
-    `trash` names the deleted, expired or superseded versions whose bytes these places hold: the driver keeps those
-    bytes in the trash. It is empty for surplus replicas and spare private copies. `replicas` lists the bytes that
-    this node held for others and no longer holds, which stop counting against `max_bytes`. Only `copies.deletion` emits
-    this effect. With `why`, the manifest still lists the places, and the driver answers `Withdrawn` with that reason
-    for each file that is gone, private or not.
+    `trash` names the deleted, expired or superseded versions in these files, which the driver moves to the trash. It is
+    empty for surplus replicas and spare private copies. `replicas` lists the digests that this node no longer holds for
+    others, which stop counting against `max_bytes`. With `why`, the manifest still lists the places, and the driver
+    answers `Withdrawn` with that reason for each deleted file. Only `replication.deletion` emits this effect.
     """
 
     places: tuple[Place, ...]
@@ -257,14 +260,16 @@ class Unlink:
 
 @dataclass(frozen=True, slots=True)
 class ReadAgain:
-    """Hash our files of this digest: a receiver got wrong bytes. What is damaged is set aside, and then `Withdrawn`."""
+    """Rehash our files with this digest after a receiver got wrong bytes. Quarantine damaged ones; post `Withdrawn`."""
 
     digest: Digest
 
 
 @dataclass(frozen=True, slots=True)
 class CheckHeld:
-    """Look whether the files of `stays` are as their places say. Answered by `HeldChecked`, with what was `asked`."""
+    """Check that the files of the digests in `stays` are unchanged. Answered by `HeldChecked`, which repeats
+    `asked`.
+    """
 
     peer: NodeId
     asked: tuple[Digest, ...]
@@ -274,14 +279,14 @@ class CheckHeld:
 
 @dataclass(frozen=True, slots=True)
 class Mark:
-    """Write our mark into the store, for mates to find."""
+    """Write our marker file into the store, for shared-root peers to find."""
 
     nonce: bytes
 
 
 @dataclass(frozen=True, slots=True)
 class LookForMark:
-    """Look for the mark of `peer` in our store. Answered by `MarkSeen`."""
+    """Check whether the marker file of `peer` is in our store. Answered by `MarkSeen`."""
 
     peer: NodeId
     nonce: bytes
@@ -289,12 +294,12 @@ class LookForMark:
 
 @dataclass(frozen=True, slots=True)
 class ClaimFiles:
-    """Others use this store as well: claim files before they are accepted, from now on."""
+    """From now on, write a claim file before ingesting a file, because other nodes share this root."""
 
 
 @dataclass(frozen=True, slots=True)
 class Index:
-    """A mate has published these bytes at this path of our store: find them there. Answered by `Indexed`."""
+    """Locate a file that a shared-root peer has published at this path. Answered by `Indexed`."""
 
     record: Record
     path: str
@@ -302,7 +307,7 @@ class Index:
 
 @dataclass(frozen=True, slots=True)
 class SetTimer:
-    """Return `Timer(token)` at `at_ms`. A token set again replaces the earlier one."""
+    """Post `Timer(token)` at `at_ms`. Setting a token again replaces its earlier timer."""
 
     token: str
     at_ms: int
@@ -310,7 +315,7 @@ class SetTimer:
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """The result of a request (a put, a wait, a remove, a get). `error` is one sentence, empty when it went well."""
+    """The result of a request, such as a put, wait, remove or get. `error` is empty on success."""
 
     request: int
     error: Reason = NO_REASON
@@ -324,7 +329,7 @@ class Answer:
 class Scan:
     """Read a page of records with their holdings, in key order after `after`. Answered by `Scanned`.
 
-    What is `unhurried` leaves half of the time to others.
+    An `unhurried` scan pauses for half of the time.
     """
 
     op: int
@@ -335,7 +340,7 @@ class Scan:
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """Something a person may want to know. `level` is debug, info, warning or error; `event` is a stable word."""
+    """A log event. `level` is debug, info, warning or error; `event` is a stable name."""
 
     level: str
     event: str
@@ -344,8 +349,10 @@ class Report:
 
 @dataclass(frozen=True, slots=True)
 class Exit:
-    """The final flush is over. `unsafe` lists what was accepted here and is not durable; `farewell` is the report, and
-    None when nothing was at risk."""
+    """Stop the agent after the final flush.
+
+    `unsafe` lists the artifacts accepted here that are not durable. `farewell` is None if nothing was at risk.
+    """
 
     unsafe: tuple[Record, ...]
     farewell: Farewell | None = None

@@ -1,4 +1,4 @@
-"""What happens to the core. Drivers turn sockets, disks, clocks and users into these values."""
+"""The core's input. The driver turns network, disk, timer and user activity into these events."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class BackupLost:
 
 @dataclass(frozen=True, slots=True)
 class Boot:
-    """The first event: what survived in the WAL, and the highest stamp this node is known to have used.
+    """The first event, with the unreleased WAL entries and the highest timestamp that this node is known to have used.
 
     `backups` lists the pending versions that an earlier run verified in a bucket.
     """
@@ -40,15 +40,15 @@ class Boot:
 
 @dataclass(frozen=True, slots=True)
 class Put:
-    """A new artifact whose bytes are already safe in `source`; the core decides whether it is a new version.
+    """A new artifact whose data is already safe in `source`. The core decides whether it is a new version.
 
-    `place` is the user's own file when it lies in the watched folder (None for bytes from the CLI; without a digest for
-    a link to the file that has them). `known` is False
-    when the file was found by a scan that has no knowledge of what it replaces: it then never outranks anything.
-    `live` says that it was written while we watched, or came by the CLI; a scan may also find what we published and
-    did not live to record. `apart` names earlier versions that this one does not continue, as a database that was
-    begun anew, each with the label under which it stays: `NAME~<label>`. `request` 0: nobody waits for an answer.
-    `watched`: the watcher does, and no user.
+    - `request` is 0 if nobody waits for an answer. `watched` means that the watcher waits, and no user.
+    - `place` is the user's file in the root, or None for data from the CLI. For a symlink it has no digest.
+    - `known` is False if a scan found the file without knowing its history. It then outranks no version.
+    - `live` means that the write was observed or came from the CLI. A scan may instead find a file that we published
+      just before a crash.
+    - `apart` lists earlier versions that this one does not continue, such as those of a recreated database, each with
+      the label under which it is kept: `NAME~<label>`.
     """
 
     request: int
@@ -71,8 +71,10 @@ class Put:
 
 @dataclass(frozen=True, slots=True)
 class Adopt:
-    """An artifact from a disk that outlived its machine, or from a copy outside the fleet: if it is missing, deliver it
-    under the stamp and the origin that it has. Its bytes are safe in `source`, and are those of the record."""
+    """Replicate an artifact from an offline data directory or a backup, if the fleet lacks it.
+
+    The record keeps its timestamp and origin. Its data is safe in `source` and matches its digest.
+    """
 
     request: int
     record: Record
@@ -81,8 +83,7 @@ class Adopt:
 
 @dataclass(frozen=True, slots=True)
 class Remove:
-    """A user asks for an explicit delete of a name; with `before_ms`, only if its newest version is older; with
-    `version`, only of the version with these bytes."""
+    """Delete a name: with `before_ms`, only if its newest version is older; with `version`, only that digest."""
 
     request: int
     name: str
@@ -92,8 +93,10 @@ class Remove:
 
 @dataclass(frozen=True, slots=True)
 class Follow:
-    """A user wants the newest version of a name under its path here, and from now on each newer one. Their own file
-    there, if any, was accepted before; the bytes of the version are held here, or stand in staging."""
+    """Publish the newest version of a name at its path in this root, and each newer version from now on.
+
+    Any user's file at that path has been ingested already. The version's data is held here or is in staging.
+    """
 
     request: int
     name: str
@@ -101,7 +104,7 @@ class Follow:
 
 @dataclass(frozen=True, slots=True)
 class Declare:
-    """Publish a record without bytes under our own kind `spore` (for example a revocation)."""
+    """Create a control record: a record without data under the reserved kind `spore`, such as a revocation."""
 
     request: int
     name: str
@@ -121,8 +124,7 @@ class Await:
 
 @dataclass(frozen=True, slots=True)
 class Want:
-    """A user asks for bytes that may not be here: fetch them into staging without becoming a holder. `direct`: not
-    through a relay, for we are one."""
+    """Fetch an artifact into staging for a user, without becoming a holder. `direct`: we are a relay, so use none."""
 
     request: int
     record: Record
@@ -131,8 +133,10 @@ class Want:
 
 @dataclass(frozen=True, slots=True)
 class Sync:
-    """A user wants these moved now: what we owe and lack of them, or, with `to`, a copy of each to that node. How far
-    it is stands in `NodeCore.sync_requests`; a `Cancel` ends it."""
+    """Start the pending uploads and downloads of these records now or, with `to`, copy each to that node.
+
+    `NodeCore.sync_requests` has the progress. A `Cancel` ends the request.
+    """
 
     request: int
     records: tuple[Record, ...]
@@ -141,17 +145,14 @@ class Sync:
 
 @dataclass(frozen=True, slots=True)
 class Cancel:
-    """Whoever made this request has gone away."""
+    """The client that made this request has gone away."""
 
     request: int
 
 
 @dataclass(frozen=True, slots=True)
 class Durable:
-    """Every durable effect up to and including this sequence number is on the disk.
-
-    `refused` says: but for some rows that the manifest could not take and has set aside.
-    """
+    """Every durable effect up to and including `upto` is on disk, except for rejected rows if `refused` is set."""
 
     upto: int
     refused: bool = False
@@ -159,7 +160,7 @@ class Durable:
 
 @dataclass(frozen=True, slots=True)
 class DurableFailed:
-    """The durable effects `first` … `upto` are not on the disk; the sentence says why."""
+    """The durable effects from `first` to `upto` could not be written."""
 
     first: int
     upto: int
@@ -168,8 +169,10 @@ class DurableFailed:
 
 @dataclass(frozen=True, slots=True)
 class RowsTaken:
-    """Answers the oldest `TakeRows`: the `new` rows are on the disk, the `known` ones differ from what was there and
-    are left. With an `error` it answers all of them: none was taken."""
+    """Answers the oldest `TakeRows`: the `new` rows are committed; the `known` ones conflict and were skipped.
+
+    With an `error` it answers every outstanding `TakeRows`, and none was committed.
+    """
 
     new: TableRows
     known: TableRows
@@ -178,7 +181,7 @@ class RowsTaken:
 
 @dataclass(frozen=True, slots=True)
 class SessionUp:
-    """A session with an authenticated peer stands; its `Hello` has been read and its node name matches."""
+    """A session with an authenticated peer is open. Its `Hello` has been read and its node name matches."""
 
     peer: NodeId
     hello: Hello
@@ -192,7 +195,7 @@ class SessionDown:
 
 @dataclass(frozen=True, slots=True)
 class Challenged:
-    """A hello of another life of a peer was read while a session with that peer stands. Answered by `Admit`."""
+    """Another instance of a connected peer has sent a hello. Answered by `Admit`."""
 
     peer: NodeId
     incarnation: int
@@ -215,18 +218,17 @@ class Received:
 
 @dataclass(frozen=True, slots=True)
 class Reserved:
-    """Answers `Reserve`: per parcel, the stripes still missing (empty: all), or why there is no room."""
+    """Answers `Reserve`, with the missing chunk ranges of each item (empty: all), or why it does not fit."""
 
     peer: NodeId
     transfer: int
     missing: tuple[tuple[ChunkRange, ...], ...]
-    refused: tuple[str, ...]  # aligned with the parcels; "" means accepted
+    refused: tuple[str, ...]  # one per item; "" means accepted
 
 
 @dataclass(frozen=True, slots=True)
 class Uploaded:
-    """Answers `Upload`: the stream ended. Only the receiver's receipts tell what is safe. `unreachable`: it was never
-    begun, for the receiver cannot be dialled."""
+    """Answers `Upload`. Only receipts prove what was stored. `unreachable`: the receiver could not be dialled."""
 
     transfer: int
     error: str
@@ -235,9 +237,9 @@ class Uploaded:
 
 @dataclass(frozen=True, slots=True)
 class Arrived:
-    """Bytes of a transfer stand verified in staging (or did not come: the sentence says why).
+    """A transfer has ended: `complete` is verified in staging, and `failed` lists the rest with reasons.
 
-    `peer` is the sender of an upload, or our own node for a fetch of ours.
+    `peer` is the sender of an upload, or our own node for a fetch.
     """
 
     peer: NodeId
@@ -248,10 +250,10 @@ class Arrived:
 
 @dataclass(frozen=True, slots=True)
 class Pulled:
-    """Answers `Pull`: the run stands verified in staging, or the sentence says why not.
+    """Answers `Pull`: the range is verified in staging, unless there is an `error`.
 
-    `missing`: what of the artifact is missing by now, told when its chunk list has just come; else None. `lied`: the
-    source sent wrong bytes. `unreached`: it was never asked, for no connection was had.
+    `missing` lists the artifact's missing ranges if its chunk list has just arrived. `lied` means that the source sent
+    wrong bytes, and `unreached` that no connection could be made.
     """
 
     number: int
@@ -263,22 +265,22 @@ class Pulled:
 
 @dataclass(frozen=True, slots=True)
 class Published:
-    """Answers `Publish`. `moved` are files that made room: the older version now lies at the new place."""
+    """Answers `Publish`. `moved` lists the older versions that were moved aside to free a path."""
 
     op: int
     done: tuple[tuple[Record, Place], ...]
     failed: tuple[tuple[Record, str], ...] = ()
-    moved: tuple[tuple[str, Place], ...] = ()  # (path it had, place it has now)
+    moved: tuple[tuple[str, Place], ...] = ()  # (old path, new place)
 
 
 @dataclass(frozen=True, slots=True)
 class Withdrawn:
-    """A file of ours is gone, changed or damaged: its place no longer holds its digest.
+    """One of our files is missing, modified or damaged, so its place no longer holds its digest.
 
-    `removed` says that somebody removed it while we watched: for a kind with `delete: propagate` that is a delete.
-    `damaged` says that nobody but the disk changed it, so that it is to be fetched again, whoever's it was.
-    `aside` is where the bytes lie now: a member of our NFS group moved them there to make room, or, at the same path,
-    another file has proved to have them.
+    - `removed`: the watcher saw it being deleted. For a kind with `delete: propagate`, that deletes the name.
+    - `damaged`: the disk corrupted it, so it is fetched again, even if a user wrote it.
+    - `aside`: where the data is now. A shared-root peer moved it there or, at the same path, a new file has the same
+      data.
     """
 
     place: Place
@@ -290,7 +292,7 @@ class Withdrawn:
 
 @dataclass(frozen=True, slots=True)
 class HeldChecked:
-    """Answers `CheckHeld`: of what `peer` asked about, these files are as they were."""
+    """Answers `CheckHeld`: `held` lists the digests whose files are unchanged."""
 
     peer: NodeId
     asked: tuple[Digest, ...]
@@ -300,7 +302,7 @@ class HeldChecked:
 
 @dataclass(frozen=True, slots=True)
 class MarkSeen:
-    """Answers `LookForMark`: whether the mark is there."""
+    """Answers `LookForMark`."""
 
     peer: NodeId
     nonce: bytes
@@ -309,7 +311,7 @@ class MarkSeen:
 
 @dataclass(frozen=True, slots=True)
 class Indexed:
-    """Answers `Index`: where the mate's file is; None when it did not show, or is not as the mate left it."""
+    """Answers `Index`. `place` is None if the peer's file is not visible or has changed."""
 
     record: Record
     place: Place | None
@@ -317,20 +319,20 @@ class Indexed:
 
 @dataclass(frozen=True, slots=True)
 class RootKnown:
-    """Every file that lay in the root when this life began is known by now: it has its place, or was put.
+    """Every file that was in the root at startup has been matched to a place or put. Posted once per run.
 
-    Posted once a life, by whoever scans. Until then a file may show a version that the last life published and did not
-    live to commit.
+    Until then, a file may contain a version that the previous run published but did not commit.
     """
 
 
 @dataclass(frozen=True, slots=True)
 class DiskChanged:
-    """The disk's room, told when a bit flips and every so often.
+    """The state of the disk, posted periodically and whenever a flag changes.
 
-    `accepting`: the caps allow bytes for others. `local`: there is room to accept our own. `excess_bytes`: what must go
-    to end an emergency; 0 when there is none. `trouble`: the store is missing, hangs or returns errors.
-    `sole_links`: in an emergency, the paths of the held files that have no other hard link.
+    - `accepting`: the limits allow replicas. `local`: there is space for our own artifacts.
+    - `excess_bytes`: how much must be freed to end an emergency, else 0.
+    - `trouble`: the store is missing, hangs or returns errors.
+    - `sole_links`: in an emergency, the paths of our hard links to files that have no other link.
     """
 
     accepting: bool
@@ -354,7 +356,7 @@ class Timer:
 
 @dataclass(frozen=True, slots=True)
 class Scanned:
-    """Answers `Scan`: records with their holdings; `last` when there are no more."""
+    """Answers `Scan` with records and their holdings. `last` marks the final page."""
 
     op: int
     page: tuple[tuple[Record, tuple[Holding, ...]], ...]
@@ -363,7 +365,7 @@ class Scanned:
 
 @dataclass(frozen=True, slots=True)
 class Flush:
-    """Push what is at risk now. With `leave`, accept nothing more, say goodbye and `Exit` by `deadline_ms`."""
+    """Replicate all at-risk artifacts now. With `leave`, also stop accepting, and `Exit` by `deadline_ms`."""
 
     request: int
     deadline_ms: int
@@ -372,9 +374,9 @@ class Flush:
 
 @dataclass(frozen=True, slots=True)
 class Notice:
-    """This node will be gone at `deadline_ms`: push by the plan, hold nothing more for others, go on accepting our own.
+    """A preemption notice: evacuate by `deadline_ms` and accept no more replicas, but keep accepting local puts.
 
-    `deadline_ms` 0 withdraws an earlier notice. The sentence goes to the log, unless it is empty.
+    A `deadline_ms` of 0 cancels an earlier notice. `why` is logged unless it is empty.
     """
 
     deadline_ms: int
@@ -383,9 +385,9 @@ class Notice:
 
 @dataclass(frozen=True, slots=True)
 class Drain:
-    """Make the end of this node harmless: `copies` (0: as policy says) of all it has must lie in other stores.
+    """Replicate everything on this node until other stores have `copies` of it (0: the policy's number).
 
-    Answered once that is so, or with what is in the way at `deadline_ms`. `undo` ends it: the node accepts again.
+    Answered when that is done, or with the obstacle at `deadline_ms`. `undo` ends the drain.
     """
 
     request: int
@@ -396,13 +398,16 @@ class Drain:
 
 @dataclass(frozen=True, slots=True)
 class Audit:
-    """Prove that everything this node stores is confirmed elsewhere (see departure/audit.py). The `Answer` carries the
-    report; a `Cancel` ends the audit.
+    """Prove that everything this node stores is confirmed elsewhere (see shutdown/audit.py).
 
-    `ending`: patterns of nodes that will be destroyed together with this one. `drain`: only the agent stops, so nodes
-    that share its root count. `copies`: for a short stop, so many copies on any nodes are enough.
-    `represented`: contents that stand for users' files here although our store may not hold them, such as the last
-    snapshot of a database. `brief`: nobody asked for this audit, so it does not suspend evictions for minutes.
+    The `Answer` carries the report, and a `Cancel` ends the audit.
+
+    - `ending`: patterns of nodes that will be destroyed together with this one.
+    - `drain`: only the agent stops, so nodes that share its root count.
+    - `copies`: for a short stop, this many copies on any nodes are enough.
+    - `represented`: digests that represent users' files here although our store may not hold them, such as the last
+      snapshot of a database.
+    - `brief`: the audit is automatic, so it does not suspend evictions for minutes.
     """
 
     request: int

@@ -1,8 +1,7 @@
-"""The fleet as its hosts file describes it, and the one home of every policy default.
+"""The parsed hosts file, and every policy default.
 
-`node/config/__init__.py` makes these values from `distributed_hosts.yaml`; placement, the agent and the simulator read
-them. Nothing here reads a file, an environment or a clock: what varies is an argument. Sizes are bytes, rates are
-payload bytes per second, times are seconds; a megabyte in a rate is 1,000,000 bytes, as network links are sold.
+`node.config` builds these values from `distributed_hosts.yaml`. Nothing here reads a file, the environment or a clock.
+Sizes are bytes, rates are payload bytes per second, and times are seconds. A megabyte in a rate is 1,000,000 bytes.
 """
 
 from collections.abc import Mapping
@@ -18,15 +17,15 @@ MIB = 1 << 20
 GIB = 1 << 30
 MEGABYTE = 1_000_000
 
-PORT_DEFAULT = 7946  # the port that gossip tools have used since serf; one port serves everything
+PORT_DEFAULT = 7946  # the usual gossip port since serf; all traffic uses it
 ROLE_DEFAULT = "worker"
-# An ephemeral host dies with two minutes' notice or none: what is pending there is looked at this often.
+# An ephemeral host dies with two minutes' notice or none, so its pending artifacts are checked this often.
 EPHEMERAL_SYNC_INTERVAL_SECONDS = 5.0
-# First folders of a root that are ours: `.spore` holds stores and staging, `peers` what came from other nodes.
+# Reserved top-level directories of a root: `.spore` for private files and staging, `peers` for other nodes' files.
 RESERVED_FOLDERS = (".spore", "peers")
-RESERVED_KIND = "spore"  # our own replicated records (revocations, hosts files) stand under this name
-OUTPUT_KIND = "output"  # of files in the `folder` of a bucket that no other kind takes
-LIVE = "live"  # the schedule of a bucket that gets every version at once
+RESERVED_KIND = "spore"  # the kind of control records, such as revocations and hosts files
+OUTPUT_KIND = "output"  # the kind of files in a bucket's `folder` that match no other kind
+LIVE = "live"  # the schedule of a bucket that receives every version at once
 BANDWIDTH_VARIABLE = "SPORE_SYNC_BANDWIDTH_MBPS"
 
 Namespace = Literal["cluster", "node"]
@@ -35,22 +34,22 @@ Snapshot = Literal["sqlite"]
 Scope = Literal["cluster", "peers"]
 Priority = Literal["low", "normal", "high", "critical"]
 Deletion = Literal["ignore", "propagate"]
-PRIORITIES: tuple[Priority, ...] = ("critical", "high", "normal", "low")  # in the order of service
+PRIORITIES: tuple[Priority, ...] = ("critical", "high", "normal", "low")  # highest first
 
 
 @dataclass(frozen=True, slots=True)
 class Bandwidth:
-    """A stated egress limit; None bytes per second means: stated to be unlimited. From the hosts file or here."""
+    """A configured egress limit. None means explicitly unlimited."""
 
     bytes_per_second: int | None
 
     @classmethod
     def megabytes(cls, megabytes_per_second: float) -> "Bandwidth":
-        """The limit of so many megabytes (not megabits) per second."""
+        """Return a limit given in megabytes (not megabits) per second."""
         return cls(round(megabytes_per_second * MEGABYTE))
 
 
-# What each provider's egress bears without throttling or surprise bills, as earlier fleets were tuned.
+# The egress rate that each provider allows without throttling or unexpected bills, as tuned on earlier fleets.
 PROVIDER_BANDWIDTH: Mapping[str, Bandwidth] = {
     "hetzner": Bandwidth.megabytes(80),
     "lambda": Bandwidth.megabytes(100),
@@ -61,8 +60,7 @@ PROVIDER_BANDWIDTH: Mapping[str, Bandwidth] = {
     "vast": Bandwidth.megabytes(50),
     "vultr": Bandwidth.megabytes(80),
 }
-# How long a stopping agent may push what is at risk: what the provider lets pass between its notice and the end, less
-# what a sync and an exit take.
+# The duration of the final flush: the provider's notice period, less the time to fsync and exit.
 PROVIDER_FLUSH_SECONDS: Mapping[str, float] = {
     "aws": 110.0,  # two minutes between the interruption notice and the end
     "azure": 25.0,  # a Preempt event comes 30 s before, at least
@@ -70,23 +68,23 @@ PROVIDER_FLUSH_SECONDS: Mapping[str, float] = {
     "gke": 12.0,  # pods on spot nodes get 15 s
     "runpod": 4.0,  # SIGTERM, and SIGKILL five seconds later
 }
-WITHOUT_NOTICE = frozenset({"vast"})  # whoever stops paying, or is outbid, is gone between two packets
+WITHOUT_NOTICE = frozenset({"vast"})  # these providers stop an unpaid or outbid instance without warning
 OTHER_FLUSH_SECONDS = 8.0  # within the ten seconds that container runtimes give between SIGTERM and SIGKILL
-# An unknown uplink gets what a household fibre line bears beside its other users.
+# The default for an unknown uplink: a fair share of a residential fibre link.
 OTHER_BANDWIDTH = Bandwidth.megabytes(20)
 
 
 @dataclass(frozen=True, slots=True)
 class ExternalStorage:
-    """A place outside the fleet that may receive backups. From the hosts file; read by what makes backups."""
+    """A backup destination outside the fleet: a bucket, or a directory behind SSH."""
 
-    host: str  # of a bucket: `s3://NAME`
-    path: str  # of a bucket: the prefix, without a slash at either end
+    host: str  # for a bucket: `s3://NAME`
+    path: str  # for a bucket: the prefix, without a slash at either end
     schedule: str
     ssh: "Ssh | None" = None
-    kinds: tuple[str, ...] = ()  # none: all. This and what follows is of buckets alone
-    folder: str = ""  # below the root: only what lies in it, under its path there
-    link: str = ""  # a path that the agent makes lead to that folder
+    kinds: tuple[str, ...] = ()  # empty: all; this field and the following apply only to buckets
+    folder: str = ""  # back up only this directory below the root, with paths relative to it
+    link: str = ""  # a symlink to that directory, which the agent creates
     endpoint: str = ""
     region: str = ""
     profile: str = ""
@@ -94,7 +92,7 @@ class ExternalStorage:
 
     @property
     def url(self) -> str:
-        """Of a bucket, with its prefix; empty for a folder behind SSH."""
+        """The bucket's URL with its prefix; empty for an SSH destination."""
         return f"{self.host}/{self.path}".rstrip("/") if "://" in self.host else ""
 
     @property
@@ -104,74 +102,74 @@ class ExternalStorage:
 
 @dataclass(frozen=True, slots=True)
 class Routing:
-    """How one node syncs: the `sync_routing` section after overrides. Read by agent, core and simulator."""
+    """One node's `sync_routing` section, after overrides."""
 
     auto_sync_interval_seconds: float = 60.0
     gossip_interval_seconds: float = 30.0
     max_concurrent_syncs: int = 4
-    max_relays: int = 4  # as many as syncs: what is carried costs our disk and uplink, and serves others
-    bandwidth_limit: Bandwidth | None = None  # None: nothing stated here, the provider decides
+    max_relays: int = 4  # as many as syncs: relaying for others uses our disk and uplink
+    bandwidth_limit: Bandwidth | None = None  # None: the provider's default
     provider_limits: tuple[tuple[str, Bandwidth], ...] = ()  # egress towards all hosts of a provider together
     peer_limits: tuple[tuple[str, Bandwidth], ...] = ()  # egress towards each host that a pattern matches
-    egress_prices: tuple[tuple[str, float], ...] = ()  # by provider, for a gigabyte; the same for all nodes
+    egress_prices: tuple[tuple[str, float], ...] = ()  # per gigabyte, by provider; the same for all nodes
     max_disk_usage_percent: float = 70.0
     min_free_disk_percent: float = 30.0
     min_free_bytes: int = GIB
-    max_bytes: int | None = None  # held for others; None: the shares of the disk alone decide
-    emergency_disk_percent: float = 90.0  # there a database that grows, or a log, is about to meet a full disk
+    max_bytes: int | None = None  # limits the replicas held for others; None: only the percentages apply
+    emergency_disk_percent: float = 90.0  # above this, a growing database or log is about to fill the disk
     min_copies: int = 2
     dial_seconds_max: float = 10.0  # three lost SYN packets (1 + 2 + 4 s) and a handshake over a slow link
-    settle_seconds: float = 2.0  # twice the coarsest mtime granularity met (1 s)
-    snapshot_seconds_min: float = 5.0  # a floor below any trigger: copying a live database costs its whole size
-    snapshot_host: str | None = None  # None: on a shared root, the host whose process has a database open copies it
-    linger_seconds: float = 5.0  # a trainer told to end with us begins to save its last checkpoint within this
-    flush_seconds: float | None = None  # None: nothing stated here, the provider decides
-    copy_max_bytes: int = 64 * MIB  # a copy this size takes under a second on any disk; above, by reference
-    wal_bytes_max: int = GIB  # 16,384 small artifacts that nobody could be told about yet
-    scrub_days: float = 30.0  # a disk that rots is noticed while other copies are still fresh
+    settle_seconds: float = 2.0  # twice the coarsest known mtime granularity (1 s)
+    snapshot_seconds_min: float = 5.0  # minimum interval between snapshots: each copies the whole database
+    snapshot_host: str | None = None  # None: on a shared root, the host that has a database open snapshots it
+    linger_seconds: float = 5.0  # a trainer that is stopped with us starts its last save within this
+    flush_seconds: float | None = None  # None: the provider's default
+    copy_max_bytes: int = 64 * MIB  # copied in under a second on any disk; larger files are hard-linked
+    wal_bytes_max: int = GIB  # 16,384 unreplicated small artifacts
+    scrub_days: float = 30.0  # finds bit rot while the other copies are still intact
     staging_bytes_max: int = 64 * GIB  # four concurrent transfers of 16 GiB checkpoints
     metrics_port: int | None = None  # on loopback, metrics without TLS; None: only the node's own port
     allowed_external_storage: tuple[ExternalStorage, ...] = ()
-    workspace: str = "workspace"  # in the node's folder unless absolute: mirrors may always read and write there
-    allowed_paths: tuple[tuple[str, bool], ...] = ()  # where else they may read, and whether they may write, too
+    workspace: str = "workspace"  # mirrors may always read and write here; relative to the data directory
+    allowed_paths: tuple[tuple[str, bool], ...] = ()  # other paths that mirrors may read, and whether they may write
 
     @property
     def disk_cap_percent(self) -> float:
-        """The used percent of the disk above which nothing is held for others: the stricter of the two."""
+        """The disk usage in percent above which no replicas are accepted: the stricter of the two limits."""
         return min(self.max_disk_usage_percent, 100.0 - self.min_free_disk_percent)
 
 
 @dataclass(frozen=True, slots=True)
 class Kind:
-    """The policy of one kind of artifact. From the hosts file or `DEFAULT_KINDS`; read by placement and watcher."""
+    """The policy of one kind of artifact, from the hosts file or `DEFAULT_KINDS`."""
 
     name: str
-    paths: tuple[str, ...] = ()  # globs below the root; none: only what `spore put --kind` brings
-    usual: tuple[str, ...] = ()  # further ones, in any letter case, for what no kind's `paths` match; no policy
-    folders: tuple[str, ...] = ()  # globs of folders that are one artifact each, whoever writes them
-    usual_folders: tuple[str, ...] = ()  # where folders are, if a known writer of checkpoints made them; no policy
-    complete: str | None = None  # the file whose presence says that such a folder is complete
+    paths: tuple[str, ...] = ()  # globs below the root; empty: only `spore put --kind` creates such artifacts
+    usual: tuple[str, ...] = ()  # case-insensitive globs for files that match no kind's `paths`; not hashed
+    folders: tuple[str, ...] = ()  # globs of directories that are one artifact each
+    usual_folders: tuple[str, ...] = ()  # the same, only if a known ML framework wrote them; not hashed
+    complete: str | None = None  # the file whose presence marks such a directory as complete
     namespace: Namespace = "cluster"
     strategy: Strategy = "hybrid"
-    roles: tuple[str, ...] = ()  # none: any role
-    versions: int = 3  # the current one, the one that readers still have open, and one to go back to
+    roles: tuple[str, ...] = ()  # empty: any role
+    versions: int = 3  # the current one, one that readers still have open, and one to roll back to
     snapshot: Snapshot | None = None
     scope: Scope = "cluster"
-    min_copies: int | None = None  # None: as `sync_routing` says
-    copy_max_bytes: int | None = None  # None: as `sync_routing` says
-    expire_after_seconds: float | None = None  # None: no version goes for its age
-    delete: Deletion = "ignore"  # what the deletion of a watched file by a user means for the other nodes
-    priority: Priority = "normal"  # before what else it is sent when not everything can be
-    handover: bool = False  # one run goes on from node to node: the newest version replaces those of other writers
-    keep: int | None = None  # of a series: so many of the newest have all their copies (see copies/series.py)
-    usual_keep: int = 0  # the same where no hosts file states the kind; no policy, as `usual`; 0: all of them
-    send_to: tuple[str, ...] = ()  # targets that get each artifact of it
-    rows: str | None = None  # `table.column` by which single rows of its databases are found
+    min_copies: int | None = None  # None: the value in `sync_routing`
+    copy_max_bytes: int | None = None  # None: the value in `sync_routing`
+    expire_after_seconds: float | None = None  # None: versions never expire
+    delete: Deletion = "ignore"  # whether deleting a watched file also deletes it on other nodes
+    priority: Priority = "normal"  # its share of a saturated uplink
+    handover: bool = False  # a run moves between nodes, so the newest version replaces those of other writers
+    keep: int | None = None  # this many of the newest in a series keep all their copies (replication/series.py)
+    usual_keep: int = 0  # the default of `keep` for a built-in kind; not hashed; 0: all
+    send_to: tuple[str, ...] = ()  # targets that receive each artifact of this kind
+    rows: str | None = None  # the `table.column` by which rows of its databases are looked up
     expire_newest: bool = False  # whether expiry also deletes the newest checkpoint of a series
 
     @property
     def newest_kept(self) -> int:
-        """How many of a series have all their copies; 0 where all do."""
+        """How many of the newest in a series keep all their copies; 0 if all do."""
         return self.keep or self.usual_keep
 
     def matches(self, path: str) -> bool:
@@ -179,19 +177,19 @@ class Kind:
         return not is_reserved(path) and any(path_matches(pattern, path) for pattern in self.paths)
 
     def matches_usual(self, path: str) -> bool:
-        """Whether it is of this kind where no kind `matches` it."""
+        """Whether a path matches the fallback globs, which apply if no kind `matches` it."""
         return not is_reserved(path) and any(path_matches(pattern, path.lower()) for pattern in self.usual)
 
 
 def _below(folders: str, endings: str) -> tuple[str, ...]:
-    """Globs of the files anywhere below these folders that end so."""
+    """Return globs for the files with these endings anywhere below these directories."""
     return tuple(f"{folder}/**/*{ending}" for folder in folders.split() for ending in endings.split())
 
 
-# `paths` are those of the first release and stay: they are part of the policy's hash, on which the two halves of a
-# fleet that is being upgraded must agree, and come before what a hosts file states further down.
+# Do not change `paths`: they are part of the config hash, on which old and new releases must agree, and they take
+# precedence over kinds that a hosts file adds.
 DEFAULT_KINDS: tuple[Kind, ...] = (
-    # Every snapshot holds the whole database and all games of the older ones: three bridge a bad one.
+    # Every snapshot contains all games of the older ones. Three versions are enough to survive a bad one.
     Kind(
         "game",
         paths=("games/**/*.db",),
@@ -200,7 +198,7 @@ DEFAULT_KINDS: tuple[Kind, ...] = (
         snapshot="sqlite",
         versions=3,
     ),
-    # Workers load the newest model; the one before it is in use, and one more allows stepping back.
+    # Workers load the newest model; the previous one is still in use, and one more allows a rollback.
     Kind(
         "model",
         paths=("models/*.pth",),
@@ -209,10 +207,10 @@ DEFAULT_KINDS: tuple[Kind, ...] = (
         strategy="broadcast",
         versions=3,
     ),
-    # Training sets are derived from the games and are the largest files: a superseded one is only weight.
+    # Training sets are the largest files and are derived from the games, so a superseded one is not needed.
     Kind("npz", paths=("training/*.npz",), usual=_below("training data", ".npz .npy .parquet"), versions=1),
-    # The last checkpoint may be the one that diverged: a run resumes from one of the two before it. Some are unreadable
-    # without a file whose name begins with a dot.
+    # The last checkpoint may have diverged, so a run may resume from one of the two before it. Some checkpoints are
+    # unreadable without their dotfiles.
     Kind(
         "checkpoint",
         paths=("checkpoints/*",),
@@ -226,52 +224,52 @@ DEFAULT_KINDS: tuple[Kind, ...] = (
 
 @dataclass(frozen=True, slots=True)
 class Ssh:
-    """How SSH reaches a host, for deployment and for agents that cannot reach its own port. From the hosts file."""
+    """SSH settings of a host, for deployment and for agents that cannot reach its port."""
 
-    host: str | None = None  # where SSH reaches it, when that is not the host of its address
+    host: str | None = None  # None: the host part of its address
     user: str | None = None
     port: int = 22
     key: str | None = None  # a private key file on the machine that connects
-    host_key: str | None = None  # the host's public key, pinned: without it, agents do not connect
-    command: str = "spore"  # how the command line is run there
-    dir: str | None = None  # the node's folder there; None: what the command takes by itself
+    host_key: str | None = None  # the host's pinned public key; agents do not connect without it
+    command: str = "spore"  # the spore command on that host
+    dir: str | None = None  # the data directory on that host; None: the command's default
 
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """A named place for finished runs, on a node or behind SSH. From the hosts file; read by what sends them."""
+    """A named destination for finished runs, on a node or behind SSH."""
 
     node: str | None = None
     ssh: Ssh | None = None
     path: str = "~"
-    paths: Mapping[str, str] = field(default_factory=dict)  # first folders of a project that lie elsewhere there
+    paths: Mapping[str, str] = field(default_factory=dict)  # overrides for a project's top-level directories
 
 
 @dataclass(frozen=True, slots=True)
 class Host:
-    """One node: its entry in the hosts file after patterns, or what an unlisted node said when it joined."""
+    """One node: its hosts-file entry with patterns applied, or the details that an unlisted node joined with."""
 
     name: str
-    address: str | None = None  # host:port that others dial; None: it cannot be dialled and dials out itself
+    address: str | None = None  # host:port that others dial; None: it only dials out
     provider: str | None = None
     region: str | None = None
     domain: str | None = None
     role: str = ROLE_DEFAULT
     sync_priority: Priority = "normal"
     ephemeral: bool = False
-    ephemeral_by: str = ""  # what says so: the entry, a pattern, a token, or the machine itself; no part of the meaning
+    ephemeral_by: str = ""  # the source of `ephemeral`: the entry, a pattern, a token or the machine; not hashed
     excluded: bool = False
     receive: Mapping[str, bool] = field(default_factory=dict)  # by kind; a kind not named is received
     issuer: bool = False
-    nfs_group: str | None = None  # the first name of its group; None: shares its root with nobody
-    root: str | None = None  # None: `files` in the node's folder
+    nfs_group: str | None = None  # the first name in its group; None: its root is not shared
+    root: str | None = None  # None: `files` in the data directory
     listen: str | None = None  # host:port to bind; None: every interface, at the port of `address`
     advertise: str | None = None  # host:port that others dial instead of `address`
     bandwidth_limit: Bandwidth | None = None
-    downlink: Bandwidth | None = None  # as its owner states it: for the least time of a broadcast, and no policy
-    egress_price: float | None = None  # for a gigabyte, instead of its provider's
+    downlink: Bandwidth | None = None  # only used to estimate broadcast times; not hashed
+    egress_price: float | None = None  # per gigabyte; overrides its provider's price
     ssh: Ssh | None = None
-    overrides: Mapping[str, Any] = field(default_factory=dict)  # fields of Routing that this host states itself
+    overrides: Mapping[str, Any] = field(default_factory=dict)  # fields of `Routing` that this host overrides
     listed: bool = True
 
     @property
@@ -294,7 +292,7 @@ class Host:
 
 @dataclass(frozen=True, slots=True)
 class Fleet:
-    """The whole hosts file. `hash` covers its meaning, not its wording nor the nodes that `joined` unlisted."""
+    """The whole hosts file. `hash` covers its settings, but not its formatting or the unlisted nodes in `joined`."""
 
     cluster: str
     routing: Routing = field(default_factory=Routing)
@@ -308,15 +306,14 @@ class Fleet:
     min_copies_stated: bool = True  # False: `routing.min_copies` is only the default; no part of the hash
     hash: str = field(init=False, compare=False, default="")
     places: tuple[tuple[str, str], ...] = field(init=False, compare=False, default=())  # (host, domain), for the rings
-    routings: dict[str, Routing] = field(init=False, compare=False, repr=False, default_factory=dict)  # of listed hosts
+    routings: dict[str, Routing] = field(init=False, compare=False, repr=False, default_factory=dict)  # cache, by host
 
     def __post_init__(self) -> None:
-        """Compute once what is asked for all the time."""
         object.__setattr__(self, "hash", policy_hash(asdict(self)))
         object.__setattr__(self, "places", tuple((node, self.domain(node)) for node in sorted(self.hosts)))
 
     def host(self, node: str) -> Host:
-        """The entry of a node: listed, else as it joined, else the least that an unknown name can mean."""
+        """Return a node's entry: from the hosts file, else from when it joined, else the default for unlisted nodes."""
         return self.hosts.get(node) or self.joined.get(node) or self.unlisted(node)
 
     def unlisted(
@@ -326,11 +323,11 @@ class Fleet:
         return _unlisted(node, address, provider, region, self.exclude_from_sync)
 
     def with_joined(self, host: Host) -> "Fleet":
-        """This fleet with an unlisted host made known; the hash stays, for the file did not change."""
+        """Return a copy with an unlisted host added. The hash does not change."""
         return replace(self, joined={**self.joined, host.name: host})
 
     def routing_for(self, node: str) -> Routing:
-        """The routing of one node: its own entry, then `sync_routing`; the bandwidth also by its provider."""
+        """Return a node's routing: `sync_routing` with the host's overrides and bandwidth applied."""
         known = self.routings.get(node)
         if known is None:
             known = self._routing_for(self.host(node))
@@ -346,57 +343,55 @@ class Fleet:
         return routing
 
     def egress_bytes_per_second(self, node: str, env: Mapping[str, str] | None = None) -> int | None:
-        """The egress limit of a node, None for unlimited: environment, host, provider, then `sync_routing`.
+        """Return a node's egress limit, or None for unlimited. Precedence: environment, host, provider, `sync_routing`.
 
-        Raises ValueError with a full sentence when the environment's value is not a rate.
+        Raises ValueError if the environment's value is not a rate.
         """
         stated = (env or {}).get(BANDWIDTH_VARIABLE, "").strip()
         bandwidth = parse_megabytes_per_second(stated) if stated else self._bandwidth(self.host(node))
         return bandwidth.bytes_per_second
 
     def flush_seconds(self, node: str) -> float:
-        """How long this node may push what is at risk before it exits: as stated, else by its provider."""
+        """Return how long a node's final flush may take: as configured, else its provider's default."""
         stated = self.routing_for(node).flush_seconds
         provider = PROVIDER_FLUSH_SECONDS.get(self.host(node).provider or "", OTHER_FLUSH_SECONDS)
         return provider if stated is None else stated
 
     def notice_seconds(self, node: str) -> float:
-        """How long before the end of this node's machine it is told: 0 where the provider says nothing."""
+        """Return a node's preemption notice period; 0 if its provider gives no notice."""
         return 0.0 if self.host(node).provider in WITHOUT_NOTICE else self.flush_seconds(node)
 
     def _bandwidth(self, host: Host) -> Bandwidth:
-        """A provider outside the table has no figure of its own: the fleet-wide one comes before ours."""
+        """Return a host's limit. For an unknown provider, the fleet-wide setting precedes the built-in default."""
         provider = PROVIDER_BANDWIDTH.get(host.provider or "")
         return host.bandwidth_limit or provider or self.routing.bandwidth_limit or OTHER_BANDWIDTH
 
     def domain(self, node: str) -> str:
-        """The failure domain of a node. An NFS group lies within one: what a member states holds for all."""
+        """Return a node's failure domain. A domain set for one member of an NFS group applies to all members."""
         host = self.host(node)
         members = [self.host(name) for name in self.nfs_members(node)]
         stated = [member.domain for member in members if member.domain]
         return stated[0] if stated else (members[0] if members else host).own_domain
 
     def nfs_members(self, node: str) -> tuple[str, ...]:
-        """The nodes that share one root with this one, itself included, sorted; empty when it shares with none."""
+        """Return the sorted nodes of a node's NFS group, including itself; empty if its root is not shared."""
         group = self.host(node).nfs_group
         if group is None:
             return ()
         return tuple(sorted(name for name, host in self.hosts.items() if host.nfs_group == group))
 
     def kind(self, name: str) -> Kind | None:
-        """The kind of this name, or None."""
         for kind in self.kinds:
             if kind.name == name:
                 return kind
         return None
 
     def kind_of(self, artifact_name: str) -> Kind | None:
-        """The kind of an artifact by its name (`<kind>/…`), or None when the file knows no such kind."""
+        """Return the kind of an artifact by its name (`<kind>/…`), or None if the kind is unknown."""
         return self.kind(kind_in(artifact_name))
 
     def kind_of_path(self, *paths: str) -> Kind | None:
-        """The first kind, in the file's order, whose globs match a path relative to the root, or None. Of several paths
-        the first that any kind matches decides."""
+        """Return the first kind, in file order, that matches a path relative to the root. Earlier paths win."""
         for matches in (Kind.matches, Kind.matches_usual):
             for path in paths:
                 found = next((kind for kind in self.kinds if matches(kind, path)), None)
@@ -405,7 +400,7 @@ class Fleet:
         return None
 
     def kind_of_end(self, path: str) -> Kind | None:
-        """The kind of a file anywhere, by the end of its absolute path: `/mnt/run7/models/best.pth` is a model."""
+        """Return the kind that matches the end of an absolute path: `/mnt/run7/models/best.pth` is a model."""
         parts = path.split("/")[1:]
         return self.kind_of_path(*("/".join(parts[start:]) for start in range(len(parts))))
 
@@ -423,7 +418,7 @@ class Fleet:
         return self.min_copies_stated or bool(kind and kind.min_copies) or "min_copies" in self.host(origin).overrides
 
     def copy_max_bytes(self, kind: Kind, node: str) -> int:
-        """Up to this size a node copies a file of this kind to accept it; above, it accepts by reference."""
+        """Return the size up to which a node spools a file of this kind by copying. Larger files are referenced."""
         return self.routing_for(node).copy_max_bytes if kind.copy_max_bytes is None else kind.copy_max_bytes
 
 
@@ -434,20 +429,20 @@ def split_address(address: str) -> tuple[str, int]:
 
 
 def parse_megabytes_per_second(text: str) -> Bandwidth:
-    """A limit written in megabytes per second, or `none`. Raises ValueError with a full sentence."""
+    """Parse a limit in megabytes per second, or `none`. Raises ValueError."""
     if text.strip().lower() == "none":
         return Bandwidth(None)
     try:
         megabytes = float(text)
     except ValueError:
         megabytes = 0.0
-    # 1 kB/s is the least that makes progress; 1 TB/s is above any link, and refuses infinity and overflow.
+    # 1 kB/s is the least that makes progress. 1 TB/s exceeds any link, and excludes infinity and overflow.
     if not 0.001 <= megabytes <= 1_000_000:
         raise ValueError(f"{text!r} is not a rate: write megabytes per second, such as 50, or none.")
     return Bandwidth.megabytes(megabytes)
 
 
-@lru_cache(maxsize=4096)  # spot machines come and go, and each of a million records asks for some of them
+@lru_cache(maxsize=4096)  # called for many of a million records, with few distinct spot machines
 def _unlisted(
     node: str, address: str | None, provider: str | None, region: str | None, exclude_from_sync: tuple[str, ...]
 ) -> Host:
@@ -462,14 +457,14 @@ def matches_any(patterns: tuple[str, ...], node: str) -> bool:
 
 
 def is_reserved(path: str) -> bool:
-    """Whether a path relative to the root lies in a folder that is ours."""
+    """Whether a path relative to the root is in a reserved directory."""
     return path.partition("/")[0] in RESERVED_FOLDERS
 
 
 def path_matches(pattern: str, path: str) -> bool:
-    """Whether a glob matches a whole relative path: `**` is any number of folders, `*` stays within one name.
+    """Whether a glob matches a whole relative path. `**` matches any number of directories, `*` part of one name.
 
-    Each pattern part moves a row of "the parts so far match the first i names", so that no pattern is slow.
+    It uses dynamic programming, so no pattern is slow: `row[i]` says whether the parts so far match the first i names.
     """
     names = path.split("/")
     row = [True] + [False] * len(names)

@@ -1,29 +1,29 @@
-"""What nodes say to each other over a session: the messages, who sends them and what answers.
+"""The messages that nodes exchange over a session.
 
 | message | sent by | answered by |
 |---|---|---|
 | Hello | both sides, first | the other's Hello |
-| RowsMessage | anyone, after a commit; who was asked for rows | nothing (older rows by the newer ones) |
-| CellsMessage | anyone, each gossip interval | nothing when equal, else RowsMessage, Lacking, CellsWanted or Prints |
-| CellsWanted | who could not resolve the first cells | CellsMessage |
-| Lacking | who lacks rows | RowsMessage |
-| Prints | who differs by more than cells resolve, in pages | RowsMessage, Lacking |
-| TableWanted | who lacks very many rows, of a peer that knows tables | TablePage |
-| Offer | a node with bytes for the receiver | Take |
-| Take | the receiver, once it has reserved room | the bytes (a bulk upload), then Receipt |
-| Receipt | the receiver, after the commit of its holdings | nothing; it ends the transfer |
-| UploadRequest | a node that wants bytes uploaded | Offer |
-| Inquiry | who cannot reach a store, by way of a third node | Inquiry with the answer, the same way |
+| RowsMessage | any node, after a commit or on request | nothing, or newer rows |
+| CellsMessage | any node, each gossip interval | nothing if equal, else RowsMessage, Lacking, CellsWanted or Prints |
+| CellsWanted | a node that could not decode the first cells | CellsMessage |
+| Lacking | a node that lacks rows | RowsMessage |
+| Prints | a node whose difference is too large for cells, in pages | RowsMessage, Lacking |
+| TableWanted | a node that lacks very many rows | TablePage |
+| Offer | a node with data for the receiver | Take |
+| Take | the receiver, once it has reserved space | a bulk upload, which Receipt answers |
+| Receipt | the receiver, after committing its holdings | nothing; it ends the transfer |
+| UploadRequest | a node that wants data uploaded to it | Offer |
+| IndirectQuery | a node that cannot reach a store, through a third node | IndirectQuery, by the same route |
 | Confirm | a holder that wants to evict its copies, or runs an audit | Confirmed |
-| Confirmed | another holder, once it has looked at its files | nothing |
-| Farewell | a node that leaves with something at risk, before its goodbye | nothing |
-| Pieces | who fetches a large artifact, to those who fetch it too and to its source | Fetchers, from a holder |
-| Fetchers | a holder, to those who fetch from it | nothing; they tell each other what they have |
-| Unreachable | who cannot dial the receiver of its offer | nothing; the receiver fetches |
+| Confirmed | another holder, after checking its files | nothing |
+| Farewell | a leaving node that had artifacts at risk, before Goodbye | nothing |
+| Pieces | a downloader of a large artifact, to other downloaders and its source | Fetchers, from a holder |
+| Fetchers | a holder, to the nodes that download from it | nothing; they exchange Pieces |
+| Unreachable | a sender that cannot dial the receiver of its offer | nothing; the receiver fetches |
 | RootPeerHello | a node whose store has the receiver's UUID | the receiver's own RootPeerHello |
 | Goodbye | a node that leaves | the session ends |
 
-What they say of who is alive stands in `claims.py`. Encoding and bounds are in `codec.py`.
+Membership messages are in `swim.claims`. Encoding and bounds are in `wire.codec`.
 """
 
 from __future__ import annotations
@@ -56,9 +56,12 @@ BEFORE_HOLDINGS, BEFORE_RECORDS = HoldingKey(b"", "", b""), RecordKey("", 0, "")
 
 @dataclass(frozen=True, slots=True)
 class Hello:
-    """Opens a session. `boot` tells one life of a node from the next; `fold` spares equal nodes a comparison;
-    `incarnation` and `instance` are what the node says of its own life (see claims.py); `folders`, whether it knows
-    folders as artifacts: older releases do not; `tables`, the same of `TableWanted`."""
+    """Opens a session.
+
+    `boot` numbers the node's runs. `fold` is the checksum of its rows, which lets equal nodes skip a comparison.
+    `incarnation` and `instance` are its SWIM identity. `folders` and `tables` say whether it supports directory
+    artifacts and snapshot sync.
+    """
 
     cluster: str
     member: Member
@@ -72,9 +75,9 @@ class Hello:
 
 @dataclass(frozen=True, slots=True)
 class RowsMessage:
-    """Committed rows: told at once to both ring neighbours when new, streamed in pages to a peer that may lack them.
+    """Committed rows: pushed to both ring neighbours when new, or streamed to a peer that may lack them.
 
-    `backlog`: of a stream of all that the receiver lacks; more follows at once.
+    `backlog` marks a page of a long stream, after which more follows at once.
     """
 
     rows: Rows
@@ -83,23 +86,23 @@ class RowsMessage:
 
 @dataclass(frozen=True, slots=True)
 class CellsMessage:
-    """The first cells of the sender's sketch: from them the receiver reads what differs (see anti_entropy.py)."""
+    """The first cells of the sender's sketch, from which the receiver decodes the difference (see anti_entropy.py)."""
 
     cells: Cells
 
 
 @dataclass(frozen=True, slots=True)
 class CellsWanted:
-    """The difference was not resolved: send this many cells, from the first on."""
+    """Requests the first `count` cells, because the difference could not be decoded."""
 
     count: int
 
 
 @dataclass(frozen=True, slots=True)
 class Lacking:
-    """Send me the rows with these fingerprints; none named means every row.
+    """Requests the rows with these fingerprints, or all rows if there are none.
 
-    `backlog`: the answer to one page of many (`Prints`); the rows are to say so as well.
+    `backlog` is set in the answer to a page of `Prints`, and the reply repeats it.
     """
 
     fingerprints: tuple[int, ...]
@@ -108,9 +111,9 @@ class Lacking:
 
 @dataclass(frozen=True, slots=True)
 class Prints:
-    """All fingerprints that the sender has with a prefix from `first` up to, not with, `end`, ascending.
+    """The sender's fingerprints with a prefix in the range [`first`, `end`), ascending.
 
-    The page from `PREFIXES` on is that of the rows without bytes, whose fingerprints have no prefix.
+    The page that starts at `PREFIXES` has the rows without data, whose fingerprints have no prefix.
     """
 
     first: int
@@ -120,7 +123,7 @@ class Prints:
 
 @dataclass(frozen=True, slots=True)
 class TableWanted:
-    """Send me the holdings, or the records, that follow this key and have a stamp from `since` on: one page."""
+    """Requests one page of the holdings or records after this key whose timestamps are at least `since`."""
 
     after: HoldingKey | RecordKey
     since: Hlc
@@ -128,7 +131,7 @@ class TableWanted:
 
 @dataclass(frozen=True, slots=True)
 class TablePage:
-    """The rows that follow a key, ascending, column by column as the manifest has them; none: the table has ended."""
+    """The rows after a key, ascending, as manifest columns. An empty page ends the table."""
 
     after: HoldingKey | RecordKey
     columns: Sequence[Sequence[Any]]
@@ -136,7 +139,7 @@ class TablePage:
 
 @dataclass(frozen=True, slots=True)
 class TableRows:
-    """Rows of such a page, as they go between the core and the manifest: a million are never made into values."""
+    """Rows of a `TablePage` as raw tuples, which avoids building a million objects."""
 
     records: Sequence[TableRow] = ()
     holdings: Sequence[TableRow] = ()
@@ -144,10 +147,10 @@ class TableRows:
 
 @dataclass(frozen=True, slots=True)
 class Offer:
-    """I have these for you: `transfer` is the sender's number; stripes name the part meant for this receiver.
+    """Offers artifacts to the receiver. `transfer` is the sender's number.
 
-    `answers` is the receiver's own transfer number when the offer answers an `UploadRequest` (else 0). `pull`: one
-    large artifact, which the receiver may get piece by piece instead of being sent it (see swarm.py).
+    `answers` is the receiver's transfer number if the offer answers an `UploadRequest`, else 0. With `pull`, the offer
+    has one large artifact, which the receiver may download piece by piece instead (see transfers/swarm.py).
     """
 
     transfer: int
@@ -158,9 +161,9 @@ class Offer:
 
 @dataclass(frozen=True, slots=True)
 class Take:
-    """What the receiver of an offer wants of it, aligned with its parcels.
+    """Answers an offer, with one entry per item.
 
-    `refused[i]`: "" to take, else the reason in a sentence; `missing[i]`: stripes still needed (empty: all).
+    `refused[i]` is "" to accept, else the reason. `missing[i]` lists the chunk ranges still needed (empty: all).
     """
 
     transfer: int
@@ -170,7 +173,7 @@ class Take:
 
 @dataclass(frozen=True, slots=True)
 class Receipt:
-    """These holdings are verified, fsynced, renamed and committed; those digests failed, each with the reason."""
+    """Acknowledges `holdings` as verified, fsynced, renamed and committed. `failed` lists the rest with reasons."""
 
     transfer: int
     holdings: tuple[Holding, ...]
@@ -179,7 +182,7 @@ class Receipt:
 
 @dataclass(frozen=True, slots=True)
 class UploadRequest:
-    """Offer me these: used for small artifacts (many to a stream) and towards nodes that cannot be dialled."""
+    """Requests an offer of these digests. Used for batches of small artifacts, and if the holder cannot be dialled."""
 
     transfer: int
     digests: tuple[Digest, ...]
@@ -187,8 +190,11 @@ class UploadRequest:
 
 @dataclass(frozen=True, slots=True)
 class Confirm:
-    """Check whether you hold these. Sent before the sender evicts its copies, and the receiver then keeps its own for a
-    while; or, with the number of an `audit`, before the nodes in `ending` are destroyed (see departure/audit.py)."""
+    """Asks whether the receiver holds these digests.
+
+    It is sent before an eviction, and the receiver then keeps its copies for a while. With an `audit` number, it is
+    sent before the nodes in `ending` are destroyed (see shutdown/audit.py).
+    """
 
     digests: tuple[Digest, ...]
     audit: int = 0
@@ -197,9 +203,11 @@ class Confirm:
 
 @dataclass(frozen=True, slots=True)
 class Confirmed:
-    """Of what was `asked`, the sender looked at these files just now, and keeps them for two minutes at least. Of those
-    that are `spared` it makes no new copy while there is one: newer ones of their series have taken their place.
-    The answer to an `audit` repeats its number, and promises only that the files were there."""
+    """Answers `Confirm`: the sender has just checked the files in `held`, and keeps them for at least two minutes.
+
+    The digests in `spared` are superseded in their series, so the sender makes no new copy while one exists. The answer
+    to an `audit` repeats its number, and promises only that the files were there.
+    """
 
     asked: tuple[Digest, ...]
     held: tuple[Digest, ...]
@@ -209,7 +217,7 @@ class Confirmed:
 
 @dataclass(frozen=True, slots=True)
 class Saved:
-    """In a farewell: so many artifacts and bytes have the receipt of this node."""
+    """In a `Farewell`: the artifacts and bytes that one node acknowledged."""
 
     node: NodeId
     artifacts: int
@@ -218,7 +226,7 @@ class Saved:
 
 @dataclass(frozen=True, slots=True)
 class Unsafe:
-    """In a farewell: one artifact that is not durable, with the copies it has elsewhere, and why it has no more."""
+    """In a `Farewell`: one artifact that is not durable, with its number of remote copies and the reason."""
 
     key: RecordKey
     digest: Digest
@@ -229,9 +237,10 @@ class Unsafe:
 
 @dataclass(frozen=True, slots=True)
 class Farewell:
-    """The report of a last flush: what was at risk, who has it now, and what is not safe.
+    """The report of a final flush: how much was at risk, which nodes received it, and what is not durable.
 
-    `unsafe` counts what is not durable, `lost` what of it nobody else has; `named` lists them, the latter first.
+    `unsafe` counts the artifacts that are not durable, and `lost` those of them without a remote copy. `named` lists
+    them, the lost ones first.
     """
 
     artifacts: int
@@ -246,7 +255,7 @@ class Farewell:
 
 @dataclass(frozen=True, slots=True)
 class Pieces:
-    """What the sender has of an artifact that it fetches, and what is under way to it: sets of pieces, as bits."""
+    """The pieces of an artifact that a downloader has and has requested, as bit sets."""
 
     digest: Digest
     have: int
@@ -255,7 +264,7 @@ class Pieces:
 
 @dataclass(frozen=True, slots=True)
 class Fetchers:
-    """Others who fetch this artifact now."""
+    """Lists the other nodes that are downloading this artifact."""
 
     digest: Digest
     nodes: tuple[NodeId, ...]
@@ -263,15 +272,14 @@ class Fetchers:
 
 @dataclass(frozen=True, slots=True)
 class Unreachable:
-    """The sender of an offer cannot dial its receiver: what was taken is to be fetched instead."""
+    """The sender of an offer cannot dial the receiver, which should fetch the accepted items instead."""
 
     transfer: int
 
 
 @dataclass(frozen=True, slots=True)
 class IndirectQuery:
-    """Which of these artifacts `asked` holds and knows: a question of `asker`, or the answer, passed on by a node that
-    reaches both."""
+    """Asks which of these records `asked` knows and holds, or answers that. A third node forwards both."""
 
     asker: NodeId
     asked: NodeId
@@ -281,7 +289,7 @@ class IndirectQuery:
 
 @dataclass(frozen=True, slots=True)
 class RootPeerHello:
-    """My store has this UUID, which is yours: look for the mark with this nonce in it (see shared_root.py)."""
+    """Asks a node with the same store UUID to look for the marker file with this nonce (see shared_root.py)."""
 
     store: StoreId
     nonce: bytes
@@ -289,7 +297,7 @@ class RootPeerHello:
 
 @dataclass(frozen=True, slots=True)
 class Goodbye:
-    """The sender leaves now, and says so; it is not suspected."""
+    """The sender is leaving on purpose, so peers do not suspect it."""
 
     why: str
 
@@ -310,10 +318,10 @@ AboutBytes = (
 )
 Message = Hello | Farewell | Goodbye | AboutRows | AboutBytes | claims.Message
 
-HAVE = "have"  # good news: the receiver's store holds the digest already, and its manifest the record that is offered
-BUSY = "busy"  # a refusal that passes soon: the receiver has its hands full
-FETCHING = "fetching"  # no refusal: the receiver gets it piece by piece, and its receipt follows
-WRONG_BYTES = "wrong bytes"  # stands in the reason of a receipt whose receiver got what is not the digest's
+HAVE = "have"  # a success: the receiver already holds the digest and has committed the offered record
+BUSY = "busy"  # a temporary refusal: the receiver has too many transfers
+FETCHING = "fetching"  # an acceptance: the receiver downloads it piece by piece, and a receipt follows
+WRONG_BYTES = "wrong bytes"  # part of a receipt's failure reason if the data did not match its digest
 LEAVING = "leaving"  # the receiver is about to stop
 # Every release refuses an offer that does not fit on its disk with one of these phrases.
 NO_SPACE = re.compile(r"used and its cap is|less than min_free_bytes|holds its limit of")

@@ -1,4 +1,4 @@
-"""A dictionary with several values to a key, where nearly every key has one: a burst leaves ten thousand of them."""
+"""A multimap that is compact when nearly every key has one value, as for the ten thousand artifacts of a burst."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ Value = TypeVar("Value", bound=Hashable)
 
 
 class Multimap(Generic[Key, Value]):
-    """The values of a key in the order in which they came, each once. One alone costs a slot, not a dictionary."""
+    """Maps a key to distinct values in insertion order. A single value needs no inner dictionary."""
 
     def __init__(self) -> None:
         self._one: dict[Key, Value] = {}
@@ -33,7 +33,7 @@ class Multimap(Generic[Key, Value]):
             self._several[key] = {self._one.pop(key): None, value: None}
 
     def discard(self, key: Key, value: Value) -> None:
-        """Take a value from a key; a key without one is gone."""
+        """Remove a value from a key, and the key with its last value."""
         if key in self._several:
             self._several[key].pop(value, None)
             if not self._several[key]:

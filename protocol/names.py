@@ -1,7 +1,7 @@
-"""Names of artifacts and nodes: what is allowed, and which path a name is published under.
+"""Validates the names of artifacts and nodes, and maps names to paths.
 
-`<kind>/<path>` for kinds the cluster shares, `<kind>/<origin>/<path>` for kinds every node writes. Names come from
-users and from the network; everything here refuses before a path is ever built from one.
+A name is `<kind>/<path>` for cluster-wide kinds and `<kind>/<origin>/<path>` for per-node kinds. Names come from users
+and from the network, so each is validated before a path is built from it.
 """
 
 from __future__ import annotations
@@ -13,69 +13,71 @@ from hashlib import blake2b
 
 from protocol.errors import Code, SporeError
 
-NAME_BYTES_MAX = 1024  # below PATH_MAX (4096) with room for the root and our own folders
+NAME_BYTES_MAX = 1024  # below PATH_MAX (4096), with space for the root and our own directories
 PART_BYTES_MAX = 255  # NAME_MAX of the file systems in use
-OWN_NAME_BYTES = 80  # of a name: `peers/<node>/`, which has 70 at most, instead of a kind of one letter
+OWN_NAME_BYTES = 80  # headroom for replacing a one-letter kind by `peers/<node>/`, which has 70 bytes at most
 NODE_PATTERN = re.compile(r"[a-z0-9](?:[a-z0-9._-]{0,61}[a-z0-9])?")
 KIND_PATTERN = re.compile(r"[a-z][a-z0-9_-]{0,31}")
 OWN_FOLDER = ".spore"  # below every root: store UUID, staging, versions
 REMOVED_FOLDER = f"{OWN_FOLDER}/removed"  # replicas that a user deleted from the root, and that the node still holds
-CHECKPOINT_INDEX = ".metadata"  # lies with the shards of PyTorch's torch.distributed.checkpoint: none loads without it
-PEERS_FOLDER = "peers"  # below every root: what other nodes wrote under their own names
-NOT_PARTS = frozenset(("", ".", ".."))  # what a file system would read as something else than a name
-SQLITE_SIDECARS = ("-wal", "-shm", "-journal")  # SQLite plays one of these into the database it lies beside
-RESERVED_KIND = "spore"  # our own records, for example revocations
-INCOMPLETE = "incomplete"  # labels what is kept of a folder that its writer never finished: `NAME~incomplete`
-FOLDER_KIND = "spore-folder"  # stands before the name of a folder, where a release that knows none sees no file of it
-# A usual name: whatever matches, and has no more characters than a part may have bytes, breaks no rule below.
+CHECKPOINT_INDEX = ".metadata"  # the index file of torch.distributed.checkpoint; no shard loads without it
+PEERS_FOLDER = "peers"  # below every root: other nodes' files
+NOT_PARTS = frozenset(("", ".", ".."))  # path components with a special meaning
+SQLITE_SIDECARS = ("-wal", "-shm", "-journal")  # SQLite replays such a file into the database beside it
+RESERVED_KIND = "spore"  # the kind of control records, such as revocations
+INCOMPLETE = "incomplete"  # the label of a directory that its writer never finished: `NAME~incomplete`
+FOLDER_KIND = "spore-folder"  # prefixes the name of a directory artifact, so older releases see an unknown kind
+# A fast path: a name that matches, and has at most `PART_BYTES_MAX` characters, breaks no rule below.
 _PLAIN = re.compile(r"[a-z][a-z0-9_-]{0,31}(?:/[A-Za-z0-9_][A-Za-z0-9_.+=-]*)+")
 
 
 def folder_name(name: str) -> str:
-    """The name of a folder as it stands in its record: `spore-folder/checkpoint/checkpoints/step-1000`."""
+    """Return the record name of a directory artifact: `spore-folder/checkpoint/checkpoints/step-1000`."""
     return f"{FOLDER_KIND}/{name}"
 
 
 def is_folder(name: str) -> bool:
-    """Whether the record of this name is of a folder, and its bytes are an archive of one."""
+    """Whether this is the record name of a directory artifact, whose data is an archive."""
     return name.startswith(f"{FOLDER_KIND}/")
 
 
 def is_folder_path(path: str) -> bool:
-    """Whether a path of our store stands for a whole folder, as one artifact."""
+    """Whether the path of a place denotes a directory artifact."""
     return path.endswith("/")
 
 
 def called(name: str) -> str:
-    """What users call it: `<kind>/<path>`, be it a file or a folder."""
+    """Return the name that users see, `<kind>/<path>`, for a file or a directory."""
     return name.removeprefix(f"{FOLDER_KIND}/")
 
 
 def is_incomplete(name: str) -> bool:
-    """Whether it is that of a folder which its writer never finished."""
+    """Whether this names a directory that its writer never finished."""
     return name.endswith(f"~{INCOMPLETE}")
 
 
-@lru_cache(maxsize=4096)  # asked twenty times of each record on its way
+@lru_cache(maxsize=4096)  # called about twenty times per record
 def kind_in(name: str) -> str:
-    """The kind of whatever has this name."""
+    """Return the kind in a name."""
     return called(name).partition("/")[0]
 
 
 def held_path(digest: bytes, node: str, since_ns: int, folder: bool = False) -> str:
-    """Where second names keep a user's file that is too large to copy, or the files of a folder. No other name there
-    has a plus, and no two are ever equal: what was decided about one concerns no later one."""
+    """Return the path of the hard link, or directory of hard links, that protects data too large to copy.
+
+    Only these paths contain a plus. Each is unique, so a decision about one never affects a later one.
+    """
     beside = f"{digest.hex()}+{node}+{since_ns:x}"
     return f"{OWN_FOLDER}/folders/{beside}/" if folder else f"{OWN_FOLDER}/versions/{beside}"
 
 
 def is_held(path: str) -> bool:
-    """Whether this is such a second name: the file outlives its user's name, and changes when somebody writes to it."""
+    """Whether this is a `held_path`. Such a file survives deletion by the user, but not modification."""
     return path.startswith((f"{OWN_FOLDER}/versions/", f"{OWN_FOLDER}/folders/")) and "+" in path
 
 
 def held_facts(path: str) -> tuple[bytes, str, int]:
-    """Of such a path: the digest, the node, and since when, in nanoseconds since 1970."""
+    """Return the digest, the node and the creation time (nanoseconds since 1970) in a `held_path`."""
     digest, node, since = path.rstrip("/").rpartition("/")[2].split("+")
     return bytes.fromhex(digest), node, int(since, 16)
 
@@ -96,12 +98,12 @@ def is_rescued(path: str) -> bool:
 
 
 class InvalidNameError(SporeError, ValueError):
-    """A name that cannot be used; the message says why and what to do."""
+    """A name is invalid. The message says why and what to do."""
 
     code = Code.INVALID_NAME
 
 
-@lru_cache(maxsize=1024)  # each of thousands of rows names one of a few nodes
+@lru_cache(maxsize=1024)  # thousands of rows name only a few nodes
 def check_node(node: str) -> str:
     if not NODE_PATTERN.fullmatch(node):
         raise InvalidNameError(
@@ -111,9 +113,9 @@ def check_node(node: str) -> str:
     return node
 
 
-@lru_cache(maxsize=4096)  # as names (see below): each on its way to its place
+@lru_cache(maxsize=4096)  # each path is checked several times before it is published
 def check_path(path: str) -> str:
-    """A relative path that stays below its root on every node; returns it unchanged."""
+    """Return a relative path if it stays below the root on every node, else raise `InvalidNameError`."""
     problem = _path_problem(path)
     if problem:
         raise InvalidNameError(f"name {path[:80]!r} is not usable: {problem}")
@@ -129,7 +131,7 @@ def _path_problem(path: str) -> str:
         return f"it must have 1 to {NAME_BYTES_MAX} bytes and has {len(encoded)}"
     if path[0] == "/":
         return "it is absolute; give a path below the root"
-    # Nearly every name is printable, which one call tells: this runs for each of thousands of puts a second.
+    # One call shows that nearly every name is printable. This runs thousands of times per second.
     if not path.isprintable() and any(unicodedata.category(character) == "Cc" for character in path):
         return "it contains a control character; rename the file"
     parts = path.split("/")
@@ -145,7 +147,7 @@ def _path_problem(path: str) -> str:
 
 @lru_cache(maxsize=4096)  # a name is checked as a row, in an offer and before it is published, all within a second
 def check_name(name: str) -> str:
-    """A whole name, with its kind in front; returns it unchanged."""
+    """Return a name, including its kind, if it is valid, else raise `InvalidNameError`."""
     if len(name) <= PART_BYTES_MAX and _PLAIN.fullmatch(name):
         return name
     check_path(name)
@@ -165,9 +167,9 @@ def name_of(kind: str, path: str, origin: str, per_node: bool) -> str:
 
 
 def name_apart(name: str, label: str) -> str:
-    """`NAME~<label>`: the name that a version gets of its own when `NAME` goes on without it.
+    """Return `NAME~<label>`, the name of a conflict copy.
 
-    What would be too long is cut, and told apart by a hash; so every name that can be accepted has such a one.
+    A result that would be too long is truncated and made unique by a hash, so every valid name has one.
     """
     suffix = f"~{label}" + "~" * label.lower().endswith(SQLITE_SIDECARS)
     folder, slash, last = name.rpartition("/")
@@ -176,7 +178,7 @@ def name_apart(name: str, label: str) -> str:
     if len(last.encode()) > part_max or len(folder.encode()) > folder_max:
         mark = blake2b(name.encode(), digest_size=8).hexdigest()
         if len(folder.encode()) > folder_max:
-            folder = f"{_cut(folder, folder_max)}-"  # a part that was cut may read `..`
+            folder = f"{_cut(folder, folder_max)}-"  # a truncated part may read `..`
         last = f"{_cut(last, part_max - len(mark) - 1)}-{mark}"
     return f"{folder}{slash}{last}{suffix}"
 
@@ -186,24 +188,21 @@ def _cut(text: str, bytes_max: int) -> str:
 
 
 def beside_path(name: str) -> str | None:
-    """Where the newest version of a name lies below our root while a user's own file has its path; None where the name
-    is too long for that."""
+    """Return the fallback path below `peers/`, used while a user's file occupies a name's path. None if too long."""
     path = f"{PEERS_FOLDER}/{called(name)}"
     return None if _path_problem(path) else path + "/" * is_folder(name)
 
 
 def is_hidden(path: str) -> bool:
-    """Whether a part of a path begins with a dot: what programs read without being told, and no folder shows."""
+    """Whether a path has a component that begins with a dot. Programs may read such files without being asked."""
     return "/." in f"/{path}".removesuffix(f"/{CHECKPOINT_INDEX}")
 
 
 def publication_path(name: str, origin: str, own_node: str, per_node: bool) -> str:
-    """Where a record's bytes are published below our root.
+    """Return the path below our root at which a record is published. A directory's path ends in "/".
 
-    Another node's file of a per-node kind goes to `peers/<origin>/<path>`, so that it can neither meet ours nor
-    be taken for a file of ours by the watcher. The path of a folder ends in "/". Raises InvalidNameError where
-    `publishable`
-    says no.
+    Another node's file of a per-node kind goes to `peers/<origin>/<path>`, so that it neither collides with ours nor is
+    ingested as ours. Raises `InvalidNameError` if the name is not `publishable`.
     """
     check_publishable(name, origin, per_node)
     path = called(name).partition("/")[2]
@@ -215,12 +214,12 @@ def publication_path(name: str, origin: str, own_node: str, per_node: bool) -> s
 
 
 def publishable(name: str, origin: str, per_node: bool) -> bool:
-    """Whether a (checked) name can be published by every node: if not, a record from the network is not taken."""
+    """Whether every node can publish a valid name. If not, a received record with that name is rejected."""
     return not _publication_problem(name, origin, per_node)
 
 
 def check_publishable(name: str, origin: str, per_node: bool) -> None:
-    """Raises InvalidNameError for a (checked) name that some node could not publish below its root."""
+    """Raise `InvalidNameError` unless every node can publish this valid name below its root."""
     problem = _publication_problem(name, origin, per_node)
     if problem:
         raise InvalidNameError(f"name {name[:80]!r} is not usable: {problem}")
@@ -228,8 +227,11 @@ def check_publishable(name: str, origin: str, per_node: bool) -> None:
 
 @lru_cache(maxsize=4096)
 def _publication_problem(name: str, origin: str, per_node: bool) -> str:
-    """Per-node names carry their origin and leave room for `peers/<origin>/`; no path lies in a folder of ours, and
-    none is a sidecar: a crafted `live.db-wal` beside a user's database would be replayed into it."""
+    """Return why a name cannot be published, or "".
+
+    A per-node name must contain its origin and leave space for `peers/<origin>/`. No path may be in a reserved
+    directory or be an SQLite sidecar: a crafted `live.db-wal` would be replayed into a user's database.
+    """
     path = called(name).partition("/")[2]
     if per_node:
         writer, _, path = path.partition("/")
@@ -239,7 +241,7 @@ def _publication_problem(name: str, origin: str, per_node: bool) -> str:
             return f"below {PEERS_FOLDER}/{origin}/ it would have more than {NAME_BYTES_MAX} bytes; shorten it"
     if not path:
         return "it has no path"
-    if path.lower().endswith(SQLITE_SIDECARS):  # lower: some file systems do not tell the cases apart
+    if path.lower().endswith(SQLITE_SIDECARS):  # some file systems are case-insensitive
         return "SQLite would replay it into the database of that name; give the file a different ending"
     first = path.partition("/")[0]
     return f"{first}/ is spore's own folder" if first in (OWN_FOLDER, PEERS_FOLDER) else ""

@@ -1,7 +1,7 @@
-"""The values every layer speaks of: records, holdings, members and the artifact they are about.
+"""The immutable values that all layers use.
 
-All are frozen. A *record* says that a version of a name exists, a *holding* says where its bytes lie, a *member*
-says what a node tells of itself. These three are the rows that every node ends up with; nothing else is replicated.
+A *record* says that a version of a name exists, a *holding* says which store has its data, and a *member* describes a
+node. These three kinds of row are replicated to every node; nothing else is.
 """
 
 from __future__ import annotations
@@ -22,34 +22,34 @@ DIGEST_BYTES = 32
 STORE_BYTES = 16
 COPIES_ASKED = "copies"  # a meta field: see `Record.copies_asked`
 SNAPSHOT_MARK = ("snapshot", "sqlite")  # in a record's meta: the bytes are a database and must pass its check
-LINK_MARK = ("link", "file")  # in a record's meta: at its origin the path of its name is a link, which stays one
-OPEN_MARK = ("open", "file")  # the same, of a file that its program was still writing: it goes on there
+LINK_MARK = ("link", "file")  # in a record's meta: at its origin, its path is a symlink and must stay one
+OPEN_MARK = ("open", "file")  # likewise: at its origin, the file was still being written
 CONFLICT_OF = "sibling"  # a meta field: see `Record.conflict_of`
-ROTATED_MARK = ("rotated", 1)  # the same, of a put whose user has the original: our copy may go as those of others do
+ROTATED_MARK = ("rotated", 1)  # likewise: the user has the original elsewhere, so the origin may evict its copy
 MODIFIED = "mtime"  # a meta field: see `clock.modified_ns`
 STAND_IN = "rank"  # a meta field: see `Record.ranked_by`
 SAVED = "saved"  # a meta field: see `clock.saved_stamp`
 SAVED_NS = "saved_ns"  # a meta field of a put, never stored: the save time, where it is not the modification time
-SPACE_MARK = ("room", 1)  # in a tombstone's meta: a full fleet deleted the checkpoint (see copies/rotation.py)
+SPACE_MARK = ("room", 1)  # in a tombstone's meta: a full fleet deleted the checkpoint (see replication/rotation.py)
 DELETED_BYTES = "bytes"  # a meta field of a tombstone: see `Record.deletes`
 DELETED_ORIGIN, DELETED_STAMP = "origin", "stamp"  # likewise: see `Record.deleted_version`
-FAILED_STORE = (0, 1)  # as a member's capacity and use, which no disk reports: older releases store and forward it
-NO_DIGEST = bytes(DIGEST_BYTES)  # stands in tombstones and other records without bytes
+FAILED_STORE = (0, 1)  # a member's capacity and use if its store failed; older releases forward this unchanged
+NO_DIGEST = bytes(DIGEST_BYTES)  # the digest of tombstones and other records without data
 
 
 class State(enum.IntEnum):
-    """What a record says of its version: there to be kept, deleted by a user, or expired by rule."""
+    """The state of a version: live, deleted by a user, or expired."""
 
     LIVE = 0
     DELETED = 1
     EXPIRED = 2
 
 
-STATES = tuple(State)  # by number: an index is ten times as fast as the enumeration's own look-up
+STATES = tuple(State)  # indexing is ten times as fast as calling the enum
 
 
 class RecordKey(NamedTuple):
-    """The identity of a version: two versions of one name differ in stamp or origin."""
+    """The identity of a version. Two versions of one name differ in timestamp or origin."""
 
     name: str
     hlc: Hlc
@@ -58,10 +58,10 @@ class RecordKey(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """One version of a named artifact; made by the node that accepted it, kept by every node.
+    """One version of a named artifact, created by the node that accepted it and replicated to every node.
 
-    `digest` identifies the bytes, `blake3` is the plain hash of the file for outside tools, `mode` holds permission
-    bits, `meta` is carried along unread: fields a later version adds go there and survive older nodes.
+    `digest` identifies the data, `blake3` is the plain hash for external tools, and `mode` has the permission bits.
+    Nodes preserve unknown `meta` fields, so later releases add their fields there.
     """
 
     name: str
@@ -74,7 +74,7 @@ class Record:
     state: State = State.LIVE
     scope: str = "cluster"
     meta: tuple[tuple[str, str | int], ...] = ()
-    key: RecordKey = field(init=False, repr=False, compare=False)  # asked for a dozen times on its way
+    key: RecordKey = field(init=False, repr=False, compare=False)  # precomputed, as it is read a dozen times
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "key", RecordKey(self.name, self.hlc, self.origin))
@@ -84,47 +84,49 @@ class Record:
         return kind_in(self.name)
 
     def deletes(self, digest: Digest) -> bool:
-        """Whether this tombstone names these bytes: a copy of them is what was deleted, however new its file looks.
-        A live record names those of removed versions (see removals.py)."""
+        """Whether this tombstone names a digest, so that any file with it counts as deleted, however new.
+
+        A live record names the digests of removed versions (see replication/removals.py).
+        """
         return (DELETED_BYTES, digest.hex()) in self.meta
 
     @property
     def deleted_version(self) -> tuple[Hlc, NodeId] | None:
-        """Which version this tombstone means, and all older ones of its writer; None where an older release made it."""
+        """The version that this tombstone deletes with its writer's older ones; None if an older release made it."""
         said = dict(self.meta)
         stamp = said.get(DELETED_STAMP)
         return (stamp, str(said.get(DELETED_ORIGIN, ""))) if isinstance(stamp, int) else None
 
     @property
     def copies_asked(self) -> int:
-        """How many copies whoever put it asked for, where that is more than policy makes, or keeps; else 0."""
+        """The copies that the put asked for, if more than policy makes or keeps; else 0."""
         return copies_asked(self.meta)
 
     @property
     def conflict_of(self) -> str:
-        """The name whose version this was, when it got one of its own since that goes on without it (see conflicts.py);
-        else ""."""
+        """The original name if this is a conflict copy (see replication/conflicts.py), else ""."""
         return text_in(self.meta, CONFLICT_OF)
 
     @property
     def ranked_by(self) -> bytes:
-        """What ranks the stores for it: its digest, unless some of it was sent ahead (see copies/guesses.py)."""
+        """The key that ranks stores: the digest, or the stand-in of a speculative upload
+        (replication/speculative.py).
+        """
         return (self.meta and text_in(self.meta, STAND_IN).encode()) or self.digest
 
     @property
     def order(self) -> tuple[Hlc, NodeId]:
-        """Sorts the versions of one name: the stamp decides, the origin breaks ties."""
+        """The sort key among the versions of one name: the timestamp, then the origin."""
         return (self.hlc, self.origin)
 
 
 def copies_asked(meta: tuple[tuple[str, str | int], ...]) -> int:
-    """The number that stands in the meta fields of a put or a record; 0 where there is none."""
+    """Return the number of copies in the meta fields of a put or record, or 0."""
     return number_in(meta, COPIES_ASKED) or 0
 
 
 def number_in(meta: tuple[tuple[str, str | int], ...], wanted: str) -> int | None:
-    """The first number under this key. A loop, as in `text_in`: each record is asked twenty times on its way, and a
-    generator takes five times as long."""
+    """Return the first number under a key. This is a hot path, where a generator would be five times slower."""
     for key, said in meta:
         if key == wanted and isinstance(said, int):
             return said
@@ -132,7 +134,7 @@ def number_in(meta: tuple[tuple[str, str | int], ...], wanted: str) -> int | Non
 
 
 def text_in(meta: tuple[tuple[str, str | int], ...], wanted: str) -> str:
-    """What stands first under this key; "" where nothing does."""
+    """Return the first value under a key as text, or ""."""
     for key, said in meta:
         if key == wanted:
             return str(said)
@@ -146,7 +148,10 @@ class HoldingKey(NamedTuple):
 
 
 class Holding(NamedTuple):
-    """Node N: "store S has digest D, verified and fsynced" (or no longer has). Said by N alone, ordered by `seq`."""
+    """A node's statement that a store has a digest, verified and fsynced, or no longer has it.
+
+    Only `node` creates it, and `seq` orders its statements.
+    """
 
     node: NodeId
     store: StoreId
@@ -160,7 +165,7 @@ class Holding(NamedTuple):
 
 
 class Presence(enum.IntEnum):
-    """What a member says of its own presence; whether it is alive is for its peers to find out."""
+    """Whether a member says that it has left. Its peers determine whether it is alive."""
 
     IN = 0
     LEFT = 1
@@ -168,10 +173,10 @@ class Presence(enum.IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """What a node says of itself: the facts placement needs, and what it would lose if it died now.
+    """A node's description of itself: the input to placement, and how much it has at risk.
 
-    `accepting` is one bit with hysteresis (the disk cap); `capacity_bytes` and `used_bytes` are informative.
-    `address` is empty for a node that can only dial out.
+    `accepting` reflects the disk cap, with hysteresis; `capacity_bytes` and `used_bytes` are informative. `address` is
+    empty for a node that can only dial out.
     """
 
     node: NodeId
@@ -199,7 +204,7 @@ class Member:
 
 @dataclass(frozen=True, slots=True)
 class Rows:
-    """A handful of replicated rows, as they travel and as they are committed."""
+    """A set of replicated rows in a message or a commit."""
 
     records: tuple[Record, ...] = ()
     holdings: tuple[Holding, ...] = ()
@@ -214,12 +219,11 @@ class Rows:
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """Where a digest's bytes lie in our own store, and how the file looked when that was last true.
+    """The location of a digest's data in our store, with the stat of the file when that was last verified.
 
-    `path` is relative to the root. A file whose stat differs from this is another file: it is never served as
-    `digest`. `private` files lie below `.spore/`, where nobody else writes. NO_DIGEST stands for what is nobody's copy
-    and left alone: a user's file under a name that was deleted before anybody knew of it, a link to a file, and a file
-    that a program was still writing.
+    `path` is relative to the root. A file whose stat differs is never served as `digest`. `private` files are below
+    `.spore/`, where only spore writes. `NO_DIGEST` marks a file that is no copy and is left alone: a user's file that
+    was first seen after its name was deleted, a symlink, or a file that was still being written.
     """
 
     path: str
@@ -229,7 +233,7 @@ class Place:
     size: int
     mtime_ns: int
     private: bool = False
-    published: bool = field(default=False, compare=False)  # we put it there for others: no user's own file
+    published: bool = field(default=False, compare=False)  # spore created it as a replica; it is not a user's file
 
     def left_alone(self) -> Place:
         return replace(self, digest=NO_DIGEST, published=False)
@@ -237,13 +241,13 @@ class Place:
 
 @dataclass(frozen=True, slots=True)
 class Batch:
-    """What one `Commit` changes in the manifest: rows and places to put, and what to drop."""
+    """The changes of one `Commit`: rows and places to insert, and those to delete."""
 
     rows: Rows = Rows()
     places: tuple[Place, ...] = ()
     forget_records: tuple[RecordKey, ...] = ()
     forget_places: tuple[str, ...] = ()  # paths
-    forget_holdings: tuple[HoldingKey, ...] = ()  # those that are withdrawn
+    forget_holdings: tuple[HoldingKey, ...] = ()  # deleted only if retracted
 
     def __bool__(self) -> bool:
         return bool(self.rows or self.places or self.forget_records or self.forget_places or self.forget_holdings)
@@ -259,24 +263,24 @@ class ChunkRange:
 
 @dataclass(frozen=True, slots=True)
 class OfferItem:
-    """One artifact in a transfer: the whole of it, or only these stripes."""
+    """One artifact in a transfer: all of it, or only the chunk ranges in `stripes`."""
 
     record: Record
     stripes: tuple[ChunkRange, ...] = ()  # empty: every chunk
 
 
 def stores_of(holdings: Iterable[Holding]) -> frozenset[StoreId]:
-    """The distinct stores that hold, whoever said so: an NFS group counts once."""
+    """Return the distinct stores with a present holding. An NFS group counts once."""
     return frozenset(holding.store for holding in holdings if holding.present)
 
 
 def newer(ours: Holding | Member | None, theirs: Holding | Member) -> bool:
-    """Whether `theirs` replaces `ours`: the author's own sequence decides, never arrival."""
+    """Whether `theirs` replaces `ours`, by the author's sequence number and never by arrival order."""
     return ours is None or theirs.seq > ours.seq
 
 
 def joined(several: Iterable[Rows]) -> Rows:
-    """All of these rows as one, in order."""
+    """Concatenate rows, in order."""
     known = list(several)
     if len(known) == 1:
         return known[0]

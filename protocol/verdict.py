@@ -33,7 +33,7 @@ class Shortfall(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class CopyReport:
-    """The result of asking the holders of everything that this node stores (see departure/audit.py)."""
+    """The result of asking the holders of everything that this node stores (see shutdown/audit.py)."""
 
     complete: bool = False  # every version on this node was examined
     confirmed: int = 0  # distinct contents with enough confirmed copies

@@ -1,7 +1,6 @@
-"""What nodes tell each other of records, holdings and members, until all know the same.
+"""Replicates records, holdings and member rows until all nodes have the same.
 
-`members` keeps sessions and rows of who is there (`protocol.swim` decides who is alive), `news` tells what was just
-committed, `anti_entropy` finds what was missed, over `protocol.sketch`, and `tables` asks for it where it is very
-much. May import `swim`, `sketch`, `placement` and what lies below. What a new row means is decided
-above, in `copies`.
+`members` manages sessions and member rows (`protocol.swim` decides who is alive). `rumors` pushes new rows,
+`anti_entropy` finds missed ones, and `snapshot_sync` catches up in bulk. `capabilities` and `removed_nodes` interpret
+control records about nodes. `protocol.replication` decides what follows from a new row.
 """

@@ -1,24 +1,22 @@
-"""Finding what two nodes do not both have, and closing the gap: anti-entropy over sketches.
+"""Anti-entropy: two nodes compare sketches of their rows and exchange the difference.
 
 | node A | node B |
 |---|---|
-| each interval, and soon after news: its first 64 cells → | reads the difference off its own and these |
-| | resolved: ← the rows that A lacks, and `Lacking`, the fingerprints of those that B lacks |
-| the rows that B lacks → | not resolved: ← `CellsWanted`, as many as the estimate needs, and once more from the top |
-| | too many for cells: ← all its fingerprints in sorted pages (`Prints`) |
+| each interval, and soon after a change: its first 64 cells → | subtracts its own cells and decodes |
+| | decoded: ← the rows that A lacks, and `Lacking` with the fingerprints that B lacks |
+| the rows that B lacks → | not decoded: ← `CellsWanted` with the estimated count, and the exchange restarts |
+| | difference too large: ← all its fingerprints in sorted pages (`Prints`) |
 | per page: the rows that B lacks, and `Lacking` → | |
 
-Nothing is remembered between the steps: either side may change, crash or be asked by others meanwhile. What is
-repeated is filtered as any row is. A node with next to nothing asks the first that it meets for every row, at once: no
-rows under way explain that.
+The exchange is stateless, so either side may change, crash or serve other peers between steps. Duplicate rows are
+filtered as usual. A nearly empty node immediately asks its first peer for every row.
 
-Who lacks very many reads a peer's tables instead (see tables.py); from an older release millions of rows come for
-minutes. As long as such a backlog comes, a node shows nobody its sketch, and lets others pass that differ by much: each
-peer would send it all that is still to come.
+A node that lacks very many rows uses snapshot sync instead (snapshot_sync.py); an older release streams them for
+minutes. While a node receives such a backlog, it sends no sketch and ignores large differences, because every peer
+would send it the rest of the backlog again.
 
-A row that one side has and the other will not take (a version dropped by a rule that the other does not follow yet)
-would differ for ever. What was exchanged without effect waits longer each time before it is exchanged again, and is
-reported when it has waited for minutes: a peer that is merely slow has long taken it by then.
+If one side rejects a row, for example by a retention rule that the other does not apply yet, the row would differ
+forever. Repeated exchanges of a row therefore back off, and are logged after minutes, which no slow peer needs.
 """
 
 from __future__ import annotations
@@ -35,53 +33,53 @@ from protocol.sketch.cells import CELLS_MAX, PREFIX_CELLS
 from protocol.sketch.differences import DIFFERENCES_MAX, cells_for, decode, estimate
 from protocol.values import NodeId
 
-QUIET_MS = 1_000  # sketches are compared when neither side changed for so long: rows under way are no difference
-GOSSIP_INTERVALS_MAX = 3  # under a load that never rests, what differs for so long is exchanged all the same
-STREAM_MS_MIN = 10_000  # between two exchanges of everything with one peer
-NEARLY_NONE = 20  # a node with so many times fewer rows than its peer is sent all: to compare them would cost more
-RETRY_MS_MIN, RETRY_MS_MAX = 2_000, 600_000  # from one exchange of a fingerprint with a peer to the next, in vain
+QUIET_MS = 1_000  # compare only after this long without changes, so that rows in flight are no difference
+GOSSIP_INTERVALS_MAX = 3  # under constant load, a difference is exchanged anyway after this many intervals
+STREAM_MS_MIN = 10_000  # between two full exchanges with one peer
+NEARLY_NONE = 20  # a node with this many times fewer rows than its peer is sent all: comparing would cost more
+RETRY_MS_MIN, RETRY_MS_MAX = 2_000, 600_000  # between repeated exchanges of one fingerprint with a peer
 RETRY_FACTOR = 4  # 2 s, 8, 32, 128, 512: five exchanges in eleven minutes
-POISON_TRIES = 4  # exchanges in vain after which it is reported
-FED_MS = 5_000  # from one page of a backlog to the next, or to the first: a busy peer takes its time
-TRIED_MAX = 100_000  # fingerprints remembered for that; above, all are forgotten and tried again
+POISON_TRIES = 4  # unsuccessful exchanges of a row before a warning is logged
+FED_MS = 5_000  # the longest wait for the next page of a backlog from a busy peer
+TRIED_MAX = 100_000  # fingerprints with a backoff; above this, all backoffs are reset
 
 
 class AntiEntropy:
-    """Sends sketches, answers them, and asks for what is lacking."""
+    """Sends and answers sketches, and requests missing rows."""
 
     def __init__(self, ctx: Context, members: Membership, random: Random, many_rows: int = MANY_ROWS) -> None:
         self.ctx = ctx
         self.members = members
         self.random = random
         self.tables = Tables(ctx, members, many_rows)
-        self._shown: set[NodeId] = set()  # they got our cells in answer to theirs, to see whether they want our tables
+        self._shown: set[NodeId] = set()  # peers that got our cells in reply, so they can start snapshot sync
         self._changed_ms = 0
         self._due_ms = 0
         self._streamed_ms: dict[NodeId, int] = {}
         self._agreed_ms: dict[NodeId, int] = {}
-        self._tried: dict[tuple[NodeId, int], tuple[int, int]] = {}  # how often, and when next
+        self._tried: dict[tuple[NodeId, int], tuple[int, int]] = {}  # attempts, and when the next is due
         self._forget_due_ms = 0
-        self._fed_ms = -FED_MS  # when a backlog was asked for, or last brought news
-        self.elders: set[NodeId] = set()  # they had 20 times our rows: no backlog is passed on
+        self._fed_ms = -FED_MS  # when a backlog was requested or last brought new rows
+        self.elders: set[NodeId] = set()  # they had 20 times our rows, so no backlog is forwarded to them
 
     def changed(self) -> None:
-        """Rows were heard, or committed: a comparison waits until they have settled."""
+        """Delay the next comparison, because rows were just received or committed."""
         self._changed_ms = self.ctx.now_ms
 
     def fed(self) -> None:
-        """A page of a backlog brought news, or will soon."""
+        """Note that a page of a backlog has arrived or is about to."""
         self._fed_ms = self.ctx.now_ms
 
     def is_fed(self) -> bool:
-        """Whether a peer is sending all that we lack."""
+        """Whether a peer is sending us all missing rows."""
         return self.ctx.now_ms - self._fed_ms < FED_MS or (self.tables.is_reading() and not self.tables.is_paused())
 
     def is_catching_up(self) -> bool:
-        """Whether a peer is known to have much that we have not heard yet."""
+        """Whether a peer is known to have many rows that we lack."""
         return self.is_fed() or self.tables.is_reading() or not self.elders.isdisjoint(self.members.alive)
 
     def session_up(self, peer: NodeId, fold: tuple[int, int]) -> None:
-        """A newcomer asks for everything. Of two others that differ the one with the smaller id begins."""
+        """Start a comparison. A nearly empty node requests all rows; otherwise the node with the smaller id begins."""
         own = self.ctx.catalog.sketch().fold()
         self._shown.discard(peer)
         if own[0] * NEARLY_NONE < fold[0]:
@@ -94,13 +92,13 @@ class AntiEntropy:
             self._send_cells(peer, PREFIX_CELLS)
 
     def tick(self) -> None:
-        """Our sketch to a random peer each interval, and, after news, to those whom a death would have cut off."""
+        """Send our sketch to a random peer each interval and, after a change, to the nodes beyond our neighbours."""
         now = self.ctx.now_ms
         if now >= self._forget_due_ms:
             self._forget_due_ms = now + RETRY_MS_MAX
             self._tried = {key: tried for key, tried in self._tried.items() if now < tried[1] + RETRY_MS_MAX}
         if self.tables.is_reading():
-            self._due_ms = now  # however it ends, a comparison follows
+            self._due_ms = now  # compare as soon as the snapshot sync ends
             self.tables.tick()
         if self.is_fed() or self.tables.is_reading() or not self.members.sessions:
             return
@@ -114,10 +112,10 @@ class AntiEntropy:
         for peer in dict.fromkeys(peers):
             self._send_cells(peer, PREFIX_CELLS)
 
-    # --- what peers send ---
+    # --- messages ---
 
     def on_cells(self, peer: NodeId, message: m.CellsMessage) -> None:
-        """A peer's sketch: nothing to do, or rows each way, or another round with more."""
+        """Decode a peer's sketch, then exchange the differing rows or start a larger round."""
         own, theirs = self.ctx.catalog.sketch(), message.cells
         if theirs.fold == own.fold():
             self._agree(peer)
@@ -147,8 +145,11 @@ class AntiEntropy:
             self._stream(StreamPrints(peer))
 
     def _goes_by_tables(self, peer: NodeId, ours: int, theirs: int, differing: int) -> bool:
-        """Whether we read the peer's tables, or let it see whether it wants ours: only who lacks knows since when. It
-        is shown our cells once, or the two would answer each other for ever; a newcomer always asks for something."""
+        """Start snapshot sync, or send our cells so that the peer can. Returns whether either happened.
+
+        Only the node that lacks rows knows since when. The peer gets our cells once, or the two would answer each other
+        forever. A nearly empty peer gets them every time, because it always responds with a request.
+        """
         if self.tables.read(peer, ours, theirs, differing):
             return True
         if not self.tables.are_known_to(peer) or min(ours, differing) < self.tables.many_rows:
@@ -160,7 +161,7 @@ class AntiEntropy:
         return True
 
     def _is_beginning(self, peer: NodeId, ours: int, theirs: int) -> bool:
-        """Whether one of the two has just come to the cluster. It asks the first one alone: all would send all."""
+        """Handle the case that one side is nearly empty, and return True if so. It asks only one peer for all rows."""
         if self.is_fed():
             return False
         if ours * NEARLY_NONE < theirs:
@@ -174,18 +175,18 @@ class AntiEntropy:
         return False
 
     def on_cells_wanted(self, peer: NodeId, message: m.CellsWanted) -> None:
-        """From the first cell on, for our set may have changed since: cells of two states do not subtract."""
+        """Send cells from the first one on, because our rows may have changed since the earlier cells were sent."""
         self._send_cells(peer, message.count)
 
     def on_lacking(self, peer: NodeId, message: m.Lacking) -> None:
-        """The peer asks for rows by fingerprint; none named means that it has none."""
+        """Send the rows with the requested fingerprints, or all rows if none is named."""
         if message.fingerprints:
             self.ctx.emit(StreamRows(peer, message.fingerprints, message.backlog))
         else:
             self._stream(StreamRows(peer, backlog=True))
 
     def on_prints(self, peer: NodeId, message: m.Prints) -> None:
-        """One page of all that the peer has; the driver compares it with ours, and sends and asks."""
+        """Have the driver compare a page of the peer's fingerprints with ours."""
         self.fed()
         self.ctx.emit(ComparePrints(peer, message))
 
@@ -198,9 +199,9 @@ class AntiEntropy:
         self.elders.clear()
 
     def _still_settling(self, peer: NodeId) -> bool:
-        """Whether rows under way may explain the difference; never for longer than some intervals."""
+        """Whether rows in flight may explain the difference. This is assumed for a few intervals at most."""
         now = self.ctx.now_ms
-        agreed_ms = self._agreed_ms.setdefault(peer, now)  # or began to differ
+        agreed_ms = self._agreed_ms.setdefault(peer, now)  # or when they began to differ
         patience_ms = GOSSIP_INTERVALS_MAX * int(self.ctx.routing.gossip_interval_seconds * 1000)
         differing_ms = now - max(agreed_ms, self._streamed_ms.get(peer, 0))
         return now - self._changed_ms < QUIET_MS and differing_ms < patience_ms
@@ -209,7 +210,7 @@ class AntiEntropy:
         self.ctx.send(peer, m.CellsMessage(self.ctx.catalog.sketch().cells(0, min(count, CELLS_MAX))))
 
     def _fresh(self, peer: NodeId, fingerprints: Iterable[int]) -> tuple[int, ...]:
-        """Those that were not exchanged with this peer just now: what it was sent may lie in its queue."""
+        """Return the fingerprints whose backoff has expired. Recently sent rows may still be in the peer's queue."""
         if len(self._tried) > TRIED_MAX:
             self._tried.clear()
         now, fresh, poison = self.ctx.now_ms, [], 0
@@ -229,7 +230,7 @@ class AntiEntropy:
         return tuple(fresh)
 
     def _stream(self, effect: StreamRows | StreamPrints) -> None:
-        """Everything, to one peer: bounded in time."""
+        """Start a full exchange with a peer, at most once per `STREAM_MS_MIN`."""
         last = self._streamed_ms.get(effect.peer)
         if last is None or self.ctx.now_ms - last >= STREAM_MS_MIN:
             self._streamed_ms[effect.peer] = self.ctx.now_ms

@@ -1,9 +1,8 @@
-"""Who is there, and with whom we are connected: `Swim` decides about life, this module about sessions and rows.
+"""Manages sessions and member rows. `Swim` decides which nodes are alive.
 
-Alive is whom Swim believes alive and whose row (what it says of itself) we know; a session need not stand. Sessions
-are kept with some ring neighbours, opened to others when something is to be sent to them, and ended when they are of no
-more use. Every known host without a session that is wanted is dialled, for ever, with a back-off: nothing is
-unhealthy for good.
+A node counts as alive if SWIM believes so and its member row is known, with or without a session. Sessions are kept
+open to some ring neighbours, opened to other nodes on demand, and closed when idle. A wanted session is dialled with
+backoff forever, so no node is given up permanently.
 """
 
 from __future__ import annotations
@@ -26,24 +25,24 @@ from protocol.swim.view import NOTHING, Base
 from protocol.values import FAILED_STORE, Batch, Member, NodeId, Presence, Rows, StoreId, newer
 
 DIAL_MS_MIN = 500  # the first retry: a neighbour that restarts is back in about a second
-DIAL_MS_MAX = 15_000  # the longest a returning node waits to be found by a peer it cannot dial itself
-DIALLING_MS_MAX = 30_000  # a dial whose outcome was never told
-RESTATE_MS_MIN = 2_000  # what placement does not depend on is told once it has differed for so long
-USED_SHARE = 0.01  # of the disk: use changes all the time, and of less nobody need hear
-REPAIR_GRACE_MS = 60_000  # a node away for less is not worth copying its artifacts for
-UNUSED_MS = 120_000  # a session that no ring needs and nobody used is ended: it costs two pings each ten seconds
+DIAL_MS_MAX = 15_000  # bounds how long a returning node waits for a peer that it cannot dial itself
+DIALLING_MS_MAX = 30_000  # timeout for a dial whose result is never reported
+RESTATE_MS_MIN = 2_000  # a change that does not affect placement is advertised after it has lasted this long
+USED_SHARE = 0.01  # smaller changes in disk usage, as a share of capacity, are not advertised
+REPAIR_GRACE_MS = 60_000  # the copies of a node that is down for less than this are not repaired
+UNUSED_MS = 120_000  # an idle session that no ring needs is closed: it costs two pings every ten seconds
 MEMBERS_MAX = 10_000  # the largest fleet simulated; further names are ignored and reported
 WAKE = "swim"  # the token of the timer that Swim asks for
 FOR_EVER_MS = 1 << 60
-STORE_FAILED_MS = 30_000  # a store that is in trouble for this long stops counting; a remount takes less
-MAY_END_MS = 600_000  # a node that was audited may be destroyed for this long: nobody evicts on its account
-MAY_END_BRIEF_MS = 1_000  # the same for a check that repeats by itself, and would otherwise prevent every eviction
-CHANGED_STORES_MAX = 16  # where more have changed, all are seated anew: of a thousand that takes 2 ms
+STORE_FAILED_MS = 30_000  # a store that fails for this long stops counting; a remount takes less
+MAY_END_MS = 600_000  # an audited node may be destroyed for this long, so no eviction relies on its copies
+MAY_END_BRIEF_MS = 1_000  # the same for automatic audits, which would otherwise prevent all eviction
+CHANGED_STORES_MAX = 16  # above this, the candidate tables are rebuilt: 2 ms for a thousand stores
 
 
 @dataclass(slots=True)
 class Peer:
-    """What we know of reaching one node."""
+    """The connection state of one node."""
 
     address: str
     dialling_until_ms: int = 0
@@ -52,14 +51,14 @@ class Peer:
     boot: int = 0
     down_since_ms: int = 0
     parted_ms: int = 0  # when its last session ended
-    died: bool = False  # it was there in this life of ours, and is not any more
+    died: bool = False  # it was alive during this run and is down now
     used_ms: int = 0
-    greeted: tuple[int, bool] = (0, False)  # its life when a session began, and whether that knows folders
+    greeted: tuple[int, bool] = (0, False)  # from its last hello: its instance, and its directory support
     store: StoreId = b""  # from its last hello; the row of a replaced machine can still name the old store
 
 
 class Membership:
-    """Dials, and answers who is alive and what each member says of itself."""
+    """Dials peers, and answers which nodes are alive and what their member rows say."""
 
     def __init__(self, ctx: Context, random: Random, boot: int, base: Base = NOTHING) -> None:
         self.ctx = ctx
@@ -67,41 +66,41 @@ class Membership:
         self.sessions: dict[NodeId, None] = {}
         self.peers: dict[NodeId, Peer] = {}
         self.own = Member(ctx.node, 0, store=ctx.store)
-        self.removed: dict[NodeId, None] = {}  # gone for good, as somebody declared (removed_nodes.py)
-        self.twin: Twin | None = None  # another machine runs as this node, and this one must stop
+        self.removed: dict[NodeId, None] = {}  # permanently removed nodes (removed_nodes.py)
+        self.twin: Twin | None = None  # set if another machine runs as this node and this one must stop
         self.instance = draw_instance(random)
         rings = Rings.build(ctx.fleet.places)
         self.swim = Swim(ctx.node, self.instance, boot, rings, random, base, self.is_ephemeral)
-        self._changes: list[NodeId] = []  # who is alive now and was not, or the reverse
+        self._changes: list[NodeId] = []  # nodes that came up or went down
         self._told = self.own
-        self._differing_ms = 0  # since when what we last told is not true any more; 0 while it is
+        self._differing_ms = 0  # since when our advertised row has been outdated; 0 if it is current
         self._rows: dict[NodeId, Member] = {}
         self._unlisted: dict[NodeId, str] = {}  # members that the hosts file does not name, with their domains
-        self._tables: dict[str, CandidateTable] = {}  # who may hold a kind
-        self._unseated: dict[StoreId, None] = {}  # whose nodes have changed since
+        self._tables: dict[str, CandidateTable] = {}  # by kind
+        self._unseated: dict[StoreId, None] = {}  # stores whose nodes changed since the tables were built
         self._choosy: frozenset[str] = frozenset()  # kinds that some host does not receive
-        self._stores: frozenset[StoreId] | None = None  # of nodes that are there
-        self._shared: dict[StoreId, frozenset[NodeId]] | None = None  # live nodes, of stores that several share
+        self._stores: frozenset[StoreId] | None = None  # the working stores of live nodes
+        self._shared: dict[StoreId, frozenset[NodeId]] | None = None  # the live nodes of each shared store
         self._root_peers: tuple[NodeId, ...] | None = None  # live nodes that have our store
-        self._agreed: bool | None = None  # whether all that are there go by one hosts file
+        self._agreed: bool | None = None  # whether all live nodes have the same config hash
         self._may_end_until_ms: dict[NodeId, int] = {}  # at most one entry per known node
-        self._trouble_since_ms = 0  # of our own store; 0 while it works
+        self._trouble_since_ms = 0  # since when our store has been failing; 0 while it works
 
     # --- our own row ---
 
     def boot(self) -> None:
         for member in self.ctx.catalog.members():
             self._know(member.node, member.address)
-            self._take(member, enrol=False)  # the rings are built below, once for all
+            self._take(member, enrol=False)  # the rings are built once, below
             self._look_at(member.node)
         said = self.ctx.catalog.member(self.ctx.node)
-        if said is not None:  # in an earlier life; what still holds is not told again
+        if said is not None:  # from an earlier run; unchanged fields are not advertised again
             self._told = said
             self.own = replace(said, store=self.ctx.store, presence=Presence.IN)
         self.on_fleet_changed()
 
     def on_fleet_changed(self) -> None:
-        """Listed hosts are dialled; our own row follows the hosts file."""
+        """Add the listed hosts as peers, and update our member row from the hosts file."""
         for node in sorted(self.ctx.fleet.hosts):
             self._know(node, self.ctx.fleet.hosts[node].dial_address or "")
         self._unlisted = {node: d for node, d in self._unlisted.items() if node not in self.ctx.fleet.hosts}
@@ -120,11 +119,11 @@ class Membership:
             excluded=host.excluded,
             policy_hash=self.ctx.fleet.hash[:16],
         )
-        self._tables.clear()  # hosts may refuse other kinds than before
+        self._tables.clear()  # the kinds that hosts receive may have changed
         self._candidates_changed()
 
     def state(self, **facts: object) -> None:
-        """Change what we say of ourselves; told by `tick`, at once when placement depends on it."""
+        """Update fields of our member row. `restatement` advertises them."""
         before = self.own
         if all(getattr(before, name) == fact for name, fact in facts.items()):
             return
@@ -139,9 +138,9 @@ class Membership:
             self.state(capacity_bytes=capacity_bytes, used_bytes=used_bytes)
 
     def restatement(self) -> Batch | None:
-        """Our own row with a new number, when it is due; to be committed and then told (see `untold`).
+        """Return a batch with our member row under a new sequence number, if one is due. Commit it, then announce it.
 
-        Every row that is told reaches every node: what was at risk and is safe again seconds later is not told at all.
+        Every announced row reaches every node, so a backlog that clears within seconds is never advertised.
         """
         now = self.ctx.now_ms
         if not self._differs():
@@ -165,17 +164,17 @@ class Membership:
         )
 
     def untold(self, batch: Batch) -> None:
-        """This restatement did not reach the disk: what it said is still to be said, unless a later one has."""
+        """Mark our row as not advertised after its commit failed, unless a later one has replaced it."""
         if self._told in batch.rows.members:
             self._told = replace(self._told, seq=0)
 
     def on_contradiction(self, member: Member) -> None:
-        """Somebody knows a later row of ours than we do, of an earlier life: ours is stated anew, above it."""
+        """Advertise our row again if a peer has one with a higher sequence number, from an earlier run."""
         if member.seq > self.own.seq:
             self._told = replace(self._told, seq=0)
 
     def hello(self, boot: int) -> Hello:
-        """With what was told under the number of our row: two peers must not know two rows by one number."""
+        """Return our hello, with the figures last advertised: one sequence number must not identify two rows."""
         told = self._told
         own = replace(
             self.own, used_bytes=told.used_bytes, at_risk_count=told.at_risk_count, at_risk_bytes=told.at_risk_bytes
@@ -183,14 +182,13 @@ class Membership:
         fold = self.ctx.catalog.sketch().fold()
         return Hello(self.ctx.fleet.cluster, own, boot, fold, self.swim.incarnation, self.instance, folders=True)
 
-    # --- questions ---
+    # --- queries ---
 
     def candidates(self, but: StoreId, kind: str = "") -> PlacementCandidates:
-        """The stores that may hold a kind now, ours among them, without the store `but`: an artifact's own, at its
-        origin.
+        """Return the stores that may hold a kind now, including ours, except the store `but` (the origin's).
 
-        Every node that sees the same members gets the same answer, whichever asks. The hosts file excludes at once,
-        a member's own row once it has heard of it.
+        All nodes that see the same members get the same result. An exclusion in the hosts file applies at once, and one
+        in a member's row applies when that row arrives.
         """
         if self._unseated:
             self._candidate_again()
@@ -203,7 +201,9 @@ class Membership:
         return seated(rows, lambda node: self.ctx.fleet.receives(node, kind))
 
     def _candidate_again(self) -> None:
-        """Where many nodes go or come at a time, one after the other, only their own stores are looked at."""
+        """Update the candidate tables for the changed stores only, which is cheap while nodes come and go one by
+        one.
+        """
         changed, self._unseated = self._unseated, {}
         if len(changed) > CHANGED_STORES_MAX:
             self._tables.clear()
@@ -213,7 +213,7 @@ class Membership:
             self._tables[kind] = table.changed(dict.fromkeys(changed) | self._seated(rows, kind).by_store)
 
     def root_peers_of(self, stores: Collection[StoreId]) -> frozenset[NodeId]:
-        """Live nodes that share one of these stores with another live node: they see what the other holds."""
+        """Return the live nodes that share one of these stores with another live node, and so can read its files."""
         if self._shared is None:
             nodes: dict[StoreId, list[NodeId]] = {}
             for node, member in self.alive.items():
@@ -222,28 +222,27 @@ class Membership:
         return frozenset().union(*(self._shared[store] for store in stores if store in self._shared))
 
     def row(self, node: NodeId) -> Member | None:
-        """What a node, alive or not, last said of itself."""
+        """Return the latest member row of a node, alive or not."""
         return self._rows.get(node)
 
     def is_alive(self, node: NodeId) -> bool:
         return node in self.alive or node == self.ctx.node
 
     def neighbours(self) -> Sequence[NodeId]:
-        """Whom to tell what is new: the next live node with a session on each ring."""
+        """Return the peers that get our rumors: the next live, connected node on each ring."""
         return self.swim.neighbours()
 
     def beyond(self) -> Sequence[NodeId]:
-        """Those behind the neighbours on the rings, who miss what is new when one of these has just died."""
+        """Return the nodes after our neighbours on the rings, which miss a rumor if a neighbour has just died."""
         return self.swim.beyond()
 
     def standing(self, node: NodeId) -> Standing:
-        """As we see it; whom we have never heard of counts as dead."""
+        """Return a node's SWIM state in our view. An unknown node counts as dead."""
         entry = self.swim.view.get(node)
         return entry.standing if entry is not None else Standing.DEAD
 
     def gone_ms(self, node: NodeId) -> int:
-        """How long a node has been away, as seen from here; 0 while it is alive; for ever when it left, or can
-        vanish and did."""
+        """Return how long a node has been down: 0 if it is alive, `FOREVER_MS` if it left or is ephemeral and died."""
         if self.is_alive(node):
             return 0
         peer = self.peers.get(node)
@@ -252,15 +251,18 @@ class Membership:
         return self.ctx.now_ms - (peer.down_since_ms if peer else 0)
 
     def counts(self, node: NodeId, store: StoreId) -> bool:
-        """Whether what a node said it holds counts as a copy: it is there, or not away for long, or a mate of its
-        store is there. A disk that is dead, has failed or was replaced holds nothing, whatever it once said."""
+        """Whether a node's holding for a store counts as a copy.
+
+        It counts if any live node has that store, or if the node is only briefly down. A dead, failed or replaced disk
+        does not count.
+        """
         if store in self._live_stores():
             return True
         row = self.own if node == self.ctx.node else self._rows.get(node)
         return self.is_around(node) and (row is None or (row.store == store and not row.failed))
 
     def expect_end(self, nodes: Iterable[NodeId], brief: bool = False) -> None:
-        """These nodes are the subject of an audit, and may be destroyed without further notice."""
+        """Note that these nodes are being audited and may be destroyed without further notice."""
         until_ms = self.ctx.now_ms + (MAY_END_BRIEF_MS if brief else MAY_END_MS)
         for node in nodes:
             if node == self.ctx.node or node in self.peers:
@@ -271,12 +273,14 @@ class Membership:
         return self.ctx.now_ms < self._may_end_until_ms.get(node, 0)
 
     def is_around(self, node: NodeId) -> bool:
-        """Whether it is there, or not away for long."""
+        """Whether a node is alive or has been down for less than the repair grace period."""
         return self.is_alive(node) or self.gone_ms(node) < REPAIR_GRACE_MS
 
     def count_holders(self) -> bool:
-        """Tell the context which roots could hold copies, as long as they are at most two. Returns whether that has
-        changed. A listed host counts until it is removed, an unlisted one while it is around."""
+        """Give the context the roots that could hold copies, if they are at most two. Returns whether they changed.
+
+        A listed host counts until it is removed, and an unlisted one while `is_around`.
+        """
         fleet, roots = self.ctx.fleet, set[NodeId]()
         for node in chain((self.ctx.node,), fleet.hosts, self.peers):
             host = fleet.host(node)
@@ -297,14 +301,14 @@ class Membership:
         return self._root_peers
 
     def policies_agree(self) -> bool:
-        """Whether every live node goes by the hosts file that we go by; while it is rolled out, nothing is trimmed."""
+        """Whether all live nodes have our config hash. While they do not, no replica or old version is deleted."""
         if self._agreed is None:
             hashes = (member.policy_hash for member in self.alive.values())
             self._agreed = all(stated in ("", self.own.policy_hash) for stated in hashes)
         return self._agreed
 
     def is_ephemeral(self, node: NodeId) -> bool:
-        """Whether a host can vanish: by the hosts file, or, where that does not list it, by its own row."""
+        """Whether the hosts file or the node's own row marks a node as ephemeral."""
         row = self._rows.get(node)
         return self.ctx.fleet.host(node).ephemeral or (row is not None and row.ephemeral)
 
@@ -317,14 +321,14 @@ class Membership:
         return left or (member is not None and member.presence is Presence.LEFT)
 
     def take_changes(self) -> list[NodeId]:
-        """Who has come to life or ceased to live since this was last asked."""
+        """Return the nodes that came up or went down since the last call."""
         changes, self._changes = self._changes, []
         return changes
 
     # --- sessions ---
 
     def session_up(self, peer: NodeId, hello: Hello) -> None:
-        if peer in self.removed:  # its certificate is refused as soon as the handshakes know
+        if peer in self.removed:  # the handshake will soon reject its certificate too
             self.ctx.emit(Hangup(peer, "it was removed from the cluster"))
         self._know(peer, hello.member.address)
         state = self.peers.setdefault(peer, Peer(hello.member.address))
@@ -338,11 +342,11 @@ class Membership:
         self._look_at(peer)
 
     def on_challenge(self, peer: NodeId, incarnation: int, instance: int) -> None:
-        """Another life of a connected peer is at the door: did it restart, or is it another machine?"""
+        """Have SWIM decide whether a second instance of a connected peer is a restart or a duplicate machine."""
         self._follow(self.swim.on_challenge(peer, incarnation, instance, self.ctx.now_ms))
 
     def session_down(self, peer: NodeId, why: str) -> None:
-        """Not yet the end of the peer: Swim asks others whether it is there."""
+        """Note a closed session. SWIM then probes the peer through others before it counts as down."""
         if peer in self.sessions:
             del self.sessions[peer]
             self.peers[peer].parted_ms = self.ctx.now_ms
@@ -359,7 +363,7 @@ class Membership:
             self._follow(self.swim.on_dial_failed(peer, self.ctx.now_ms))
 
     def connect(self, node: NodeId) -> bool:
-        """Whether a session with this node stands; if not, one is dialled when that is due."""
+        """Return whether a session with a node is open. If not, dial it when its backoff allows."""
         peer = self.peers.get(node)
         if node in self.sessions:
             self.peers[node].used_ms = self.ctx.now_ms
@@ -369,7 +373,7 @@ class Membership:
         return False
 
     def _dial(self, node: NodeId) -> None:
-        """Swim has a back-off of its own: what it asks for is done, unless it is under way."""
+        """Dial a node unless a dial is in progress. No backoff applies here, because SWIM has its own."""
         peer = self.peers.get(node)
         reachable = peer is not None and peer.address and node not in self.removed
         if peer is not None and reachable and self.ctx.now_ms >= peer.dialling_until_ms:
@@ -377,23 +381,23 @@ class Membership:
             self.ctx.emit(Dial(node, peer.address))
 
     def can_be_reached(self, node: NodeId) -> bool:
-        """Whether a session stands or could be dialled."""
+        """Whether a session with a node is open or could be dialled."""
         peer = self.peers.get(node)
         return node in self.sessions or (peer is not None and bool(peer.address))
 
     def goodbye(self, peer: NodeId) -> None:
-        """The peer leaves of its own will: it is no target from this moment on."""
+        """Mark a peer as having left, so that it stops being a placement target at once."""
         entry = self.swim.view.get(peer)
         if entry is not None and entry.lives:
             left = Claim(peer, Standing.LEFT, entry.incarnation, entry.instance)
             self._follow(self.swim.on_claims((left,), self.ctx.now_ms))
 
     def leave(self) -> None:
-        """We leave: told to every peer, and by them to all."""
+        """Announce to every peer that this node leaves."""
         self._follow(self.swim.leave(self.ctx.now_ms))
 
     def remove(self, node: NodeId) -> None:
-        """It is gone for good: nothing is expected of it, and nobody brings it back by what they say."""
+        """Mark a node as permanently removed. No gossip can make it alive again."""
         self.removed[node] = None
         if node in self.sessions:
             self.ctx.emit(Hangup(node, "it was removed from the cluster"))
@@ -402,20 +406,20 @@ class Membership:
         self._look_at(node)
 
     def readmit(self, node: NodeId) -> None:
-        """It has joined anew and is a member like any other."""
+        """Undo the removal of a node that has rejoined."""
         del self.removed[node]
         if node in self.peers:
             self.peers[node].next_dial_ms = 0
         self._look_at(node)
 
     def down(self) -> int:
-        """How many are expected and not alive."""
+        """Return the number of expected nodes that are not alive."""
         return sum(node not in self.alive and node not in self.removed for node in self.peers)
 
-    # --- what is heard ---
+    # --- input ---
 
     def on_member(self, member: Member) -> bool:
-        """A member's row was committed. Returns whether other stores may receive now than before."""
+        """Apply a committed member row. Returns whether the eligible stores may have changed."""
         if member.node == self.ctx.node:
             return False
         self._know(member.node, member.address)
@@ -477,7 +481,7 @@ class Membership:
         self._look_at(changed.node)
 
     def _look_at(self, node: NodeId) -> None:
-        """Who lives, by Swim, and is known by its row, counts as alive."""
+        """Update `alive` for a node. It is alive if SWIM says so and its member row is known."""
         row, before = self._rows.get(node), self.alive.get(node)
         if row is not None and self.swim.is_alive(node) and node != self.ctx.node and node not in self.removed:
             self.alive[node] = row
@@ -508,15 +512,15 @@ class Membership:
             self.peers[node].address = address
 
     def _take(self, member: Member, enrol: bool = True) -> None:
-        """The latest row of a node."""
+        """Store the latest member row of a node."""
         self._rows[member.node] = member
-        if member.node != self.ctx.node:  # of ourselves it may be an earlier life's
+        if member.node != self.ctx.node:  # our own row may be from an earlier run
             self.ctx.writers.know(member.node, member.store)
         if self._place(member) and enrol:
             self._enrol()
 
     def _place(self, member: Member) -> bool:
-        """Whether a node outside the hosts file gets a new place on the rings by its row. One that left has none."""
+        """Put an unlisted node on the rings, unless it has left. Returns whether the rings must be rebuilt."""
         apart = member.node in self.ctx.fleet.hosts or member.node == self.ctx.node or member.node in self.removed
         if moved := not (apart or member.presence is Presence.LEFT or self._unlisted.get(member.node) == member.domain):
             self._unlisted[member.node] = member.domain
@@ -533,16 +537,16 @@ class Membership:
         return self._stores
 
     def _candidates_changed(self, *rows: Member | None) -> None:
-        """Who is alive, or what it says of its store, has changed: the rows that counted, or count now."""
+        """Invalidate the caches after a node's liveness or row changed. `rows` are its old and new rows."""
         self._unseated.update((row.store, None) for row in rows if row is not None)
         self._stores = self._agreed = self._shared = self._root_peers = None
 
 
 def counts_as(member: Member) -> tuple[object, ...]:
-    """What of a member's row decides who may receive, whose copies count, and whether versions are dropped."""
+    """Return the fields of a member row that affect placement, counting of copies and retention."""
     return (member.accepting, member.excluded, member.presence, member.policy_hash, member.failed, candidate_of(member))
 
 
 def draw_instance(random: Random) -> int:
-    """What tells this life from every other: the first that is drawn from its chance."""
+    """Return the random id of this run. It must be the first value drawn from `random`."""
     return random.getrandbits(63) | 1

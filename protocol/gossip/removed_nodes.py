@@ -1,11 +1,10 @@
-"""What was declared of nodes, in records without bytes under our own kind, which every node has:
+"""Applies the control records that revoke or remove nodes.
 
-    spore/revoked/NODE   meta since=<unix seconds>: certificates of the node from before are refused
-    spore/removed/NODE   meta removed=1: the node is gone for good; 0: it has joined anew
+    spore/revoked/NODE   meta since=<unix seconds>: the node's earlier certificates are rejected
+    spore/removed/NODE   meta removed=1: the node is permanently removed; 0: it has rejoined
 
-Revoking is about certificates alone, and the handshakes see to it. Whoever is removed counts for nothing: it is not
-alive, it is not dialled, what it says is not heard, and what it held is no copy any more, so that repair begins at
-once.
+Revocation affects only certificates, and the handshake enforces it. A removed node is not alive, is not dialled, and
+its messages are ignored. Its copies stop counting, so repair begins at once.
 """
 
 from __future__ import annotations
@@ -21,19 +20,19 @@ _REMOVED = f"{RESERVED_KIND}/removed/"
 
 
 def removed_name(node: NodeId) -> str:
-    """The name of the record that says whether a node is gone for good."""
+    """Return the name of the record that says whether a node is removed."""
     return f"{_REMOVED}{node}"
 
 
 class RemovedNodes:
-    """Follows the declarations as they are committed; `boot` reads those of earlier lives."""
+    """Applies revocations and removals as they are committed."""
 
     def __init__(self, ctx: Context, members: Membership) -> None:
         self.ctx = ctx
         self.members = members
 
     def boot(self) -> None:
-        """Before anybody is dialled: whoever was removed stays so."""
+        """Load the removals from the manifest. Call this before any peer is dialled."""
         catalog = self.ctx.catalog
         nodes = {member.node for member in catalog.members()} | set(self.ctx.fleet.hosts)
         names = {removed_name(node): node for node in sorted(nodes)}
@@ -43,7 +42,7 @@ class RemovedNodes:
                 self.members.removed[node] = None
 
     def on_record(self, record: Record) -> bool:
-        """A record was committed. Returns whether it changes what counts as a copy."""
+        """Apply a committed record. Returns whether it changes which copies count."""
         if record.name.startswith(_REVOKED) and record.state is State.LIVE:
             self._revoked(record.name.removeprefix(_REVOKED), record)
         elif record.name.startswith(_REMOVED):

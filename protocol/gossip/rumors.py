@@ -1,7 +1,7 @@
-"""Spreading rows: ours are told to both ring neighbours once committed; a peer's are filtered, committed and passed on.
+"""Pushes new rows: ours go to both ring neighbours once committed; a peer's are filtered, committed and forwarded.
 
-Whom that did not reach is found by comparing (see anti_entropy.py). Only committed rows count as seen. Who says what is
-outdated here is told what replaced it.
+Anti-entropy reaches the nodes that this misses. Only committed rows count as seen. A peer that sends an outdated row
+gets the newer one in reply.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ from protocol.names import publishable
 from protocol.values import SPACE_MARK, Batch, Holding, Member, NodeId, Record, Rows, State, joined, newer
 
 PAGE_ROWS = 1_000  # rows in one message: about 200 kB of records
-DIRECT_MAX = 2  # others that an author tells by itself: its two ring neighbours
+DIRECT_MAX = 2  # an author reaches this many nodes directly: its two ring neighbours
 
 
 class Rumors:
-    """Tells news, and filters what it hears."""
+    """Sends new rows and filters received ones."""
 
     def __init__(
         self,
@@ -35,25 +35,28 @@ class Rumors:
         self.anti_entropy = anti_entropy
         self.heard = heard
         self.beyond = beyond
-        self._told: list[tuple[Rows, Collection[NodeId]]] = []  # what this event made known, and who knows it already
+        self._told: list[tuple[Rows, Collection[NodeId]]] = []  # this event's rows, and who already has them
 
     def tell(self, rows: Rows, knowing: Collection[NodeId] = ()) -> None:
-        """Committed rows of our own making: the other parts of this replica act on them at once; the ring neighbours
-        hear of them when this event ends, but for those `knowing` them from a receipt."""
+        """Announce rows that this node created and committed.
+
+        Local components get them at once. The ring neighbours get them at the end of the event, except those in
+        `knowing`, which get them in a receipt.
+        """
         if rows:
             self.anti_entropy.changed()
             self._told.append((rows, knowing))
             self.heard(rows, False)
 
     def flush(self) -> None:
-        """Send what this event made known, together: a commit of a thousand puts is one message, not a thousand."""
+        """Send all rows of this event together, so that a commit of a thousand puts is one message."""
         if self._told:
             told, self._told = self._told, []
             for neighbour in sorted(self.members.neighbours()):
                 self._send(joined(rows for rows, knowing in told if neighbour not in knowing), neighbour)
 
     def on_rows(self, peer: NodeId, rows: Rows, backlog: bool = False) -> None:
-        """Rows from a peer: commit what is news; act on it once it is durable. Answer what is outdated."""
+        """Commit a peer's new rows and act on them once they are durable. Reply to outdated rows."""
         self.ctx.catalog.expect([record.name for record in rows.records], [h.digest for h in rows.holdings])
         records = [record for record in rows.records if self._record_is_news(record)]
         holdings = [holding for holding in rows.holdings if self._holding_is_news(holding)]
@@ -69,7 +72,7 @@ class Rumors:
             self._answer_outdated(peer, rows)
 
     def _committed(self, rumors: Rows, source: NodeId, backlog: bool) -> None:
-        """Pass news on to our ring neighbours. With two other nodes alive at most, its author has told both."""
+        """Forward committed rows, unless the fleet is so small that their author has reached every node."""
         for record in rumors.records:
             self.ctx.clock.observe(record.hlc, self.ctx.now_ms)
         self.anti_entropy.changed()
@@ -89,8 +92,10 @@ class Rumors:
         return not self.ctx.knows_among(record, versions) and not self.beyond(record, versions)
 
     def _may_delete(self, tombstone: Record) -> bool:
-        """Deletes count from a persistent origin, or within the writer's own namespace. An ephemeral node may also
-        make room with a checkpoint that it or another ephemeral node wrote."""
+        """Whether to accept a tombstone: it must come from a persistent node, or be in its origin's own namespace.
+
+        An ephemeral node may also free space by deleting a checkpoint that an ephemeral node wrote.
+        """
         kind, meant = self.ctx.kind(tombstone.name), tombstone.deleted_version
         if SPACE_MARK in tombstone.meta and kind and kind.newest_kept and meant and self.members.is_ephemeral(meant[1]):
             return True
@@ -98,14 +103,14 @@ class Rumors:
         return own or not self.members.is_ephemeral(tombstone.origin)
 
     def _holding_is_news(self, holding: Holding) -> bool:
-        """Statements about ourselves are ours alone: a wrong one is corrected, never taken over."""
+        """Whether to commit a holding. A holding about this node is never accepted from a peer, only corrected."""
         if holding.node == self.ctx.node:
             self._correct(holding)
             return False
         return self.ctx.rumors(holding)
 
     def _correct(self, holding: Holding) -> None:
-        """Of an earlier life, or not of ours at all: repeat what is true, above the number it was said with."""
+        """Override a holding about this node that is from an earlier run or forged, with a higher sequence number."""
         if not self.ctx.rumors(holding):
             return
         self.ctx.clock.remember(holding.seq)
@@ -118,14 +123,14 @@ class Rumors:
 
     def _member_is_news(self, member: Member) -> bool:
         if member.node == self.ctx.node:
-            if member.seq > self.ctx.clock.last:  # what comes back of this life is not above
+            if member.seq > self.ctx.clock.last:  # a row from this run cannot be above our clock
                 self.ctx.clock.remember(member.seq)
             self.members.on_contradiction(member)
             return False
         return newer(self.ctx.catalog.member(member.node), member)
 
     def _answer_outdated(self, peer: NodeId, rows: Rows) -> None:
-        """Tell a peer what we know better than it: it would believe the old, and differ from us, for ever."""
+        """Send a peer our newer versions of its rows. Otherwise the two nodes would differ forever."""
         catalog = self.ctx.catalog
         records = ((row, catalog.record(row.key)) for row in rows.records)
         holdings = ((row, catalog.holding(row.key)) for row in rows.holdings)
@@ -146,13 +151,13 @@ class Rumors:
         self.anti_entropy.session_up(peer, hello.fold)
 
     def _member_up(self, peer: NodeId, member: Member) -> None:
-        """The row a peer brings is news to us, and perhaps to others."""
+        """Commit the member row from a peer's hello if it is new."""
         if newer(self.ctx.catalog.member(peer), member):
             rows = Rows(members=(member,))
             self.ctx.commit(Batch(rows), lambda: self._introduce(rows, peer))
 
     def _introduce(self, rows: Rows, source: NodeId) -> None:
-        """Who comes from outside the hosts file is known to nobody else yet."""
+        """Apply the row of a peer that has connected, and forward it if the hosts file does not list that peer."""
         if any(member.node not in self.ctx.fleet.hosts for member in rows.members):
             self._told.append((rows, (source,)))
         self.heard(rows, False)
@@ -164,7 +169,7 @@ class Rumors:
 
 
 def pages(rows: Rows) -> list[Rows]:
-    """Rows in messages of bounded size."""
+    """Split rows into messages of bounded size."""
     if len(rows.records) + len(rows.holdings) + len(rows.members) <= PAGE_ROWS:
         return [rows]
     out = [Rows(records=rows.records[at : at + PAGE_ROWS]) for at in range(0, len(rows.records), PAGE_ROWS)]

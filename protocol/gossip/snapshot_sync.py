@@ -1,15 +1,15 @@
-"""Catching up by the table: who lacks very many rows reads those of one peer, in sorted pages.
+"""Snapshot sync: a node that lacks very many rows reads one peer's tables in sorted pages.
 
-| who lacks them | its peer |
+| the reader | its peer |
 |---|---|
-| `TableWanted`: what follows this key → | ← before the first page, all members |
-| the next one at once, while few pages wait for the disk → | ← `TablePage`; an empty one ends its table |
+| `TableWanted`: the rows after this key → | ← before the first page, all members |
+| the next request at once, while few pages wait for the disk → | ← `TablePage`; an empty page ends the table |
 
-Holdings come first: whoever hears of a record then knows who holds it. The peer remembers nothing, so that any other
-can go on where it ended. A node that was away asks only for what was stamped since; if it lacks a good part of all rows
-even so, for all. Whatever that misses, the next comparison finds (see anti_entropy.py).
+Holdings come first, so that the holders of a record are known when it arrives. The peer keeps no state, so any other
+peer can continue. A node that was down requests only recent rows, and all rows if it still lacks a large share.
+Anti-entropy finds whatever remains.
 
-Here is only which page is asked of whom. What its rows mean is decided in `protocol.maintenance.snapshot_apply`.
+This module only decides which page to request from whom. `protocol.maintenance.snapshot_apply` applies the rows.
 """
 
 from __future__ import annotations
@@ -20,30 +20,30 @@ from protocol.context import Context
 from protocol.gossip.members import Membership
 from protocol.values import Hlc, HoldingKey, NodeId
 
-MANY_ROWS = 10_000  # fewer are found by sketches, and come one by one within a second
-LACKING_SHARE = 8  # all is read by who lacks an eighth: 8 times the bytes of comparing at worst, in far less time
-AWAY_MS = 600_000  # without a comparison that came out: no load explains that
-MARGIN_MS = 3_600_000  # before we went: for clocks that differ, and rows that were on their way
-PAGES_MAX = 16  # that wait for the disk: 40 MB
-ANSWER_MS = 60_000  # a page over 20 kB/s
-SPARED_MS = 3_600_000  # until such a peer is read again, or one that was read whole: we may refuse what it has
-PAUSE_MS = 10_000  # after the disk has refused a page
+MANY_ROWS = 10_000  # a smaller difference is found by sketches and transferred within a second
+LACKING_SHARE = 8  # a node that lacks an eighth reads all: at worst 8 times the bytes, in far less time
+AWAY_MS = 600_000  # this long without a successful comparison means downtime, not load
+MARGIN_MS = 3_600_000  # read from this long before the downtime, for clock skew and rows in flight
+PAGES_MAX = 16  # pages waiting for the disk: 40 MB
+ANSWER_MS = 60_000  # one page at 20 kB/s
+SPARED_MS = 3_600_000  # before rereading a peer that timed out or was read in full: we may reject its rows
+PAUSE_MS = 10_000  # after the commit of a page has failed
 
 
 class Tables:
-    """One reading at a time. It waits for a full disk, and outlasts its peer: the next comparison takes it up again."""
+    """Runs one snapshot sync at a time. It pauses on a full disk, and the next comparison resumes it with any peer."""
 
     def __init__(self, ctx: Context, members: Membership, many_rows: int = MANY_ROWS) -> None:
         self.ctx = ctx
         self.members = members
         self.many_rows = many_rows
-        self.peer: NodeId = ""  # who is being read
-        self._serving: set[NodeId] = set()  # who said that it knows tables
-        self._spared_until_ms: dict[NodeId, int] = {}  # whose tables were read whole, or did not come
-        self._next: m.TableWanted | None = None  # where the reading stands
-        self._asked_ms: int | None = None  # when that was asked for
-        self._waiting: list[m.TableWanted] = []  # what the pages answer that are on their way to the disk
-        self._level_ms = 0  # when we last lacked next to nothing
+        self.peer: NodeId = ""  # the peer being read
+        self._serving: set[NodeId] = set()  # peers that support snapshot sync
+        self._spared_until_ms: dict[NodeId, int] = {}  # peers that were read in full or timed out
+        self._next: m.TableWanted | None = None  # the next page to request
+        self._asked_ms: int | None = None  # when it was requested
+        self._waiting: list[m.TableWanted] = []  # the requests whose pages are being committed
+        self._level_ms = 0  # when we last lacked almost nothing
         self._paused_until_ms = 0
 
     def boot(self, last_hlc: Hlc) -> None:
@@ -51,7 +51,7 @@ class Tables:
 
     def session_up(self, peer: NodeId, hello: m.Hello) -> None:
         (self._serving.add if hello.tables else self._serving.discard)(peer)
-        if peer == self.peer:  # what was asked in the session before is void
+        if peer == self.peer:  # requests of the previous session are lost
             self.peer = ""
 
     def are_known_to(self, peer: NodeId) -> bool:
@@ -64,12 +64,12 @@ class Tables:
         return self.ctx.now_ms < self._paused_until_ms
 
     def level(self) -> None:
-        """A comparison has come out: next to nothing is lacking, or all of it was just read."""
+        """Note that a comparison found this node to be in sync, or nearly."""
         if not self.is_reading():
             self._level_ms, self._next = self.ctx.now_ms, None
 
     def read(self, peer: NodeId, ours: int, theirs: int, differing: int) -> bool:
-        """Begin, or go on, if this peer's tables are the best way to its rows; whether they are."""
+        """Start or resume a snapshot sync from a peer if that is the best method. Returns whether it is."""
         spared = self.ctx.now_ms < self._spared_until_ms.get(peer, 0)
         if peer not in self._serving or spared or min(theirs, differing) < self.many_rows:
             return False
@@ -107,7 +107,7 @@ class Tables:
         return peer == self.peer and self._next is not None and page.after == self._next.after
 
     def on_page(self, peer: NodeId, page: m.TablePage) -> None:
-        """The page that was expected. If it has rows, `taken` or `refused` is to follow."""
+        """Advance past the expected page. If it has rows, `taken` or `refused` must follow."""
         wanted, self._asked_ms = self._next, None
         assert wanted is not None
         if page.columns[0]:
@@ -122,12 +122,12 @@ class Tables:
         self._ask()
 
     def taken(self) -> None:
-        """The oldest page that waited is on the disk."""
+        """Note that the oldest waiting page is committed."""
         del self._waiting[0]
         self._ask()
 
     def refused(self, peer: NodeId) -> None:
-        """The disk took none of the pages that waited: they are asked for again, after a pause."""
+        """Request the waiting pages again after a pause, because their commit failed."""
         self._next, self._waiting = self._waiting[0], []
         self._spared_until_ms.pop(peer, None)
         self.peer, self._asked_ms = peer if peer in self._serving else "", None

@@ -1,5 +1,5 @@
-"""How connections are used, whatever travels on them: budgets, broken ways, and blocks that changed.
+"""Pure logic for network links, which the agent uses directly.
 
-`egress` shares the uplink among transfers, `breakers` says which way to a peer is worth trying, `blocks` finds what
-differs inside a chunk. The agent uses them directly, the replica none of them. Imports only values.
+`egress` shares the uplink among transfers, `breakers` tracks failing transports, and `block_delta` and `xor_delta`
+decide how to send a changed chunk as a delta.
 """

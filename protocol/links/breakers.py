@@ -1,13 +1,13 @@
-"""Circuit breakers: whether a way to a peer is worth trying now. One for each (peer, transport).
+"""Circuit breakers, one for each pair of peer and transport.
 
-    closed ──three failures in a row──► open ──its time is over──► half open: one try
+    closed ──three failures in a row──► open ──the wait is over──► half open: one attempt
       ▲                                  ▲                              │
       │                                  └────────── it failed ─────────┤
       └──────────────────────────────────────────── it succeeded ───────┘
 
-An open breaker spares everybody the time-outs of a way that is broken. It waits twice as long after each failed try,
-with jitter so that a fleet does not knock all at once, and never longer than `WAIT_MS_MAX`: nobody is unhealthy for
-ever. A try that is never reported counts as lost after `TRY_MS_MAX`, and the next one may begin.
+An open breaker saves transfers the timeouts of a broken transport. Its wait doubles after each failed attempt, up to
+`WAIT_MS_MAX`, with jitter so that nodes do not retry together. An attempt without a result counts as lost after
+`TRY_MS_MAX`.
 """
 
 from __future__ import annotations
@@ -20,17 +20,17 @@ from protocol.backoff import backoff
 from protocol.errors import NO_REASON, Code, Reason, code_in
 from protocol.values import NodeId
 
-FAILURES_MAX = 3  # in a row; one may be bad luck, and so may two in a burst of parallel transfers
+FAILURES_MAX = 3  # consecutive; a burst of parallel transfers can fail twice by chance
 WAIT_MS_MIN = 1_000  # after the third failure: a restarted agent is back within seconds
-WAIT_MS_MAX = 60_000  # a way that works again is used again within a minute, however long it was broken
-TRY_MS_MAX = 60_000  # a probing transfer that says nothing for this long was lost
-BREAKERS_MAX = 4_096  # (peer, transport) pairs remembered: a thousand nodes, four transports; quiet ones go first
+WAIT_MS_MAX = 60_000  # a transport that recovers is used again within a minute
+TRY_MS_MAX = 60_000  # an attempt without a result for this long is lost
+BREAKERS_MAX = 4_096  # a thousand nodes with four transports; the oldest failure is evicted first
 
 Key = tuple[NodeId, str]
 
 
 class Phase(enum.Enum):
-    """Where a breaker stands."""
+    """The state of a breaker."""
 
     CLOSED = "closed"
     OPEN = "open"
@@ -39,11 +39,11 @@ class Phase(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class Breaker:
-    """The state of one breaker, as `status` shows it. Only breakers with a failure behind them exist."""
+    """One breaker, as `status` shows it. It exists only if there was a failure since the last success."""
 
     failures: int = 0  # in a row
     waits: int = 0  # how often it was opened since its last success
-    until_ms: int = 0  # open: when the next try may begin; half open: when that try counts as lost
+    until_ms: int = 0  # open: when the next attempt may begin; half open: when that attempt counts as lost
     trying: bool = False
     why: Reason = NO_REASON  # the last failure
 
@@ -54,13 +54,13 @@ class Breaker:
 
 
 class Breakers:
-    """All breakers of one node. Not thread-safe; time and chance are arguments."""
+    """All breakers of one node. Not thread-safe; time and randomness are arguments."""
 
     def __init__(self) -> None:
         self._known: dict[Key, Breaker] = {}
 
     def admits(self, peer: NodeId, transport: str, now_ms: int) -> bool:
-        """Whether a transfer may try this way now. A yes of an open breaker is its one try: report how it ended."""
+        """Whether a transfer may use this transport now. The caller must report the result, as it may be the probe."""
         breaker = self._known.get((peer, transport))
         if breaker is None or breaker.failures < FAILURES_MAX:
             return True
@@ -75,7 +75,7 @@ class Breakers:
         self._known.pop((peer, transport), None)
 
     def on_failure(self, peer: NodeId, transport: str, why: str, now_ms: int, chance: Random) -> None:
-        """A try ended without success. While a breaker is open, stragglers that began before change nothing."""
+        """Count a failed attempt. Late failures are ignored while the breaker is open."""
         before = self._known.pop((peer, transport), Breaker())
         if before.phase(now_ms) is Phase.OPEN:
             self._known[peer, transport] = before
@@ -90,7 +90,7 @@ class Breakers:
         self._bound()
 
     def on_sign_of_life(self, peer: NodeId, now_ms: int) -> None:
-        """The peer gave a sign of life: its open breakers may be tried at once."""
+        """Let the open breakers of a peer admit an attempt at once."""
         for key, breaker in self._known.items():
             if key[0] == peer and breaker.phase(now_ms) is Phase.OPEN:
                 self._known[key] = Breaker(breaker.failures, breaker.waits, now_ms, why=breaker.why)
@@ -99,14 +99,14 @@ class Breakers:
         return self._known.get((peer, transport), Breaker()).phase(now_ms)
 
     def until_ms(self, peer: NodeId, transport: str) -> int:
-        """When a breaker that does not admit anybody will."""
+        """Return when a breaker that rejects attempts will admit the next one."""
         return self._known.get((peer, transport), Breaker()).until_ms
 
     def why(self, peer: NodeId, transport: str) -> Reason:
         return self._known.get((peer, transport), Breaker()).why
 
     def all(self) -> list[tuple[Key, Breaker]]:
-        """Every way with a failure since its last success, in order."""
+        """Return every breaker with a failure since its last success, sorted."""
         return sorted(self._known.items())
 
     def _bound(self) -> None:
@@ -115,6 +115,6 @@ class Breakers:
 
 
 def wait_ms(waits: int, chance: Random) -> int:
-    """How long a breaker stays open for the `waits`-th time in a row: doubled each time, and up to half of it less."""
+    """Return how long a breaker stays open after `waits` earlier waits, less a jitter of up to half."""
     full = backoff(WAIT_MS_MIN, WAIT_MS_MAX, waits)
     return full - chance.randrange(full // 2)

@@ -1,18 +1,16 @@
-"""The egress scheduler: which piece of which transfer may leave next, and when. Pure; time (seconds, steady) is an
-argument.
+"""The egress scheduler, which decides which piece of which transfer is sent next. Times are monotonic seconds.
 
-Budgets are token buckets, one inside the other: the node's, that of the provider a piece goes to, that of the peer. A
-piece leaves when no bucket it draws from is in debt; it may put each into debt by its own size, and pieces are small
-beside a second of the rate (`piece_bytes`), so that no window of five seconds holds more than 1.05 times a budget.
+Rate limits are nested token buckets: the node's, the destination provider's and the peer's. A piece is sent when all
+its buckets have tokens, and may overdraw each by its own size. Pieces are small relative to the rate (`piece_bytes`),
+so no five-second window exceeds 1.05 times a limit.
 
-Who goes first is start-time fair queueing (Goyal, Vin and Cheng, SIGCOMM 1996) in two levels: the priorities share by
-`WEIGHTS`, and within a priority each transfer gets the same. So a priority has its share however many transfers
-the others have; what one does not use, the others get; and the lowest never starves. A critical transfer that begins
-goes before everything at the next piece.
+The order is start-time fair queueing (Goyal, Vin and Cheng, SIGCOMM 1996) on two levels: priorities share the uplink by
+`WEIGHTS`, and transfers within a priority share equally. A priority gets its share regardless of the number of other
+transfers, unused shares are redistributed, and the lowest never starves. A new critical transfer is served next.
 
-A sender asks for its next piece only once the last one has left, and may be late by a thread switch. So a priority that
-was served just now is waited for, a little, before its turn goes to another (`HOLD_SECONDS`): that costs nothing, for
-the tokens of that time are kept, and it ends when the bucket is half full, so that a slow receiver holds up nobody.
+A sender requests its next piece only after the last one was sent, and may be late by a thread switch. The scheduler
+therefore waits up to `HOLD_SECONDS` for a priority that it has just served. No bandwidth is lost, because tokens
+accumulate meanwhile. The wait ends when the bucket is half full, so that a slow receiver delays nobody.
 """
 
 from __future__ import annotations
@@ -25,21 +23,21 @@ from itertools import count
 from protocol.fleet import Bandwidth, Fleet, Priority, matches_any
 from protocol.values import NodeId
 
-WEIGHTS: dict[Priority, int] = {"low": 1, "normal": 2, "high": 4, "critical": 36}  # critical: 36 / 43 beside all others
-BURST_SECONDS = 0.2  # the design's: enough to keep a link busy between wake-ups, too short to be noticed as a burst
-RATE_BYTES_PER_SECOND_MIN = 64 << 10  # a slower stream would look stalled to its receiver (64 KiB in 30 s) when shared
-PIECE_BYTES_MAX = 1 << 20  # a chunk; our own bulk streams leave in pieces of 64 KiB anyway
+WEIGHTS: dict[Priority, int] = {"low": 1, "normal": 2, "high": 4, "critical": 36}  # critical gets 36/43 or more
+BURST_SECONDS = 0.2  # keeps a link busy between wake-ups without a noticeable burst
+RATE_BYTES_PER_SECOND_MIN = 64 << 10  # a shared stream below this would appear stalled (64 KiB in 30 s)
+PIECE_BYTES_MAX = 1 << 20  # one chunk; our bulk streams send pieces of 64 KiB anyway
 PIECE_BYTES_MIN = 2 << 10
-PIECES_PER_SECOND = 64  # of a slow budget: a debt of one piece is 0.3% of a window of five seconds
-HOLD_SECONDS = 0.02  # a thread that sends a piece is back within a few switches of the interpreter
-CREDIT_PIECES = 4  # what a priority or a transfer that was late may catch up with
+PIECES_PER_SECOND = 64  # at a low limit: an overdraft of one piece is 0.3% of a five-second window
+HOLD_SECONDS = 0.02  # a sending thread returns within a few interpreter switches
+CREDIT_PIECES = 4  # how far a late priority or transfer may catch up
 UNLIMITED = float("inf")
-LANES_MAX = 4_096  # transfers remembered in one priority; beyond, those that ask for nothing are forgotten
+LANES_MAX = 4_096  # transfers remembered per priority; above this, idle ones are forgotten
 
 
 @dataclass(frozen=True, slots=True)
 class Flow:
-    """What a piece belongs to: one transfer to one peer. Made by whoever sends, read here."""
+    """Identifies one transfer to one peer."""
 
     peer: NodeId = ""
     provider: str = ""
@@ -49,29 +47,31 @@ class Flow:
 
 @dataclass(frozen=True, slots=True)
 class Budgets:
-    """Payload bytes per second: of the node (None: unlimited), towards providers, towards peers by pattern (the first
-    that matches). From the hosts file and `spore limit`."""
+    """Rate limits in payload bytes per second, from the hosts file and `spore limit`.
+
+    `node` is None if unlimited. In `peers`, the first matching pattern applies.
+    """
 
     node: float | None = None
     providers: tuple[tuple[str, float], ...] = ()
     peers: tuple[tuple[str, float], ...] = ()
 
     def of(self, flow: Flow) -> tuple[tuple[str, float], ...]:
-        """The buckets that a piece of this flow draws from: their names and rates."""
+        """Return the name and rate of each bucket that a flow draws from."""
         found = [] if self.node is None else [("node", self.node)]
         found += [(f"provider {name}", rate) for name, rate in self.providers if name == flow.provider]
         found += [(f"peer {flow.peer}", rate) for pattern, rate in self.peers if matches_any((pattern,), flow.peer)][:1]
         return tuple((name, max(rate, RATE_BYTES_PER_SECOND_MIN)) for name, rate in found if rate != UNLIMITED)
 
     def slowest(self, flow: Flow) -> float:
-        """The rate of the narrowest of them."""
+        """Return the lowest limit that applies to a flow."""
         return min((rate for _, rate in self.of(flow)), default=UNLIMITED)
 
 
 def budgets_of(
     fleet: Fleet, node: NodeId, env: Mapping[str, str] | None = None, stated: Mapping[str, Bandwidth] | None = None
 ) -> Budgets:
-    """The budgets of a node's egress. `stated` is what `spore limit` says, by node, and outranks everything."""
+    """Return a node's rate limits. `stated` has the values of `spore limit` by node, which override all others."""
     routing, said = fleet.routing_for(node), stated or {}
     limits = [*((peer, limit) for peer, limit in sorted(said.items()) if peer != node), *routing.peer_limits]
     own = said[node].bytes_per_second if node in said else fleet.egress_bytes_per_second(node, env)
@@ -84,25 +84,25 @@ def budgets_of(
 
 @dataclass(slots=True)
 class Bucket:
-    """Tokens in bytes; below zero it is in debt."""
+    """A token bucket. Tokens are bytes, and may be negative."""
 
     rate: float
     tokens: float
     filled_at: float
 
     def fill(self, now: float, rate: float) -> None:
-        """Earn what the time since was worth, then go on at `rate`."""
+        """Add the tokens earned since the last fill, then switch to `rate`."""
         self.tokens = min(self.tokens + (now - self.filled_at) * self.rate, rate * BURST_SECONDS)
         self.rate, self.filled_at = rate, now
 
     def ready_at(self, now: float, tokens: float = 0.0) -> float:
-        """When it holds more than so many tokens, if nobody draws from it."""
+        """Return when the bucket will exceed `tokens` if nothing draws from it."""
         return now if self.tokens > tokens else now + (tokens - self.tokens) / self.rate + 1e-6
 
 
 @dataclass(frozen=True, slots=True)
 class SendRequest:
-    """One piece that waits for its turn."""
+    """One queued piece."""
 
     ticket: int
     flow: Flow
@@ -111,27 +111,27 @@ class SendRequest:
 
 @dataclass(slots=True)
 class Lane:
-    """One transfer within its priority."""
+    """The queued pieces of one transfer."""
 
     asks: deque[SendRequest] = field(default_factory=deque)
-    finish: float = 0.0  # virtual: bytes served so far, as fair queueing counts them
+    finish: float = 0.0  # virtual finish time, in bytes served
 
 
 @dataclass(slots=True)
 class Rank:
-    """One priority: its transfers, and its own place among the priorities."""
+    """The transfers of one priority, and its virtual time among the priorities."""
 
     weight: int
-    order: int  # of equals, the higher priority first
-    finish: float = 0.0  # virtual: bytes by weight
-    virtual: float = 0.0  # of its lanes
+    order: int  # breaks ties in favour of the higher priority
+    finish: float = 0.0  # virtual finish time, in bytes divided by weight
+    virtual: float = 0.0  # virtual time of its transfers
     served_at: float = -1e9
     waiting: int = 0
     lanes: dict[Flow, Lane] = field(default_factory=dict)
 
 
 class Egress:
-    """The machine. `ask`, then `grant` at once and at `wake_at`; tickets come back in the order they may leave."""
+    """The scheduler. Call `ask`, then `grant` at once and at `wake_at`, which returns tickets in sending order."""
 
     def __init__(self, budgets: Budgets | None = None) -> None:
         self.budgets = budgets or Budgets()
@@ -139,17 +139,17 @@ class Egress:
         self._ranks = {name: Rank(weight, -weight) for name, weight in WEIGHTS.items()}
         self._tickets = count(1)
         self._virtual = 0.0
-        self._loans: list[tuple[float, float]] = []  # (until, bytes per second) that others send in our name
+        self._loans: list[tuple[float, float]] = []  # (until, bytes per second) reserved for other programs
 
-    # --- asking ---
+    # --- requests ---
 
     def piece_bytes(self, flow: Flow) -> int:
-        """How much of a flow may leave at once."""
+        """Return the size of one piece of a flow."""
         slowest = self.budgets.slowest(flow)
         return int(max(PIECE_BYTES_MIN, min(PIECE_BYTES_MAX, slowest / PIECES_PER_SECOND)))
 
     def ask(self, flow: Flow, size_bytes: int) -> int:
-        """Queue a piece; its ticket."""
+        """Queue a piece and return its ticket."""
         rank = self._ranks[flow.priority]
         lane = rank.lanes.setdefault(flow, Lane(finish=rank.virtual))
         credit = CREDIT_PIECES * size_bytes
@@ -163,7 +163,7 @@ class Egress:
         return ask.ticket
 
     def withdraw(self, flow: Flow, ticket: int) -> None:
-        """Whoever asked does not wait any more."""
+        """Cancel a queued piece."""
         rank = self._ranks[flow.priority]
         lane = rank.lanes.get(flow)
         kept = [ask for ask in lane.asks if ask.ticket != ticket] if lane else []
@@ -174,17 +174,17 @@ class Egress:
     # --- granting ---
 
     def grant(self, now: float) -> list[int]:
-        """The tickets whose pieces may leave now."""
+        """Return the tickets whose pieces may be sent now."""
         granted = []
         while (ask := self._next(now)) is not None:
             granted.append(self._serve(ask, now))
         return granted
 
     def wake_at(self, now: float) -> float | None:
-        """When `grant` is worth another call, if nothing happens before; None when nobody waits."""
+        """Return when to call `grant` again, or None if nothing is queued."""
         times = [self._ready_at(lane.asks[0].flow, now) for _, lane in self._waiting()]
         node = self._buckets.get("node")
-        if times and node is not None:  # somebody who is not here may be waited for: see `_held`
+        if times and node is not None:  # the scheduler may be waiting for a late sender (`_held`)
             times += [node.ready_at(now, self._half(node)), *self._holds()]
         return min((time for time in times if time > now), default=now if times else None)
 
@@ -192,7 +192,7 @@ class Egress:
         return [(rank, lane) for rank in self._ranks.values() for lane in rank.lanes.values() if lane.asks]
 
     def _next(self, now: float) -> SendRequest | None:
-        """Of the transfers that no budget holds back, the one that fair queueing puts first."""
+        """Return the next piece by fair queueing, among the transfers that no limit blocks."""
         ready = [(rank, lane) for rank, lane in self._waiting() if self._affords(lane.asks[0].flow, now)]
         if not ready:
             return None
@@ -206,7 +206,7 @@ class Egress:
         return all(bucket.tokens > 0 for bucket in self._of(flow, now))
 
     def _held(self, rank: Rank, now: float) -> bool:
-        """Whether a priority that comes before this one, and was served just now, is waited for."""
+        """Whether to wait for a priority that precedes this one and was just served."""
         node = self._buckets.get("node")
         if node is None or node.tokens > self._half(node):
             return False
@@ -230,7 +230,7 @@ class Egress:
         lane.asks.popleft()
         for bucket in self._of(ask.flow, now):
             bucket.tokens -= ask.size_bytes
-        counted_bytes = min(ask.size_bytes, self.piece_bytes(ask.flow))  # more was asked for under a higher budget
+        counted_bytes = min(ask.size_bytes, self.piece_bytes(ask.flow))  # it may predate a lower limit
         self._virtual = max(self._virtual, rank.finish)
         rank.finish += counted_bytes / rank.weight
         rank.virtual = max(rank.virtual, lane.finish)
@@ -241,11 +241,12 @@ class Egress:
             rank.lanes = {flow: kept for flow, kept in rank.lanes.items() if kept.asks or kept.finish > rank.virtual}
         return ask.ticket
 
-    # --- budgets ---
+    # --- limits ---
 
     def change(self, budgets: Budgets) -> None:
-        """From now on these; who waits, waits by them. Tokens and debts stay; turns are counted anew, since pieces may
-        be of another size now."""
+        """Apply new limits, also to queued pieces. Tokens carry over; virtual times are reset, as piece sizes
+        change.
+        """
         self.budgets = budgets
         for rank in self._ranks.values():
             rank.finish = self._virtual
@@ -253,8 +254,10 @@ class Egress:
                 lane.finish = rank.virtual
 
     def lend(self, share: float, size_bytes: int, now: float) -> float | None:
-        """Set a share of what the node has left aside for bytes that another program sends for us, for as long as they
-        take; the rate it must keep to, None for unlimited."""
+        """Reserve a share of the remaining rate for as long as another program needs to send `size_bytes`.
+
+        Returns the rate that the program must not exceed, or None for unlimited.
+        """
         self._loans = [(until, rate) for until, rate in self._loans if until > now]
         if self.budgets.node is None:
             return None

@@ -1,25 +1,27 @@
-"""Weights that were saved anew: when a chunk is worth sending as its difference from the version before.
+"""Decides when to send a chunk of model weights as a compressed XOR delta against the previous version.
 
-A training step changes a little of every block, so that no block is equal. But the XOR of the two versions is nearly
-all zeros, and packs to a small share of the chunk. Packing takes time, the more the less it gains; so the receiver
-names the largest share that pays on its link, and the holder tries a sample of each chunk against it.
+A training step changes every block slightly, so no blocks match, but the XOR of two versions is mostly zeros and
+compresses well. Compression takes longer the less it gains. The receiver therefore states the largest compressed size
+that pays off on its link, and the sender tests a sample of each chunk against it.
 """
 
 from __future__ import annotations
 
 from protocol.chunks import CHUNK_BYTES
 
-PERCENT_MAX = 70  # unrelated weights pack to 80%, for their exponents are alike: they are to cost no work
-# Processor time of both ends for one chunk, as measured: to read the older chunk twice, XOR twice and pack zeros; and
-# what packing and unpacking would add if nothing were gained.
+PERCENT_MAX = 70  # unrelated weights compress to 80% because their exponents are similar; skip those
+# Measured CPU time of both ends per chunk: the minimum (read the old chunk twice, XOR twice, compress zeros), and the
+# extra time to compress and decompress incompressible data.
 LEAST_SECONDS = 0.0012
 PACKING_SECONDS = 0.008
-SAMPLES, SAMPLE_BYTES = 4, 4096  # a 64th of the chunk, from several places: tensors begin and end anywhere
+SAMPLES, SAMPLE_BYTES = 4, 4096  # 1/64 of the chunk, spread out because tensors begin and end anywhere
 
 
 def percent_worth(bytes_per_second: float | None) -> int:
-    """The largest share of a chunk at which its difference is there sooner than the chunk; 0: none is. On an unknown
-    link, bytes are somebody's money."""
+    """Return the largest compressed size, in percent, at which a delta arrives sooner than the chunk; 0 for never.
+
+    If the speed is unknown, return the maximum, because egress may be billed.
+    """
     if bytes_per_second is None:
         return PERCENT_MAX
     whole_seconds = CHUNK_BYTES / bytes_per_second
@@ -28,7 +30,7 @@ def percent_worth(bytes_per_second: float | None) -> int:
 
 
 def sample_spans(length: int) -> list[slice]:
-    """The parts of a chunk by which it is judged; all of a short one."""
+    """Return the parts of a chunk to sample. A short chunk is sampled whole."""
     if length <= SAMPLES * SAMPLE_BYTES:
         return [slice(0, length)]
     step = length // SAMPLES

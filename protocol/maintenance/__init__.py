@@ -1,6 +1,6 @@
-"""What is looked after though nothing happened: time passes, disks fill, hosts files change.
+"""Periodic work that reacts to time, full disks and configuration changes.
 
-`sweep` reads every record in turn and finds what events missed. `eviction` gives up copies, `mates` finds out who
-shares our root, `scrub_round` says which file is to be read again, `advice` what `spore recommend` answers. May import
-`transfers` and what lies below.
+`sweep` reconciles every record, `eviction` deletes surplus replicas, and `former_stores` retracts the holdings of a
+replaced root. `shared_root` detects nodes on the same root, `snapshot_apply` applies the rows of a snapshot sync,
+`scrub_round` paces the scrubber, and `recommendations` computes `spore recommend`.
 """

@@ -1,19 +1,18 @@
-"""Giving up copies held for others: when others fill the disk, at once; when there are more than policy wants, late;
-when newer ones of their series have taken their place (see copies/series.py), all but one, soon.
+"""Evicts replicas: at once in a disk emergency, after a long quiet period if there are more than policy wants, and
+soon, down to one copy, if newer checkpoints of their series supersede them (see replication/series.py).
 
-1. This node, in a sweep: a copy may go that it made for others, that is not pinned or owed here, and that no mate of
-   its store states as well.
-2. It asks one node of every other store that holds with `Confirm`.
-3. Each looks at its file, promises to keep it for a while, and answers `Confirmed`.
-4. If those that confirmed make it durable without us, the withdrawal is committed, then told, then the files go.
+1. The sweep finds a candidate: a replica that is not pinned or pending here, and that no shared-root peer also holds.
+2. This node sends `Confirm` to one node of every other store that holds it.
+3. Each checks its file, promises to keep it for a while, and answers `Confirmed`.
+4. If the confirmed copies alone are durable, this node commits and announces a retraction, then deletes its files.
 
-Of two that want to give up the same content the first in name order may; the other confirms, and so keeps it. While the
-nodes go by different hosts files nothing is given up, for the other file may want it. So the last copies never go: what
-goes is durable by copies that were looked at a moment before, and that stay for longer than this takes.
+If two nodes want to evict the same digest, the first in name order may; the other confirms and so keeps its copy.
+Nothing is evicted while config hashes differ, because the other hosts file may want the copy. The last copies are
+therefore never evicted: the remaining ones were just checked, and are promised for longer than the eviction takes.
 
-Of a series the origin is asked as well, and everybody who is asked must say that they will make no new copy. An older
-release, a node that knows of fewer newer ones, and an origin where it is still at risk do not say so: then all stay.
-The origin's own copy goes in the same way only where its put has asked for that (`ROTATED_MARK`).
+For a series the origin is asked too, and every node asked must promise not to make a new copy. An older release, a node
+that knows fewer newer checkpoints, or an origin where the version is still at risk does not, and then all copies stay.
+The origin evicts its own copy in this way only if the put asked for that (`ROTATED_MARK`).
 """
 
 from __future__ import annotations
@@ -33,18 +32,18 @@ from protocol.replication.pending import ReplicationBacklog
 from protocol.transfers.inbound import Inbound
 from protocol.values import ROTATED_MARK, Digest, Holding, NodeId, Record, StoreId
 
-BATCH_MAX = 64  # contents asked about at once: one message to each holder
-CANDIDATES_MAX = 10_000  # remembered of a sweep; the next one finds the rest
-ASK_MS = 15_000  # a question not answered by then is given up: the copy stays
-PROMISE_MS = 120_000  # how long a confirmed copy is kept: eight times as long as the question lives
-PROMISES_MAX = 50_000  # beyond, nothing more is confirmed
-RETRY_MS = 600_000  # what could not go is asked about again after this
-TRIM_SWEEPS = 30  # a copy too many goes when nobody came or went for so many intervals
+BATCH_MAX = 64  # digests per round: one message to each holder
+CANDIDATES_MAX = 10_000  # kept from one sweep; the next sweep finds the rest
+ASK_MS = 15_000  # without an answer by then, the copy stays
+PROMISE_MS = 120_000  # how long a confirmed copy is kept: eight times `ASK_MS`
+PROMISES_MAX = 50_000  # above this, nothing more is confirmed
+RETRY_MS = 600_000  # before a failed eviction is tried again
+TRIM_SWEEPS = 30  # a surplus copy is evicted after this many intervals without a membership change
 
 
 @dataclass(slots=True)
 class Candidate:
-    """A copy that may go. `wanted`: policy wants it here, so that only a full disk makes it go."""
+    """A copy that may be evicted. If policy wants it here (`wanted`), only a disk emergency evicts it."""
 
     record: Record
     wanted: bool
@@ -57,17 +56,17 @@ class Candidate:
 
 @dataclass(slots=True)
 class Asking:
-    """A copy that is about to go, while its other holders are asked."""
+    """An eviction that waits for confirmations from the other holders."""
 
     record: Record
     until_ms: int
     asked: dict[NodeId, None]
-    spared: bool  # for its series, and nobody has said no: one other copy is enough
+    spared: bool  # it is superseded in its series and no node has objected, so one other copy is enough
     confirmed: dict[StoreId, PlacementCandidate] = field(default_factory=dict)
 
 
 class Eviction:
-    """Decides which copies go, and confirms those of others."""
+    """Chooses copies to evict, and confirms ours to peers that evict theirs."""
 
     def __init__(
         self, ctx: Context, members: Membership, backlog: ReplicationBacklog, inbound: Inbound, deletions: Deletions
@@ -78,25 +77,25 @@ class Eviction:
         self.inbound = inbound
         self.series = inbound.policy.series
         self.deletions = deletions
-        self.excess_bytes = 0  # what others have written too much of; 0 while the disk is no emergency
-        self._freed_bytes = 0  # since the disk was looked at last
+        self.excess_bytes = 0  # how much must be freed; 0 if there is no emergency
+        self._freed_bytes = 0  # since the last measurement of the disk
         self._candidates: dict[Digest, Candidate] = {}
         self._asking: dict[Digest, Asking] = {}
-        self._promised = deletions.promised  # until when we keep what we confirmed
+        self._promised = deletions.promised  # until when we keep each copy that we confirmed
         self._retry: dict[Digest, int] = {}
-        self._quiet_from_ms = 0  # nobody has come or gone since
+        self._quiet_from_ms = 0  # the time of the last membership change
 
-    # --- facts ---
+    # --- input ---
 
     def boot(self) -> None:
         self._quiet_from_ms = self.ctx.now_ms
 
     def stirred(self) -> None:
-        """Somebody came or went, or another hosts file is in force: what is too many today may be needed tomorrow."""
+        """Restart the quiet period: after a membership or config change, a surplus copy may soon be needed."""
         self._quiet_from_ms = self.ctx.now_ms
 
     def on_space(self, excess_bytes: int) -> bool:
-        """The disk was looked at; whether an emergency has just begun."""
+        """Note a measurement of the disk. Returns whether an emergency has just begun."""
         begins = excess_bytes > 0 and not self.excess_bytes
         self.excess_bytes, self._freed_bytes = excess_bytes, 0
         if begins:
@@ -110,13 +109,13 @@ class Eviction:
     # --- candidates ---
 
     def begin(self) -> None:
-        """A sweep begins: what it does not find again is no candidate any more."""
+        """Reset the candidates at the start of a sweep."""
         self._candidates.clear()
         for digest in [digest for digest, until in self._retry.items() if until <= self.ctx.now_ms]:
             del self._retry[digest]
 
     def consider(self, record: Record, holdings: Iterable[Holding]) -> None:
-        """A live record, read by the sweep, with its present holdings."""
+        """Add a live record from the sweep as a candidate if our copy may be evicted."""
         if len(self._candidates) >= CANDIDATES_MAX:
             return
         held = list(holdings)
@@ -127,20 +126,20 @@ class Eviction:
         policy, wanted = self.inbound.policy, self.inbound.policy.wants(record)
         if (wanted and not self.excess_bytes) or record.digest in self._retry or not self._may_go(record.digest):
             return
-        sharers = self.ctx.catalog.sharers(record.digest)  # under another name the same bytes may be wanted here
+        sharers = self.ctx.catalog.sharers(record.digest)  # the same data may be wanted here under another name
         wanted, outgrown = any(policy.wants(sharer) for sharer in sharers), self._is_outgrown(record.digest)
         stays = wanted or not self._is_time() or any(policy.is_target(sharer) for sharer in sharers)
         if stays and not (self.excess_bytes or outgrown):
             return
         stores = dict.fromkeys(holding.store for holding in held if self.members.is_alive(holding.node))
         if outgrown:
-            stores.pop(self.backlog.origin_store(record), None)  # its user may remove it at any time
+            stores.pop(self.backlog.origin_store(record), None)  # the user may delete the original at any time
         others = len(stores) - (self.ctx.store in stores)
         if others >= (1 if outgrown else self.ctx.min_copies(record)):
             self._candidates[record.digest] = Candidate(record, wanted, len(stores))
 
     def _is_outgrown(self, digest: Digest) -> bool:
-        """Whether newer ones have taken the place of these bytes, whatever their names."""
+        """Whether every version with this digest is superseded in its series."""
         return self.members.policies_agree() and all(map(self.series.is_outgrown, self.ctx.catalog.sharers(digest)))
 
     def _is_time(self) -> bool:
@@ -150,7 +149,7 @@ class Eviction:
         return bool(self.excess_bytes) or self.ctx.now_ms - self._quiet_from_ms >= TRIM_SWEEPS * interval_ms
 
     def _may_go(self, digest: Digest) -> bool:
-        """Whether our copy of these bytes is one that we made for others, and that nobody here needs."""
+        """Whether our copy is a replica held for others that nothing on this node needs."""
         if digest in self._asking or not self.deletions.may_evict(digest):
             return False
         sharers = self.ctx.catalog.sharers(digest)
@@ -177,7 +176,7 @@ class Eviction:
             self._ask(self._next())
 
     def _next(self) -> list[Candidate]:
-        """In an emergency as many as are needed, else as many as one message takes."""
+        """Take the next batch of candidates. In an emergency, take only as many as are needed."""
         chosen: list[Candidate] = []
         size = self._freed_bytes
         for candidate in nsmallest(BATCH_MAX, self._candidates.values(), key=lambda each: each.order):
@@ -190,7 +189,7 @@ class Eviction:
         return chosen
 
     def _needed(self, candidate: Candidate) -> bool:
-        """Whether it still has to go: the emergency may be over since the sweep."""
+        """Whether a candidate must still be evicted: the emergency may have ended since the sweep."""
         if self._is_time():
             return bool(self.excess_bytes) or not candidate.wanted
         return not candidate.wanted and self._is_outgrown(candidate.record.digest)
@@ -213,7 +212,7 @@ class Eviction:
             self.ctx.send(node, Confirm(tuple(questions[node])))
 
     def _other_holders(self, digest: Digest) -> list[NodeId]:
-        """One live node for each other store that states these bytes."""
+        """Return one live node for each other store that holds a digest."""
         nodes: dict[StoreId, NodeId] = {}
         for holding in self.ctx.catalog.holdings(digest):
             if holding.store != self.ctx.store and holding.node in self.members.alive:
@@ -221,12 +220,12 @@ class Eviction:
         return sorted(nodes.values())
 
     def _origins(self, digest: Digest) -> list[NodeId]:
-        """Who may have these bytes at risk, though it does not state them: also one that is away, and comes back."""
+        """Return the origins of a digest, even if briefly down. They may have it at risk without a holding."""
         origins = [record.origin for record in self.ctx.catalog.sharers(digest)]
         return [node for node in origins if node != self.ctx.node and self.members.is_around(node)]
 
     def on_confirmed(self, peer: NodeId, message: Confirmed) -> None:
-        """A holder has looked, and keeps what it names; what it was asked and does not name, it does not promise."""
+        """Count a holder's answer. It has checked and promised only the digests in `held`."""
         named = dict.fromkeys(message.held)
         for digest in message.asked:
             asking = self._asking.get(digest)
@@ -243,8 +242,10 @@ class Eviction:
                 self._give_up(digest)
 
     def _is_safe(self, asking: Asking) -> bool:
-        """K over d by confirmed copies alone, the origin's and ours left out, for every name of these bytes. One is
-        enough once all have spared them."""
+        """Whether the confirmed copies, without ours and the origin's, make every version with this digest durable.
+
+        One copy is enough once all nodes asked have listed the digest as `spared`.
+        """
         spared = asking.spared and not asking.asked and self._is_outgrown(asking.record.digest)
         for record in self.ctx.catalog.sharers(asking.record.digest):
             copies, candidates = 1 if spared else self.ctx.min_copies(record), self.backlog.candidates_of(record)
@@ -263,7 +264,7 @@ class Eviction:
         self._asking.pop(digest, None)
         self._retry[digest] = self.ctx.now_ms + RETRY_MS
 
-    # --- dropping ---
+    # --- evicting ---
 
     def _drop(self, asking: Asking) -> None:
         record = asking.record
@@ -282,7 +283,7 @@ class Eviction:
     # --- confirming ---
 
     def on_confirm(self, peer: NodeId, message: Confirm) -> None:
-        """Somebody wants to give up copies: look at ours, and keep them for a while."""
+        """Check our copies for a peer that wants to evict its own, and promise to keep them for a while."""
         stays = [digest for digest in message.digests if self._stays(peer, digest)]
         self.ctx.emit(CheckHeld(peer, message.digests, tuple(stays)))
 
@@ -293,13 +294,13 @@ class Eviction:
             return False
         if digest in self._asking:
             if self.ctx.node < peer:
-                return False  # ours goes, if others confirm it
+                return False  # this node wins the tie and evicts its copy
             self._give_up(digest)
         self._promised[digest] = self.ctx.now_ms + PROMISE_MS
         return True
 
     def on_held_checked(self, event: HeldChecked) -> None:
-        """Our files were looked at: what is as it was is confirmed, if it is stated still."""
+        """Confirm the checked files that are unchanged and that we still hold."""
         held = tuple(
             digest
             for digest in event.held
@@ -309,7 +310,7 @@ class Eviction:
             self.ctx.send(event.peer, Confirmed(event.asked, held, tuple(filter(self._spares, event.asked))))
 
     def _spares(self, digest: Digest) -> bool:
-        """Whether we make no new copy while there is one: not while it is at risk here, nor before we leave."""
+        """Whether we promise to make no new copy while one exists. Never while it is at risk here or we are leaving."""
         if (
             self.inbound.stopping
             or self.ctx.coming(digest)

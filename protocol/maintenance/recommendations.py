@@ -1,7 +1,7 @@
-"""What should move where, or be changed, and why: `spore recommend`, from facts that one node has at hand.
+"""Computes the advice of `spore recommend` from what one node knows.
 
-Pure and bounded: it looks at members, at the newest version below each prefix, and at what waits for repair; never at
-every record. It recommends and does nothing; what the nodes do by themselves is said as such.
+The work is bounded: it reads the members, the newest version below each prefix and the repair queue, never every
+record. It changes nothing, and marks the actions that the nodes take automatically.
 """
 
 from __future__ import annotations
@@ -15,14 +15,14 @@ from protocol.placement.prices import cost, money
 from protocol.replication.repair import Danger
 from protocol.values import Member, NodeId, Record
 
-NEARLY_FULL_POINTS = 5.0  # this close to its cap a disk is worth a look
-HOLDERS_MAX = 16  # whose prices are compared for one move: a broadcast has thousands of both
-ROWS_MAX = 200  # more are no recommendation but a list
+NEARLY_FULL_POINTS = 5.0  # a disk this close to its cap is reported
+HOLDERS_MAX = 16  # holders whose prices are compared per transfer; a broadcast has thousands
+ROWS_MAX = 200  # a longer list is no longer useful advice
 
 
 @dataclass(frozen=True, slots=True)
 class Newest:
-    """The newest version below a prefix, who should hold it, and who does."""
+    """The newest version below a prefix, with its placement plan."""
 
     prefix: str
     record: Record
@@ -31,7 +31,7 @@ class Newest:
 
 @dataclass(frozen=True, slots=True)
 class Advice:
-    """One thing to do. `by_itself` says that the nodes do it anyway, in time."""
+    """One recommended action. `by_itself` means that the nodes will do it automatically."""
 
     action: str  # copy, upload, free, grow, agree, spread, start
     name: str
@@ -39,7 +39,7 @@ class Advice:
     target: NodeId
     why: Reason
     by_itself: bool = False
-    cost: float | None = None  # of the egress of a move; None where no price is known
+    cost: float | None = None  # the egress cost of a transfer; None if no price is known
     cheaper: NodeId = ""  # a holder that would send it for less
     cheaper_cost: float | None = None
 
@@ -52,8 +52,10 @@ def recommend(
     endangered: Sequence[tuple[Danger, Record]],
     price: Callable[[NodeId, NodeId], float | None] = lambda source, target: None,
 ) -> list[Advice]:
-    """The most urgent first. `caps` are the used percents up to which nodes take bytes for others; `price` is
-    that of a gigabyte."""
+    """Return advice, the most urgent first.
+
+    `caps` has each node's disk cap in percent, and `price` returns the price per gigabyte.
+    """
     found = [
         *_hosts_files(candidates, own_hash),
         *_repairs(endangered),
@@ -66,7 +68,7 @@ def recommend(
 
 
 def _hosts_files(candidates: Iterable[NodeView], own_hash: str) -> list[Advice]:
-    """While they differ, nothing is given up anywhere."""
+    """Report nodes whose config hash differs from ours."""
     differing = [
         each.member.node for each in candidates if each.alive and each.member.policy_hash not in ("", own_hash)
     ]
@@ -87,7 +89,7 @@ def _repairs(endangered: Iterable[tuple[Danger, Record]]) -> list[Advice]:
 
 
 def _newest(each: Newest, price: Callable[[NodeId, NodeId], float | None]) -> list[Advice]:
-    """A newest version that cannot be made durable, and nodes that should have it and have not."""
+    """Report a newest version that cannot become durable, and the nodes that should hold it but do not."""
     found = []
     if not each.plan.enough:
         able = sum(holder.counts for holder in each.plan.holders)
@@ -104,7 +106,7 @@ def _newest(each: Newest, price: Callable[[NodeId, NodeId], float | None]) -> li
 
 
 def priced(move: Advice, size_bytes: int, prices: Mapping[NodeId, float | None]) -> Advice:
-    """With what it costs. `prices`: of a gigabyte from each node that could make it."""
+    """Add the cost to a transfer. `prices` has the price per gigabyte from each possible source."""
     amount = cost(size_bytes, prices.get(move.source))
     if amount is None:
         return move
@@ -118,7 +120,7 @@ def priced(move: Advice, size_bytes: int, prices: Mapping[NodeId, float | None])
 def upload(
     record: Record, url: str, uploader: NodeId, prices: Mapping[NodeId, float | None], due: bool
 ) -> list[Advice]:
-    """Of a version that is `due` at a bucket; and of any other, where a holder that cannot reach it would pay less."""
+    """Report an upload to a bucket if it is `due`, or if a holder without access to the bucket would pay less."""
     why = Reason(Code.BACKUP_PENDING, "it is not there yet")
     move = priced(Advice("upload", record.name, uploader, url, why, True), record.size, prices)
     if not move.cheaper:
@@ -162,7 +164,7 @@ def _away(candidates: Iterable[NodeView]) -> list[Advice]:
 
 
 def members_summary(candidates: Sequence[NodeView]) -> dict[str, int]:
-    """The cluster in sums, as `status --cluster` shows it."""
+    """Return the cluster totals that `status --cluster` shows."""
     alive = [each.member for each in candidates if each.alive]
     disks: dict[bytes, Member] = {member.store: member for member in alive}
     return {

@@ -1,7 +1,6 @@
-"""When the next file is to be read again: a round over all that is held, spread evenly over its period.
+"""Paces the scrubber: one round reads every stored file, spread evenly over the scrub period.
 
-A round that was interrupted goes on where it was. One that is late (the agent did not run, the disk was busy) catches
-up at the disk's expense, but never faster than `rate_bytes_per_second`.
+An interrupted round resumes where it stopped. A late round catches up, but never faster than `rate_bytes_per_second`.
 """
 
 from __future__ import annotations
@@ -9,27 +8,27 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 DAY_MS = 86_400_000
-AIM = 0.9  # of the period: what is added meanwhile, and days on which the agent did not run, need room
-WAIT_MS_MAX = 60_000  # a new period in the hosts file is heeded within a minute
+AIM = 0.9  # aim to finish in this share of the period, to leave slack for new files and downtime
+WAIT_MS_MAX = 60_000  # a changed period takes effect within a minute
 RATE_BYTES_PER_SECOND_MIN = 50_000_000  # a third of a slow disk: training reads from it as well
 CATCH_UP = 4  # times the even rate, for rounds that are late
 
 
 @dataclass(frozen=True, slots=True)
 class Round:
-    """How far the present round is. Made by the scrubber, kept in the manifest as a fact."""
+    """The progress of the current round, which the scrubber stores in the manifest."""
 
     began_ms: int
     done_bytes: int = 0
-    after: str = ""  # the path that was looked at last; paths are taken in their order
-    through: bool = False  # all was looked at; the next round begins when the period is over
+    after: str = ""  # the last path scrubbed; paths are read in sorted order
+    through: bool = False  # the round is complete; the next begins when the period is over
 
     def encoded(self) -> str:
         return f"{self.began_ms} {self.done_bytes} {int(self.through)} {self.after}"
 
 
 def decoded(text: str | None) -> Round | None:
-    """The round that a fact tells; None when there is none, or it cannot be read."""
+    """Parse a stored round. Returns None if it is missing or malformed."""
     parts = (text or "").split(" ", 3)
     if len(parts) != 4 or not all(part.isdecimal() for part in parts[:3]):
         return None
@@ -48,6 +47,6 @@ def wait_ms(now: Round, now_ms: int, period_ms: float, total_bytes: int) -> int:
 
 
 def rate_bytes_per_second(period_ms: float, total_bytes: int) -> float:
-    """How fast a file is read: gently, unless so much is held that the period asks for more."""
+    """Return the read rate: low, unless the store is so large that the period requires more."""
     even = total_bytes * 1000 / period_ms if period_ms else 0.0
     return max(RATE_BYTES_PER_SECOND_MIN, CATCH_UP * even)

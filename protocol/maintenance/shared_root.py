@@ -1,12 +1,12 @@
-"""Mates: nodes that share our root. Said by the hosts file, or found; and believed only once it was seen.
+"""Detects and verifies shared-root peers: nodes whose root is the same directory as ours.
 
-Two nodes whose stores have one UUID may be mates, or one root may be a copy of the other. So each writes a mark with a
-nonce of its life into the store and tells it to the other, which looks for it, for longer than an NFS client keeps what
-it knows of a folder. Seen: mates, whether the hosts file knows or not. Not seen: a copied root, which is reported; its
-copies count as one store all the same, which errs on the safe side. So does a hosts file that names a mate with another
-store.
+Two stores with one UUID may be the same directory, or one may be a copy of the other. Each node therefore writes a
+marker file with a per-run nonce and sends the nonce to the other, which polls for the file for longer than NFS caches a
+directory. If the file appears, the root is shared, whatever the hosts file says. If not, the root was copied and an
+error is logged; the two still count as one store, which is the safe error. A declared shared-root peer with a different
+store is also logged.
 
-What a mate states to hold in our store is ours to serve as well: it is indexed at once, from the claim the mate left.
+A file that a shared-root peer holds is indexed at once from its claim file, so that this node can serve it too.
 """
 
 from __future__ import annotations
@@ -24,26 +24,26 @@ from protocol.messages import RootPeerHello
 from protocol.replication.policy import Policy
 from protocol.values import Batch, Holding, NodeId, State
 
-LOOK_MS = 5_000  # between looks for a mark
-CACHED_MS_MAX = 90_000  # an NFS client keeps what it knows of a folder for 60 s (acdirmax), and a listing as long
+LOOK_MS = 5_000  # between checks for a marker file
+CACHED_MS_MAX = 90_000  # an NFS client caches a directory's attributes and listing for 60 s (acdirmax)
 NONCE_BITS = 128
-ROOT_PEERS_MAX = 256  # of one root; further ones are no more looked for
+ROOT_PEERS_MAX = 256  # further nodes on one root are not verified
 
 
 @dataclass(slots=True)
 class RootPeer:
-    """A node whose store has our UUID, and what came of looking for its mark."""
+    """A node whose store has our UUID, and the state of the search for its marker file."""
 
     nonce: bytes
     since_ms: int
     next_ms: int
     looking: bool = False
     seen: bool = False
-    missed: bool = False  # for so long that it is a contradiction
+    missed: bool = False  # the marker file did not appear within `CACHED_MS_MAX`
 
 
 class SharedRootPeers:
-    """Finds mates, reports contradictions, indexes what mates publish."""
+    """Verifies shared-root peers, reports contradictions, and indexes the files that they publish."""
 
     def __init__(self, ctx: Context, members: Membership, policy: Policy, random: Random) -> None:
         self.ctx = ctx
@@ -51,7 +51,7 @@ class SharedRootPeers:
         self.policy = policy
         self.nonce = random.getrandbits(NONCE_BITS).to_bytes(NONCE_BITS // 8, "big")
         self.root_peers: dict[NodeId, RootPeer] = {}
-        self._told: dict[NodeId, None] = {}  # who has heard our nonce over the session that stands
+        self._told: dict[NodeId, None] = {}  # peers that got our nonce over the current session
         self._contradictions: dict[NodeId, Reason] = {}
 
     def boot(self) -> None:
@@ -77,7 +77,7 @@ class SharedRootPeers:
             self.ctx.send(node, RootPeerHello(self.ctx.store, self.nonce))
 
     def on_root_peer_hello(self, peer: NodeId, message: RootPeerHello) -> None:
-        """A node says that it has our store: look for the mark that it says it wrote."""
+        """Start looking for the marker file of a node that reports our store's UUID."""
         known = self.root_peers.get(peer)
         if message.store != self.ctx.store or len(self.root_peers) >= ROOT_PEERS_MAX:
             return
@@ -133,13 +133,13 @@ class SharedRootPeers:
             self.ctx.report("error", "mate_contradicted", message)
 
     def contradictions(self) -> dict[NodeId, Reason]:
-        """Where file and reality differ, by node."""
+        """Return, by node, how the actual roots contradict the hosts file or the store UUIDs."""
         return dict(self._contradictions)
 
     # --- indexing ---
 
     def on_holdings(self, holdings: Iterable[Holding]) -> None:
-        """A mate states bytes in our store: find them there, so that we serve them too."""
+        """Index the files that shared-root peers hold in our store."""
         for holding in holdings:
             theirs = holding.store == self.ctx.store and holding.node != self.ctx.node and holding.present
             if not theirs or self.ctx.places(holding.digest):
@@ -149,7 +149,7 @@ class SharedRootPeers:
                     self.ctx.emit(Index(record, path))
 
     def on_indexed(self, event: Indexed) -> None:
-        """The file is there, as the mate's claim says: we know its place from now on. The mate states the holding."""
+        """Commit the place of an indexed file. The holding remains the peer's."""
         if event.place is None or self.ctx.places(event.record.digest):
             return
         if not self.ctx.holds(event.record.digest) or self.ctx.place(event.place.path) is not None:

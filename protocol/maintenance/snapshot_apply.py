@@ -1,11 +1,11 @@
-"""The rows of a peer's tables: which go to the disk in bulk, and which the way of all news.
+"""Applies the rows of a snapshot sync, in bulk where possible.
 
-Nearly all are *plain*: every rule would let them in, and nothing would follow from them. That is a holding of another
-node under a key that we do not know, and a live record of another node that is the only version of its name, is not
-too old, and is not wanted here. Whether we know a key or a name the manifest says, in the transaction that takes them.
-All others are heard one by one (see gossip/news.py), after the plain ones of their page: no rule is stated twice.
+Nearly all rows are *plain*: every rule would accept them and none would act on them. A plain row is a holding of
+another node under a new key, or another node's live record that is the only version of its name, is not expired and is
+not wanted here. The manifest checks that the key or name is new, in the transaction that inserts it. All other rows go
+through gossip/rumors.py after the plain rows of their page, so no rule is implemented twice.
 
-Plain rows are not passed on: whoever else lacks them reads a table, too.
+Plain rows are not forwarded, because a node that lacks them runs its own snapshot sync.
 """
 
 from __future__ import annotations
@@ -28,20 +28,20 @@ from protocol.transfers.inbound import Inbound
 from protocol.values import CONFLICT_OF, DELETED_BYTES, Holding, NodeId, RecordKey, Rows
 from protocol.wire.codec import record_of
 
-WANTED_AT_ONCE = 10_000  # of a kind that is to lie here: enough to fetch until the sweep that follows finds the rest
-_SIBLING, _REMOVAL = CONFLICT_OF.encode(), DELETED_BYTES.encode()  # in a packed meta: other versions have a say
+WANTED_AT_ONCE = 10_000  # wanted records per kind: enough to fetch until the next sweep finds the rest
+_SIBLING, _REMOVAL = CONFLICT_OF.encode(), DELETED_BYTES.encode()  # meta keys that involve other versions
 
 
 class SnapshotApplier:
-    """Sorts each page, and acts on it once its plain rows are committed."""
+    """Splits each page into plain rows and others, and handles the others once the plain rows are committed."""
 
     def __init__(self, ctx: Context, rumors: Rumors, inbound: Inbound) -> None:
         self.ctx = ctx
         self.rumors = rumors
         self.inbound = inbound
         self.tables = rumors.anti_entropy.tables
-        self._others: deque[tuple[NodeId, m.TableRows]] = deque()  # of each page that waits
-        self._wanted: Counter[str] = Counter()  # by kind, in this reading
+        self._others: deque[tuple[NodeId, m.TableRows]] = deque()  # one entry per waiting page
+        self._wanted: Counter[str] = Counter()  # by kind, in this snapshot sync
 
     def on_wanted(self, peer: NodeId, wanted: m.TableWanted) -> None:
         self.ctx.emit(ServeTable(peer, wanted))
@@ -58,13 +58,13 @@ class SnapshotApplier:
         self.tables.on_page(peer, page)
 
     def _holdings(self, page: m.TablePage) -> tuple[m.TableRows, m.TableRows]:
-        """The plain ones, and the others."""
+        """Return the plain holdings and the others."""
         rows, node = list(zip(*page.columns, strict=True)), self.ctx.node
         own = [row for row in rows if row[1] == node]
         return m.TableRows(holdings=[row for row in rows if row[1] != node]), m.TableRows(holdings=own)
 
     def _records(self, page: m.TablePage) -> tuple[m.TableRows, m.TableRows]:
-        """The plain ones, and the others."""
+        """Return the plain records and the others."""
         plain: list[m.TableRow] = []
         others: list[m.TableRow] = []
         versions = Counter([page.after[0], *page.columns[0]])
@@ -79,7 +79,7 @@ class SnapshotApplier:
         return m.TableRows(plain), m.TableRows(others)
 
     def _plain_age_ms(self, name: str, count: int) -> float | None:
-        """Up to which age so many records of this name's kind can be plain; None where none is."""
+        """Return the maximum age at which these `count` records of one kind are plain, or None if none is."""
         kind = self.ctx.kind(name)
         if kind is None:
             return None if kind_in(name) == RESERVED_KIND else inf
@@ -110,14 +110,14 @@ class SnapshotApplier:
             self.rumors.on_rows(peer, rows, backlog=True)
 
     def _standing(self, holdings: tuple[Holding, ...]) -> tuple[Holding, ...]:
-        """Other commits were heard of since these were taken: what they withdrew must not count as a receipt now."""
+        """Filter out awaited holdings that later commits have retracted, so that they do not count as receipts."""
         backlog, catalog = self.inbound.policy.backlog, self.ctx.catalog
         if not backlog.open:
             return holdings
         return tuple([h for h in holdings if not backlog.awaits(h.digest) or catalog.holding(h.key) == h])
 
     def _observe(self, stamps: list[int]) -> None:
-        """Our clock follows the highest that it may follow."""
+        """Advance our clock to the highest of these timestamps that it may follow."""
         for hlc in sorted(stamps, reverse=True):
             self.ctx.clock.observe(hlc, self.ctx.now_ms)
             if hlc <= self.ctx.clock.last:
@@ -125,9 +125,9 @@ class SnapshotApplier:
 
 
 def _by_kind(records: Iterable[m.TableRow]) -> list[list[m.TableRow]]:
-    """Ascending records in runs of one kind each: their names begin alike, which is told sooner than a kind."""
+    """Split sorted records into runs of one kind. Comparing name prefixes is faster than parsing each kind."""
     runs: list[list[m.TableRow]] = []
-    beginning = "/"  # of no name
+    beginning = "/"  # no name begins with this
     for row in records:
         if not row[0].startswith(beginning):
             beginning = f"{row[0].removesuffix(called(row[0]))}{kind_in(row[0])}/"
@@ -137,7 +137,7 @@ def _by_kind(records: Iterable[m.TableRow]) -> list[list[m.TableRow]]:
 
 
 def _as_values(rows: Sequence[m.TableRow]) -> tuple[Holding, ...]:
-    """Made as tuples are: the constructor of `Holding` takes three times as long."""
+    """Convert rows to holdings with `tuple.__new__`, which is three times faster than the constructor."""
     if not rows:
         return ()
     digests, nodes, stores, stamps, presents = zip(*rows, strict=True)

@@ -1,8 +1,8 @@
-"""The sweep: reads every record, page by page, and finds what events missed or time has changed.
+"""The sweep reads every record, page by page, and reconciles what events missed or time has changed.
 
-Of each record it asks: is it owed, wanted here, left with too few copies, held here without need, or beyond retention?
-It begins at the start, each `auto_sync_interval_seconds`, and as soon as a node has left, or has been away for the
-grace of repair; with very many records less often, so that sweeps cost a tenth of the time at most.
+It checks whether each record is pending, wanted here, under-replicated, surplus here, or beyond retention. It runs at
+startup, every `auto_sync_interval_seconds`, and when a node has left or has been down for the repair grace period. With
+very many records it runs less often, so that it uses at most a tenth of the time.
 """
 
 from __future__ import annotations
@@ -22,18 +22,18 @@ from protocol.transfers.inbound import Inbound
 from protocol.transfers.outbound import SMALL_BYTES
 from protocol.values import Digest, Holding, NodeId, Record, State
 
-PAGE = 500  # records looked at per event: 10 ms of work while all is in order
-PAGE_IN_DISORDER = 25  # what lacks copies costs ten times as much: for a node that lost all others that is every record
-FIRST_MS = 15_000  # after boot: peers have connected, and what they push has come
-SHARE = 5  # times as long as a sweep took the next one waits; half of it was rest, so they cost a tenth of the time
-BURST_MS_MAX = 30_000  # the regular sweep waits so long for the end of a burst, of which it would find nothing missed
-BURST_RECORDS, BURST_GAP_MS = 100, 3_000  # so many new ones from one tick to the next are a burst, which has such gaps
-HURRIES_MAX = 1_000  # beyond, the regular sweep finds it
+PAGE = 500  # records per event: 10 ms of work if none needs attention
+PAGE_IN_DISORDER = 25  # under-replicated records cost ten times as much; on an isolated node, all are
+FIRST_MS = 15_000  # after boot, so that peers have connected and their pushes have arrived
+SHARE = 5  # wait this many times a sweep's duration; a sweep idles half the time, so it costs a tenth
+BURST_MS_MAX = 30_000  # the regular sweep waits this long for a burst to end, during which it would find nothing
+BURST_RECORDS, BURST_GAP_MS = 100, 3_000  # new records per tick that count as a burst; its longest gap
+HURRIES_MAX = 1_000  # extra sweeps scheduled; the regular sweep covers the rest
 START = ("", 0, "")
 
 
 class Sweep:
-    """Drives the scan, and hands each record to whom it concerns."""
+    """Drives the scan and passes each record to the components that it affects."""
 
     def __init__(
         self,
@@ -57,31 +57,34 @@ class Sweep:
         self._op = 0
         self._began_ms = 0
         self._due_ms = 0
-        self._hurried: list[int] = []  # moments at which there is something to find, the next one first
+        self._hurried: list[int] = []  # a heap of the times at which an extra sweep is due
         self._fed = False
         self._new_records = 0  # since the last tick
-        self._calm_ms = 0  # from when on the last burst is over
-        self._before = ""  # the name of the last record looked at
+        self._calm_ms = 0  # when the last burst counts as over
+        self._before = ""  # the name of the previous record
         self._page = PAGE
-        self._pushing: set[NodeId] = set()  # who sends us many small ones, as this page is looked at
+        self._pushing: set[NodeId] = set()  # peers that are pushing batches of small artifacts to us
 
     def boot(self) -> None:
         self._due_ms = self.ctx.now_ms + FIRST_MS
         self.series.boot()
 
     def hurry(self, at_ms: int) -> None:
-        """There is something to find at this time: a sweep that runs by then is followed by another."""
+        """Schedule an extra sweep. If one is running at that time, another follows it."""
         if len(self._hurried) < HURRIES_MAX:
             heappush(self._hurried, at_ms)
 
     def on_lost(self, node: NodeId) -> None:
-        """A node ceased to live: look at what it held, at once if it will not come back, else after the grace."""
+        """Schedule a sweep for a node that went down: at once if it will not return, else after the grace period."""
         left_ms = max(0, REPAIR_GRACE_MS - self.members.gone_ms(node))
         self.hurry(self.ctx.now_ms + left_ms)
 
     def tick(self, fed: bool) -> None:
-        """`fed`: a peer is sending all that we lack. The regular sweep waits for the end of that. What hurries does not
-        wait, and sees a part: another one follows the end."""
+        """Start a sweep if one is due.
+
+        While `catching_up`, the regular sweep waits. An extra sweep runs on partial data, so another follows at the
+        end.
+        """
         if self._fed and not fed:
             self.hurry(self.ctx.now_ms)
         self._fed = fed
@@ -100,11 +103,11 @@ class Sweep:
         self._before = ""
         self.eviction.begin()
         self.series.begin()
-        self.backlog.recount(at_once=False)  # whoever is away counts for less after the grace, which no event tells
+        self.backlog.recount(at_once=False)  # no event marks the end of a down node's grace period
         self.ctx.emit(Scan(self._op, START, self._page, unhurried=True))
 
     def on_records(self, count: int) -> None:
-        """So many new ones were committed."""
+        """Count newly committed records, to detect a burst."""
         self._new_records += count
 
     def on_scanned(self, event: Scanned) -> None:
@@ -121,17 +124,17 @@ class Sweep:
             self.ctx.emit(Scan(event.op, event.page[-1][0].key, self._page, unhurried=True))
             return
         self._running = 0
-        if not self._fed and self.series.end():  # else newer ones may still come
+        if not self._fed and self.series.end():  # while catching up, newer checkpoints may still arrive
             self.hurry(self.ctx.now_ms)
         took_ms = self.ctx.now_ms - self._began_ms
         interval_ms = int(self.ctx.routing.auto_sync_interval_seconds * 1000)
         self._due_ms = self.ctx.now_ms + max(interval_ms, SHARE * took_ms)
 
     def _look_at(self, record: Record, holdings: tuple[Holding, ...]) -> bool:
-        """Whether it is in order, as far as the page alone tells."""
+        """Pass a record to retention, series and eviction. Returns False if it needs `_examine`."""
         lost = not holdings and bool(record.conflict_of)
         if record.name == self._before or record.state is not State.LIVE or self.ctx.expired(record) or lost:
-            self.retention.committed(record)  # a name of several versions: one may be too many
+            self.retention.committed(record)  # the name may have a version to drop
         self._before = record.name
         if record.state is State.LIVE and record.kind != RESERVED_KIND:
             self.series.read(record, holdings)
@@ -140,8 +143,10 @@ class Sweep:
         return True
 
     def _in_order(self, record: Record, holdings: tuple[Holding, ...]) -> bool:
-        """The common case, told from the page alone: it is durable, not owed, and lies in our store or need not. What
-        is on its way, from here or to here, is in order as well: whoever sends it sees to it."""
+        """Whether the page alone shows that a record needs nothing: it is durable, and is stored here if wanted.
+
+        A record that is being sent from or to this node also needs nothing, because its sender tracks it.
+        """
         here = any(holding.store == self.ctx.store for holding in holdings)
         if record.key in self.backlog.open:
             return here and record.origin == self.ctx.node
@@ -151,7 +156,7 @@ class Sweep:
         return self.backlog.durable_by(record, holdings, copies) and (here or not self.inbound.policy.wants(record))
 
     def _lies_here_unsaid(self, digest: Digest) -> bool:
-        """Whether a private file has these bytes, which nobody but us touches, and nobody of our store says so."""
+        """Whether a private file has this digest although our store has no holding for it."""
         if self.ctx.excluded or self.ctx.holds(digest):
             return False
         return any(place.private for place in self.ctx.places(digest))
@@ -164,7 +169,7 @@ class Sweep:
         return not self.ctx.holds(record.digest) and not self.inbound.publications.is_due(record)
 
     def _examine(self, record: Record, holdings: tuple[Holding, ...]) -> None:
-        """One committed record: is it owed, wanted here, or left with too few copies by an origin that is gone?"""
+        """Announce, publish, fetch or repair one committed record, as needed."""
         if self.retention.has_dropped(record) or self.retention.beyond(record):
             return
         if self._lies_here_unsaid(record.digest):

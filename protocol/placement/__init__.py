@@ -1,6 +1,5 @@
-"""Which stores should have an artifact, from facts that every node has: the same answer everywhere.
+"""Decides which stores should hold an artifact, with the same result on every node.
 
-`ranking` decides, `explanation` says it in words for `spore plan`, `outside` chooses who makes copies outside the
-fleet. Imports only values and the hosts file (`fleet`). A new strategy, or another order of stores, goes into
-`ranking`.
+`ranking` decides, `explanation` gives the reasons for `spore plan`, `backup` chooses the node that makes a backup, and
+`prices` computes egress costs. A new strategy or store order goes into `ranking`.
 """

@@ -1,13 +1,12 @@
-"""Copies outside the fleet: which node makes those that are due, as a pure function of what all have heard.
+"""Chooses the node that makes a backup, as a pure function of replicated state.
 
-On a schedule, every node ranks the eligible nodes by price and by a hash of the storage and the moment that was
-scheduled; the first of them that has not failed at it runs. Each says how its own attempt stands in a replicated record
-of its own, `spore/external/<key>/<node>`. Who says nothing for a while, or is no longer there, is passed over: its
-successor takes over by the same rule.
+For a scheduled backup, every node ranks the eligible nodes by price and by a hash of the destination and the scheduled
+time. The first node that has not failed runs it. Each node reports its attempt in its own control record,
+`spore/external/<key>/<node>`. If that node stays silent or goes down, the next one takes over.
 
-At once (`live`), each version has its own few uploaders (`Uploaders.of`): the first sends it, and the others ask the
-bucket later whether it has (`step`). No row says what lies in a bucket; the same one record of each node says whether
-it can reach it, and which large versions it is sending.
+For a `live` bucket, each version has a few uploaders (`Uploaders.of`). The first uploads it, and the others check the
+bucket later (`step`). No row lists a bucket's contents. Each node's control record says whether it can reach the bucket
+and which large versions it is uploading.
 """
 
 from __future__ import annotations
@@ -25,35 +24,35 @@ from protocol.names import called
 from protocol.placement.ranking import weight
 from protocol.values import NodeId, Record, State
 
-START_SECONDS = 180  # who does not begin within this is passed over, the next one within twice this, and so on
-SILENT_SECONDS = 600  # a running attempt says so each minute; silent for this long it counts as failed
+START_SECONDS = 180  # each node in the ranking has this long to start before the next takes over
+SILENT_SECONDS = 600  # a running attempt reports every minute; after this long without a report it has failed
 WHY_CHARACTERS_MAX = 300
 RUNNING, DONE, FAILED = "running", "done", "failed"
-AT_ONCE = 0  # the `occurrence` of attempts that have no scheduled moment
-UPLOADERS = 3  # keep an eye on one version; when all of them are gone, a look at every record finds it
-DURABLE_SECONDS = 20.0  # the uplink is for copies in the fleet first, but no version waits longer for them
-OPEN_SECONDS = 60.0  # a file that its program still writes goes once it has had no newer version for so long
-OPEN_SECONDS_MAX = 600.0  # and this often if it is never quiet: each time it is uploaded whole, and kept
-TURN_SECONDS = 60.0  # an uploader that says nothing of a version is passed over after this, the next after twice this
-ASKED_SECONDS = 2.0  # the same where somebody waits for it
-BACKLOG_SECONDS = 3600.0  # the same where that uploader says that it is working on others
+AT_ONCE = 0  # the `occurrence` of attempts for a live bucket
+UPLOADERS = 3  # nodes that track one version; if all are gone, a scan of all records finds it
+DURABLE_SECONDS = 20.0  # an upload waits this long at most for replication, which has the uplink first
+OPEN_SECONDS = 60.0  # a file that is still open is uploaded after this long without a newer version
+OPEN_SECONDS_MAX = 600.0  # or this often if it keeps changing: each upload is a full, retained copy
+TURN_SECONDS = 60.0  # each uploader has this long to report on a version before the next takes over
+ASKED_SECONDS = 2.0  # the same while a user waits for the backup
+BACKLOG_SECONDS = 3600.0  # the same while that uploader reports that it is busy with other versions
 _PREFIX = f"{RESERVED_KIND}/external/"
 _NO_PRICES: Mapping[NodeId, float | None] = {}
 
 
 @dataclass(frozen=True, slots=True)
 class Attempt:
-    """How one node's work for one scheduled moment stands. Times are seconds since 1970."""
+    """The status of one node's attempt at one scheduled backup. Times are seconds since 1970."""
 
     node: NodeId
     occurrence: int
     state: str
     at: int
-    files: int = 0  # that were sent and verified
+    files: int = 0  # uploaded and verified
     size_bytes: int = 0
-    left: int = 0  # that could not be sent: no node has them now, or they changed
+    left: int = 0  # files not uploaded, because no node has them now or they changed
     why: Reason = NO_REASON
-    sending: tuple[str, ...] = ()  # the marks of large versions that are on their way
+    sending: tuple[str, ...] = ()  # the `mark_of` each large version being uploaded
 
     @property
     def meta(self) -> tuple[tuple[str, str | int], ...]:
@@ -70,7 +69,7 @@ class Attempt:
 
 
 def key_of(storage: ExternalStorage) -> str:
-    """What stands for a storage in names of records: where it is, whatever its schedule."""
+    """Return the key of a destination in record names. It depends on the location, not on the schedule."""
     parts = (storage.host, storage.path, *filter(None, (storage.endpoint, storage.folder)))
     return blake2b("\0".join(parts).encode(), digest_size=8).hexdigest()
 
@@ -80,7 +79,7 @@ def record_name(key: str, node: NodeId) -> str:
 
 
 def attempt_of(record: Record) -> Attempt | None:
-    """What a record says of an attempt; None for one that says nothing understandable."""
+    """Parse the control record of an attempt. Returns None if it is malformed."""
     meta = dict(record.meta)
     node = record.name.rpartition("/")[2]
     numbers = [meta.get(name) for name in ("occurrence", "at", "files", "bytes", "left")]
@@ -109,7 +108,7 @@ def runner(
     attempts: Iterable[Attempt],
     prices: Mapping[NodeId, float | None] = _NO_PRICES,
 ) -> NodeId | None:
-    """The node that is to run now; None when it is done, or everybody has failed at it."""
+    """Return the node that should run a backup now, or None if it is done or every node has failed."""
     tried = {attempt.node: attempt for attempt in attempts if attempt.occurrence == occurrence}
     if any(attempt.state == DONE for attempt in tried.values()):
         return None
@@ -130,12 +129,12 @@ def _ranked(key: str, occurrence: int, nodes: Iterable[NodeId]) -> list[NodeId]:
 
 
 def _first(key: str, occurrence: int, nodes: Iterable[NodeId]) -> NodeId:
-    """Two that run at once, each before it heard of the other: the first goes on."""
+    """Choose the node that continues if several started before they heard of each other."""
     return _ranked(key, occurrence, nodes)[0]
 
 
 def _dearness(price: float | None) -> float:
-    """A price that nobody stated may be any."""
+    """Return a sort key that puts unknown prices last."""
     return math.inf if price is None else price
 
 
@@ -143,7 +142,7 @@ def _dearness(price: float | None) -> float:
 
 
 def path_in(storage: ExternalStorage, record: Record, per_node: bool) -> str | None:
-    """What a version is called below the prefix of a bucket; None where that bucket does not take it."""
+    """Return a version's path below a bucket's prefix, or None if the bucket does not back it up."""
     if record.kind == RESERVED_KIND or (storage.kinds and record.kind not in storage.kinds):
         return None
     name = called(record.name)
@@ -157,13 +156,13 @@ def path_in(storage: ExternalStorage, record: Record, per_node: bool) -> str | N
 
 
 def mark_of(record: Record) -> str:
-    """What tells a version from every other."""
+    """Return a short id of a version."""
     said = f"{record.name}\0{record.hlc}\0{record.origin}\0".encode() + record.digest
     return blake2b(said, digest_size=8).hexdigest()
 
 
 class Uploader(NamedTuple):
-    """A node that is there and can reach a bucket, and what a gigabyte costs that it sends there."""
+    """A live node that can reach a bucket, and its price per gigabyte to that bucket."""
 
     node: NodeId
     price: float | None = None
@@ -175,7 +174,7 @@ class Uploader(NamedTuple):
 
 
 class Uploaders:
-    """All of one bucket. Made when they change, asked for every version: an answer costs the same among thousands."""
+    """The ranked uploaders of one bucket, rebuilt when they change. `of` takes constant time in their number."""
 
     def __init__(self, able: Iterable[Uploader]) -> None:
         self._ranked = sorted(able, key=lambda each: (each.rank, each.node))
@@ -183,8 +182,11 @@ class Uploaders:
         self._best = sum(each.rank == self._ranked[0].rank for each in self._ranked)
 
     def of(self, record: Record, holders: Collection[NodeId]) -> list[NodeId]:
-        """Who sends a version, in order. Those who have its bytes come first: the cheapest, then one that lasts, then
-        its origin, then by a hash. Any other would have to fetch them."""
+        """Return a version's uploaders in order.
+
+        Holders come first, because other nodes must fetch the data: the cheapest, then persistent ones, then the
+        origin, then by hash.
+        """
         having = [self._by_node[node] for node in dict.fromkeys(holders) if node in self._by_node]
         having.sort(key=lambda each: (each.rank, each.node != record.origin, weight(record.digest, each.node)))
         start = int(mark_of(record), 16) % max(1, self._best)
@@ -194,17 +196,17 @@ class Uploaders:
 
 
 def can_upload(attempt: Attempt | None) -> bool:
-    """Whether a node says that it reaches a live bucket. One of an older release, or without credentials, does not."""
+    """Whether a node reports that it can reach a live bucket. Older releases and nodes without credentials do not."""
     return attempt is not None and attempt.occurrence == AT_ONCE and attempt.state != FAILED
 
 
 class Step(enum.Enum):
     """What a node does next about one version."""
 
-    WAIT = "wait"  # and ask this again
-    LOOK = "look"  # whether the bucket has it by now: it is another node's turn
+    WAIT = "wait"  # and call `step` again later
+    LOOK = "look"  # check whether the bucket has it: it is another node's turn
     UPLOAD = "upload"  # unless the bucket has it
-    FORGET = "forget"  # it is the business of others
+    FORGET = "forget"  # other nodes are responsible
 
 
 class Due(NamedTuple):
@@ -212,21 +214,21 @@ class Due(NamedTuple):
 
     mark: str
     uploaders: Sequence[NodeId]
-    waited_seconds: float  # since this node heard of it
+    waited_seconds: float  # since this node learned of it
     own: bool = False  # it was accepted here
     settled: bool = True  # it is durable in the fleet, or cannot become so
-    still_open: bool = False  # its program goes on writing it
-    asked_seconds: float | None = None  # for so long somebody here has waited for it
-    behind_seconds: float = 0.0  # of a file that is still open: for so long none of its states has gone
+    still_open: bool = False  # its file is still being written
+    asked_seconds: float | None = None  # how long a local user has waited for it
+    behind_seconds: float = 0.0  # for an open file: the time since any version of it was uploaded
 
 
 def step(node: NodeId, due: Due, attempts: Mapping[NodeId, Attempt], now: int) -> Step:
-    """`attempts`: what the other nodes that are there say of this bucket."""
+    """Decide this node's next step for a version. `attempts` has the other live nodes' reports for this bucket."""
     asked = due.asked_seconds is not None
     if not (asked or due.own or node in due.uploaders):
         return Step.FORGET
     if not asked and due.own and due.behind_seconds >= OPEN_SECONDS_MAX:
-        return Step.UPLOAD  # it would be replaced before anybody else's turn
+        return Step.UPLOAD  # it would be superseded before another node's turn
     if not asked and due.waited_seconds < max(DURABLE_SECONDS * (not due.settled), OPEN_SECONDS * due.still_open):
         return Step.WAIT
     working = [each for each in attempts.values() if each.state == RUNNING and now - each.at < SILENT_SECONDS]

@@ -1,7 +1,7 @@
-"""The plan of one artifact, in words: who should hold it, in order, and of every other node the reason why not.
+"""Explains the placement of one artifact: which nodes should hold it, and why the others were skipped.
 
-The same decision as `placement` makes for the core, told for people: `spore plan NAME` about the fleet as it is now,
-`spore plan --hosts FILE` about one that may not exist yet. Pure, so that every node with the same facts says the same.
+It repeats the decision of `ranking` for `spore plan NAME` (the current fleet) and `spore plan --hosts FILE` (a
+hypothetical one). It is pure, so all nodes with the same state give the same explanation.
 """
 
 from __future__ import annotations
@@ -15,20 +15,20 @@ from protocol.fleet import Fleet, Kind, Priority
 from protocol.placement.ranking import PlacementCandidate, Pool, eligible, pool, targets, wanted_by_role
 from protocol.values import STORE_BYTES, Digest, Member, NodeId, StoreId
 
-PRIORITIES: tuple[Priority, ...] = ("critical", "high", "normal", "low")  # who is served first
+PRIORITIES: tuple[Priority, ...] = ("critical", "high", "normal", "low")  # highest first
 
 
 @dataclass(frozen=True, slots=True)
 class NodeView:
-    """One node as the plan sees it: what it says of itself, and what others know of it."""
+    """One node as input to a plan: its member row, and what others know about it."""
 
     member: Member
     alive: bool = True
     left: bool = False
-    receives: bool = True  # this kind, by the hosts file
+    receives: bool = True  # the hosts file lets it receive this kind
     priority: Priority = "normal"
     pinned: bool = False
-    holds: bool = False  # its store has the bytes now
+    holds: bool = False  # its store has the data now
 
     @property
     def eligible(self) -> bool:
@@ -37,7 +37,7 @@ class NodeView:
 
 @dataclass(frozen=True, slots=True)
 class Holder:
-    """One store that should hold, by the node that receives for it. `counts`: its copy is one of the K receipts."""
+    """A store that should hold the artifact, and its receiving node. `counts`: its copy is one of the K receipts."""
 
     node: NodeId
     store: StoreId
@@ -50,7 +50,7 @@ class Holder:
 
 @dataclass(frozen=True, slots=True)
 class Refused:
-    """One node that should not hold, and why not."""
+    """A node that was skipped, with the reason."""
 
     node: NodeId
     why: Reason
@@ -58,7 +58,7 @@ class Refused:
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """Who should hold, in the order in which they are served, who not, and whether K over d domains can be had."""
+    """The holders in serving order, the skipped nodes, and whether enough stores are eligible."""
 
     holders: tuple[Holder, ...]
     others: tuple[Refused, ...]
@@ -70,7 +70,7 @@ class Plan:
 def plan(
     digest: Digest, kind: Kind, copies: int, views: Collection[NodeView], origin: NodeId, origin_store: StoreId
 ) -> Plan:
-    """The plan of one artifact. `origin_store` is that of the node that wrote it; its copy never counts."""
+    """Return the plan of one artifact. The copy in `origin_store` never counts as a replica."""
     known = {view.member.node: view for view in views}
     can = [view.member for view in views if view.eligible and view.member.node != origin]
     candidates = eligible(can, origin_store)
@@ -93,14 +93,14 @@ def plan(
 
 
 def candidates_of(fleet: Fleet, members: Collection[Member], kind: str) -> list[NodeView]:
-    """Members as candidates for a kind, all of them alive."""
+    """Return views of these members for one kind, assuming that all are alive."""
     return [
         NodeView(m, receives=fleet.receives(m.node, kind), priority=fleet.host(m.node).sync_priority) for m in members
     ]
 
 
 def hypothetical(fleet: Fleet) -> list[Member]:
-    """Every listed host as a member that is there, with room: the fleet of a hosts file that may not exist yet."""
+    """Return a live, accepting member for every host in a hosts file."""
     return [_imagined(fleet, node) for node in sorted(fleet.hosts)]
 
 
@@ -121,7 +121,7 @@ def _imagined(fleet: Fleet, node: NodeId) -> Member:
 
 
 def _own(known: dict[NodeId, NodeView], origin: NodeId, store: StoreId) -> list[Holder]:
-    """The node that wrote it keeps it, unless it is excluded."""
+    """Return the origin as a holder, unless it is excluded."""
     own = known.get(origin)
     if own is None or own.member.excluded or not own.receives:
         return []
@@ -144,7 +144,7 @@ def _further(
     first: Sequence[PlacementCandidate],
     kind: Kind,
 ) -> list[Holder]:
-    """Beyond the K: whom the strategy or a pin gives a copy."""
+    """Return the holders beyond the first K, which get a copy by strategy or pin."""
     taken = {candidate.store for candidate in first}
     found = []
     for candidate in candidates:
@@ -189,7 +189,7 @@ def _why_not(
 
 
 def _cannot(view: NodeView, kind: Kind) -> Reason:
-    """Why a node may not hold at all, "" where it may."""
+    """Return why a node is ineligible, or `NO_REASON`."""
     if view.member.excluded:
         return Reason(Code.EXCLUDED, "it is excluded from sync")
     if not view.receives:
@@ -202,7 +202,7 @@ def _cannot(view: NodeView, kind: Kind) -> Reason:
 
 
 def _outranked(member: Member, before: int, around: Pool, first: Sequence[PlacementCandidate], kind: Kind) -> str:
-    """It could hold, and others come first."""
+    """Return why an eligible node was not chosen."""
     if kind.strategy == "pull":
         return "further copies of this kind are made on request only: use `spore get` or `spore pin`"
     roles = f"its role {member.role} is not among {', '.join(kind.roles)}; " if kind.roles else ""

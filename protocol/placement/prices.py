@@ -1,5 +1,7 @@
-"""What it costs to move bytes, by the prices of the hosts file. Providers bill what leaves them, so the sender's price
-counts; within one region of one provider nothing leaves. A price is for a gigabyte of 10^9 bytes, in any one currency.
+"""Computes egress costs from the prices in the hosts file.
+
+Providers bill outgoing traffic, so the sender's price applies; traffic within one region of one provider is free. A
+price is per 10^9 bytes, in any single currency.
 """
 
 from __future__ import annotations
@@ -14,7 +16,7 @@ PROVIDER_OF_SCHEME: Mapping[str, str] = {"s3": "aws", "gs": "gcp", "az": "azure"
 
 
 class Site(NamedTuple):
-    """Where a node or a bucket stands; empty where that is not known."""
+    """The location of a node or bucket. A field is empty if unknown."""
 
     provider: str = ""
     region: str = ""
@@ -28,19 +30,19 @@ def site_of(host: Host) -> Site:
 
 
 def bucket_site(url: str, endpoint: str = "", region: str = "", provider: str = "") -> Site:
-    """A bucket with an endpoint of its own may be anybody's, unless its provider is stated."""
+    """Return a bucket's site. With a custom endpoint, the provider is unknown unless it is configured."""
     return Site(provider or ("" if endpoint else PROVIDER_OF_SCHEME.get(url.partition("://")[0], "")), region)
 
 
 def price(fleet: Fleet, host: Host, to: Site = ELSEWHERE) -> float | None:
-    """Of a gigabyte that this node sends there; None where the hosts file does not say."""
+    """Return the price per gigabyte from a host to a site, or None if the hosts file has none."""
     if host.egress_price is not None and not _is_within(site_of(host), to):
         return host.egress_price
     return price_from(fleet, site_of(host), to)
 
 
 def price_from(fleet: Fleet, site: Site, to: Site = ELSEWHERE) -> float | None:
-    """The same of a gigabyte that leaves a site, as when a bucket is read."""
+    """Return the price per gigabyte from one site to another, as when a bucket is read."""
     return 0.0 if _is_within(site, to) else dict(fleet.routing.egress_prices).get(site.provider)
 
 
@@ -49,7 +51,7 @@ def cost(size_bytes: int, per_gigabyte: float | None) -> float | None:
 
 
 def money(amount: float) -> str:
-    """For people: cents, and never 0.00 for what costs something."""
+    """Format an amount with two decimals, but never as 0.00 if it is positive."""
     return "less than 0.01" if 0 < amount < 0.005 else f"{amount:,.2f}"
 
 

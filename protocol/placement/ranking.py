@@ -1,10 +1,12 @@
-"""Placement: which stores an artifact's bytes go to, as a pure function of facts that every node has.
+"""Chooses the stores that replicate an artifact, as a pure function of state that every node has.
 
-Eligible is a store whose node is alive, accepting, not excluded, and receives the artifact's kind. Persistent stores
-come before ephemeral ones, which count only when fewer than K persistent ones are eligible; then the stores that the
-kind's roles want anyhow, so that their copy is one of the K; then rendezvous hashing (Thaler and Ravishankar, 1996: one
-store joining or leaving moves only its own share). The first K are spread over as many domains as there are. Need and
-priority order transfers and change nothing here. `explanation` says the same with reasons.
+A store is eligible if its node is alive, accepting, not excluded, and receives the artifact's kind. The ranking is:
+
+1. Persistent stores before ephemeral ones, which count only if fewer than K persistent stores are eligible.
+2. Stores whose role gets a copy anyway, so that their copy is one of the K.
+3. Rendezvous hashing (Thaler and Ravishankar, 1996), so that a store that joins or leaves moves only its own share.
+
+The first K are spread over as many failure domains as exist. Priorities order transfers, but do not affect placement.
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ from protocol.values import Digest, Member, NodeId, StoreId
 
 
 class PlacementCandidate(NamedTuple):
-    """A store as placement sees it, with the node that receives for it. Every node has one for every store."""
+    """A store as placement sees it, with the node that receives for it."""
 
     node: NodeId
     store: StoreId
@@ -31,7 +33,7 @@ class PlacementCandidate(NamedTuple):
 
 
 class CandidateTable:
-    """A seat for each store, and what is asked of all of them for each artifact, worked out once."""
+    """One candidate for each store, with cached aggregates that every placement needs."""
 
     def __init__(self, candidates: Iterable[PlacementCandidate]) -> None:
         self.by_store = {candidate.store: candidate for candidate in candidates}
@@ -39,13 +41,13 @@ class CandidateTable:
 
     @cached_property
     def persistent(self) -> CandidateTable:
-        """Itself where all are."""
+        """The table without ephemeral candidates; the same object if there are none."""
         lasting = [candidate for candidate in self.by_store.values() if not candidate.ephemeral]
         return CandidateTable(lasting) if len(lasting) < len(self.by_store) else self
 
     @cached_property
     def domains(self) -> Counter[str]:
-        """With how many seats each has."""
+        """The number of candidates in each domain."""
         return Counter([candidate.domain for candidate in self.by_store.values()])
 
     @cached_property
@@ -53,21 +55,20 @@ class CandidateTable:
         return dict.fromkeys([candidate.role for candidate in self.by_store.values()])
 
     def without(self, store: StoreId) -> PlacementCandidates:
-        """The same ones for the same store, as long as no other is asked for: artifacts come many from one origin."""
+        """Return the candidates without one store. The last result is cached, since origins repeat."""
         if self._latest is None or self._latest[0] != store:
             self._latest = (store, PlacementCandidates(self, self.by_store.get(store)))
         return self._latest[1]
 
     def changed(self, candidates: Mapping[StoreId, PlacementCandidate | None]) -> CandidateTable:
-        """With these seats instead of what their stores had; None takes it from them."""
+        """Return a table with the candidates of these stores replaced, or removed if None."""
         return CandidateTable(
             candidate for candidate in {**self.by_store, **candidates}.values() if candidate is not None
         )
 
 
 class PlacementCandidates:
-    """The seats of a table in any order, perhaps but one: artifacts come from everywhere, and each is judged without
-    the store of its origin."""
+    """An unordered view of a table that may omit one candidate: the store of an artifact's origin."""
 
     def __init__(self, table: CandidateTable, but: PlacementCandidate | None = None) -> None:
         self._table, self._but = table, but
@@ -91,19 +92,19 @@ class PlacementCandidates:
 
     @cached_property
     def domains(self) -> int:
-        """Over how many they lie."""
+        """The number of distinct domains."""
         alone = self._but is not None and self._table.domains[self._but.domain] == 1
         return len(self._table.domains) - alone
 
     @property
     def roles(self) -> Collection[str]:
-        """Those that occur, that of the store left out among them."""
+        """The roles that occur, including that of the omitted store."""
         return self._table.roles
 
 
 @dataclass(frozen=True, slots=True)
 class Pool:
-    """The stores that may count for one artifact, best first, and over how many domains K of them must lie."""
+    """The stores that may count for one artifact, best first, and the copies and domains that it needs."""
 
     candidates: tuple[PlacementCandidate, ...]
     copies: int
@@ -119,7 +120,7 @@ def candidate_of(member: Member) -> PlacementCandidate:
 
 
 def seated(members: Iterable[Member], receives: Callable[[NodeId], bool] = lambda node: True) -> CandidateTable:
-    """One seat for each eligible store. Of an NFS group, the member first in name order receives."""
+    """Return one candidate for each eligible store. In an NFS group, the first member in name order receives."""
     candidates: dict[StoreId, PlacementCandidate] = {}
     for member in sorted(members, key=lambda m: m.node):
         if member.accepting and not member.excluded and receives(member.node):
@@ -128,7 +129,7 @@ def seated(members: Iterable[Member], receives: Callable[[NodeId], bool] = lambd
 
 
 def eligible(members: Iterable[Member], own_store: StoreId) -> PlacementCandidates:
-    """The same without the origin's store, for one artifact."""
+    """Return the eligible candidates without the origin's store."""
     return seated(members).without(own_store)
 
 
@@ -142,7 +143,7 @@ def wanted_by_role(kind: Kind, role: str) -> bool:
 def pool(
     digest: Digest, candidates: PlacementCandidates, copies: int, domains: int = 0, kind: Kind | None = None
 ) -> Pool:
-    """Rank the eligible seats for one artifact. `domains` 0 asks for min(copies, domains there are)."""
+    """Rank the candidates for one artifact. If `domains` is 0, require min(copies, existing domains)."""
     counted = counting_candidates(candidates, copies)
     return Pool(
         tuple(sorted(counted, key=_order(digest, counted, kind))), copies, domains or domains_needed(counted, copies)
@@ -150,14 +151,14 @@ def pool(
 
 
 def unranked(candidates: PlacementCandidates, copies: int, domains: int = 0) -> Pool:
-    """How many copies, over how many domains: to count receipts nobody need be ranked."""
+    """Return a pool with only the required copies and domains, which is enough to count receipts."""
     return Pool((), copies, domains or domains_needed(counting_candidates(candidates, copies), copies))
 
 
 def _order(
     digest: Digest, counted: PlacementCandidates, kind: Kind | None
 ) -> Callable[[PlacementCandidate], tuple[bool, bool, bytes]]:
-    """What ranks these seats for one artifact: the least comes first."""
+    """Return the sort key that ranks candidates for one artifact, lowest first."""
     later = {role: kind is not None and not wanted_by_role(kind, role) for role in counted.roles}
     return lambda candidate: (candidate.ephemeral, later[candidate.role], weight(digest, candidate.store))
 
@@ -165,8 +166,10 @@ def _order(
 def is_target(
     store: StoreId, digest: Digest, candidates: PlacementCandidates, copies: int, kind: Kind | None = None
 ) -> bool:
-    """Whether a store is among the first K. Every node asks this of every record: it need not rank a thousand stores,
-    for as soon as enough better ones are found, in enough domains, all K lie among these."""
+    """Whether a store is among the first K.
+
+    Every node calls this for every record, so it stops as soon as it has found enough better stores in enough domains.
+    """
     counted = counting_candidates(candidates, copies)
     own = counted.at(store)
     if own is None:
@@ -184,22 +187,22 @@ def is_target(
 
 
 def counting_candidates(candidates: PlacementCandidates, copies: int) -> PlacementCandidates:
-    """Those that may count for K copies: ephemeral ones only where persistent ones are too few."""
+    """Return the candidates that count for K copies: ephemeral ones only if persistent ones are too few."""
     return candidates.persistent if len(candidates.persistent) >= copies else candidates
 
 
 def domains_needed(counted: PlacementCandidates, copies: int) -> int:
-    """Over how many domains K copies are to lie: as many as there are, at most K."""
+    """Return how many domains K copies must span: all that exist, at most K."""
     return min(copies, counted.domains)
 
 
 def targets(
     ranked: Sequence[PlacementCandidate], copies: int, domains: int, have: Sequence[PlacementCandidate] = ()
 ) -> list[PlacementCandidate]:
-    """The seats still needed so that, with those in `have`, `copies` stores over `domains` domains hold.
+    """Return the candidates still needed, in addition to `have`, for `copies` stores over `domains` domains.
 
-    Goes down the ranking, and passes over a seat in a domain already used while the domains still missing would
-    otherwise not find room among the copies left. Adds a copy when what is held lies in too few domains.
+    It follows the ranking, but skips a candidate in a used domain if the remaining copies are needed for the missing
+    domains. It adds a copy if the existing ones span too few domains.
     """
     held = {candidate.store for candidate in have}
     used = {candidate.domain for candidate in have}
@@ -212,7 +215,7 @@ def targets(
         if candidate.store not in held and not (must_spread and candidate.domain in used):
             chosen.append(candidate)
             used.add(candidate.domain)
-    for candidate in ranked:  # fewer domains than asked for: copies come first
+    for candidate in ranked:  # too few domains exist: reach the number of copies anyway
         if len(held) + len(chosen) >= copies:
             break
         if candidate.store not in held and candidate not in chosen:
@@ -221,7 +224,7 @@ def targets(
 
 
 def lacking(copies: int, domains: int, have: Sequence[PlacementCandidate]) -> int:
-    """How many more stores it takes at least."""
+    """Return the minimum number of additional stores needed."""
     return max(
         copies - len({candidate.store for candidate in have}),
         domains - len({candidate.domain for candidate in have}),
@@ -235,7 +238,7 @@ def durable(
     candidates: PlacementCandidates,
     explicit_domains: int = 0,
 ) -> bool:
-    """Whether these receipts (the origin's store left out) make K over d; `around` is the pool of eligible seats."""
+    """Whether these receipts, which exclude the origin's store, meet the copies and domains of the pool `around`."""
     counting = counted(receipts, around, candidates)
     needed = explicit_domains or around.domains
     if (
@@ -258,5 +261,5 @@ def counted(
 
 
 def weight(digest: Digest, store: StoreId | NodeId) -> bytes:
-    """What ranks stores, or nodes, for one content: the same everywhere, and another order for each content."""
+    """Return the rendezvous hash of a store or node for one digest."""
     return blake2b(digest + (store.encode() if isinstance(store, str) else store), digest_size=8).digest()

@@ -1,11 +1,12 @@
-"""Which copies there should be: what is at risk, what policy wants where, which versions stay.
+"""Decides which copies should exist and which versions are kept. `protocol.transfers` moves the data.
 
-`acceptance` turns what users make into records, `debts` counts what each still owes to other stores, `repair` does the
-same for what lost copies later. `policy` says what belongs into our own store, by `declarations` of users too,
-`retention` (with `siblings` and `removals`) which versions go. Nothing is moved here: `protocol.transfers` asks, and
-moves. May import `gossip`, `placement` and what lies below. A new reason to want or refuse a copy goes into `policy`. A
-new rule of retention goes into `retention`, and into `policy` and `transfers.adoption`: they must not bring back what
-it drops. `series` says which numbered checkpoints need only one copy (`keep`); `upkeep.eviction` gives up the others.
-`rotation` deletes old checkpoints when the fleet is full, and `lineage` says whether one version descends from another.
-`backups` lists what buckets have. `deletion` is the gate through which every rule deletes data.
+- `acceptance` turns puts and deletes into records, `pending` tracks them until they are durable, and `repair` replaces
+  copies that were lost later. `exposure` measures the data at risk, and `backups` lists what buckets have.
+- `policy` says what our store should hold, including pins and broadcasts (`control_records`).
+- `retention`, with `conflicts`, `lineage` and `removals`, says which versions are dropped. `series` says which
+  checkpoints need only one copy, and `rotation` deletes old checkpoints when the fleet is full.
+- `deletion` is the only module that deletes data.
+
+A new reason to want or refuse a copy goes into `policy`. A new retention rule goes into `retention`, and also into
+`policy` and `transfers.adoption`, which must not bring back the versions that it drops.
 """

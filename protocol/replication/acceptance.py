@@ -1,7 +1,7 @@
-"""Accepting what users make: puts, explicit deletes, and files that vanish or change.
+"""Accepts local changes: puts, explicit deletes, and files that disappear or change.
 
-Write, then tell: the WAL entry and the manifest rows are on the disk before an answer, an offer or a row leaves. Old
-never beats new: a file found without knowledge of what it replaces becomes a version *below* whatever is known.
+The WAL entry and the manifest rows are on disk before any answer, offer or row is sent. An old file never replaces a
+newer version: a file of unknown history becomes a version *below* all known ones.
 """
 
 from __future__ import annotations
@@ -47,11 +47,11 @@ from protocol.values import (
     copies_asked,
 )
 
-AGAIN = 1 << (COUNTER_BITS - 1)  # in the stamps of what is recorded again
+AGAIN = 1 << (COUNTER_BITS - 1)  # set in the timestamps of re-recorded versions
 
 
 class Acceptance:
-    """Turns puts into records, and records into debts."""
+    """Turns puts into records, and enqueues those for replication."""
 
     def __init__(
         self,
@@ -66,10 +66,10 @@ class Acceptance:
         self.series = series
         self.tell = tell
         self.enqueue = enqueue
-        self.space = True  # the local disk has room to accept
+        self.space = True  # the disk has space for local puts
         self.healthy = True  # the last group commit reached the disk
         self.stopping = False
-        self.spare: Callable[[Digest], None] = lambda digest: None  # told of private copies that were made in vain
+        self.spare: Callable[[Digest], None] = lambda digest: None  # called for unneeded private copies
         self._lineages = Lineages(ctx)
         self._will_wait: set[int] = set()  # requests that wait for copies once their put is durable
 
@@ -116,7 +116,7 @@ class Acceptance:
         return NO_REASON
 
     def refuses(self) -> Reason:
-        """Why nothing at all is accepted now, or nothing."""
+        """Return why this node accepts nothing at the moment, or `NO_REASON`."""
         if self.stopping:
             return Reason(
                 Code.AGENT_STOPPING, "this agent is stopping and accepts nothing more; put it on another node"
@@ -128,10 +128,10 @@ class Acceptance:
         return NO_REASON
 
     def _kept_already(self, put: Put, current: Record) -> bool:
-        """Whether accepting the same bytes again needs no entry of our own: they are safe here, or durable elsewhere.
+        """Whether a put of the current version's data needs no WAL entry, because the data is safe here or durable.
 
-        That another node has accepted them is not enough: it may die before it has sent them to anybody. Nor is our
-        own statement that we hold them: its file may just have gone, so a place or a log entry must answer for them.
+        Another node's acceptance is not enough, since it may die before replicating. Nor is our own holding, since its
+        file may have just been deleted. A place or a WAL entry must protect the data.
         """
         if current.state is not State.LIVE or copies_asked(put.meta) > self.ctx.min_copies(current):
             return False
@@ -139,25 +139,27 @@ class Acceptance:
         return stays or self._protected(put) or self.backlog.enough(current, 0, 0)
 
     def _protected(self, put: Put) -> bool:
-        """Whether our own store has these bytes, or our log answers for them under this very name.
+        """Whether our store has this data, or our WAL protects it under this same name.
 
-        An entry of another name goes when that name is deleted, and its bytes with it.
+        An entry under another name does not count, because deleting that name deletes its data.
         """
         unreplicated = any(pending.own and pending.record.name == put.name for pending in self.backlog.of(put.digest))
         return unreplicated or bool(self.ctx.places(put.digest)) or self.ctx.logging(put.digest, put.name)
 
     def _published_before(self, put: Put, versions: list[Record]) -> Record | None:
-        """The version that a scan has found again at a path of which the manifest knows nothing.
+        """Return the known version that a scan found at a path that the manifest does not list.
 
-        We published it and died before the manifest learned it. Were it taken for a user's, old would beat new.
+        We published it and crashed before the commit. Treating it as a user's write would rank old data above new.
         """
         if put.live or put.place is None or self.ctx.place(put.place.path) is not None:
             return None
         return next((v for v in versions if v.state is State.LIVE and v.digest == put.digest), None)
 
     def _unchanged(self, put: Put, versions: list[Record]) -> Record | None:
-        """The version that a watched file has had all the time, when only its times are new: it does not outrank what
-        others have written since. What a mate has saved since lay at this very path, whatever our manifest says."""
+        """Return the existing version of a watched file that was only touched, so that it does not outrank newer ones.
+
+        The exception is a newer version by a shared-root peer, which was at this same path whatever our manifest says.
+        """
         before = self.ctx.place(put.place.path) if put.place and (put.watched or not put.request) else None
         if before is None or before.digest != put.digest:
             return None
@@ -169,10 +171,10 @@ class Acceptance:
         return next((v for v in same if v.state is State.LIVE and all(m.order <= v.order for m in root_peers)), None)
 
     def _put_scanned(self, put: Put, versions: list[Record]) -> None:
-        """A file found without knowledge: known bytes become a holding, others a version below all that is known.
+        """Accept a file of unknown history. Known data becomes a holding, and other data a version below all others.
 
-        Under a name that was deleted nothing can rank below: a file that was changed since is a new version, any other
-        is left as it is. It may be what was deleted, or a user's that nobody else ever had.
+        Nothing can rank below a tombstone. There, a file modified after the delete is a new version, and any other file
+        is left alone: it may be the deleted data, or a user's file that was never replicated.
         """
         mtime_s = put.place.mtime_ns // 1_000_000_000 if put.place else 0
         if versions and versions[0].state is State.DELETED:
@@ -195,17 +197,19 @@ class Acceptance:
         if put.place and not versions and self._is_output(put.place):
             hlc = max(hlc, min(put.place.mtime_ns // 1_000_000, self.ctx.now_ms) << COUNTER_BITS)
         while any(version.key == (put.name, hlc, self.ctx.node) for version in versions):
-            hlc += 1  # two files found within one second of modification are two versions
+            hlc += 1  # two files with the same modification second are two versions
         self._put_version(put, hlc, versions)
 
     def _is_output(self, place: Place) -> bool:
-        """Whether it lies in the folder of a bucket, on a node that is alone. Only earlier runs can have had its name,
-        and a job that began before the agent has written after them."""
+        """Whether a file is in a bucket's `folder` on a node without peers.
+
+        Only earlier runs can have used its name, and a job that started before the agent wrote it after them.
+        """
         folders = tuple(f"{each.folder}/" for each in self.ctx.routing.allowed_external_storage if each.folder)
         return place.path.startswith(folders) and self.backlog.is_alone
 
     def _leave_alone(self, put: Put) -> None:
-        """Remember the file, so that it is not looked at again, and say what its user can do."""
+        """Record a file without a digest, so that scans skip it, and answer with what the user can do."""
         why = Reason(
             Code.DELETED,
             f"{put.name} was deleted after this file was last changed, so the file is kept but not replicated; "
@@ -232,14 +236,13 @@ class Acceptance:
         )
 
     def _waited_for(self, put: Put) -> tuple[tuple[str, int], ...]:
-        """Whoever waits for copies means them to stay: newer ones of its series take the place of none."""
+        """Return a meta field that exempts a put from `keep` if its user waits for copies."""
         kind = self.ctx.kind(put.name)
         stays = put.wait_copies and kind is not None and kind.newest_kept and not copies_asked(put.meta)
         return ((COPIES_ASKED, put.wait_copies),) if stays else ()
 
     def _siblings(self, put: Put, record: Record, versions: list[Record]) -> list[Record]:
-        """What goes on under a name of its own from now on: the last version of each other writer, and what this one
-        does not continue."""
+        """Return the conflict copies to create: each other writer's last version, and those in `put.apart`."""
         if not (versions or put.apart):
             return []
         ranked = sorted([record, *versions], key=lambda version: version.order, reverse=True)
@@ -247,15 +250,15 @@ class Acceptance:
         return lacking(self.ctx, ranked) + [version for version in begun_anew if not self.ctx.knows_record(version)]
 
     def _hold_again(self, put: Put, record: Record) -> None:
-        """The same bytes as a known version: no new version, but we hold them (again, or at another place).
+        """Record that we hold a known version again, or at another path, without creating a new version.
 
-        Committed even when there is nothing to write: what is known of the bytes may itself be on its way to the disk.
+        It commits even an empty batch, because the rows that describe the data may themselves be in flight.
         """
         places = _places(put)
         held = () if self.ctx.holds(put.digest) else self._holdings(put)
         replaced = self._replaced(put)
         rows = Rows(holdings=held + self._withdrawals(replaced))
-        copied = len(places) > 1 and self.ctx.place(places[-1].path) is None  # beside its user's file, just now
+        copied = len(places) > 1 and self.ctx.place(places[-1].path) is None  # a new private copy of a user's file
         self.ctx.commit(
             Batch(rows, places),
             lambda: self._held_again(put, record, rows, replaced, copied),
@@ -268,14 +271,14 @@ class Acceptance:
         return (self.ctx.holding(put.digest, True),)
 
     def _replaced(self, put: Put) -> Place | None:
-        """What the user's file was until now, if that had other bytes, which lie nowhere else here."""
+        """Return the place that this put overwrote, if it was our only copy of different data."""
         before = self.ctx.place(put.place.path) if put.place else None
         if before is None or before.digest == put.digest:
             return None
         return None if any(place.path != before.path for place in self.ctx.places(before.digest)) else before
 
     def _withdrawals(self, replaced: Place | None) -> tuple[Holding, ...]:
-        """An excluded node has stated nothing."""
+        """Retract the holding of overwritten data, if there is one. An excluded node has none."""
         return (self.ctx.holding(replaced.digest, False),) if replaced and self.ctx.holds(replaced.digest) else ()
 
     def _accepted(self, put: Put, record: Record, rows: Rows, replaced: Place | None) -> None:
@@ -305,7 +308,7 @@ class Acceptance:
             self.ctx.emit(Answer(put.request, NO_REASON, record, copies=len(receipts)))
 
     def cancel(self, request: int) -> None:
-        """Whoever asked is gone: there is nobody to wait, whether the put is durable by now or not."""
+        """Cancel a request's wait for copies, whether or not its put is committed yet."""
         self._will_wait.discard(request)
         self.backlog.cancel(request)
 
@@ -324,17 +327,16 @@ class Acceptance:
         self.backlog.wait(Wait(event.request, record, event.copies, event.domains, event.deadline_ms))
 
     def own_pending(self, name: str) -> Record | None:
-        """What was written here under a name and is not safe yet, though others may have written it anew: whoever waits
-        for a name means what they made."""
+        """Return this node's pending version of a name, even if a peer has written a newer one: a wait refers to it."""
         own = name_apart(name, self.ctx.writer(self.ctx.node))
         versions = [*self.ctx.versions(name), *(v for v in self.ctx.versions(own) if v.conflict_of == name)]
         backlog = (self.backlog.open.get(version.key) for version in versions)
         return next((pending.record for pending in backlog if pending is not None and pending.own), None)
 
-    # --- deletes and declarations ---
+    # --- deletes and control records ---
 
     def remove(self, event: Remove) -> None:
-        """An explicit delete: the only way in which a deletion ever spreads."""
+        """Delete a name or one version on request. Deleting a file alone never deletes its replicas."""
         current = self.ctx.current(event.name)
         if current is None or current.state is not State.LIVE:
             self._refuse(event.request, _not_found(event.name))
@@ -369,11 +371,11 @@ class Acceptance:
         )
         meta = tuple(sorted([*lineage_fields(current), *meant, *marks]))
         tombstone = Record(current.name, hlc, self.ctx.node, NO_DIGEST, NO_DIGEST, 0, state=State.DELETED, meta=meta)
-        siblings = lacking(self.ctx, self.ctx.versions(current.name))  # what others wrote was not meant
+        siblings = lacking(self.ctx, self.ctx.versions(current.name))  # the delete spares other writers' versions
         self._commit_bare(request, tombstone, siblings)
 
     def _remove_version(self, event: Remove) -> None:
-        """One version goes: the others are recorded again, above it."""
+        """Delete one version by recording the others again above it (see removals.py)."""
         versions = self.ctx.versions(event.name)
         there = standing(versions)
         others = [version for version in there if version.digest != event.version]
@@ -381,7 +383,7 @@ class Acceptance:
             why = "has no such version any more" if others else "has no other version; `spore rm` alone deletes it"
             self._refuse(event.request, Reason(Code.NOT_FOUND if others else Code.CONFLICT, f"{event.name} {why}"))
             return
-        # No origin gives such stamps to this name, unless it accepts thousands of versions in this millisecond.
+        # No origin issues such a timestamp for this name, unless it accepts thousands of versions in this millisecond.
         above = self.ctx.clock.stamp(self.ctx.now_ms, above=versions[0].hlc) | AGAIN
         kind = self.ctx.kind(event.name)
         *older, newest = recorded_again(others, event.version, above, kind.versions if kind else 1)
@@ -393,10 +395,10 @@ class Acceptance:
         return own or not self.ctx.host.ephemeral
 
     def removed_names(self, event: Withdrawn) -> list[str]:
-        """Names that a user deleted with their watched file, where the kind says that this means all copies.
+        """Return the names to delete because a user deleted their file and the kind has `delete: propagate`.
 
-        Only of a file that stood for the newest version, and that we stated to hold: what we removed ourselves was
-        withdrawn before, and what a mate of our store holds is for the mate to see.
+        The file must be the newest version, and this node itself must hold it. Files that spore deletes are retracted
+        beforehand, and a shared-root peer handles its own holdings.
         """
         digest, path = event.place.digest, event.place.path
         if not any(holding.node == self.ctx.node for holding in self.ctx.catalog.holdings(digest)):
@@ -415,7 +417,7 @@ class Acceptance:
         return publication_path(record.name, record.origin, self.ctx.node, per_node) == path
 
     def declare(self, event: Declare) -> None:
-        """A record without bytes under our own kind: revocations and what else every node must know."""
+        """Commit a control record, such as a revocation."""
         current = self.ctx.current(event.name)
         hlc = self.ctx.clock.stamp(self.ctx.now_ms, above=current.hlc if current else 0)
         record = Record(event.name, hlc, self.ctx.node, NO_DIGEST, NO_DIGEST, 0, meta=tuple(sorted(event.meta)))
@@ -427,9 +429,7 @@ class Acceptance:
         def done() -> None:
             self.tell(rows)
             if record.digest != NO_DIGEST and self.ctx.holds(record.digest):
-                self.enqueue(
-                    record, True
-                )  # whoever has the bytes is asked: an older release gives them their path then
+                self.enqueue(record, True)  # an older release publishes the data at its path only when offered it
             if request:
                 self.ctx.emit(Answer(request, NO_REASON, record, durable=True))
 
@@ -438,10 +438,10 @@ class Acceptance:
     # --- losses ---
 
     def withdrawn(self, event: Withdrawn) -> None:
-        """A file of ours no longer holds its digest: say so, unless another copy of ours does."""
+        """Handle a file that no longer has its digest: retract the holding unless we have another copy."""
         place = event.place
         if event.aside is not None and event.aside.path == place.path and self.ctx.place(place.path) != place:
-            return  # other bytes were accepted there while these were read
+            return  # other data was ingested at this path while it was being read
         aside = (event.aside,) if event.aside is not None else ()
         others = [*(p for p in self.ctx.places(place.digest) if p.path != place.path), *aside]
         held = self.ctx.holds(place.digest)
@@ -461,7 +461,7 @@ class Acceptance:
         self.ctx.commit(Batch(rows, aside, forget_places=forget), done)
 
     def restored(self, record: Record) -> None:
-        """A start found it in the log, and it is owed. Its file may have been changed just before the node died."""
+        """Report a pending version from the WAL as lost if its file changed just before the node stopped."""
         if not self.ctx.holds(record.digest) and not self.ctx.places(record.digest):
             self._report_loss(record.digest, "its file was removed or changed")
 
@@ -475,10 +475,10 @@ class Acceptance:
                 self.ctx.report("info", "set_apart", apart_sentence(record))
 
     def _report_loss(self, digest: Digest, why: str) -> None:
-        """An artifact accepted by reference and changed before it was durable is lost; say which, in so many words.
+        """Drop and report the pending versions that were accepted by reference and whose file changed or vanished.
 
-        What stands in the log or in a private file is not: no user changes that, and what cannot be read today may be
-        readable tomorrow, so its entry stays and it stays at risk. Nor is what rests in a bucket, or was sent.
+        A version in the WAL or in a private file stays pending, because no user modifies those and a read error may be
+        temporary. A version that is backed up or was already sent is not reported as lost.
         """
         for pending in self.backlog.of(digest):
             rests = pending.removed is not None and self.backlog.rests_outside(pending.record)
@@ -500,11 +500,11 @@ def _not_found(name: str) -> Reason:
 
 
 def _lies_here(put: Put) -> bool:
-    """Whether a file has the bytes: a link has none of its own."""
+    """Whether a put's data is in a file of ours. A symlink does not count."""
     return any(place.digest == put.digest for place in _places(put))
 
 
 def _places(put: Put) -> tuple[Place, ...]:
-    """Where the bytes lie: the user's file, and our private copy or second name."""
+    """Return a put's files: the user's file, and our private copy or hard link."""
     private = (put.source.place,) if not isinstance(put.source, Inline) and put.source.place.private else ()
     return ((put.place,) if put.place else ()) + private

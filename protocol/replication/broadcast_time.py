@@ -1,4 +1,4 @@
-"""How fast an artifact can get from one node to many, whoever helps."""
+"""The lower bound on the time to broadcast an artifact."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from protocol.values import NodeId
 
 @dataclass(frozen=True, slots=True)
 class Bound:
-    """The least time that one to many can take, and what makes it so, in words."""
+    """The minimum duration of a broadcast, and the link that limits it."""
 
     seconds: float
     why: Reason
@@ -24,9 +24,10 @@ def bound(
     receivers: int,
     downlinks: Mapping[NodeId, int] | None = None,
 ) -> Bound:
-    """max{F/u of the source, F/d of the slowest downlink, N·F/Σu}, in bytes per second.
+    """Return max(F/u of the source, F/d of the slowest downlink, N·F/Σu) for size F and N receivers.
 
-    `uplinks` of the source and of the receivers that can be dialled, None for no limit; `downlinks` as far as stated.
+    `uplinks` has the bytes per second of the source and of each dialable receiver, or None for no limit. `downlinks`
+    has those that are configured.
     """
     alone = Bound(0.0, NO_REASON)
     if stated := uplinks.get(source):

@@ -1,15 +1,15 @@
-"""Siblings: what several writers made under one name. Each writer's last version stays until that writer replaces it.
+"""Conflict copies: if several writers use one name, each writer's last version is kept until that writer replaces it.
 
-`NAME` is the newest version of all. When a writer saves a name whose newest version another one made, that version is
-recorded as `NAME~<its writer>` as well: same bytes, stamp and origin, in the same commit and the same message, before
-the new one. Where nobody could do so, since two wrote in a partition or one of them runs an older release, the
-outranked writer does it once it hears of the other, else whoever holds the bytes, after a while, and anybody where all
-who hold them are away; until then `retention` drops no such version. Whoever makes such a record makes the same one.
+`NAME` is the newest version of all. When a writer saves over another writer's version, that version is also recorded as
+`NAME~<its writer>`, with the same data, timestamp and origin, in the same commit and message and before the new one.
 
-A writer is a node, or all that share a store (see frameworks.py). A machine that took over a node's name without its
-files
-is another writer (see lineage.py). A sibling has no path and is never broadcast; for
-retention, repair and deletes it is a name like any other, which is why released agents keep it too.
+That is impossible if the writers were partitioned or one runs an older release. The outranked writer then creates the
+conflict copy when it learns of the newer version. After a delay any holder does, or any node if all holders are down.
+All create the identical record, and `retention` keeps the version until it exists.
+
+A writer is a node, or all nodes that share a store (see frameworks.py). A replacement machine with the same node name
+is a different writer (see lineage.py). A conflict copy has no path and is never broadcast. Retention, repair and
+deletes treat it like any other name, so older releases keep it too.
 """
 
 from __future__ import annotations
@@ -26,32 +26,34 @@ from protocol.replication.lineage import descends
 from protocol.replication.removals import removed_of
 from protocol.values import CONFLICT_OF, SPACE_MARK, Batch, Record, RecordKey, Rows, State
 
-WRITER_MS = 10_000  # a writer that has heard of the newer version has named its own by then
-LABELS_MAX = 9  # numbered names for a writer's versions of one name; further ones are named by their stamps
-LACKING_MAX = 100_000  # versions without a name of their own that are timed; the rest waits for its turn
+WRITER_MS = 10_000  # by then, a writer that knows of the newer version has created its own conflict copy
+LABELS_MAX = 9  # numbered labels per writer and name; further conflict copies are labelled by timestamp
+LACKING_MAX = 100_000  # missing conflict copies with a running timer; above this, the timers restart
 
 
 def set_apart(record: Record, label: str) -> Record:
-    """The same version under a name of its own."""
+    """Return the record of a version's conflict copy, `NAME~<label>`."""
     meta = {**dict(record.meta), CONFLICT_OF: record.name}
     return replace(record, name=name_apart(record.name, label), meta=tuple(sorted(meta.items())))
 
 
 def apart_sentence(sibling: Record) -> str:
-    """Where a version is from now on, and how it goes."""
+    """Return a log message that says where a version is kept and how to delete it."""
     stays = f"the version by {sibling.origin} is kept as {sibling.name}, until `spore rm '{sibling.name}'`"
     return f"{sibling.conflict_of} now has another version; {stays}"
 
 
 def are_kept(ctx: Context, name: str) -> bool:
-    """Whether each writer's last version of this name is kept: not of kinds that are handed over."""
+    """Whether a name gets conflict copies. Kinds with `handover` and control records do not."""
     kind = ctx.kind(name)
     return kind is not None and not kind.handover and not name.startswith(f"{RESERVED_KIND}/")
 
 
 def continues(ctx: Context, newer: Record, version: Record) -> bool:
-    """Whether `newer` is a later version of the same writer. What a scan found without history ranks below all that was
-    written, however young its file is: only what was written after that file continues it."""
+    """Whether `newer` is a later version by the same writer.
+
+    A scanned file ranks below every observed write however new it is, so only a write after its mtime continues it.
+    """
     if newer.order <= version.order or ctx.writer(newer.origin) != ctx.writer(version.origin):
         return False
     if not descends(newer, version):
@@ -62,14 +64,14 @@ def continues(ctx: Context, newer: Record, version: Record) -> bool:
 
 
 def outranked(ctx: Context, versions: Sequence[Record]) -> list[Record]:
-    """Of all versions of a name, the newest first: those that nothing continues, and that have no name of their own."""
+    """Return the versions that need a conflict copy and lack one. `versions` has all of a name, newest first."""
     if len(versions) < 2 or not are_kept(ctx, versions[0].name):
         return []
     live = [version for version in versions if version.state is State.LIVE]
     return [
         version
         for version in live
-        if version.digest != versions[0].digest  # its bytes have a name
+        if version.digest != versions[0].digest  # otherwise the name still has its data
         and not any(continues(ctx, newer, version) for newer in live)
         and not is_meant(ctx, versions, version)
         and conflict_of(ctx, version) is None
@@ -77,8 +79,11 @@ def outranked(ctx: Context, versions: Sequence[Record]) -> list[Record]:
 
 
 def is_meant(ctx: Context, versions: Sequence[Record], version: Record) -> bool:
-    """Whether a delete of its name means a version: the one that it names, and older ones of the same writer. Whoever
-    deleted the name may not have heard of any other. A version may have been removed alone, too."""
+    """Whether a delete covers a version, or the version was removed individually.
+
+    A tombstone covers the version that it names and older ones by the same writer. The deleter may not have known
+    others.
+    """
     if version in removed_of(versions):
         return True
     tombstones = (
@@ -90,25 +95,28 @@ def is_meant(ctx: Context, versions: Sequence[Record], version: Record) -> bool:
 def _means(ctx: Context, tombstone: Record, versions: Sequence[Record], version: Record) -> bool:
     if tombstone.deletes(version.digest) and SPACE_MARK not in tombstone.meta:
         return True
-    if tombstone.deleted_version is None:  # then it means all, unless what it names is known, and is another
+    if tombstone.deleted_version is None:  # from an older release: it covers all, unless it names other known data
         return not any(tombstone.deletes(known.digest) for known in versions)
     stamp, origin = tombstone.deleted_version
     return version.hlc <= stamp and ctx.writer(version.origin) == ctx.writer(origin) and descends(tombstone, version)
 
 
 def lacking(ctx: Context, versions: Sequence[Record]) -> list[Record]:
-    """The siblings that are still to be recorded, of all versions of a name, the newest first."""
+    """Return the conflict copies still to be recorded. `versions` has all of a name, newest first."""
     return [set_apart(version, _label(ctx, version)[0]) for version in outranked(ctx, versions)]
 
 
 def conflict_of(ctx: Context, version: Record) -> Record | None:
-    """This version, or a later one of its writer, under the name of its own; or its delete there."""
+    """Return the conflict copy of this version or of a later one by its writer, or the tombstone of that copy."""
     return _label(ctx, version)[1]
 
 
 def _label(ctx: Context, version: Record) -> tuple[str, Record | None]:
-    """Under which label a version gets a name of its own, and what stands for it there already: that of its writer, or
-    a numbered one, if a delete of another version has that name, a user's own artifact, or what neither continues."""
+    """Return the label for a version's conflict copy, and the existing record under it that covers the version.
+
+    The label is the writer's name. It gets a number if that name is taken by the tombstone of another version, by a
+    user's artifact, or by an unrelated version.
+    """
     writer = ctx.writer(version.origin)
     numbered = (f"{writer}~{number}" for number in range(2, LABELS_MAX + 1))
     for label in (writer, *numbered, f"{writer}~{version.hlc}"):
@@ -129,12 +137,12 @@ def _label(ctx: Context, version: Record) -> tuple[str, Record | None]:
 
 
 def logged_as(record: Record) -> tuple[Record, ...]:
-    """Under which names our log may answer for a version: it was accepted under the first one."""
+    """Return the records under which our WAL may hold a version. A conflict copy was logged under its first name."""
     return (record, replace(record, name=record.conflict_of, meta=())) if record.conflict_of else (record,)
 
 
 def is_void(ctx: Context, record: Record) -> bool:
-    """Whether it is a sibling that was recorded while a user deleted those very bytes, and nobody has them any more."""
+    """Whether this conflict copy was recorded while a user deleted its data, and no node has that data any more."""
     if not record.conflict_of or ctx.catalog.holdings(record.digest):
         return False
     tombstones = (version for version in ctx.versions(record.conflict_of) if version.state is State.DELETED)
@@ -142,7 +150,7 @@ def is_void(ctx: Context, record: Record) -> bool:
 
 
 class ConflictCopies:
-    """Names what nobody has named: looked at by `retention`, name by name, until none is lacking."""
+    """Creates missing conflict copies. `retention` calls it for each name until none is missing."""
 
     def __init__(self, ctx: Context, members: Membership, tell: Callable[[Rows], None]) -> None:
         self.ctx = ctx
@@ -151,17 +159,17 @@ class ConflictCopies:
         self._since_ms: dict[RecordKey, int] = {}
 
     def on_record(self, record: Record) -> None:
-        """A version that this node wrote has a name of its own now: its user is told."""
+        """Log that a version written by this node has become a conflict copy."""
         if record.conflict_of and record.origin == self.ctx.node:
             self.ctx.report("info", "set_apart", apart_sentence(record))
 
     def complete(self, versions: Sequence[Record]) -> bool:
-        """Record the siblings that it is our turn to record; whether none is lacking then."""
+        """Commit the missing conflict copies for which it is our turn. Returns whether none was missing."""
         missing = lacking(self.ctx, versions)
         ours = [sibling for sibling in missing if self._is_our_turn(sibling)]
         if ours:
             rows = Rows(tuple(ours))
-            self.ctx.commit(Batch(rows), lambda: self.tell(rows), lambda error: None)  # else found lacking again
+            self.ctx.commit(Batch(rows), lambda: self.tell(rows), lambda error: None)  # retried at the next check
         return not missing
 
     def _is_our_turn(self, sibling: Record) -> bool:
@@ -176,6 +184,6 @@ class ConflictCopies:
         return True
 
     def _is_away(self, sibling: Record) -> bool:
-        """Whether nobody who is there has its bytes. They may come back with their machine, or never."""
+        """Whether all holders of a version are down, perhaps permanently."""
         holders = self.ctx.catalog.holdings(sibling.digest)
         return bool(holders) and not self.ctx.excluded and not any(self.members.is_alive(h.node) for h in holders)

@@ -1,11 +1,9 @@
-"""What users declare of names, whatever strategies and roles say: where a copy is pinned, what goes to every node.
+"""Pins and broadcasts, which override strategies and roles.
 
-Each is a replicated record without bytes under our own kind; its newest version counts. So it survives every restart
-and reaches every node.
+Each is a control record: a replicated record without data under the reserved kind. Its newest version applies.
 
-    spore/pin/NODE/NAME    meta pinned=1: the node keeps a copy of the name, and never evicts it; 0: no longer
-    spore/broadcast/NAME   meta hlc, origin: every eligible node is to hold this version. Who has got it stands in the
-                           holdings; nothing else is tracked
+    spore/pin/NODE/NAME    meta pinned=1: the node keeps a copy of the name and never evicts it; 0: unpinned
+    spore/broadcast/NAME   meta hlc, origin: every eligible node should hold this version; holdings show the progress
 """
 
 from __future__ import annotations
@@ -14,7 +12,7 @@ from protocol.context import Context
 from protocol.fleet import RESERVED_KIND, Kind
 from protocol.values import NodeId, Record, State
 
-REMEMBERED_MAX = 100_000  # of a sort; where there are more, each is looked up
+REMEMBERED_MAX = 100_000  # records cached per prefix; with more, each is looked up in the manifest
 _PINS = f"{RESERVED_KIND}/pin"
 _BROADCASTS = f"{RESERVED_KIND}/broadcast"
 
@@ -25,22 +23,22 @@ def pin_name(node: NodeId, name: str) -> str:
 
 
 def broadcast_name(name: str) -> str:
-    """The name of the record that says which version of a name every node is to hold."""
+    """Return the name of the record that says which version of a name every node should hold."""
     return f"{_BROADCASTS}/{name}"
 
 
 def version_meta(record: Record) -> tuple[tuple[str, str | int], ...]:
-    """What such a record says of its version."""
+    """Return the meta fields that identify a broadcast version."""
     return (("hlc", record.hlc), ("origin", record.origin))
 
 
 class ControlRecords:
-    """Pins and broadcasts, as they are committed."""
+    """Answers which names are pinned or broadcast."""
 
     def __init__(self, ctx: Context) -> None:
         self.ctx = ctx
         self._known = {folder: _Remembered(ctx, folder) for folder in (_PINS, _BROADCASTS)}
-        self._pinned: dict[str, None] | None = None  # names that any node has pinned; None: to be worked out
+        self._pinned: dict[str, None] | None = None  # names pinned on any node; None: not computed yet
 
     def boot(self) -> None:
         self._pinned = None
@@ -48,7 +46,7 @@ class ControlRecords:
             known.boot()
 
     def on_record(self, record: Record) -> str:
-        """A record was committed: the name whose bytes it may want here, "" for any other record."""
+        """Apply a committed record. Returns the name that this node may now have to fetch, or ""."""
         for folder, known in self._known.items():
             if record.name.startswith(f"{folder}/"):
                 known.on_record(record)
@@ -62,22 +60,21 @@ class ControlRecords:
         return self._known[_PINS].newest(f"{node}/{name}").get("pinned") == 1
 
     def is_declared(self, name: str) -> bool:
-        """Whether any node has this name pinned, or a version of it was sent to all. Where pins are too many to
-        remember, every name may be."""
+        """Whether a name is pinned on any node or broadcast. Always True if there are too many pins to cache."""
         if self._pinned is None:
             self._pinned = self._known[_PINS].pinned_names()
         pinned = not self._known[_PINS].complete or name in self._pinned
         return pinned or bool(self._known[_BROADCASTS].newest(name))
 
     def is_broadcast(self, record: Record, kind: Kind, role: str) -> bool:
-        """Whether this version is to go to all nodes of this role."""
+        """Whether this version is broadcast to nodes of this role."""
         if kind.roles and role not in kind.roles:
             return False
         return self._known[_BROADCASTS].newest(record.name) == dict(version_meta(record))
 
 
 class _Remembered:
-    """What the newest records below one folder say, as long as they are few."""
+    """Caches the meta fields of the newest records below one prefix, while there are few."""
 
     def __init__(self, ctx: Context, folder: str) -> None:
         self.ctx = ctx
@@ -86,7 +83,7 @@ class _Remembered:
         self.complete = False
 
     def boot(self) -> None:
-        """Remember all there are."""
+        """Load all records below the prefix."""
         records = self.ctx.catalog.below(self.folder, REMEMBERED_MAX + 1)
         self.complete = len(records) <= REMEMBERED_MAX
         self._metas = {record.name: _meta(record) for record in records} if self.complete else {}
@@ -99,14 +96,14 @@ class _Remembered:
                 self._metas.clear()
 
     def newest(self, name: str) -> dict[str, str | int]:
-        """What is declared of a name; empty when nothing is."""
-        if self.complete:  # mostly nothing is declared at all, and every record is asked about
+        """Return the meta fields of a name's control record; empty if there is none."""
+        if self.complete:  # the cache is usually empty, and this is called for every record
             return self._metas.get(f"{self.folder}/{name}", {}) if self._metas else {}
         current = self.ctx.current(f"{self.folder}/{name}")
         return _meta(current) if current is not None else {}
 
     def pinned_names(self) -> dict[str, None]:
-        """Of pins: the names without their nodes."""
+        """Return the pinned names, without their nodes."""
         pins = (what for what, meta in self._metas.items() if meta.get("pinned") == 1)
         return {what.removeprefix(f"{self.folder}/").partition("/")[2]: None for what in pins}
 

@@ -1,7 +1,7 @@
 """The one gate through which the core deletes artifact data. No other module emits `Unlink`.
 
 The rules decide what is no longer needed: `retention` (version limits, expiry, tombstones), `rotation` (a full fleet),
-`upkeep.eviction` (surplus replicas) and `transfers` (spare copies). The gate deletes a file on one of five grounds:
+`maintenance.eviction` (surplus replicas) and `transfers` (spare copies). The gate deletes a file on five grounds:
 
 - Unreferenced: no kept version has its bytes. The bytes go to the trash.
 - Replicated: other stores have just confirmed their copies, and this node has not promised to keep its own.
@@ -10,8 +10,8 @@ The rules decide what is no longer needed: `retention` (version limits, expiry, 
 - Disk full: free space is below `min_free_bytes`, and only spore's hard link keeps a file that its user removed.
 
 A user's own file is deleted only by an explicit delete of its name. The manifest changes first and the file is unlinked
-afterwards. The gate checks the ground again after the commit, because a put or a fetch may need the bytes by then.
-Only on a full disk is the file unlinked first, because the commit may need that space.
+afterwards. The gate checks the ground again after the commit, because a put or a fetch may need the bytes by then. Only
+on a full disk is the file unlinked first, because the commit may need that space.
 """
 
 from __future__ import annotations
@@ -85,9 +85,9 @@ class Deletions:
             ended()
             failed(error)
 
-        # A named file stays in the manifest until it is gone from the disk. Forgotten sooner, the next scan would take
-        # it for a new version, above what replaced it, or bring a deleted name back.
-        # But what was changed after the name was deleted is a user's new one, and the next scan shall find it.
+        # A file in the root stays in the manifest until it is unlinked. Otherwise the next scan would ingest it as a
+        # new version, above its replacement or tombstone. A file modified after the delete is forgotten for that
+        # purpose.
         stays = stayed if tombstone else []
         rumors = [place.path for place in stays if tombstone and _is_news(tombstone, place)]
         alone = tuple(place.left_alone() for place in stays if place.path not in rumors)
@@ -139,8 +139,8 @@ class Deletions:
     def _is_meant(self, tombstone: Record, place: Place, drops: Sequence[Record]) -> bool:
         """Whether a delete also covers the user's own file at this place.
 
-        It does not cover a file that a scan found after the delete, the file of a sibling, or a file whose own name
-        was never deleted.
+        It does not cover a file that a scan found after the delete, the file of a conflict copy, or a file whose own
+        name was never deleted.
         """
         digest = place.digest
         if SPACE_MARK in tombstone.meta or not self._was_deleted(place.path):
@@ -198,7 +198,7 @@ class Deletions:
         """Retract this node's holding of bytes whose versions stay, then unlink the files and call `then`."""
         places = tuple(self.ctx.places(digest))
         rows = Rows(holdings=(self.ctx.holding(digest, False),) if self.ctx.states(digest) else ())
-        # A named file stays known until it is gone, or a scan would take it for a user's new one.
+        # A file in the root stays in the manifest until it is unlinked, or a scan would ingest it as a user's new file.
         forget = tuple(place.path for place in places if place.private)
 
         def done() -> None:

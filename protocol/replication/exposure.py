@@ -1,7 +1,7 @@
-"""The survivability meter: what would be lost if this node died now, and what of it the provider's notice could save.
+"""Measures how much data would be lost if this node died now, and how much of it a preemption notice could save.
 
-Bytes at risk must stay below notice times uplink all the time, and near zero where no notice comes. From half of it on,
-pushing is urgent: it goes before everything else that leaves this node.
+The bytes at risk should stay below notice period times uplink rate, and near zero without a notice. Above half of that,
+replication is urgent and takes priority over all other uploads.
 """
 
 from __future__ import annotations
@@ -11,20 +11,20 @@ from dataclasses import dataclass
 
 from protocol.replication.pending import PendingReplication
 
-USABLE = 0.8  # of notice times uplink: what was seen to be saved in every run, the rest syncs and starts
-URGENT = 0.5  # of what the notice can carry
-CARRIED_BYTES_MIN = 8 << 20  # without a notice a node must still have something on its way: one offer of small ones
+USABLE = 0.8  # the share of notice times uplink that every measured run saved; the rest is overhead
+URGENT = 0.5  # share of the bytes that a notice can save
+CARRIED_BYTES_MIN = 8 << 20  # even without a notice, one offer of small artifacts may be in flight
 
 
 @dataclass(frozen=True, slots=True)
 class Exposure:
-    """If this node died now: so many artifacts, bytes and kinds would be gone, and a notice could save so many."""
+    """The artifacts that would be lost if this node died now, and how many a notice could save."""
 
     lost_artifacts: int
     lost_bytes: int
     lost_kinds: tuple[str, ...]
     notice_seconds: float
-    uplink_bytes_per_second: int | None  # None: nothing limits it, as far as is known
+    uplink_bytes_per_second: int | None  # None: no known limit
     savable_artifacts: int
     savable_bytes: int
 
@@ -32,7 +32,7 @@ class Exposure:
 def measure(
     backlog: Iterable[PendingReplication], notice_seconds: float, uplink_bytes_per_second: int | None
 ) -> Exposure:
-    """Of these open debts of our own, those that nobody else has any copy of."""
+    """Return the exposure of those of our pending replications that have no remote copy."""
     alone = [pending.record for pending in backlog if not pending.receipts]
     space = carried_bytes(notice_seconds, uplink_bytes_per_second)
     saved = saved_bytes = 0
@@ -47,19 +47,19 @@ def measure(
 
 
 def carried_bytes(notice_seconds: float, uplink_bytes_per_second: int | None) -> int | None:
-    """What a notice can carry away; None where nothing is known to limit it."""
+    """Return how many bytes can be uploaded within the notice period, or None if there is no known limit."""
     if not notice_seconds:
         return 0
     return None if uplink_bytes_per_second is None else int(notice_seconds * uplink_bytes_per_second * USABLE)
 
 
 def is_urgent(backlog_bytes: int, notice_seconds: float, uplink_bytes_per_second: int | None) -> bool:
-    """Whether the debt nears what the notice can carry."""
+    """Whether the backlog is approaching the amount that a notice can save."""
     space = carried_bytes(notice_seconds, uplink_bytes_per_second)
     return space is not None and backlog_bytes > max(space, CARRIED_BYTES_MIN) * URGENT
 
 
 def is_too_much(backlog_bytes: int, notice_seconds: float, uplink_bytes_per_second: int | None) -> bool:
-    """Whether a put that waits for copies should wait before it is accepted: the debt passes what can be carried."""
+    """Whether the backlog exceeds the amount that a notice can save. A put that waits for copies is then delayed."""
     space = carried_bytes(notice_seconds, uplink_bytes_per_second)
     return space is not None and backlog_bytes > max(space, CARRIED_BYTES_MIN)

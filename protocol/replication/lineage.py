@@ -1,15 +1,15 @@
-"""Whether a newer version was written with knowledge of an older one, so that any node can tell before it drops one.
+"""Tells whether a newer version was written with knowledge of an older one, so that any node can check before a drop.
 
 A node name does not identify a writer. A replacement machine has the name but none of the files, and a machine that was
-restored from an image lacks its latest ones. Either may write many versions before it hears of the old ones. Each
+restored from an image lacks its latest ones. Either may write many versions before it learns of the old ones. Each
 record therefore states what its writer knew:
 
 - `LINEAGE` identifies a chain of versions. A version inherits it from its predecessor if this store had the
   predecessor's bytes, or if the writer compared its database with the predecessor. Otherwise a new chain begins.
-- `UNSEEN`, for databases, lists the intervals of stamps between the newest version known after a restart and the first
+- `UNSEEN`, for databases, lists the timestamp intervals between the newest version known after a restart and the first
   version written then. A version inside such an interval was unknown to the writer.
 
-`siblings` keeps a version that no newer one descends from. A record of an older release states nothing, and descends
+`conflicts` keeps a version that no newer one descends from. A record of an older release states nothing, and descends
 from every older version of its writer.
 """
 

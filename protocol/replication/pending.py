@@ -1,10 +1,10 @@
-"""What is at risk: artifacts accepted here that are not yet durable elsewhere, and who waits for which.
+"""The replication backlog: artifacts that are not yet durable elsewhere, and the requests that wait for them.
 
-A *debt* is opened when an artifact is accepted (its WAL entry is on the disk by then) and settled when K receipts
-over d domains are committed here. Receipts are counted by digest and store, never by name or node; but a store counts
-only once it has answered an offer of this very record: who has the bytes for the sake of another name, and does not
-know of this one, lets them go with the other. Debts also drive repair: a holder may owe copies of somebody else's
-artifact.
+A pending replication is opened once an accepted artifact's WAL entry is on disk. It is settled once K receipts over the
+required number of domains are committed here. Repair also opens one, possibly for another node's artifact.
+
+Receipts are counted by digest and store. For a new artifact, a store counts only after it has answered an offer of this
+very record: a peer that holds the same data under another name would delete it with that name.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from protocol.replication.backups import Backups
 from protocol.replication.conflicts import logged_as
 from protocol.values import Digest, Holding, NodeId, Place, Record, RecordKey, StoreId
 
-RECOUNTS_PER_TICK = 1_000  # debts and waits counted anew at once: 30 ms of work
+RECOUNTS_PER_TICK = 1_000  # digests recounted per event: 30 ms of work
 NOT_RECORDED = Reason(Code.MANIFEST_ERROR, "its record could not be written to the manifest")
 QUEUED = Reason(Code.QUEUED, "waiting for its turn")
 WAITS_MAX = 100_000  # waiting requests; each is a client's open connection or one put of a pipelined call
@@ -31,22 +31,22 @@ WAITS_MAX = 100_000  # waiting requests; each is a client's open connection or o
 
 @dataclass(slots=True)
 class PendingReplication:
-    """One artifact at risk: its receipts so far, and why the missing ones are missing."""
+    """One artifact at risk: its receipts so far, and the state of the missing ones."""
 
     record: Record
     own: bool
     origin_store: StoreId
-    copies: int = 0  # that settle it; 0: as policy says
-    kept: bool = False  # the bytes stand in the WAL or in a private file, whatever becomes of the user's
-    stated: tuple[NodeId, ...] = ()  # who says that it has these bytes, and may not know this record: it is asked
-    knowing: tuple[StoreId, ...] | None = None  # who answered an offer of this record; None: all that is stated counts
+    copies: int = 0  # receipts that settle it; 0: the policy's number
+    kept: bool = False  # the data is in the WAL or a private copy, so changes to the user's file do not matter
+    stated: tuple[NodeId, ...] = ()  # nodes that hold the digest but have not acknowledged this record
+    knowing: tuple[StoreId, ...] | None = None  # stores that acknowledged it; None: every holding counts
     receipts: dict[StoreId, PlacementCandidate] = field(default_factory=dict)
-    asked: tuple[NodeId, ...] = ()  # queued for, or offered to (a burst leaves ten thousand debts: they are small)
+    asked: tuple[NodeId, ...] = ()  # nodes it is queued for or offered to; a tuple saves memory in a burst
     refused: dict[NodeId, tuple[int, Reason]] = field(default_factory=dict)  # until when, and why
     since_ms: int = 0
-    removed: Place | None = None  # a file with these bytes that its user took away meanwhile
-    withheld: bool = False  # the log promises it, and the disk has not taken its record yet: nobody is told of it
-    was_durable: bool = False  # a sibling of a version that was durable under its first name: no log entry protects it
+    removed: Place | None = None  # a file with this data that its user has deleted meanwhile
+    withheld: bool = False  # it is in the WAL but its record is not committed, so no peer learns of it
+    was_durable: bool = False  # a conflict copy of a version that was durable; no WAL entry protects it
 
     def last_refusal(self) -> Reason:
         """Return the refusal of the last node in name order. There must be one."""
@@ -64,7 +64,7 @@ class PendingReplication:
 
 @dataclass(slots=True)
 class Wait:
-    """A request that is answered once its artifact has enough receipts, or when its time is over."""
+    """A request that is answered when its artifact has enough receipts, or at its deadline."""
 
     request: int
     record: Record
@@ -74,7 +74,7 @@ class Wait:
 
 
 class ReplicationBacklog:
-    """Opens, counts and settles debts; answers waits."""
+    """Opens, counts and settles pending replications, and answers waits."""
 
     def __init__(self, ctx: Context, members: Membership, settled: Callable[[PendingReplication], None]) -> None:
         self.ctx = ctx
@@ -82,24 +82,24 @@ class ReplicationBacklog:
         self.settled = settled
         self.open: dict[RecordKey, PendingReplication] = {}
         self.bytes = 0
-        self.without: StoreId = b""  # our own store while this node is drained: soon it is no copy any more
+        self.without: StoreId = b""  # our own store during a drain, when it does not count as a copy
         self.backups = Backups(ctx)
         self._withheld: dict[RecordKey, PendingReplication] = {}
         self._by_digest: Multimap[Digest, RecordKey] = Multimap()
-        self._uncounted: dict[Digest, None] = {}  # to be counted anew: at most what is open or waited for
+        self._uncounted: dict[Digest, None] = {}  # to be recounted; at most those pending or waited for
         self._waits: dict[Digest, dict[int, Wait]] = {}
         self._wait_digest: dict[int, Digest] = {}
-        self.unreached: dict[NodeId, dict[RecordKey, None]] = {}  # who states bytes and cannot be asked itself
+        self.unreached: dict[NodeId, dict[RecordKey, None]] = {}  # holders that can only be asked indirectly
 
-    # --- debts ---
+    # --- pending replications ---
 
     def add(
         self, record: Record, own: bool, kept: bool = False, anew: bool = False, copies: int = 0
     ) -> PendingReplication | None:
-        """Open a debt, unless the receipts are there already. Returns it while it is open.
+        """Open a pending replication and return it, or return None if the version already has enough receipts.
 
-        `anew`: it was accepted just now. Who has these bytes, or had them, need not know of it yet: no statement counts
-        but of those who answer an offer of it. `copies`: as many are enough; 0: as policy says, which then holds.
+        With `just_accepted`, existing holders may not know this record, so only those that answer an offer of it count.
+        `copies` overrides the policy's number; 0 means the policy's, and takes precedence over an earlier override.
         """
         self._withheld.pop(record.key, None)
         pending = self.open.get(record.key)
@@ -114,19 +114,19 @@ class ReplicationBacklog:
             pending.copies = min(pending.copies, copies)
             return pending
         pending.copies, pending.kept, pending.receipts = copies, kept, {}
-        if anew:  # perhaps repair has found it in the manifest before we were told that it is there
+        if anew:  # repair may have opened it from the manifest before its commit was reported
             pending.knowing = (self.ctx.store,)
         for holding in self.copies_of(record.digest):
             self._count(pending, holding)
         return None if self.settle_if_durable(pending) else pending
 
     def withhold(self, record: Record) -> None:
-        """It is owed, and becomes a debt like others (see `add`) once its record is on the disk."""
+        """Track a version from the WAL whose record is not committed yet. `add` opens its replication later."""
         pending = PendingReplication(record, True, self.origin_store(record), since_ms=self.ctx.now_ms, withheld=True)
         self._withheld[record.key] = pending
 
     def drop(self, key: RecordKey) -> PendingReplication | None:
-        """Close a debt without settling it: the version was superseded or deleted."""
+        """Close a pending replication without settling it, for example because the version was deleted."""
         self._withheld.pop(key, None)
         pending = self.open.pop(key, None)
         if pending is not None:
@@ -140,35 +140,36 @@ class ReplicationBacklog:
         return record.key in self._withheld or any(not pending.was_durable for pending in accepted)
 
     def awaits(self, digest: Digest) -> bool:
-        """Whether a debt is open for these bytes, or somebody waits for their copies."""
+        """Whether a digest has a pending replication or a waiting request."""
         return digest in self._by_digest or digest in self._waits
 
     def of(self, digest: Digest) -> list[PendingReplication]:
-        """The open debts for these bytes."""
+        """Return the pending replications of a digest."""
         return [self.open[key] for key in self._by_digest.get(digest)]
 
     def on_holding(self, holding: Holding) -> list[PendingReplication]:
-        """A holding was committed: count it. Returns the debts that are still open, to be planned anew."""
+        """Count a committed holding. Returns the digest's remaining pending replications, which need replanning."""
         still_open = [pending for pending in self.of(holding.digest) if self._hears(pending, holding)]
         self._answer_waits(holding.digest)
         return still_open
 
     def _hears(self, pending: PendingReplication, holding: Holding) -> bool:
-        """Count a holding for one debt; whether it is still open."""
+        """Count a holding for one pending replication. Returns whether it is still open."""
         self._count(pending, holding)
         if not holding.present or holding.store in pending.receipts:
             pending.unask(holding.node)
         return not self.settle_if_durable(pending)
 
     def on_have(self, node: NodeId, record: Record) -> list[PendingReplication]:
-        """A peer that was offered this record says that its store has the bytes: what it states counts, from now on.
-        Returns what `on_holding` does, for what it stated before."""
+        """Count a peer's holdings from now on, because it has acknowledged this record. Returns as `on_holding`
+        does.
+        """
         member, pending = self.members.row(node), self.open.get(record.key)
         if member is None or pending is None or pending.knowing is None:
             return []
         pending.stated = tuple(other for other in pending.stated if other != node)
         store = self.members.peers[node].store if node in self.members.sessions else member.store
-        if store in pending.knowing:  # a mate of its store has answered
+        if store in pending.knowing:  # a node on the same root has answered already
             return []
         pending.knowing += (store,)
         stated = [holding for holding in self.copies_of(record.digest) if holding.store == store]
@@ -184,10 +185,7 @@ class ReplicationBacklog:
         return True
 
     def recount(self, *, at_once: bool = True) -> None:
-        """Eligibility changed (a node came or went, the hosts file changed): some debts may now be settled.
-
-        At once as many as one event may cost; the rest follows with the ticks.
-        """
+        """Recount all receipts after the eligible stores changed. One batch is done at once, and the rest on ticks."""
         self._uncounted |= dict.fromkeys(self._by_digest) | dict.fromkeys(self._waits)
         if at_once:
             self._recount_some()
@@ -213,47 +211,46 @@ class ReplicationBacklog:
         return pool(record.ranked_by, self.candidates_of(record), needed, domains, self.ctx.kind(record.name))
 
     def candidates_of(self, record: Record) -> PlacementCandidates:
-        """The stores whose receipts count for a record: the origin's does not, ours does when it is another's."""
+        """Return the stores whose receipts count for a record: all eligible ones except the origin's."""
         return self.members.candidates(self.origin_store(record), record.kind)
 
     def own_bytes(self) -> int:
-        """Of what was accepted here and has no copy anywhere else."""
+        """Return the total size of the artifacts accepted here that have no remote copy."""
         return sum(pending.record.size for pending in self.open.values() if pending.own and not pending.receipts)
 
     def released_with(self, record: Record) -> tuple[Record, ...]:
-        """What our log need not answer for any more, now that a version is safe or goes: under its other name it may be
-        owed still."""
+        """Return the WAL entries to release with a version, except one that is still pending under its other name."""
         return tuple(entry for entry in logged_as(record) if entry.key not in self.open)
 
     @property
     def is_alone(self) -> bool:
-        """Whether this node is all of its fleet: then nothing ever becomes durable."""
+        """Whether this node is the whole fleet, so that nothing can become durable."""
         return not self.members.peers and all(node == self.ctx.node for node in self.ctx.fleet.hosts)
 
     def rests_outside(self, record: Record) -> bool:
-        """Whether it is as safe as it can become, so that its bytes need not stay here for a copy to be made."""
+        """Whether this node has no peers and a bucket has the version, so that its data need not be kept here."""
         return self.is_alone and self.backups.has(record)
 
     def was_sent(self, record: Record) -> bool:
-        """Whether another store has its bytes, by the manifest: one that counts, or that got them since it was made.
+        """Whether the manifest shows another store with this data that counts, or that received it after the put.
 
-        A debt that a start has found in the log has no receipts yet, though it may have been settled: a release is not
-        synced, and the receipts before it are.
+        A pending replication restored from the WAL has no receipts yet, although it may have been settled: the release
+        of a WAL entry is not fsynced, but the receipts before it are.
         """
         others = (holding for holding in self.copies_of(record.digest) if holding.store != self.ctx.store)
         return any(holding.seq > record.hlc or self.members.counts(holding.node, holding.store) for holding in others)
 
     def has_pending(self, digest: Digest) -> bool:
-        """Whether these bytes were accepted here and are at risk, under whichever name."""
+        """Whether this digest was accepted here and is at risk, under any name."""
         withheld = any(pending.record.digest == digest for pending in self._withheld.values())
         return withheld or any(pending.own for pending in self.of(digest))
 
     def own_open(self) -> list[PendingReplication]:
-        """All that was accepted here and is at risk, what is withheld too."""
+        """Return the pending replications of artifacts accepted here, including withheld ones."""
         return [*(pending for pending in self.open.values() if pending.own), *self._withheld.values()]
 
     def origin_store(self, record: Record) -> StoreId:
-        """Where the origin's own copy lies, which is no receipt; b"" while nothing else is known of it."""
+        """Return the origin's store, whose copy is never a receipt, or b"" if it is unknown."""
         if record.origin == self.ctx.node:
             return self.ctx.store
         member = self.members.row(record.origin)
@@ -261,7 +258,7 @@ class ReplicationBacklog:
 
     def _count(self, pending: PendingReplication, holding: Holding) -> None:
         if holding.store in (pending.origin_store, self.without) or holding.node == pending.record.origin:
-            return  # (of an origin that was just heard of, the store is not known)
+            return  # the node is checked too, because a new origin's store may be unknown
         if holding.present and pending.knowing is not None and holding.store not in pending.knowing:
             self._doubt(pending, holding)
         elif holding.present:
@@ -272,8 +269,9 @@ class ReplicationBacklog:
                 pending.receipts.pop(holding.store, None)
 
     def copies_of(self, digest: Digest) -> list[Holding]:
-        """Who holds a digest. What a node said that is gone does not count once a mate of its store who is there has
-        said that the store has it no more."""
+        """Return a digest's present holdings, except those of a lost node that a live node on its root has
+        retracted.
+        """
         statements = self.ctx.catalog.statements(digest)
         denied = {h.store: h.seq for h in statements if not h.present and self.members.is_alive(h.node)}
         return [
@@ -281,14 +279,14 @@ class ReplicationBacklog:
         ]
 
     def _doubt(self, pending: PendingReplication, holding: Holding) -> None:
-        """It may not know this record: it is asked."""
+        """Note a holder that must acknowledge this record before it counts."""
         if holding.node not in pending.stated:
             pending.stated += (holding.node,)
         if holding.node not in self.members.sessions:
             self.out_of_reach(pending, holding.node)
 
     def out_of_reach(self, pending: PendingReplication, node: NodeId) -> None:
-        """There is no session with it: what it states is asked for by way of others (see indirect_queries.py)."""
+        """Schedule an indirect query for a holder without a session (see transfers/indirect_queries.py)."""
         if node in pending.stated:
             self.unreached.setdefault(node, {})[pending.record.key] = None
 
@@ -304,7 +302,7 @@ class ReplicationBacklog:
     # --- waits ---
 
     def receipts(self, record: Record) -> dict[StoreId, PlacementCandidate]:
-        """The receipts of any record, at risk here or not, from committed holdings."""
+        """Return the receipts that count for any record, pending or not."""
         if record.key in self.open:
             return self.counting(self.open[record.key].receipts)
         pending = PendingReplication(record, False, self.origin_store(record))
@@ -313,17 +311,20 @@ class ReplicationBacklog:
         return self.counting(pending.receipts)
 
     def counting(self, receipts: dict[StoreId, PlacementCandidate]) -> dict[StoreId, PlacementCandidate]:
-        """Of these receipts, those of nodes that are there or not away for long: a dead disk is no copy.
+        """Return the receipts of nodes that are alive or only briefly down.
 
-        Asked at each use, since time alone takes a node out. Retention then keeps more, and never drops more.
+        This is evaluated at each use, because time alone removes a node. Retention can only keep more as a result.
         """
         if all(self.members.counts(candidate.node, store) for store, candidate in receipts.items()):
             return receipts
         return {store: candidate for store, candidate in receipts.items() if self.members.counts(candidate.node, store)}
 
     def durable_by(self, record: Record, holdings: Collection[Holding], copies: int = 0) -> bool:
-        """As `enough(record, copies, 0)`, for a caller that has the present holdings. No if a holder is gone while a
-        node of its store is alive: that node may have denied the copy, and these holdings do not show it."""
+        """Like `enough(record, copies, 0)`, for a caller that has the present holdings.
+
+        Returns False if a holder is lost while a node on its root is alive, since that node may have retracted the
+        copy.
+        """
         if any(not self.members.is_around(h.node) and self.members.counts(h.node, h.store) for h in holdings):
             return False
         pending = PendingReplication(record, False, self.origin_store(record))
@@ -335,7 +336,7 @@ class ReplicationBacklog:
         return self._is_durable(record, self.receipts(record), copies, domains)
 
     def stays_durable(self, record: Record, copies: int = 0) -> bool:
-        """Whether a version is durable without the nodes that may end because they were just audited."""
+        """Whether a version is durable without the recently audited nodes, which may be destroyed."""
         receipts = {
             store: candidate
             for store, candidate in self.receipts(record).items()
@@ -346,8 +347,7 @@ class ReplicationBacklog:
     def _is_durable(
         self, record: Record, receipts: dict[StoreId, PlacementCandidate], copies: int, domains: int
     ) -> bool:
-        """K over d, the cheap parts of the question first: most are asked while receipts are still missing, or when
-        there are so many, so far apart, that no other store can make a difference."""
+        """Whether the receipts meet the required copies and domains. Two cheap checks decide most cases."""
         needed = copies or self.ctx.min_copies(record)
         if len(receipts) < needed:
             return False
@@ -376,7 +376,7 @@ class ReplicationBacklog:
                 del self._waits[digest]
 
     def tick(self) -> None:
-        """Go on counting anew; answer the waits whose time is over."""
+        """Continue recounting, and fail the waits whose deadline has passed."""
         self._recount_some()
         for waits in list(self._waits.values()):
             for wait in list(waits.values()):
@@ -388,8 +388,7 @@ class ReplicationBacklog:
         return len(self._wait_digest)
 
     def why(self, pending: PendingReplication, around: Pool) -> Reason:
-        """Why an artifact is at risk: who has no room is told from who cannot be reached. `around`: the stores that may
-        hold it now."""
+        """Return why an artifact is at risk. `around` has the stores that may hold it now."""
         if pending.withheld:
             return NOT_RECORDED
         if not around.enough:

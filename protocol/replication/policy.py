@@ -1,4 +1,4 @@
-"""What policy wants in our own store: strategies, roles, first targets, retention, and who fetches for a group."""
+"""Decides which versions our store should hold, and at which paths."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from protocol.values import LINK_MARK, NO_DIGEST, OPEN_MARK, SNAPSHOT_MARK, Dige
 
 
 class Policy:
-    """Answers for one node; decides nothing, changes nothing."""
+    """Answers policy questions for one node, without side effects."""
 
     def __init__(
         self, ctx: Context, members: Membership, backlog: ReplicationBacklog, declarations: ControlRecords
@@ -33,7 +33,7 @@ class Policy:
         self.series = Series(ctx, backlog, declarations)
 
     def boot(self) -> None:
-        """Remember what users have declared; also after a commit has failed, since what was heard may not stand."""
+        """Load the pins and broadcasts. Also called after a failed commit, which may have invalidated them."""
         self.declarations.boot()
 
     def enough(self, record: Record) -> bool:
@@ -41,21 +41,23 @@ class Policy:
         return self.backlog.enough(record, self.copies_needed(record), 0)
 
     def copies_needed(self, record: Record) -> int:
-        """How many copies elsewhere a version that was durable needs: one where newer ones of its series are safe."""
+        """Return the remote copies that a once-durable version needs: one if it is superseded in its series."""
         return self.series.copies_needed(record) or self.ctx.min_copies(record)
 
     def holds(self, digest: Digest) -> bool:
-        """Whether our store holds a digest. A departed mate's claim stops counting once a live mate denies it."""
+        """Whether our store holds a digest. A lost shared-root peer's holding stops counting once a live one
+        retracts.
+        """
         if not self.ctx.holds(digest):
             return False
         return self.ctx.states(digest) or any(h.store == self.ctx.store for h in self.backlog.copies_of(digest))
 
     def receives(self, kind: str) -> bool:
-        """Whether this node may become a holder of a kind: said by the hosts file, or by how it joined."""
+        """Whether this node may hold a kind, according to the hosts file or its join token."""
         return not self.ctx.excluded and self.ctx.fleet.receives(self.ctx.node, kind)
 
     def refusal(self, record: Record) -> Reason:
-        """Why this node may not take these bytes, whatever its disk says; "" when it may."""
+        """Return why policy forbids this node to hold a version, or `NO_REASON`. Disk space is not considered."""
         kind, node = self.ctx.kind(record.name), self.ctx.node
         if self.ctx.excluded:
             return Reason(Code.EXCLUDED, f"{node} is excluded from sync")
@@ -72,8 +74,10 @@ class Policy:
         return NO_REASON
 
     def wants(self, record: Record) -> bool:
-        """Whether policy, as far as it can be told without a look-up, places this record here for good: by the role of
-        this node, a pin or a broadcast. The K copies that make it durable stay where they are once there are K."""
+        """Whether this node should hold a version permanently because of its role, a pin or a broadcast.
+
+        The first K replicas are decided separately, in `_completes`.
+        """
         kind = self.ctx.kind(record.name)
         if kind is None or not self.receives(record.kind):
             return False
@@ -82,10 +86,10 @@ class Policy:
             return True
         if not (wanted_by_role(kind, role) or self.declarations.is_broadcast(record, kind, role)):
             return False
-        return not (record.conflict_of or self.series.copies_needed(record))  # such is no newer than what readers have
+        return not (record.conflict_of or self.series.copies_needed(record))  # readers have newer versions
 
     def places_here(self, record: Record) -> bool:
-        """Whether policy places this record's bytes in our store."""
+        """Whether our store should hold this version."""
         kind = self.ctx.kind(record.name)
         if kind is None or record.state is not State.LIVE:
             return False
@@ -98,11 +102,11 @@ class Policy:
         return not self._beyond_retention(kind, record)
 
     def concerns(self, record: Record) -> bool:
-        """Whether it may have to be fetched: what was written here need not, but to replace a removed version."""
+        """Whether we may have to fetch a version. Our own versions are fetched only to replace a removed one."""
         return record.origin != self.ctx.node or names_removed(record)
 
     def replaces_file(self, record: Record) -> bool:
-        """Whether a user's own file, at the path of this version, has the bytes of one that was removed since."""
+        """Whether the user's file at this version's path contains a version that has been removed."""
         path = self.wished_path(record) if names_removed(record) else None
         place = self.ctx.catalog.place(path) if path else None
         return place is not None and not place.published and record.deletes(place.digest)
@@ -113,8 +117,7 @@ class Policy:
         return kind is None or self._beyond_retention(kind, record)
 
     def publication(self, record: Record, paths: Sequence[str]) -> Publication:
-        """Where the bytes of this record are to lie, of its `paths`: the first that no user's own file has. Where there
-        is none, they go among the private versions."""
+        """Choose the first of `paths` that no user's file occupies. If there is none, store the version privately."""
         free = [path for path in paths if self._may_take(path, record)]
         if not free:
             return Publication(record, None)
@@ -122,16 +125,18 @@ class Policy:
         return Publication(record, free[0], place.digest if place else NO_DIGEST, *free[1:])
 
     def paths(self, record: Record) -> list[str]:
-        """Under which paths this version may lie in our root, the best one first: that which its name stands for, and
-        one below `peers/`. None while a newer one has them."""
+        """Return a version's possible paths, best first: that of its name, then one below `peers/`.
+
+        A superseded version has none.
+        """
         wished = self.wished_path(record)
         if wished is None:
             return []
-        others = record.origin != self.ctx.node and is_hidden(wished)  # no program here shall read it unasked
+        others = record.origin != self.ctx.node and is_hidden(wished)  # programs may read dotfiles unasked
         return [path for path in (None if others else wished, beside_path(record.name)) if path]
 
     def wished_path(self, record: Record) -> str | None:
-        """The path that the name stands for, unless a newer version has it."""
+        """Return the path of a version's name, or None if this version must not be published there."""
         if record.conflict_of:
             return None
         kind = self.ctx.kind(record.name)
@@ -139,25 +144,31 @@ class Policy:
         if kind is None or (newest is not None and newest.order > record.order and newest.digest != record.digest):
             return None
         if record.origin == self.ctx.node and (is_snapshot(kind, record) or _goes_on(record)):
-            return None  # its path is that of the live database, of the link, or of the open file
+            return None  # the path belongs to the live database, the symlink or the open file
         return publication_path(record.name, record.origin, self.ctx.node, kind.namespace == "node")
 
     def _may_take(self, path: str, record: Record) -> bool:
-        """Whether what we know to lie at a path may make room. Where we know nothing, the depot looks."""
+        """Whether the known file at a path may be moved aside. The blob store checks for unknown files."""
         place = self.ctx.catalog.place(path)
         if place is None or place.digest == record.digest:
             return True
         if place.digest == NO_DIGEST or not self._is_copy(place, record):
             return False
-        # Names of two kinds can share a path: whoever has it keeps it, or they would push each other out for ever.
+        # Names of two kinds can share a path. The first keeps it, or they would displace each other forever.
         sharers = self.ctx.catalog.sharers(place.digest)
         others = [sharer for sharer in sharers if sharer.name != record.name]
         return len(others) < len(sharers) or all(self.wished_path(other) != path for other in others)
 
     def _is_copy(self, place: Place, record: Record) -> bool:
-        """Whether a file that lies where this record's name stands for follows the newest version: we put it there for
-        others, its kind is handed over, another store recorded the same bytes under this name first, this is a later
-        one of our own writer, or a user has removed that version. Any other file is its user's own."""
+        """Whether a newer version may replace the file at its path. If not, the file belongs to a user.
+
+        It may in any of these cases:
+
+        - We published the file as a replica, or the kind has `handover`.
+        - A user removed the file's version.
+        - Another store recorded the same data under this name first.
+        - The record is a later version by our own writer.
+        """
         kind, store = self.ctx.kind(record.name), self.ctx.store
         if place.published or place.path.startswith(f"{PEERS_FOLDER}/") or (kind is not None and kind.handover):
             return True
@@ -172,19 +183,18 @@ class Policy:
         return self.backlog.origin_store(record) == store and any(continues(self.ctx, record, v) for v in versions)
 
     def is_target(self, record: Record) -> bool:
-        """Whether we are among the first K stores of this record, as its origin sees it."""
+        """Whether our store is among the first K for this record."""
         candidates, copies = self.backlog.candidates_of(record), self.ctx.min_copies(record)
         return is_target(self.ctx.store, record.ranked_by, candidates, copies, self.ctx.kind(record.name))
 
     def receives_for_store(self) -> bool:
-        """In an NFS group, of the members that may receive the first in name order fetches for all."""
+        """Whether this node fetches for its store. In an NFS group, the first eligible node in name order does."""
         root_peers = [node for node, x in self.members.alive.items() if x.store == self.ctx.store]
         able = [n for n in root_peers if self.members.alive[n].accepting and not self.members.alive[n].excluded]
         return all(self.ctx.node < node for node in able)
 
     def _completes(self, kind: Kind, record: Record) -> bool:
-        """Whether we are one of the K that make it durable, while there are fewer: a copy that is there stays where it
-        is, whoever joins, so that nothing moves without need."""
+        """Whether we are among the first K and the version lacks copies. Existing copies never move to a new node."""
         if kind.strategy == "pull" or not self.receives(record.kind):
             return False
         return not self.enough(record) and self.is_target(record)
@@ -201,10 +211,10 @@ class Policy:
 
 
 def is_snapshot(kind: Kind | None, record: Record) -> bool:
-    """Whether these bytes were copied from a live database, which lies at the path that their name stands for."""
+    """Whether a version is a snapshot of a live database, which occupies the path of its name."""
     return (kind is not None and kind.snapshot is not None) or SNAPSHOT_MARK in record.meta
 
 
 def _goes_on(record: Record) -> bool:
-    """Whether the bytes were read through a link, or from a file still being written: its path is left alone."""
+    """Whether a version was read through a symlink or from an open file, whose path must not be overwritten."""
     return LINK_MARK in record.meta or OPEN_MARK in record.meta

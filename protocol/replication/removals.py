@@ -1,9 +1,9 @@
-"""Removing one version of a name, and no other.
+"""Removes a single version of a name.
 
-A tombstone deletes every version below it. So whoever removes one version records the others again, above all, and
-names in them the bytes that go: who hears of it drops that version, which then does not come back from a node that was
-away. An agent of an older release passes the field over. There the removed version goes, too, since as many newer ones
-are known as its kind keeps; so all nodes end with the same rows.
+A tombstone would delete every version below it. Instead, the remaining versions are recorded again with newer
+timestamps, and name the removed digest in a meta field. Every node drops that version, so a node that was down cannot
+bring it back. An older release ignores the field, but drops the version too, because there are as many newer ones as
+its kind keeps. All nodes therefore end with the same rows.
 """
 
 from __future__ import annotations
@@ -15,41 +15,42 @@ from itertools import takewhile
 from protocol.clock import modified_ns
 from protocol.values import DELETED_BYTES, MODIFIED, Digest, Hlc, Record, State
 
-NAMED_MAX = 8  # removed versions that one record names; by then the first have gone by their count
-AGAIN_MAX = 32  # rows for one removal; where more versions are kept, older releases go on to list the removed one
+NAMED_MAX = 8  # removed versions that one record names; earlier ones have exceeded the version limit
+AGAIN_MAX = 32  # records per removal; if a kind keeps more, older releases still list the removed version
 
 
 def recorded_again(others: Sequence[Record], removed: Digest, above: Hlc, versions: int) -> tuple[Record, ...]:
-    """New records above this stamp for the versions that stay: `others` has the newest first, the answer has it last.
-    They are as many as the kind keeps: the oldest is repeated."""
+    """Return new records above `above` for the remaining versions, oldest first. `others` is newest first.
+
+    The oldest is repeated until there are as many records as the kind keeps.
+    """
     count = versions if versions <= AGAIN_MAX else 1
     stay = [*others, *[others[-1]] * count][:count]
     return tuple(_again(record, removed, above + place) for place, record in enumerate(reversed(stay), 1))
 
 
 def _again(record: Record, removed: Digest, hlc: Hlc) -> Record:
-    """What it said of earlier removals goes on to hold."""
+    """Return a copy of a record with a new timestamp that names this removal and its earlier ones."""
     named = [*_named(record), (DELETED_BYTES, removed.hex())][-NAMED_MAX:]
     others = [item for item in record.meta if item[0] not in (DELETED_BYTES, MODIFIED)]
     return replace(record, hlc=hlc, meta=tuple(sorted([*others, *named, (MODIFIED, modified_ns(record))])))
 
 
 def removed_of(versions: Sequence[Record]) -> list[Record]:
-    """Of all versions of a name, those that a user has removed."""
+    """Return those versions of a name that a user has removed."""
     naming = _naming(versions)
     return [v for v in versions if any(n.order > v.order and n.deletes(v.digest) for n in naming)]
 
 
 def standing(versions: Sequence[Record]) -> list[Record]:
-    """Of all versions of a name, the newest first, those that no delete means; of what was recorded again the last
-    record."""
+    """Return the live versions that are not deleted, removed or re-recorded. `versions` is newest first."""
     above = list(takewhile(lambda version: version.state is not State.DELETED, versions))
     gone = [*removed_of(above), *_recorded_before(above)]
     return [version for version in above if version.state is State.LIVE and version not in gone]
 
 
 def _recorded_before(versions: Sequence[Record]) -> list[Record]:
-    """Those that were recorded again since."""
+    """Return the versions that have been recorded again since."""
     naming = _naming(versions)
     return [v for v in versions if any(n.order > v.order and n.digest == v.digest for n in naming)]
 

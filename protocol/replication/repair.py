@@ -1,9 +1,9 @@
-"""Repair: artifacts that were durable and have too few copies now are copied again, the most endangered first.
+"""Repairs artifacts that were durable and have lost copies, the most endangered first.
 
-Who repairs: the origin while it is there and has the bytes, else of the live holders the first by a hash of content and
-node, so that every node says the same and the work is spread. When: after a grace, for a node that flaps, at once after
-a goodbye (both told by `Membership.gone_ms`). How fast: a share of this node's egress, smaller while fresh artifacts
-are at risk here; what is repaired is a debt like any other from then on.
+The origin repairs while it is alive and has the data. Otherwise the first live holder by a hash of digest and node
+does, so that all nodes agree and the work is spread. Repair starts after a grace period, or at once after a goodbye
+(`Membership.gone_ms`). It uses a share of the egress limit, and less while new artifacts are at risk here. A started
+repair is an ordinary pending replication.
 """
 
 from __future__ import annotations
@@ -20,25 +20,25 @@ from protocol.replication.pending import ReplicationBacklog
 from protocol.replication.policy import Policy
 from protocol.values import Holding, Record, RecordKey
 
-QUEUE_MAX = 100_000  # artifacts waiting; the next sweep finds again what did not fit
-OPEN_MAX = 256  # repairs under way: enough to fill every lane, few enough that fresh data is never far behind
-SHARE = 0.5  # of our egress
-SHARE_BESIDE_FRESH = 0.125  # while something accepted here was never durable yet
-UNLIMITED_BYTES_PER_SECOND = 100_000_000  # taken for the egress of a node without a limit
+QUEUE_MAX = 100_000  # queued artifacts; the next sweep finds the rest
+OPEN_MAX = 256  # concurrent repairs: enough to keep every peer busy, few enough not to delay new data
+SHARE = 0.5  # of the egress limit
+SHARE_BESIDE_FRESH = 0.125  # the same while a new artifact is at risk here
+UNLIMITED_BYTES_PER_SECOND = 100_000_000  # assumed for a node without an egress limit
 BURST_SECONDS = 2.0
 
 
 class Danger(NamedTuple):
-    """How endangered an artifact is: sorts the one with the fewest copies first, then the smaller one."""
+    """The sort key of the repair queue: the fewest copies first, then the smallest artifact."""
 
-    copies: int  # in stores that are there, the origin's included
-    lasting: int  # of these, in stores that do not vanish
+    copies: int  # in stores that count, including the origin's
+    lasting: int  # those in persistent stores
     size: int
     key: RecordKey
 
 
 class Repair:
-    """A queue by danger, emptied at a bounded rate."""
+    """A rate-limited priority queue of repairs."""
 
     def __init__(
         self, ctx: Context, members: Membership, backlog: ReplicationBacklog, policy: Policy,
@@ -53,11 +53,11 @@ class Repair:
         self.enqueue = enqueue
         self._queue: list[Danger] = []
         self._waiting: dict[RecordKey, Record] = {}
-        self._open: dict[RecordKey, None] = {}  # debts that this machine opened
-        self._tokens = 0.0  # bytes that may be repaired now; below zero while a large one is being paid for
+        self._open: dict[RecordKey, None] = {}  # the pending replications that repair opened
+        self._tokens = 0.0  # bytes that may be repaired now; negative after a large artifact
         self._filled_ms = 0
 
-    # --- whose it is ---
+    # --- responsibility ---
 
     def is_ours(self, record: Record) -> bool:
         """Whether this node is the one that makes the missing copies."""
@@ -72,8 +72,10 @@ class Repair:
         return bool(ranked) and ranked[0] == self.ctx.node
 
     def _abandoned(self, record: Record) -> bool:
-        """Its origin has had time to send it and states no copy: it may have lost its file since. A stamp from the
-        future does not tell how much time: there a copy too many is offered rather than one too few."""
+        """Whether the origin has had time to replicate a version and has no holding, so it may have lost its file.
+
+        A timestamp far in the future counts as old, because a surplus copy is safer than a missing one.
+        """
         if abs(self.ctx.now_ms - stamp_ms(record.hlc)) < REPAIR_GRACE_MS:
             return False
         return not any(h.node == record.origin for h in self._working_copies(record))
@@ -85,7 +87,7 @@ class Repair:
     # --- the queue ---
 
     def add(self, record: Record, holdings: Iterable[Holding]) -> None:
-        """An artifact with too few copies, of which this node is to make more."""
+        """Queue an under-replicated artifact that this node is responsible for."""
         if record.key in self._waiting or record.key in self.backlog.open or len(self._waiting) >= QUEUE_MAX:
             return
         there = {h.store: h.node for h in holdings if h.present and self.members.counts(h.node, h.store)}
@@ -97,11 +99,11 @@ class Repair:
         return len(self._waiting)
 
     def own_waiting(self) -> list[Record]:
-        """Artifacts accepted here that wait for their repair: at risk as well, though nothing is owed yet."""
+        """Return this node's own artifacts in the queue. They are at risk, although not in the backlog yet."""
         return [record for record in self._waiting.values() if record.origin == self.ctx.node]
 
     def take_own(self) -> list[Record]:
-        """Before a flush: what was accepted here waits for its turn no longer, unless it was dropped meanwhile."""
+        """Dequeue and return this node's own artifacts for a flush, except those dropped meanwhile."""
         own = self.own_waiting()
         for record in own:
             del self._waiting[record.key]
@@ -110,16 +112,16 @@ class Repair:
         return [record for record in own if self.ctx.knows_record(record)]
 
     def worst(self, count: int) -> list[tuple[Danger, Record]]:
-        """The most endangered that wait, for people."""
+        """Return the most endangered queued artifacts, for display."""
         ranked = sorted(danger for danger in self._queue if danger.key in self._waiting)[:count]
         return [(danger, self._waiting[danger.key]) for danger in ranked]
 
     def pump(self) -> None:
-        """Open the debts that there is egress for."""
+        """Start as many repairs as the rate limit allows."""
         self._refill()
         for pending in [
             pending for pending in self.backlog.open.values() if pending.knowing is None
-        ]:  # of a repair or a drain
+        ]:  # opened by a repair or a drain
             if not self.ctx.places(pending.record.digest):  # our copy is gone: another holder repairs it
                 self.backlog.drop(pending.record.key)
         self._open = {key: None for key in self._open if key in self.backlog.open}
@@ -138,7 +140,7 @@ class Repair:
         return known and self.can_send(record) and not self.policy.enough(record)
 
     def _refill(self) -> None:
-        """A token bucket over time: never more than a burst of what the share allows."""
+        """Refill the token bucket."""
         rate = self._bytes_per_second()
         passed_ms = max(0, self.ctx.now_ms - self._filled_ms) if self._filled_ms else int(BURST_SECONDS * 1000)
         self._filled_ms = self.ctx.now_ms

@@ -1,14 +1,18 @@
-"""Which versions a name keeps, and what becomes of the bytes of those it does not.
+"""Decides which versions of a name are dropped. `deletion` removes their rows and data.
 
-By rule, without tombstones: a version is dropped once at least `versions` newer ones of its name exist and the newest
-of all is durable, if its own writer has a newer one or it has a name of its own (see conflicts.py); once it is older
-than `expire_after`, unless it is the newest checkpoint of its series; and when a user removes it (see removals.py). A
-tombstone drops every version below it, and goes itself after 120 days: by then whoever has not heard of it has lost its
-certificate, and joins anew without its rows. Each node applies the rule to what it has committed, so that all end with
-the same rows. `deletion` removes the rows and the bytes.
+A version is dropped without a tombstone in three cases:
 
-A file whose version has been dropped looks like a user's new one. So nothing is dropped while its bytes take their
-name, nor after a start before the root was read: a crash may have come between a rename and its commit.
+- At least `versions` newer ones exist, the newest is durable, and the version has a successor by its own writer or a
+  conflict copy (see conflicts.py).
+- It is older than `expire_after` and is not the newest checkpoint of its series.
+- A user removed it (see removals.py).
+
+A tombstone drops every version below it, and is itself dropped after 120 days. By then a node that has not seen it has
+an expired certificate, and rejoins without its rows. Each node applies these rules to its committed rows, so all
+converge.
+
+The file of a dropped version looks like a user's new file. Nothing is therefore dropped during its publication, or
+after a start until the root has been scanned, since a crash may have come between a rename and its commit.
 """
 
 from __future__ import annotations
@@ -30,12 +34,12 @@ from protocol.replication.withdrawals import Withdrawals
 from protocol.values import Record, Rows, State
 
 TOMBSTONE_MS = 120 * 24 * 3600 * 1000  # tombstones outlive every certificate (at most 90 days)
-ROOT_KNOWN_MS_MAX = 10 * 60 * 1000  # a scan that does not end must not keep every version for ever
-NAMES_PER_TICK = 500  # names looked at each second: the rest waits a second longer
+ROOT_KNOWN_MS_MAX = 10 * 60 * 1000  # retention starts after this long even if the first scan has not finished
+NAMES_PER_TICK = 500  # names examined per second
 
 
 class Retention:
-    """Keeps a list of names whose versions may be too many, and drops what the rule says."""
+    """Tracks the names that may have surplus versions, and drops those versions."""
 
     def __init__(
         self,
@@ -48,7 +52,7 @@ class Retention:
         enqueue: Callable[[Record, bool], None],
         name_held: Callable[[Record], None],
     ) -> None:
-        """`name_held` gives the newest version the path of its name, if what lies there turned out to be a copy."""
+        """`name_held` publishes the newest version at its path if the file there has turned out to be a replica."""
         self.ctx = ctx
         self.members = members
         self.backlog = backlog
@@ -60,7 +64,7 @@ class Retention:
         self.withdrawals = Withdrawals(ctx)
         self._names: dict[str, None] = {}
         self._dropping = deletions.dropping
-        self._from_ms = 0  # nothing is dropped before
+        self._from_ms = 0  # nothing is dropped before this time
 
     def boot(self) -> None:
         self._from_ms = self.ctx.now_ms + ROOT_KNOWN_MS_MAX
@@ -69,21 +73,21 @@ class Retention:
         self._from_ms = 0
 
     def on_record(self, record: Record) -> None:
-        """A record was committed that was not known before."""
+        """Handle a newly committed record."""
         self.siblings.on_record(record)
         if record.conflict_of:
             self._replicate_sibling(record)
         self.committed(record)
 
     def restored(self, record: Record) -> None:
-        """Resume the replication of the sibling of a version that a start found in the WAL."""
+        """Resume replicating the conflict copy of a version that was found in the WAL at startup."""
         if sibling := self._named_apart(record):
             self._replicate_sibling(sibling)
 
     def _replicate_sibling(self, sibling: Record) -> None:
-        """Make the holders acknowledge a sibling of our own if we wrote a newer version under the first name.
+        """Make the holders acknowledge our own conflict copy if we wrote a newer version under the first name.
 
-        A holder that has not heard of the sibling takes the newer version for a successor and deletes the bytes.
+        A holder that does not know the conflict copy treats the newer version as a successor and deletes the data.
         """
         if sibling.origin != self.ctx.node or not self.ctx.holds(sibling.digest) or self.beyond(sibling):
             return
@@ -94,14 +98,13 @@ class Retention:
                 pending.was_durable = pending.was_durable or not unsent
 
     def committed(self, record: Record) -> None:
-        """A record was committed: its name may now have a version too many. One that stands alone is not remembered: a
-        newcomer hears of a million such."""
+        """Queue a record's name for a check, unless it is the only version: a new node receives a million of those."""
         alone = len(self.ctx.versions(record.name)) == 1 and not record.conflict_of
         if record.state is not State.LIVE or self.ctx.expired(record) or not alone:
             self._names[record.name] = None
 
     def beyond(self, record: Record, versions: list[Record] | None = None, by_age: bool = True) -> bool:
-        """Whether the rule has dropped (or would drop) this record: then hearing of it again changes nothing."""
+        """Whether retention has dropped or would drop this record, so that receiving it again changes nothing."""
         if by_age and self._goes_alone(record):
             return True
         if versions is None:
@@ -133,7 +136,7 @@ class Retention:
             drops = [version for version in self._to_drop(versions) if not self._is_under_way(version)]
             if versions[0].state is State.LIVE and versions[0] not in drops:
                 self._name_held(versions[0])
-            moving = drops and self.ctx.is_naming(versions[0])  # what makes room for it is about to lie elsewhere
+            moving = drops and self.ctx.is_naming(versions[0])  # the version that it displaces is about to move
             if moving or any(self._hides_sharers(version, drops) for version in drops):
                 self._names[name] = None
                 continue
@@ -143,14 +146,15 @@ class Retention:
                 self._names[name] = None
 
     def _is_under_way(self, version: Record) -> bool:
-        """A version may stand in the manifest before its `Durable` was handled, and its bytes under their name before
-        the manifest knows of it; and what it is called from now on may not be on the disk yet. That comes first."""
+        """Whether a commit or publication of a version or of its conflict copy is in flight. It must finish first."""
         apart = conflict_of(self.ctx, version)
         return self.ctx.under_way(version) or (apart is not None and self.ctx.under_way(apart))
 
     def _hides_sharers(self, version: Record, drops: list[Record]) -> bool:
-        """Whether more versions may have its bytes than one look shows, and all that it shows are going: whether any
-        stays is seen once those drops are written."""
+        """Whether the lookup of versions with this digest may be truncated, and all that it returns are being dropped.
+
+        Whether any version remains is only visible after those drops are committed.
+        """
         sharers = self.ctx.catalog.sharers(version.digest) if self._dropping else ()
         return len(sharers) >= SHARERS_MAX and all(r.key in self._dropping or r in drops for r in sharers)
 
@@ -159,12 +163,11 @@ class Retention:
         return left > (kind.versions if kind else 1)
 
     def _goes_alone(self, version: Record) -> bool:
-        """Whether it goes however many versions there are."""
+        """Whether a version is dropped regardless of the number of versions."""
         return self._is_aged(version) or is_void(self.ctx, version)
 
     def _is_aged(self, version: Record) -> bool:
-        """Whether it goes for its age: not while the nodes go by different hosts files, nor while it is at risk here,
-        for what was accepted and is nowhere else yet is dropped by nobody but its user."""
+        """Whether a version is dropped for its age: never while config hashes differ or it is unreplicated here."""
         if not self._has_expired(version):
             return False
         # A repair does not count: the peers refuse an expired version, so it would never end.
@@ -189,9 +192,9 @@ class Retention:
         ranked = sorted({v.key: v for v in versions}.values(), key=lambda v: v.order, reverse=True)
         for index, version in enumerate(ranked):
             if version.state is State.DELETED:
-                unnamed = outranked(self.ctx, ranked)  # its deleter had not heard of them
+                unnamed = outranked(self.ctx, ranked)  # the deleter did not know these
                 below = [v for v in ranked[index + 1 :] if v not in unnamed or self._is_nowhere(v)]
-                outlived = index == len(ranked) - 1 and self._outlived(version)  # what it deletes goes first, then it
+                outlived = index == len(ranked) - 1 and self._outlived(version)  # it outlasts the versions it deletes
                 return below + self._superseded(ranked[:index]) + [version] * outlived
         return self._superseded(ranked)
 
@@ -199,16 +202,17 @@ class Retention:
         return record.state is State.DELETED and self.ctx.now_ms - stamp_ms(record.hlc) > TOMBSTONE_MS
 
     def _superseded(self, ranked: list[Record]) -> list[Record]:
-        """Versions beyond the kind's count, if the newest is durable (records without bytes always are), and each has a
-        successor of its own writer's, or a name of its own. A node that is alone drops those that a bucket has.
+        """Return the versions beyond the kind's limit that may be dropped.
 
-        None while the nodes go by different hosts files: the other file may keep more.
+        The newest version must be durable (control records always are), and each must pass `_is_succeeded`. A node
+        without peers drops those that a bucket has. Nothing is dropped while config hashes differ, because the other
+        hosts file may keep more.
         """
         if not ranked or not self.members.policies_agree():
             return []
         kind = self.ctx.kind(ranked[0].name)
         if kind is None and ranked[0].kind != RESERVED_KIND:
-            return []  # a kind of a hosts file that we have not got yet: its policy is not ours to guess
+            return []  # the kind is from a hosts file that we do not have yet, so its policy is unknown
         keep = kind.versions if kind else 1
         newest = ranked[0]
         if resting := [version for version in ranked[keep:] if self.backlog.rests_outside(version)]:
@@ -218,7 +222,7 @@ class Retention:
         return [version for index, version in enumerate(ranked) if index >= keep and self._is_succeeded(ranked, index)]
 
     def _is_succeeded(self, ranked: list[Record], index: int) -> bool:
-        """Whether a version may go without a writer's last one being lost with it."""
+        """Whether a version can be dropped without losing its writer's last version."""
         version, newer = ranked[index], ranked[:index]
         if not are_kept(self.ctx, version.name) or ranked[0].digest == version.digest:
             return True
@@ -226,14 +230,16 @@ class Retention:
             return True
         apart = conflict_of(self.ctx, version)
         if apart is not None and (apart.state is State.DELETED or apart.digest == version.digest):
-            return True  # the bytes stay for that name, and are owed under it
+            return True  # the conflict copy keeps and replicates the data
         if apart is not None and self.backlog.enough(apart, 0, 0):
             return True
         return self._is_nowhere(version)
 
     def _is_nowhere(self, version: Record) -> bool:
-        """Whether nobody has its bytes any more, and our log does not answer for them: an older release drops them by
-        the count alone. Who has just written it may not have said so yet; to a clock that is behind nothing is new."""
+        """Whether no node holds a version and our WAL does not protect it, as after an older release dropped it.
+
+        A very recent version is exempt, because its holding may not have arrived. One with a future timestamp is not.
+        """
         fresh = 0 <= self.ctx.now_ms - stamp_ms(version.hlc) < REPAIR_GRACE_MS
         unreplicated = any(pending.own for pending in self.backlog.of(version.digest))
         return not (fresh or unreplicated or self.ctx.catalog.holdings(version.digest))
@@ -246,24 +252,24 @@ class Retention:
 
         for record in drops:
             pending = self.backlog.open.get(record.key)
-            here = pending is not None or self.ctx.holds(
-                record.digest
-            )  # a machine that was set back forgot what it had
+            here = pending is not None or self.ctx.holds(record.digest)  # a restored machine may lack the data
             unsent = pending is not None and not self.backlog.rests_outside(record)
             if self.let_go(record, pending is not None and pending.kept, here) and unsent:
                 self.ctx.report("info", "superseded", f"{record.name}: an older version is dropped before it was sent")
         self.deletions.drop_versions(drops, versions, failed)
 
     def let_go(self, record: Record, kept: bool, here: bool = True, unreplicated: bool = False) -> bool:
-        """Nothing is owed for a version any more, and its log entry may go; whether that is so. What stays under a name
-        of its own, and is not safe yet, is owed under that name, and the entry answers for its bytes until then. So it
-        is `owed` after a start: who has the bytes may have them for another name, and not know of this one."""
+        """End the replication of a dropped version and release its WAL entry. Returns False if the entry must stay.
+
+        It stays if the version has a conflict copy that is not durable, which is then enqueued instead. Pass
+        `unreplicated` after a start: holders may have the data under another name without knowing this one.
+        """
         unsent = unreplicated or self.backlog.is_unsent(record)
         unreplicated = unreplicated or record.key in self.backlog.open
         self.backlog.drop(record.key)
         apart = self._named_apart(record) if self.ctx.accepted_here(record) else None
         if apart is not None and apart.key in self._dropping:
-            apart = None  # its user has removed that name, and nobody would take it
+            apart = None  # a user has deleted the conflict copy, so no peer would accept it
         if (
             apart is not None
             and here
@@ -280,7 +286,7 @@ class Retention:
         return True
 
     def _named_apart(self, record: Record) -> Record | None:
-        """This version under a name of its own: that of its writer, or of a database that was begun anew."""
+        """Return this version's conflict copy, labelled by its writer or as part of a recreated database."""
         apart = conflict_of(self.ctx, record)
         if apart is not None and apart.digest == record.digest:
             return apart

@@ -1,6 +1,6 @@
-"""Makes room for a new checkpoint when the fleet is full, by deleting old ones that the trainer has deleted already.
+"""Frees space for a new checkpoint when the fleet is full, by deleting old ones that the trainer has deleted already.
 
-The origin of a checkpoint acts when the checkpoint is pending and stores have no room for it. It deletes an older
+The origin of a checkpoint acts when the checkpoint is pending and stores have no space for it. It deletes an older
 checkpoint of the same series only if all of these hold:
 
 - The trainer deleted it at its origin, and still keeps a newer one on the same disk.
@@ -114,7 +114,7 @@ class Rotation:
     # --- which nodes are full ---
 
     def _full_nodes(self, pending: PendingReplication, checkpoints: Sequence[Record]) -> list[NodeId]:
-        """Return the nodes that could store a pending checkpoint if they had room. Empty while it is being sent."""
+        """Return the nodes that could store a pending checkpoint if they had space. Empty while it is being sent."""
         if pending.asked:
             return []
         nodes = [
@@ -126,7 +126,7 @@ class Rotation:
         return [node for node in allowed if self._is_full(node, pending, checkpoints)]
 
     def _is_full(self, node: NodeId, pending: PendingReplication, checkpoints: Sequence[Record]) -> bool:
-        """Whether a node lacks room. A node that is draining or has failed also accepts nothing, but is not full."""
+        """Whether a node lacks space. A node that is draining or has failed also accepts nothing, but is not full."""
         row, routing = self.members.alive[node], self.ctx.fleet.routing_for(node)
         if row.accepting:
             return bool(NO_SPACE.search(pending.refused.get(node, (0, ""))[1]))
@@ -237,10 +237,10 @@ class Rotation:
         if not keep or record.conflict_of or not versions or versions[0].key != record.key:
             return False
         ephemeral = self.members.own.ephemeral or self.members.is_ephemeral(self.ctx.node)
-        covered = [record] if are_kept(self.ctx, record.name) else versions  # a handover keeps no siblings
+        covered = [record] if are_kept(self.ctx, record.name) else versions  # `handover` keeps no conflict copies
         writers = (each.origin for each in covered if each.state is State.LIVE and each.origin != self.ctx.node)
         if ephemeral and not all(map(self.members.is_ephemeral, writers)):
-            return False  # it must not delete what a persistent node wrote (see gossip/news.py)
+            return False  # it must not delete a persistent node's version (see gossip/rumors.py)
         if any(self.series.is_requested(version) for version in versions if version.state is State.LIVE):
             return False
         if not self._was_deleted_by_trainer(record):

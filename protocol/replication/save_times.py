@@ -1,8 +1,8 @@
 """The save time of a version, which decides which of several names is the newest checkpoint.
 
-A stamp tells when an agent ingested a version. After a rename, a restart or a pause, the agent ingests many checkpoints
-at once and in any order, so their stamps do not tell which one the trainer saved last. `clock.saved_stamp` therefore
-uses the modification time. Where that time would mislead, the accepting node stores a correction in the record.
+A timestamp tells when an agent ingested a version. After a rename, a restart or a pause, the agent ingests many
+checkpoints at once and in any order, so their timestamps do not tell which one was saved last. `clock.saved_stamp`
+therefore uses the modification time. Where that would mislead, the accepting node stores a correction in the record.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ def _series_or_name(record: Record) -> str:
 
 
 def _by_file_time(ctx: Context, record: Record) -> Hlc:
-    """Return the stamp that the version would have if the agent had ingested it as soon as it was written."""
+    """Return the timestamp that the version would have if the agent had ingested it as soon as it was written."""
     written_ns = number_in(record.meta, SAVED_NS) or number_in(record.meta, MODIFIED)
     if written_ns is None:
         return record.hlc

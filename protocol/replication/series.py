@@ -1,19 +1,17 @@
-"""Series: what a program saves again and again under names that differ only in their last number.
+"""A series is a sequence of saves by one writer in one directory, under names that differ only in their last number.
 
-`checkpoint-500`, `checkpoint-1000`, … of one folder and one writer are successors, as the versions of one name are.
-They are ordered by save time (see save_times.py), so a run restarted at step 0 is newer than an old one at 10,000.
-A checkpoint that a first scan found may be a fresh copy of an old one, so it supersedes lower numbers only. A kind
-that has `keep: N` needs one copy elsewhere, not K, of what has N newer ones that
-are durable: `eviction` gives up the others, and nobody makes them again.
+`checkpoint-500`, `checkpoint-1000`, … succeed each other like versions of one name. They are ordered by save time (see
+save_times.py), so a run restarted at step 0 is newer than an old one at 10,000. A checkpoint that a first scan found
+may be a fresh copy of an old one, so it supersedes lower numbers only. With `keep: N`, a checkpoint with N durable
+successors needs only one remote copy: `eviction` deletes the others, and repair does not recreate them.
 
-The manifest has no index for this. Each sweep reads all records anyhow, and remembers the newest members of each
-series. Two questions are asked of that:
+The manifest has no index of series, so each sweep records the newest members of each. They answer two questions:
 
-- May copies go (`is_outgrown`)? Only if N newer ones are durable at this moment.
-- Is one copy enough (`copies_needed`)? If N newer ones had copies elsewhere when they were last read. Were it asked
-  as strictly, the death of a node that held the newest ones would have every older one copied again.
+- May copies be evicted (`is_outgrown`)? Only if N newer checkpoints are durable right now.
+- Is one copy enough (`copies_needed`)? Yes, if N newer ones had remote copies at the last sweep. With the stricter
+  test, the death of a node that held the newest checkpoints would trigger the repair of all older ones.
 
-After a start nobody knows before the first sweep has ended: until then nothing goes, and nothing old is copied again.
+Until the first sweep after a start has ended, nothing is evicted and no old checkpoint is repaired.
 
 Expiry and `rotation` can delete the last copy of a checkpoint, so they read the series from the manifest instead.
 """
@@ -33,14 +31,14 @@ from protocol.replication.control_records import ControlRecords
 from protocol.replication.pending import ReplicationBacklog
 from protocol.values import OPEN_MARK, Holding, NodeId, Record, RecordKey, State
 
-MEMBERS_MAX = 50_000  # remembered of all series, some 15 MB; what does not fit has no successor, and keeps its copies
-SPARE = 2  # times `keep` newest ones are remembered: the very newest may still be on their way
+MEMBERS_MAX = 50_000  # entries for all series, about 15 MB; a checkpoint whose series is left out keeps its copies
+SPARE = 2  # remember this many times `keep` members, since the very newest may still be in flight
 LISTING_MAX = 50_000  # records read from one directory: 0.3 s of work; an unread checkpoint supersedes nothing
 LISTING_MS = 1_000  # the last listing is reused this long: expiry asks about every checkpoint of a directory in turn
-WHOLE_SHARE = 2  # what has less than half of the bytes was cut off, or is something else: it succeeds nothing
-# The last number of a file's name, but for endings that have one themselves.
+WHOLE_SHARE = 2  # a save of less than half the size is truncated or unrelated, and supersedes nothing
+# The last number in a file name, ignoring extensions that contain a digit.
 _LAST_NUMBER = re.compile(r"(.*?)([0-9]+)([^0-9]*(?:\.(?:h5|hdf5|pt2|bz2|lz4))?)", re.DOTALL)
-# What stands before a number that counts no steps: parts of one save, and results that lie side by side.
+# Words before a number that is not a step count: shards of one save, or independent results.
 _SIDE_BY_SIDE = re.compile(
     r"(?:rank|shard|part|process|proc|worker|states?|layer|expert|of|seed|fold|split"
     r"|exp|experiment|run|trial|try|attempt|job|task|config|variant)[-_.=]*$",
@@ -63,10 +61,12 @@ class SeriesEntry(NamedTuple):
     key: RecordKey
 
 
-@lru_cache(maxsize=1024)  # a sweep asks several times of each record
+@lru_cache(maxsize=1024)  # a sweep calls this several times per record
 def series_of(name: str) -> tuple[str, int] | None:
-    """The series that a name belongs to, and its number there. None where it has no number or counts no steps, for
-    versions with a name of their own (`NAME~label`), and for our own records."""
+    """Return a name's series and its number there.
+
+    Returns None for a name without a step number, a conflict copy (`NAME~label`) or a control record.
+    """
     folder, _, last = name.rpartition("/")
     found = _LAST_NUMBER.fullmatch(last)
     if found is None or "~" in last or kind_in(name) == RESERVED_KIND:
@@ -79,18 +79,18 @@ def series_of(name: str) -> tuple[str, int] | None:
 
 
 class Series:
-    """Knows the newest members of each series, as the last whole sweep read them."""
+    """Tracks the newest members of each series, as of the last complete sweep."""
 
     def __init__(self, ctx: Context, backlog: ReplicationBacklog, declarations: ControlRecords) -> None:
         self.ctx = ctx
         self.backlog = backlog
         self.declarations = declarations
         self._newest: dict[SeriesKey, dict[str, SeriesEntry]] = {}
-        self._read: dict[SeriesKey, dict[str, SeriesEntry]] = {}  # by the sweep that runs
-        self._members = 0  # in it
+        self._read: dict[SeriesKey, dict[str, SeriesEntry]] = {}  # collected by the running sweep
+        self._members = 0  # entries in `_read`
         self._is_full = False
         self.is_known = False
-        self._from_ms = 0  # what was written since the start is new: it succeeds, and is succeeded by nothing yet
+        self._from_ms = 0  # the start of this run: a version written since then has no known successor yet
         self._listed: dict[str, list[Record]] = {}  # the series of one directory
         self._listed_at = ("", 0)
 
@@ -100,11 +100,11 @@ class Series:
         self._from_ms = self.ctx.now_ms
 
     def begin(self) -> None:
-        """A sweep begins."""
+        """Start collecting for a new sweep."""
         self._read, self._members, self._is_full = {}, 0, False
 
     def read(self, record: Record, holdings: Iterable[Holding]) -> None:
-        """A live record with its present holdings. What nobody else has, or was still being written, succeeds none."""
+        """Collect a live record. One without a remote copy, or from a file that was still open, supersedes nothing."""
         place = self._place_of(record)
         if place is None or self._is_full or OPEN_MARK in record.meta:
             return
@@ -123,10 +123,12 @@ class Series:
             self._members -= 1
         if self._members >= MEMBERS_MAX:
             self._forget_lone_ones()
-            self._is_full = self._members > MEMBERS_MAX // 2  # else it is worth while to go on
+            self._is_full = self._members > MEMBERS_MAX // 2  # otherwise enough space was freed to continue
 
     def end(self) -> bool:
-        """All records were read; whether it is known only now what was left alone until then."""
+        """Finish a sweep. Returns True if it was the first and found series, so that their members need another
+        sweep.
+        """
         self._forget_lone_ones()
         rumors = not self.is_known and bool(self._read)
         self._newest, self._read, self.is_known = self._read, {}, True
@@ -136,11 +138,10 @@ class Series:
         self._read = {series: members for series, members in self._read.items() if len(members) > 1}
         self._members = sum(map(len, self._read.values()))
 
-    # --- asking ---
+    # --- queries ---
 
     def copies_needed(self, record: Record) -> int:
-        """Of a version that was durable: 1 where newer ones of its series have taken its place, else 0, which stands
-        for what policy and its user ask for."""
+        """Return 1 if a once-durable version is superseded in its series, else 0, which means the usual number."""
         place = self._place_of(record)
         if place is None or self.is_requested(record):
             return 0
@@ -149,7 +150,7 @@ class Series:
         return int(len(self._newer(record, *place)) >= self.kept(record))
 
     def is_outgrown(self, record: Record) -> bool:
-        """Whether as many newer ones as its kind keeps are durable now."""
+        """Whether at least `keep` newer checkpoints are durable now."""
         place = self._place_of(record)
         if place is None or self.is_requested(record) or not self.is_known:
             return False
@@ -166,7 +167,7 @@ class Series:
         return self.backlog.stays_durable(record)
 
     def _place_of(self, record: Record) -> tuple[SeriesKey, Order] | None:
-        """Its series, and what sorts it there; None where its kind keeps all."""
+        """Return a record's series and sort key, or None if it has no series or its kind has no `keep`."""
         found = series_of(record.name) if self.kept(record) else None
         if found is None:
             return None
@@ -246,7 +247,7 @@ class Series:
 
 def _order(record: Record, number: int) -> Order:
     saved = saved_stamp(record)
-    times = (saved, modified_ns(record)) if saved >= SCANNED_MAX else (0, 0)  # older releases stated none in a scan
+    times = (saved, modified_ns(record)) if saved >= SCANNED_MAX else (0, 0)  # an older release's scan has no time
     return (*times, number, record.hlc)
 
 

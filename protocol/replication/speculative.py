@@ -1,9 +1,9 @@
-"""Where the chunks of a file go while it is still being written, which count, and how many may be sent in vain.
+"""Rules for speculative uploads, which send the chunks of a file while it is still being written.
 
-Placement ranks stores by the content's digest, which a growing file does not have. So a *stand-in*, made of its name,
-ranks them instead: for the guess, and for the artifact that it became, whose record says so. All must rank alike, for a
-store that takes itself for one of the first K fetches unasked. Nothing else changes: who is eligible, domains and roles
-are as ever, and a guess is no copy, counts for nothing and is never logged.
+Placement ranks stores by digest, which a growing file lacks. A *stand-in* derived from the name ranks them instead,
+both for the speculative upload and for the finished artifact, whose record contains it. All nodes must rank alike,
+because a store that considers itself one of the first K fetches unasked. Eligibility, domains and roles apply as usual.
+A speculative upload never counts as a copy and is never written to the WAL.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ from protocol.gossip.members import Membership
 from protocol.placement.ranking import pool, targets
 from protocol.values import Digest, NodeId
 
-LEASE_SECONDS = 60.0  # for which a guess is kept without a word of its origin; a chunk takes 16 s at the lowest budget
-SAMPLE_CHUNKS = 32  # tell which file of an artifact a guess is, if any
+LEASE_SECONDS = 60.0  # a receiver keeps the chunks this long without contact; one takes 16 s at the lowest limit
+SAMPLE_CHUNKS = 32  # compared to match a speculative upload to a file of an artifact
 SAMPLE_BYTES = 4096  # from the middle of a chunk
-ALIKE_SHARE = 0.75  # of equal bytes; weights that were all trained on keep about half, their exponents
-WASTE_BYTES_MAX = GIB  # sent in vain and not yet forgiven; from here on no guess begins
-FORGIVEN_BYTES_PER_SECOND = GIB / 3600  # so a program that never finishes a file costs a gibibyte an hour
+ALIKE_SHARE = 0.75  # share of equal bytes; fully retrained weights keep about half (their exponents)
+WASTE_BYTES_MAX = GIB  # no speculative upload starts while this many wasted bytes are outstanding
+FORGIVEN_BYTES_PER_SECOND = GIB / 3600  # so a program that never finishes a file wastes 1 GiB per hour
 
 
 def stand_in(name: str) -> str:
@@ -31,25 +31,28 @@ def stand_in(name: str) -> str:
 
 
 def are_alike(before: bytes, now: bytes) -> bool:
-    """Whether two samples, of the same places of two saves, say that the difference will travel for far less."""
+    """Whether samples from the same offsets of two saves are so similar that a delta will be much smaller."""
     equal = sum(old == new for old, new in zip(before, now, strict=False))
     return bool(now) and equal >= ALIKE_SHARE * len(now)
 
 
 def is_like(guessed: Mapping[int, Digest], leaves: Sequence[Digest]) -> bool:
-    """Whether most of a guess, given by the digests of its chunks at their places, is in a file with this list."""
+    """Whether most speculatively sent chunks, given as digests by index, match the chunk list `leaves`."""
     sample = list(guessed)[:: len(guessed) // SAMPLE_CHUNKS + 1]
     return 2 * sum(index < len(leaves) and leaves[index] == guessed[index] for index in sample) > len(sample)
 
 
 def proved(guessed: Mapping[int, Digest], leaves: Sequence[Digest]) -> list[int]:
-    """The chunks of a guess that count: its writer may have gone back to any of them."""
+    """Return the indexes of the sent chunks that match the final file. Its writer may have rewritten any of them."""
     return [index for index, leaf in enumerate(leaves) if guessed.get(index) == leaf]
 
 
 def receivers(ctx: Context, members: Membership, kind: Kind, name: str) -> list[NodeId]:
-    """Who would be offered now what is guessed under this name. Nobody where it would be pushed whole all the same:
-    only a receiver that fetches has the chunk list before it says what it lacks."""
+    """Return the nodes that should receive a speculative upload of this name.
+
+    There are none if we cannot be dialled: only a receiver that fetches gets the chunk list before it says what it
+    lacks.
+    """
     if not members.own.address:
         return []
     copies = ctx.fleet.min_copies(kind, ctx.node)
@@ -59,7 +62,7 @@ def receivers(ctx: Context, members: Membership, kind: Kind, name: str) -> list[
 
 @dataclass(slots=True)
 class Waste:
-    """The bytes that were guessed and became part of no artifact. Time is steady, in seconds."""
+    """A leaky bucket of speculatively sent bytes that became part of no artifact. Times are monotonic seconds."""
 
     _bytes: float = 0.0
     _at_seconds: float = 0.0

@@ -1,8 +1,8 @@
-"""Which record a version from the trash gets when a user restores it.
+"""Builds the record for a version that a user restores from the trash.
 
-A name that has no live version comes back under that name, stamped above its tombstone. If the name has a live
-version, the restored one becomes the sibling `NAME~restored-<digest>`, unless the user asks to replace the live one.
-The driver submits the record like an adopted one (see transfers/adoption.py), so older releases see nothing new.
+A name that has no live version is restored under that name, with a timestamp above its tombstone. Otherwise the version
+becomes the conflict copy `NAME~restored-<digest>`, unless the user asks to replace the live one. The driver submits the
+record like an adopted one (see transfers/adoption.py), so older releases see nothing new.
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ from protocol.replication.conflicts import set_apart
 from protocol.replication.removals import standing
 from protocol.values import DELETED_BYTES, LINK_MARK, MODIFIED, OPEN_MARK, SAVED, Hlc, Record
 
-LABEL_DIGITS = 8  # of the digest, in the name of a restored sibling
+LABEL_DIGITS = 8  # digits of the digest in the name of a restored conflict copy
 UNDELETED_MARK = ("undeleted", 1)  # in a record's meta: a user restored it, so a full fleet must not delete it again
 
 
 def is_restored(ctx: Context, version: Record) -> bool:
-    """Whether these bytes are the newest version of their name, or have been restored as its sibling."""
+    """Whether this data is the newest version of its name, or has been restored as its conflict copy."""
     names = (version.name, name_apart(version.name, _label(version)))
     return any(live.digest == version.digest for name in names for live in standing(ctx.versions(name))[:1])
 
@@ -49,7 +49,7 @@ def restored_record(ctx: Context, version: Record, replace_newest: bool) -> Reco
 
 
 def _was_deleted(ctx: Context, sibling: Record) -> bool:
-    """Whether a tombstone of the original name covers these bytes: other nodes would discard such a sibling."""
+    """Whether a tombstone of the original name covers this data. Other nodes would discard such a conflict copy."""
     return any(version.deletes(sibling.digest) for version in ctx.versions(sibling.conflict_of))
 
 
@@ -58,5 +58,5 @@ def _label(version: Record) -> str:
 
 
 def _new_stamp(ctx: Context, name: str) -> Hlc:
-    """A stamp above all records of a name, with a counter that no origin's own clock reaches in practice."""
+    """Return a timestamp above all records of a name, with a counter that no origin's clock reaches in practice."""
     return max([ctx.now_ms << COUNTER_BITS, *(version.hlc + 1 for version in ctx.versions(name))]) | AGAIN

@@ -1,10 +1,9 @@
-"""Holdings that their nodes withdrew, and when they are forgotten.
+"""Garbage-collects retracted holdings.
 
-A withdrawn holding stays as a row, so that an older word of its node does not come back. That matters while a record
-has these bytes, for then copies are counted. Once none has, which is soon after a newer version, the row goes: else
-each version of a file that is saved all day would leave one for every copy. It stays for ten minutes, until everybody
-who is there has heard of it. Whoever comes back later with the older word is put right by the node that it is about
-(see gossip/news.py). What is not found here, as after a start, goes with the tombstones.
+A retracted holding stays as a row, so that an older present holding cannot return. That matters only while a record has
+the digest. After that the row is deleted, or a file that is saved all day would leave one row per version and copy. The
+row is kept for ten minutes, until every live node has it. A node that later sends the older holding is corrected by the
+holding's author (see gossip/rumors.py). Rows missed here, as after a restart, are deleted with the tombstones.
 """
 
 from __future__ import annotations
@@ -15,20 +14,20 @@ from itertools import islice
 from protocol.context import Context
 from protocol.values import Batch, Digest, Holding
 
-HEARD_MS = 600_000  # everybody who is there has heard of a withdrawal, and has dropped the version
+HEARD_MS = 600_000  # by then every live node has the retraction and has dropped the version
 NOTED_MAX = 100_000  # digests: 160 new versions a second, in some 10 MB
-LOOKS_MAX = 500  # digests looked at each second: 20 ms of work
+LOOKS_MAX = 500  # digests examined per second: 20 ms of work
 
 
 class Withdrawals:
-    """Notes what is withdrawn, by whomever, and looks at it once."""
+    """Checks each retracted holding of any node once, after a delay."""
 
     def __init__(self, ctx: Context) -> None:
         self.ctx = ctx
         self._due_ms: dict[Digest, int] = {}  # the earliest first
 
     def note(self, holdings: Iterable[Holding]) -> None:
-        """These were committed."""
+        """Schedule the retractions among these committed holdings."""
         for digest in [holding.digest for holding in holdings if not holding.present]:
             self._due_ms.pop(digest, None)
             if len(self._due_ms) < NOTED_MAX:

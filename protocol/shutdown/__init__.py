@@ -1,7 +1,6 @@
-"""How a node goes without losing anything: at leisure, within a deadline, or at once.
+"""Takes a node out of the fleet without losing data.
 
-`drain` makes a node superfluous before it is stopped. `shutdown` answers flushes, notices and the last flush of all;
-when time is short, `evacuation` plans what the last flush sends to whom and in which order, over `flights`. May import
-`transfers` and what lies below; `upkeep` and this package know nothing of each other. For `spore safe`, `audits`
-proves that other nodes have everything stored here: each `audit` asks them through `confirmations` and `bulk_checks`.
+`drain` replicates everything elsewhere before a planned stop. `sequence` handles flushes, preemption notices and the
+final flush, which `evacuation` schedules against a deadline using the estimates of `in_flight`. For `spore safe`,
+`audits` runs each `audit`, which asks other holders through `confirmations` and `bulk_checks`.
 """

@@ -1,17 +1,14 @@
-"""Draining: before a node is stopped, whatever depends on it is made independent of it.
+"""Drains a node: replicates everything that depends on it, so that it can be stopped.
 
-The node takes nothing more for others, and its own store is no copy any more in its own accounts. Then it reads all its
-records, a page at a time: those that have too few copies without it are owed like any artifact at risk and pushed to
-others; the next page is read once they are safe. A pass in which nothing was missing ends it: the node may be stopped.
-Nothing of this is remembered: an agent that starts anew takes copies again.
+The node stops accepting replicas and no longer counts its own store as a copy. It scans its records page by page, and
+enqueues those with too few other copies. It reads the next page once they are durable. The drain is complete after a
+pass that finds nothing. The state is not persisted, so a restarted agent accepts replicas again.
 
-Its own users may go on writing: what they make is accepted and pushed as ever, and waited for like the rest. Only what
-was accepted a moment ago is left to the last flush, or a node at which somebody writes all the time could never go.
+Local puts are still accepted, replicated and waited for. Only very recent ones are left to the final flush, or a node
+with constant writes could never be drained.
 
-Where the fleet has too few other nodes for that, no waiting helps: the drain ends at once and says so, and the node
-takes copies as before.
-
-Mates of a shared store keep its copies: there, only what this node has not delivered yet depends on it.
+If the fleet has too few other nodes, the drain fails at once and the node accepts replicas again. On a shared root the
+other nodes keep the store's copies, so only this node's pending artifacts depend on it.
 """
 
 from __future__ import annotations
@@ -28,15 +25,13 @@ from protocol.placement.ranking import durable, unranked
 from protocol.replication.pending import ReplicationBacklog
 from protocol.values import Holding, Record, RecordKey, State
 
-PAGE = 500  # records looked at per event, as in the sweep: 20 ms of work; also the most that is owed at one time
+PAGE = 500  # records per event: 20 ms of work; also the most that the drain enqueues at a time
 START = ("", 0, "")
-NEWS_MS = 2_000  # an artifact has its receipts by then where nothing is wrong; what is owed for longer is waited for
+NEWS_MS = 2_000  # a healthy fleet replicates an artifact within this time; older ones are waited for
 
 
 class NodeDrain:
-    """`hold_nothing_more(stopping, accept_puts)`: see `shutdown`.
-
-    One drain at a time; a second one replaces the first, whose request is answered."""
+    """Runs one drain at a time. A second drain replaces the first, whose request fails."""
 
     def __init__(
         self,
@@ -53,12 +48,12 @@ class NodeDrain:
         self.enqueue = enqueue
         self.drain: Drain | None = None
         self.safe = False  # a pass found nothing that depends on this node
-        self._op = 0  # of the page that is being read, negative: the sweep counts upwards
-        self._short: dict[RecordKey, Record] = {}  # of one page: what still has too few copies
+        self._op = 0  # the current scan; negative, because the sweep uses positive numbers
+        self._short: dict[RecordKey, Record] = {}  # the records of this page that still lack copies
         self._found_any = False  # in this pass
-        self._upto: int | None = None  # the last commit begun before the question: no page may have it before its end
-        self._asked_ms = 0  # for this drain: what was accepted before is waited for, however new it is
-        self._began_ms = 0  # this pass
+        self._upto: int | None = None  # the last commit started before the request; the scan waits for it
+        self._asked_ms = 0  # the time of the request: everything accepted earlier is waited for
+        self._began_ms = 0  # the start of this pass
         self._after: tuple[str, int, str] = START
 
     @property
@@ -66,7 +61,7 @@ class NodeDrain:
         return self.drain is not None
 
     def start(self, event: Drain) -> None:
-        """Begin, or end it again and take copies as before (`undo`)."""
+        """Start a drain, or end it if `undo` is set."""
         if self.drain is not None and self.drain.request:
             self._answer(Reason(Code.CANCELLED, "another drain replaced this one"))
         self._short.clear()
@@ -82,13 +77,13 @@ class NodeDrain:
         self.hold_nothing_more(True, True)
 
     def step(self) -> None:
-        """After each event: begin to read once everything accepted before the question can be read."""
+        """Start the scan once everything accepted before the request is committed. Called after each event."""
         if self._upto is not None and not self.ctx.is_committing(self._upto):
             self._upto = None
             self._begin_pass()
 
     def tick(self) -> None:
-        """Look again at what is owed; go on when it is safe; answer when the time is over."""
+        """Recheck the current page, advance when it is durable, and answer at the deadline."""
         if self.drain is None or self.safe:
             return
         for record in list(self._short.values()):
@@ -102,7 +97,7 @@ class NodeDrain:
             self._answer(self.why())
 
     def on_scanned(self, event: Scanned) -> None:
-        """A page was read."""
+        """Enqueue the records of a scanned page that depend on this node."""
         if self.drain is None or event.op != self._op or self._upto is not None:
             return
         self._op = 0
@@ -119,7 +114,7 @@ class NodeDrain:
             self._go_on()
 
     def why(self) -> Reason:
-        """What stands in the way, in one sentence; nothing where this node may be stopped, or is not drained."""
+        """Return why the drain is not complete, or `NO_REASON` if it is or none is running."""
         if self.drain is None or self.safe:
             return NO_REASON
         count = len(self._short)
@@ -133,7 +128,7 @@ class NodeDrain:
         return Reason(code_in(why, Code.UNDER_REPLICATED), text)
 
     def _end(self) -> None:
-        """Take copies as before."""
+        """End the drain and accept replicas again."""
         self.drain = self._upto = None
         self._short.clear()
         self.backlog.without = b""
@@ -144,7 +139,7 @@ class NodeDrain:
         self.hold_nothing_more(False, True)
 
     def _impossible(self) -> Reason:
-        """Why no waiting helps, and what does; nothing while all copies could be made, if every node came back."""
+        """Return why the drain cannot succeed even if every node came back, or `NO_REASON`."""
         too_few = [
             (most, needed, r.name) for r in self._short.values() for most, needed in [self._most(r)] if most < needed
         ]
@@ -161,21 +156,21 @@ class NodeDrain:
         )
 
     def _most(self, record: Record) -> tuple[int, int]:
-        """How many stores could ever have a receipt for it without this node, counted up to how many must."""
+        """Return how many other stores could ever hold a record, capped at the number needed, and that number."""
         members, needed = self.members, self._copies() or self.ctx.min_copies(record)
         stores = dict.fromkeys(self.backlog.receipts(record))
         for node in members.peers:
             if len(stores) >= needed:
                 break
             row = members.row(node)
-            store = row.store if row else node.encode()  # it is listed, and was never heard of
+            store = row.store if row else node.encode()  # a listed node that has never connected
             theirs = node == record.origin or store in (self.ctx.store, self.backlog.origin_store(record))
             if not theirs and not members.has_left(node) and self.ctx.fleet.receives(node, record.kind):
                 stores[store] = None
         return len(stores), needed
 
     def _go_on(self) -> None:
-        """The next page; after the last one a pass that found nothing ends the drain, another begins a new one."""
+        """Read the next page. After the last one, finish if the pass found nothing, else start another."""
         if self._after != START:
             self._read(self._after)
         elif self._found_any or self._left_behind():
@@ -186,12 +181,12 @@ class NodeDrain:
             self._answer(NO_REASON)
 
     def _is_news(self, record: Record) -> bool:
-        """Whether it was accepted here just before this pass, or since: it is pushed as ever, and asks for no other."""
+        """Whether a record was accepted here just before or during this pass. It does not require another pass."""
         pending = self.backlog.open.get(record.key)
         return pending is not None and pending.own and pending.since_ms > max(self._asked_ms, self._began_ms - NEWS_MS)
 
     def _left_behind(self) -> bool:
-        """Whether something is owed that this pass may have missed: it was accepted meanwhile, and not just now."""
+        """Whether an artifact accepted during this pass has been pending for a while. The pass may have missed it."""
         until_ms = self.ctx.now_ms - NEWS_MS
         return any(self._began_ms <= pending.since_ms <= until_ms for pending in self.backlog.own_open())
 
@@ -218,7 +213,7 @@ class NodeDrain:
         )
 
     def _only_origin(self, record: Record, holdings: tuple[Holding, ...]) -> bool:
-        """One of two nodes stops for a while: what the other has made lies there, and can lie nowhere else."""
+        """Whether, for a short stop with one copy, the live origin holds the record and no other node could."""
         keeps = any(held.node == record.origin and held.present for held in holdings)
         alone = self._copies() == 1 and record.origin != self.ctx.node and self.members.is_alive(record.origin)
         return keeps and alone and self._most(record)[0] == 0

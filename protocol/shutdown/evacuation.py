@@ -1,14 +1,12 @@
-"""Leaving within a deadline: a plan of what is sent to whom while there is time, and of what cannot be saved.
+"""Schedules the final flush against a deadline, after a stop request or a preemption notice.
 
-A node that was told to go, or that its provider gave notice, has so many seconds times so many bytes a second. From the
-first moment the ordinary queues are set aside and everything at risk is ordered by what a byte of it saves: the fewest
-copies first, then the kind's priority, then the smallest. First copies of all come before second ones. What is
-offered at a time is little (`WINDOW_MS` of the uplink), so that what was begun is finished and the order holds; it is
-spread over several persistent peers, so that one that is dead, slow or stalled delays its share only, and that share
-goes to another. A transfer that cannot end in time is tried last, or given up for those that can.
+The ordinary queues are suspended. Artifacts at risk are sent in this order: fewest copies first, then by the kind's
+priority, then smallest first. Every first copy thus precedes any second copy. Only `WINDOW_MS` of uplink time is
+offered at once, so that started transfers finish and the order holds. Offers are spread over several persistent peers,
+so that a dead or slow peer delays only its share, which is then reassigned. A transfer that cannot finish in time is
+tried last, or abandoned in favour of those that can.
 
-The plan is looked at after every event and at least each `STEP_MS`. It ends with a report: what is safe where, what is
-not, and why.
+The schedule is updated after every event and at least every `STEP_MS`. It ends with a report (`Farewell`).
 """
 
 from __future__ import annotations
@@ -29,27 +27,27 @@ from protocol.shutdown.in_flight import Flight, Flights
 from protocol.transfers.outbound import BATCH_BYTES, BATCH_COUNT, OFFERS_PER_PEER, SMALL_BYTES, Outbound, Outgoing
 from protocol.values import NodeId, Record, RecordKey, Rows
 
-PLAN = "plan"  # the token of the timer that the plan asks for
-PEERS_MAX = 8  # what one uplink feeds; more would only divide it
-WINDOW_MS = 750  # of the uplink are on their way at one time: what is begun ends, whatever follows
-BATCH_MS = 250  # of the uplink make one offer of small artifacts: receipts come all the time
-STEP_MS = 100  # the plan is looked at this often though nothing happens
-SETTLE_MS = 300  # from the last byte to the receipt: one sync of a disk that is not idle
-TAKE_MS_MAX = 2_000  # an offer unanswered for so long goes to somebody else,
-TAKE_SHARE = 6  # or for this part of the time there is: a notice of four seconds has no two to wait
-UNSYNCED_PER_PEER = 16  # uploads a peer may have without a receipt: its disk may be slow, and the uplink is not
-SLOW_TIMES = 2  # as long as expected is too long for an upload while another peer is there
-SHUN_TIMES = 4  # waits: so long a peer that did not answer is offered nothing
-LOOKS_MAX = 500  # debts looked through for one offer: a few milliseconds
-RECORDS_MAX = 2_000  # told again before any byte: one message
-RECORD_BYTES = 300  # of one, on the wire
-RECORDS_SHARE = 50  # one part in so many of what the uplink carries may be spent on telling again
-UNSAFE_MAX = 1_000  # named in a report; the others are counted
-FIT_BYTES_PER_SECOND = 16 << 20  # what an upload is expected to do where nothing was measured and nothing is limited
+PLAN = "plan"  # the token of the evacuation's timer
+PEERS_MAX = 8  # more receivers would only divide the uplink
+WINDOW_MS = 750  # uplink time in flight at once, so that started transfers finish
+BATCH_MS = 250  # uplink time per offer of small artifacts, so that receipts arrive continuously
+STEP_MS = 100  # the longest interval between updates of the schedule
+SETTLE_MS = 300  # from the last byte to the receipt: one fsync on a busy disk
+TAKE_MS_MAX = 2_000  # an offer that is unanswered for this long is reassigned,
+TAKE_SHARE = 6  # or for this fraction of the time left, since a four-second notice cannot wait two
+UNSYNCED_PER_PEER = 16  # unacknowledged uploads per peer: a slow disk must not idle the uplink
+SLOW_TIMES = 2  # an upload that takes this many times its estimate is reassigned if another peer is available
+SHUN_TIMES = 4  # a peer that did not answer gets no offers for this many offer timeouts
+LOOKS_MAX = 500  # pending replications examined per offer: a few milliseconds
+RECORDS_MAX = 2_000  # records sent again before any data: one message
+RECORD_BYTES = 300  # the size of one record on the wire
+RECORDS_SHARE = 50  # sending records again may use this fraction of the uplink
+UNSAFE_MAX = 1_000  # artifacts listed in the report; the others are only counted
+FIT_BYTES_PER_SECOND = 16 << 20  # the assumed upload rate without a measurement or a limit
 
 
 class Evacuation:
-    """Governs `Outbound` from `begin` on. Pure, like all machines: the driver's events move it."""
+    """Controls `Outbound` from `begin` until `end`."""
 
     def __init__(self, ctx: Context, members: Membership, backlog: ReplicationBacklog, outbound: Outbound) -> None:
         self.ctx = ctx
@@ -60,19 +58,19 @@ class Evacuation:
         self.deadline_ms = 0
         self.flights = Flights()
         self._take_ms = TAKE_MS_MAX
-        self._began: tuple[int, int] = (0, 0)  # artifacts and bytes at risk when it began, and since
-        self._saved: dict[NodeId, tuple[int, int]] = {}  # whose receipts came: artifacts, bytes
+        self._began: tuple[int, int] = (0, 0)  # all artifacts and bytes that were at risk during the evacuation
+        self._saved: dict[NodeId, tuple[int, int]] = {}  # artifacts and bytes acknowledged by each peer
         self._order: list[tuple[int, int, int, RecordKey]] = []  # a heap: safety, priority, size
-        self._queued: dict[RecordKey, int] = {}  # the safety with which each stands in it; other entries are outdated
-        self._late: list[tuple[int, RecordKey]] = []  # a heap by size: what does not fit into the time left
+        self._queued: dict[RecordKey, int] = {}  # each key's current safety; other heap entries are stale
+        self._late: list[tuple[int, RecordKey]] = []  # a heap by size of the artifacts that do not fit the time left
         self._shunned: dict[NodeId, int] = {}
-        self._unconfirmed: dict[RecordKey, NodeId] = {}  # who was given it, or some of it, and too slow to say so
-        self._begun: dict[RecordKey, tuple[NodeId, int]] = {}  # who has a part in staging already, of how many bytes
+        self._unconfirmed: dict[RecordKey, NodeId] = {}  # the receiver of an abandoned upload, which may have it
+        self._begun: dict[RecordKey, tuple[NodeId, int]] = {}  # the peer with a partial upload, and its bytes
 
-    # --- life ---
+    # --- start and end ---
 
     def begin(self, deadline_ms: int) -> None:
-        """From now on everything is sent by the plan; begun again, it goes on with another deadline."""
+        """Start the evacuation, or change its deadline."""
         self.deadline_ms = deadline_ms
         self._take_ms = max(1, min(TAKE_MS_MAX, self._left_ms() // TAKE_SHARE))
         if self.active:
@@ -93,7 +91,7 @@ class Evacuation:
         heapify(self._order)
 
     def end(self) -> None:
-        """The notice was withdrawn: the ordinary queues again."""
+        """Return to the ordinary queues after a notice was cancelled."""
         if self.active:
             self.active = False
             for kept in (
@@ -110,18 +108,18 @@ class Evacuation:
             self.outbound.release()
 
     def enqueue(self, pending: PendingReplication) -> None:
-        """A debt was opened while the plan is in force."""
+        """Add a pending replication that was opened during the evacuation."""
         if self.active and pending.own:
             self._began = (self._began[0] + 1, self._began[1] + pending.record.size)
             self._enqueue(pending)
 
     def on_more_copies(self, pending: PendingReplication) -> None:
-        """One more receipt is committed, and it is still at risk."""
+        """Requeue an artifact that gained a receipt and is still at risk."""
         if self.active and pending.own:
             self._enqueue(pending)
 
     def _tell_records(self, own: list[PendingReplication]) -> None:
-        """Before any byte: what there is. Most were told when they were accepted; the newest may not have been."""
+        """Send the records at risk before any data. Most were announced when accepted, but the newest may not be."""
         rate = self.outbound.uplink_rate()
         space = RECORDS_MAX if rate is None else rate * self._left_ms() // (1000 * RECORDS_SHARE * RECORD_BYTES)
         newest = sorted((pending.record for pending in own), key=lambda record: record.order, reverse=True)
@@ -131,7 +129,7 @@ class Evacuation:
                 self.ctx.send(peer, RowsMessage(rows))
 
     def _adopt(self) -> None:
-        """What is under way and ends soon is part of the plan; the rest is ordered anew, and goes on where it was."""
+        """Keep the running uploads that finish soon. Abandon the others, which resume later in the new order."""
         under_way = [
             (peer, t, o) for peer in sorted(self.outbound.lanes) for t, o in self.outbound.lanes[peer].offers.items()
         ]
@@ -145,12 +143,12 @@ class Evacuation:
             if offer.taken and soon:
                 self._keep(peer, transfer, offer, gone)
                 continue
-            self.outbound.abandon(peer, transfer, NO_REASON)  # the peer may have it again at once
+            self.outbound.abandon(peer, transfer, NO_REASON)  # it may be offered to this peer again at once
             if offer.taken and len(offer.records) == 1:
                 self._remember(offer.records[0].key, peer, gone)
 
     def _remember(self, key: RecordKey, peer: NodeId, there_bytes: int) -> None:
-        """A good part of it is in staging there, and need not be sent again."""
+        """Remember that a peer has a large part of an artifact in staging, which need not be sent again."""
         if there_bytes >= SMALL_BYTES:
             self._begun[key] = (peer, there_bytes)
 
@@ -160,10 +158,10 @@ class Evacuation:
         flight.expected_ms, flight.gone_bytes = self._duration_ms(size) + self.ctx.now_ms - offer.since_ms, gone_bytes
         self.flights.of[transfer] = flight
 
-    # --- one look ---
+    # --- updating the schedule ---
 
     def step(self) -> None:
-        """Look at what is under way, and begin what there is room for."""
+        """Update the transfers in flight, and start new ones as the window allows."""
         if not self.active:
             return
         self.flights.move(self.ctx.now_ms, self.outbound.uplink_rate())
@@ -174,7 +172,7 @@ class Evacuation:
             self.ctx.emit(SetTimer(PLAN, self.ctx.now_ms + STEP_MS))
 
     def on_receipt(self, peer: NodeId, receipt: Receipt) -> None:
-        """Somebody has it on its disk and says so; to be told before the offer is closed."""
+        """Count a receipt. Call this before `Outbound` closes the offer."""
         offer = self.outbound.find(peer, receipt.transfer) if self.active else None
         if offer is None or offer.asked:
             return
@@ -185,7 +183,7 @@ class Evacuation:
         self.flights.on_receipt(receipt.transfer, sum(sizes), self.ctx.now_ms)
 
     def _land(self) -> None:
-        """Flights that ended; records that the peer did not take."""
+        """Update the in-flight offers from `Outbound`, and requeue the records that were refused or have finished."""
         for transfer, flight in list(self.flights.of.items()):
             offer = self.outbound.find(flight.peer, transfer)
             kept = {record.key: None for record in offer.records} if offer is not None else {}
@@ -208,15 +206,16 @@ class Evacuation:
                 self._enqueue(pending)
 
     def _give_up(self) -> None:
-        """Offers that a peer does not answer and uploads that it takes too slowly, while another peer, which has shown
-        that it answers, could have them; and uploads that cannot end in time. Where all peers are late, this machine is
-        slow, or what they share: then nobody is given up."""
+        """Abandon uploads that cannot finish in time, and late transfers that a responsive peer could take instead.
+
+        If all peers are late, this machine or the network is slow, so none is abandoned for lateness.
+        """
         late = {transfer: why for transfer, flight in self.flights.of.items() if (why := self._is_late(flight))}
         slow = {self.flights.of[transfer].peer for transfer in late}
         able = [candidate for candidate in self._peers() if candidate.node not in slow]
         others = bool(late) and any(not self._saved or self._answers(candidate.node) for candidate in able)
         sent = sum(self.flights.of[transfer].size_bytes for transfer in late if self.flights.of[transfer].taken_ms)
-        others &= self._duration_ms(sent) <= self._left_ms()  # else what begins from its start would end later still
+        others &= self._duration_ms(sent) <= self._left_ms()  # otherwise restarting would finish even later
         for transfer, flight in list(self.flights.of.items()):
             if others and transfer in late:
                 self._abandon(transfer, flight, late[transfer], shun=True)
@@ -224,7 +223,7 @@ class Evacuation:
                 self._abandon(transfer, flight, Reason(Code.TIMEOUT, "it cannot end in time"), shun=False)
 
     def _answers(self, node: NodeId) -> bool:
-        """Whether this peer has shown that it does."""
+        """Whether a peer has answered an offer during this evacuation."""
         return node in self._saved or any(flight.taken_ms for flight in self.flights.to(node))
 
     def _is_late(self, flight: Flight) -> Reason:
@@ -234,15 +233,17 @@ class Evacuation:
         return Reason(Code.TIMEOUT, "it receives too slowly") if creeps else NO_REASON
 
     def _creeps(self, flight: Flight) -> bool:
-        """It takes far longer than expected, or several times as much was begun after it and is done already: where the
-        uplink is shared evenly, each of the others moves its own size meanwhile."""
+        """Whether an upload takes far longer than expected, or later uploads of several times its size have finished.
+
+        With an evenly shared uplink, each other upload would transfer about its size in the same time.
+        """
         elapsed_ms = self.ctx.now_ms - flight.taken_ms
         others = max(1, sum(1 for other in self.flights.of.values() if other.taken_ms) - 1)
         overtaken = elapsed_ms >= self._take_ms and flight.overtaken_bytes >= SLOW_TIMES * flight.size_bytes * others
         return overtaken or elapsed_ms >= flight.expected_ms * SLOW_TIMES + self._take_ms // 2
 
     def _hopeless(self, flight: Flight) -> bool:
-        """A large one that cannot end in time, though it had the uplink alone, while something else could be sent."""
+        """Whether a large upload cannot finish in time even with the whole uplink, while others are waiting."""
         if flight.size_bytes <= SMALL_BYTES or flight.hoped or not (flight.taken_ms and self._order):
             return False
         return self._duration_ms(flight.left_bytes) > self._left_ms()
@@ -256,7 +257,7 @@ class Evacuation:
             self._unconfirmed |= dict.fromkeys(flight.keys, flight.peer)
         del self.flights.of[transfer]
         if shun and not flight.arrived_ms:
-            self.flights.credit(flight.gone_bytes)  # what the estimate gave to one that stalled has gone to the others
+            self.flights.credit(flight.gone_bytes)  # the bytes estimated for a stalled upload went to the others
         self.outbound.abandon(flight.peer, transfer, why)
         self._look_again(flight.keys)
 
@@ -279,7 +280,7 @@ class Evacuation:
             self._hope(peers)
 
     def _load(self, node: NodeId) -> int:
-        """Bytes without a receipt: who is slow to sync gets less."""
+        """Return a peer's unacknowledged bytes, so that a peer with a slow disk gets fewer offers."""
         return sum(flight.size_bytes for flight in self.flights.to(node))
 
     def _is_full(self, node: NodeId) -> bool:
@@ -287,7 +288,7 @@ class Evacuation:
         return len(flights) >= UNSYNCED_PER_PEER or sum(not f.arrived_ms for f in flights) >= OFFERS_PER_PEER
 
     def _reconsider(self) -> None:
-        """What did not fit may fit now: others were faster than the estimate, or were given up."""
+        """Requeue the artifacts that fit now, because others finished early or were abandoned."""
         while self._late:
             size, key = self._late[0]
             pending = self.backlog.open.get(key)
@@ -303,10 +304,10 @@ class Evacuation:
         size = sum(record.size for record in records)
         keys = tuple(record.key for record in records)
         self.flights.of[transfer] = Flight(candidate.node, keys, size, self.ctx.now_ms, hoped=hoped)
-        self._look_again(record.key for record in records)  # for the next copy, in its turn
+        self._look_again(record.key for record in records)  # for the next copy
 
     def _hope(self, peers: list[PlacementCandidate]) -> None:
-        """By the estimate nothing more fits. The estimate may be wrong, and an idle uplink saves nothing."""
+        """Offer an artifact that seems not to fit. The estimate may be wrong, and the uplink is idle."""
         size, key = heappop(self._late)
         pending = self.backlog.open.get(key)
         candidate = next(
@@ -350,7 +351,7 @@ class Evacuation:
         return records
 
     def _next(self) -> PendingReplication | None:
-        """The first of the order that is still at risk, taken out of it."""
+        """Pop the first queued artifact that is still at risk."""
         while self._order:
             safety, _, _, key = heappop(self._order)
             if self._queued.get(key) != safety:
@@ -372,11 +373,11 @@ class Evacuation:
 
     def _wants(self, pending: PendingReplication) -> bool:
         on_the_way, needed = self._on_the_way(pending), self.ctx.min_copies(pending.record)
-        narrow = len(pending.receipts) >= needed and not on_the_way  # still at risk: its copies lie in too few domains
+        narrow = len(pending.receipts) >= needed and not on_the_way  # its copies span too few domains
         return narrow or len(pending.receipts) + on_the_way < needed
 
     def _safety(self, pending: PendingReplication) -> int:
-        """A receipt counts for two: what is only on its way may be with a peer that stalls."""
+        """Return how safe an artifact is. A receipt counts twice as much as an offer, whose receiver may stall."""
         return 2 * len(pending.receipts) + self._on_the_way(pending)
 
     def _on_the_way(self, pending: PendingReplication) -> int:
@@ -391,8 +392,10 @@ class Evacuation:
     # --- peers ---
 
     def _peers(self) -> list[PlacementCandidate]:
-        """Whom to send to: persistent stores, ephemeral ones only where those are fewer than the copies needed. Who was
-        given up is asked again early where nobody else answers: an idle uplink saves nothing."""
+        """Return the receivers: persistent stores, and ephemeral ones only if those are fewer than `min_copies`.
+
+        Avoided peers are included if no other peer answers, so that the uplink does not idle.
+        """
         candidates = [
             candidate for candidate in self.members.candidates(self.ctx.store) if candidate.node != self.ctx.node
         ]
@@ -438,9 +441,9 @@ class Evacuation:
         return size_bytes * 1000 // (FIT_BYTES_PER_SECOND if rate is None else rate)
 
     def _fits(self, pending: PendingReplication, size_bytes: int) -> bool:
-        """Whether so many more bytes can be safe in time. Where nothing is known, everything is tried.
+        """Whether this many more bytes can be sent in time. True if the uplink rate is unknown.
 
-        A first copy need only arrive: its receiver syncs it, though nobody is left to hear of that.
+        A first copy only has to arrive: its receiver fsyncs it even if this node is gone by then.
         """
         if self.outbound.uplink_rate() is None:
             return True
@@ -448,7 +451,7 @@ class Evacuation:
         return self._duration_ms(self.flights.left_bytes() + size_bytes) + settle_ms <= self._left_ms()
 
     def _endangered(self) -> bool:
-        """Whether one more stream, which takes an even share, would keep one under way from ending in time."""
+        """Whether one more stream, with an equal share of the uplink, would make a running one miss the deadline."""
         sending = [flight.left_bytes for flight in self.flights.of.values() if not flight.arrived_ms]
         return self._duration_ms(max(sending, default=0) * (len(sending) + 1)) + SETTLE_MS > self._left_ms()
 
@@ -458,7 +461,7 @@ class Evacuation:
 
     def _window_open(self) -> bool:
         rate = self.outbound.uplink_rate()
-        window_ms = WINDOW_MS + min(self.flights.answer_ms, self._take_ms)  # until they answer, more must be offered
+        window_ms = WINDOW_MS + min(self.flights.answer_ms, self._take_ms)  # covers the wait for answers
         return not self.flights.of or rate is None or self.flights.left_bytes() * 1000 < rate * window_ms
 
     def _batch_bytes(self) -> int:
@@ -468,7 +471,7 @@ class Evacuation:
     # --- the report ---
 
     def farewell(self) -> Farewell | None:
-        """What is safe where, what is not, and why; None when nothing was at risk."""
+        """Return the report of the evacuation, or None if nothing was at risk."""
         own = sorted(self.backlog.own_open(), key=lambda pending: (len(pending.receipts), pending.record.key))
         withheld = [pending.record.size for pending in own if pending.withheld]
         count, size = self._began[0] + len(withheld), self._began[1] + sum(withheld)

@@ -1,7 +1,7 @@
-"""What is on its way while a node leaves, and how far it is.
+"""Tracks the offers in flight during an evacuation.
 
-How many bytes have left is estimated: all that is being sent shares the uplink evenly. That a peer has taken all of an
-upload is known, and so is that it has it on its disk: its receipt ends the flight.
+The bytes sent are estimated by assuming that all uploads share the uplink evenly. The end of an upload and the arrival
+of its receipt are known exactly.
 """
 
 from __future__ import annotations
@@ -10,14 +10,14 @@ from dataclasses import dataclass, field
 
 from protocol.values import NodeId, RecordKey
 
-WEIGHT = 4  # of a new answer in the average: one part in so many
-PATIENCE = 2  # times as long as is usual here
-SYNC_TIMES = 3  # the least patience, for a first receipt: nobody has shown yet how long the disks take
+WEIGHT = 4  # a new sample contributes one part in this many to a moving average
+PATIENCE = 2  # a timeout is this many times the average
+SYNC_TIMES = 3  # the timeout for the first receipt, as a multiple of the minimum: disk speeds are unknown
 
 
 @dataclass(slots=True)
 class Flight:
-    """One offer of the plan under way."""
+    """One offer of the evacuation."""
 
     peer: NodeId
     keys: tuple[RecordKey, ...]
@@ -25,10 +25,10 @@ class Flight:
     since_ms: int
     taken_ms: int = 0
     expected_ms: int = 0
-    gone_bytes: int = 0  # by the estimate
-    overtaken_bytes: int = 0  # of transfers begun after it that are done
-    hoped: bool = False  # it was begun against the estimate, when nothing else was left to send
-    arrived_ms: int = 0  # the peer has taken all of it, and syncs it
+    gone_bytes: int = 0  # estimated bytes sent
+    overtaken_bytes: int = 0  # bytes of later transfers that have already finished
+    hoped: bool = False  # started although it seemed not to fit, as nothing else was left
+    arrived_ms: int = 0  # when the upload ended; the peer is now fsyncing it
 
     @property
     def left_bytes(self) -> int:
@@ -37,11 +37,11 @@ class Flight:
 
 @dataclass(slots=True)
 class Flights:
-    """All of them, by transfer. Where all peers take long to answer or to sync, the machine or the network is slow."""
+    """All offers in flight, by transfer number, with average delays from which the timeouts are derived."""
 
     of: dict[int, Flight] = field(default_factory=dict)
     answer_ms: int = 0  # from an offer to its answer, on average
-    sync_ms: int = 0  # from the last byte to the receipt
+    sync_ms: int = 0  # from the last byte to the receipt, on average
     _looked_ms: int = 0
 
     def begin(self, now_ms: int) -> None:
@@ -59,25 +59,25 @@ class Flights:
         self.answer_ms = _mean(self.answer_ms, now_ms - flight.since_ms)
 
     def waits_too_long(self, flight: Flight, now_ms: int, least_ms: int) -> bool:
-        """For an answer, or for a receipt of what has arrived."""
+        """Whether an offer's answer, or a finished upload's receipt, is overdue."""
         if flight.arrived_ms:
             patience_ms = max(least_ms, PATIENCE * self.sync_ms) if self.sync_ms else SYNC_TIMES * least_ms
             return now_ms - flight.arrived_ms >= patience_ms
         return not flight.taken_ms and now_ms - flight.since_ms >= max(least_ms, PATIENCE * self.answer_ms)
 
     def move(self, now_ms: int, rate: int | None) -> None:
-        """What has left since the last look."""
+        """Credit the bytes sent since the last call."""
         elapsed_ms, self._looked_ms = now_ms - self._looked_ms, now_ms
         self.credit(elapsed_ms * (rate or 0) // 1000)
 
     def credit(self, size_bytes: int) -> None:
-        """So many bytes have gone, to all that are being sent."""
+        """Divide this many sent bytes among the running uploads."""
         sending = [flight for flight in self.of.values() if flight.taken_ms and not flight.arrived_ms]
         for flight in sending:
             flight.gone_bytes += size_bytes // len(sending)
 
     def on_receipt(self, transfer: int, size_bytes: int, now_ms: int) -> None:
-        """A receipt has come: what was begun earlier and is still on its way was overtaken."""
+        """Update the average fsync time, and mark earlier uploads that are still running as overtaken."""
         done = self.of.get(transfer)
         if done is None:
             return
@@ -87,5 +87,5 @@ class Flights:
 
 
 def _mean(before: int, new: int) -> int:
-    """The first one counts whole; 0 stands for none."""
+    """Return an updated moving average. `before` is 0 if there is no sample yet."""
     return max(1, before + (new - before) // WEIGHT if before else new)

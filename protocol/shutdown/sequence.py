@@ -1,9 +1,8 @@
-"""Going away: flushes that a user asks for, notices, the last flush of all, and what leaving peers report.
+"""Handles flushes, preemption notices, the final flush, and the reports of leaving peers.
 
-A *notice* says that this node will be gone at a moment: from then on it takes nothing more for others, and its own
-debts go by the plan (see evacuation.py), while it goes on accepting what training writes until the end. A *flush with
-leave* is the end: nothing is accepted any more, and the node goes as soon as all is safe, when nobody can be reached,
-or when the time is over.
+After a notice, the node accepts no more replicas and evacuates its backlog (see evacuation.py), but keeps accepting
+local puts. A flush with `leave` is final: the node accepts nothing, and exits once everything is durable, no peer is
+reachable, or the deadline has passed.
 """
 
 from __future__ import annotations
@@ -21,20 +20,20 @@ from protocol.replication.pending import ReplicationBacklog
 from protocol.shutdown.evacuation import Evacuation
 from protocol.values import Digest, NodeId, Presence
 
-LOOK_MS = 50  # between looks whether all is safe
-NAMED_MAX = 50  # of what a leaving peer names, in our log; `spore risk --cluster` has all
+LOOK_MS = 50  # between checks whether the final flush is complete
+NAMED_MAX = 50  # artifacts of a leaving peer that we log; `spore risk --cluster` lists all
 
 
 @dataclass(slots=True)
 class Awaited:
-    """A flush that somebody waits for: `owed` is what was at risk when it was asked for, and may still be."""
+    """A flush request that waits for `unreplicated`, the digests that were at risk when it arrived."""
 
     event: Flush
     unreplicated: dict[Digest, None]
 
 
 class Shutdown:
-    """`hold_nothing_more(stopping, accept_puts)`: what is taken for others stops, and what is ours goes on or not."""
+    """Runs flushes and the exit sequence. `stop_accepting(stopping, accept_puts)` stops replicas and local puts."""
 
     def __init__(
         self,
@@ -59,7 +58,7 @@ class Shutdown:
         return self._last is not None
 
     def notice(self, event: Notice) -> None:
-        """The provider will take this machine away, or will not after all."""
+        """Start the evacuation after a preemption notice, or end it if the notice was cancelled."""
         if event.why:
             self.ctx.report("warning" if event.deadline_ms else "info", "notice", event.why)
         if self._last is not None:
@@ -72,7 +71,7 @@ class Shutdown:
             self.evacuation.end()
 
     def flush(self, event: Flush) -> None:
-        """Push what is at risk now; with `leave`, this is the last thing this node does."""
+        """Replicate all artifacts at risk now. With `leave`, exit afterwards."""
         if event.leave:
             self._last = event
             self.hold_nothing_more(True, False)
@@ -86,12 +85,12 @@ class Shutdown:
             self._look_again(event.deadline_ms)
 
     def step(self) -> None:
-        """After each event: who waits for a flush hears at once that what he meant is safe."""
+        """Answer the flushes that are complete. Called after each event."""
         for flush in list(self._flushes.values()):
             self._answer_if_done(flush)
 
     def _answer_if_done(self, flush: Awaited) -> None:
-        """What is written while it waits holds up no flush."""
+        """Answer a flush if it is complete or cannot complete. Artifacts accepted after the request do not delay it."""
         while flush.unreplicated and not self._is_unreplicated(next(iter(flush.unreplicated))):
             del flush.unreplicated[next(iter(flush.unreplicated))]
         if flush.unreplicated and self.members.sessions and self.ctx.now_ms < flush.event.deadline_ms:
@@ -119,7 +118,7 @@ class Shutdown:
         self.ctx.emit(SetTimer("flush", min(deadline_ms, self.ctx.now_ms + LOOK_MS)))
 
     def _leave(self) -> None:
-        """Say what is safe and what is not, say goodbye, and go."""
+        """Send the final report and a goodbye to every peer, then exit."""
         own = self.backlog.own_open()
         farewell = self.evacuation.farewell()
         self.members.state(presence=Presence.LEFT)
@@ -136,7 +135,7 @@ class Shutdown:
             self.ctx.emit(Exit(tuple(pending.record for pending in self.backlog.own_open()), farewell))
 
     def report_orphans(self, node: NodeId) -> None:
-        """It is gone with what it had not yet sent: said at once, by what it last said of itself."""
+        """Log a warning if a node that went down had artifacts at risk according to its last member row."""
         member = self.members.row(node)
         if member is not None and member.at_risk_count:
             pending = f"{member.at_risk_count} artifacts ({member.at_risk_bytes} bytes) at risk, by its last report"
@@ -144,7 +143,7 @@ class Shutdown:
             self.ctx.report("warning", "orphans", what)
 
     def on_farewell(self, peer: NodeId, message: Farewell) -> None:
-        """What a leaving peer could not save is said where people look once it is gone: on those that stay."""
+        """Log a leaving peer's report here, because its own log may be lost with it."""
         level = "error" if message.lost else "warning" if message.unsafe else "info"
         self.ctx.report(level, "farewell", f"{peer} leaves: {farewell_sentence(message)}")
         for unsafe in message.named[:NAMED_MAX]:
@@ -152,7 +151,7 @@ class Shutdown:
 
 
 def farewell_sentence(report: Farewell) -> str:
-    """What was at risk, who has it, and what is not safe: one line."""
+    """Return a one-line summary of a final flush."""
     begun = f"{report.artifacts} artifacts ({report.bytes} bytes) were at risk"
     where = ", ".join(f"{saved.node} took {saved.artifacts} ({saved.bytes} bytes)" for saved in report.saved)
     left = f"{report.unsafe} ({report.unsafe_bytes} bytes) are not durable" if report.unsafe else "all are durable"
@@ -161,7 +160,7 @@ def farewell_sentence(report: Farewell) -> str:
 
 
 def unsafe_sentence(unsafe: Unsafe) -> str:
-    """One artifact that is not durable."""
+    """Return a line about one artifact that is not durable."""
     copies = f"{unsafe.copies} {'copy' if unsafe.copies == 1 else 'copies'}"
     fate = f"has {copies} elsewhere and is not durable" if unsafe.copies else "is on this disk alone"
     return f"{unsafe.key.name} ({unsafe.size} bytes, {unsafe.digest.hex()[:12]}) {fate}: {unsafe.why}"

@@ -1,5 +1,5 @@
-"""What differs between two large sets, found by exchanging little: rateless invertible Bloom look-up tables.
+"""Finds the difference of two large sets with little traffic, using rateless invertible Bloom lookup tables.
 
-`fingerprints` turns rows into items, `cells` and `sketch` add them up, `differences` reads off what one side lacks;
-`batches` does it for many items at once. `protocol.gossip.anti_entropy` decides when.
+`fingerprints` turns rows into items, `cells` and `sketch` sum them, `differences` decodes the difference, and `batches`
+vectorizes both steps. `protocol.gossip.anti_entropy` decides when to compare.
 """

@@ -1,7 +1,7 @@
-"""Many items into a sketch, or out of a difference, at once, with numpy: for rebuilds and for large differences.
+"""Vectorized insertion and peeling with numpy, for rebuilds and large differences.
 
-numpy takes a tenth of a second and 25 MiB to load, so it is loaded when the first large batch comes. The results are
-those of `cells` and `differences` bit for bit; tests compare them.
+numpy takes 0.1 s and 25 MiB to load, so it is imported for the first large batch. The results equal those of `cells`
+and `differences` bit for bit; tests compare them.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ if TYPE_CHECKING:
     Words = NDArray[np.uint64]
     Places = NDArray[np.int64]
 
-CHUNK_ITEMS = 1 << 15  # 2 MB of intermediate vectors, which stay in the processor's cache
-ROUND_ITEMS_MIN = 32  # a round of peeling that shows fewer costs more than peeling them one by one
+CHUNK_ITEMS = 1 << 15  # 2 MB of intermediate vectors, which fit the CPU cache
+ROUND_ITEMS_MIN = 32  # a round that peels fewer items costs more than peeling them one by one
 
 
 def put(items: array[int], tags: array[int], key: int, batch: Sequence[int], sign: int) -> None:
-    """Add (`sign` 1) or take out (-1) every item of `batch`; `items` and `tags` are changed in place."""
+    """Add (`sign` 1) or remove (-1) every item of `batch`, changing `items` and `tags` in place."""
     import numpy as np
 
     item_sums, tag_sums = np.frombuffer(items, np.uint64), np.frombuffer(tags, np.uint64)
@@ -36,10 +36,10 @@ def put(items: array[int], tags: array[int], key: int, batch: Sequence[int], sig
 
 
 def peel(items: list[int], tags: list[int], key: int) -> dict[int, int]:
-    """The bulk of a difference, in rounds: everything that shows is taken out at once. `items` and `tags` are changed.
+    """Peel most of a difference in rounds, each of which removes all isolated items. Modifies `items` and `tags`.
 
-    Returns the items with +1 (ours) or -1 (theirs). What is left, or shows only now, is for peeling one by one. An
-    honest difference has no more items than cells; rounds end when more have shown.
+    Returns the items with +1 (ours) or -1 (theirs). The caller peels the rest one by one. A valid difference has no
+    more items than cells, so the rounds stop at that number.
     """
     import numpy as np
 
@@ -60,7 +60,7 @@ def peel(items: list[int], tags: list[int], key: int) -> dict[int, int]:
 
 
 def _shown(np: Any, item_sums: Words, tag_sums: Words, key: int) -> tuple[Words, Words, Words]:
-    """The items that cells hold alone, each once, with their signed tags and seeds."""
+    """Return the distinct items that are alone in a cell, with their signed tags and seeds."""
     seeds = _seeds(np, item_sums, key)
     tags = _tags(np, seeds)
     minus = -tags & np.uint64(cells.TAG_MASK)
@@ -72,7 +72,7 @@ def _shown(np: Any, item_sums: Words, tag_sums: Words, key: int) -> tuple[Words,
 
 
 def _are_in(np: Any, places: Places, seeds: Words, count: int) -> Any:
-    """Whether the item of each seed is in the cell beside it."""
+    """Return, for each seed, whether its item belongs in the corresponding cell of `places`."""
     inside = places == 0
     for positions, reached in _walk(np, seeds, count):
         inside[positions] |= reached == places[positions]
@@ -81,18 +81,18 @@ def _are_in(np: Any, places: Places, seeds: Words, count: int) -> Any:
 
 def _sum_up(np: Any, item_sums: Words, tag_sums: Words, items: Words, tags: Words, seeds: Words) -> None:
     item_sums[0] ^= np.bitwise_xor.reduce(items)
-    tag_sums[:1] += tags.sum()  # as an array: a single number would warn when it wraps
+    tag_sums[:1] += tags.sum()  # an array operation, because a scalar would warn on overflow
     for positions, places in _walk(np, seeds, len(item_sums)):
         np.bitwise_xor.at(item_sums, places, items[positions])
         np.add.at(tag_sums, places, tags[positions])
-    tag_sums &= np.uint64(cells.TAG_MASK)  # sums wrapped at 2^64, of which 2^48 is a divisor
+    tag_sums &= np.uint64(cells.TAG_MASK)  # the sums wrapped at 2^64, a multiple of 2^48
 
 
 def _walk(np: Any, seeds: Words, count: int) -> Iterator[tuple[Places, Places]]:
-    """Step by step, which seeds (by position) are in which further cell below `count`: `cells.places_of`, many at once.
+    """Yield, step by step, the positions of seeds and their next cells below `count`: a vectorized `cells.places_of`.
 
-    Divided as doubles, and exact all the same: a quotient below 2^14 that is no whole number is at least 2^-32 away
-    from one, where doubles lie 2^-39 apart; larger quotients are beyond every sketch.
+    Division in doubles is exact here. A non-integer quotient below 2^14 is at least 2^-32 from an integer, where
+    doubles are 2^-39 apart, and larger quotients are beyond every sketch.
     """
     states = seeds | np.uint64(1)
     positions = np.arange(len(seeds))
@@ -103,7 +103,7 @@ def _walk(np: Any, seeds: Words, count: int) -> Iterator[tuple[Places, Places]]:
         low = (states ^ high) & np.uint64(cells.HALF_MASK) | np.uint64(1)
         near = ((places + 1 << 32) - 1) / high
         far = ((places + 2 << 32) - 1) / low - 1
-        places = np.minimum(near, far).astype(np.int64)  # cut off towards 0; both are at least 0
+        places = np.minimum(near, far).astype(np.int64)  # truncates; both are at least 0
         within = np.flatnonzero(places < count)
         positions, places, states = positions[within], places[within], states[within]
         yield positions, places

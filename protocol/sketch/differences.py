@@ -1,21 +1,19 @@
-"""Reading the difference of two sets off their cells: peeling, and how many cells it would take.
+"""Decodes the difference of two sets from their cells by peeling, and estimates how many cells that needs.
 
-`decode` subtracts cell from cell. A cell of the difference that holds a single item shows it; taken out of its other
-cells it uncovers more, until nothing is left or nothing shows. Peeling is that of Yang et al. (see cells.py).
+`decode` subtracts the cells. A cell with a single item reveals it, and removing that item from its other cells reveals
+more, until all cells are empty or none has a single item (Yang et al., see cells.py).
 
-What may be believed. A cell is taken for a single item when its sum is that item's tag or minus its tag, and when the
-item's places name this very cell. A cell i that holds several items and counts one passes for single with probability
-2^-36 · 2 / (i + 2), since the exclusive-or of its items has a tag of its own. Each of d items is taken out of cell i
-with probability 2 / (i + 2), and then the cell is looked at again: summed over all cells, an untrue item shows with a
-probability below d · 2.6 · 2^-36, once in 2.6 million decodes of 10,000 differences. Even then the result is not
-complete: an untrue item leaves its other cells unresolved, or shows again with the opposite sign, and cancels.
-`complete` says that every cell came out empty, items and tags, and that the count is the difference of both folds; so
-a complete result is untrue only if hundreds of independent bits agree by chance. An incomplete one makes a caller
-fetch more, not act.
+A cell counts as single if its sum is plus or minus its item's tag and the item maps to this cell. A cell i with several
+items and a count of one passes that test with probability 2^-36 · 2 / (i + 2). Each of d items is removed from cell i
+with probability 2 / (i + 2), after which the cell is tested again. Over all cells, a false item thus appears with
+probability below d · 2.6 · 2^-36: once in 2.6 million decodes of 10,000 differences. Even then the result is not
+`complete`, because a false item leaves its other cells non-empty or cancels itself. `complete` requires that every cell
+is empty and that the count matches both checksums, so it is wrong only if hundreds of independent bits agree by chance.
+A caller never acts on an incomplete result.
 
-A peer may send anything, of course, and names can be sought whose tags collide. The result is then incomplete, or what
-the peer wants us to believe of its own set, which it could say without deceit. Whether an item that seems to be only
-ours is ours, the caller sees when it looks for the row. The work is bounded whatever the cells hold.
+A malicious peer can send arbitrary cells or search for colliding tags. The result is then incomplete, or misstates the
+peer's own set, which the peer could do anyway. The caller verifies an item reported as ours by looking up its row. The
+work is bounded for any input.
 """
 
 from __future__ import annotations
@@ -36,10 +34,10 @@ from protocol.sketch.cells import (
 )
 from protocol.sketch.sketch import Sketch
 
-DIFFERENCES_MAX = 10_000  # estimated; above, sorted pages cost less than cells and look-ups
-TOUCHES_PER_CELL_MAX = 20  # cells visited by peeling, per cell given; an honest difference needs 14 at most
-BATCH_CELLS_MIN = 2_048  # 30 ms of pure Python: below that, numpy would not be worth its loading
-SINGLE = (1, COUNT_SPAN - 1)  # what a cell of a difference counts when it may hold one item: ours, or theirs
+DIFFERENCES_MAX = 10_000  # above this estimate, sorted pages cost less than cells and lookups
+TOUCHES_PER_CELL_MAX = 20  # cell visits by peeling, per input cell; a valid difference needs 14 at most
+BATCH_CELLS_MIN = 2_048  # 30 ms of pure Python; below that, loading numpy does not pay off
+SINGLE = (1, COUNT_SPAN - 1)  # the counts of a cell that may contain one item: ours or theirs
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,8 +50,7 @@ class Decoded:
 
 
 def decode(own: Sketch, theirs: Cells) -> Decoded:
-    """The difference of our set and a peer's, from its cells 0 to any. Raises `InvalidCellsError` if they begin
-    later."""
+    """Decode the difference from a peer's cells. Raises `InvalidCellsError` unless they begin at cell 0."""
     items, tags = _subtracted(own, theirs)
     signs = _peel_many(items, tags, own.key)
     ours = tuple(sorted(item for item, sign in signs.items() if sign > 0))
@@ -64,7 +61,7 @@ def decode(own: Sketch, theirs: Cells) -> Decoded:
 
 
 def _subtracted(own: Sketch, theirs: Cells) -> tuple[list[int], list[int]]:
-    """Ours minus theirs, for as many cells as both have."""
+    """Return our cells minus theirs, for as many cells as both have."""
     if theirs.first != 0:
         raise InvalidCellsError(f"a difference is read from cell 0 on, not from {theirs.first}: ask from 0 on")
     ours = own.cells(0, theirs.end)
@@ -85,7 +82,7 @@ def _peel_many(items: list[int], tags: list[int], key: int) -> dict[int, int]:
 
 
 def _peel(items: list[int], tags: list[int], key: int) -> dict[int, int]:
-    """Take out what shows until nothing does; returns the items with +1 (ours), -1 (theirs) or 0 (shown as both)."""
+    """Peel until no cell has a single item. Returns the items with +1 (ours), -1 (theirs) or 0 (cancelled)."""
     signs: dict[int, int] = {}
     touches_left = len(items) * TOUCHES_PER_CELL_MAX
     waiting = list(range(len(items)))  # taken from the end, where cells hold the fewest items
@@ -107,23 +104,22 @@ def _peel(items: list[int], tags: list[int], key: int) -> dict[int, int]:
 
 
 def _take_out(items: list[int], tags: list[int], places: list[int], item: int, tag: int) -> list[int]:
-    """Returns the cells that may show something now."""
+    """Remove an item from its cells, and return those that may now contain a single item."""
     for place in places:
         items[place] ^= item
         tags[place] = tags[place] - tag & TAG_MASK
     return [place for place in places if tags[place] % COUNT_SPAN in SINGLE]
 
 
-# --- how many cells it takes ---
+# --- estimating ---
 
 
 def estimate(own: Sketch, theirs: Cells) -> int:
-    """About how many items differ, from cells that did not resolve.
+    """Estimate the number d of differing items from cells that could not be decoded.
 
-    Cell i counts ours minus theirs among its items: a number with mean Δ · p and variance d · p(1-p), where p is
-    2 / (i+2), Δ the difference of both sizes, which the folds tell, and d what is sought. So each cell but the first
-    estimates d without bias, and cells are independent of each other. The mean over n cells has a standard error of
-    √(2/n): 18% from 64 cells, 4% from 1,500, whatever d is and however it is split between both sides.
+    The count in difference cell i has mean Δ · p and variance d · p(1-p), where p = 2 / (i+2) and Δ is the known
+    difference of the set sizes. Each cell but the first is thus an independent, unbiased estimate of d. The mean over n
+    cells has a standard error of √(2/n): 18% for 64 cells and 4% for 1,500, for any d and any split between the sets.
     """
     _, tags = _subtracted(own, theirs)
     surplus = own.fold()[0] - theirs.fold[0]
@@ -132,17 +128,17 @@ def estimate(own: Sketch, theirs: Cells) -> int:
 
 
 def _spread(cell: int, tag: int, surplus: int) -> int:
-    """(count - Δp)² / p(1-p), in whole numbers. The count is known modulo 4,096: it is the one nearest to Δp."""
+    """Return (count - Δp)² / p(1-p) as an integer. The count is known modulo 4,096, and taken as the nearest to Δp."""
     expected = 2 * surplus // (cell + 2)
     count = expected + (tag - expected + COUNT_SPAN // 2) % COUNT_SPAN - COUNT_SPAN // 2
     return (count * (cell + 2) - 2 * surplus) ** 2 // (2 * cell)
 
 
 def cells_for(estimated: int, seen: int = PREFIX_CELLS) -> int:
-    """How many cells to have in all, once `seen` of them did not resolve and gave this estimate.
+    """Return the total number of cells to request after `seen` cells failed to decode and gave this estimate.
 
-    d differences resolve from 1.36 · d + 2.7 · √d cells in 95 of 100 cases (measured for d from 30 to 10,000). For d,
-    two standard errors are put on top of the estimate; and what did not resolve from n cells is likely over n / 2.
+    d differences decode from 1.36 · d + 2.7 · √d cells in 95% of cases (measured for d from 30 to 10,000). d is taken
+    as the estimate plus two standard errors, and a difference that n cells did not decode probably exceeds n / 2.
     """
     likely = max(estimated, seen // 2)
     assumed = likely + isqrt(8 * likely * likely // seen)

@@ -1,13 +1,12 @@
 """64-bit fingerprints of rows: the items of the sketch that two nodes compare (see sketch.py).
 
-Fingerprints are keyed with the cluster's name, so that rows of two clusters never look alike. A record's fingerprint
-covers what may change or matter (name, digest, stamp, origin, state), a holding's its key (not its sequence, so that
-restating the same fact changes nothing), a member's node and sequence. Withdrawn holdings have none: they may be
-forgotten.
+Fingerprints are keyed with the cluster's name. A record's covers its name, digest, timestamp, origin and state. A
+holding's covers its key but not its sequence number, so that repeating it changes nothing. A member's covers its node
+and sequence number. Retracted holdings have none, because they may be garbage-collected.
 
-A fingerprint begins with the first 24 bits of the digest, so that the manifest finds its row by the indexes it has
-anyway, and rows in the order of digests are in the order of fingerprints. The other 40 bits are keyed; among the few
-rows that share 24 bits of digest that is plenty. A row without live bytes has 64 keyed bits instead.
+A fingerprint begins with the first 24 bits of the digest, so the manifest finds its row with existing indexes, and
+digest order is fingerprint order. The other 40 bits are keyed, which is plenty among the few rows with one prefix. A
+row without live data has 64 keyed bits.
 """
 
 from __future__ import annotations
@@ -40,7 +39,7 @@ def member_fingerprint(key: bytes, member: Member) -> int:
 
 
 def fingerprint_of_record(key: bytes, name: str, hlc: int, origin: str, state: int, digest: bytes) -> int:
-    """The same from the fields alone: a manifest that takes in rows by the thousand builds no values for it."""
+    """Return a record's fingerprint from its fields, so that bulk inserts need not build objects."""
     prefix = NO_DIGEST if state else digest
     return _fingerprint(key, f"r\0{name}\0{hlc}\0{origin}\0{state}\0".encode() + digest, prefix)
 
@@ -49,9 +48,9 @@ def fingerprint_of_holding(key: bytes, node: str, store: bytes, digest: bytes) -
     return _finished(_holding_of(key, node, store), digest, digest)
 
 
-@lru_cache(maxsize=1024)  # stores in a cluster: of each there are thousands of holdings
+@lru_cache(maxsize=1024)  # one entry per store, each of which has thousands of holdings
 def _holding_of(key: bytes, node: str, store: bytes) -> blake2b:
-    """A hash that has taken in all but the digest."""
+    """Return a hasher that has consumed all of a holding but its digest."""
     hasher = _keyed(key).copy()
     hasher.update(f"h\0{node}\0".encode() + store)
     return hasher
@@ -62,7 +61,7 @@ def fingerprint_of_member(key: bytes, node: str, seq: int) -> int:
 
 
 def prefix_of(fingerprint: int) -> int:
-    """The digest's first 24 bits as a number, of a row that has bytes."""
+    """Return the first 24 bits of the digest, from the fingerprint of a row with data."""
     return fingerprint >> _REST_BITS
 
 
@@ -73,7 +72,7 @@ def digest_bound(prefix: int) -> bytes:
 
 @lru_cache(maxsize=16)  # clusters in one process: one, a few in tests
 def _keyed(key: bytes) -> blake2b:
-    """A hash that has taken in its key: copying it costs half of keying a new one."""
+    """Return a keyed hasher. Copying it costs half as much as keying a new one."""
     return blake2b(digest_size=FINGERPRINT_BYTES, key=key)
 
 

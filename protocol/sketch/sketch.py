@@ -1,11 +1,9 @@
-"""The sketch of a set: a prefix of its cells, kept while items come and go, from which two nodes find what differs.
+"""Maintains and serializes the sketch of a set: a prefix of its cells (see cells.py).
 
-Items are the 64-bit fingerprints of all committed records and present holdings (see fingerprints.py). One node sends
-the first 64 cells; the other subtracts its own and usually reads off both sides of the difference (`differences`), else
-it asks for as many further cells as it estimates to need, which continue the first. What cells are stands in
-cells.py. Here is how they are kept: changed one item at a time or in batches, copied, saved and read again.
+The items are the fingerprints of all committed rows (see fingerprints.py). One node sends its first 64 cells. The other
+subtracts its own and usually decodes the difference (`differences`), or else requests more cells.
 
-A sketch cannot tell whether an item is in the set: its owner puts each in once and takes it out once.
+A sketch cannot test membership, so its owner must add and remove each item exactly once.
 """
 
 from __future__ import annotations
@@ -31,31 +29,31 @@ from protocol.sketch.cells import (
     unpack_fields,
 )
 
-BATCH_ITEMS_MIN = 512  # 8 ms of pure Python: below that, numpy would not be worth its loading
-WARM_ITEMS_MIN = 96  # where numpy is loaded already: half the time of one by one
-WAITING_ITEMS_MAX = 16_384  # put in together, once the cells are asked for or so many have come: some 10 ms
+BATCH_ITEMS_MIN = 512  # 8 ms of pure Python; below that, loading numpy does not pay off
+WARM_ITEMS_MIN = 96  # the same once numpy is loaded: twice as fast as one by one
+WAITING_ITEMS_MAX = 16_384  # buffered changes are applied at this count or on the next read: about 10 ms
 
-_MAGIC = b"SPS1"  # another form, or other places or tags for the same item, have another magic
+_MAGIC = b"SPS1"  # change it with the format, or with the cells or tag of any item
 _HEADER = struct.Struct("<4sIQqI")  # magic, count of cells, key, rows, checksum
 
 
 class SketchDamagedError(SporeError, ValueError):
-    """A saved sketch that cannot be used: made by another release or cluster, or damaged. It is made anew."""
+    """A saved sketch is damaged or from another release or cluster, and must be rebuilt."""
 
     code = Code.DATA_DAMAGED
 
 
 class Sketch:
-    """The first `cells` cells of a set. Fewer cells take less memory and resolve less; the cells are the same."""
+    """The first `cells` cells of a set. A shorter sketch uses less memory and decodes smaller differences."""
 
     __slots__ = ("_added", "_items", "_key", "_removed", "_rows", "_tags", "_warm")
 
     def __init__(self, key: bytes, cells: int = CELLS_MAX) -> None:
-        """`key` is the cluster's, as for fingerprints: sketches of two clusters have nothing in common."""
+        """`key` is the cluster key, as for fingerprints."""
         assert 1 <= cells <= CELLS_MAX, "a sketch has from 1 to CELLS_MAX cells"
         self._key = sketch_key(key)
         self._rows = 0
-        self._warm = False  # numpy was loaded for this one: smaller batches are worth it as well
+        self._warm = False  # numpy is loaded, so smaller batches pay off too
         self._items = array("Q", bytes(8 * cells))
         self._tags = array("Q", bytes(8 * cells))
         self._added, self._removed = array("Q"), array("Q")  # not in the cells yet
@@ -77,27 +75,27 @@ class Sketch:
     __hash__ = None  # type: ignore[assignment]
 
     def copy(self) -> Self:
-        """The same set, from here on changed apart."""
+        """Return an independent copy."""
         self._settle()
-        twin = type(self)(b"", 1)  # compiled, a class makes no object without its constructor
+        twin = type(self)(b"", 1)  # a compiled class cannot be instantiated without its constructor
         twin._key, twin._rows, twin._warm = self._key, self._rows, self._warm
         twin._items, twin._tags = self._items[:], self._tags[:]
         return twin
 
     def add(self, item: int) -> None:
-        """Put in an item that is not in the set."""
+        """Add an item that is not in the set."""
         tag, places = self._find(item)
         self._put(item, tag, places)
         self._rows += 1
 
     def remove(self, item: int) -> None:
-        """Take out an item that is in the set."""
+        """Remove an item that is in the set."""
         tag, places = self._find(item)
         self._put(item, -tag, places)
         self._rows -= 1
 
     def _find(self, item: int) -> tuple[int, list[int]]:
-        """(tag, cells) of an item."""
+        """Return an item's tag and cells."""
         seed = seed_of(item, self._key)
         return tag_of(seed), places_of(seed, len(self._items))
 
@@ -108,14 +106,14 @@ class Sketch:
             tags[place] = tags[place] + tag & TAG_MASK
 
     def apply(self, added: Sequence[int], removed: Sequence[int] = ()) -> None:
-        """Many at once, in any order: the same as one after the other, and many times as fast."""
+        """Add and remove many items in any order, much faster than one by one."""
         self._added.extend(added)
         self._removed.extend(removed)
         if len(self._added) + len(self._removed) >= WAITING_ITEMS_MAX:
             self._settle()
 
     def _settle(self) -> None:
-        """Put what waits into the cells."""
+        """Apply the buffered changes to the cells."""
         added, removed = self._added, self._removed
         if not added and not removed:
             return
@@ -134,7 +132,7 @@ class Sketch:
             self._rows += sign * len(batch)
 
     def fold(self) -> Fold:
-        """(count, exclusive-or) of all items: sets with equal folds are, but for chance, equal."""
+        """Return the count and XOR of all items. Sets with equal results are almost certainly equal."""
         self._settle()
         return self._rows, self._items[0]
 
@@ -144,13 +142,13 @@ class Sketch:
         return Cells(first, fold, tuple(self._items[first:end]), tuple(self._tags[first:end]))
 
     def prefix(self, count: int) -> bytes:
-        """The first cells as they are sent; `cells.parse` reads them."""
+        """Return the first cells in the wire format, which `cells.parse` reads."""
         return pack(self.cells(0, count))
 
-    # --- saved ---
+    # --- serialization ---
 
     def to_bytes(self) -> bytes:
-        """All of it, for `from_bytes`: 229 kB for a full one."""
+        """Serialize the sketch: 229 kB at full size."""
         self._settle()
         fields = pack_fields(tuple(self._items), tuple(self._tags))
         head = (_MAGIC, len(self._items), self._key, self._rows)
@@ -158,7 +156,7 @@ class Sketch:
 
     @classmethod
     def from_bytes(cls, key: bytes, frame: bytes, cells: int = CELLS_MAX) -> Sketch:
-        """What `to_bytes` saved with this key and count of cells. Raises `SketchDamagedError`."""
+        """Load the output of `to_bytes`, which must have this key and size. Raises `SketchDamagedError`."""
         sketch = cls(key, cells)
         if len(frame) < _HEADER.size or frame[:4] != _MAGIC:
             raise SketchDamagedError("the saved sketch is from another release: it will be rebuilt from the rows")

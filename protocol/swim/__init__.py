@@ -1,6 +1,6 @@
-"""Who is alive: SWIM with Lifeguard, over kept sessions. Pure, and never waits for a disk.
+"""Failure detection: SWIM with Lifeguard over persistent sessions. It never waits for a disk.
 
-`machine` composes its parts and names the papers: `probes` ask, `hearsay` checks deaths told by others, `suspicions`
-give time to object, `own_life` objects, `dissemination` spreads `claims`, `reconnection` looks for the lost, and `view`
-holds what is believed of all, around a `circle`. Imports only values.
+`machine` composes the parts, which share a `state`. `probes` ping nodes, `suspicions` times suspects out, and
+`incarnation` refutes claims about this node. `dissemination` spreads `claims` along the `rings`, `stale_reports`
+verifies deaths reported by returning nodes, `reconnection` dials dead nodes, and `view` stores the state of each node.
 """

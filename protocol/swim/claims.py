@@ -1,18 +1,18 @@
-"""What nodes say of each other's life: claims, the messages that carry them, and what `Swim` asks of its driver.
+"""Claims (SWIM's membership updates), the messages that carry them, and the outputs of `Swim`.
 
-Claims about one node are ordered by (incarnation, standing, instance): of two, the greater one counts, whoever says it
-and whenever it arrives, so that all who hear the same claims believe the same. Only its owner raises an incarnation.
+Claims about one node are ordered by (incarnation, state, instance). The greater one wins regardless of sender and
+arrival order, so all nodes that receive the same claims agree. Only a node itself raises its incarnation.
 
 | message | sent by | answered by |
 |---|---|---|
 | Ping | a ring predecessor, or a helper on its behalf | Ack |
 | Ack | the probed node, or a helper for it | nothing |
-| PingRequest | a prober that got no answer, to a few others | Ack, or Nack: I live, and it gave me no answer |
-| Claims | whoever learnt something, to its ring neighbours | nothing (older claims by the newer one) |
-| Questions | who was told deaths by somebody who was away, to its ring neighbours | Claims, from who knows better |
-| ViewChecksum | one side of a new session, and now and then to any peer | ViewBuckets when the folds differ |
-| ViewBuckets | who got a fold that differs | ViewPage from the other side |
-| ViewPage | who got buckets that differ; then the other side | with `wanted`, ViewPage |
+| PingRequest | a prober that got no answer, to a few helpers | Ack, or Nack if the helper got no answer either |
+| Claims | a node whose view changed, to its ring neighbours | nothing, or newer claims |
+| Questions | a node that got death reports from a returning node, to its ring neighbours | Claims, from nodes that know |
+| ViewChecksum | one side of a new session, and periodically to any peer | ViewBuckets if the checksums differ |
+| ViewBuckets | a node that received a different checksum | ViewPage |
+| ViewPage | a node that received different buckets; then the other side | ViewPage, if `wanted` is set |
 """
 
 from __future__ import annotations
@@ -22,27 +22,27 @@ from dataclasses import dataclass
 
 from protocol.values import NodeId
 
-REFUTATION_BITS = 20  # of an incarnation: a million refutations in one life, 2^43 lives within SQLite's integers
+REFUTATION_BITS = 20  # low bits of an incarnation: a million refutations per run, 2^43 runs in SQLite's integers
 PIGGYBACK_MAX = 8  # claims carried by a probe: with 50 bytes each they fit the packet that goes anyway
 PROBE_CLAIMS_MAX: int = PIGGYBACK_MAX + 1  # one more, about the receiver or the sender itself
-PAGE_CLAIMS_MAX = 500  # claims in a message: about 25 kB, less than a millisecond of either end
+PAGE_CLAIMS_MAX = 500  # claims per message: about 25 kB, under a millisecond of CPU on either side
 BUCKETS = 64  # a single difference among 10,000 nodes exchanges 156 claims a side, not 10,000
 
 
 class Standing(enum.IntEnum):
-    """How a node stands in somebody's view. Greater outranks smaller at one incarnation."""
+    """A node's SWIM state. At the same incarnation, a greater value overrides a smaller one."""
 
     ALIVE = 0
-    SUSPECT = 1  # no answer; counts as alive until its time is up
+    SUSPECT = 1  # it did not answer, but counts as alive until the suspicion times out
     DEAD = 2
     LEFT = 3  # it said goodbye
 
 
 @dataclass(frozen=True, slots=True)
 class Claim:
-    """Somebody says how a node stands. `instance` tells two machines of one identity apart (0: not known).
+    """A membership update. `instance` tells apart two machines with one identity (0: unknown).
 
-    `by` is set in suspicions alone: who got no answer. Suspicions by different nodes confirm each other.
+    `by` is set only in suspicions, and names the node that got no answer. Different accusers confirm each other.
     """
 
     node: NodeId
@@ -54,7 +54,7 @@ class Claim:
 
 @dataclass(frozen=True, slots=True)
 class Ping:
-    """Are you there? `number` is the sender's, and comes back."""
+    """A direct probe. The `Ack` repeats `number`."""
 
     number: int
     claims: tuple[Claim, ...] = ()
@@ -62,7 +62,7 @@ class Ping:
 
 @dataclass(frozen=True, slots=True)
 class Ack:
-    """I am, or: the node you asked me to probe is. `number` is that of the Ping or PingRequest."""
+    """Answers the `Ping` or `PingRequest` with this number: the probed node is alive."""
 
     number: int
     claims: tuple[Claim, ...] = ()
@@ -70,7 +70,7 @@ class Ack:
 
 @dataclass(frozen=True, slots=True)
 class PingRequest:
-    """Probe `target` for me: I get no answer. `claims`: what it should hear of itself, in the Ping."""
+    """Asks a helper to probe `target`, and to include `claims` about the target in its `Ping`."""
 
     number: int
     target: NodeId
@@ -79,42 +79,42 @@ class PingRequest:
 
 @dataclass(frozen=True, slots=True)
 class Nack:
-    """Your request reached me and its target gave no answer: it is not you who is cut off."""
+    """The helper got no answer from the target either, so the prober is not the one that is cut off."""
 
     number: int
 
 
 @dataclass(frozen=True, slots=True)
 class Claims:
-    """News, or a correction; at most `PAGE_CLAIMS_MAX`."""
+    """New or corrected claims, at most `PAGE_CLAIMS_MAX`."""
 
     claims: tuple[Claim, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class Questions:
-    """Somebody who was away calls these dead: is it so? At most `PAGE_CLAIMS_MAX`."""
+    """Asks whether these death reports from a returning node are true. At most `PAGE_CLAIMS_MAX`."""
 
     claims: tuple[Claim, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class ViewChecksum:
-    """The exclusive-or of 64-bit marks of all nodes that the sender believes to be alive."""
+    """The XOR of 64-bit hashes of all nodes that the sender believes to be alive."""
 
     fold: int
 
 
 @dataclass(frozen=True, slots=True)
 class ViewBuckets:
-    """The same by bucket, `BUCKETS` of them."""
+    """The view's checksum for each of the `BUCKETS` buckets."""
 
     folds: tuple[int, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class ViewPage:
-    """What the sender knows in buckets that differ. `wanted`: the buckets of which it wants the same in turn."""
+    """The sender's claims in the buckets that differ. `wanted` lists the buckets that it requests in return."""
 
     claims: tuple[Claim, ...]
     wanted: tuple[int, ...] = ()
@@ -123,12 +123,12 @@ class ViewPage:
 Message = Ping | Ack | PingRequest | Nack | Claims | Questions | ViewChecksum | ViewBuckets | ViewPage
 
 
-# --- what Swim asks for, and tells ---
+# --- outputs ---
 
 
 @dataclass(frozen=True, slots=True)
 class Say:
-    """Send this over the session with `peer`, which stands."""
+    """Send a message over the open session with `peer`."""
 
     peer: NodeId
     message: Message
@@ -136,7 +136,7 @@ class Say:
 
 @dataclass(frozen=True, slots=True)
 class NeedSession:
-    """A session with `node` is wanted and none stands. Said again each tick; whoever dials has its own back-off."""
+    """Dial `node`. This is repeated each tick while the session is missing, so the dialler needs its own backoff."""
 
     node: NodeId
     why: str
@@ -144,7 +144,7 @@ class NeedSession:
 
 @dataclass(frozen=True, slots=True)
 class Changed:
-    """A node stands otherwise than before in this view. `old` None: first heard of; `new` None: reaped."""
+    """A node's state has changed. `old` is None for a new node, and `new` is None for a reaped one."""
 
     node: NodeId
     old: Standing | None
@@ -155,7 +155,7 @@ class Changed:
 
 @dataclass(frozen=True, slots=True)
 class Twin:
-    """Another machine lives under this node's identity. `yields`: it is for this one to stop, now."""
+    """Another machine runs with this node's identity. If `yields` is set, this machine must stop now."""
 
     instance: int
     yields: bool
@@ -164,7 +164,7 @@ class Twin:
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """Answers `challenged`: whether the newer life of `peer` is let in. A refusal has its reason."""
+    """Answers `on_challenge`: whether the new instance of `peer` is admitted, and if not, why."""
 
     peer: NodeId
     instance: int
@@ -174,7 +174,7 @@ class Verdict:
 
 @dataclass(frozen=True, slots=True)
 class Wake:
-    """Call `wake` at this time: claims wait to be told together."""
+    """Call `wake` at this time, to send a batch of claims."""
 
     at_ms: int
 
@@ -183,5 +183,5 @@ Output = Say | NeedSession | Changed | Twin | Verdict | Wake
 
 
 def first_incarnation(boot: int) -> int:
-    """The incarnation a life begins with: above all of its earlier lives, whose boot numbers were smaller."""
+    """Return a run's first incarnation, which is above those of all runs with smaller boot numbers."""
     return boot << REFUTATION_BITS

@@ -1,10 +1,9 @@
-"""How claims spread: flooded along the rings, carried by probes, and compared now and then.
+"""Spreads claims by flooding along the rings, piggybacking on probes, and periodic comparison.
 
-What changes who is alive goes at once to both ring neighbours, who do the same: all know within about log2 n hops.
-What changes an incarnation alone (a suspicion was refuted) goes on with the next tick, all of it together. A flood is
-forwarded once, by who learns from it. Probes carry the latest news along for a while, which reaches whom a flood missed
-because those before it on both rings had just died. And views are compared: by one number, by 64 when it differs, and
-then the buckets that differ are exchanged.
+A change in liveness is flooded at once through both ring neighbours, and reaches all nodes in about log2 n hops. A
+change of incarnation alone (a refuted suspicion) is batched until the next tick. A node forwards a claim only if it was
+new. Probes piggyback recent claims, which reaches a node whose predecessors on both rings have just died. Views are
+compared by one checksum, then by 64 bucket checksums, and the differing buckets are exchanged.
 """
 
 from __future__ import annotations
@@ -27,33 +26,33 @@ from protocol.swim.state import SwimState
 from protocol.swim.view import folded
 from protocol.values import NodeId
 
-BATCH_MS = 50  # the first news goes at once; a mass of it in bundles, twenty a second
-CARRY_FACTOR = 2  # each claim is carried by 2 log2 n probes and answers: λ of the SWIM paper
-CARRIED_MAX = 512  # nodes whose news are carried; in a larger upheaval the comparison takes over
-COMPARE_MS = 10_000  # 40 bytes to one peer; a difference that nothing else healed lasts this long times a few hops
-QUIET_MS = 3_000  # news under way is no difference: a flood has passed within this
-PATIENCE_MS = 60_000  # where news never ends, views are compared all the same
+BATCH_MS = 50  # the first claim is sent at once, and further ones in twenty batches per second
+CARRY_FACTOR = 2  # each claim is piggybacked on 2 log2 n probes and acks: λ in the SWIM paper
+CARRIED_MAX = 512  # nodes with piggybacked claims; view comparison covers larger changes
+COMPARE_MS = 10_000  # 40 bytes to one peer; bounds how long a missed claim stays missed, per hop
+QUIET_MS = 3_000  # a flood ends within this time, so claims in flight are not taken for a difference
+PATIENCE_MS = 60_000  # under constant change, views are compared this often anyway
 EXCHANGE_MS_MIN = 2_000  # a joiner that connects to twenty peers takes the list from one of them
-ANSWERS_MAX = 4  # comparisons answered in one tick: at worst 4 x 450 kB to as many that join a fleet of 10,000
+ANSWERS_MAX = 4  # comparisons answered per tick: at worst 4 x 450 kB in a fleet of 10,000
 
 
 class Dissemination:
-    """Floods, carries."""
+    """Floods and piggybacks claims."""
 
     __slots__ = ("_carried", "_later", "_next_ms", "_questions", "_soon", "_woken", "changed_ms", "swim_state")
 
     def __init__(self, swim_state: SwimState) -> None:
         self.swim_state = swim_state
         self.changed_ms = 0
-        self._soon: dict[NodeId, NodeId] = {}  # and from whom we have it
+        self._soon: dict[NodeId, NodeId] = {}  # changed nodes, each with the peer that reported the change
         self._later: dict[NodeId, NodeId] = {}
         self._questions: dict[NodeId, tuple[Claim, NodeId]] = {}
-        self._carried: dict[NodeId, int] = {}  # how many times more
+        self._carried: dict[NodeId, int] = {}  # remaining transmissions
         self._next_ms = 0
         self._woken = False
 
     def rumors(self, node: NodeId, source: NodeId, urgent: bool) -> None:
-        """What we believe of a node has changed."""
+        """Schedule the dissemination of a node's changed state."""
         self.changed_ms = self.swim_state.now_ms
         if not urgent:
             self._later[node] = source
@@ -65,17 +64,17 @@ class Dissemination:
         self._carried[node] = CARRY_FACTOR * (self.swim_state.view.alive + 1).bit_length()
 
     def question(self, claim: Claim, source: NodeId) -> None:
-        """Ask the ring neighbours, with what else they are told."""
+        """Queue a question about a death report for the ring neighbours."""
         self._questions[claim.node] = (claim, source)
 
     def tick(self) -> None:
-        """What could wait goes now."""
+        """Move the non-urgent claims into the next batch."""
         for node, source in self._later.items():
             self._soon.setdefault(node, source)
         self._later.clear()
 
     def flush(self) -> None:
-        """Tell what is to be told at once, unless a bundle has just gone: then soon."""
+        """Send the queued claims and questions now, or request a wake-up if a batch was just sent."""
         if not self._soon and not self._questions:
             return
         if self.swim_state.now_ms < self._next_ms:
@@ -93,13 +92,13 @@ class Dissemination:
                 self.swim_state.say(peer, Questions(page))
 
     def tell(self, peer: NodeId, nodes: Iterable[NodeId]) -> None:
-        """What we believe of these nodes, in messages of bounded size."""
+        """Send a peer our claims about these nodes, in messages of bounded size."""
         claims = [claim for claim in map(self.swim_state.claim, nodes) if claim is not None]
         for page in _pages(claims):
             self.swim_state.say(peer, Claims(page))
 
     def carry(self) -> tuple[Claim, ...]:
-        """Claims for a probe that goes anyway; in turn, each so many times."""
+        """Return the claims to piggyback on a probe or ack, round-robin."""
         if not self._carried:
             return ()
         nodes = list(self._carried)[:PIGGYBACK_MAX]
@@ -111,7 +110,7 @@ class Dissemination:
 
 
 class ViewComparison:
-    """Finds out whether two views differ, and exchanges what does."""
+    """Compares views with peers and exchanges the differences."""
 
     __slots__ = ("_answered", "_asked_ms", "_dissemination", "_exchanged_ms", "hear", "swim_state")
 
@@ -126,7 +125,7 @@ class ViewComparison:
         self._answered = 0
 
     def tick(self) -> None:
-        """Ask any peer, now and then, when nothing is under way."""
+        """Periodically start a comparison with a random peer, preferably while no flood is in progress."""
         swim_state, waited_ms = self.swim_state, self.swim_state.now_ms - self._asked_ms
         self._answered = 0
         quiet = swim_state.now_ms - self._dissemination.changed_ms >= QUIET_MS
@@ -135,7 +134,7 @@ class ViewComparison:
             self._ask(swim_state.random.choice(sorted(swim_state.sessions)))
 
     def session_up(self, peer: NodeId) -> None:
-        if self.swim_state.node < peer:  # one side asks
+        if self.swim_state.node < peer:  # only one side starts
             self._ask(peer)
 
     def _ask(self, peer: NodeId) -> None:
@@ -151,7 +150,7 @@ class ViewComparison:
             self.swim_state.say(peer, ViewBuckets(folds))
 
     def on_view_buckets(self, peer: NodeId, message: ViewBuckets) -> None:
-        """Send what we know in the buckets that differ, and want the same."""
+        """Send our claims in the differing buckets, and request the peer's."""
         ours = self._folds()
         differing = tuple(b for b, fold in enumerate(message.folds[:BUCKETS]) if fold != ours[b])
         if differing and self.swim_state.now_ms - self._exchanged_ms >= EXCHANGE_MS_MIN:
@@ -165,7 +164,7 @@ class ViewComparison:
         self.hear(message.claims, peer)
 
     def _send(self, peer: NodeId, buckets: tuple[int, ...], wanted: tuple[int, ...]) -> None:
-        """All claims of these buckets; what is wanted in turn stands on the last page."""
+        """Send all claims in these buckets. The last page carries `wanted`."""
         view, own = self.swim_state.view, self.swim_state.own()
         claims = [claim for bucket in buckets for claim in view.bucket(bucket)]
         claims.append(own)
@@ -176,5 +175,5 @@ class ViewComparison:
 
 
 def _pages(claims: list[Claim]) -> list[tuple[Claim, ...]]:
-    """In messages of bounded size."""
+    """Split claims into messages of bounded size."""
     return [tuple(claims[at : at + PAGE_CLAIMS_MAX]) for at in range(0, len(claims), PAGE_CLAIMS_MAX)]

@@ -1,13 +1,12 @@
-"""Our own life: what others say of us, our incarnation, and other machines that live under our identity.
+"""Refutes claims about this node, and detects twins: other machines that run with its identity.
 
-A claim that outranks what we say of ourselves is refuted by raising the incarnation above it. Nobody else raises it,
-and it never falls: a life begins above all earlier ones (the boot number, persisted before use, is its upper part).
-When a node was restored from an old snapshot its boot number has fallen back; others then remember it higher, and it
-raises itself above what they remember.
+A claim that outranks our own is refuted by raising our incarnation above it. The incarnation never falls, because its
+upper bits are the boot number, which is persisted before use. A node restored from an old snapshot has a lower boot
+number than its peers remember, and raises its incarnation above their claim.
 
-Such a memory and a living twin look alike in a single claim. The memory does not answer: we raise ourselves by
-`RIVAL_STEP` at once, and when the same instance is then claimed to stand above that, somebody raised it: a machine.
-Of two, the younger yields; the older reports it and stays above.
+One claim cannot tell such a stale memory from a live twin. We therefore raise our incarnation by `RIVAL_STEP`. If the
+same instance is then claimed above that, a running machine must have raised it. The younger twin stops; the older one
+logs an error and keeps the higher incarnation.
 """
 
 from __future__ import annotations
@@ -16,14 +15,14 @@ from protocol.swim.claims import Claim, Standing, Twin
 from protocol.swim.dissemination import Dissemination
 from protocol.swim.state import SwimState
 
-RIVAL_STEP = 64  # memories of one life lie closer together than this: each differs by a refutation or two
-RIVALS_MAX = 8  # instances remembered; more than a few disks cloned from one is a fleet cloned from one
-YOUNG_MS = 60_000  # a clone meets its original within seconds of the first session; half a minute is left for dials
-CONTEST_MS = 10_000  # two old twins that met after a partition raise each other at most this often
+RIVAL_STEP = 64  # stale claims about one run differ by less than this: a refutation or two each
+RIVALS_MAX = 8  # instances remembered; more clones than this means that the whole fleet was cloned
+YOUNG_MS = 60_000  # a clone meets its original within seconds of the first session, plus 30 s for dials
+CONTEST_MS = 10_000  # two old twins that meet after a partition outbid each other at most this often
 
 
 class Incarnation:
-    """Refutes, and finds twins out."""
+    """Refutes claims about this node and detects twins."""
 
     __slots__ = ("_contested", "_contested_ms", "_dissemination", "_rivals", "swim_state", "yielded")
 
@@ -31,17 +30,17 @@ class Incarnation:
         self.swim_state = swim_state
         self.yielded = False
         self._dissemination = dissemination
-        self._rivals: dict[int, int] = {}  # instance: its incarnation, above which we have raised ourselves
+        self._rivals: dict[int, int] = {}  # by instance: the incarnation that we have outbid
         self._contested: Claim | None = None
         self._contested_ms = -CONTEST_MS
 
     def on_claim(self, claim: Claim, peer: str) -> None:
-        """A claim about ourselves, from a peer."""
+        """Handle a peer's claim about this node."""
         swim_state = self.swim_state
         if swim_state.leaving or self.yielded:
             return
         if claim.incarnation < swim_state.incarnation:
-            self._dissemination.tell(peer, (swim_state.node,))  # it knows us from before
+            self._dissemination.tell(peer, (swim_state.node,))  # the peer's claim is outdated
         elif claim.standing is not Standing.ALIVE:
             self._refute(claim, peer)
         elif claim.instance not in (0, swim_state.instance):
@@ -50,7 +49,7 @@ class Incarnation:
             self._raise(claim.incarnation + 1, urgent=True)
 
     def _refute(self, claim: Claim, peer: str) -> None:
-        """Somebody had no answer from us: were we slow?"""
+        """Refute a suspicion or death report. It also worsens our health, since we may have been slow."""
         suspected = claim.standing is Standing.SUSPECT
         self.swim_state.worsen()
         self._raise(claim.incarnation + 1, urgent=not suspected)
@@ -77,7 +76,7 @@ class Incarnation:
             )
 
     def tick(self) -> None:
-        """A rival that came above us again too soon."""
+        """Outbid a twin whose last claim arrived too soon after our previous bid."""
         claim = self._contested
         if claim is not None and self.swim_state.now_ms - self._contested_ms >= CONTEST_MS:
             self._contest(claim)

@@ -1,19 +1,19 @@
-"""Who is alive: SWIM with Lifeguard, over kept sessions along two rings.
+"""The SWIM state machine, with Lifeguard, over persistent sessions along two rings.
 
-(Das, Gupta and Motivala, "SWIM: Scalable Weakly-consistent Infection-style Process Group Membership Protocol", 2002;
-for Lifeguard see state.py.) Differences from the papers, each because sessions are kept and stalls are common:
+See Das, Gupta and Motivala, "SWIM: Scalable Weakly-consistent Infection-style Process Group Membership Protocol", 2002,
+and state.py for Lifeguard. It differs from the papers because sessions are persistent and stalls are common:
 
-- A node is probed by its three predecessors on ring A, not by anybody at random: those have a session with it.
-- A suspicion is told to the suspect and to its other probers, not to everybody: each of them probes at once, and either
-  confirms or does not. Only who got no answer itself times a suspicion out. So a stall of some seconds costs its
-  neighbourhood a few messages and the rest one line of news, and no third party's clock can declare a death.
-- A death is told to everybody, at once.
-- The dead are dialled for ever, by those who would keep sessions with them, and at random by everybody: whoever is
-  heard on the other side of a healed partition hears that it counts as dead, and refutes it.
+- A node is probed by its three predecessors on ring A, which have sessions with it, instead of by random nodes.
+- A suspicion is sent only to the suspect and its other probers, which probe at once to confirm it. Only a node that got
+  no answer itself times a suspicion out. A short stall thus costs few messages, and no third party's clock can declare
+  a death.
+- A death is flooded to all nodes at once.
+- Dead nodes are dialled forever: by their ring neighbours, and at random by all nodes. After a partition heals, a node
+  learns that it counts as dead and refutes that.
 
-Every input returns outputs, in order (claims.py). Nothing is durable here: the boot number, persisted by the driver
-before it is used, makes incarnations persist. Idle, a node sends and gets one probe and one answer a second each, and a
-comparison each ten seconds, whatever the size of the fleet.
+Every input returns ordered outputs (claims.py). Nothing here is persisted; the driver persists the boot number before
+use. When idle, a node sends and receives one probe and one ack per second and one comparison per ten seconds, in a
+fleet of any size.
 """
 
 from __future__ import annotations
@@ -50,15 +50,15 @@ from protocol.swim.suspicions import Suspicions
 from protocol.swim.view import NOTHING, Base, Belief, View
 from protocol.values import NodeId
 
-LAG_MS = 500  # a loop this late lets answers lie unread for half a probe's patience
-LAG_STEP_MS = 2_000  # each of these in a lag costs health once more
+LAG_MS = 500  # an event loop this late leaves acks unread for half of a probe's timeout
+LAG_STEP_MS = 2_000  # each further lag of this length worsens health by one more
 LAG_HEALTH_MAX = 3
-SPOKE_MS = 5_000  # each prober hears from its targets every 3 s; a suspicion lasts longer than this
+SPOKE_MS = 5_000  # each prober hears from its targets every 3 s, and a suspicion lasts longer than this
 
 
 @dataclass(frozen=True, slots=True)
 class Challenge:
-    """A newer life of a peer waits at the door while the one we have a session with is asked whether it lives."""
+    """A new instance of a peer that waits for admission while the connected instance is probed."""
 
     number: int
     instance: int
@@ -103,48 +103,48 @@ class Swim:
         self._reconnection = Reconnection(self.swim_state, is_ephemeral)
         self._own_life = Incarnation(self.swim_state, self._dissemination)
         self._challenges: dict[NodeId, Challenge] = {}  # at most one for each peer we have a session with
-        self._told_of_itself: dict[NodeId, None] = {}  # since the last tick
+        self._told_of_itself: dict[NodeId, None] = {}  # peers that were sent their own state since the last tick
         self._tick_ms = -1
 
-    # --- questions ---
+    # --- queries ---
 
     @property
     def incarnation(self) -> int:
-        """To be said in every hello, with the instance."""
+        """Our incarnation, which every hello carries together with the instance."""
         return self.swim_state.incarnation
 
     @property
     def health(self) -> int:
-        """0: all is well here; up to 8: so many times more patient with others."""
+        """The local health multiplier, from 0 (healthy) to 8. Timeouts are multiplied by one more than this."""
         return self.swim_state.health
 
     def is_alive(self, node: NodeId) -> bool:
-        """Alive or suspected, as far as this node knows; itself always."""
+        """Whether a node is alive or suspect in our view. This node always is."""
         return self.swim_state.lives(node)
 
     def kept(self) -> tuple[NodeId, ...]:
-        """With whom sessions are to be kept now, in name order."""
+        """Return the peers with which sessions should be kept open, in name order."""
         return self.swim_state.kept()
 
     def neighbours(self) -> tuple[NodeId, ...]:
-        """Whom to tell what is new: the next live node on each ring with which a session stands."""
+        """Return the peers that get our updates: the next live, connected node on each ring."""
         return self.swim_state.told()
 
     def beyond(self) -> tuple[NodeId, ...]:
-        """With whom to compare after news: those behind the neighbours, who miss it when one of these has just died."""
+        """Return the nodes after our neighbours, which miss an update if a neighbour has just died."""
         return self.swim_state.rings.beyond(self.swim_state.node, self.swim_state.reaches)
 
     # --- inputs ---
 
     def tick(self, now_ms: int, lag_ms: int = 0) -> list[Output]:
-        """Once each `TICK_MS`. `lag_ms`: how late the driver's event loop runs, when it measures that itself."""
+        """Call this every `TICK_MS`. `lag_ms` is the lag of the driver's event loop, if the driver measures it."""
         late_ms = max(lag_ms, now_ms - self._tick_ms - TICK_MS) if self._tick_ms >= 0 else lag_ms
         self._tick_ms = now_ms
         self._told_of_itself.clear()
         self.swim_state.advance(now_ms)
         if self._silent():
             return self._settle()
-        if late_ms >= LAG_MS:  # answers may lie unread: nothing expires before the next tick
+        if late_ms >= LAG_MS:  # acks may be unread, so nothing times out before the next tick
             self.swim_state.worsen(min(LAG_HEALTH_MAX, 1 + late_ms // LAG_STEP_MS))
         else:
             self._expire()
@@ -161,7 +161,7 @@ class Swim:
         return self._settle()
 
     def on_message(self, peer: NodeId, message: Message, now_ms: int) -> list[Output]:
-        """A message over a session that stands."""
+        """Handle a message from an open session."""
         self.swim_state.advance(now_ms)
         if peer in self.swim_state.sessions and not self._silent():
             self.swim_state.heard_ms[peer] = self.swim_state.lived_ms
@@ -170,23 +170,21 @@ class Swim:
         return self._settle()
 
     def session_up(self, peer: NodeId, incarnation: int, instance: int, now_ms: int) -> list[Output]:
-        """A session stands; the peer said this in its hello. It may replace one that stood."""
+        """Handle a new session and the peer's hello. The session may replace an earlier one."""
         self.swim_state.advance(now_ms)
         self.swim_state.opened(peer, instance)
         if not self._silent():
             self._hear(Claim(peer, Standing.ALIVE, incarnation, instance), peer)
             entry = self.view.get(peer)
             if entry is not None and (entry.incarnation, entry.instance) != (incarnation, instance):
-                self._dissemination.tell(
-                    peer, (peer,)
-                )  # we know a later claim of it: a twin's, or from before a snapshot
+                self._dissemination.tell(peer, (peer,))  # our claim is from a twin or predates a restore
             self._tell_of_itself(peer)
             self._probes.session_up(peer)
             self._comparison.session_up(peer)
         return self._settle()
 
     def session_down(self, peer: NodeId, now_ms: int) -> list[Output]:
-        """A session ended, whatever the reason: is the peer still there?"""
+        """Handle a closed session, and probe the peer if it is a ring neighbour."""
         self.swim_state.advance(now_ms)
         self.swim_state.closed(peer)
         challenge = self._challenges.pop(peer, None)
@@ -197,23 +195,22 @@ class Swim:
         return self._settle()
 
     def on_dial_failed(self, peer: NodeId, now_ms: int) -> list[Output]:
-        """A session could not be had."""
+        """Probe a ring neighbour indirectly after a dial to it has failed."""
         self.swim_state.advance(now_ms)
         if not self._silent() and self.view.lives(peer) and peer in self.swim_state.kept():
             self._probes.on_session_lost(peer)
         return self._settle()
 
     def on_claims(self, claims: Iterable[Claim], now_ms: int) -> list[Output]:
-        """Claims from elsewhere than a message."""
+        """Apply claims that did not arrive in a SWIM message."""
         self.swim_state.advance(now_ms)
         self._hear_all(tuple(claims), "")
         return self._settle()
 
     def on_challenge(self, peer: NodeId, incarnation: int, instance: int, now_ms: int) -> list[Output]:
-        """A hello has been read and not been answered. `Verdict` says, now or soon, whether the session is let in.
+        """Decide on a hello that has not been answered yet. A `Verdict` follows, now or soon.
 
-        A newer life of a peer usually means that it restarted. Where the older one still answers, it is another
-        machine.
+        A new instance of a peer usually means a restart. If the old instance still answers, it is a second machine.
         """
         self.swim_state.advance(now_ms)
         current = self.swim_state.sessions.get(peer)
@@ -230,7 +227,7 @@ class Swim:
         return self._settle()
 
     def leave(self, now_ms: int) -> list[Output]:
-        """Goodbye: told to every peer, and by them to all; nobody suspects us. Nothing is said after this."""
+        """Announce to every peer that this node leaves, so that none suspects it. Nothing is sent afterwards."""
         self.swim_state.advance(now_ms)
         if not self._silent():
             self.swim_state.leaving = True
@@ -239,17 +236,17 @@ class Swim:
         return self._settle()
 
     def enrol(self, rings: Rings) -> None:
-        """Other members have places on the rings now."""
+        """Replace the rings after the member list has changed."""
         self.swim_state.enrol(rings)
 
     def list_hosts(self, nodes: Iterable[NodeId]) -> None:
-        """Hosts of the hosts file: those never heard of are dialled for ever."""
+        """Add hosts from the hosts file. They are dialled until they answer."""
         for node in nodes:
             if node != self.swim_state.node:
                 self.view.list_host(node)
 
     def _silent(self) -> bool:
-        """Whether nothing is to be said any more: we said goodbye, or yielded to a twin."""
+        """Whether this node has stopped sending, because it left or yielded to a twin."""
         return self.swim_state.leaving or self._own_life.yielded
 
     def _settle(self) -> list[Output]:
@@ -285,17 +282,18 @@ class Swim:
                 self._comparison.on_view_page(peer, message)
 
     def _answers_challenge(self, peer: NodeId, number: int) -> bool:
-        """The older life of a peer is there: the newer is another machine."""
+        """Reject a peer's new instance if this ack shows that its old one is alive. Returns whether it does."""
         challenge = self._challenges.get(peer)
         if challenge is None or challenge.number != number:
             return False
         del self._challenges[peer]
-        why = f"another machine runs as {peer} and answers: stop it, or join under a name of your own"  # 120 bytes pass
+        # at most 120 bytes
+        why = f"another machine runs as {peer} and answers: stop it, or join under a name of your own"
         self.swim_state.out.append(Verdict(peer, challenge.instance, False, why))
         return True
 
     def _tell_of_itself(self, peer: NodeId) -> None:
-        """Whoever speaks is there: when it counts as suspect or dead, it must hear so, to refute it."""
+        """Send a peer our claim about it if it counts as suspect or dead, so that it can refute the claim."""
         claims = self.swim_state.about(peer)
         if claims and peer not in self._told_of_itself:
             self._told_of_itself[peer] = None
@@ -304,13 +302,13 @@ class Swim:
     # --- claims ---
 
     def _hear_all(self, claims: tuple[Claim, ...], peer: NodeId) -> None:
-        """Claims from a peer; where it believes a node dead that lives, or the reverse, it is told better."""
+        """Apply a peer's claims, and correct those that are wrong about whether a node is alive."""
         stale = self._learn(claims, peer)
         if stale:
             self._dissemination.tell(peer, stale)
 
     def _asked_about(self, claims: tuple[Claim, ...], peer: NodeId) -> None:
-        """Somebody who was away calls these dead: refute it, say what we know, or ask on."""
+        """Handle questions about reported deaths: refute, answer or forward each."""
         for claim in claims:
             if claim.node == self.swim_state.node:
                 self._own_life.on_claim(claim, peer)
@@ -321,12 +319,12 @@ class Swim:
             self._dissemination.tell(peer, known)
 
     def _knows_better(self, claim: Claim) -> bool:
-        """Of a death that is asked about: it is one, or there is a later life."""
+        """Whether we can answer a question: we know of the death, or of a later incarnation."""
         entry = self.view.get(claim.node)
         return entry is not None and (not entry.lives or entry.incarnation > claim.incarnation)
 
     def _learn(self, claims: tuple[Claim, ...], peer: NodeId) -> list[NodeId]:
-        """Claims from a peer. Returns the nodes of which it is behind."""
+        """Apply a peer's claims. Returns the nodes for which its claims are outdated."""
         for claim in claims:
             if not self.view.says(claim):
                 self._hear(claim, peer)
@@ -347,23 +345,23 @@ class Swim:
         elif peer and self._stale_reports.doubts(claim, peer):
             self._stale_reports.ask(claim, peer)
         elif claim.standing is Standing.DEAD and peer and self._just_spoke(claim.node):
-            self.swim_state.say(claim.node, Claims((claim,)))  # whoever says so is wrong: it can refute that itself
+            self.swim_state.say(claim.node, Claims((claim,)))  # the report is wrong; let the node refute it
         else:
             changed = self.view.merge(claim, self.swim_state.now_ms)
             if changed is not None:
                 self._became(claim.node, *changed, peer)
 
     def _just_spoke(self, node: NodeId) -> bool:
-        """Whether we have heard from a node ourselves while whoever calls it dead had no answer.
+        """Whether we have heard from a live node recently, which contradicts a report of its death.
 
-        It may be one that cannot hear: what it says must not cut our own sessions off.
+        The reporter may be unable to receive, and its claims must not end our sessions.
         """
         heard_ms = self.swim_state.heard_ms.get(node)
         lives = heard_ms is not None and self.view.lives(node)
         return lives and self.swim_state.lived_ms - (heard_ms or 0) < SPOKE_MS
 
     def _became(self, node: NodeId, old: Belief | None, new: Belief, peer: NodeId) -> None:
-        """We believe something else of a node than before."""
+        """Report and disseminate a change in a node's state."""
         why = f"{peer} told it" if peer not in ("", node) else "it said so" if peer else "no answer in time"
         self.swim_state.note(node, old, new, why)
         self._dissemination.rumors(node, peer, urgent=old is None or old.lives != new.lives)
@@ -371,10 +369,10 @@ class Swim:
         if new.standing is Standing.DEAD:
             self._tell_of_itself(node)
 
-    # --- in time ---
+    # --- timeouts ---
 
     def _expire(self) -> None:
-        """Questions without an answer, suspicions without a refutation, newcomers whose older life said nothing."""
+        """Time out probes, suspicions, questions and challenges."""
         self._probes.expire()
         self._suspicions.expire()
         self._stale_reports.expire()

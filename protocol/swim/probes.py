@@ -1,12 +1,11 @@
-"""Probes: is this node there? Asked directly over the kept session, then through others, then it is unanswered.
+"""Probes a node directly over its session, then indirectly through helpers.
 
-Each tick one of the three nodes after us on ring A is asked, in turn, so that every node is asked once a second by one
-of three others. One period without an answer: three others are asked to ask, by preference such as keep sessions with
-the target themselves. Two more without an answer from anybody: `unanswered`. A helper that reaches us but not the
-target says so (Nack): silence of all helpers means that it is we who are cut off, which costs health and makes us
-slower to accuse.
+Each tick probes one of our three successors on ring A in turn, so every node is probed once per second. After one
+period without an ack, three helpers are asked, preferably ones that have a session with the target. After two more
+periods, `unanswered` is called. A helper that cannot reach the target sends a `Nack`. If all helpers are silent, this
+node is probably cut off, which worsens its health and lengthens its timeouts.
 
-A session that ends counts as an unanswered question: it goes straight to the helpers, while a new session is opened.
+A closed session counts as a failed direct probe: the helpers are asked at once, while a new session is dialled.
 """
 
 from __future__ import annotations
@@ -19,21 +18,21 @@ from protocol.swim.dissemination import Dissemination
 from protocol.swim.state import TICK_MS, SwimState
 from protocol.values import NodeId
 
-DIRECT_MS = TICK_MS - 100  # a tick that comes a little early does not double the time-out
-INDIRECT_MS = 2 * TICK_MS - 100  # a helper's word comes with its own next tick but one
-NACK_MS = TICK_MS // 2  # a helper has waited this long at its tick before it says that there is no answer
+DIRECT_MS = TICK_MS - 100  # so that a slightly early tick does not double the timeout
+INDIRECT_MS = 2 * TICK_MS - 100  # a helper answers by its second tick
+NACK_MS = TICK_MS // 2  # a helper sends a `Nack` at its first tick after this time
 HELPERS = 3  # as in the SWIM paper: with 10% of the nodes stalled, all three are in one case of a thousand
-RELAYS_MAX = 256  # probes under way for others; beyond, they are refused at once
-RELAY_MS = 3 * TICK_MS  # an answer after this is of no use to who asked
+RELAYS_MAX = 256  # concurrent probes for other nodes; further requests get a `Nack` at once
+RELAY_MS = 3 * TICK_MS  # a later ack is useless to the requester
 
 
 @dataclass(slots=True)
 class Probe:
-    """One node being probed by us."""
+    """One of our own probes."""
 
     target: NodeId
     number: int
-    due_ms: int  # in lived time
+    due_ms: int  # in running time
     helpers: dict[NodeId, None] = field(default_factory=dict)
     indirect: bool = False
     nacks: int = 0
@@ -46,13 +45,13 @@ class Relay:
     target: NodeId
     asker: NodeId
     number: int  # the asker's
-    since_ms: int  # in lived time
-    claims: tuple[Claim, ...]  # what the target is to hear of itself; not ours to believe
+    since_ms: int  # in running time
+    claims: tuple[Claim, ...]  # forwarded to the target, but not applied to our view
     nacked: bool = False
 
 
 class Probes:
-    """All probes under way, ours and those for others."""
+    """All probes in progress: ours, and those on behalf of other nodes."""
 
     __slots__ = (
         "_by_target",
@@ -83,10 +82,10 @@ class Probes:
         self._number += 1
         return self._number
 
-    # --- in time ---
+    # --- timers ---
 
     def expire(self) -> None:
-        """What was not answered in time."""
+        """Advance or end the probes that have timed out."""
         lived_ms = self.swim_state.lived_ms
         for probe in [probe for probe in self._probes.values() if lived_ms >= probe.due_ms]:
             if not self.swim_state.lives(probe.target):
@@ -114,10 +113,10 @@ class Probes:
             self._turn += 1
             self.begin(targets[self._turn % len(targets)])
 
-    # --- our own ---
+    # --- our own probes ---
 
     def begin(self, target: NodeId) -> None:
-        """Probe a node, unless that is under way."""
+        """Probe a node, unless it is being probed already."""
         if target in self._by_target:
             return
         probe = Probe(target, self.next_number(), self._due(DIRECT_MS))
@@ -131,7 +130,7 @@ class Probes:
         return self.swim_state.lived_ms + patience_ms * (1 + self.swim_state.health)
 
     def _ping(self, target: NodeId, number: int, about: tuple[Claim, ...]) -> None:
-        """With what the target must hear of itself, and what is carried along."""
+        """Send a ping with the claims about its target and the piggybacked ones."""
         if target in self.swim_state.sessions:
             self.swim_state.say(target, Ping(number, about + self._dissemination.carry()))
 
@@ -144,7 +143,7 @@ class Probes:
             self.swim_state.say(helper, PingRequest(probe.number, probe.target, self.swim_state.about(probe.target)))
 
     def _choose(self, target: NodeId) -> list[NodeId]:
-        """Helpers: first those that have a session with the target themselves."""
+        """Choose helpers, preferring those that have a session with the target."""
         swim_state = self.swim_state
         able = [peer for peer in sorted(swim_state.sessions) if peer != target and swim_state.lives(peer)]
         near = {*swim_state.rings.session_peers(target, swim_state.lives)}
@@ -156,7 +155,7 @@ class Probes:
     def _end(self, probe: Probe) -> None:
         del self._probes[probe.number], self._by_target[probe.target]
 
-    # --- what comes in ---
+    # --- input ---
 
     def on_ack(self, peer: NodeId, message: Ack) -> None:
         probe = self._probes.get(message.number)
@@ -176,7 +175,7 @@ class Probes:
             probe.nacks += 1
 
     def on_ping(self, peer: NodeId, message: Ping) -> None:
-        """Answer, with our own claim when the sender holds another of us."""
+        """Send an ack, with our own claim if the ping has one about us."""
         mentioned = any(claim.node == self.swim_state.node for claim in message.claims)
         own = (self.swim_state.own(),) if mentioned else ()
         self.swim_state.say(peer, Ack(message.number, own + self._dissemination.carry()))
@@ -195,7 +194,7 @@ class Probes:
             self.swim_state.need(message.target, f"{peer} asks to probe it")
 
     def session_up(self, peer: NodeId) -> None:
-        """Whoever waited for a session with this peer asks now."""
+        """Send the pings that were waiting for a session with this peer."""
         if peer in self._by_target:
             self._ping(peer, self._by_target[peer].number, self.swim_state.about(peer))
         for number, relay in self._relays.items():
@@ -203,7 +202,7 @@ class Probes:
                 self._ping(peer, number, relay.claims)
 
     def on_session_lost(self, peer: NodeId) -> None:
-        """The session is gone, or cannot be had."""
+        """Probe a peer indirectly, because its session closed or could not be opened."""
         probe = self._by_target.get(peer)
         if probe is None:
             self.begin(peer)

@@ -1,10 +1,10 @@
-"""Sessions that are wanted and do not stand: with ring neighbours, and with the dead, for ever.
+"""Requests missing sessions: with ring neighbours and, forever, with dead nodes.
 
-Nobody is unhealthy for good. A dead node beside us on the rings is dialled by a back-off; any other now and then, so
-that two halves of a fleet find each other again; and a node that is connected to nobody dials somebody at each tick.
-Those that were listed and never heard of count as dead here: so a first start needs no other rule.
+A dead ring neighbour is dialled with backoff. A random other dead node is dialled periodically, so that the halves of a
+partitioned fleet reconnect. A node without any session dials on every tick. Listed nodes that have never connected
+count as dead, so the first start needs no special rule.
 
-Ephemeral nodes that stay away are reaped from the view. What they left undelivered is no matter of membership.
+Ephemeral nodes that stay down are reaped from the view. Their unreplicated artifacts are tracked elsewhere.
 """
 
 from __future__ import annotations
@@ -16,23 +16,23 @@ from protocol.swim.rings import dials
 from protocol.swim.state import SwimState
 from protocol.values import NodeId
 
-PEER_DIALS_TICKS = 3  # a peer whose part it is to dial and that has not, perhaps cannot reach us
-RETRY_MS_MIN, RETRY_MS_MAX = 1_000, 15_000  # dials to a dead ring neighbour; each fails with three lost packets
-STRAY_MS = 30_000  # one of all the dead, at random: with n nodes n dials in this time look for the other side
-REAP_MS = 3_600_000  # an ephemeral node away for an hour comes back under a new name, or is heard of anew
+PEER_DIALS_TICKS = 3  # dial a peer that should have dialled us after this long: it may not reach us
+RETRY_MS_MIN, RETRY_MS_MAX = 1_000, 15_000  # backoff for a dead ring neighbour; each dial costs three packets
+STRAY_MS = 30_000  # each node dials one random dead node this often
+REAP_MS = 3_600_000  # an ephemeral node that is down this long returns under a new name, or is added again
 REAP_EVERY_TICKS = 60
 
 
 class Reconnection:
-    """Says which sessions are needed, and forgets the ephemeral dead."""
+    """Requests the sessions that are needed, and reaps dead ephemeral nodes."""
 
     __slots__ = ("_ephemeral", "_missing", "_retries", "_stray_ms", "_ticks", "swim_state")
 
     def __init__(self, swim_state: SwimState, is_ephemeral: Callable[[NodeId], bool]) -> None:
         self.swim_state = swim_state
         self._ephemeral = is_ephemeral
-        self._missing: dict[NodeId, int] = {}  # ticks for which a session that is to be kept is missing
-        self._retries: dict[NodeId, tuple[int, int]] = {}  # dead ring neighbours: when next, after which interval
+        self._missing: dict[NodeId, int] = {}  # for how many ticks each required session has been missing
+        self._retries: dict[NodeId, tuple[int, int]] = {}  # by dead ring neighbour: the next dial, and the interval
         self._stray_ms = 0
         self._ticks = 0
 
@@ -47,7 +47,7 @@ class Reconnection:
             self._reap()
 
     def _keep_sessions(self) -> None:
-        """Those that are to be kept and are missing: the smaller id dials, the other when that does not help."""
+        """Dial missing ring sessions. The node with the smaller id dials first, and the other after a delay."""
         missing = [peer for peer in self.swim_state.kept() if peer not in self.swim_state.sessions]
         self._missing = {peer: self._missing.get(peer, 0) + 1 for peer in missing}
         for peer, ticks in self._missing.items():
@@ -73,7 +73,7 @@ class Reconnection:
         return True
 
     def _reap(self) -> None:
-        """Ephemeral nodes that did not come back."""
+        """Forget the ephemeral nodes that have been down for `REAP_MS`."""
         view = self.swim_state.view
         for node in [node for node in view.absent() if self._ephemeral(node)]:
             entry = view.get(node)

@@ -1,15 +1,14 @@
-"""Two rings over the nodes: who tells whom, who probes whom, and between whom sessions are kept.
+"""Two rings over the nodes, which determine gossip neighbours, probe targets and persistent sessions.
 
-Ring A is the order of a keyed hash of the ids; ring B that of an independent one, with failure domains interleaved, so
-that what goes wrong in one domain does not cut a stretch out of both. A new item that each node forwards once to its
-next live node on A and on B reaches all of them in about log2 n hops, in two copies for each node: every node is told
-twice, so that no part is left out by chance, as with two random picks (which reach about 80%).
+Ring A is ordered by a keyed hash of the node ids. Ring B uses an independent hash and interleaves failure domains, so
+that the loss of one domain does not cut a segment out of both. If each node forwards an update once to its next live
+node on A and on B, every node receives it twice within about log2 n hops. Two random picks would reach only about 80%.
 
-`Rings` is a function of the member list alone, immutable, and shared by everybody who sees the same members. Who is
-alive is asked for at each walk: a death costs no rebuild, the walk goes on past the dead.
+`Rings` is an immutable function of the member list, shared by all views with the same members. Each walk skips dead
+nodes, so a death requires no rebuild.
 
-With `k` = log2(n) / 2 the sessions kept are those with the k next and the k previous live nodes on each ring: about
-2 log2 n. Both ends of a pair come to the same answer from the same view. The smaller id dials (`dials`).
+A node keeps sessions with its k next and k previous live nodes on each ring, where k = log2(n) / 2: about 2 log2 n in
+total. Both ends of a pair derive the same answer from the same view. The node with the smaller id dials (`dials`).
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ from hashlib import blake2b
 from protocol.values import NodeId
 
 PROBERS = 3  # ring predecessors that probe a node: two can be dead or stalled at once, and the third still does
-REACH_MIN = PROBERS  # a prober and whom it probes keep a session, however small the fleet
+REACH_MIN = PROBERS  # a prober keeps a session with its targets, however small the fleet
 PERSON_A, PERSON_B = b"spore.ring.a", b"spore.ring.b"
 
 Place = tuple[NodeId, str]  # a node and its failure domain
@@ -32,13 +31,15 @@ IsAlive = Callable[[NodeId], bool]
 
 @dataclass(frozen=True, slots=True)
 class Ring:
-    """A closed order of nodes. `at` is the inverse of `order`."""
+    """A cyclic order of nodes. `at` is the inverse of `order`."""
 
     order: tuple[NodeId, ...]
     at: dict[NodeId, int]
 
     def walk(self, node: NodeId, count: int, is_alive: IsAlive, step: int = 1) -> list[NodeId]:
-        """The next `count` live nodes after `node` (before it with step -1), nearest first; none if it has no place."""
+        """Return the next `count` live nodes after `node` (before it if `step` is -1); none if it is not on the
+        ring.
+        """
         start, length = self.at.get(node), len(self.order)
         found: list[NodeId] = []
         if start is None:
@@ -72,29 +73,26 @@ class Rings:
         return node in self.a.at
 
     def neighbours(self, node: NodeId, is_alive: IsAlive) -> tuple[NodeId, ...]:
-        """Whom `node` tells what is new: the next live node on A and on B; if they are one node, also the next on B.
-
-        Fewer than two only where fewer are alive.
-        """
+        """Return the next live node on A and the next different one on B. Fewer only if fewer are alive."""
         first = self.a.walk(node, 1, is_alive)
         second = [other for other in self.b.walk(node, 2, is_alive) if other not in first]
         return (*first, *second[:1])
 
     def beyond(self, node: NodeId, is_alive: IsAlive) -> tuple[NodeId, ...]:
-        """Who is left out when a neighbour of `node` has just died and nobody knows: the next but one on each ring."""
+        """Return the second live node on each ring, which misses an update if the first has just died."""
         following = (*self.a.walk(node, 2, is_alive)[1:], *self.b.walk(node, 2, is_alive)[1:])
         return tuple(dict.fromkeys(following))
 
     def probed_by(self, node: NodeId, is_alive: IsAlive) -> tuple[NodeId, ...]:
-        """Whom `node` probes: its next live nodes on ring A."""
+        """Return the nodes that `node` probes: its next live nodes on ring A."""
         return tuple(self.a.walk(node, PROBERS, is_alive))
 
     def probers(self, node: NodeId, is_alive: IsAlive) -> tuple[NodeId, ...]:
-        """Who probes `node`: its previous live nodes on ring A."""
+        """Return the nodes that probe `node`: its previous live nodes on ring A."""
         return tuple(self.a.walk(node, PROBERS, is_alive, step=-1))
 
     def session_peers(self, node: NodeId, is_alive: IsAlive) -> tuple[NodeId, ...]:
-        """With whom `node` keeps sessions, in name order. Symmetric among nodes that see the same members alive."""
+        """Return the peers with which `node` keeps sessions, in name order. Symmetric if both have the same view."""
         peers: dict[NodeId, None] = {}
         for ring in (self.a, self.b):
             for step in (1, -1):
@@ -103,7 +101,7 @@ class Rings:
 
 
 def dials(own: NodeId, peer: NodeId) -> bool:
-    """Whether it is this node's part to dial; the peer does when it can be dialled itself and nothing came."""
+    """Whether this node should dial first. The peer dials too if no session appears."""
     return own < peer
 
 
@@ -132,12 +130,11 @@ def _position(node: NodeId, person: bytes) -> bytes:
 
 
 def _interleave(order: Sequence[NodeId], domains: dict[NodeId, str]) -> list[NodeId]:
-    """The order, changed where it must be so that neighbours on the closed ring lie in different domains.
+    """Reorder nodes so that neighbours on the ring are in different domains where possible.
 
-    A node whose domain was just used waits until another domain has had its turn. All that wait are of one domain,
-    since the first to fit goes. What still waits at the end goes into gaps between two others further back. Only a
-    domain with more than half of all nodes is left beside itself, and then no order is better. The last to wait goes
-    first: so one node more or less moves few others.
+    A node in the domain just used waits until another domain has been placed, so all waiting nodes share one domain.
+    Those still waiting at the end fill earlier gaps. Only a domain with more than half of all nodes ends up adjacent to
+    itself, which is unavoidable. The last node to wait is placed first, so adding or removing a node moves few others.
     """
     laid: list[NodeId] = []
     waiting: list[NodeId] = []
@@ -149,13 +146,13 @@ def _interleave(order: Sequence[NodeId], domains: dict[NodeId, str]) -> list[Nod
         if waiting and domains[waiting[-1]] != domains[node]:
             laid.append(waiting.pop())
     if len(laid) > 2 and domains[laid[0]] == domains[laid[-1]]:
-        last = laid.pop()  # of its own domain, or of the one that waits: after it nothing else could be laid
+        last = laid.pop()  # it has the first node's domain, and may differ from the waiting ones
         laid = _into_gaps(laid, [last], domains)
     return _into_gaps(laid, waiting, domains)
 
 
 def _into_gaps(laid: list[NodeId], waiting: list[NodeId], domains: dict[NodeId, str]) -> list[NodeId]:
-    """Lay what waits, all of one domain, between nodes of others, then in equal parts beside its own."""
+    """Insert the waiting nodes, all of one domain, between other domains, then evenly beside their own."""
     if not waiting:
         return laid
     domain, left = domains[waiting[0]], deque(reversed(waiting))

@@ -1,9 +1,9 @@
-"""Deaths told by somebody who was away: not believed at once, but asked about.
+"""Verifies death reports from a node that has just returned, instead of believing them.
 
-When two halves of a fleet meet again, each counts the other as dead. Believed, that would spread: for some seconds
-everybody would count as dead everywhere, sessions and all. So what a peer says of deaths within a minute of its own
-return is passed along the rings as a question. Whoever is asked for refutes it, which is news to both sides; whoever
-knows of a later life, or of the death itself, says so. What nobody answers is believed after all.
+When a partition heals, each half counts the other as dead. If those reports spread, every node would count as dead
+everywhere for some seconds. A peer's death reports within a minute of its return are therefore flooded as questions.
+The subject refutes the report, and any node that knows of the death or of a later incarnation answers. An unanswered
+report is believed.
 """
 
 from __future__ import annotations
@@ -16,16 +16,16 @@ from protocol.swim.dissemination import Dissemination
 from protocol.swim.state import SwimState
 from protocol.values import NodeId
 
-RETURNED_MS = 60_000  # a peer heard of for the first time, or again, within this may know old things
-ANSWER_MS = 20_000  # a question passes the rings in 2 s, in bundles; a stall of 5 s, and a refutation on its way back
+RETURNED_MS = 60_000  # a peer that joined or returned this recently may have stale reports
+ANSWER_MS = 20_000  # 2 s to flood a question, a stall of 5 s, and the refutation's way back
 
 
 @dataclass(frozen=True, slots=True)
 class Question:
-    """A death that was told and is not believed yet."""
+    """A death report that is not believed yet."""
 
     claim: Claim
-    due_ms: int  # in lived time
+    due_ms: int  # in running time
 
 
 class StaleReports:
@@ -42,14 +42,14 @@ class StaleReports:
         self._open: dict[NodeId, Question] = {}
 
     def doubts(self, claim: Claim, peer: NodeId) -> bool:
-        """Whether a death told by this peer is to be asked about rather than believed."""
+        """Whether a peer's death report must be verified before it is believed."""
         entry = self.swim_state.view.get(peer)
         if claim.standing is not Standing.DEAD or entry is None or not self.swim_state.view.lives(claim.node):
             return False
         return not entry.lives or 0 < entry.since_ms > self.swim_state.now_ms - RETURNED_MS
 
     def ask(self, claim: Claim, peer: NodeId) -> None:
-        """Pass a question on, once; `peer` asked it."""
+        """Forward a question from `peer`, at most once."""
         entry = self.swim_state.view.get(claim.node)
         if entry is None or claim.incarnation < entry.incarnation or not entry.lives:
             return
@@ -59,7 +59,7 @@ class StaleReports:
             self._dissemination.question(claim, peer)
 
     def expire(self) -> None:
-        """What was answered is no question any more; what was not is believed."""
+        """Close the answered questions, and believe the reports whose questions have timed out."""
         for node, question in list(self._open.items()):
             entry = self.swim_state.view.get(node)
             if entry is None or not entry.lives or entry.incarnation > question.claim.incarnation:

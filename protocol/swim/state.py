@@ -1,13 +1,11 @@
-"""What the machines of one `Swim` share: who we are, the rings, the view, the sessions that stand, time, what goes out.
+"""The state that the parts of one `Swim` share: identity, rings, view, sessions, time and outputs.
 
-Time is counted as *lived*: a gap between two inputs counts for at most `STEP_MS_MAX`. A node that was stopped for five
-seconds has not given anybody five seconds to answer; its deadlines move with it, so that it accuses nobody of its own
-absence.
+Timeouts use *running time* (`lived_ms`), in which a gap between two inputs counts for at most `STEP_MS_MAX`. A node
+that was paused for five seconds therefore does not suspect its peers of its own silence.
 
 *Health* is Lifeguard's local health multiplier (Dadgar, Phillips and Currey, "Lifeguard: Local Health Awareness for
-More Accurate Failure Detection", 2018): from 0, raised when the signs are that we ourselves are slow (the event loop
-lags, no helper says a word, others suspect us), lowered by each probe that is answered. All patience is multiplied by
-it.
+More Accurate Failure Detection", 2018). It starts at 0, rises on signs that this node is slow (event loop lag, silent
+helpers, suspicions against it), and falls with each answered probe. It scales all timeouts.
 """
 
 from __future__ import annotations
@@ -20,19 +18,19 @@ from protocol.swim.rings import Rings
 from protocol.swim.view import Belief, View
 from protocol.values import NodeId
 
-TICK_MS = 1_000  # a probe each; the whole machine has no finer time-out
+TICK_MS = 1_000  # one probe per tick; no timeout is finer
 STEP_MS_MAX = 1_500  # a tick that is half a period late is not a stall
-HEALTH_MAX = 8  # as in Lifeguard: beyond nine times the patience, detection would stop
+HEALTH_MAX = 8  # as in Lifeguard: with timeouts over nine times as long, detection would stop
 
 
-# A walk along the rings, and what it was made of: it is made again only when who is alive, or connected, has changed.
+# A cached ring walk, with the view version and session count that it was computed from.
 Walk = tuple[int, int, tuple[NodeId, ...]]
 NO_WALK: Walk = (-1, -1, ())
 
 
 @dataclass(slots=True)
 class SwimState:
-    """Only `Swim` sets time and sessions; the machines beside it read, say and ask."""
+    """Shared state. Only `Swim` changes the time and the sessions."""
 
     node: NodeId
     instance: int
@@ -40,8 +38,8 @@ class SwimState:
     rings: Rings
     view: View
     random: Random
-    sessions: dict[NodeId, int] = field(default_factory=dict)  # that stand, and with which instance of the peer
-    heard_ms: dict[NodeId, int] = field(default_factory=dict)  # of these: when they last said something, in lived time
+    sessions: dict[NodeId, int] = field(default_factory=dict)  # the peer's instance for each open session
+    heard_ms: dict[NodeId, int] = field(default_factory=dict)  # each session's last message, in running time
     health: int = 0
     now_ms: int = 0
     lived_ms: int = 0
@@ -68,17 +66,17 @@ class SwimState:
     def improve(self) -> None:
         self.health = max(0, self.health - 1)
 
-    # --- who is there ---
+    # --- membership ---
 
     def own(self) -> Claim:
-        """What we say of ourselves."""
+        """Return our claim about this node."""
         return Claim(self.node, Standing.LEFT if self.leaving else Standing.ALIVE, self.incarnation, self.instance)
 
     def lives(self, node: NodeId) -> bool:
         return node == self.node or self.view.lives(node)
 
     def reaches(self, node: NodeId) -> bool:
-        """Whether a node is believed alive and a session with it stands."""
+        """Whether a node is believed alive and has an open session."""
         return node in self.sessions and self.view.lives(node)
 
     def opened(self, peer: NodeId, instance: int) -> None:
@@ -96,36 +94,36 @@ class SwimState:
         self._around = self._kept = self._targets = self._told = NO_WALK
 
     def around(self) -> tuple[NodeId, ...]:
-        """With whom sessions would be kept if all were alive."""
+        """Return the peers with which sessions would be kept if all nodes were alive."""
         if self._around == NO_WALK:
             self._around = (0, 0, self.rings.session_peers(self.node, lambda node: True))
         return self._around[2]
 
     def kept(self) -> tuple[NodeId, ...]:
-        """With whom sessions are to be kept."""
+        """Return the peers with which sessions should be kept."""
         if self._kept[0] != self.view.version:
             self._kept = (self.view.version, 0, self.rings.session_peers(self.node, self.view.lives))
         return self._kept[2]
 
     def targets(self) -> tuple[NodeId, ...]:
-        """Whom we probe."""
+        """Return the nodes that we probe."""
         if self._targets[0] != self.view.version:
             self._targets = (self.view.version, 0, self.rings.probed_by(self.node, self.view.lives))
         return self._targets[2]
 
     def told(self) -> tuple[NodeId, ...]:
-        """Whom we tell what is new: the ring neighbours, past the dead and those without a session."""
+        """Return our ring neighbours, skipping dead and unconnected nodes."""
         if self._told[:2] != (self.view.version, self._session_changes):
             told = self.rings.neighbours(self.node, self.reaches) or self._anybody()
             self._told = (self.view.version, self._session_changes, told)
         return self._told[2]
 
     def _anybody(self) -> tuple[NodeId, ...]:
-        """A node that the rings do not place yet, or that knows nobody of them, tells whom it is connected to."""
+        """Return any two connected peers, for a node that has no ring neighbours yet."""
         return tuple(sorted(self.sessions)[:2])
 
     def about(self, node: NodeId) -> tuple[Claim, ...]:
-        """What `node` must hear of itself: how it stands here, when that is not simply alive."""
+        """Return our claim about a node if it is not alive in our view, so that the node can refute it."""
         entry = self.view.get(node)
         if entry is None or entry.standing is Standing.ALIVE or entry.incarnation == 0:
             return ()
@@ -135,7 +133,7 @@ class SwimState:
     def claim(self, node: NodeId) -> Claim | None:
         return self.own() if node == self.node else self.view.claim(node)
 
-    # --- what goes out ---
+    # --- output ---
 
     def say(self, peer: NodeId, message: Message) -> None:
         if peer in self.sessions:
@@ -146,7 +144,7 @@ class SwimState:
             self.out.append(NeedSession(node, why))
 
     def note(self, node: NodeId, old: Belief | None, new: Belief, why: str) -> None:
-        """Tell the driver, when a node stands otherwise than before."""
+        """Output `Changed` if a node's state differs from before."""
         before = old.standing if old is not None else None
         if before is not new.standing:
             self.out.append(Changed(node, before, new.standing, new.incarnation, why))

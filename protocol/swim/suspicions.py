@@ -1,8 +1,8 @@
-"""Suspicions: who got no answer from whom, how long that may last, when it becomes a death.
+"""Tracks suspected nodes, and declares them dead after a timeout.
 
-Lifeguard's suspicion time-out: it begins long and shrinks with each independent confirmation, grows slowly with the
-fleet, and is multiplied by local health. Different from the paper, only a node that got no answer itself times a
-suspicion out; who merely hears of one probes, and then has an answer or a suspicion of its own.
+As in Lifeguard, the timeout starts long, shrinks with each independent confirmation, grows slowly with the fleet, and
+is scaled by local health. Unlike the paper, only a node that got no answer itself times a suspicion out. A node that
+merely hears of one probes the suspect.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ from protocol.swim.state import SwimState
 from protocol.swim.view import Belief
 from protocol.values import NodeId
 
-SUSPICION_MS_BASE = 4_000  # a stall of 5 s is suspected after 1 s at the earliest, and is over within this
-SUSPICION_MS_STEP = 600  # more for each doubling of the fleet: news of it has that much farther to go
+SUSPICION_MS_BASE = 4_000  # a 5 s stall is suspected after 1 s at the earliest, and ends within this
+SUSPICION_MS_STEP = 600  # added for each doubling of the fleet, since claims travel further
 SUSPICION_STRETCH = 2  # unconfirmed, a suspicion lasts twice as long: the accuser may be the one cut off
-CONFIRMATIONS = 2  # of the three probers, the two others
+CONFIRMATIONS = 2  # the other two of the three probers
 SHRINK = (0.0, 0.63, 1.0)  # Lifeguard: log(confirmations + 1) / log(3)
-ACCUSERS_MAX = 8  # three probers, and those whose sessions ended; more confirm nothing more
+ACCUSERS_MAX = 8  # the three probers and nodes whose sessions closed; more add nothing
 
 
 @dataclass(slots=True)
@@ -30,7 +30,7 @@ class Suspicion:
 
     incarnation: int
     accusers: dict[NodeId, None] = field(default_factory=dict)
-    own_since_ms: int | None = None  # in lived time; None: only others got no answer
+    own_since_ms: int | None = None  # in running time; None: only other nodes got no answer
 
 
 class Suspicions:
@@ -47,7 +47,7 @@ class Suspicions:
         self._suspicions: dict[NodeId, Suspicion] = {}
 
     def on_unanswered(self, node: NodeId) -> None:
-        """We got no answer, nor did our helpers. The suspect and its other probers hear of it."""
+        """Suspect a node after a failed probe, and notify the suspect and its other probers."""
         suspicion = self._suspect(node, self.swim_state.node)
         if suspicion is None:
             return
@@ -58,18 +58,18 @@ class Suspicions:
             self.swim_state.say(hearer, accusation)
 
     def on_accusation(self, claim: Claim, peer: NodeId) -> bool:
-        """Somebody else got no answer from a node. Returns whether we should see for ourselves."""
+        """Record another node's suspicion. Returns whether we should probe the suspect."""
         entry = self.swim_state.view.get(claim.node)
         if entry is not None and claim.incarnation < entry.incarnation:
-            self._dissemination.tell(peer, (claim.node,))  # that is refuted already
+            self._dissemination.tell(peer, (claim.node,))  # it has been refuted already
             return False
-        if entry is None or claim.incarnation > entry.incarnation:  # it lived, to be suspected
+        if entry is None or claim.incarnation > entry.incarnation:  # a suspect was alive at that incarnation
             self.hear(Claim(claim.node, Standing.ALIVE, claim.incarnation, claim.instance), peer)
         suspicion = self._suspect(claim.node, claim.by)
         return suspicion is not None and suspicion.own_since_ms is None
 
     def _suspect(self, node: NodeId, by: NodeId) -> Suspicion | None:
-        """The suspicion of a node as it is believed now, with one more accuser; None when it counts as gone."""
+        """Add an accuser to a node's current suspicion and return it, or None if the node is not alive."""
         entry = self.swim_state.view.get(node)
         if entry is None or not entry.lives:
             return None
@@ -85,7 +85,7 @@ class Suspicions:
         return suspicion
 
     def on_belief_changed(self, node: NodeId, old: Belief | None, new: Belief) -> None:
-        """Something else is believed of a node. A refutation goes to its other probers before it goes to all."""
+        """End a suspicion that is refuted or confirmed. A refutation goes to the node's probers before the flood."""
         suspicion = self._suspicions.get(node)
         if suspicion is not None and (new.incarnation > suspicion.incarnation or not new.lives):
             del self._suspicions[node]
@@ -94,11 +94,11 @@ class Suspicions:
                 self._dissemination.tell(prober, (node,))
 
     def stale_reports(self) -> list[NodeId]:
-        """Suspects of others, of whom we have neither an answer nor a suspicion of our own."""
+        """Return the nodes that only others suspect, and that we must still probe."""
         return [node for node, suspicion in self._suspicions.items() if suspicion.own_since_ms is None]
 
     def expire(self) -> None:
-        """What was not refuted in time is a death."""
+        """Declare the suspects dead that have not refuted in time."""
         for node, suspicion in list(self._suspicions.items()):
             since_ms, entry = suspicion.own_since_ms, self.swim_state.view.get(node)
             if since_ms is None or entry is None:
@@ -107,7 +107,7 @@ class Suspicions:
                 self.hear(Claim(node, Standing.DEAD, suspicion.incarnation, entry.instance), "")
 
     def _patience_ms(self, node: NodeId, suspicion: Suspicion) -> int:
-        """How long our own suspicion lasts: between the least and twice that by confirmations, then by health."""
+        """Return the timeout of our suspicion: one to two times the minimum by confirmations, scaled by health."""
         least_ms = SUSPICION_MS_BASE + SUSPICION_MS_STEP * (self.swim_state.view.alive + 1).bit_length()
         possible = min(CONFIRMATIONS, len(self.swim_state.rings.probers(node, self.swim_state.lives)) - 1)
         confirmed = len([accuser for accuser in suspicion.accusers if accuser != self.swim_state.node])

@@ -1,11 +1,11 @@
-"""One node's view of the others: a base that all views of a process may share, and what differs from it.
+"""One node's view of the others, stored as differences from a base that views in one process may share.
 
-In a simulation of a settled fleet ten thousand views share one base and hold a few differences each. An agent's base
-is its hosts file: every listed host is dead at incarnation 0, which means: not heard of yet, to be dialled for ever.
+In a simulation, ten thousand views share one base. In an agent, every listed host starts as dead at incarnation 0,
+which means that it has never connected and must be dialled.
 
-The *fold* of a view is the exclusive-or of keyed marks of (node, incarnation) over all nodes believed alive, kept by
-bucket. Dead and unknown are the same to it: reaping changes no fold. A suspicion is no difference either: it lasts
-seconds, and is told only to those whom it concerns.
+A view's checksum (*fold*) is the XOR of keyed hashes of (node, incarnation) over all live nodes, kept per bucket. Dead
+and unknown nodes are equivalent, so reaping does not change it. Neither does a suspicion, which lasts only seconds and
+is not flooded.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ Order = tuple[int, int, int]
 
 @dataclass(frozen=True, slots=True)
 class Belief:
-    """What is believed of one node. `since_ms`: when its standing last changed, on this node's clock."""
+    """The believed state of one node. `since_ms` is when that state last changed, by our clock."""
 
     standing: Standing
     incarnation: int
@@ -41,12 +41,12 @@ class Belief:
         return self.standing <= Standing.SUSPECT
 
 
-UNHEARD = Belief(Standing.DEAD, 0)  # of a listed host that never spoke: any claim of life outranks it
+UNHEARD = Belief(Standing.DEAD, 0)  # a listed host that has never connected; any alive claim overrides it
 
 
 @dataclass(frozen=True, slots=True)
 class Base:
-    """What a view starts from. Never changes, so that any number of views can share it."""
+    """The immutable initial state of a view, which any number of views can share."""
 
     entries: Mapping[NodeId, Belief]
     buckets: tuple[tuple[NodeId, ...], ...]
@@ -70,23 +70,23 @@ NOTHING = Base.build({})
 
 
 class View:
-    """Who is believed alive, and by which claim. Changed by `merge`, `list_host` and `forget` alone."""
+    """The state of every known node. Only `merge`, `list_host` and `forget` change it."""
 
     __slots__ = ("_absent", "_base", "_entries", "_folds", "_forgotten", "alive", "ignored", "version")
 
     def __init__(self, base: Base = NOTHING, viewer: NodeId = "") -> None:
         self._base = base
-        self._entries: dict[NodeId, Belief] = {}  # what differs from the base
-        self._forgotten: dict[NodeId, None] = {}  # of the base, reaped
+        self._entries: dict[NodeId, Belief] = {}  # differences from the base
+        self._forgotten: dict[NodeId, None] = {}  # nodes of the base that were reaped
         self._absent: dict[NodeId, None] = dict.fromkeys(base.absent)
         self._folds = list(base.folds)
         self.alive = base.alive
         self.ignored = 0  # claims about nodes beyond the bound
-        self.version = 0  # changes with who is alive
+        self.version = 0  # incremented when the set of live nodes changes
         self._leave_out(viewer)
 
     def _leave_out(self, viewer: NodeId) -> None:
-        """The viewer is no part of its own view, though the base that all share knows it."""
+        """Remove the viewer from its own view, since a shared base includes it."""
         entry = self._base.entries.get(viewer)
         if entry is not None:
             self.alive -= entry.lives
@@ -94,7 +94,7 @@ class View:
                 self._folds[bucket_of(viewer)] ^= _mark(viewer, entry.incarnation)
             self.forget(viewer)
 
-    # --- questions ---
+    # --- queries ---
 
     def get(self, node: NodeId) -> Belief | None:
         entry = self._entries.get(node)
@@ -103,13 +103,13 @@ class View:
         return entry
 
     def lives(self, node: NodeId) -> bool:
-        entry = self._entries.get(node)  # as `get`, written out: the walks along the rings ask this most of all
+        entry = self._entries.get(node)  # `get`, inlined because ring walks call this most often
         if entry is None and node not in self._forgotten:
             entry = self._base.entries.get(node)
         return entry is not None and entry.standing <= Standing.SUSPECT
 
     def says(self, claim: Claim) -> bool:
-        """Whether a claim is just what is believed: most that are heard are. (A suspicion also says who accuses.)"""
+        """Whether a claim equals our belief, as most do. A suspicion never does, since it also names an accuser."""
         entry = self.get(claim.node)
         return (
             entry is not None
@@ -120,20 +120,19 @@ class View:
         )
 
     def absent(self) -> dict[NodeId, None]:
-        """Nodes known and not alive, in the order in which that came to be; not to be changed."""
+        """Return the known nodes that are not alive, in the order in which they went down. Do not modify the result."""
         return self._absent
 
     def differences(self) -> int:
-        """Entries this view holds of its own: what it costs beside the shared base."""
+        """Return the number of entries that this view stores in addition to the shared base."""
         return len(self._entries)
 
     def nodes(self) -> Iterator[NodeId]:
-        """Every node known."""
         yield from (node for node in self._base.entries if node not in self._forgotten)
         yield from (node for node in self._entries if node not in self._base.entries)
 
     def claim(self, node: NodeId) -> Claim | None:
-        """What is told to others of a node. A suspicion stays among those whom it concerns."""
+        """Return the claim that we gossip about a node. A suspect is reported as alive."""
         entry = self.get(node)
         if entry is None or entry.incarnation == 0:
             return None
@@ -143,9 +142,9 @@ class View:
     # --- changes ---
 
     def merge(self, claim: Claim, now_ms: int) -> tuple[Belief | None, Belief] | None:
-        """Believe a claim when it outranks what is believed: (before, after), else None.
+        """Apply a claim if it outranks our belief, and return (before, after), or else None.
 
-        Of an unknown node only a claim of life counts: the dead who were reaped must not come back as dead.
+        Only an alive claim adds an unknown node, so that reaped nodes do not return as dead entries.
         """
         old = self.get(claim.node)
         if old is not None and old.order >= (claim.incarnation, claim.standing, claim.instance):
@@ -158,7 +157,7 @@ class View:
         return old, new
 
     def list_host(self, node: NodeId) -> None:
-        """A host of the hosts file that may never have spoken: to be dialled."""
+        """Add a host from the hosts file as dead if it is unknown, so that it is dialled."""
         if self.get(node) is None and self._has_space():
             self._set(node, None, UNHEARD)
 
@@ -195,14 +194,14 @@ class View:
     # --- comparing views ---
 
     def folds(self, own: Claim) -> tuple[int, ...]:
-        """By bucket, with the viewer itself, which its view does not hold."""
+        """Return the checksum of each bucket, including the viewer's own claim."""
         folds = list(self._folds)
         if own.standing is Standing.ALIVE:
             folds[bucket_of(own.node)] ^= _mark(own.node, own.incarnation)
         return tuple(folds)
 
     def bucket(self, bucket: int) -> list[Claim]:
-        """Everything known of the nodes of one bucket, the dead included."""
+        """Return the claims about all nodes in a bucket, including dead ones."""
         nodes = [node for node in self._base.buckets[bucket] if node not in self._forgotten]
         nodes += [n for n in self._entries if n not in self._base.entries and bucket_of(n) == bucket]
         claims = (self.claim(node) for node in nodes)
@@ -210,14 +209,14 @@ class View:
 
 
 def folded(folds: tuple[int, ...]) -> int:
-    """One number for all buckets."""
+    """Combine the checksums of all buckets."""
     total = 0
     for fold in folds:
         total ^= fold
     return total
 
 
-@lru_cache(maxsize=1 << 16)  # the fleet of a simulation several times over: every view there asks the same
+@lru_cache(maxsize=1 << 16)  # several times a simulated fleet, whose views all look up the same nodes
 def bucket_of(node: NodeId) -> int:
     return blake2b(node.encode(), digest_size=8, person=b"spore.bucket").digest()[0] % BUCKETS
 

@@ -1,9 +1,9 @@
-"""How bytes get to where they should be.
+"""Moves artifact data between nodes.
 
-`outbound` offers what is owed, `inbound` judges offers, fetches what belongs here, and keeps its account in
-`inbound_state`. Large artifacts come piece by piece (`swarms`, `swarm`, `pieces`). `publication` gives what came its
-name and commits it; then a receipt goes back, and at home `release` lets the private copy go. `errands`, `inquiries`,
-`sync_requests` and `adoption` serve what users ask for. May import `copies` and what lies below. A new reason to refuse
-an offer is a sentence: in `copies.policy` if it is a rule, in `inbound` if it is the state of this node. It needs a
-word in `protocol.messages` only if the sender must act on it.
+`outbound` offers pending artifacts. `inbound` (with `inbound_state`) accepts offers and fetches what this node should
+hold; large artifacts arrive in pieces (`swarms`, `swarm`, `pieces`). `publication` renames and commits received data,
+and `release` frees the origin's private copy. `upload_requests`, `sync_requests` and `adoption` serve user requests.
+
+A new reason to refuse an offer goes into `replication.policy` if it is a rule, or into `inbound` if it is this node's
+state. It needs a constant in `protocol.messages` only if the sender must act on it.
 """

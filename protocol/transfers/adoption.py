@@ -1,10 +1,9 @@
-"""Adoption: what the fleet lacks of what a node left on its disk, or of a copy outside the fleet.
+"""Adopts artifacts that the fleet lacks, from an offline data directory or a backup.
 
-The record keeps its stamp and its origin, so that it is the same version wherever it turns up; our own log answers for
-it until it is durable. Whose disk it is makes no difference, nor whether that node is alive: it may be a new machine of
-the same name, or the folder a copy that went on by itself. What counts is whether the bytes are there, and whether the
-rules still keep them. A version whose name others went on with comes back under the name that is its own
-(conflicts.py).
+The record keeps its timestamp and origin, so it stays the same version, and our WAL protects it until it is durable. It
+does not matter whose disk it was or whether that node is alive: the name may belong to a new machine, or the directory
+may be a diverged copy. Only two things matter: whether the fleet has the data, and whether retention still keeps it. A
+version that other writers have superseded returns as a conflict copy (conflicts.py).
 """
 
 from __future__ import annotations
@@ -29,16 +28,16 @@ from protocol.values import Batch, Record, Rows, State
 
 
 class Availability(StrEnum):
-    """How the fleet stands to an artifact that lies on a disk."""
+    """Whether the fleet has, lacks or rejects an artifact offered for adoption."""
 
     MISSING = "missing"
     THERE = "there"
-    GONE = "gone"  # deleted, or outlived by newer versions
+    GONE = "gone"  # deleted, expired or superseded
     REFUSED = "refused"
 
 
 class Judgement(NamedTuple):
-    """What `judge` says of an artifact: `why` it is not taken, and as which `record` it is kept."""
+    """The result of `judge`: the `record` under which an artifact is kept, or `why` it is not adopted."""
 
     standing: Availability
     record: Record
@@ -46,7 +45,7 @@ class Judgement(NamedTuple):
 
 
 class Adoption:
-    """`owe` is the replica's."""
+    """Judges and adopts artifacts."""
 
     def __init__(
         self,
@@ -74,8 +73,10 @@ class Adoption:
             self.ctx.emit(Answer(event.request, verdict.why))
 
     def judge(self, record: Record, left_ms: int = 0) -> Judgement:
-        """Whether the bytes of a record are wanted. `left_ms`: when the disk last heard of deletes, if what it was told
-        by others is all that speaks for the record."""
+        """Decide whether the fleet needs a record's data.
+
+        If the source only had the record from gossip, `left_ms` is when it last received tombstones.
+        """
         if refusal := self._refusal(record):
             return Judgement(Availability.REFUSED, record, refusal)
         siblings = self._siblings(record)
@@ -106,12 +107,12 @@ class Adoption:
         return self.acceptance.refuses()
 
     def _siblings(self, record: Record) -> list[Record]:
-        """The names of their own that versions get once this one is known."""
+        """Return the conflict copies that become necessary once this record is known."""
         versions = {version.key: version for version in (record, *self.ctx.versions(record.name))}
         return lacking(self.ctx, sorted(versions.values(), key=lambda version: version.order, reverse=True))
 
     def _outlived(self, version: Record) -> Reason:
-        """Why the rules of retention keep a version no more although its bytes are at hand, or nothing."""
+        """Return why retention no longer keeps a version, or `NO_REASON`."""
         kind = self.ctx.kind(version.name)
         newer = [v for v in self.ctx.versions(version.name) if v.order > version.order]
         if kind is None or version.kind == RESERVED_KIND:
@@ -125,7 +126,7 @@ class Adoption:
         return NO_REASON
 
     def _is_there(self, record: Record) -> bool:
-        """Whether enough of those who are alive have the bytes for this record, or we do: then the rest is repair's."""
+        """Whether we or enough live nodes have this record's data. Repair then handles any missing copies."""
         if record.key in self.backlog.open:
             return self.backlog.open[record.key].own or self.ctx.holds(record.digest)
         if not self.ctx.knows_record(record):
@@ -139,7 +140,7 @@ class Adoption:
         return self.ctx.now_ms - left_ms > TOMBSTONE_MS and not self.ctx.versions(record.name)
 
     def _take_over(self, event: Adopt, record: Record) -> None:
-        """`record` is the one of the event, or has the same bytes under the name by which they are kept."""
+        """Log and commit an adopted artifact. `record` is the event's, or another record that keeps the same data."""
         source = event.source
         places = () if isinstance(source, Inline) else (source.place,)
         holdings = (self.ctx.holding(record.digest, True),) if places and not self.ctx.excluded else ()
@@ -150,7 +151,7 @@ class Adoption:
             self.publications.tell(rows)
             self.enqueue(record, not isinstance(source, Referenced))
             if (record.origin != self.ctx.node or self.backlog.is_alone) and not self.ctx.excluded:
-                # a copy like any other, which counts though nobody else is there
+                # our copy is an ordinary replica, which counts even without peers
                 self.publications.publish_later(record)
             self._answer(event, record)
 

@@ -1,4 +1,4 @@
-"""What the budgets towards peers and providers let through to the stores that take this node's artifacts now."""
+"""Computes the upload rate that the per-peer and per-provider limits allow to the current placement candidates."""
 
 from __future__ import annotations
 
@@ -11,23 +11,23 @@ from protocol.values import NodeId
 
 
 class EgressCapacity:
-    """Rates are bytes per second; the node's own is an argument, None where nothing limits it."""
+    """Rates are bytes per second. `rate` arguments are the node's own limit, or None if it has none."""
 
     def __init__(self, ctx: Context, members: Membership) -> None:
         self._ctx = ctx
         self._members = members
-        self._routing: Routing | None = None  # what follows is worked out again when these two are others
+        self._routing: Routing | None = None  # the rates are recomputed when this or `_candidates` changes
         self._candidates: PlacementCandidates | None = None
         self._each: dict[NodeId, float] = {}
         self._together = UNLIMITED
 
     def together(self, rate: int | None) -> int | None:
-        """To all of them at once."""
+        """Return the total rate to all candidates."""
         self._look()
         return _least(rate, self._together)
 
     def widest(self, rate: int | None) -> int | None:
-        """To the least limited one: in the last flush the first copy of an artifact goes to one peer, whole."""
+        """Return the rate to the least limited candidate. In the final flush, a first copy goes whole to one peer."""
         self._look()
         return _least(rate, max(self._each.values(), default=UNLIMITED))
 

@@ -1,4 +1,4 @@
-"""Who could send us an artifact now."""
+"""Finds the nodes that can send us an artifact."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from protocol.values import Digest, NodeId
 
 
 def holders(ctx: Context, members: Membership, digest: Digest, offered_by: NodeId = "") -> list[NodeId]:
-    """Live holders and their mates, in an order of our own, so that many do not all begin with the same one."""
+    """Return the live holders and their shared-root peers, in an order that differs by node to spread the load."""
     holdings = ctx.catalog.holdings(digest)
     nodes = {offered_by, *(holding.node for holding in holdings)} & members.alive.keys()
     nodes |= members.root_peers_of(dict.fromkeys(holding.store for holding in holdings))

@@ -1,8 +1,8 @@
-"""Taking bytes in: offers from others, fetches of our own, and how either becomes a holding.
+"""Receives data: accepts peers' offers and runs our own fetches.
 
-The path is always the same: refuse or reserve room → bytes arrive verified in staging → publish (fsync, rename, fsync
-the folder) → commit the holding → tell. A receipt is sent after the commit and never before. What was refused, and
-why, is said to the sender, who then finds another store.
+Every transfer follows the same steps: reserve space or refuse, receive verified data into staging, publish (fsync,
+rename, fsync the directory), commit the holding, announce it. A receipt is never sent before the commit. The sender
+gets the reason for each refusal, and then tries another store.
 """
 
 from __future__ import annotations
@@ -26,17 +26,17 @@ from protocol.transfers.upload_requests import Errands, not_fetched
 from protocol.values import Batch, ChunkRange, Digest, NodeId, OfferItem, Record, Rows
 
 INCOMING_MAX = 64  # transfers being received: 4 from each of 16 peers; each has staging files and a thread
-ARRIVING_MAX = 50_000  # digests on their way in: INCOMING_MAX offers of 1,000 at most, with slack
-ASK_COUNT = 500  # small digests asked of one holder at once
-ANSWERS_PER_PEER = 4  # such batches on their way from one holder: the disks sync while the next ones come
-LOOKS_MAX = 2_000  # of what is wanted, looked at for one event: 30 ms of work
+ARRIVING_MAX = 50_000  # digests being received: about `INCOMING_MAX` full offers
+ASK_COUNT = 500  # small artifacts per upload request
+ANSWERS_PER_PEER = 4  # such batches in flight from one holder, so that fsyncs overlap with transfers
+LOOKS_MAX = 2_000  # wanted artifacts examined per event: 30 ms of work
 ASK_MS = 60_000  # an UploadRequest unanswered for this long was lost
-PULLED_BYTES_MAX = 1 << 46  # 64 TiB: above, what a node says of its pieces would be too long a message
+PULLED_BYTES_MAX = 1 << 46  # 64 TiB: above this, a `Pieces` message would be too large
 RETRY_MS = 5_000  # a failed fetch is tried again after this, from other holders first
 
 
 class Inbound:
-    """Admits offers, fetches what should lie here, publishes and commits what arrived."""
+    """Accepts offers, fetches the artifacts that this node should hold, and publishes what arrives."""
 
     def __init__(
         self,
@@ -55,7 +55,7 @@ class Inbound:
         self.wanted: dict[Digest, Wanted] = {}
         self.errands = Errands(ctx, members, policy)
         self.stopping = False
-        self._asked: dict[Digest, tuple[NodeId, int]] = {}  # of whom, and until when an answer is waited for
+        self._asked: dict[Digest, tuple[NodeId, int]] = {}  # the holder asked, and the deadline for its offer
         self.expected = Expected()
         self._failures = Failures()
         self.recording = True  # the last group commit reached the disk
@@ -69,7 +69,7 @@ class Inbound:
     # --- offers ---
 
     def on_offer(self, peer: NodeId, offer: m.Offer) -> None:
-        """Judge an offer. Its records are committed first, for the sender counts `have` as a receipt."""
+        """Handle an offer. Records whose data we hold are committed first, because `have` counts as a receipt."""
         records = [parcel.record for parcel in offer.parcels]
         self.ctx.catalog.expect([record.name for record in records], [record.digest for record in records])
         named = [record for record in records if self._only_lacks_record(record)]
@@ -87,7 +87,7 @@ class Inbound:
         self.ctx.commit(Batch(rows), judge, judge)
 
     def _only_lacks_record(self, record: Record) -> bool:
-        """Whether we hold the bytes of an artifact whose record is not in our manifest (yet)."""
+        """Whether we hold an artifact's data but have not committed its record."""
         held = self.policy.holds(record.digest) and not self.policy.refusal(record)
         return held and self.ctx.catalog.record(record.key) is None
 
@@ -98,7 +98,7 @@ class Inbound:
         records = [p.record for p in offer.parcels]
         incoming = Incoming(peer, offer.transfer, records, [], answers=bool(offer.answers))
         if incoming.key in self.incoming:
-            return  # a repeated number under way: the first one answers
+            return  # a duplicate of a transfer in progress, which will be answered
         self._supersede(incoming)
         full = len(self.incoming) >= INCOMING_MAX or len(self.arriving) + len(offer.parcels) > ARRIVING_MAX
         incoming.verdicts = self._verdicts(incoming.offered) if not full else [m.BUSY] * len(incoming.offered)
@@ -122,14 +122,13 @@ class Inbound:
                 incoming.wanted[digest] = self.wanted.pop(digest)
         self.ctx.emit(Reserve(peer, offer.transfer, wanted))
         if offer.answers:
-            self.pump()  # the next ones are asked for while these are on their way
+            self.pump()  # request the next batch while this one is in flight
 
     def _may_pull(self, record: Record) -> bool:
         return SMALL_BYTES < record.size <= PULLED_BYTES_MAX
 
     def _offered_pull(self, peer: NodeId, transfer: int, record: Record) -> None:
-        """One large artifact: we get it ourselves, from this peer and from whoever gets it too; its offer is answered
-        by our receipt."""
+        """Answer the offer of one large artifact by downloading it from this peer and from other downloaders."""
         running = self.incoming.get(self.arriving.get(record.digest, ("", 0)))
         if running is not None and running.peer == self.ctx.node and running.offered[0].key == record.key:
             running.offers[peer] = transfer
@@ -145,9 +144,9 @@ class Inbound:
         self.ctx.send(peer, m.Take(transfer, (verdict,), ((),)))
 
     def _supersede(self, offer: Incoming) -> None:
-        """A peer offers a version again only after its earlier offer failed on its side: that one will never come.
+        """Close a peer's earlier offers of the same versions: it repeats an offer only after the first has failed.
 
-        Versions are compared, not bytes: the same bytes under two names are two offers, both under way.
+        Versions are compared instead of digests, because the same data may be in flight under two names.
         """
         keys = {record.key for record in offer.offered}
         for earlier in [x for x in self.incoming.values() if x.peer == offer.peer and x.answers == offer.answers]:
@@ -156,14 +155,14 @@ class Inbound:
                 self._close(earlier)
 
     def _fetch_instead(self, peer: NodeId, record: Record, verdict: str) -> str:
-        """Nobody can dial this node, so nobody can upload to it: it fetches what it is offered."""
+        """Queue a fetch of an offered artifact, because this node cannot be dialled and so cannot receive uploads."""
         if verdict or len(self.wanted) >= WANTED_MAX:
             return verdict or m.BUSY
         self.wanted[record.digest] = Wanted(record, self.ctx.now_ms, peer)
         return m.BUSY
 
     def _verdicts(self, records: list[Record]) -> list[str]:
-        """A verdict for each record of an offer; bytes named twice in it travel once."""
+        """Return a verdict for each record of an offer. A digest that appears twice is transferred once."""
         verdicts = []
         coming: set[Digest] = set()
         for record in records:
@@ -176,7 +175,7 @@ class Inbound:
         return verdicts
 
     def _verdict(self, record: Record) -> str:
-        """Why an offered artifact is not taken; "" when it is."""
+        """Return why an offered artifact is refused, or "" to accept it."""
         if self.stopping:
             return m.LEAVING
         if refusal := "" if record.digest in self.errands.open else self.policy.refusal(record):
@@ -193,13 +192,13 @@ class Inbound:
         return ""
 
     def _restate(self, peer: NodeId, have: list[Digest]) -> None:
-        """The sender does not know that we hold these: repeat our (committed) statements to it."""
+        """Send our committed holdings of these digests to a peer that evidently lacks them."""
         holdings = [h for digest in have for h in self.ctx.catalog.holdings(digest) if h.store == self.ctx.store]
         if holdings:
             self.ctx.send(peer, m.RowsMessage(Rows(holdings=tuple(holdings))))
 
     def on_reserved(self, event: Reserved) -> None:
-        """Room stands (or does not): tell the sender what to send, or start our own fetch."""
+        """Continue after the reservation: tell the sender what to send, or start our own fetch."""
         incoming = self.incoming.get((event.peer, event.transfer))
         if incoming is None:
             self.ctx.emit(Unreserve(event.peer, event.transfer))
@@ -228,9 +227,11 @@ class Inbound:
     # --- fetches ---
 
     def on_records(self, records: list[Record], backlog: bool) -> None:
-        """New records of other nodes. What policy wants here for good is considered now. Whether we are one of the
-        first K stores is asked later, since the origin may push it meanwhile. Nobody pushes the records of a backlog:
-        the next sweep asks about them."""
+        """Consider new records for fetching.
+
+        Those that policy wants here permanently are queued now. Whether we are among the first K is checked later,
+        since the origin may push them meanwhile. Records of a backlog are never pushed, and are left to the next sweep.
+        """
         wanted = {record.key: record for record in records if self.policy.wants(record)}
         if not backlog:
             self.expected.add((record for record in records if record.key not in wanted), self.ctx.now_ms)
@@ -245,7 +246,7 @@ class Inbound:
             self.consider(record, waited=True)
 
     def consider(self, record: Record, waited: bool = False) -> None:
-        """Whether this record's bytes should lie here although nobody pushes them: then put it on the list."""
+        """Queue a fetch if our store should hold this record."""
         if len(self.wanted) >= WANTED_MAX or self.stopping or not self.policy.places_here(record):
             return
         if self.policy.holds(record.digest):
@@ -255,14 +256,14 @@ class Inbound:
             self.wanted.setdefault(record.digest, Wanted(record, self.ctx.now_ms + wait))
 
     def fetch_again(self, record: Record, damaged: bool = False) -> None:
-        """We held these bytes and lost them, to a disk, or while the cluster has too few copies without ours."""
+        """Queue a fetch of data that we lost, because the disk damaged it or the other copies are too few."""
         if self.policy.receives(record.kind) and not self.policy.drops(record) and len(self.wanted) < WANTED_MAX:
             self.wanted.setdefault(record.digest, Wanted(record, self.ctx.now_ms))
             if damaged:
                 self.publications.expect_repair(record)
 
     def fetch_for_user(self, request: int, record: Record, direct: bool = False) -> None:
-        """Get the bytes into staging for `spore get`; nothing is held afterwards."""
+        """Fetch an artifact into staging for `spore get`, without becoming a holder."""
         sources = holders(self.ctx, self.members, record.digest)
         if not sources:
             why = Reason(Code.UNAVAILABLE, f"no reachable node holds {record.name}; try again when one is back")
@@ -282,16 +283,16 @@ class Inbound:
             wanted = self.wanted.pop(digest)
             if self.policy.holds(digest) or digest in self.arriving:
                 continue
-            self.wanted[digest] = wanted  # behind those that were not looked at
+            self.wanted[digest] = wanted  # moves it to the end of the queue
             sources = holders(self.ctx, self.members, digest, wanted.offered_by)
             if not sources:
                 continue
-            source = sources[wanted.tries % len(sources)]  # who did not bring it is not asked twice in a row
-            if wanted.record.size > SMALL_BYTES and not wanted.tries:  # first from all that can be dialled
+            source = sources[wanted.tries % len(sources)]  # try the holders in turn
+            if wanted.record.size > SMALL_BYTES and not wanted.tries:  # prefer a holder that can be dialled
                 source = next((node for node in sources if self.members.peers[node].address), source)
             if self._by_upload(wanted.record, source) and not wanted.alone(now):
                 if not self.members.connect(source):
-                    wanted.tries += 1  # a session is being opened: the next one meanwhile, or this one in its turn
+                    wanted.tries += 1  # try the next holder while this one is being dialled
                     wanted.unconnected_ms = wanted.unconnected_ms or now
                     continue
                 batch = asks.setdefault(source, [])
@@ -307,7 +308,7 @@ class Inbound:
             self.ctx.send(node, m.UploadRequest(self._transfer, tuple(asks[node])))
 
     def _due(self, now_ms: int) -> list[Digest]:
-        """What is to be fetched now, as much as one event may cost. What its origin is pushing comes by itself."""
+        """Return a bounded batch of the due fetches, postponing small artifacts whose origin is pushing to us."""
         due = list[Digest]()
         pushing = self.pushing()
         for digest, wanted in self.wanted.items():
@@ -323,11 +324,13 @@ class Inbound:
         return due
 
     def pushing(self) -> set[NodeId]:
-        """Who is sending us many small artifacts by itself."""
+        """Return the peers that are pushing batches of small artifacts to us."""
         return {incoming.peer for incoming in self.incoming.values() if incoming.brings_small_ones()}
 
     def _by_upload(self, record: Record, source: NodeId) -> bool:
-        """Small artifacts come many to an upload; so does everything from a node that we cannot dial."""
+        """Whether to request an upload instead of fetching: for small artifacts, and if the source cannot be
+        dialled.
+        """
         if not self.members.own.address:
             return False
         return record.size <= SMALL_BYTES or not self.members.peers[source].address
@@ -362,7 +365,7 @@ class Inbound:
         self._close(incoming)
 
     def _pulled_all(self, transfer: int, record: Record, error: str) -> None:
-        """A swarm has ended. When nobody could be pulled from, there may be other ways to the same bytes."""
+        """Handle the end of a swarm download. After a failure, fall back to a fetch, which can use other transports."""
         incoming = self.incoming.get((self.ctx.node, transfer))
         if incoming is None:
             return
@@ -375,7 +378,7 @@ class Inbound:
             self.on_arrived(Arrived(self.ctx.node, transfer, (), ((record, error),)))
 
     def _given_up(self, peer: NodeId, transfer: int) -> list[Record]:
-        """Close what a peer offered and cannot send; the records that were taken of it."""
+        """Close an offer that its sender cannot upload, and return the records that we had accepted."""
         incoming = self.incoming.get((peer, transfer))
         if incoming is None or self.publications.is_under_way(incoming):
             return []
@@ -383,7 +386,7 @@ class Inbound:
         return incoming.accepted()
 
     def on_unreachable(self, peer: NodeId, message: m.Unreachable) -> None:
-        """The sender of what we took cannot dial us: we fetch it, by whatever way there is."""
+        """Fetch the accepted artifacts ourselves, by any transport, because their sender cannot dial us."""
         for record in self._given_up(peer, message.transfer):
             self.wanted[record.digest] = Wanted(record, self.ctx.now_ms, peer, unconnected_ms=1)
         self.pump()
@@ -391,7 +394,7 @@ class Inbound:
     # --- arrival ---
 
     def on_arrived(self, event: Arrived) -> None:
-        """The bytes stand verified in staging, or did not come. Publish what did."""
+        """Publish the data that arrived in staging, and handle the failures."""
         incoming = self.incoming.get((event.peer, event.transfer))
         if incoming is None:
             return
@@ -412,7 +415,7 @@ class Inbound:
             self._finish(incoming)
 
     def _finish(self, incoming: Incoming) -> None:
-        """End a transfer: receipts for what is committed, reasons for the rest."""
+        """End a transfer, with receipts for the committed artifacts and reasons for the others."""
         asked_by = {incoming.peer: incoming.transfer} if incoming.peer != self.ctx.node else incoming.offers
         if asked_by:
             told = {h.digest for h in incoming.holdings}
@@ -443,7 +446,7 @@ class Inbound:
             self.wanted[record.digest] = Wanted(record, self.ctx.now_ms + RETRY_MS, tries=incoming.tries + 1)
 
     def _answer(self, incoming: Incoming, error: Reason) -> None:
-        """Who waits for this fetch is told how it ended, once."""
+        """Answer the request that waits for this fetch, exactly once."""
         request, incoming.request = incoming.request, 0
         self.ctx.emit(Answer(request, error, incoming.offered[0]))
 
@@ -462,11 +465,12 @@ class Inbound:
             self.swarms.stop(incoming.offered[0], incoming.transfer)
         self.ctx.emit(Unreserve(incoming.peer, incoming.transfer))
 
-    # --- upkeep ---
+    # --- maintenance ---
 
     def stop_barred(self) -> None:
-        """This node may not become a holder of some kinds any more: what is coming in of these stops now, and its
-        senders hear why. What a user gets goes on."""
+        """Abort the transfers of kinds that this node may no longer hold, and notify their senders. A `get`
+        continues.
+        """
         for digest in [d for d, wanted in self.wanted.items() if not self.policy.receives(wanted.record.kind)]:
             del self.wanted[digest]
         for incoming in [x for x in self.incoming.values() if not x.request and not self.publications.is_under_way(x)]:
@@ -478,7 +482,7 @@ class Inbound:
                 self._finish(incoming)
 
     def session_down(self, peer: NodeId) -> None:
-        """Its offers are void, begun or not: it forgets them too, and offers anew. Verified chunks stay in staging."""
+        """Cancel a peer's offers, as the peer does too before it offers again. Verified chunks stay in staging."""
         self.errands.session_down(peer)
         for incoming in [x for x in self.incoming.values() if x.peer == peer and not self.publications.is_under_way(x)]:
             self._close(incoming)
@@ -488,7 +492,7 @@ class Inbound:
         for incoming in [x for x in self.incoming.values() if x.offers.pop(peer, 0) and not x.offers]:
             unwanted = incoming.pushed and not self.policy.places_here(incoming.offered[0])
             if unwanted and not self.publications.is_under_way(incoming):
-                self._close(incoming)  # nobody asks for it any more; what came stays in staging
+                self._close(incoming)  # nothing needs it any more; received chunks stay in staging
 
     def tick(self) -> None:
         now = self.ctx.now_ms

@@ -1,4 +1,4 @@
-"""What is on its way in, and what should be: the values that `inbound` keeps its account with."""
+"""The state of incoming transfers and queued fetches, used by `inbound`."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from hashlib import blake2b
 from protocol.transfers.outbound import SMALL_BYTES
 from protocol.values import Digest, Holding, NodeId, Record, RecordKey
 
-ALONE_MS = 5_000  # a dial takes less, and the next holder is asked meanwhile
+ALONE_MS = 5_000  # how long to try for a session with a holder before fetching instead; a dial takes less
 PUSH_GRACE_MS = 3_000  # a target of the origin's push waits this long for the offer before it fetches by itself
-CONSIDERED_PER_TICK = 1_000  # records that were not pushed here are looked at each second: 50 ms of work
+CONSIDERED_PER_TICK = 1_000  # records that were not pushed here, examined per second: 50 ms of work
 REPEAT_MS = 3_600_000  # a failure that lasts is reported again after this
-WANTED_MAX = 100_000  # digests we mean to fetch; the sweep finds again what did not fit
+WANTED_MAX = 100_000  # queued fetches; the sweep finds the rest
 
 
 @dataclass(slots=True)
@@ -24,16 +24,16 @@ class Incoming:
     peer: NodeId
     transfer: int
     offered: list[Record]
-    verdicts: list[str]  # aligned with the offer: "" to take, else why not
+    verdicts: list[str]  # one per offered record: "" to accept, else the refusal
     request: int = 0  # a user's `get`: fetch only, hold nothing
-    direct: bool = False  # a fetch that may not go through a relay: it is for one
-    offered_by: NodeId = ""  # a source of our own fetch that may not have stated its holding
-    answers: bool = False  # the offer answers our UploadRequest; else it is a push, of what its sender owes
-    pushed: bool = False  # our own fetch, begun because its bytes were offered: nobody else wants them here
-    tries: int = 0  # of our own fetch: how often its bytes were asked for before
-    offers: dict[NodeId, int] = field(default_factory=dict)  # offers that our own fetch answers, by who made them
-    wanted: dict[Digest, Wanted] = field(default_factory=dict)  # what it brings of that; else it is wanted again
-    deadline_ms: int = 0  # when its sender must have given up too; 0 before the Take, and for our own fetches
+    direct: bool = False  # do not use a relay: this node is the relay
+    offered_by: NodeId = ""  # a source for our fetch that may have no holding yet
+    answers: bool = False  # the offer answers our `UploadRequest`, and is not a push
+    pushed: bool = False  # our fetch was started only because of an offer
+    tries: int = 0  # earlier attempts of our fetch
+    offers: dict[NodeId, int] = field(default_factory=dict)  # the offers that our fetch answers, by sender
+    wanted: dict[Digest, Wanted] = field(default_factory=dict)  # queued fetches that it serves; requeued if it fails
+    deadline_ms: int = 0  # when the sender has timed out too; 0 before the `Take`, and for our own fetches
     holdings: list[Holding] = field(default_factory=list)
     failed: list[tuple[Digest, str]] = field(default_factory=list)
 
@@ -42,7 +42,7 @@ class Incoming:
         return (self.peer, self.transfer)
 
     def brings_small_ones(self) -> bool:
-        """Whether it is a push of artifacts that travel many to an offer."""
+        """Whether this is a pushed batch of small artifacts."""
         return not self.answers and len(self.offered) > 1
 
     def accepted(self) -> list[Record]:
@@ -51,21 +51,21 @@ class Incoming:
 
 @dataclass(slots=True)
 class Wanted:
-    """An artifact that should lie here: when to begin, and who offered it (it may be nobody's holding yet)."""
+    """A queued fetch: when it is due, and the node that offered it, which may have no holding yet."""
 
     record: Record
     due_ms: int
     offered_by: NodeId = ""
-    tries: int = 0  # how often it was asked of somebody
-    unconnected_ms: int = 0  # since when no session with a holder could be had; 0: none was missed
+    tries: int = 0  # attempts so far
+    unconnected_ms: int = 0  # when a holder first had no session; 0: never
 
     def alone(self, now_ms: int) -> bool:
-        """Whether no holder can be asked for an upload: then the driver fetches it, by whatever way there is."""
+        """Whether no holder can be asked for an upload, so that the driver must fetch it by any transport."""
         return bool(self.unconnected_ms) and now_ms - self.unconnected_ms >= ALONE_MS
 
 
 class Expected:
-    """Records that their origins may yet push here: when to ask whether we should fetch them by ourselves."""
+    """Records that their origins may still push here, each with the time at which we consider fetching it."""
 
     def __init__(self) -> None:
         self._records: OrderedDict[RecordKey, tuple[int, Record]] = OrderedDict()
@@ -82,8 +82,7 @@ class Expected:
         self._records.pop(record.key, None)
 
     def overdue(self, now_ms: int, pushing: Collection[NodeId]) -> list[Record]:
-        """Those whose time is over, as many as one event may cost. What comes from a node that is pushing many small
-        ones comes in its turn."""
+        """Return a bounded batch of the due records, postponing small ones whose origin is still pushing to us."""
         over = list[Record]()
         for _ in range(min(len(self._records), CONSIDERED_PER_TICK)):
             key, (due_ms, record) = next(iter(self._records.items()))
@@ -98,13 +97,15 @@ class Expected:
 
 
 class Failures:
-    """Those of fetches that were reported: a fetch is tried every few seconds, and a disk stays full for days."""
+    """Deduplicates warnings about failed fetches: a fetch is retried every few seconds, and a disk can be full for
+    days.
+    """
 
     def __init__(self) -> None:
         self._told_ms: OrderedDict[tuple[Digest, str], int] = OrderedDict()
 
     def is_news(self, digest: Digest, why: str, now_ms: int) -> bool:
-        """Whether to report this one. The same reason with other figures is no news."""
+        """Whether to log a failure. Reasons that differ only in their numbers count as the same."""
         told = self._told_ms
         while told and (len(told) > WANTED_MAX or next(iter(told.values())) + REPEAT_MS <= now_ms):
             told.popitem(last=False)

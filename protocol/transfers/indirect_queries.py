@@ -1,8 +1,8 @@
-"""Asking through a third node whether a store that cannot be reached holds an artifact for its own sake.
+"""Asks through a third node whether an unreachable store knows and holds a record.
 
-Only who has answered for a record counts as a holder of it (see pending.py), and between two nodes there may be no way:
-both only dial out, or a firewall stands between them. Then one that reaches both passes the question on, and the answer
-back.
+A holder counts only after it has acknowledged the record (see replication/pending.py). Two nodes may have no direct
+route, because both only dial out or a firewall separates them. A node that reaches both then forwards the query and its
+answer.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ from protocol.messages import IndirectQuery
 from protocol.replication.pending import ReplicationBacklog
 from protocol.values import NodeId, Record
 
-ASK_MS = 2_000  # a question or its answer may be lost, or not know a way: the next one goes another
-KEYS_MAX = 1_000  # in a question: 100 kB
-WAYS = 2  # nodes that are to pass a question on, at one time
+ASK_MS = 2_000  # a query may be lost or find no route, so it is repeated through other nodes
+KEYS_MAX = 1_000  # per query: 100 kB
+WAYS = 2  # nodes that forward one query
 
 
 class IndirectQueries:
-    """Asks for what `ReplicationBacklog.unreached` names; answers, and passes on, what others ask."""
+    """Sends queries for `ReplicationBacklog.unreached`, and answers or forwards those of other nodes."""
 
     def __init__(
         self, ctx: Context, members: Membership, backlog: ReplicationBacklog, answered: Callable[[NodeId, Record], None]
@@ -44,21 +44,21 @@ class IndirectQueries:
         keys = self.backlog.unreached[node]
         for key in [key for key in keys if key not in self.backlog.open]:
             del keys[key]
-        if not keys or node in self.members.sessions:  # then it is asked itself
+        if not keys or node in self.members.sessions:  # a connected node is asked directly
             del self.backlog.unreached[node]
             self._due_ms.pop(node, None)
             return
         self._due_ms[node] = self.ctx.now_ms + ASK_MS
         asked = tuple(islice(keys, KEYS_MAX))
         for key in asked:
-            keys[key] = keys.pop(key)  # behind the others, for the next question
+            keys[key] = keys.pop(key)  # moves it to the end, for the next query
         ways = sorted(self.members.sessions)
         for turn in range(self._turn, self._turn + min(WAYS, len(ways))):
             self.ctx.send(ways[turn % len(ways)], IndirectQuery(self.ctx.node, node, asked, answer=False))
         self._turn += WAYS
 
     def on_indirect_query(self, peer: NodeId, inquiry: IndirectQuery) -> None:
-        """A question or an answer: for us, or to be passed on, once, to whom it is for."""
+        """Handle a query or answer that is addressed to us, or forward it by one hop."""
         by, to = inquiry.asker, inquiry.asked
         if inquiry.answer:
             by, to = to, by

@@ -1,8 +1,7 @@
-"""Pushing bytes: which debts are offered to whom, in what order, and what happens when a peer refuses or dies.
+"""Pushes pending artifacts to their target stores, and handles refusals and failures.
 
-A push is: Offer → Take → Upload → Receipt. Small artifacts travel many to an offer; a large one travels alone, so
-that it never delays the small ones. A refusal or a failure sends the debt to the next eligible store at once, and the
-one that refused is asked again later: nobody is unhealthy for ever.
+A push is Offer → Take → Upload → Receipt. Small artifacts are batched; a large one has its own offer, so that it never
+delays them. After a refusal or failure, the next eligible store is tried at once and the first is retried later.
 """
 
 from __future__ import annotations
@@ -39,40 +38,40 @@ from protocol.transfers.pieces import Layout
 from protocol.transfers.uplink import Uplink
 from protocol.values import Digest, Holding, NodeId, OfferItem, Record, RecordKey
 
-SMALL_BYTES = 1 << 20  # up to one chunk an artifact travels in a batch
+SMALL_BYTES = 1 << 20  # artifacts of up to one chunk are batched
 BATCH_BYTES = 8 << 20  # of small artifacts in one offer: 0.2 s at 400 Mbit/s, so that receipts keep flowing
 BATCH_COUNT = 1_000  # of small artifacts in one offer: one group commit at the receiver
-OFFERS_PER_PEER = 4  # under way to one peer: batches overlap, so that neither side idles while the other syncs
+OFFERS_PER_PEER = 4  # open offers per peer: batches overlap, so that neither side idles during an fsync
 LARGE_PER_PEER = 2  # of those, large ones
-ASKED_PER_PEER = 64  # offers under way at which asks go unanswered: what a receiver takes at once; it asks again
+ASKED_PER_PEER = 64  # with this many open offers, a receiver's limit, upload requests are ignored; it retries
 TAKE_MS_MAX = 30_000  # an offer unanswered for this long was lost
-PULL_MS_MAX = 60_000  # who fetches what it was offered, and says nothing of it for this long, does not any more
+PULL_MS_MAX = 60_000  # a receiver that reports no progress for this long has stopped downloading
 RECEIPT_MS_MAX = 120_000  # from the last byte to the receipt: fsync of a large file on a slow disk
-RECEIPT_DUE_MS = 5_000  # from the news of a holding to its receipt, which is sent first
+RECEIPT_DUE_MS = 5_000  # from a gossiped holding to its receipt, which is sent first
 BUSY_MS = 500  # a busy receiver is asked again after this
 REFUSED_MS = 10_000  # any other refusal or failure
-DOUBT_MS = 600_000  # our files are read again so often at most: a receiver may be the one whose memory is bad
+DOUBT_MS = 600_000  # minimum interval between rehashes of a digest, since the receiver's memory may be at fault
 DOUBTED_MAX = 1_000
-GIVEN_UP_MAX = 256  # offers, each of at most one batch
+GIVEN_UP_MAX = 256  # closed offers remembered for late receipts
 NO_SESSION = Reason(Code.PEER_UNREACHABLE, "there is no session with it")
-REPLANS_MAX = 1_000  # debts looked at again for one event: 30 ms of work
+REPLANS_MAX = 1_000  # pending replications replanned per event: 30 ms of work
 UPLOAD_BYTES_PER_SECOND_MIN = 16_384  # slower than this is a stalled peer; the driver's watchdog is stricter
 
 
 @dataclass(slots=True)
 class Outgoing:
-    """One offer under way."""
+    """One open offer."""
 
     transfer: int
     peer: NodeId
     records: list[Record]
     deadline_ms: int
     large: bool
-    since_ms: int  # it was offered, or, once it is being uploaded, taken
-    asked: bool = False  # it answers an UploadRequest: no debt depends on it
+    since_ms: int  # when it was offered or, once accepted, when it was accepted
+    asked: bool = False  # it answers an `UploadRequest`, so no pending replication depends on it
     uploading: bool = False
-    fetching: bool = False  # the receiver gets it piece by piece, and says how far it is
-    arrived: bool = False  # the receiver has taken all of the upload; its receipt is to come
+    fetching: bool = False  # the receiver downloads it piece by piece and reports its progress
+    arrived: bool = False  # the upload is complete, and the receipt is outstanding
     priority: Priority = "normal"  # of its upload
 
     @property
@@ -82,7 +81,7 @@ class Outgoing:
 
 @dataclass(slots=True)
 class Lane:
-    """What waits to be offered to one peer."""
+    """The queued artifacts and open offers for one peer."""
 
     small: deque[RecordKey] = field(default_factory=deque)
     large: deque[RecordKey] = field(default_factory=deque)
@@ -90,7 +89,7 @@ class Lane:
 
 
 class Outbound:
-    """Turns open debts into offers and uploads."""
+    """Turns pending replications into offers and uploads."""
 
     def __init__(self, ctx: Context, members: Membership, backlog: ReplicationBacklog) -> None:
         self.ctx = ctx
@@ -100,17 +99,17 @@ class Outbound:
         self.uplink = Uplink()
         self.egress_capacity = EgressCapacity(ctx, members)
         self.indirect_queries = IndirectQueries(ctx, members, backlog, self._answered)
-        self.held = False  # True while evacuation.py decides what is offered: then nothing is queued here
+        self.held = False  # True while an evacuation decides what is offered; nothing is queued here then
         self._transfer = 0
         self._unplanned: dict[RecordKey, None] = {}
-        self._abandoned: deque[tuple[NodeId, int]] = deque(maxlen=GIVEN_UP_MAX)  # offers, during an evacuation
-        self._given_up: dict[int, list[Record]] = {}  # the latest offers without a receipt: it may yet come
-        self._fruitful = False  # the last replan found a target for at least one debt
-        self._doubted: dict[Digest, int] = {}  # when our files of a digest were last read for a receiver's complaint
+        self._abandoned: deque[tuple[NodeId, int]] = deque(maxlen=GIVEN_UP_MAX)  # offers abandoned in an evacuation
+        self._given_up: dict[int, list[Record]] = {}  # recently closed offers, whose receipts may still arrive
+        self._fruitful = False  # the last replan found at least one target
+        self._doubted: dict[Digest, int] = {}  # when each digest was last rehashed after a receiver's complaint
         self._told_refused: list[Callable[[NodeId, Record, Reason, bool], None]] = []
 
     def start_from(self, transfer: int) -> None:
-        """Number transfers above those of earlier lives, so that a late answer is never taken for a new one's."""
+        """Number transfers above those of earlier runs, so that a late answer never matches a new transfer."""
         self._transfer = max(self._transfer, transfer)
 
     # --- planning ---
@@ -130,7 +129,7 @@ class Outbound:
         have = receipts + [
             candidate for candidate in counting_candidates(candidates, copies) if candidate.node in pending.asked
         ]
-        if lacking(copies, needed.domains, have):  # else enough are asked, and a thousand need not be ranked
+        if lacking(copies, needed.domains, have):  # otherwise enough stores are asked, so skip the ranking
             busy = {node for node, (until, _) in pending.refused.items() if until > now}
             around = pool(
                 pending.record.ranked_by, candidates, copies, needed.domains, self.ctx.kind(pending.record.name)
@@ -146,7 +145,7 @@ class Outbound:
             self._unplanned[pending.record.key] = None
 
     def _ask_holders(self, pending: PendingReplication) -> None:
-        """Who is said to have the bytes is offered them before others: it says that it has them, or takes them."""
+        """Offer a record first to the nodes listed as holders of its digest, which acknowledge or accept it."""
         for node in pending.stated:
             waits = node in pending.asked or pending.refused.get(node, (0, ""))[0] > self.ctx.now_ms
             if node in self.members.alive and not waits and not self._bars(node, [pending.record]):
@@ -158,7 +157,7 @@ class Outbound:
         (lane.small if pending.record.size <= SMALL_BYTES else lane.large).append(pending.record.key)
 
     def replan(self) -> None:
-        """Look again at every debt that is asked of nobody: somebody may have come, or may be asked again."""
+        """Replan a batch of the pending replications that have no target. A node may have come up or be due a retry."""
         if self.held or not self._unplanned or not self.members.candidates(self.ctx.store):
             return
         keys = list(islice(self._unplanned, REPLANS_MAX))
@@ -170,14 +169,14 @@ class Outbound:
         self._fruitful = any(key not in self._unplanned for key in keys)
 
     def replan_all(self) -> None:
-        """A new peer may be needed by debts that are asked of too few: at once as many as one event may cost."""
+        """Schedule all pending replications for replanning, and replan the first batch at once."""
         self._unplanned |= dict.fromkeys(self.backlog.open)
         self.replan()
 
-    # --- while a plan governs (see evacuation.py) ---
+    # --- used by shutdown/evacuation.py and user requests ---
 
     def hold(self) -> None:
-        """Queue nothing more, forget what was queued, and stop serving others: the uplink is needed."""
+        """Clear and suspend the queues, and stop serving upload requests, to free the uplink for an evacuation."""
         self.held = True
         for peer in sorted(self.lanes):
             lane = self.lanes[peer]
@@ -194,7 +193,7 @@ class Outbound:
         self.replan_all()
 
     def offer_now(self, peer: NodeId, records: list[Record], priority: Priority) -> int:
-        """Offer these past every queue; the number of the transfer."""
+        """Offer pending records at once, bypassing the queues. Returns the transfer number."""
         for record in records:
             self.backlog.open[record.key].ask(peer)
         lane = self.lanes.setdefault(peer, Lane())
@@ -203,7 +202,7 @@ class Outbound:
         return self._transfer
 
     def offer_to(self, peer: NodeId, records: list[Record]) -> list[Record]:
-        """Offer these though no debt asks for it, as far as the lane has room; those that were offered."""
+        """Offer records that need not be pending, up to the peer's limit of open offers. Returns those offered."""
         lane, offered = self.lanes.setdefault(peer, Lane()), list[Record]()
         small = [record for record in records if record.size <= SMALL_BYTES]
         fitting = sum(size <= BATCH_BYTES for size in accumulate(record.size for record in small[:BATCH_COUNT]))
@@ -224,11 +223,11 @@ class Outbound:
         return {(offer.peer, record.digest) for offer in offers for record in offer.records}
 
     def when_refused(self, then: Callable[[NodeId, Record, Reason, bool], None]) -> None:
-        """Whom to tell what was offered and not taken (True), or did not arrive (False)."""
+        """Register a callback for an offered record that was refused (last argument True) or did not arrive (False)."""
         self._told_refused.append(then)
 
     def abandon(self, peer: NodeId, transfer: int, why: Reason) -> None:
-        """Give an offer up, its upload too; with a reason, the peer is not asked again for these soon."""
+        """Cancel an offer and its upload. With a reason, the peer is not offered these records again for a moment."""
         offer = self._close(peer, transfer)
         if offer is None:
             return
@@ -244,8 +243,10 @@ class Outbound:
                     pending.refused[peer] = (self.ctx.now_ms + BUSY_MS, why)
 
     def stop_barred(self) -> None:
-        """Somebody may not hold any more what is queued for it, or under way to it: that stops now, and goes elsewhere.
-        What it asked for itself goes on: an excluded node may get."""
+        """Cancel the offers to peers that may no longer hold their kinds.
+
+        Uploads that a peer requested continue, because an excluded node may still `get`.
+        """
         for peer in sorted(self.lanes):
             lane = self.lanes[peer]
             barred = [t for t, offer in lane.offers.items() if not offer.asked and self._bars(peer, offer.records)]
@@ -264,18 +265,20 @@ class Outbound:
         return excluded or not all(self.ctx.fleet.receives(peer, record.kind) for record in records)
 
     def _urgent(self) -> bool:
-        """An ephemeral host whose debt nears what its notice could carry pushes before everything else it sends."""
+        """Whether this node is ephemeral and its backlog nears what a notice could save, so that pushes get
+        priority.
+        """
         notice, rate = self.ctx.notice_seconds, self.uplink_rate()
         if not self.members.own.ephemeral or not is_urgent(self.backlog.bytes, notice, rate):
-            return False  # the sum is at hand; what of it is ours alone is looked for only where that may matter
+            return False  # the total is cheap, so `own_bytes` is computed only if it can matter
         return is_urgent(self.backlog.own_bytes(), notice, rate)
 
     def uplink_rate(self) -> int | None:
-        """Bytes per second that leave this node, as limited and as measured."""
+        """Return the uplink rate in bytes per second, from the limits and measurements."""
         return self.egress_capacity.together(self.uplink.rate(self.ctx.egress_bytes_per_second, self.ctx.now_ms))
 
     def survival(self, is_outside: Callable[[Record], bool] = lambda record: False) -> Exposure:
-        """What would be lost if this node died now, and what its notice could save of that."""
+        """Return the data that would be lost if this node died now, and how much of it a notice could save."""
         own = [pending for pending in self.backlog.own_open() if not is_outside(pending.record)]
         notice, rate = self.ctx.notice_seconds, self.uplink_rate()
         seated = [
@@ -293,14 +296,14 @@ class Outbound:
     # --- offering ---
 
     def pump(self) -> None:
-        """Offer what is queued, as far as each peer's lane has room. When all is, those follow that had nobody."""
+        """Send the queued offers within each peer's limit. Once the queues are empty, replan those without a target."""
         if self._fruitful and not any(lane.small or lane.large for lane in self.lanes.values()):
             self.replan()
         for node in sorted([node for node, lane in self.lanes.items() if lane.small or lane.large], key=self._rank):
             if self.members.connect(node):
                 self._pump_lane(node, self.lanes[node])
             elif not self.members.can_be_reached(node):
-                self.session_down(node)  # it can only dial out, and has no reason to: others are asked
+                self.session_down(node)  # it cannot be dialled and has no reason to dial us: try other nodes
 
     def _pump_lane(self, node: NodeId, lane: Lane) -> None:
         while lane.small and len(lane.offers) < OFFERS_PER_PEER:
@@ -317,7 +320,7 @@ class Outbound:
         return (PRIORITIES.index(self.ctx.fleet.host(node).sync_priority), node)
 
     def _large_space(self, node: NodeId) -> int:
-        """How many more large offers `max_concurrent_syncs` allows. Critical hosts wait for nobody's to end."""
+        """Return how many more large offers `max_concurrent_syncs` allows. Critical hosts are exempt."""
         if self.ctx.fleet.host(node).sync_priority == "critical":
             return LARGE_PER_PEER
         offers = [offer for lane in self.lanes.values() for offer in lane.offers.values()]
@@ -343,11 +346,11 @@ class Outbound:
         outgoing.priority = "high" if self._urgent() else "normal"
         lane.offers[self._transfer] = outgoing
         parcels = tuple(OfferItem(record) for record in records)
-        pull = large and not answers and not self.held and bool(self.members.own.address)  # else it is sent the bytes
+        pull = large and not answers and not self.held and bool(self.members.own.address)  # otherwise we upload it
         self.ctx.send(node, Offer(self._transfer, parcels, answers, pull))
 
     def on_upload_request(self, peer: NodeId, ask: UploadRequest) -> None:
-        """A peer asks for bytes: offer what we hold of it. Who leaves needs its uplink; others may hold it too."""
+        """Offer the requested digests that we hold. During an evacuation, the request is ignored to save the uplink."""
         if self.held:
             return
         lane = self.lanes.setdefault(peer, Lane())
@@ -391,7 +394,7 @@ class Outbound:
         self.ctx.emit(Upload(take.transfer, peer, tuple(parcels), offer.priority))
 
     def on_pieces(self, peer: NodeId, pieces: Pieces) -> None:
-        """It is still fetching what it was offered."""
+        """Extend the deadline of an offer whose receiver reports download progress."""
         lane = self.lanes.get(peer)
         for offer in lane.offers.values() if lane else ():
             if offer.fetching and offer.records[0].digest == pieces.digest:
@@ -406,7 +409,7 @@ class Outbound:
                 offer.deadline_ms = min(offer.deadline_ms, self.ctx.now_ms + RECEIPT_DUE_MS)
 
     def on_uploaded(self, transfer: int, error: str, unreachable: bool = False) -> None:
-        """The stream ended. After an error nothing is assumed: what arrived shows as receipts."""
+        """Handle the end of an upload. After an error, only receipts tell what arrived."""
         for peer in sorted(self.lanes):
             offer = self.lanes[peer].offers.get(transfer)
             if offer is not None and error:
@@ -417,12 +420,12 @@ class Outbound:
                 offer.arrived, offer.deadline_ms = True, self.ctx.now_ms + RECEIPT_MS_MAX
 
     def on_receipt(self, peer: NodeId, receipt: Receipt) -> None:
-        """The receiver is done; its holdings are being committed here. What it did not get is offered again."""
+        """Close an offer after its receipt, and replan the artifacts that did not arrive."""
         lane = self.lanes.get(peer)
         offer = lane.offers.pop(receipt.transfer, None) if lane else None
         got = {holding.digest for holding in receipt.holdings}
         if offer is None:
-            for record in self._given_up.pop(receipt.transfer, ()):  # the peer has it all the same
+            for record in self._given_up.pop(receipt.transfer, ()):  # a late receipt still counts
                 if record.digest in got:
                     self._answered(peer, record)
             return
@@ -439,12 +442,14 @@ class Outbound:
                 self._refused(peer, record, why)
 
     def _answered(self, peer: NodeId, record: Record) -> None:
-        """A peer has said that it holds this record; where that is not enough, others are looked for."""
+        """Count a peer's acknowledgement of a record, and replan if that is not enough."""
         for pending in self.backlog.on_have(peer, record):
             self.plan(pending)
 
     def _doubt(self, digest: Digest, why: str) -> None:
-        """Wrong bytes arrived: perhaps one of our files has rotted, and another of the same digest has not."""
+        """Rehash our files if a receiver got wrong bytes: one may be corrupt while another with the digest is
+        intact.
+        """
         if WRONG_BYTES in why and self.ctx.now_ms >= self._doubted.get(digest, 0) + DOUBT_MS:
             if len(self._doubted) >= DOUBTED_MAX:
                 del self._doubted[next(iter(self._doubted))]
@@ -452,13 +457,13 @@ class Outbound:
             self.ctx.emit(ReadAgain(digest))
 
     def on_return(self, peer: NodeId) -> None:
-        """It is there again: what it did not get for want of a session may go to it."""
+        """Clear the refusals that were caused by a missing session with a peer that is back."""
         for pending in self.backlog.open.values():
             if pending.refused.get(peer, (0, ""))[1] == NO_SESSION:
                 del pending.refused[peer]
 
     def on_disk_recovered(self) -> None:
-        """The disk takes writes again. Receipts came meanwhile that it did not take: who sent them is asked anew."""
+        """Ask again for the receipts that could not be committed while the disk was failing."""
         asked: dict[RecordKey, tuple[NodeId, ...]] = {}
         for peer, lane in self.lanes.items():
             offered = [record.key for offer in lane.offers.values() for record in offer.records]
@@ -470,8 +475,7 @@ class Outbound:
         self.replan_all()
 
     def session_down(self, peer: NodeId) -> None:
-        """There is no session, or it cannot be had: whatever was queued for, or under way to, this peer goes to the
-        next."""
+        """Reassign everything that is queued for or in flight to a peer whose session closed or could not be opened."""
         lane = self.lanes.pop(peer, None)
         if lane is None:
             return
@@ -495,7 +499,7 @@ class Outbound:
         self.replan()
 
     def _retract_abandoned(self) -> None:
-        """After a withdrawn notice, tell the peers that the uploads abandoned during it will not come.
+        """After a cancelled notice, tell the peers that the uploads abandoned during it will not come.
 
         A peer that still expects an upload refuses the same bytes from every node until its deadline.
         """
@@ -525,7 +529,7 @@ class Outbound:
         wait = BUSY_MS if why in (BUSY, HAVE) or self.held else REFUSED_MS
         pending.refused[peer] = (self.ctx.now_ms + wait, why)
         if why == BUSY or (why == HAVE and not pending.receipts):
-            self._unplanned[pending.record.key] = None  # the same store again, a little later
+            self._unplanned[pending.record.key] = None  # retry the same store a little later
         else:
             self.plan(pending)
 

@@ -1,7 +1,6 @@
-"""Pieces of a large artifact, as sets of bits: how it is cut, who brings which piece first, who has how much.
+"""Divides a large artifact into pieces, and computes piece ownership and availability as bit sets.
 
-A piece is a run of chunks. What several nodes fetch at once is spoken of in pieces, so that what one says of itself is
-a few hundred bytes for any size.
+A piece is a run of chunks. Downloaders report their progress in pieces, which takes a few hundred bytes at most sizes.
 """
 
 from __future__ import annotations
@@ -12,16 +11,13 @@ from dataclasses import dataclass, field
 from protocol.chunks import chunk_count
 from protocol.values import ChunkRange, NodeId
 
-PIECES = 512  # an artifact of up to 32 GiB has at most so many: a set of them is 64 bytes
-PIECE_CHUNKS_MAX = 64  # above, pieces stay at 64 MiB, which a slow uplink passes on within seconds
+PIECES = 512  # the maximum for an artifact of up to 32 GiB, so a bit set has 64 bytes
+PIECE_CHUNKS_MAX = 64  # larger artifacts have pieces of 64 MiB, which a slow uplink forwards within seconds
 
 
 @dataclass(frozen=True, slots=True)
 class Layout:
-    """How an artifact of so many bytes is cut into pieces: runs of chunks, all of one length but the last.
-
-    All else follows from the size, and is worked out once: whoever fetches asks for it at every step.
-    """
+    """The division of an artifact into pieces, all of one length except the last. The size determines all fields."""
 
     size: int
     chunks: int = field(init=False)
@@ -38,12 +34,12 @@ class Layout:
         object.__setattr__(self, "full", (1 << pieces) - 1)
 
     def run(self, piece: int, count: int = 1) -> ChunkRange:
-        """The chunks of so many pieces from this one on."""
+        """Return the chunks of `count` pieces from `piece` on."""
         first = piece * self.piece_chunks
         return ChunkRange(first, min(count * self.piece_chunks, self.chunks - first))
 
     def without(self, missing: Iterable[ChunkRange]) -> int:
-        """The pieces of which no chunk is missing."""
+        """Return the pieces that have no missing chunk."""
         gone = 0
         for stripe in missing:
             if stripe.count:
@@ -54,10 +50,10 @@ class Layout:
 
 @dataclass(frozen=True, slots=True)
 class PieceOwners:
-    """Which fetcher brings a new piece first: into its own domain (`owned`), and from a seed to all (`first`).
+    """Assigns each piece to the downloader that brings it into its domain (`owned`) and from a seed (`first`).
 
-    Only fetchers that others can dial are owners. Where a seed's own domain has such, every piece comes there first:
-    the rest of the world then asks them, and the source's uplink is left alone.
+    Only dialable downloaders are owners. If a seed's domain has any, every piece goes there first, and other domains
+    download from them, which spares the source's uplink.
     """
 
     owned: dict[NodeId, int]
@@ -83,29 +79,29 @@ class PieceOwners:
 
 @dataclass(slots=True)
 class PieceCounts:
-    """Who has how much, counted anew for each round of choices."""
+    """The availability of pieces, recomputed for each round of requests. "Near" means in our domain."""
 
-    near: int = 0  # pieces that a fetcher of our domain has
-    near_once: int = 0  # those that one of them has
+    near: int = 0  # pieces that a near downloader has
+    near_once: int = 0  # pieces that exactly one near downloader has
     near_asked: int = 0
     far: int = 0
     far_asked: int = 0
-    near_got: int = 0  # as `near`, those who cannot be asked for them included: they were passed on all the same
+    near_got: int = 0  # like `near`, but including downloaders that cannot serve
     far_got: int = 0
     near_seed: bool = False
     near_fetcher: bool = False
-    stuck: list[NodeId] | None = None  # owners whose share may never come; None: not looked for yet
-    full: bool | None = None  # whether we may bring nothing new; None: not counted yet
+    stuck: list[NodeId] | None = None  # owners whose share may never arrive; None: not computed yet
+    full: bool | None = None  # whether we must not fetch more new pieces; None: not computed yet
     _uncounted: list[int] = field(default_factory=list)
     _planes: list[int] = field(default_factory=list)
 
     def count(self, have: int) -> None:
-        """Add one holder of these pieces. Most rounds never ask for the sum."""
+        """Add one downloader's pieces. The sum is computed lazily, since most rounds do not need it."""
         self._uncounted.append(have)
 
     @property
     def planes(self) -> list[int]:
-        """Bit k of each piece's count of holders: a binary counter for each piece, all of them at once."""
+        """Bit-sliced counters: plane k has bit k of every piece's holder count."""
         planes = self._planes
         while self._uncounted:
             have = self._uncounted.pop()
@@ -123,7 +119,7 @@ class PieceCounts:
         return self.planes[0] & ~several if self.planes else 0
 
     def rarest(self, pieces: int) -> int:
-        """Of these, those that the fewest fetchers have."""
+        """Return those of `pieces` that the fewest downloaders have."""
         for plane in reversed(self.planes):
             pieces = pieces & ~plane or pieces
         return pieces
@@ -136,7 +132,7 @@ def _every(period: int, at: int, pieces: int) -> int:
 
 
 def swim_state_of(own: NodeId, others: list[NodeId]) -> list[NodeId]:
-    """Those at distances 1, 2, 4, … from us, both ways, on a circle in the order of names."""
+    """Return the nodes at distances 1, 2, 4, … from us in both directions, on a ring in name order."""
     swim_state = sorted({own, *others})
     at = swim_state.index(own)
     steps = (1 << power for power in range((len(swim_state) // 2).bit_length()))

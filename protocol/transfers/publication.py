@@ -1,7 +1,7 @@
-"""Giving verified bytes their final names, and committing that they lie there: the end of every way in.
+"""Publishes verified data at its final path, and commits the result. Every incoming transfer ends here.
 
-Publish (fsync, rename, fsync of the folder) → commit the places and holdings → tell. What made room for a newer
-version, was displaced by it, or came to be needed by nobody is said in the same commit, or right after it.
+The steps are: publish (fsync, rename, fsync the directory), commit the places and holdings, announce. Files that were
+moved aside, displaced or left unreferenced are recorded in the same commit or right after it.
 """
 
 from __future__ import annotations
@@ -20,28 +20,28 @@ from protocol.replication.user_files import PUT_FROM_ROOT_MARK, was_rescued
 from protocol.transfers.inbound_state import Incoming
 from protocol.values import ROTATED_MARK, Batch, Digest, NodeId, Place, Record, RecordKey, Rows, State
 
-PUBLISH_COUNT = 1_000  # own artifacts published together: one sync of the file system for all
+PUBLISH_COUNT = 1_000  # own artifacts published together, with one sync of the file system
 FOUND = 0  # the `op` of a `Published` that answers no `Publish`: the inventory found these copies on the disk
 REPAIRS_MAX = 50_000  # damaged files that are remembered; the copies of earlier ones are stored privately
 
 
 class Publications:
-    """Publishes and commits; tells whoever brought the bytes how it ended."""
+    """Publishes and commits artifacts, and reports the result to the transfer that brought them."""
 
     def __init__(
         self, ctx: Context, policy: Policy, deletions: Deletions, tell: Callable[[Rows, Collection[NodeId]], None]
     ) -> None:
-        """`tell` gets committed rows, and who hears of them in another way."""
+        """`tell` announces committed rows, except to the listed nodes, which get them in a receipt."""
         self.ctx = ctx
         self.policy = policy
         self.deletions = deletions
         self._tell = tell
         self._finish: Callable[[Incoming], None] = lambda incoming: None
         self._publishing: dict[int, Incoming | None] = {}
-        self._taking: dict[int, tuple[Publication, ...]] = {}  # under way: their paths may be those of older versions
-        self._paths: dict[int, frozenset[str | None]] = {}  # of those, once they were asked for
-        self._unrecorded: list[Published] = []  # while the manifest takes no writes; offers are refused meanwhile
-        self._followed: dict[RecordKey, tuple[int, str]] = {}  # who waits for a version to have its path; a user each
+        self._taking: dict[int, tuple[Publication, ...]] = {}  # in flight; they may displace older versions
+        self._paths: dict[int, frozenset[str | None]] = {}  # their paths, computed on demand
+        self._unrecorded: list[Published] = []  # published while commits fail; offers are refused meanwhile
+        self._followed: dict[RecordKey, tuple[int, str]] = {}  # the waiting request and path of each `Follow`
         self._repairs: dict[RecordKey, None] = {}  # own files that the disk damaged and that are fetched again
         self._op = 0
         self._settled: list[Record] = []
@@ -51,22 +51,21 @@ class Publications:
         self._tell(rows, ())
 
     def when_published(self, then: Callable[[Incoming], None]) -> None:
-        """Whom to tell that a transfer has all it brought under its names: its receipts may be sent now."""
+        """Register the callback for a transfer whose artifacts are all committed, so that its receipt may be sent."""
         self._finish = then
 
     def when_own_published(self, then: Callable[[Record], None]) -> None:
-        """Whom to tell when an artifact accepted here has reached its final path."""
+        """Register the callback for an artifact accepted here that has reached its final path."""
         self._own_published = then
 
     def is_under_way(self, incoming: Incoming) -> bool:
-        """Whether what this transfer brought is being published."""
+        """Whether a transfer's artifacts are being published."""
         return any(x is incoming for x in self._publishing.values())
 
     def publish(self, records: list[Record], incoming: Incoming | None = None) -> None:
-        """Bring verified bytes under their final names; older versions and unsafe names into `.spore/versions/`.
+        """Publish verified data at its final path. Older versions and unsafe names go into `.spore/versions/`.
 
-        A record that is not in the manifest yet is written there first: after a crash the file under its name would
-        pass for a user's new version.
+        An uncommitted record is committed first, or after a crash its file would be ingested as a user's new version.
         """
         self._op = op = self._op + 1
         self._publishing[op] = incoming
@@ -75,8 +74,10 @@ class Publications:
         self._record_first(op, records, may_wait=True)
 
     def _record_first(self, op: int, records: list[Record], may_wait: bool) -> None:
-        """The bytes of a small artifact come while its record, which was told just before, is on its way to the disk.
-        An empty batch behind it waits for that, and costs no transaction."""
+        """Commit the records that the manifest lacks, then publish.
+
+        A small artifact often arrives while its record is being committed. An empty batch waits for that at no cost.
+        """
         rows = Rows(tuple(record for record in records if self.ctx.catalog.record(record.key) is None))
         if not rows:
             self._name(op, records)
@@ -97,13 +98,13 @@ class Publications:
         self.ctx.commit(Batch(rows), done, lambda error: self.on_published(Published(op, (), tuple(failed))))
 
     def name_held(self, record: Record) -> None:
-        """We hold these bytes under another name: publish them under this one too, from our own copy.
+        """Publish a record from our own copy of the same data under another name.
 
-        A member of an NFS group whose mate holds them has no place of its own for them, and leaves it to the mate.
+        If only a shared-root peer has a place for the data, that peer publishes it.
         """
         if self.ctx.excluded or (record.origin == self.ctx.node and not self.policy.replaces_file(record)):
-            return  # (an excluded node gives no names to what others made, though a mate of its store holds that)
-        places = tuple(self.ctx.places(record.digest))  # the other name's may still be on its way to the disk
+            return  # an excluded node publishes no replicas, even if a shared-root peer holds them
+        places = tuple(self.ctx.places(record.digest))  # includes uncommitted places
         if places and not self.ctx.is_naming(record) and self.lacks_name(record, places):
             self.publish([record])
 
@@ -114,7 +115,7 @@ class Publications:
             del self._repairs[next(iter(self._repairs))]
 
     def follow(self, event: Follow) -> None:
-        """Give the newest version the path of its name, which a user's own file gives up by its user's word."""
+        """Publish the newest version at its path, replacing the user's file there at the user's request."""
         record = self.ctx.current(event.name)
         path = self.policy.wished_path(record) if record is not None and record.state is State.LIVE else None
         if record is None or path is None or self.ctx.excluded:
@@ -176,8 +177,10 @@ class Publications:
         return any(version.digest == there.digest for version in older)
 
     def lacks_name(self, record: Record, places: tuple[Place, ...]) -> bool:
-        """Whether bytes that lie at these places are still to take a path of their name: they may have others only, or
-        lie below `peers/` for a file that turned out to be a copy."""
+        """Whether data that is stored at `places` must still be published at a path of this record.
+
+        That includes data below `peers/` if the file at the preferred path has turned out to be a replica.
+        """
         paths = self.policy.paths(record)
         taken = [path for path in paths if any(place.path == path for place in places)]
         if taken[:1] == paths[:1]:
@@ -188,11 +191,11 @@ class Publications:
         return path is not None and (not taken or (path not in taken and self.ctx.catalog.place(path) is not None))
 
     def publish_later(self, record: Record) -> None:
-        """An artifact of our own is durable: give it its final name, together with the others of this event."""
+        """Queue a local artifact for publication together with the others of this event."""
         self._settled.append(record)
 
     def is_due(self, record: Record) -> bool:
-        """Whether it is getting its name, or will at the end of this event."""
+        """Whether a record is being published, or will be at the end of this event."""
         return self.ctx.is_naming(record) or record in self._settled
 
     def publish_settled(self) -> None:
@@ -201,7 +204,7 @@ class Publications:
             self.publish(batch)
 
     def on_published(self, event: Published) -> None:
-        """The files have their names: commit the holdings, and only then tell anybody."""
+        """Commit the holdings of published files, and announce them only afterwards."""
         if event.op == FOUND:
             self._record_found(event.done)
             return
@@ -250,7 +253,7 @@ class Publications:
         return place if place.published == published else replace(place, published=published)
 
     def _is_for_others(self, record: Record, place: Place) -> bool:
-        """Whether we put a file there for others: not what stands for a user's own file from now on."""
+        """Whether a published file is a replica, as opposed to a file that counts as the user's own from now on."""
         own = record.origin == self.ctx.node
         if own and ROTATED_MARK not in record.meta:
             return False
@@ -258,14 +261,16 @@ class Publications:
         return before is None or before.published
 
     def _left_over(self, event: Published) -> tuple[Place, ...]:
-        """Files that made room and that no version needs. Where mates publish too, one that we know no record of may be
-        newer than what we know: it stays, and they answer for it."""
+        """Return the files that were moved aside and that no version references.
+
+        On a shared root none is returned: an unknown file may be a peer's newer version, and that peer tracks it.
+        """
         if self.ctx.host.nfs_group:
             return ()
         return tuple(place for _, place in event.moved if not self.ctx.catalog.sharers(place.digest))
 
     def is_moving(self, digest: Digest) -> bool:
-        """Whether a publication under way may move these bytes aside: their private copy is then the one that stays."""
+        """Whether a running publication may move this digest's file aside. Its private copy must then be kept."""
         places = self.ctx.catalog.places(digest) if self._taking else ()
         return any(place.path in self._paths_of(op) for op in self._taking for place in places)
 
@@ -275,13 +280,15 @@ class Publications:
         return self._paths[op]
 
     def _adopted(self, event: Published) -> list[Digest]:
-        """What made room and was stated by another member of our NFS group only: from now on we answer for it."""
+        """Return the digests moved aside that only a shared-root peer had a holding for. We now hold them too."""
         digests = [place.digest for _, place in event.moved if self.ctx.catalog.sharers(place.digest)]
         return [digest for digest in digests if not self._stated_by_us(digest)]
 
     def _displaced(self, event: Published) -> list[Digest]:
-        """What the manifest believes at a path now taken, did not make room, and lies nowhere else: a crash came
-        between the last rename there and its commit, or a user took the file away."""
+        """Return the digests that the manifest listed only at an overwritten path, and that were not moved aside.
+
+        Either a crash came between the last rename there and its commit, or a user deleted the file.
+        """
         made_space = {place.digest for _, place in event.moved}
         before = [self.ctx.place(place.path) for _, place in event.done]
         pairs = [(old, new) for old, (_, new) in zip(before, event.done, strict=True) if old is not None]
@@ -290,14 +297,16 @@ class Publications:
         return [digest for digest in dict.fromkeys(lost) if self.ctx.holds(digest)]
 
     def answer_for(self, digest: Digest) -> None:
-        """Bytes lie here and nobody of our store says so: they made room before their record was known here, or a mate
-        that stated them saw its file change."""
+        """Commit and announce a holding for stored data that has none.
+
+        The file was moved aside before its record arrived, or a shared-root peer retracted it after its own file
+        changed.
+        """
         rows = Rows(holdings=(self.ctx.holding(digest, True),))
         self.ctx.commit(Batch(rows), lambda: self.tell(rows))
 
     def _drop_left_over(self, places: tuple[Place, ...]) -> None:
-        """Files that made room and that no version needs any more: nobody else would remove them, or take back what
-        was said of them."""
+        """Retract and delete files that were moved aside and that no version references. Nothing else would."""
         if not places:
             return
         digests = dict.fromkeys(place.digest for place in places)
@@ -310,7 +319,7 @@ class Publications:
         self.ctx.commit(Batch(rows, forget_places=tuple(place.path for place in places)), done)
 
     def _clear_beside(self, items: tuple[Publication, ...], event: Published) -> None:
-        """What lay below `peers/` until its path was to be had lies there twice now."""
+        """Delete the copies below `peers/` of versions that now have their preferred path."""
         named = {(record.key, place.path) for record, place in event.done}
         paths = [(item, item.beside) for item in items if item.beside and (item.record.key, item.path) in named]
         found = [(self.ctx.place(beside), item.record.digest) for item, beside in paths]
@@ -319,8 +328,10 @@ class Publications:
             self.forget(twice, lambda: self.deletions.unlink_spare(twice))
 
     def forget(self, places: tuple[Place, ...], then: Callable[[], None]) -> None:
-        """Give places up. With the last one of its bytes goes what we said of them: a file that was thought to stay
-        may be going at this very moment, and whoever saw that has counted on these."""
+        """Remove places from the manifest, and retract the holding of any digest that has no other place.
+
+        The file that was expected to remain may be deleted concurrently, by a step that relied on these places.
+        """
         paths = dict.fromkeys(place.path for place in places)
         stated = [digest for digest in dict.fromkeys(place.digest for place in places) if self.ctx.states(digest)]
         last = [digest for digest in stated if all(place.path in paths for place in self.ctx.places(digest))]
@@ -345,20 +356,20 @@ class Publications:
             self._own_published(record)
 
     def _uncommitted(self, event: Published, incoming: Incoming | None, error: str) -> None:
-        """The sender hears that it failed; the files have their names all the same, and the manifest must learn it."""
+        """Report a failed commit to the sender. The files are published anyway, so the commit is retried later."""
         self.ctx.report("error", "commit_failed", f"published artifacts are not recorded yet: {error}")
         self._unrecorded.append(event)
         if incoming is not None:
             self._finish(incoming)
 
     def record_the_rest(self) -> None:
-        """The manifest takes writes again."""
+        """Retry the commits of published files, now that the manifest accepts writes again."""
         events, self._unrecorded = self._unrecorded, []
         for event in events:
             self._record(event, None)
 
 
 def _left(moved: tuple[tuple[str, Place], ...], places: list[Place]) -> tuple[str, ...]:
-    """Paths that were moved away from and are not taken again by a new place."""
+    """Return the paths that files were moved away from and that no new place occupies."""
     taken = {place.path for place in places}
     return tuple(path for path, _ in moved if path not in taken)

@@ -1,4 +1,4 @@
-"""What becomes of an artifact of our own once it is durable: its final name, its WAL entry, its private copies."""
+"""Cleans up after a local artifact becomes durable: publishes it, and releases its WAL entry and private copies."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from protocol.replication.user_files import IN_ROOT_MARK
 from protocol.transfers.publication import Publications
 from protocol.values import Digest, Place, Record
 
-LOOK_MS = 1_000  # between looks at private copies that a debt has protected
+LOOK_MS = 1_000  # between checks of private copies that a pending replication protected
 
 
 class Releases:
-    """Lets go of what protected the bytes until now, in the order in which nothing can be lost."""
+    """Releases WAL entries and private copies, in an order that cannot lose data."""
 
     def __init__(
         self, ctx: Context, backlog: ReplicationBacklog, publications: Publications, deletions: Deletions
@@ -27,13 +27,16 @@ class Releases:
         self.publications = publications
         self.deletions = deletions
         self._released: list[Record] = []
-        self._protected: dict[Digest, None] = {}  # private copies that would have gone but for another debt
+        self._protected: dict[Digest, None] = {}  # private copies kept for another pending replication
         self._look_at_ms = 0
         publications.when_own_published(self.on_published)
 
     def on_settled(self, record: Record, removed: Place | None = None) -> None:
-        """Bytes that came by the CLI are published now (then the WAL entry goes); private copies beside a watched
-        file are dropped; an excluded node keeps nothing. A file that its user has `removed` does not come back."""
+        """Clean up after a version has become durable.
+
+        Data from the CLI is published before its WAL entry is released. The private copy of a watched file is deleted,
+        and an excluded node keeps nothing. A file that its user has `removed` is not recreated.
+        """
         places = self.ctx.catalog.places(record.digest)
         private = _spooled(places)
         if places and private == tuple(places) and self._is_removed(record, removed, private):
@@ -60,10 +63,10 @@ class Releases:
         self._released.append(record)
         newest = self.ctx.current(record.name)
         if newest is not None and newest.key != record.key and self.ctx.holds(newest.digest):
-            self.publications.name_held(newest)  # a file of the user's was in its way until that was safe
+            self.publications.name_held(newest)  # the user's file blocked its path until it was durable
 
     def release(self) -> None:
-        """After each event: the log entries that nothing needs any more go together."""
+        """Release this event's WAL entries in one effect, and recheck kept copies. Called after each event."""
         if self._released:
             released, self._released = self._released, []
             self.ctx.emit(Release(tuple(entry for record in released for entry in self.backlog.released_with(record))))
@@ -73,19 +76,19 @@ class Releases:
             self._resume_postponed()
 
     def on_spare(self, digest: Digest) -> None:
-        """Bytes that are durable were accepted again: no debt will end that would take their private copy along."""
+        """Schedule the deletion of a private copy of already durable data, which no replication will clean up."""
         self._protected[digest] = None
 
     def _needed_privately(self, record: Record) -> bool:
-        """A snapshot's private copy is the artifact itself."""
+        """Whether the private copy must stay, because a snapshot has no other file."""
         return is_snapshot(self.ctx.kind(record.name), record)
 
     def _forget_unprotected(self) -> None:
-        """Their last debt was settled, or given up with a version that a newer one replaced."""
+        """Delete the private copies whose last pending replication was settled or dropped."""
         for digest in [digest for digest in self._protected if not self.backlog.of(digest)]:
             sharers = self.ctx.catalog.sharers(digest)
             if any(map(self.ctx.is_naming, sharers)):
-                continue  # one of them is being made of it
+                continue  # a publication is reading it
             del self._protected[digest]
             places = self.ctx.catalog.places(digest)
             private = _spooled(places)
@@ -94,14 +97,14 @@ class Releases:
                 self._forget(private)
 
     def _forget(self, private: tuple[Place, ...]) -> None:
-        """Drop private copies, unless they are needed after all."""
+        """Delete private copies, or defer those that are still needed."""
         places = tuple(place for place in private if not self._protects(place))
         self._protected |= dict.fromkeys(place.digest for place in private if place not in places)
         if places:
             self.publications.forget(places, lambda: self._remove_private(places))
 
     def _is_removed(self, record: Record, removed: Place | None, private: tuple[Place, ...]) -> bool:
-        """Whether these are what its user took away: not what he replaced, which is an older version now."""
+        """Whether the user deleted this version's file, as opposed to replacing it with a newer version."""
         if all(is_held(place.path) for place in private):
             return True
         newest = self.ctx.current(record.name)
@@ -124,7 +127,7 @@ class Releases:
         return any(record.origin != self.ctx.node for record in self.ctx.catalog.sharers(digest))
 
     def _let_go(self, record: Record, removed: Place | None, held: tuple[Place, ...]) -> None:
-        """Nobody but us has kept this file since its user removed it."""
+        """Delete our private copies of a file that its user deleted, unless its replicas are on audited nodes."""
         audited = any(
             self.backlog.members.may_end(candidate.node) for candidate in self.backlog.receipts(record).values()
         )
@@ -146,15 +149,17 @@ class Releases:
                 self.on_settled(record, removed)
 
     def _remove_private(self, places: tuple[Place, ...]) -> None:
-        """A copy that has come to be needed meanwhile, or that the manifest knows again, stays."""
+        """Unlink private copies, except those that are needed again or are back in the manifest."""
         self.deletions.unlink_spare(place for place in places if not self.publications.is_moving(place.digest))
 
     def _protects(self, private: Place) -> bool:
-        """Whether an artifact at risk here has these bytes, or the file beside is just now making room for a newer."""
+        """Whether a private copy is needed by a pending replication, or because its public file is being moved
+        aside.
+        """
         return bool(self.backlog.of(private.digest)) or self.publications.is_moving(private.digest)
 
     def on_published(self, record: Record) -> None:
-        """The final path stands (or cannot be had): what protected the bytes until now is no longer needed."""
+        """Release a local artifact's WAL entry and private copy once its publication has succeeded or failed."""
         if self.ctx.accepted_here(record) and record.key not in self.backlog.open:
             self._release(record)
             places = self.ctx.catalog.places(record.digest)

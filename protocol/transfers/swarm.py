@@ -1,19 +1,18 @@
-"""One artifact on its way to several nodes at once, seen by one of them: which piece to ask of whom next.
+"""Chooses which piece of an artifact to request from which source, while several nodes download it at once.
 
-Who fetches the same bytes tells the others which pieces it has and which it has asked for; whole holders (*seeds*, the
-source among them) need no telling. From that alone each decides, and nobody leads:
+Each downloader (*fetcher*) reports the pieces that it has and has requested. A *seed* has the whole artifact. Every
+node decides from these reports alone, without a leader:
 
-| a piece that | is asked of | by |
+| a piece that | is requested from | by |
 |---|---|---|
-| a fetcher of our own domain has | it, the rarest pieces first | everybody |
-| only seeds have | a seed | its owner: so the source sends each piece about once |
-| lies in other domains only | a fetcher there, else a seed | its owner here: so it crosses into each domain once |
+| a fetcher in our domain has | that fetcher, rarest pieces first | every node |
+| only seeds have | a seed | its owner, so the source sends each piece about once |
+| only other domains have | a fetcher there, else a seed | its owner here, so it enters each domain once |
 
-Owners follow from the sorted names of the fetchers (`PieceOwners`): all compute the same one. An owner takes new pieces
-only while fewer than a sixteenth of the artifact lie with it alone: what a node with a small uplink cannot pass on, it
-is not given, and others take its share. So the source's uplink is always used, the others carry as much as they can,
-and a death costs a sixteenth at most. (Mutualcast, Li, Chou and Zhang 2005, has the same optimum with rates that are
-known; rarest first is BitTorrent's, Cohen 2003.) Sets of pieces are bits of an integer.
+All nodes derive the same owners from the sorted fetcher names (`PieceOwners`). An owner fetches new pieces only while
+it is the sole fetcher of less than a sixteenth of the artifact, so other nodes take over the share of one with a slow
+uplink. The source's uplink thus stays busy, and a node's death loses at most a sixteenth. Mutualcast (Li, Chou and
+Zhang, 2005) reaches the same optimum with known rates, and rarest-first is from BitTorrent (Cohen, 2003).
 """
 
 from __future__ import annotations
@@ -26,28 +25,28 @@ from protocol.backoff import backoff
 from protocol.transfers.pieces import PIECE_CHUNKS_MAX, Layout, PieceCounts, PieceOwners, swim_state_of
 from protocol.values import ChunkRange, NodeId
 
-ALONE_SHARE = 16  # new pieces are taken while less than this part lies with us alone: what a death may cost
-ASKS_MAX = 12  # pieces under way to us: more than fill any link, few enough for a thread each
-ASKS_PER_SOURCE = 2  # the next piece is asked for before the last has come
-RUN_MS = 200  # who fetches alone asks for as many pieces at once as come in this time: asks are not free
-SOURCES_FEW = 4  # with more sources than this one piece from each is enough
-REST_MS = 1_000  # a source that failed is left alone for so long, doubled each time
+ALONE_SHARE = 16  # fetch new pieces while less than this fraction is only with us: the most that a death loses
+ASKS_MAX = 12  # concurrent requests: enough to fill any link, few enough for a thread each
+ASKS_PER_SOURCE = 2  # the next piece is requested before the previous one has arrived
+RUN_MS = 200  # a lone fetcher requests as many pieces at once as arrive in this time, to save overhead
+SOURCES_FEW = 4  # with more sources than this, one request per source is enough
+REST_MS = 1_000  # the first backoff after a source fails
 REST_MS_MAX = 30_000
-FAILURES_MAX = 6  # in a row, over half a minute: what only such a source has will not come from it
-UNREACHED_FAILURES = 3  # a dial that failed counts for as many: it has waited for its own time-out
-SLOW_MS_MIN = 500  # a piece under way for longer, and for three times as long as usual, is slow
-SILENT_MS_MIN = 2_000  # a fetcher not heard for longer is not counted on; what has not changed is said each 1.5 s
-STALL_MS = 3_000  # nothing under way, and nothing that the rules give us: then anything from anybody
-SPEAK_MS_MIN = 200  # fetchers say what they have so often at most: a fifth of a second of bytes lies idle at most
+FAILURES_MAX = 6  # consecutive failures, over half a minute, after which a source is considered useless
+UNREACHED_FAILURES = 3  # a failed dial counts as this many failures, since it has already waited for a timeout
+SLOW_MS_MIN = 500  # a request is slow after this time and three times the usual time
+SILENT_MS_MIN = 2_000  # a fetcher that is silent for longer is not relied on; it reports at least every 1.5 s
+STALL_MS = 3_000  # after this long without a request that the rules allow, any piece from any source is allowed
+SPEAK_MS_MIN = 200  # the minimum interval between reports, and so the longest that a new piece goes unannounced
 SPEAK_MS_MAX = 10_000
-SPEAK_SHARE = 50  # and a fetch that takes long is spoken of less often: fifty times in the time it has taken so far
-NEIGHBOURS_MAX = 16  # up to so many fetchers all hear each other; above, on circles at distances 1, 2, 4, …
-SEEDS_MAX = 8  # near us, and as many elsewhere: more only share the same link
+SPEAK_SHARE = 50  # a long download is reported less often: at this fraction of its duration so far
+NEIGHBOURS_MAX = 16  # up to this many fetchers all exchange reports; more use `ring_neighbours`
+SEEDS_MAX = 8  # in our domain, and as many elsewhere; more would only share the same link
 
 
 @dataclass(slots=True)
 class Source:
-    """Somebody who has pieces: a seed, or another fetcher that we hear."""
+    """A node that has pieces: a seed, or a fetcher whose reports we receive."""
 
     node: NodeId
     domain: str
@@ -56,21 +55,21 @@ class Source:
     have: int = 0
     asked: int = 0
     heard_ms: int = 0
-    running: int = 0  # pieces under way from it
-    piece_ms: int = 0  # what one has taken lately; 0: none has come
-    reach: int = 1  # pieces that it brings within `RUN_MS`
+    running: int = 0  # open requests to it
+    piece_ms: int = 0  # its recent time per piece; 0 before the first
+    reach: int = 1  # pieces that it delivers within `RUN_MS`
     failures: int = 0
     rests_until_ms: int = 0
-    barred: bool = False  # it sent wrong bytes: nothing more is asked of it for this artifact
+    barred: bool = False  # it sent wrong bytes, and gets no more requests for this artifact
 
     def is_usable(self, now_ms: int) -> bool:
-        """Whether something may be asked of it now."""
+        """Whether this source may be sent a request now."""
         return self.serves and not self.barred and self.rests_until_ms <= now_ms
 
 
 @dataclass(slots=True)
 class PieceRequest:
-    """One piece under way, or, to a fetcher that is alone, several in a row."""
+    """A request for one piece or, from a lone fetcher, for several consecutive ones."""
 
     number: int
     piece: int  # the first
@@ -83,12 +82,12 @@ class PieceRequest:
         return (1 << self.count) - 1 << self.piece
 
     def is_slow(self, now_ms: int, usual_ms: int) -> bool:
-        """`usual_ms`: what a piece takes."""
+        """`usual_ms` is the usual time per piece."""
         return now_ms - self.since_ms >= max(SLOW_MS_MIN, 3 * usual_ms * self.count)
 
 
 class Swarm:
-    """Decides for one artifact that is being fetched here. Times are milliseconds of any steady clock."""
+    """Schedules the download of one artifact. Times are milliseconds of any monotonic clock."""
 
     def __init__(
         self,
@@ -101,8 +100,10 @@ class Swarm:
         numbers: Iterator[int],
         now_ms: int,
     ) -> None:
-        """`serves`: others can dial us. `missing` as `Reserved` tells it: no stripes mean everything. `numbers` are for
-        asks: whoever runs several swarms gives them one iterator."""
+        """`serves` means that others can dial us. An empty `missing` means everything, as in `Reserved`.
+
+        `numbers` yields request numbers, and is shared by all swarms of a node.
+        """
         self.own = own
         self.domain = domain
         self.serves = serves
@@ -110,32 +111,32 @@ class Swarm:
         self.random = random
         self.have = 0
         self.sources: dict[NodeId, Source] = {}
-        self.fetchers: dict[NodeId, tuple[str, bool]] = {}  # all others, heard or not: domain, and whether it serves
+        self.fetchers: dict[NodeId, tuple[str, bool]] = {}  # all other fetchers: their domain and whether they serve
         self.asks: dict[int, PieceRequest] = {}
-        self.asked = 0  # the pieces of all these
-        self.listed = False  # somebody has sent the chunk list: until then one piece is asked for at a time
+        self.asked = 0  # the pieces of all open requests
+        self.listed = False  # we have the chunk list; until then, one piece is requested at a time
         self.why = ""  # the last failure
-        self._brought = 0  # pieces that no fetcher beside us had when they came
+        self._brought = 0  # pieces that no comparable fetcher had when they arrived
         self._numbers = numbers
         self._since_ms = self._idle_since_ms = now_ms
         self._shares: PieceOwners | None = None
-        self._start = 0  # where the choice of a piece begins
+        self._start = 0  # where the search for a piece begins
         self.holds(missing or (ChunkRange(0, self.layout.chunks),))
 
-    # --- what is here ---
+    # --- local pieces ---
 
     def holds(self, missing: Sequence[ChunkRange]) -> None:
-        """What staging says is missing now."""
+        """Set our pieces from the chunk ranges that are missing in staging."""
         self.have = self.layout.without(missing)
 
     @property
     def complete(self) -> bool:
         return self.have == self.layout.full
 
-    # --- who is there ---
+    # --- sources ---
 
     def seed(self, node: NodeId, domain: str, serves: bool) -> None:
-        """A node that holds all of it."""
+        """Add a node that has the whole artifact."""
         if self.fetchers.pop(node, None) is not None:
             self._shares = None
         source = self.sources.get(node)
@@ -148,7 +149,7 @@ class Swarm:
             self._shares = None
 
     def fetcher(self, node: NodeId, domain: str, serves: bool) -> bool:
-        """A node that fetches it too; what it has, it says by itself. Whether that is news."""
+        """Add another fetcher. Returns whether it is new."""
         if node == self.own or node in self.fetchers or (node in self.sources and self.sources[node].seed):
             return False
         self.fetchers[node] = (domain, serves)
@@ -156,7 +157,7 @@ class Swarm:
         return True
 
     def on_pieces(self, node: NodeId, have: int, asked: int, now_ms: int) -> bool:
-        """A fetcher says what it has now, and what is under way to it. Whether there is more to be had than before."""
+        """Apply a fetcher's report. Returns whether it has new pieces that we lack."""
         if node not in self.fetchers:
             return False
         domain, serves = self.fetchers[node]
@@ -168,30 +169,32 @@ class Swarm:
         return bool(rumors)
 
     def on_gone(self, node: NodeId) -> None:
-        """It died, or does not hold the bytes any more."""
+        """Remove a node that died or no longer has the data."""
         if self.sources.pop(node, None) is not None or node in self.fetchers:
             self.fetchers.pop(node, None)
             self._shares = None
 
     def neighbours(self) -> list[NodeId]:
-        """Whom to tell what we have: every fetcher, or, of many, some near us and some of all, the same both ways."""
+        """Return the fetchers that get our reports: all or, if there are many, a symmetric selection of near and
+        far.
+        """
         if len(self.fetchers) <= NEIGHBOURS_MAX:
             return sorted(self.fetchers)
         root_peers = [node for node, (domain, _) in self.fetchers.items() if domain == self.domain]
         return sorted({*swim_state_of(self.own, root_peers), *swim_state_of(self.own, list(self.fetchers))})
 
     def speak_ms(self, now_ms: int) -> int:
-        """How often fetchers say what they have."""
+        """Return the interval between reports."""
         return min(SPEAK_MS_MAX, max(SPEAK_MS_MIN, (now_ms - self._since_ms) // SPEAK_SHARE))
 
     def _lately_ms(self, now_ms: int) -> int:
-        """Who was heard since then may be counted on: for what it has asked for, or is to bring."""
+        """Return the time since which a fetcher must have reported to be relied on."""
         return now_ms - 3 * self.speak_ms(now_ms) - SILENT_MS_MIN
 
-    # --- what becomes of an ask ---
+    # --- results of requests ---
 
     def got(self, number: int, now_ms: int) -> list[int]:
-        """What was asked for is here; the asks that are of no use any more."""
+        """Record a completed request. Returns the open requests that have become redundant."""
         ask = self._end(number)
         if ask is None:
             return []
@@ -207,8 +210,10 @@ class Swarm:
         return [other.number for other in self.asks.values() if not other.pieces & ~self.have]
 
     def on_failure(self, number: int, why: str, now_ms: int, for_ever: bool = False, unreached: bool = False) -> None:
-        """It did not come, or not whole: its source rests for a while, or for ever when it sent wrong bytes. One that
-        is not reached at all is given up sooner: there are other ways to it (see docs/transports.md)."""
+        """Record a failed request, and back off from its source, or ban it if it sent wrong bytes (`forever`).
+
+        An unreachable source is given up sooner, because other transports may reach it.
+        """
         ask = self._end(number)
         source = self.sources.get(ask.source) if ask else None
         self.why = why
@@ -216,10 +221,10 @@ class Swarm:
             source.failures += UNREACHED_FAILURES if unreached else 1
             source.barred = source.barred or for_ever
             source.rests_until_ms = now_ms + backoff(REST_MS, REST_MS_MAX, source.failures - 1)
-            source.have = source.have if source.seed else 0  # it says anew what it has
+            source.have = source.have if source.seed else 0  # until its next report
 
     def cut(self, number: int) -> None:
-        """We gave this one up ourselves."""
+        """Record a request that we cancelled."""
         self._end(number)
 
     def _end(self, number: int) -> PieceRequest | None:
@@ -231,10 +236,10 @@ class Swarm:
             source.running = max(0, source.running - 1)
         return ask
 
-    # --- the decision ---
+    # --- scheduling ---
 
     def next(self, now_ms: int) -> list[PieceRequest]:
-        """What to ask for now; each is then under way until `got`, `on_failure` or `cut`."""
+        """Return the requests to start now. Each stays open until `got`, `on_failure` or `cut`."""
         if not self.asks and self._is_slow(now_ms):
             self._forget_silent_neighbours()
         asks: list[PieceRequest] = []
@@ -254,13 +259,13 @@ class Swarm:
         return asks
 
     def _forget_silent_neighbours(self) -> None:
-        """Those of whom we only heard may have ended their fetch before they spoke to us: nobody brings their share."""
+        """Remove neighbours that never reported. They may have finished, and then nobody would fetch their share."""
         for node in self.neighbours():
             if node not in self.sources:
                 self.on_gone(node)
 
     def _asks_max(self, now_ms: int) -> int:
-        """Before the chunk list has come, one piece is asked for, or another one when that is slow."""
+        """Return the limit of open requests. Without the chunk list it is one, or one more if the others are slow."""
         return ASKS_MAX if self.listed else len(self.asks) + 1 if self._is_slow(now_ms) or not self.asks else 1
 
     def _ask(self, source: Source, piece: int, now_ms: int) -> PieceRequest:
@@ -271,7 +276,7 @@ class Swarm:
         return ask
 
     def _count(self, source: Source, piece: int) -> int:
-        """How many pieces in a row to ask for: one while others fetch too, for they wait for each."""
+        """Return how many consecutive pieces to request: one if other fetchers are waiting for each."""
         if self.fetchers or not self.listed:
             return 1
         most = min(source.reach, PIECE_CHUNKS_MAX // self.layout.piece_chunks)
@@ -282,13 +287,15 @@ class Swarm:
         return [s for s in self.sources.values() if s.have and s.is_usable(now_ms)]
 
     def hopeless(self, now_ms: int) -> bool:
-        """Whether nobody has anything that we lack: nothing is under way, and nothing may be asked for soon."""
+        """Whether no request is open and no working source has a piece that we lack."""
         sources = [s for s in self.sources.values() if s.serves and not s.barred and s.failures < FAILURES_MAX]
         return not self.asks and not any(source.have & ~self.have for source in sources)
 
     def _in_order(self, usable: list[Source]) -> list[Source]:
-        """Fetchers near us, fetchers elsewhere, seeds; equal ones by chance, or all would begin with the same. The
-        chunk list is asked of a seed."""
+        """Sort sources: near fetchers, far fetchers, then seeds, but seeds first while we need the chunk list.
+
+        Ties are broken at random, so that nodes do not all begin with the same source.
+        """
         shuffled = self.random.sample(usable, len(usable))
         return sorted(shuffled, key=lambda s: (s.seed is self.listed, s.domain != self.domain, s.running))
 
@@ -303,17 +310,17 @@ class Swarm:
         return None if lacking else self._once_more(source, now_ms)
 
     def _allowed(self, source: Source, spread: PieceCounts, lacking: int, now_ms: int) -> Sequence[int]:
-        """Sets of pieces that may be asked of this source, the better ones first."""
+        """Return the sets of pieces that may be requested from a source, best first."""
         near = source.domain == self.domain
         if near and not source.seed:
             return (lacking,)
         full = self._is_full(spread, now_ms)
         if spread.near_seed and not near and not full:
-            return ()  # it need not come from afar
+            return ()  # a near seed can provide it
         new_here = lacking & ~(spread.near | spread.near_asked)
         new = new_here if near else new_here & ~(spread.far | spread.far_asked)
         if near and not new:
-            return (lacking,)  # a seed that nobody needs for anything new fills gaps
+            return (lacking,)  # a near seed that is not needed for new pieces fills gaps
         if not source.have & new_here:
             return ()
         if not source.seed or not new:
@@ -325,8 +332,7 @@ class Swarm:
         return (new & own, new & others)
 
     def _parts(self, shares: dict[NodeId, int], spread: PieceCounts, now_ms: int) -> tuple[int, int]:
-        """Our own share; then those of owners that cannot pass on what they have, or are silent, and, when our own is
-        used up, of all that we hear."""
+        """Return our share, and the shares that we may take over: those of stuck owners, or all once ours is done."""
         own = shares.get(self.own, 0)
         done = bool(own) and not own & ~self.have & ~self.asked & ~(spread.near | spread.near_asked)
         others = 0
@@ -335,7 +341,7 @@ class Swarm:
         return own, others
 
     def _stuck(self, spread: PieceCounts, now_ms: int) -> list[NodeId]:
-        """Whose share may never come: they are barred, silent, or cannot pass it on."""
+        """Return the owners whose share may never arrive: they are banned, silent, or too slow to forward it."""
         if spread.stuck is None:
             once = (spread.near_once if self._counts_root_peers(spread) else spread.once()) & ~self.have
             alone_max, lately_ms = self._alone_max(), self._lately_ms(now_ms)
@@ -347,7 +353,7 @@ class Swarm:
         return spread.stuck
 
     def _is_full(self, spread: PieceCounts, now_ms: int) -> bool:
-        """Whether as many pieces lie with us alone as may: they are not passed on as fast as they come."""
+        """Whether we have reached the limit of pieces that only we have, because we forward them too slowly."""
         if spread.full is None:
             spread.full = self._counts_full(spread, now_ms)
         return spread.full
@@ -355,13 +361,13 @@ class Swarm:
     def _counts_full(self, spread: PieceCounts, now_ms: int) -> bool:
         others = [s for s in self.sources.values() if not (s.seed or s.barred)]
         if not self.serves or not any(source.heard_ms >= self._lately_ms(now_ms) for source in others):
-            return False  # there is nobody to pass them on to
+            return False  # there is nobody to forward them to
         beside_us = self._beside_us(spread)
         coming = sum((ask.pieces & ~beside_us).bit_count() for ask in self.asks.values())
         return (self._brought & ~beside_us).bit_count() + coming >= self._alone_max()
 
     def _beside_us(self, spread: PieceCounts) -> int:
-        """What the other fetchers of our domain have got; all, when there are none here, or a seed serves them here."""
+        """Return the pieces of near fetchers, or of all fetchers if there is no near one or there is a near seed."""
         return spread.near_got if self._counts_root_peers(spread) else spread.near_got | spread.far_got
 
     def _counts_root_peers(self, spread: PieceCounts) -> bool:
@@ -371,22 +377,24 @@ class Swarm:
         return max(2, self.layout.pieces // ALONE_SHARE)
 
     def _is_slow(self, now_ms: int, one_counts: bool = False) -> bool:
-        """Whether all that is under way is slower than usual, or nothing has been under way for a while. One slow
-        source counts when all is in our domain by now, and only waits to be passed on."""
+        """Whether all open requests are slow, or none has been open for a while.
+
+        With `one_counts`, one slow request is enough. It is set once all missing pieces are in our domain.
+        """
         if not self.asks:
             return now_ms - self._idle_since_ms >= STALL_MS
         oldest, newest = next(iter(self.asks.values())), next(reversed(self.asks.values()))
         if now_ms - (oldest if one_counts else newest).since_ms < SLOW_MS_MIN:
-            return False  # the usual case, without a look at every source
+            return False  # the usual case, which avoids iterating over all sources
         usual_ms = self._usual_ms()
         return (any if one_counts else all)(ask.is_slow(now_ms, usual_ms) for ask in self.asks.values())
 
     def _usual_ms(self) -> int:
-        """What the fastest source takes for a piece."""
+        """Return the fastest source's time per piece."""
         return min((s.piece_ms for s in self.sources.values() if s.piece_ms), default=0)
 
     def _once_more(self, source: Source, now_ms: int) -> int | None:
-        """The last pieces, when who was asked is slow: the first of two answers counts."""
+        """Choose a piece of a slow request to request again at the end of the download. The first response wins."""
         usual_ms, once, several = self._usual_ms(), 0, 0
         for ask in self.asks.values():
             once, several = once | ask.pieces, several | (once & ask.pieces)
@@ -397,8 +405,10 @@ class Swarm:
         return None
 
     def _pick(self, pieces: int) -> int:
-        """One of these by chance: the first at or after a random place. Who is alone goes on from one such place: disks
-        like what comes in order."""
+        """Choose the first of these pieces at or after a random offset.
+
+        A lone fetcher keeps its offset, because sequential writes are faster.
+        """
         if self.fetchers or not self._start:
             self._start = self.random.randrange(self.layout.pieces)
         return _lowest(pieces >> self._start << self._start or pieces)
@@ -409,7 +419,7 @@ class Swarm:
             owners = {node: domain for node, (domain, serves) in known.items() if serves}
             seeded = [source.domain for source in self.sources.values() if source.seed]
             first = PieceOwners.of(owners or {self.own: self.domain}, seeded, self.layout.pieces).first
-            if self.domain not in owners.values():  # nobody here passes anything on: each brings what it needs
+            if self.domain not in owners.values():  # no node here can forward, so each fetches for itself
                 owners[self.own] = self.domain
             self._shares = PieceOwners(PieceOwners.of(owners, seeded, self.layout.pieces).owned, first)
         return self._shares

@@ -1,8 +1,7 @@
-"""Fetching large artifacts piece by piece, together with whoever fetches them too: the swarms of one node.
+"""Runs all of a node's piecewise downloads, and exchanges their progress reports.
 
-`swarm` decides for each artifact what to ask of whom. Here is what is said: to every fetcher near us in the swarm, and
-to nodes that have it whole, what we have by now (`Pieces`); and, where we have it whole ourselves, to those who fetch
-it from us, who else does (`Fetchers`). Nobody leads, and nothing of it is durable: verified chunks are, in staging.
+`swarm` schedules each download. This module sends our progress (`Pieces`) to neighbouring fetchers and to holders. As a
+holder, it introduces fetchers to each other (`Fetchers`). No state is persisted except the verified chunks in staging.
 """
 
 from __future__ import annotations
@@ -23,15 +22,13 @@ from protocol.values import ChunkRange, Digest, Holding, NodeId, Record
 from protocol.wire.codec import FETCHERS_MAX
 
 TIMER = "swarm"
-HOLDERS_TOLD_MS = 1_000  # who has it whole is told how far we are so often at most: for its patience, and for people
-UNCHANGED_MS = 1_500  # what has not changed is said again after so long, or others count us as gone
-HOPELESS_MS = 10_000  # nobody has what we lack, for so long: the fetch ends, and is tried again later
-HOPELESS_ALONE_MS = 1_000  # who fetches alone waits for no others: a plain fetch costs the same as its pulls
-HOLDERS_TOLD_MAX = 3  # of many holders
-AUDIENCES_MAX = 256  # artifacts whose fetchers are known
-SILENT_MS = (
-    40_000  # a fetcher that said nothing for so long fetches no more; they speak each ten seconds, or more often
-)
+HOLDERS_TOLD_MS = 1_000  # the minimum interval between reports to a holder, for its timeout and progress displays
+UNCHANGED_MS = 1_500  # an unchanged report is repeated after this time, or other fetchers stop relying on us
+HOPELESS_MS = 10_000  # if no source has the missing pieces for this long, the download fails and is retried later
+HOPELESS_ALONE_MS = 1_000  # the same for a lone fetcher, which can fall back to a plain fetch at no extra cost
+HOLDERS_TOLD_MAX = 3  # holders that get our reports
+AUDIENCES_MAX = 256  # artifacts whose fetchers are tracked
+SILENT_MS = 40_000  # fetchers report at least every ten seconds; one that is silent this long has stopped
 
 
 @dataclass(slots=True)
@@ -41,16 +38,16 @@ class UnderWay:
     transfer: int
     record: Record
     swarm: Swarm
-    holders: dict[NodeId, int] = field(default_factory=dict)  # whom to tell beside the fetchers, and when that was done
+    holders: dict[NodeId, int] = field(default_factory=dict)  # holders, and when each got our last report
     spoken_ms: int = 0
-    spoken: int = -1  # the pieces that were spoken of
-    told: dict[NodeId, None] = field(default_factory=dict)  # the fetchers who have heard that
+    spoken: int = -1  # the pieces in our last report
+    told: dict[NodeId, None] = field(default_factory=dict)  # the fetchers that got that report
     hopeless_since_ms: int = 0
 
 
 @dataclass(slots=True)
 class Seen:
-    """What is known of a node that fetches what we hold or fetch: made by its Pieces, read by displays too."""
+    """The reported progress of a node that downloads an artifact that we hold or download too."""
 
     have: int
     since_ms: int
@@ -70,15 +67,15 @@ class Swarms:
         self.ended = ended
         self.under_way: dict[Digest, UnderWay] = {}
         self.audiences: dict[Digest, dict[NodeId, Seen]] = {}
-        self.tell_pieces: Callable[[NodeId, Pieces], None] = lambda peer, message: None  # who waits for its receipt
+        self.tell_pieces: Callable[[NodeId, Pieces], None] = lambda peer, message: None  # set to `Outbound.on_pieces`
         self._numbers = count(1)
         self._pulls: dict[int, Digest] = {}
         self._timed = False
 
-    # --- life of a swarm ---
+    # --- start and end ---
 
     def begin(self, transfer: int, record: Record, missing: tuple[ChunkRange, ...], seeds: Iterable[NodeId]) -> None:
-        """Fetch what is missing; room for it is reserved under `transfer`."""
+        """Start downloading the missing chunks. Space is already reserved under `transfer`."""
         own, now = self.members.own, self.ctx.now_ms
         swarm = Swarm(
             self.ctx.node, own.domain, bool(own.address), record.size, missing, self.random, self._numbers, now
@@ -97,14 +94,14 @@ class Swarms:
             self._set_timer()
 
     def stop(self, record: Record, transfer: int) -> None:
-        """Whoever began it wants it no more, or has what it wanted."""
+        """Stop a download that is complete or no longer wanted."""
         under_way = self.under_way.get(record.digest)
         if under_way is not None and under_way.transfer == transfer:
             self._forget(under_way)
 
     def _end(self, under_way: UnderWay, error: str) -> None:
         if not error:
-            self._speak(under_way)  # from now on we are one of those who have it whole
+            self._speak(under_way)  # other fetchers can now use us as a seed
         self._forget(under_way)
         self.ended(under_way.transfer, under_way.record, error)
 
@@ -147,19 +144,19 @@ class Swarms:
         if self._pulls.pop(number, None) is not None:
             self.ctx.emit(CutPull(number))
 
-    # --- who is there ---
+    # --- sources ---
 
     def on_seed(self, digest: Digest, node: NodeId) -> None:
-        """A node says that it has these bytes whole."""
+        """Add a node that has offered the whole artifact as a seed."""
         if digest in self.under_way:
             self._add_seed(self.under_way[digest], node)
 
     def awaits(self, digest: Digest) -> bool:
-        """Whether these bytes are on their way to us, or to others that we tell of each other."""
+        """Whether we are downloading a digest or tracking its downloaders."""
         return digest in self.under_way or digest in self.audiences
 
     def on_holding(self, holding: Holding) -> None:
-        """A holding was committed here."""
+        """Add or remove a seed according to a committed holding."""
         audience = self.audiences.get(holding.digest, {})
         audience.pop(holding.node, None)
         under_way = self.under_way.get(holding.digest)
@@ -172,7 +169,7 @@ class Swarms:
             under_way.swarm.on_gone(holding.node)
 
     def on_gone(self, node: NodeId) -> None:
-        """It died, or cannot be heard any more: what it had is asked of others at once."""
+        """Stop using a node that died or disconnected, and request its pieces from other sources."""
         for under_way in list(self.under_way.values()):
             under_way.told.pop(node, None)
             source = under_way.swarm.sources.get(node)
@@ -195,10 +192,10 @@ class Swarms:
             return False
         return under_way.swarm.fetcher(node, row.domain, bool(row.address))
 
-    # --- what is said ---
+    # --- reports ---
 
     def _speak(self, under_way: UnderWay, to_all: bool = True) -> None:
-        """Tell the fetchers near us what we have; `to_all`: those too who have heard of it lately."""
+        """Report our progress to neighbours and holders. Without `to_all`, skip fetchers that have the last report."""
         swarm, now = under_way.swarm, self.ctx.now_ms
         message = Pieces(under_way.record.digest, swarm.have, swarm.asked)
         if to_all:
@@ -214,7 +211,7 @@ class Swarms:
                 self.ctx.send(node, message)
 
     def on_pieces(self, peer: NodeId, message: Pieces) -> None:
-        """Another fetcher says what it has."""
+        """Handle another fetcher's progress report."""
         self.tell_pieces(peer, message)
         under_way = self.under_way.get(message.digest)
         if under_way is not None:
@@ -237,7 +234,7 @@ class Swarms:
                 self._introduce(peer, message.digest)
 
     def _introduce(self, newcomer: NodeId, digest: Digest) -> None:
-        """It hears of the others, and they of it."""
+        """Introduce a new fetcher and the existing ones to each other."""
         others = tuple(sorted(node for node in self.audiences[digest] if node != newcomer))
         if others:
             self.ctx.send(newcomer, Fetchers(digest, others))
@@ -245,7 +242,7 @@ class Swarms:
             self.ctx.send(node, Fetchers(digest, (newcomer,)))
 
     def on_fetchers(self, peer: NodeId, message: Fetchers) -> None:
-        """A holder says who else fetches what we fetch from it."""
+        """Add the fetchers that a holder has introduced."""
         under_way = self.under_way.get(message.digest)
         if under_way is not None and sum(self._add_fetcher(under_way, node) for node in message.nodes):
             self._speak(under_way, to_all=False)
@@ -254,7 +251,7 @@ class Swarms:
     # --- time ---
 
     def wake(self) -> None:
-        """Say what is due to be said; ask again where somebody is slow."""
+        """Send the reports that are due, and repeat slow requests."""
         self._timed = False
         for under_way in list(self.under_way.values()):
             swarm, silent_ms = under_way.swarm, self.ctx.now_ms - under_way.spoken_ms
@@ -285,7 +282,7 @@ class Swarms:
         self.ctx.emit(SetTimer(TIMER, now + min(x.swarm.speak_ms(now) for x in self.under_way.values())))
 
     def bytes_of(self, digest: Digest, node: NodeId, size: int) -> int:
-        """How much of an artifact a fetcher has by what it said; 0 when it says nothing."""
+        """Return how many bytes of an artifact a fetcher has reported, or 0 without a report."""
         seen = self.audiences.get(digest, {}).get(node)
         layout = Layout(size)
         return size * min(seen.have.bit_count(), layout.pieces) // layout.pieces if seen else 0

@@ -1,9 +1,8 @@
-"""`spore sync`: pending transfers start now, ahead of the rest, with an account of each artifact.
+"""Implements `spore sync`, which starts pending transfers at once and reports on each artifact.
 
-Without a node it is what this node owes and lacks: its debts are offered again at once, whoever refused them before,
-and what policy places here is fetched at once. With a node, each artifact is offered to it, wherever policy would
-place it; a node that refuses has the last word, and its reason is told. Every item ends: done, or with a sentence why
-not.
+Without a target node, pending replications are offered again despite earlier refusals, and the artifacts that policy
+places here are fetched. With a target, each artifact is offered to it regardless of placement, and its refusal is
+final. Every item ends, either successfully or with a reason.
 """
 
 from __future__ import annotations
@@ -22,12 +21,12 @@ from protocol.transfers.inbound_state import Wanted
 from protocol.transfers.outbound import Outbound
 from protocol.values import Holding, NodeId, Record, RecordKey, State
 
-ITEMS_MAX = 1_000  # of one request; the driver asks for the next ones when these have ended
-HOPELESS_MS = 30_000  # nobody takes it, nobody has it: longer than a dial, a refusal's time, and a missed tick
-RETRY_MS = 5_000  # a push that broke is offered again after this
+ITEMS_MAX = 1_000  # per request; the driver submits the next batch when these have ended
+HOPELESS_MS = 30_000  # an item without a receiver or source fails after this: longer than a dial, backoff and tick
+RETRY_MS = 5_000  # a failed push is offered again after this
 BEING_FETCHED = Reason(Code.IN_PROGRESS, "it is being fetched")
 NO_HOLDER = Reason(Code.UNAVAILABLE, "waiting for a holder")
-PASSING = frozenset((BUSY, HAVE, LEAVING, FETCHING))  # refusals that are no last word
+PASSING = frozenset((BUSY, HAVE, LEAVING, FETCHING))  # refusals that are not final
 
 
 @dataclass(slots=True)
@@ -36,16 +35,16 @@ class Item:
 
     record: Record
     ended: bool = False
-    was_there: bool = False  # nothing had to move
+    was_there: bool = False  # no transfer was needed
     why: Reason = QUEUED
-    hopeless_ms: int = 0  # since when nothing could be done for it; 0: something is under way
-    due_ms: int = 0  # a push that broke is offered again then
+    hopeless_ms: int = 0  # since when no progress has been possible; 0 while it is
+    due_ms: int = 0  # when a failed push is offered again
     offered: bool = False
 
 
 @dataclass(slots=True)
 class SyncRequest:
-    """One request under way."""
+    """One running request."""
 
     request: int
     to: NodeId
@@ -57,7 +56,7 @@ class SyncRequest:
 
 
 class SyncRequests:
-    """Requests by number. Read by the driver, moved on by events and ticks."""
+    """The running requests by number. The driver reads their progress."""
 
     def __init__(
         self, ctx: Context, members: Membership, backlog: ReplicationBacklog, outbound: Outbound, inbound: Inbound
@@ -71,7 +70,7 @@ class SyncRequests:
         outbound.when_refused(self._refused)
 
     def begin(self, request: int, records: Iterable[Record], to: NodeId) -> None:
-        """Move these; at most ITEMS_MAX of them."""
+        """Start a request for at most `ITEMS_MAX` records."""
         sync = self.requests[request] = SyncRequest(request, to)
         for record in records:
             item = sync.items[record.key] = Item(record)
@@ -95,7 +94,7 @@ class SyncRequests:
                 self._offer_due(sync)
 
     def on_holdings(self, holdings: Iterable[Holding]) -> None:
-        """Somebody holds something now."""
+        """Update the requests that these committed holdings affect."""
         if self.requests and {h.digest for h in holdings} & {d for s in self.requests.values() for d in _digests(s)}:
             self.tick()
 
@@ -112,7 +111,7 @@ class SyncRequests:
                 self.inbound.wanted[item.record.digest] = Wanted(item.record, self.ctx.now_ms)
 
     def _look(self, sync: SyncRequest, item: Item) -> None:
-        """Whether it has ended, by what is committed."""
+        """Update an item's status from the committed state, and end it if it is done or impossible."""
         record, held = item.record, self.ctx.holds(item.record.digest)
         if record.state is not State.LIVE or self.ctx.deleted(record):
             self._end(item, Reason(Code.DELETED, "it was deleted"))
@@ -139,18 +138,18 @@ class SyncRequests:
             self._end(item, Reason(Code.FILE_MISSING, f"its bytes are not here; run this on a holder: {names}"))
 
     def _stands_in_log(self, record: Record) -> bool:
-        """A small put is no holding of ours until it is durable and has got its name."""
+        """Whether our WAL has the data. A small put has no holding until it is durable and published."""
         pending = self.backlog.open.get(record.key)
         return (pending is not None and pending.own) or self.inbound.publications.is_due(record)
 
     def _is_wanted(self, sync: SyncRequest, record: Record) -> bool:
-        """Whether we lack what policy, or this request, wants here."""
+        """Whether we lack a version that policy or this request wants here."""
         if self.ctx.holds(record.digest) or self.inbound.policy.refusal(record):
             return False
         return sync.to == self.ctx.node or self.inbound.policy.places_here(record)
 
     def _go_on(self, sync: SyncRequest, item: Item) -> None:
-        """See that something happens for it; after a while in which nothing can, it ends with the reason."""
+        """Keep an item's transfer going, and fail it after `HOPELESS_MS` without any possible progress."""
         now = self.ctx.now_ms
         if sync.to not in ("", self.ctx.node):
             moving = self._is_pushed(sync, item)
@@ -167,7 +166,7 @@ class SyncRequests:
             self._end(item, Reason(Code.TRANSFER_FAILED, item.why) if reserved else item.why)
 
     def _is_pushed(self, sync: SyncRequest, item: Item) -> bool:
-        """Whether it is offered to the node, or may be soon."""
+        """Whether an item is being offered to the target, or can be soon."""
         item.offered = item.offered and self.outbound.is_offering(sync.to, item.record)
         if not item.offered and not self.members.connect(sync.to):
             item.why = Reason(Code.PEER_UNREACHABLE, f"there is no session with {sync.to}")
@@ -175,7 +174,7 @@ class SyncRequests:
         return True
 
     def _offer_due(self, sync: SyncRequest) -> None:
-        """Offer as many as the lane to the node has room for."""
+        """Offer the due items, up to the target's limit of open offers."""
         now = self.ctx.now_ms
         due = [item.record for item in sync.items.values() if not (item.ended or item.offered) and now >= item.due_ms]
         if sync.to in self.members.sessions:
@@ -184,7 +183,7 @@ class SyncRequests:
                 item.offered, item.why = True, Reason(Code.IN_PROGRESS, f"being sent to {sync.to}")
 
     def _refused(self, peer: NodeId, record: Record, why: Reason, final: bool) -> None:
-        """What a node that was offered something did not take (`final`), or did not get."""
+        """Handle an item that the target refused (`final`) or did not receive."""
         for sync in self.requests.values():
             item = sync.items.get(record.key)
             if item is None or sync.to != peer or item.ended:

@@ -1,30 +1,29 @@
-"""How fast this node's bytes leave: the configured limit, corrected by what was seen.
+"""Estimates the uplink rate: the configured limit, corrected by measurement.
 
-While anything is being uploaded, the rate lies between two bounds: what was delivered (receipts came for it), and that
-and all that is under way, over the time since it began. A limit above the upper bound is more than the link gives; one
-below the lower bound does not limit. Between the bounds the limit is believed. Single transfers say less: several share
-the link, and each alone shows a part of it.
+During a busy period the rate has two bounds: the acknowledged bytes, and those plus the bytes in flight, each divided
+by the elapsed time. The estimate is the limit, clamped to these bounds. Single transfers are not measured, because they
+share the link.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-SEEN_MS_MIN = 500  # below, round trips and syncs are measured instead of the link
-SEEN_MS_MAX = 10_000  # what was seen longer ago is forgotten: links change
+SEEN_MS_MIN = 500  # a shorter period measures round trips and fsyncs instead of the link
+SEEN_MS_MAX = 10_000  # older measurements are discarded, because links change
 SEEN_BYTES_MIN = 256 << 10
-UPLOADS_MAX = 10_000  # started and never ended: no peer is offered so many
+UPLOADS_MAX = 10_000  # bounds memory; more uploads are never open at once
 
 
 @dataclass(slots=True)
 class Uplink:
-    """One node's. `outbound` tells what starts and ends; the meter and the final flush read `rate`."""
+    """One node's uplink estimate. `outbound` reports the start and end of each upload."""
 
     _under_way: dict[int, int] = field(default_factory=dict)  # bytes, by transfer
     _since_ms: int = 0
-    _delivered: int = 0  # since then
-    _broken: int = 0  # of uploads that ended otherwise: some of it has left
-    _seen: int | None = None  # the lower bound of the last busy time
+    _delivered: int = 0  # bytes acknowledged since `_since_ms`
+    _broken: int = 0  # bytes of failed uploads, some of which were sent
+    _seen: int | None = None  # the lower bound from the last busy period
 
     def started(self, transfer: int, size_bytes: int, now_ms: int) -> None:
         if not self._under_way:
@@ -33,7 +32,7 @@ class Uplink:
             self._under_way[transfer] = size_bytes
 
     def delivered(self, transfer: int, size_bytes: int, now_ms: int) -> None:
-        """The receipt of an upload has come."""
+        """Count an upload whose receipt has arrived."""
         if self._under_way.pop(transfer, None) is None:
             return
         self._delivered += size_bytes
@@ -44,11 +43,11 @@ class Uplink:
             self._begin(now_ms)
 
     def ended(self, transfer: int) -> None:
-        """It failed, or was given up."""
+        """Count an upload that failed or was abandoned."""
         self._broken += self._under_way.pop(transfer, 0)
 
     def rate(self, limit_bytes_per_second: int | None, now_ms: int) -> int | None:
-        """Bytes per second, at least 1; None while nothing is known and nothing is limited."""
+        """Return bytes per second, at least 1, or None if there is neither a limit nor a measurement."""
         rate = self._seen if limit_bytes_per_second is None else limit_bytes_per_second
         elapsed_ms = now_ms - self._since_ms
         if rate is not None and self._under_way and elapsed_ms >= SEEN_MS_MIN:

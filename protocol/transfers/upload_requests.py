@@ -1,8 +1,7 @@
-"""Bytes that somebody here waits for and that only a holder whom we cannot dial has: asked for over the session.
+"""Asks a holder that we cannot dial to upload an artifact, for a user's `get` or for a peer that we relay for.
 
-A user's `get`, or a peer for whom we are a relay, wants the bytes in staging. When no holder can be dialled, or those
-that can did not bring them, one that has a session with us is asked to upload them. They are answered from staging, and
-become a holding only where policy places them here anyway.
+This is the fallback if no holder can be dialled or fetching failed. The request goes over an existing session. The data
+is served from staging, and becomes a holding only if policy wants it here anyway.
 """
 
 from __future__ import annotations
@@ -20,12 +19,12 @@ from protocol.transfers.inbound_state import Incoming
 from protocol.transfers.outbound import RECEIPT_MS_MAX, UPLOAD_BYTES_PER_SECOND_MIN
 from protocol.values import Digest, NodeId, Record
 
-ERRANDS_MAX = 64  # as many as transfers that are received at once
+ERRANDS_MAX = 64  # equals the limit of incoming transfers
 
 
 @dataclass(frozen=True, slots=True)
 class Errand:
-    """One artifact that is asked for. `until_ms`: an upload that has not come by then does not come."""
+    """One requested artifact. The request fails at `until_ms`."""
 
     request: int
     record: Record
@@ -39,7 +38,7 @@ def not_fetched(record: Record, why: str) -> Reason:
 
 
 class Errands:
-    """What is asked for, by digest."""
+    """The open upload requests, by digest."""
 
     def __init__(self, ctx: Context, members: Membership, policy: Policy) -> None:
         self.ctx = ctx
@@ -48,8 +47,10 @@ class Errands:
         self.open: dict[Digest, Errand] = {}
 
     def begin(self, request: int, record: Record, any_holder: bool = False) -> bool:
-        """Ask a holder with a session for an upload; False when there is none, or nobody can dial us either.
-        `any_holder`: one that has an address will do, too."""
+        """Ask a connected holder for an upload. Returns False if there is none, or if we cannot be dialled either.
+
+        With `any_holder`, a dialable holder may be asked too.
+        """
         source = self._source(record.digest, any_holder)
         busy = record.digest in self.open or len(self.open) >= ERRANDS_MAX
         if source is None or busy or not self.members.own.address:
@@ -60,20 +61,20 @@ class Errands:
         return True
 
     def _source(self, digest: Digest, any_holder: bool) -> NodeId | None:
-        """Who states the holding comes before its mates: a cloned disk has the UUID of a store, and not its files."""
+        """Choose a holder, preferring the holding's author: a cloned disk has a store's UUID without its files."""
         stating = {holding.node for holding in self.ctx.catalog.holdings(digest)}
         connected = (node for node in holders(self.ctx, self.members, digest) if node in self.members.sessions)
         able = (node for node in connected if any_holder or not self.members.peers[node].address)
         return min(able, key=lambda node: node not in stating, default=None)
 
     def on_transfer_ended(self, complete: list[Record], incoming: Incoming) -> list[Record]:
-        """A transfer ended: whoever waits for something of it is answered. What of it is to be published."""
+        """Answer the requests that a finished transfer serves. Returns the records to publish."""
         for digest, why in incoming.failed if incoming.peer != self.ctx.node else ():
             self.failed(digest, why)
         return [record for record in complete if not self._came(record) or self.policy.wants(record)]
 
     def on_judged(self, incoming: Incoming) -> None:
-        """Fail the errands whose upload this node has refused itself: the holder does not offer it again."""
+        """Fail the requests whose upload this node has refused itself: the holder does not offer it again."""
         for record, verdict in zip(incoming.offered, incoming.verdicts, strict=True):
             errand = self.open.get(record.digest)
             if errand is not None and errand.source == incoming.peer and verdict not in ("", BUSY, HAVE):

@@ -1,6 +1,5 @@
-"""Messages as bytes, and back: bounded, checked, and open to fields of later versions.
+"""Encodes and decodes messages. Decoding is bounded and validated, and tolerates fields of later releases.
 
-`codec` encodes each message of `protocol.messages`; `rows` and `claims` do it for what they carry, `fields` checks
-single values. May import messages and values. A new message needs a line in the table of `codec`. docs/protocol.md
-describes them all.
+`codec` encodes each message of `protocol.messages`, using `rows`, `claims` and `tables` for their contents and `fields`
+to validate single values. A new message needs an entry in the table of `codec`.
 """

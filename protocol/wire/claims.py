@@ -1,11 +1,11 @@
-"""The wire form of what nodes say of each other's life (see claims.py); numbers of types as in codec.py."""
+"""The wire format of SWIM messages (see swim/claims.py). They share their type numbers with codec.py."""
 
 from __future__ import annotations
 
 from protocol.swim import claims as c
 from protocol.wire.fields import Pack, Packed, Unpack, WireError, as_fields, as_int, as_list, as_node
 
-INCARNATION_MAX = (1 << 63) - (1 << 40)  # room above it for every refutation of a long life
+INCARNATION_MAX = (1 << 63) - (1 << 40)  # leaves space above it for all refutations of a long run
 NUMBER_MAX = (1 << 63) - 1
 FOLD_MAX = (1 << 64) - 1
 _STANDINGS = tuple(c.Standing)

@@ -1,8 +1,8 @@
-"""The wire form of messages: msgpack, versioned, bounded, validated. The one module that knows msgpack.
+"""The wire format of messages: msgpack, versioned, bounded and validated. No other module imports msgpack.
 
-A message is `[version, type, fields…]`. Rules for change: an unknown type is ignored and reported; fields beyond those
-known are ignored; what must survive older nodes goes into a record's `meta`, which everybody keeps and forwards. A
-lower or higher `version` is refused in one sentence, since the meaning of what follows is not known.
+A message is `[version, type, fields…]`. An unknown type is logged and ignored, and unknown trailing fields are ignored.
+Data that must pass through older nodes goes into a record's `meta`, which every node keeps and forwards. A different
+`version` is rejected, because the rest of the message cannot be interpreted.
 """
 
 from __future__ import annotations
@@ -59,18 +59,18 @@ from protocol.wire.rows import (
 )
 
 VERSION = 1
-MESSAGE_BYTES_MAX = 4 << 20  # a full offer: 1,000 parcels of at most 2.5 kB, and room to grow
-ROWS_MAX = 2_000  # rows in a message: one page of an exchange; what a group commit applies in a few ms
-OFFER_ITEMS_MAX = 1_000  # parcels in an offer: one group commit at the receiver
-SAVED_MAX = 64  # nodes that a leaving one names: it sends to eight at a time
-STRIPES_MAX = 4_096  # stripes of a parcel: a map more scattered than this is asked for in parts
+MESSAGE_BYTES_MAX = 4 << 20  # a full offer has 1,000 items of at most 2.5 kB; the rest is headroom
+ROWS_MAX = 2_000  # rows per message: one page, which a group commit applies in a few ms
+OFFER_ITEMS_MAX = 1_000  # items per offer: one group commit at the receiver
+SAVED_MAX = 64  # receivers named in a farewell; an evacuation uses eight at a time
+STRIPES_MAX = 4_096  # chunk ranges per item; a more fragmented artifact is requested in parts
 PIECES_BYTES_MAX = 256 << 10  # 2^21 pieces of 64 MiB are 128 TiB; a larger artifact is fetched whole
 FETCHERS_MAX = 10_000  # in a message: as many as members
-FINGERPRINTS_MAX = cells.CELLS_MAX  # in a message: more than the largest sketch resolves
-SENTENCE_CHARS_MAX = 500  # reasons are for people
+FINGERPRINTS_MAX = cells.CELLS_MAX  # per message: more than the largest sketch decodes
+SENTENCE_CHARS_MAX = 500  # enough for a human-readable reason
 NONCE_BYTES = 16
 
-# --- parcels ------------------------------------------------------------------------------------------------------
+# --- offer items ---
 
 
 def _pack_parcel(p: OfferItem) -> Packed:
@@ -95,7 +95,7 @@ def _unpack_stripes(rows: object) -> tuple[ChunkRange, ...]:
     return tuple(stripes)
 
 
-# --- messages ---------------------------------------------------------------------------------------------------
+# --- messages ---
 
 
 def _pack_fold(fold: tuple[int, int]) -> Packed:
@@ -123,7 +123,7 @@ def _unpack_rows(f: Packed) -> m.RowsMessage:
             unpack_holdings(as_list(f[1], ROWS_MAX, "holdings")),
             tuple(unpack_member(x) for x in as_list(f[2], ROWS_MAX, "members")),
         ),
-        backlog=len(f) > 3 and f[3] is True,  # an older node does not say so
+        backlog=len(f) > 3 and f[3] is True,  # older releases omit it
     )
 
 
@@ -140,7 +140,7 @@ def _unpack_hello(f: Packed) -> m.Hello:
         fold=_unpack_fold(f[3]),
         incarnation=as_int(f[4], INCARNATION_MAX, "incarnation"),
         instance=as_int(f[5], SEQ_MAX, "instance"),
-        folders=len(f) > 6 and f[6] is True,  # an older node does not say so
+        folders=len(f) > 6 and f[6] is True,  # older releases omit it
         tables=len(f) > 7 and f[7] is True,
     )
 
@@ -154,7 +154,7 @@ def _unpack_prints(f: Packed) -> m.Prints:
 
 def _unpack_offer(f: Packed) -> m.Offer:
     parcels = _unpack_parcels(f[1])
-    pull = len(f) > 3 and f[3] is True  # told by nodes that pull themselves; an older one is sent its bytes
+    pull = len(f) > 3 and f[3] is True  # older releases omit it, and always upload
     return m.Offer(as_int(f[0], SEQ_MAX, "transfer"), parcels, as_int(f[2], SEQ_MAX, "answers"), pull)
 
 
@@ -185,12 +185,12 @@ def _unpack_indirect_query(f: Packed) -> m.IndirectQuery:
 
 
 def _key(f: Packed) -> RecordKey:
-    """From the first three fields."""
+    """Return the record key in the first three fields."""
     return RecordKey(as_name(f[0]), as_int(f[1], HLC_MAX, "hlc"), as_node(f[2]))
 
 
 def _has_list(f: Packed, index: int) -> bool:
-    """Whether there is such a field, which older nodes do not send."""
+    """Whether an optional list field is present. Older releases omit it."""
     return len(f) > index and type(f[index]) is list
 
 
@@ -342,18 +342,18 @@ _NUMBERS = {row[0]: number for number, row in _TABLE.items()}
 
 
 def _clip(message: str) -> str:
-    """A reason as long as the other side takes it: a name of 1,024 bytes in it must not make the message unreadable."""
+    """Truncate a reason to the receiver's limit, so that a 1,024-byte name in it cannot invalidate the message."""
     return message if len(message) <= SENTENCE_CHARS_MAX else message[: SENTENCE_CHARS_MAX - 1] + "…"
 
 
 def encode(message: m.Message) -> bytes:
-    """The bytes of a message; at most `MESSAGE_BYTES_MAX`, which the core's batch bounds ensure."""
+    """Encode a message. The core's batch limits keep the result within `MESSAGE_BYTES_MAX`."""
     number = _NUMBERS[type(message)]
     return cast(bytes, msgpack.packb([VERSION, number, *_TABLE[number][2](message)], use_bin_type=True))
 
 
 def decode(frame: bytes) -> m.Message:
-    """The message in a frame from the network. Raises `WireError` (one sentence) for anything that is not one."""
+    """Decode a frame from the network. Raises `WireError` if it is not a valid message."""
     parts = as_list(_loads(frame, MESSAGE_BYTES_MAX), 64, "message")
     if len(parts) < 2 or type(parts[0]) is not int or parts[0] != VERSION:
         spoken = parts[0] if parts and type(parts[0]) is int else "none"
@@ -369,7 +369,7 @@ def decode(frame: bytes) -> m.Message:
 
 
 def pack_value(value: object) -> bytes:
-    """Bytes of a plain structure, for WAL entries and manifest columns."""
+    """Encode a plain structure, for WAL entries and manifest columns."""
     return cast(bytes, msgpack.packb(value, use_bin_type=True))
 
 
@@ -378,7 +378,7 @@ def unpack_value(frame: bytes, bytes_max: int = MESSAGE_BYTES_MAX) -> object:
 
 
 def record_of(row: m.TableRow) -> Record:
-    """From the columns of the manifest, where the meta is packed."""
+    """Build a record from manifest columns, in which the meta is packed."""
     name, hlc, origin, digest, blake3, size, mode, state, scope, meta = row
     return Record(name, hlc, origin, digest, blake3, size, mode, STATES[state], scope, _meta(meta) if meta else ())
 

@@ -1,4 +1,4 @@
-"""Fields of messages from the network: each is of the right type and within its bound, or the message is refused."""
+"""Validates the type and bounds of each field of a received message. Any violation raises `WireError`."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from typing import Any, cast
 from protocol.errors import Code, SporeError
 from protocol.names import InvalidNameError, check_name, check_node
 
-META_ITEMS_MAX = 32  # fields carried along unread
-META_BYTES_MAX = 2_048  # all of them together
-NUMBER_MAX = (1 << 63) - 1  # what SQLite and everybody's counters hold
+META_ITEMS_MAX = 32  # meta fields per record
+META_BYTES_MAX = 2_048  # their total size
+NUMBER_MAX = (1 << 63) - 1  # the largest signed 64-bit integer, as in SQLite
 
 Packed = list[Any]
 Pack = Callable[[Any], Packed]  # from a message to its fields
@@ -18,17 +18,17 @@ Unpack = Callable[[Packed], Any]  # and back; raises `WireError`
 
 
 class WireError(SporeError, ValueError):
-    """A message that cannot be taken: truncated, too large, of another version, or with a field out of bounds."""
+    """A message is invalid: truncated, too large, of another version, or with a field out of bounds."""
 
     code = Code.PROTOCOL_ERROR
 
 
 class UnknownMessageError(WireError):
-    """A message type of a later version: to be ignored, not punished."""
+    """A message has a type from a later release. It is ignored, and the session continues."""
 
 
 def shown(value: object) -> str:
-    """A short form of what a peer sent, fit for a log: of a container its type only, for it may hold megabytes."""
+    """Return a short form of a received value for a log. A container may be huge, so only its type is shown."""
     if isinstance(value, str | bytes):
         return repr(value[:40])
     return repr(value) if value is None or isinstance(value, int | float) else f"a {type(value).__name__}"
@@ -56,7 +56,7 @@ def as_int(value: object, value_max: int, what: str) -> int:
 
 
 def are_of(column: Sequence[object], kind: type) -> bool:
-    """Whether all are exactly of this type; false for none at all."""
+    """Whether all values have exactly this type. False for an empty column."""
     return set(map(type, column)) == {kind}
 
 

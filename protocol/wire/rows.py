@@ -1,7 +1,7 @@
-"""How rows travel and are checked: records, holdings and members, as lists of fields in a fixed order.
+"""Encodes and validates records, holdings and members, as lists of fields in a fixed order.
 
-Rows come by the thousand, so the usual ones are checked column by column, which a few calls do for all of them. Only
-where something is odd are they read one by one, to take what a later version added, or to say what is wrong.
+Rows arrive in thousands, so they are validated column by column. If that fails, they are decoded one by one, either to
+accept fields of a later release or to report the error.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ def unpack_record(row: object) -> Record:
 
 
 def unpack_records(rows: Packed) -> tuple[Record, ...]:
-    """Of a list whose length was checked."""
+    """Decode records from a list whose length the caller has checked."""
     if _are_plain(rows, RECORD_FIELDS):
         columns = list(zip(*rows, strict=True))
         names, stamps, origins, digests, hashes, sizes, modes, states, scopes, metas = columns
@@ -82,7 +82,7 @@ def unpack_records(rows: Packed) -> tuple[Record, ...]:
 
 
 def are_record_columns(columns: Sequence[Sequence[object]]) -> bool:
-    """Whether all is sound between the names and the metas."""
+    """Whether all columns except the names and metas are valid."""
     _, stamps, origins, digests, hashes, sizes, modes, states, scopes, _ = columns
     return (
         are_ints(stamps, HLC_MAX)
@@ -113,7 +113,7 @@ def unpack_holding(row: object) -> Holding:
 
 
 def unpack_holdings(rows: Packed) -> tuple[Holding, ...]:
-    """Of a list whose length was checked."""
+    """Decode holdings from a list whose length the caller has checked."""
     if _are_plain(rows, HOLDING_FIELDS):
         nodes, stores, digests, stamps, presents = zip(*rows, strict=True)
         if (
@@ -128,12 +128,12 @@ def unpack_holdings(rows: Packed) -> tuple[Holding, ...]:
 
 
 def _are_plain(rows: Packed, width: int) -> bool:
-    """Whether all are lists of so many fields; false for none."""
+    """Whether all rows are lists of exactly `width` fields. False if there are none."""
     return are_of(rows, list) and set(map(len, rows)) == {width}
 
 
 def are_nodes(names: Sequence[object]) -> bool:
-    """Raises `WireError` for text that names no node."""
+    """Whether all values are strings. Raises `WireError` if one is not a valid node name."""
     return are_of(names, str) and all(map(as_node, dict.fromkeys(names)))
 
 

@@ -1,6 +1,6 @@
-"""How a page of a table travels and is checked: column by column, as the manifest has them.
+"""Encodes and validates the pages of a snapshot sync, column by column.
 
-The bounds are those of `rows`. The keys ascend, so that none comes twice and every page leads further.
+The bounds are those of `rows`. The keys must ascend, so that none repeats and every page makes progress.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ from protocol.wire.fields import (
 )
 from protocol.wire.rows import HOLDING_FIELDS, RECORD_FIELDS, SEQ_MAX, are_nodes, are_record_columns
 
-TABLE_ROWS_MAX = 8_192  # of a page: 600 kB of holdings, and some 20 ms of work on the event loop at a time
-# No meta, or `[["mtime", a number below 2^63]]` (github.com/msgpack/msgpack, spec.md): nearly all, told in one call.
+TABLE_ROWS_MAX = 8_192  # per page: 600 kB of holdings, and about 20 ms of work on the event loop
+# Matches nearly every meta: none, or `[["mtime", a number below 2^63]]` (github.com/msgpack/msgpack, spec.md).
 _USUAL_META = re.compile(rb"(?:\x91\x92\xa5mtime\xcf[\x00-\x7f].{7})?", re.DOTALL)
 
 
@@ -44,7 +44,7 @@ def pack_page(x: m.TablePage) -> Packed:
 
 
 def unpack_page(f: Packed, checked_meta: Callable[[bytes], bytes]) -> m.TablePage:
-    """`checked_meta` packs a packed meta anew, as we would, or raises `WireError`."""
+    """Decode a page. `checked_meta` validates and re-encodes a packed meta, or raises `WireError`."""
     after = _key(f[0])
     width = RECORD_FIELDS if isinstance(after, RecordKey) else HOLDING_FIELDS
     columns = [as_list(column, TABLE_ROWS_MAX, "a column") for column in as_fields(f[1], width, "page")[:width]]
@@ -62,7 +62,7 @@ def unpack_page(f: Packed, checked_meta: Callable[[bytes], bytes]) -> m.TablePag
 
 
 def _key(value: object) -> HoldingKey | RecordKey:
-    """Which table is meant shows by the first field."""
+    """Decode a key. The type of its first field tells which table it belongs to."""
     f = as_fields(value, 3, "key")
     if f == list(m.BEFORE_HOLDINGS):
         return m.BEFORE_HOLDINGS
