@@ -305,7 +305,7 @@ class Context:
         ours = self._records.get(record.name, {}).get(record.key) or self.catalog.record(record.key)
         return ours is not None and ours.state >= record.state
 
-    def rumors(self, holding: Holding) -> bool:
+    def is_newer(self, holding: Holding) -> bool:
         """Whether a holding is newer than the one that we have under its key."""
         key = holding.key
         return newer(self._holdings.get(key) or self.catalog.holding(key), holding)

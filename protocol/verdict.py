@@ -59,7 +59,7 @@ class FileReport:
 
 
 class MemberVerdict(NamedTuple):
-    """What another node of the group has decided about itself."""
+    """The verdict of another node in the group about itself."""
 
     safe: bool = False
     why: Reason = Reason(Code.TIMEOUT, "it did not answer in time")

@@ -107,11 +107,11 @@ class Rumors:
         if holding.node == self.ctx.node:
             self._correct(holding)
             return False
-        return self.ctx.rumors(holding)
+        return self.ctx.is_newer(holding)
 
     def _correct(self, holding: Holding) -> None:
         """Override a holding about this node that is from an earlier run or forged, with a higher sequence number."""
-        if not self.ctx.rumors(holding):
+        if not self.ctx.is_newer(holding):
             return
         self.ctx.clock.remember(holding.seq)
         present = holding.store == self.ctx.store and bool(self.ctx.places(holding.digest))

@@ -201,7 +201,7 @@ def can_upload(attempt: Attempt | None) -> bool:
 
 
 class Step(enum.Enum):
-    """What a node does next about one version."""
+    """A node's next action for one version."""
 
     WAIT = "wait"  # and call `step` again later
     LOOK = "look"  # check whether the bucket has it: it is another node's turn

@@ -336,7 +336,7 @@ class Acceptance:
     # --- deletes and control records ---
 
     def remove(self, event: Remove) -> None:
-        """Delete a name or one version on request. Deleting a file alone never deletes its replicas."""
+        """Delete a name or one version explicitly. A missing file alone never deletes copies on other nodes."""
         current = self.ctx.current(event.name)
         if current is None or current.state is not State.LIVE:
             self._refuse(event.request, _not_found(event.name))

@@ -404,7 +404,7 @@ class AuditRun:
         return not (self._closing or self.void)
 
     def report(self, finished: bool) -> CopyReport:
-        """What is known now. Unless `finished`, the report never amounts to a yes."""
+        """Return the current result. Unless `finished` is set, it never amounts to a yes."""
         self._add_contents(self._bulk.take_unanswered(EXPLAINED_MAX, only_silent=False))
         shortfalls = (*self._shortfalls(), *self._for_bucket)
         complete = finished or (self.listed and bool(self._items) and not (self._bulk or self.void))

@@ -1,7 +1,7 @@
 """Tracks the offers in flight during an evacuation.
 
-The bytes sent are estimated by assuming that all uploads share the uplink evenly. The end of an upload and the arrival
-of its receipt are known exactly.
+The bytes sent are estimated by assuming that all uploads share the uplink evenly. Only an upload's end and its
+receipt are observed.
 """
 
 from __future__ import annotations

@@ -9,7 +9,7 @@ arrival order, so all nodes that receive the same claims agree. Only a node itse
 | Ack | the probed node, or a helper for it | nothing |
 | PingRequest | a prober that got no answer, to a few helpers | Ack, or Nack if the helper got no answer either |
 | Claims | a node whose view changed, to its ring neighbours | nothing, or newer claims |
-| Questions | a node that got death reports from a returning node, to its ring neighbours | Claims, from nodes that know |
+| Questions | a node with death reports from a returning node, to its ring neighbours | Claims, from nodes that know |
 | ViewChecksum | one side of a new session, and periodically to any peer | ViewBuckets if the checksums differ |
 | ViewBuckets | a node that received a different checksum | ViewPage |
 | ViewPage | a node that received different buckets; then the other side | ViewPage, if `wanted` is set |

@@ -39,10 +39,10 @@ from protocol.transfers.uplink import Uplink
 from protocol.values import Digest, Holding, NodeId, OfferItem, Record, RecordKey
 
 SMALL_BYTES = 1 << 20  # artifacts of up to one chunk are batched
-BATCH_BYTES = 8 << 20  # of small artifacts in one offer: 0.2 s at 400 Mbit/s, so that receipts keep flowing
-BATCH_COUNT = 1_000  # of small artifacts in one offer: one group commit at the receiver
+BATCH_BYTES = 8 << 20  # per offer of small artifacts: 0.2 s at 400 Mbit/s, so that receipts keep flowing
+BATCH_COUNT = 1_000  # small artifacts per offer: one group commit at the receiver
 OFFERS_PER_PEER = 4  # open offers per peer: batches overlap, so that neither side idles during an fsync
-LARGE_PER_PEER = 2  # of those, large ones
+LARGE_PER_PEER = 2  # large offers among those
 ASKED_PER_PEER = 64  # with this many open offers, a receiver's limit, upload requests are ignored; it retries
 TAKE_MS_MAX = 30_000  # an offer unanswered for this long was lost
 PULL_MS_MAX = 60_000  # a receiver that reports no progress for this long has stopped downloading
@@ -72,7 +72,7 @@ class Outgoing:
     uploading: bool = False
     fetching: bool = False  # the receiver downloads it piece by piece and reports its progress
     arrived: bool = False  # the upload is complete, and the receipt is outstanding
-    priority: Priority = "normal"  # of its upload
+    priority: Priority = "normal"  
 
     @property
     def taken(self) -> bool:
