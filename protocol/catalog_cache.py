@@ -92,13 +92,13 @@ class CatalogCache:
         return None
 
     def versions(self, name: str) -> tuple[Record, ...]:
-        return _ask(self._versions, name, self._catalog.versions, name not in self._changing)
+        return _lookup(self._versions, name, self._catalog.versions, name not in self._changing)
 
     def sharers(self, digest: Digest) -> tuple[Record, ...]:
-        return _ask(self._sharers, digest, self._catalog.sharers)
+        return _lookup(self._sharers, digest, self._catalog.sharers)
 
     def statements(self, digest: Digest) -> tuple[Holding, ...]:
-        return _ask(self._statements, digest, self._catalog.statements)
+        return _lookup(self._statements, digest, self._catalog.statements)
 
     def holding(self, key: HoldingKey) -> Holding | None:
         for holding in self.statements(key.digest):
@@ -110,13 +110,13 @@ class CatalogCache:
         return tuple([holding for holding in self.statements(digest) if holding.present])
 
     def places(self, digest: Digest) -> tuple[Place, ...]:
-        return _ask(self._places, digest, self._catalog.places)
+        return _lookup(self._places, digest, self._catalog.places)
 
     def place(self, path: str) -> Place | None:
-        found = _ask(self._at, path, self._look_at, path not in self._changing)
+        found = _lookup(self._at, path, self._load_place, path not in self._changing)
         return found[0] if found else None
 
-    def _look_at(self, path: str) -> tuple[Place, ...]:
+    def _load_place(self, path: str) -> tuple[Place, ...]:
         place = self._catalog.place(path)
         return () if place is None else (place,)
 
@@ -153,15 +153,15 @@ class CatalogCache:
         """
         still = self._changing
         if len(names) > 1:
-            _expect(self._versions, (name for name in names if name not in still), self._catalog.versions_of)
+            _prefetch(self._versions, (name for name in names if name not in still), self._catalog.versions_of)
         if len(digests) > 1:
-            _expect(self._statements, digests, self._catalog.statements_of)
+            _prefetch(self._statements, digests, self._catalog.statements_of)
         if len(placed) > 1:
-            _expect(self._places, placed, self._catalog.places_among)
+            _prefetch(self._places, placed, self._catalog.places_among)
         if len(paths) > 1:
-            _expect(self._at, (path for path in paths if path not in still), self._look_at_all)
+            _prefetch(self._at, (path for path in paths if path not in still), self._load_places)
 
-    def let_go(self, digests: Iterable[Digest]) -> None:
+    def drop_statements(self, digests: Iterable[Digest]) -> None:
         """Evict the cached holdings of digests that will not be looked up again soon."""
         for digest in digests:
             self._statements.drop(digest)
@@ -178,7 +178,7 @@ class CatalogCache:
     def places_at(self, paths: Collection[str]) -> dict[str, Place]:
         return self._catalog.places_at(paths)
 
-    def _look_at_all(self, paths: Collection[str]) -> dict[str, tuple[Place, ...]] | None:
+    def _load_places(self, paths: Collection[str]) -> dict[str, tuple[Place, ...]] | None:
         found = self._catalog.places_at(paths)
         return {path: (found[path],) if path in found else () for path in paths}
 
@@ -300,7 +300,7 @@ def _labels(batch: Batch) -> Iterator[str]:
         yield place.path
 
 
-def _ask(
+def _lookup(
     kept: BoundedCache[Key, tuple[Answer, ...]],
     key: Key,
     look_up: Callable[[Key], tuple[Answer, ...]],
@@ -322,7 +322,7 @@ def _keep(kept: BoundedCache[Key, tuple[Answer, ...]], key: Key, answer: tuple[A
         kept.drop(key)
 
 
-def _expect(
+def _prefetch(
     kept: BoundedCache[Key, tuple[Answer, ...]],
     keys: Iterable[Key],
     look_up: Callable[[Collection[Key]], dict[Key, tuple[Answer, ...]] | None],

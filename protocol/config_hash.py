@@ -35,19 +35,19 @@ _LATER_OF_STORAGES: Mapping[str, object] = {
 
 def policy_hash(fleet: Mapping[str, Any]) -> str:
     """Return the hex SHA-256 of the canonical JSON of `dataclasses.asdict(fleet)`. Modifies its argument."""
-    meaning = {name: value for name, value in fleet.items() if name not in _FOLLOWING}
-    for host in meaning["hosts"].values():
+    hashed = {name: value for name, value in fleet.items() if name not in _FOLLOWING}
+    for host in hashed["hosts"].values():
         del host["ephemeral_by"], host["downlink"]
         _leave_out_defaults(host, _LATER_OF_HOSTS)
-    for kind in meaning["kinds"]:
+    for kind in hashed["kinds"]:
         del kind["usual"], kind["usual_folders"], kind["usual_keep"]
         _leave_out_defaults(kind, _LATER_OF_KINDS)
-    for routing in (meaning["routing"], *(host["overrides"] for host in meaning["hosts"].values())):
+    for routing in (hashed["routing"], *(host["overrides"] for host in hashed["hosts"].values())):
         for storage in routing.get("allowed_external_storage", ()):
             _leave_out_defaults(storage, _LATER_OF_STORAGES)
-    _leave_out_defaults(meaning["routing"], _LATER_OF_ROUTING)
-    _leave_out_defaults(meaning, {"targets": {}})
-    canonical = json.dumps(meaning, sort_keys=True, separators=(",", ":"))
+    _leave_out_defaults(hashed["routing"], _LATER_OF_ROUTING)
+    _leave_out_defaults(hashed, {"targets": {}})
+    canonical = json.dumps(hashed, sort_keys=True, separators=(",", ":"))
     return sha256(canonical.encode()).hexdigest()
 
 

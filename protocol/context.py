@@ -29,7 +29,7 @@ Failure = Callable[[str], None]
 
 
 @dataclass(slots=True)
-class Started:
+class PendingCommit:
     """A commit in flight."""
 
     seq: int
@@ -58,7 +58,7 @@ class Context:
     writers: Writers = field(default_factory=Writers)
     _copies: dict[tuple[str, NodeId], int] = field(default_factory=dict)
     _holders: frozenset[NodeId] = frozenset()  # the roots that could hold copies, in a fleet with at most two
-    _started: deque[Started] = field(default_factory=deque)
+    _started: deque[PendingCommit] = field(default_factory=deque)
     _records: dict[str, dict[RecordKey, Record]] = field(default_factory=dict)
     _holdings: dict[HoldingKey, Holding] = field(default_factory=dict)
     _places: dict[str, tuple[Batch, Place | None]] = field(default_factory=dict)  # by path; None: being deleted
@@ -165,9 +165,9 @@ class Context:
             self.emit(Log(self._seq, entry))
             self._logging[self._seq + 1] = entry.record
         self._seq += 1
-        self._show(batch)
+        self._add_to_overlay(batch)
         self.catalog.begin(batch)
-        self._started.append(Started(self._seq, batch, then, failed or self._shrug))
+        self._started.append(PendingCommit(self._seq, batch, then, failed or self._report_failed_commit))
         self.emit(Commit(self._seq, batch))
 
     @property
@@ -197,15 +197,15 @@ class Context:
         """
         if refused:
             self.catalog.forget()
-        self._expect(upto)
+        self._prefetch(upto)
         while self._started and self._started[0].seq <= upto:
             started = self._started.popleft()
-            self._hide(started.batch)
+            self._remove_from_overlay(started.batch)
             (self.catalog.ended if refused else self.catalog.committed)(started.batch)
             started.then()
         self._forget_entries(upto)
 
-    def _expect(self, upto: int) -> None:
+    def _prefetch(self, upto: int) -> None:
         """Prefetch the holdings of the artifacts that these commits accept."""
         batches = takewhile(lambda started: started.seq <= upto, self._started)
         records = (record for each in batches for record in each.batch.rows.records)
@@ -217,7 +217,7 @@ class Context:
         ended = []  # remove all first: a callback may raise, and a commit left behind would later pass for durable
         while self._started and self._started[0].seq <= upto:
             ended.append(self._started.popleft())
-            self._hide(ended[-1].batch)
+            self._remove_from_overlay(ended[-1].batch)
             self.catalog.ended(ended[-1].batch)
         self._forget_entries(upto)
         for started in ended:
@@ -228,10 +228,10 @@ class Context:
         for seq in [seq for seq in self._logging if seq <= upto]:
             del self._logging[seq]
 
-    def _shrug(self, error: str) -> None:
+    def _report_failed_commit(self, error: str) -> None:
         self.report("error", "commit_failed", f"a batch of rows could not be committed and was discarded: {error}")
 
-    def _show(self, batch: Batch) -> None:
+    def _add_to_overlay(self, batch: Batch) -> None:
         for record in batch.rows.records:
             self._records.setdefault(record.name, {})[record.key] = record
         for holding in batch.rows.holdings:
@@ -243,7 +243,7 @@ class Context:
         for digest in _bytes_of(batch):
             self._coming[digest] = self._coming.get(digest, 0) + 1
 
-    def _hide(self, batch: Batch) -> None:
+    def _remove_from_overlay(self, batch: Batch) -> None:
         for record in batch.rows.records:
             named = self._records.get(record.name)
             if named is not None and named.get(record.key) is record:

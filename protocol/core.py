@@ -100,13 +100,13 @@ class NodeCore:
         self.adoption = Adoption(
             ctx, self.members, self.backlog, self.acceptance, self.publications, self._enqueue_again
         )
-        self.shutdown = Shutdown(ctx, self.members, self.backlog, self.evacuation, self._hold_nothing_more)
+        self.shutdown = Shutdown(ctx, self.members, self.backlog, self.evacuation, self._stop_accepting)
         self.sync_requests = SyncRequests(ctx, self.members, self.backlog, self.outbound, self.inbound)
         self.releases = Releases(ctx, self.backlog, self.publications, self.deletions)
         self.acceptance.spare = self.releases.on_spare
         self.removed_nodes = RemovedNodes(ctx, self.members)
         self.capabilities = Capabilities(ctx, self.members)
-        self.drain = NodeDrain(ctx, self.members, self.backlog, self._hold_nothing_more, self._enqueue)
+        self.drain = NodeDrain(ctx, self.members, self.backlog, self._stop_accepting, self._enqueue)
         self.repair = Repair(ctx, self.members, self.backlog, self.policy, self._can_send, self._enqueue)
         self.root_peers = SharedRootPeers(ctx, self.members, self.policy, random)
         self.eviction = Eviction(ctx, self.members, self.backlog, self.inbound, self.deletions)
@@ -157,8 +157,8 @@ class NodeCore:
             e.HeldChecked: lambda event: (self.audits if event.audit else self.eviction).on_held_checked(event),
             e.MarkSeen: self.root_peers.on_mark_seen,
             e.Indexed: self.root_peers.on_indexed,
-            e.Flush: self._depart,
-            e.Notice: self._depart,
+            e.Flush: self._on_flush_or_notice,
+            e.Notice: self._on_flush_or_notice,
             e.Drain: self.drain.start,
             e.Audit: self.audits.start,
         }
@@ -193,7 +193,7 @@ class NodeCore:
         """Process one event, and return its effects in the order in which the driver must start them."""
         self.ctx.now_ms = now_ms
         self._handlers[type(event)](event)
-        self._follow_lives()
+        self._apply_liveness_changes()
         self.publications.publish_settled()
         self.releases.release()
         self.rumors.flush()
@@ -238,7 +238,7 @@ class NodeCore:
             self.ctx.adopted[record.key] = None
         kept = not isinstance(entry.source, Referenced)
         if self.retention.beyond(record, by_age=False):
-            self.retention.let_go(record, kept, unreplicated=True)
+            self.retention.release_version(record, kept, unreplicated=True)
             return
         self.backlog.withhold(record)
         known = self.ctx.catalog.record(record.key) is not None
@@ -260,7 +260,7 @@ class NodeCore:
             lambda error: self._unrestored.append(entry),
         )
 
-    def _restore_the_rest(self) -> None:
+    def _retry_restores(self) -> None:
         """Retry the WAL entries whose rows could not be committed at startup."""
         if self.acceptance.healthy:
             entries, self._unrestored = self._unrestored, []
@@ -292,7 +292,7 @@ class NodeCore:
             self._replan()
         self.backlog.tick()
         self.outbound.tick()
-        self.inbound.errands.tick()
+        self.inbound.requested_uploads.tick()
         self.inbound.tick()
         self.sync_requests.tick()
         self.swarms.tick()
@@ -300,17 +300,17 @@ class NodeCore:
         self.deletions.tick()
         self.rotation.tick()
         self.anti_entropy.tick()
-        self._state_pending()
+        self._advertise_backlog()
         self.repair.pump()
         self.eviction.tick()
         self.root_peers.tick()
-        self.sweep.tick(self.anti_entropy.is_fed())
+        self.sweep.tick(self.anti_entropy.is_receiving_backlog())
         self.drain.tick()
         self._heal()
-        self._restore_the_rest()
+        self._retry_restores()
         self.shutdown.leave_if_done()
 
-    def _hold_nothing_more(self, stopping: bool, accept_puts: bool) -> None:
+    def _stop_accepting(self, stopping: bool, accept_puts: bool) -> None:
         """Stop or resume accepting replicas (`stopping`) and local puts (`accept_puts`)."""
         leaving = self.shutdown.is_leaving  # a drain, a notice and a shutdown each end independently
         stopping = stopping or leaving or self.shutdown.has_notice or self.drain.active
@@ -319,14 +319,16 @@ class NodeCore:
         if stopping:
             self.members.state(accepting=False)
         if stopping and accept_puts:
-            self._state_pending()  # a node that leaves now reports its backlog in its goodbye instead
+            self._advertise_backlog()  # a node that leaves now reports its backlog in its goodbye instead
 
-    def _state_pending(self) -> None:
+    def _advertise_backlog(self) -> None:
         own = [*(pending.record for pending in self.backlog.own_open()), *self.repair.own_waiting()]
         self.members.state(at_risk_count=len(own), at_risk_bytes=sum(record.size for record in own))
         batch = self.members.restatement()
         if batch is not None:
-            self.ctx.commit(batch, lambda: self.rumors.tell(batch.rows), lambda error: self.members.untold(batch))
+            self.ctx.commit(
+                batch, lambda: self.rumors.tell(batch.rows), lambda error: self.members.on_restatement_failed(batch)
+            )
 
     # --- committed rows ---
 
@@ -345,7 +347,7 @@ class NodeCore:
             self.retention.on_record(record)
             self._note_declaration(record)
         concerned = [h for h in rows.holdings if self.backlog.awaits(h.digest) or self.swarms.awaits(h.digest)]
-        self._expect_settled(concerned)
+        self._prefetch_settled(concerned)
         for holding in concerned:
             self.swarms.on_holding(holding)
             self.outbound.on_holding(holding)
@@ -358,7 +360,7 @@ class NodeCore:
         self._consider(rows, backlog)
         self._refetch(rows)
 
-    def _expect_settled(self, holdings: Sequence[Holding]) -> None:
+    def _prefetch_settled(self, holdings: Sequence[Holding]) -> None:
         """Prefetch local paths and versions for artifacts that these holdings may make durable."""
         unreplicated = [
             pending.record for holding in holdings for pending in self.backlog.of(holding.digest) if pending.own
@@ -408,10 +410,10 @@ class NodeCore:
 
     def _enqueue_again(self, record: Record, kept: bool) -> None:
         """Enqueue a version that was just accepted, or that was found unreleased in the WAL at startup."""
-        self._enqueue(record, kept=kept, anew=True)
+        self._enqueue(record, kept=kept, just_accepted=True)
 
-    def _enqueue(self, record: Record, copies: int = 0, kept: bool = False, anew: bool = False) -> None:
-        pending = self.backlog.add(record, self.ctx.accepted_here(record), kept, anew, copies)
+    def _enqueue(self, record: Record, copies: int = 0, kept: bool = False, just_accepted: bool = False) -> None:
+        pending = self.backlog.add(record, self.ctx.accepted_here(record), kept, just_accepted, copies)
         if pending is not None:
             self.outbound.plan(pending)
             self.evacuation.enqueue(pending)
@@ -454,17 +456,17 @@ class NodeCore:
         self.deletions.on_disk_changed(event, self.policy.series)
         if self.eviction.on_space(event.excess_bytes):
             self.sweep.hurry(self.ctx.now_ms)
-        self._state_pending()
+        self._advertise_backlog()
 
     def _on_fleet_changed(self, event: e.FleetChanged) -> None:
         self.ctx.change_fleet(event.fleet)
         self.members.on_fleet_changed()
         self.outbound.stop_barred()
         self.inbound.stop_barred()
-        self.eviction.stirred()
+        self.eviction.on_topology_change()
         self.sweep.hurry(self.ctx.now_ms)
         self._replan()
-        self._state_pending()
+        self._advertise_backlog()
 
     # --- peers ---
 
@@ -489,7 +491,7 @@ class NodeCore:
         self.members.on_dial_failed(event.peer)
         self.outbound.session_down(event.peer)
 
-    def _follow_lives(self) -> None:
+    def _apply_liveness_changes(self) -> None:
         """Recount receipts and replan replication after nodes came up or went down."""
         changes = self.members.take_changes()
         for node in changes:
@@ -501,7 +503,7 @@ class NodeCore:
             else:
                 self.outbound.on_return(node)
         if changes:
-            self.eviction.stirred()
+            self.eviction.on_topology_change()
             self._replan()
         if self.members.twin is not None:
             self.shutdown.exit()
@@ -551,7 +553,7 @@ class NodeCore:
         self.sweep.on_scanned(event)
         self.drain.on_scanned(event)
 
-    def _depart(self, event: e.Flush | e.Notice) -> None:
+    def _on_flush_or_notice(self, event: e.Flush | e.Notice) -> None:
         """Start a flush or act on a notice. Our own artifacts in the repair queue are enqueued at once."""
         for record in self.repair.take_own():
             self._enqueue(record)

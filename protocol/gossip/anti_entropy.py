@@ -28,7 +28,7 @@ from protocol import messages as m
 from protocol.context import Context
 from protocol.effects import ComparePrints, StreamPrints, StreamRows
 from protocol.gossip.members import Membership
-from protocol.gossip.snapshot_sync import MANY_ROWS, Tables
+from protocol.gossip.snapshot_sync import MANY_ROWS, SnapshotReader
 from protocol.sketch.cells import CELLS_MAX, PREFIX_CELLS
 from protocol.sketch.differences import DIFFERENCES_MAX, cells_for, decode, estimate
 from protocol.values import NodeId
@@ -40,7 +40,7 @@ NEARLY_NONE = 20  # a node with this many times fewer rows than its peer is sent
 RETRY_MS_MIN, RETRY_MS_MAX = 2_000, 600_000  # between repeated exchanges of one fingerprint with a peer
 RETRY_FACTOR = 4  # 2 s, 8, 32, 128, 512: five exchanges in eleven minutes
 POISON_TRIES = 4  # unsuccessful exchanges of a row before a warning is logged
-FED_MS = 5_000  # the longest wait for the next page of a backlog from a busy peer
+BACKLOG_GAP_MS = 5_000  # the longest wait for the next page of a backlog from a busy peer
 TRIED_MAX = 100_000  # fingerprints with a backoff; above this, all backoffs are reset
 
 
@@ -51,44 +51,54 @@ class AntiEntropy:
         self.ctx = ctx
         self.members = members
         self.random = random
-        self.tables = Tables(ctx, members, many_rows)
-        self._shown: set[NodeId] = set()  # peers that got our cells in reply, so they can start snapshot sync
+        self.tables = SnapshotReader(ctx, members, many_rows)
+        self._sent_cells_to: set[NodeId] = set()  # peers that got our cells in reply, so they can start snapshot sync
         self._changed_ms = 0
         self._due_ms = 0
         self._streamed_ms: dict[NodeId, int] = {}
         self._agreed_ms: dict[NodeId, int] = {}
         self._tried: dict[tuple[NodeId, int], tuple[int, int]] = {}  # attempts, and when the next is due
         self._forget_due_ms = 0
-        self._fed_ms = -FED_MS  # when a backlog was requested or last brought new rows
-        self.elders: set[NodeId] = set()  # they had 20 times our rows, so no backlog is forwarded to them
+        self._backlog_ms = -BACKLOG_GAP_MS  # when a backlog was requested or last brought new rows
+        self.larger_peers: set[NodeId] = set()  # they had 20 times our rows, so no backlog is forwarded to them
 
     def changed(self) -> None:
         """Delay the next comparison, because rows were just received or committed."""
         self._changed_ms = self.ctx.now_ms
 
-    def fed(self) -> None:
+    def on_backlog_page(self) -> None:
         """Note that a page of a backlog has arrived or is about to."""
-        self._fed_ms = self.ctx.now_ms
+        self._backlog_ms = self.ctx.now_ms
 
-    def is_fed(self) -> bool:
+    def is_receiving_backlog(self) -> bool:
         """Whether a peer is sending us all missing rows."""
-        return self.ctx.now_ms - self._fed_ms < FED_MS or (self.tables.is_reading() and not self.tables.is_paused())
+        return self.ctx.now_ms - self._backlog_ms < BACKLOG_GAP_MS or (
+            self.tables.is_reading() and not self.tables.is_paused()
+        )
 
     def is_catching_up(self) -> bool:
         """Whether a peer is known to have many rows that we lack."""
-        return self.is_fed() or self.tables.is_reading() or not self.elders.isdisjoint(self.members.alive)
+        return (
+            self.is_receiving_backlog()
+            or self.tables.is_reading()
+            or not self.larger_peers.isdisjoint(self.members.alive)
+        )
 
     def session_up(self, peer: NodeId, fold: tuple[int, int]) -> None:
         """Start a comparison. A nearly empty node requests all rows; otherwise the node with the smaller id begins."""
         own = self.ctx.catalog.sketch().fold()
-        self._shown.discard(peer)
+        self._sent_cells_to.discard(peer)
         if own[0] * NEARLY_NONE < fold[0]:
-            self.elders.add(peer)
+            self.larger_peers.add(peer)
         if fold == own:
             self._agree(peer)
-        elif not self.is_fed() and self.tables.read(peer, own[0], fold[0], fold[0] - own[0]):
+        elif not self.is_receiving_backlog() and self.tables.read(peer, own[0], fold[0], fold[0] - own[0]):
             return
-        elif not self._is_beginning(peer, own[0], fold[0]) and self.ctx.node < peer and not self.is_fed():
+        elif (
+            not self._handle_newcomer(peer, own[0], fold[0])
+            and self.ctx.node < peer
+            and not self.is_receiving_backlog()
+        ):
             self._send_cells(peer, PREFIX_CELLS)
 
     def tick(self) -> None:
@@ -100,7 +110,7 @@ class AntiEntropy:
         if self.tables.is_reading():
             self._due_ms = now  # compare as soon as the snapshot sync ends
             self.tables.tick()
-        if self.is_fed() or self.tables.is_reading() or not self.members.sessions:
+        if self.is_receiving_backlog() or self.tables.is_reading() or not self.members.sessions:
             return
         peers: list[NodeId] = []
         if self._changed_ms and now - self._changed_ms >= QUIET_MS:
@@ -120,31 +130,31 @@ class AntiEntropy:
         if theirs.fold == own.fold():
             self._agree(peer)
             return
-        if self._is_beginning(peer, own.fold()[0], theirs.fold[0]) or self._still_settling(peer):
+        if self._handle_newcomer(peer, own.fold()[0], theirs.fold[0]) or self._still_settling(peer):
             return
         found = decode(own, theirs)
         if found.complete:
-            self.elders.clear()
+            self.larger_peers.clear()
             self.tables.level()
             if ours := self._fresh(peer, found.only_ours):
                 self.ctx.emit(StreamRows(peer, ours))
             if theirs_alone := self._fresh(peer, found.only_theirs):
                 self.ctx.send(peer, m.Lacking(theirs_alone))
             return
-        if self.is_fed():
+        if self.is_receiving_backlog():
             return
         differing = estimate(own, theirs)
         wanted = cells_for(differing, theirs.end)
         if differing <= DIFFERENCES_MAX and theirs.end == PREFIX_CELLS < min(wanted, len(own)):
             self.ctx.send(peer, m.CellsWanted(wanted))
-        elif self._goes_by_tables(peer, own.fold()[0], theirs.fold[0], differing):
+        elif self._uses_snapshot_sync(peer, own.fold()[0], theirs.fold[0], differing):
             return
         elif theirs.fold[0] * NEARLY_NONE < own.fold()[0]:
             self._stream(StreamRows(peer, backlog=True))
         else:
             self._stream(StreamPrints(peer))
 
-    def _goes_by_tables(self, peer: NodeId, ours: int, theirs: int, differing: int) -> bool:
+    def _uses_snapshot_sync(self, peer: NodeId, ours: int, theirs: int, differing: int) -> bool:
         """Start snapshot sync, or send our cells so that the peer can. Returns whether either happened.
 
         Only the node that lacks rows knows since when. The peer gets our cells once, or the two would answer each other
@@ -154,20 +164,20 @@ class AntiEntropy:
             return True
         if not self.tables.are_known_to(peer) or min(ours, differing) < self.tables.many_rows:
             return False
-        if peer in self._shown and theirs * NEARLY_NONE >= ours:
+        if peer in self._sent_cells_to and theirs * NEARLY_NONE >= ours:
             return False
-        self._shown.add(peer)
+        self._sent_cells_to.add(peer)
         self._send_cells(peer, PREFIX_CELLS)
         return True
 
-    def _is_beginning(self, peer: NodeId, ours: int, theirs: int) -> bool:
+    def _handle_newcomer(self, peer: NodeId, ours: int, theirs: int) -> bool:
         """Handle the case that one side is nearly empty, and return True if so. It asks only one peer for all rows."""
-        if self.is_fed():
+        if self.is_receiving_backlog():
             return False
         if ours * NEARLY_NONE < theirs:
             if not self.tables.read(peer, ours, theirs, theirs - ours):
                 self.ctx.send(peer, m.Lacking(()))
-                self.fed()
+                self.on_backlog_page()
             return True
         if theirs * NEARLY_NONE < ours and self._still_settling(peer):
             self._send_cells(peer, PREFIX_CELLS)
@@ -187,24 +197,24 @@ class AntiEntropy:
 
     def on_prints(self, peer: NodeId, message: m.Prints) -> None:
         """Have the driver compare a page of the peer's fingerprints with ours."""
-        self.fed()
+        self.on_backlog_page()
         self.ctx.emit(ComparePrints(peer, message))
 
     # --- helpers ---
 
     def _agree(self, peer: NodeId) -> None:
         self._agreed_ms[peer] = self.ctx.now_ms
-        self._shown.discard(peer)
+        self._sent_cells_to.discard(peer)
         self.tables.level()
-        self.elders.clear()
+        self.larger_peers.clear()
 
     def _still_settling(self, peer: NodeId) -> bool:
         """Whether rows in flight may explain the difference. This is assumed for a few intervals at most."""
         now = self.ctx.now_ms
         agreed_ms = self._agreed_ms.setdefault(peer, now)  # or when they began to differ
-        patience_ms = GOSSIP_INTERVALS_MAX * int(self.ctx.routing.gossip_interval_seconds * 1000)
+        timeout_ms = GOSSIP_INTERVALS_MAX * int(self.ctx.routing.gossip_interval_seconds * 1000)
         differing_ms = now - max(agreed_ms, self._streamed_ms.get(peer, 0))
-        return now - self._changed_ms < QUIET_MS and differing_ms < patience_ms
+        return now - self._changed_ms < QUIET_MS and differing_ms < timeout_ms
 
     def _send_cells(self, peer: NodeId, count: int) -> None:
         self.ctx.send(peer, m.CellsMessage(self.ctx.catalog.sketch().cells(0, min(count, CELLS_MAX))))

@@ -58,7 +58,7 @@ class Capabilities:
         now, members = self.ctx.now_ms, self.members
         around = [members.row(node) for node in members.peers if members.is_around(node) or self._comes_back(node)]
         rows = {row.node: row for row in around if row is not None and not row.excluded}
-        words = {node: self._word(node) for node in rows}
+        words = {node: self._supports_folders(node) for node in rows}
         silent = [node for node, word in words.items() if word is None]
         if self._since_ms is None:  # a member known from an earlier run has had time since its last row
             knew = self.ctx.current(folders_name(self.ctx.node)) is None  # otherwise that run may have ended too early
@@ -71,18 +71,20 @@ class Capabilities:
 
     def is_recent(self, node: NodeId) -> bool:
         """Whether a member is known to support directory artifacts, and therefore speculative uploads."""
-        return node in self.members.peers and self._word(node) is True
+        return node in self.members.peers and self._supports_folders(node) is True
 
     def _comes_back(self, node: NodeId) -> bool:
         """Whether a node that is down runs an older release and is expected to return."""
-        return node in self.ctx.fleet.hosts and node not in self.members.removed and self._word(node) is False
+        return (
+            node in self.ctx.fleet.hosts and node not in self.members.removed and self._supports_folders(node) is False
+        )
 
     def _silent_since(self, since_ms: int, node: NodeId) -> int:
         """Restart the timeout of a node that went down before it expired."""
         had_time = self.ctx.now_ms - since_ms >= PATIENCE_MS
         return since_ms if had_time or self.members.is_alive(node) else self.ctx.now_ms
 
-    def _word(self, node: NodeId) -> bool | None:
+    def _supports_folders(self, node: NodeId) -> bool | None:
         """Whether a node supports directory artifacts, or None if that is unknown."""
         belief = self.members.swim.view.get(node)
         life, folders = self.members.peers[node].greeted

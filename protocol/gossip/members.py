@@ -16,7 +16,7 @@ from protocol.backoff import backoff
 from protocol.context import Context
 from protocol.effects import Admit, Dial, Hangup, SetTimer
 from protocol.messages import Hello
-from protocol.placement.ranking import CandidateTable, PlacementCandidates, candidate_of, seated
+from protocol.placement.ranking import CandidateTable, PlacementCandidates, candidate_of, candidate_table
 from protocol.swim.claims import Changed, Claim, NeedSession, Output, Say, Standing, Twin, Verdict, Wake
 from protocol.swim.claims import Message as SwimMessage
 from protocol.swim.machine import Swim
@@ -33,10 +33,10 @@ REPAIR_GRACE_MS = 60_000  # the copies of a node that is down for less than this
 UNUSED_MS = 120_000  # an idle session that no ring needs is closed: it costs two pings every ten seconds
 MEMBERS_MAX = 10_000  # the largest fleet simulated; further names are ignored and reported
 WAKE = "swim"  # the token of the timer that Swim asks for
-FOR_EVER_MS = 1 << 60
+FOREVER_MS = 1 << 60
 STORE_FAILED_MS = 30_000  # a store that fails for this long stops counting; a remount takes less
-MAY_END_MS = 600_000  # an audited node may be destroyed for this long, so no eviction relies on its copies
-MAY_END_BRIEF_MS = 1_000  # the same for automatic audits, which would otherwise prevent all eviction
+AUDITED_MS = 600_000  # an audited node may be destroyed for this long, so no eviction relies on its copies
+AUDITED_BRIEF_MS = 1_000  # the same for automatic audits, which would otherwise prevent all eviction
 CHANGED_STORES_MAX = 16  # above this, the candidate tables are rebuilt: 2 ms for a thousand stores
 
 
@@ -72,18 +72,18 @@ class Membership:
         rings = Rings.build(ctx.fleet.places)
         self.swim = Swim(ctx.node, self.instance, boot, rings, random, base, self.is_ephemeral)
         self._changes: list[NodeId] = []  # nodes that came up or went down
-        self._told = self.own
+        self._advertised = self.own
         self._differing_ms = 0  # since when our advertised row has been outdated; 0 if it is current
         self._rows: dict[NodeId, Member] = {}
         self._unlisted: dict[NodeId, str] = {}  # members that the hosts file does not name, with their domains
         self._tables: dict[str, CandidateTable] = {}  # by kind
-        self._unseated: dict[StoreId, None] = {}  # stores whose nodes changed since the tables were built
-        self._choosy: frozenset[str] = frozenset()  # kinds that some host does not receive
+        self._changed_stores: dict[StoreId, None] = {}  # stores whose nodes changed since the tables were built
+        self._restricted_kinds: frozenset[str] = frozenset()  # kinds that some host does not receive
         self._stores: frozenset[StoreId] | None = None  # the working stores of live nodes
         self._shared: dict[StoreId, frozenset[NodeId]] | None = None  # the live nodes of each shared store
         self._root_peers: tuple[NodeId, ...] | None = None  # live nodes that have our store
         self._agreed: bool | None = None  # whether all live nodes have the same config hash
-        self._may_end_until_ms: dict[NodeId, int] = {}  # at most one entry per known node
+        self._audited_until_ms: dict[NodeId, int] = {}  # at most one entry per known node
         self._trouble_since_ms = 0  # since when our store has been failing; 0 while it works
 
     # --- our own row ---
@@ -92,10 +92,10 @@ class Membership:
         for member in self.ctx.catalog.members():
             self._know(member.node, member.address)
             self._take(member, enrol=False)  # the rings are built once, below
-            self._look_at(member.node)
+            self._update_liveness(member.node)
         said = self.ctx.catalog.member(self.ctx.node)
         if said is not None:  # from an earlier run; unchanged fields are not advertised again
-            self._told = said
+            self._advertised = said
             self.own = replace(said, store=self.ctx.store, presence=Presence.IN)
         self.on_fleet_changed()
 
@@ -105,7 +105,7 @@ class Membership:
             self._know(node, self.ctx.fleet.hosts[node].dial_address or "")
         self._unlisted = {node: d for node, d in self._unlisted.items() if node not in self.ctx.fleet.hosts}
         hosts = self.ctx.fleet.hosts.values()
-        self._choosy = frozenset(kind for host in hosts for kind, takes in host.receive.items() if not takes)
+        self._restricted_kinds = frozenset(kind for host in hosts for kind, takes in host.receive.items() if not takes)
         self.swim.list_hosts(sorted(self.ctx.fleet.hosts))
         self._enrol()
         host = self.ctx.host
@@ -147,35 +147,35 @@ class Membership:
             self._differing_ms = 0
             return None
         self._differing_ms = self._differing_ms or now
-        urgent = counts_as(self.own) != counts_as(self._told)
+        urgent = counts_as(self.own) != counts_as(self._advertised)
         if not urgent and now - self._differing_ms < RESTATE_MS_MIN:
             return None
-        self.own = self._told = replace(self.own, seq=self.ctx.clock.stamp(now))
+        self.own = self._advertised = replace(self.own, seq=self.ctx.clock.stamp(now))
         self._differing_ms = 0
         return Batch(Rows(members=(self.own,)))
 
     def _differs(self) -> bool:
-        if self.own == self._told:
+        if self.own == self._advertised:
             return False
-        more = abs(self.own.used_bytes - self._told.used_bytes)
+        more = abs(self.own.used_bytes - self._advertised.used_bytes)
         return (
             more > USED_SHARE * self.own.capacity_bytes
-            or replace(self.own, used_bytes=self._told.used_bytes) != self._told
+            or replace(self.own, used_bytes=self._advertised.used_bytes) != self._advertised
         )
 
-    def untold(self, batch: Batch) -> None:
+    def on_restatement_failed(self, batch: Batch) -> None:
         """Mark our row as not advertised after its commit failed, unless a later one has replaced it."""
-        if self._told in batch.rows.members:
-            self._told = replace(self._told, seq=0)
+        if self._advertised in batch.rows.members:
+            self._advertised = replace(self._advertised, seq=0)
 
     def on_contradiction(self, member: Member) -> None:
         """Advertise our row again if a peer has one with a higher sequence number, from an earlier run."""
         if member.seq > self.own.seq:
-            self._told = replace(self._told, seq=0)
+            self._advertised = replace(self._advertised, seq=0)
 
     def hello(self, boot: int) -> Hello:
         """Return our hello, with the figures last advertised: one sequence number must not identify two rows."""
-        told = self._told
+        told = self._advertised
         own = replace(
             self.own, used_bytes=told.used_bytes, at_risk_count=told.at_risk_count, at_risk_bytes=told.at_risk_bytes
         )
@@ -190,27 +190,27 @@ class Membership:
         All nodes that see the same members get the same result. An exclusion in the hosts file applies at once, and one
         in a member's row applies when that row arrives.
         """
-        if self._unseated:
-            self._candidate_again()
-        choosy = kind if kind in self._choosy else ""
-        if choosy not in self._tables:
-            self._tables[choosy] = self._seated([*self.alive.values(), self.own], choosy)
-        return self._tables[choosy].without(but)
+        if self._changed_stores:
+            self._refresh_candidates()
+        restricted = kind if kind in self._restricted_kinds else ""
+        if restricted not in self._tables:
+            self._tables[restricted] = self._candidate_table([*self.alive.values(), self.own], restricted)
+        return self._tables[restricted].without(but)
 
-    def _seated(self, rows: Iterable[Member], kind: str) -> CandidateTable:
-        return seated(rows, lambda node: self.ctx.fleet.receives(node, kind))
+    def _candidate_table(self, rows: Iterable[Member], kind: str) -> CandidateTable:
+        return candidate_table(rows, lambda node: self.ctx.fleet.receives(node, kind))
 
-    def _candidate_again(self) -> None:
+    def _refresh_candidates(self) -> None:
         """Update the candidate tables for the changed stores only, which is cheap while nodes come and go one by
         one.
         """
-        changed, self._unseated = self._unseated, {}
+        changed, self._changed_stores = self._changed_stores, {}
         if len(changed) > CHANGED_STORES_MAX:
             self._tables.clear()
             return
         rows = [row for row in (*self.alive.values(), self.own) if row.store in changed]
         for kind, table in self._tables.items():
-            self._tables[kind] = table.changed(dict.fromkeys(changed) | self._seated(rows, kind).by_store)
+            self._tables[kind] = table.changed(dict.fromkeys(changed) | self._candidate_table(rows, kind).by_store)
 
     def root_peers_of(self, stores: Collection[StoreId]) -> frozenset[NodeId]:
         """Return the live nodes that share one of these stores with another live node, and so can read its files."""
@@ -247,7 +247,7 @@ class Membership:
             return 0
         peer = self.peers.get(node)
         if self.has_left(node) or (peer is not None and peer.died and self.is_ephemeral(node)):
-            return FOR_EVER_MS
+            return FOREVER_MS
         return self.ctx.now_ms - (peer.down_since_ms if peer else 0)
 
     def counts(self, node: NodeId, store: StoreId) -> bool:
@@ -261,16 +261,16 @@ class Membership:
         row = self.own if node == self.ctx.node else self._rows.get(node)
         return self.is_around(node) and (row is None or (row.store == store and not row.failed))
 
-    def expect_end(self, nodes: Iterable[NodeId], brief: bool = False) -> None:
+    def mark_audited(self, nodes: Iterable[NodeId], brief: bool = False) -> None:
         """Note that these nodes are being audited and may be destroyed without further notice."""
-        until_ms = self.ctx.now_ms + (MAY_END_BRIEF_MS if brief else MAY_END_MS)
+        until_ms = self.ctx.now_ms + (AUDITED_BRIEF_MS if brief else AUDITED_MS)
         for node in nodes:
             if node == self.ctx.node or node in self.peers:
-                self._may_end_until_ms[node] = max(until_ms, self._may_end_until_ms.get(node, 0))
+                self._audited_until_ms[node] = max(until_ms, self._audited_until_ms.get(node, 0))
 
-    def may_end(self, node: NodeId) -> bool:
+    def was_audited(self, node: NodeId) -> bool:
         """Whether a node was audited recently. Its copies then justify no deletion elsewhere."""
-        return self.ctx.now_ms < self._may_end_until_ms.get(node, 0)
+        return self.ctx.now_ms < self._audited_until_ms.get(node, 0)
 
     def is_around(self, node: NodeId) -> bool:
         """Whether a node is alive or has been down for less than the repair grace period."""
@@ -339,7 +339,7 @@ class Membership:
         if newer(self._rows.get(peer), hello.member):
             self._take(hello.member)
         self._follow(self.swim.session_up(peer, hello.incarnation, hello.instance, self.ctx.now_ms))
-        self._look_at(peer)
+        self._update_liveness(peer)
 
     def on_challenge(self, peer: NodeId, incarnation: int, instance: int) -> None:
         """Have SWIM decide whether a second instance of a connected peer is a restart or a duplicate machine."""
@@ -403,14 +403,14 @@ class Membership:
             self.ctx.emit(Hangup(node, "it was removed from the cluster"))
         if self._unlisted.pop(node, None) is not None:
             self._enrol()
-        self._look_at(node)
+        self._update_liveness(node)
 
     def readmit(self, node: NodeId) -> None:
         """Undo the removal of a node that has rejoined."""
         del self.removed[node]
         if node in self.peers:
             self.peers[node].next_dial_ms = 0
-        self._look_at(node)
+        self._update_liveness(node)
 
     def down(self) -> int:
         """Return the number of expected nodes that are not alive."""
@@ -426,7 +426,7 @@ class Membership:
         before = self.alive.get(member.node)
         if newer(self._rows.get(member.node), member):
             self._take(member)
-        self._look_at(member.node)
+        self._update_liveness(member.node)
         if before is None or member.seq < before.seq:
             return False
         return counts_as(before) != counts_as(member)
@@ -461,7 +461,7 @@ class Membership:
                 case NeedSession():
                     self._dial(output.node)
                 case Changed():
-                    self._stands(output)
+                    self._on_state_changed(output)
                 case Twin():
                     self.ctx.report("error", "twin", output.why)
                     self.twin = output if output.yields else self.twin
@@ -470,7 +470,7 @@ class Membership:
                 case Verdict():
                     self.ctx.emit(Admit(output.peer, output.instance, output.why))
 
-    def _stands(self, changed: Changed) -> None:
+    def _on_state_changed(self, changed: Changed) -> None:
         if changed.new is None:
             self._unlisted.pop(changed.node, None)
             self._enrol()
@@ -478,9 +478,9 @@ class Membership:
             self.ctx.report("warning", "peer_down", f"{changed.node} is down: {changed.why}")
         elif changed.new is Standing.LEFT:
             self.ctx.report("info", "peer_down", f"{changed.node} said goodbye")
-        self._look_at(changed.node)
+        self._update_liveness(changed.node)
 
-    def _look_at(self, node: NodeId) -> None:
+    def _update_liveness(self, node: NodeId) -> None:
         """Update `alive` for a node. It is alive if SWIM says so and its member row is known."""
         row, before = self._rows.get(node), self.alive.get(node)
         if row is not None and self.swim.is_alive(node) and node != self.ctx.node and node not in self.removed:
@@ -538,7 +538,7 @@ class Membership:
 
     def _candidates_changed(self, *rows: Member | None) -> None:
         """Invalidate the caches after a node's liveness or row changed. `rows` are its old and new rows."""
-        self._unseated.update((row.store, None) for row in rows if row is not None)
+        self._changed_stores.update((row.store, None) for row in rows if row is not None)
         self._stores = self._agreed = self._shared = self._root_peers = None
 
 

@@ -35,7 +35,7 @@ class Rumors:
         self.anti_entropy = anti_entropy
         self.heard = heard
         self.beyond = beyond
-        self._told: list[tuple[Rows, Collection[NodeId]]] = []  # this event's rows, and who already has them
+        self._outbox: list[tuple[Rows, Collection[NodeId]]] = []  # this event's rows, and who already has them
 
     def tell(self, rows: Rows, knowing: Collection[NodeId] = ()) -> None:
         """Announce rows that this node created and committed.
@@ -45,28 +45,28 @@ class Rumors:
         """
         if rows:
             self.anti_entropy.changed()
-            self._told.append((rows, knowing))
+            self._outbox.append((rows, knowing))
             self.heard(rows, False)
 
     def flush(self) -> None:
         """Send all rows of this event together, so that a commit of a thousand puts is one message."""
-        if self._told:
-            told, self._told = self._told, []
+        if self._outbox:
+            told, self._outbox = self._outbox, []
             for neighbour in sorted(self.members.neighbours()):
                 self._send(joined(rows for rows, knowing in told if neighbour not in knowing), neighbour)
 
     def on_rows(self, peer: NodeId, rows: Rows, backlog: bool = False) -> None:
         """Commit a peer's new rows and act on them once they are durable. Reply to outdated rows."""
         self.ctx.catalog.expect([record.name for record in rows.records], [h.digest for h in rows.holdings])
-        records = [record for record in rows.records if self._record_is_news(record)]
-        holdings = [holding for holding in rows.holdings if self._holding_is_news(holding)]
-        members = [member for member in rows.members if self._member_is_news(member)]
+        records = [record for record in rows.records if self._is_new_record(record)]
+        holdings = [holding for holding in rows.holdings if self._is_new_holding(holding)]
+        members = [member for member in rows.members if self._is_new_member(member)]
         rumors = Rows(tuple(records), tuple(holdings), tuple(members))
         if rumors:
             self.anti_entropy.changed()
             if backlog:
-                self.anti_entropy.fed()
-                self.ctx.catalog.let_go(holding.digest for holding in holdings)
+                self.anti_entropy.on_backlog_page()
+                self.ctx.catalog.drop_statements(holding.digest for holding in holdings)
             self.ctx.commit(Batch(rumors), lambda: self._committed(rumors, peer, backlog))
         if len(records) + len(holdings) + len(members) < len(rows.records) + len(rows.holdings) + len(rows.members):
             self._answer_outdated(peer, rows)
@@ -77,12 +77,12 @@ class Rumors:
             self.ctx.clock.observe(record.hlc, self.ctx.now_ms)
         self.anti_entropy.changed()
         if backlog:  # marked again at commit, or a sweep may start before slow rows are visible
-            self.anti_entropy.fed()
+            self.anti_entropy.on_backlog_page()
         if len(self.members.alive) > DIRECT_MAX:
-            self._told.append((rumors, {source, *self.anti_entropy.elders} if backlog else (source,)))
+            self._outbox.append((rumors, {source, *self.anti_entropy.larger_peers} if backlog else (source,)))
         self.heard(rumors, backlog)
 
-    def _record_is_news(self, record: Record) -> bool:
+    def _is_new_record(self, record: Record) -> bool:
         if record.state is State.DELETED and not self._may_delete(record):
             self.ctx.report(
                 "warning", "delete_refused", f"{record.origin} is ephemeral and may not remove {record.name}"
@@ -102,7 +102,7 @@ class Rumors:
         own = kind is not None and kind.namespace == "node" and publishable(tombstone.name, tombstone.origin, True)
         return own or not self.members.is_ephemeral(tombstone.origin)
 
-    def _holding_is_news(self, holding: Holding) -> bool:
+    def _is_new_holding(self, holding: Holding) -> bool:
         """Whether to commit a holding. A holding about this node is never accepted from a peer, only corrected."""
         if holding.node == self.ctx.node:
             self._correct(holding)
@@ -121,7 +121,7 @@ class Rumors:
         rows = Rows(holdings=(correction,))
         self.ctx.commit(Batch(rows), lambda: self.tell(rows))
 
-    def _member_is_news(self, member: Member) -> bool:
+    def _is_new_member(self, member: Member) -> bool:
         if member.node == self.ctx.node:
             if member.seq > self.ctx.clock.last:  # a row from this run cannot be above our clock
                 self.ctx.clock.remember(member.seq)
@@ -159,7 +159,7 @@ class Rumors:
     def _introduce(self, rows: Rows, source: NodeId) -> None:
         """Apply the row of a peer that has connected, and forward it if the hosts file does not list that peer."""
         if any(member.node not in self.ctx.fleet.hosts for member in rows.members):
-            self._told.append((rows, (source,)))
+            self._outbox.append((rows, (source,)))
         self.heard(rows, False)
 
     def _send(self, rows: Rows, peer: NodeId) -> None:

@@ -26,11 +26,11 @@ AWAY_MS = 600_000  # this long without a successful comparison means downtime, n
 MARGIN_MS = 3_600_000  # read from this long before the downtime, for clock skew and rows in flight
 PAGES_MAX = 16  # pages waiting for the disk: 40 MB
 ANSWER_MS = 60_000  # one page at 20 kB/s
-SPARED_MS = 3_600_000  # before rereading a peer that timed out or was read in full: we may reject its rows
+SKIP_PEER_MS = 3_600_000  # before rereading a peer that timed out or was read in full: we may reject its rows
 PAUSE_MS = 10_000  # after the commit of a page has failed
 
 
-class Tables:
+class SnapshotReader:
     """Runs one snapshot sync at a time. It pauses on a full disk, and the next comparison resumes it with any peer."""
 
     def __init__(self, ctx: Context, members: Membership, many_rows: int = MANY_ROWS) -> None:
@@ -39,15 +39,15 @@ class Tables:
         self.many_rows = many_rows
         self.peer: NodeId = ""  # the peer being read
         self._serving: set[NodeId] = set()  # peers that support snapshot sync
-        self._spared_until_ms: dict[NodeId, int] = {}  # peers that were read in full or timed out
+        self._skipped_until_ms: dict[NodeId, int] = {}  # peers that were read in full or timed out
         self._next: m.TableWanted | None = None  # the next page to request
         self._asked_ms: int | None = None  # when it was requested
         self._waiting: list[m.TableWanted] = []  # the requests whose pages are being committed
-        self._level_ms = 0  # when we last lacked almost nothing
+        self._in_sync_ms = 0  # when we last lacked almost nothing
         self._paused_until_ms = 0
 
     def boot(self, last_hlc: Hlc) -> None:
-        self._level_ms = stamp_ms(last_hlc)
+        self._in_sync_ms = stamp_ms(last_hlc)
 
     def session_up(self, peer: NodeId, hello: m.Hello) -> None:
         (self._serving.add if hello.tables else self._serving.discard)(peer)
@@ -66,11 +66,11 @@ class Tables:
     def level(self) -> None:
         """Note that a comparison found this node to be in sync, or nearly."""
         if not self.is_reading():
-            self._level_ms, self._next = self.ctx.now_ms, None
+            self._in_sync_ms, self._next = self.ctx.now_ms, None
 
     def read(self, peer: NodeId, ours: int, theirs: int, differing: int) -> bool:
         """Start or resume a snapshot sync from a peer if that is the best method. Returns whether it is."""
-        spared = self.ctx.now_ms < self._spared_until_ms.get(peer, 0)
+        spared = self.ctx.now_ms < self._skipped_until_ms.get(peer, 0)
         if peer not in self._serving or spared or min(theirs, differing) < self.many_rows:
             return False
         if self.is_reading() or self.is_paused():
@@ -85,8 +85,8 @@ class Tables:
         return True
 
     def _beginning(self, ours: int, theirs: int) -> m.TableWanted | None:
-        if self.ctx.now_ms - self._level_ms >= AWAY_MS and ours * LACKING_SHARE >= theirs:
-            return m.TableWanted(m.BEFORE_HOLDINGS, max(0, self._level_ms - MARGIN_MS) << COUNTER_BITS)
+        if self.ctx.now_ms - self._in_sync_ms >= AWAY_MS and ours * LACKING_SHARE >= theirs:
+            return m.TableWanted(m.BEFORE_HOLDINGS, max(0, self._in_sync_ms - MARGIN_MS) << COUNTER_BITS)
         return m.TableWanted(m.BEFORE_HOLDINGS, 0) if (theirs - ours) * LACKING_SHARE >= theirs else None
 
     def _ask(self) -> None:
@@ -99,7 +99,7 @@ class Tables:
         if self.peer not in self.members.sessions:
             self.peer = ""
         elif self._asked_ms is not None and self.ctx.now_ms - self._asked_ms >= ANSWER_MS:
-            self._spared_until_ms[self.peer] = self.ctx.now_ms + SPARED_MS
+            self._skipped_until_ms[self.peer] = self.ctx.now_ms + SKIP_PEER_MS
             self.peer = ""
         self._ask()
 
@@ -117,8 +117,8 @@ class Tables:
             self._next = m.TableWanted(m.BEFORE_RECORDS, wanted.since)
         else:
             if not wanted.since:
-                self._spared_until_ms[peer] = self.ctx.now_ms + SPARED_MS
-            self.peer, self._next, self._level_ms = "", None, self.ctx.now_ms
+                self._skipped_until_ms[peer] = self.ctx.now_ms + SKIP_PEER_MS
+            self.peer, self._next, self._in_sync_ms = "", None, self.ctx.now_ms
         self._ask()
 
     def taken(self) -> None:
@@ -129,6 +129,6 @@ class Tables:
     def refused(self, peer: NodeId) -> None:
         """Request the waiting pages again after a pause, because their commit failed."""
         self._next, self._waiting = self._waiting[0], []
-        self._spared_until_ms.pop(peer, None)
+        self._skipped_until_ms.pop(peer, None)
         self.peer, self._asked_ms = peer if peer in self._serving else "", None
         self._paused_until_ms = self.ctx.now_ms + PAUSE_MS

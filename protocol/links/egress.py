@@ -32,7 +32,7 @@ PIECES_PER_SECOND = 64  # at a low limit: an overdraft of one piece is 0.3% of a
 HOLD_SECONDS = 0.02  # a sending thread returns within a few interpreter switches
 CREDIT_PIECES = 4  # how far a late priority or transfer may catch up
 UNLIMITED = float("inf")
-LANES_MAX = 4_096  # transfers remembered per priority; above this, idle ones are forgotten
+FLOWS_MAX = 4_096  # transfers remembered per priority; above this, idle ones are forgotten
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,7 +110,7 @@ class SendRequest:
 
 
 @dataclass(slots=True)
-class Lane:
+class FlowQueue:
     """The queued pieces of one transfer."""
 
     asks: deque[SendRequest] = field(default_factory=deque)
@@ -118,7 +118,7 @@ class Lane:
 
 
 @dataclass(slots=True)
-class Rank:
+class PriorityClass:
     """The transfers of one priority, and its virtual time among the priorities."""
 
     weight: int
@@ -127,7 +127,7 @@ class Rank:
     virtual: float = 0.0  # virtual time of its transfers
     served_at: float = -1e9
     waiting: int = 0
-    lanes: dict[Flow, Lane] = field(default_factory=dict)
+    queues: dict[Flow, FlowQueue] = field(default_factory=dict)
 
 
 class Egress:
@@ -136,7 +136,7 @@ class Egress:
     def __init__(self, budgets: Budgets | None = None) -> None:
         self.budgets = budgets or Budgets()
         self._buckets: dict[str, Bucket] = {}
-        self._ranks = {name: Rank(weight, -weight) for name, weight in WEIGHTS.items()}
+        self._ranks = {name: PriorityClass(weight, -weight) for name, weight in WEIGHTS.items()}
         self._tickets = count(1)
         self._virtual = 0.0
         self._loans: list[tuple[float, float]] = []  # (until, bytes per second) reserved for other programs
@@ -151,24 +151,24 @@ class Egress:
     def ask(self, flow: Flow, size_bytes: int) -> int:
         """Queue a piece and return its ticket."""
         rank = self._ranks[flow.priority]
-        lane = rank.lanes.setdefault(flow, Lane(finish=rank.virtual))
+        queue = rank.queues.setdefault(flow, FlowQueue(finish=rank.virtual))
         credit = CREDIT_PIECES * size_bytes
         if not rank.waiting:
             rank.finish = max(rank.finish, self._virtual - credit / rank.weight)
-        if not lane.asks:
-            lane.finish = max(lane.finish, rank.virtual - credit)
+        if not queue.asks:
+            queue.finish = max(queue.finish, rank.virtual - credit)
         ask = SendRequest(next(self._tickets), flow, size_bytes)
-        lane.asks.append(ask)
+        queue.asks.append(ask)
         rank.waiting += 1
         return ask.ticket
 
     def withdraw(self, flow: Flow, ticket: int) -> None:
         """Cancel a queued piece."""
         rank = self._ranks[flow.priority]
-        lane = rank.lanes.get(flow)
-        kept = [ask for ask in lane.asks if ask.ticket != ticket] if lane else []
-        if lane and len(kept) < len(lane.asks):
-            lane.asks = deque(kept)
+        queue = rank.queues.get(flow)
+        kept = [ask for ask in queue.asks if ask.ticket != ticket] if queue else []
+        if queue and len(kept) < len(queue.asks):
+            queue.asks = deque(kept)
             rank.waiting -= 1
 
     # --- granting ---
@@ -182,30 +182,30 @@ class Egress:
 
     def wake_at(self, now: float) -> float | None:
         """Return when to call `grant` again, or None if nothing is queued."""
-        times = [self._ready_at(lane.asks[0].flow, now) for _, lane in self._waiting()]
+        times = [self._ready_at(queue.asks[0].flow, now) for _, queue in self._waiting()]
         node = self._buckets.get("node")
         if times and node is not None:  # the scheduler may be waiting for a late sender (`_held`)
             times += [node.ready_at(now, self._half(node)), *self._holds()]
         return min((time for time in times if time > now), default=now if times else None)
 
-    def _waiting(self) -> list[tuple[Rank, Lane]]:
-        return [(rank, lane) for rank in self._ranks.values() for lane in rank.lanes.values() if lane.asks]
+    def _waiting(self) -> list[tuple[PriorityClass, FlowQueue]]:
+        return [(rank, queue) for rank in self._ranks.values() for queue in rank.queues.values() if queue.asks]
 
     def _next(self, now: float) -> SendRequest | None:
         """Return the next piece by fair queueing, among the transfers that no limit blocks."""
-        ready = [(rank, lane) for rank, lane in self._waiting() if self._affords(lane.asks[0].flow, now)]
+        ready = [(rank, queue) for rank, queue in self._waiting() if self._affords(queue.asks[0].flow, now)]
         if not ready:
             return None
         rank = min((rank for rank, _ in ready), key=lambda r: (r.finish, r.order))
         if self._held(rank, now):
             return None
-        lanes = [lane for own, lane in ready if own is rank]
-        return min(lanes, key=lambda lane: (lane.finish, lane.asks[0].ticket)).asks[0]
+        queues = [queue for own, queue in ready if own is rank]
+        return min(queues, key=lambda queue: (queue.finish, queue.asks[0].ticket)).asks[0]
 
     def _affords(self, flow: Flow, now: float) -> bool:
         return all(bucket.tokens > 0 for bucket in self._of(flow, now))
 
-    def _held(self, rank: Rank, now: float) -> bool:
+    def _held(self, rank: PriorityClass, now: float) -> bool:
         """Whether to wait for a priority that precedes this one and was just served."""
         node = self._buckets.get("node")
         if node is None or node.tokens > self._half(node):
@@ -226,19 +226,19 @@ class Egress:
 
     def _serve(self, ask: SendRequest, now: float) -> int:
         rank = self._ranks[ask.flow.priority]
-        lane = rank.lanes[ask.flow]
-        lane.asks.popleft()
+        queue = rank.queues[ask.flow]
+        queue.asks.popleft()
         for bucket in self._of(ask.flow, now):
             bucket.tokens -= ask.size_bytes
         counted_bytes = min(ask.size_bytes, self.piece_bytes(ask.flow))  # it may predate a lower limit
         self._virtual = max(self._virtual, rank.finish)
         rank.finish += counted_bytes / rank.weight
-        rank.virtual = max(rank.virtual, lane.finish)
-        lane.finish += counted_bytes
+        rank.virtual = max(rank.virtual, queue.finish)
+        queue.finish += counted_bytes
         rank.served_at = now
         rank.waiting -= 1
-        if len(rank.lanes) > LANES_MAX or (not rank.waiting and len(rank.lanes) > 1):
-            rank.lanes = {flow: kept for flow, kept in rank.lanes.items() if kept.asks or kept.finish > rank.virtual}
+        if len(rank.queues) > FLOWS_MAX or (not rank.waiting and len(rank.queues) > 1):
+            rank.queues = {flow: kept for flow, kept in rank.queues.items() if kept.asks or kept.finish > rank.virtual}
         return ask.ticket
 
     # --- limits ---
@@ -250,8 +250,8 @@ class Egress:
         self.budgets = budgets
         for rank in self._ranks.values():
             rank.finish = self._virtual
-            for lane in rank.lanes.values():
-                lane.finish = rank.virtual
+            for queue in rank.queues.values():
+                queue.finish = rank.virtual
 
     def lend(self, share: float, size_bytes: int, now: float) -> float | None:
         """Reserve a share of the remaining rate for as long as another program needs to send `size_bytes`.

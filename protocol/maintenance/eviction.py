@@ -90,7 +90,7 @@ class Eviction:
     def boot(self) -> None:
         self._quiet_from_ms = self.ctx.now_ms
 
-    def stirred(self) -> None:
+    def on_topology_change(self) -> None:
         """Restart the quiet period: after a membership or config change, a surplus copy may soon be needed."""
         self._quiet_from_ms = self.ctx.now_ms
 
@@ -124,7 +124,7 @@ class Eviction:
         if not (self._is_time() or self.series.copies_needed(record)):
             return
         policy, wanted = self.inbound.policy, self.inbound.policy.wants(record)
-        if (wanted and not self.excess_bytes) or record.digest in self._retry or not self._may_go(record.digest):
+        if (wanted and not self.excess_bytes) or record.digest in self._retry or not self._may_evict(record.digest):
             return
         sharers = self.ctx.catalog.sharers(record.digest)  # the same data may be wanted here under another name
         wanted, outgrown = any(policy.wants(sharer) for sharer in sharers), self._is_outgrown(record.digest)
@@ -148,7 +148,7 @@ class Eviction:
         interval_ms = self.ctx.fleet.routing.auto_sync_interval_seconds * 1000
         return bool(self.excess_bytes) or self.ctx.now_ms - self._quiet_from_ms >= TRIM_SWEEPS * interval_ms
 
-    def _may_go(self, digest: Digest) -> bool:
+    def _may_evict(self, digest: Digest) -> bool:
         """Whether our copy is a replica held for others that nothing on this node needs."""
         if digest in self._asking or not self.deletions.may_evict(digest):
             return False
@@ -171,7 +171,7 @@ class Eviction:
         for digest in [digest for digest, until in self._promised.items() if until <= now]:
             del self._promised[digest]
         for digest in [digest for digest, asking in self._asking.items() if asking.until_ms <= now]:
-            self._give_up(digest)
+            self._postpone(digest)
         if self._candidates and not self._asking:
             self._ask(self._next())
 
@@ -183,7 +183,7 @@ class Eviction:
             if self.excess_bytes and size >= self.excess_bytes:
                 break
             del self._candidates[candidate.record.digest]
-            if self._may_go(candidate.record.digest) and self._needed(candidate):
+            if self._may_evict(candidate.record.digest) and self._needed(candidate):
                 chosen.append(candidate)
                 size += candidate.record.size
         return chosen
@@ -239,7 +239,7 @@ class Eviction:
             if self._is_safe(asking):
                 self._drop(asking)
             elif not asking.asked:
-                self._give_up(digest)
+                self._postpone(digest)
 
     def _is_safe(self, asking: Asking) -> bool:
         """Whether the confirmed copies, without ours and the origin's, make every version with this digest durable.
@@ -255,12 +255,14 @@ class Eviction:
                 for candidate in asking.confirmed.values()
                 if origin != candidate.store and candidate.node != record.origin
             ]
-            receipts = {candidate.store: candidate for candidate in others if not self.members.may_end(candidate.node)}
+            receipts = {
+                candidate.store: candidate for candidate in others if not self.members.was_audited(candidate.node)
+            }
             if not durable(receipts, unranked(candidates, copies), candidates):
                 return False
         return True
 
-    def _give_up(self, digest: Digest) -> None:
+    def _postpone(self, digest: Digest) -> None:
         self._asking.pop(digest, None)
         self._retry[digest] = self.ctx.now_ms + RETRY_MS
 
@@ -269,7 +271,7 @@ class Eviction:
     def _drop(self, asking: Asking) -> None:
         record = asking.record
         del self._asking[record.digest]
-        if not (self.members.policies_agree() and self._may_go(record.digest)):
+        if not (self.members.policies_agree() and self._may_evict(record.digest)):
             return
 
         def report() -> None:
@@ -288,14 +290,14 @@ class Eviction:
         self.ctx.emit(CheckHeld(peer, message.digests, tuple(stays)))
 
     def _stays(self, peer: NodeId, digest: Digest) -> bool:
-        if self.inbound.stopping or self.members.may_end(self.ctx.node) or len(self._promised) >= PROMISES_MAX:
+        if self.inbound.stopping or self.members.was_audited(self.ctx.node) or len(self._promised) >= PROMISES_MAX:
             return False
         if not any(h.node == self.ctx.node for h in self.ctx.catalog.holdings(digest)):
             return False
         if digest in self._asking:
             if self.ctx.node < peer:
                 return False  # this node wins the tie and evicts its copy
-            self._give_up(digest)
+            self._postpone(digest)
         self._promised[digest] = self.ctx.now_ms + PROMISE_MS
         return True
 

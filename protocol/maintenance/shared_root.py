@@ -24,7 +24,7 @@ from protocol.messages import RootPeerHello
 from protocol.replication.policy import Policy
 from protocol.values import Batch, Holding, NodeId, State
 
-LOOK_MS = 5_000  # between checks for a marker file
+CHECK_MS = 5_000  # between checks for a marker file
 CACHED_MS_MAX = 90_000  # an NFS client caches a directory's attributes and listing for 60 s (acdirmax)
 NONCE_BITS = 128
 ROOT_PEERS_MAX = 256  # further nodes on one root are not verified
@@ -51,7 +51,7 @@ class SharedRootPeers:
         self.policy = policy
         self.nonce = random.getrandbits(NONCE_BITS).to_bytes(NONCE_BITS // 8, "big")
         self.root_peers: dict[NodeId, RootPeer] = {}
-        self._told: dict[NodeId, None] = {}  # peers that got our nonce over the current session
+        self._greeted: dict[NodeId, None] = {}  # peers that got our nonce over the current session
         self._contradictions: dict[NodeId, Reason] = {}
 
     def boot(self) -> None:
@@ -60,20 +60,20 @@ class SharedRootPeers:
     # --- finding ---
 
     def session_down(self, peer: NodeId) -> None:
-        self._told.pop(peer, None)
+        self._greeted.pop(peer, None)
 
     def tick(self) -> None:
         for node in self.members.root_peers():
-            if node not in self._told:
+            if node not in self._greeted:
                 self._tell(node)
         for node, root_peer in self.root_peers.items():
             if not (root_peer.seen or root_peer.looking) and root_peer.next_ms <= self.ctx.now_ms:
-                self._look(node, root_peer)
+                self._check_mark(node, root_peer)
         self._compare_with_the_hosts_file()
 
     def _tell(self, node: NodeId) -> None:
         if self.members.connect(node):
-            self._told[node] = None
+            self._greeted[node] = None
             self.ctx.send(node, RootPeerHello(self.ctx.store, self.nonce))
 
     def on_root_peer_hello(self, peer: NodeId, message: RootPeerHello) -> None:
@@ -83,11 +83,11 @@ class SharedRootPeers:
             return
         if known is None or known.nonce != message.nonce:
             self.root_peers[peer] = RootPeer(message.nonce, self.ctx.now_ms, self.ctx.now_ms)
-            self._look(peer, self.root_peers[peer])
+            self._check_mark(peer, self.root_peers[peer])
 
-    def _look(self, node: NodeId, root_peer: RootPeer) -> None:
+    def _check_mark(self, node: NodeId, root_peer: RootPeer) -> None:
         root_peer.looking = True
-        root_peer.next_ms = self.ctx.now_ms + LOOK_MS
+        root_peer.next_ms = self.ctx.now_ms + CHECK_MS
         self.ctx.emit(LookForMark(node, root_peer.nonce))
 
     def on_mark_seen(self, event: MarkSeen) -> None:

@@ -29,7 +29,7 @@ from protocol.values import CONFLICT_OF, DELETED_BYTES, Holding, NodeId, RecordK
 from protocol.wire.codec import record_of
 
 WANTED_AT_ONCE = 10_000  # wanted records per kind: enough to fetch until the next sweep finds the rest
-_SIBLING, _REMOVAL = CONFLICT_OF.encode(), DELETED_BYTES.encode()  # meta keys that involve other versions
+_CONFLICT, _REMOVAL = CONFLICT_OF.encode(), DELETED_BYTES.encode()  # meta keys that involve other versions
 
 
 class SnapshotApplier:
@@ -73,7 +73,7 @@ class SnapshotApplier:
             age_ms_max = self._plain_age_ms(run[0][0], len(run))
             for row in run:
                 name, hlc, origin, _, _, _, _, state, _, meta = row
-                special = state or origin == node or versions[name] > 1 or _SIBLING in meta or _REMOVAL in meta
+                special = state or origin == node or versions[name] > 1 or _CONFLICT in meta or _REMOVAL in meta
                 young = age_ms_max is not None and age_ms(hlc, now_ms) <= age_ms_max
                 (plain if young and not special and not is_declared(name) else others).append(row)
         return m.TableRows(plain), m.TableRows(others)
@@ -98,10 +98,10 @@ class SnapshotApplier:
             self.ctx.report("error", "commit_failed", f"the rows of {peer} will be requested again: {event.error}")
             return
         self.tables.taken()
-        self.rumors.anti_entropy.fed()
+        self.rumors.anti_entropy.on_backlog_page()
         self._observe([row[1] for row in event.new.records])
         if event.new.holdings:
-            self.rumors.heard(Rows(holdings=self._standing(_as_values(event.new.holdings))), True)
+            self.rumors.heard(Rows(holdings=self._still_valid(_as_values(event.new.holdings))), True)
         left = Rows(
             tuple(map(record_of, sorted([*others.records, *event.known.records]))),
             _as_values([*others.holdings, *event.known.holdings]),
@@ -109,7 +109,7 @@ class SnapshotApplier:
         for rows in pages(left) if left else ():
             self.rumors.on_rows(peer, rows, backlog=True)
 
-    def _standing(self, holdings: tuple[Holding, ...]) -> tuple[Holding, ...]:
+    def _still_valid(self, holdings: tuple[Holding, ...]) -> tuple[Holding, ...]:
         """Filter out awaited holdings that later commits have retracted, so that they do not count as receipts."""
         backlog, catalog = self.inbound.policy.backlog, self.ctx.catalog
         if not backlog.open:

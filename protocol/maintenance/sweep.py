@@ -58,7 +58,7 @@ class Sweep:
         self._began_ms = 0
         self._due_ms = 0
         self._hurried: list[int] = []  # a heap of the times at which an extra sweep is due
-        self._fed = False
+        self._catching_up = False
         self._new_records = 0  # since the last tick
         self._calm_ms = 0  # when the last burst counts as over
         self._before = ""  # the name of the previous record
@@ -79,20 +79,20 @@ class Sweep:
         left_ms = max(0, REPAIR_GRACE_MS - self.members.gone_ms(node))
         self.hurry(self.ctx.now_ms + left_ms)
 
-    def tick(self, fed: bool) -> None:
+    def tick(self, catching_up: bool) -> None:
         """Start a sweep if one is due.
 
         While `catching_up`, the regular sweep waits. An extra sweep runs on partial data, so another follows at the
         end.
         """
-        if self._fed and not fed:
+        if self._catching_up and not catching_up:
             self.hurry(self.ctx.now_ms)
-        self._fed = fed
+        self._catching_up = catching_up
         if self._new_records >= BURST_RECORDS or len(self.backlog.open) + len(self.inbound.arriving) >= PAGE:
             self._calm_ms = self.ctx.now_ms + BURST_GAP_MS
         self._new_records = 0
         regular_ms = min(max(self._due_ms, self._calm_ms), self._due_ms + BURST_MS_MAX)
-        due_ms = self._hurried[:1] if fed else [regular_ms, *self._hurried[:1]]
+        due_ms = self._hurried[:1] if catching_up else [regular_ms, *self._hurried[:1]]
         if self._running or not due_ms or self.ctx.now_ms < min(due_ms):
             return
         while self._hurried and self._hurried[0] <= self.ctx.now_ms:
@@ -114,7 +114,7 @@ class Sweep:
         if event.op != self._running:
             return
         self._pushing = self.inbound.pushing()
-        disorder = [(record, holdings) for record, holdings in event.page if not self._look_at(record, holdings)]
+        disorder = [(record, holdings) for record, holdings in event.page if not self._reconcile(record, holdings)]
         self.ctx.catalog.expect([r.name for r, _ in disorder], [r.digest for r, _ in disorder])
         for record, holdings in disorder:
             self._examine(record, holdings)
@@ -124,13 +124,13 @@ class Sweep:
             self.ctx.emit(Scan(event.op, event.page[-1][0].key, self._page, unhurried=True))
             return
         self._running = 0
-        if not self._fed and self.series.end():  # while catching up, newer checkpoints may still arrive
+        if not self._catching_up and self.series.end():  # while catching up, newer checkpoints may still arrive
             self.hurry(self.ctx.now_ms)
         took_ms = self.ctx.now_ms - self._began_ms
         interval_ms = int(self.ctx.routing.auto_sync_interval_seconds * 1000)
         self._due_ms = self.ctx.now_ms + max(interval_ms, SHARE * took_ms)
 
-    def _look_at(self, record: Record, holdings: tuple[Holding, ...]) -> bool:
+    def _reconcile(self, record: Record, holdings: tuple[Holding, ...]) -> bool:
         """Pass a record to retention, series and eviction. Returns False if it needs `_examine`."""
         lost = not holdings and bool(record.conflict_of)
         if record.name == self._before or record.state is not State.LIVE or self.ctx.expired(record) or lost:
@@ -155,7 +155,7 @@ class Sweep:
         copies = self.series.copies_needed(record)
         return self.backlog.durable_by(record, holdings, copies) and (here or not self.inbound.policy.wants(record))
 
-    def _lies_here_unsaid(self, digest: Digest) -> bool:
+    def _has_unannounced_copy(self, digest: Digest) -> bool:
         """Whether a private file has this digest although our store has no holding for it."""
         if self.ctx.excluded or self.ctx.holds(digest):
             return False
@@ -172,8 +172,8 @@ class Sweep:
         """Announce, publish, fetch or repair one committed record, as needed."""
         if self.retention.has_dropped(record) or self.retention.beyond(record):
             return
-        if self._lies_here_unsaid(record.digest):
-            self.inbound.publications.answer_for(record.digest)
+        if self._has_unannounced_copy(record.digest):
+            self.inbound.publications.announce_holding(record.digest)
             return
         if self._is_adopted_without_copy(record):
             self.inbound.publications.publish_later(record)

@@ -116,7 +116,7 @@ def runner(
     if running:
         return _first(key, occurrence, running)
     left = [node for node in _ranked(key, occurrence, eligible) if node not in tried]
-    left.sort(key=lambda node: _dearness(prices.get(node)))
+    left.sort(key=lambda node: _price_rank(prices.get(node)))
     if not left:
         return None
     waited = max([occurrence, *(attempt.at for attempt in tried.values())])
@@ -133,7 +133,7 @@ def _first(key: str, occurrence: int, nodes: Iterable[NodeId]) -> NodeId:
     return _ranked(key, occurrence, nodes)[0]
 
 
-def _dearness(price: float | None) -> float:
+def _price_rank(price: float | None) -> float:
     """Return a sort key that puts unknown prices last."""
     return math.inf if price is None else price
 
@@ -170,7 +170,7 @@ class Uploader(NamedTuple):
 
     @property
     def rank(self) -> tuple[float, bool]:
-        return _dearness(self.price), self.ephemeral
+        return _price_rank(self.price), self.ephemeral
 
 
 class Uploaders:

@@ -101,10 +101,10 @@ def candidates_of(fleet: Fleet, members: Collection[Member], kind: str) -> list[
 
 def hypothetical(fleet: Fleet) -> list[Member]:
     """Return a live, accepting member for every host in a hosts file."""
-    return [_imagined(fleet, node) for node in sorted(fleet.hosts)]
+    return [_hypothetical_member(fleet, node) for node in sorted(fleet.hosts)]
 
 
-def _imagined(fleet: Fleet, node: NodeId) -> Member:
+def _hypothetical_member(fleet: Fleet, node: NodeId) -> Member:
     host = fleet.host(node)
     store = blake2b((host.nfs_group or node).encode(), digest_size=STORE_BYTES).digest()
     return Member(

@@ -119,7 +119,9 @@ def candidate_of(member: Member) -> PlacementCandidate:
     return PlacementCandidate(member.node, member.store, member.domain, member.ephemeral, member.role)
 
 
-def seated(members: Iterable[Member], receives: Callable[[NodeId], bool] = lambda node: True) -> CandidateTable:
+def candidate_table(
+    members: Iterable[Member], receives: Callable[[NodeId], bool] = lambda node: True
+) -> CandidateTable:
     """Return one candidate for each eligible store. In an NFS group, the first member in name order receives."""
     candidates: dict[StoreId, PlacementCandidate] = {}
     for member in sorted(members, key=lambda m: m.node):
@@ -130,7 +132,7 @@ def seated(members: Iterable[Member], receives: Callable[[NodeId], bool] = lambd
 
 def eligible(members: Iterable[Member], own_store: StoreId) -> PlacementCandidates:
     """Return the eligible candidates without the origin's store."""
-    return seated(members).without(own_store)
+    return candidate_table(members).without(own_store)
 
 
 def wanted_by_role(kind: Kind, role: str) -> bool:

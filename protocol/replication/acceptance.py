@@ -23,7 +23,7 @@ from protocol.names import (
     publication_path,
     publishable,
 )
-from protocol.replication.conflicts import apart_sentence, lacking, set_apart
+from protocol.replication.conflicts import describe_conflict_copy, lacking, set_apart
 from protocol.replication.lineage import Lineages, lineage_fields
 from protocol.replication.pending import ReplicationBacklog, Wait
 from protocol.replication.removals import recorded_again, standing
@@ -135,7 +135,7 @@ class Acceptance:
         """
         if current.state is not State.LIVE or copies_asked(put.meta) > self.ctx.min_copies(current):
             return False
-        stays = _lies_here(put) and not self.ctx.excluded
+        stays = _has_file(put) and not self.ctx.excluded
         return stays or self._protected(put) or self.backlog.enough(current, 0, 0)
 
     def _protected(self, put: Put) -> bool:
@@ -226,8 +226,8 @@ class Acceptance:
         places = _places(put)
         replaced = self._replaced(put)
         held = () if self.ctx.states(put.digest) else self._holdings(put)
-        siblings = self._siblings(put, record, versions)
-        rows = Rows((*siblings, record), held + self._withdrawals(replaced))
+        conflict_copies = self._conflict_copies(put, record, versions)
+        rows = Rows((*conflict_copies, record), held + self._withdrawals(replaced))
         self.ctx.commit(
             Batch(rows, places),
             lambda: self._accepted(put, record, rows, replaced),
@@ -241,13 +241,13 @@ class Acceptance:
         stays = put.wait_copies and kind is not None and kind.newest_kept and not copies_asked(put.meta)
         return ((COPIES_ASKED, put.wait_copies),) if stays else ()
 
-    def _siblings(self, put: Put, record: Record, versions: list[Record]) -> list[Record]:
+    def _conflict_copies(self, put: Put, record: Record, versions: list[Record]) -> list[Record]:
         """Return the conflict copies to create: each other writer's last version, and those in `put.apart`."""
         if not (versions or put.apart):
             return []
         ranked = sorted([record, *versions], key=lambda version: version.order, reverse=True)
-        begun_anew = [set_apart(version, label) for version, label in put.apart]
-        return lacking(self.ctx, ranked) + [version for version in begun_anew if not self.ctx.knows_record(version)]
+        restarted = [set_apart(version, label) for version, label in put.apart]
+        return lacking(self.ctx, ranked) + [version for version in restarted if not self.ctx.knows_record(version)]
 
     def _hold_again(self, put: Put, record: Record) -> None:
         """Record that we hold a known version again, or at another path, without creating a new version.
@@ -266,7 +266,7 @@ class Acceptance:
         )
 
     def _holdings(self, put: Put) -> tuple[Holding, ...]:
-        if self.ctx.excluded or not _lies_here(put):
+        if self.ctx.excluded or not _has_file(put):
             return ()
         return (self.ctx.holding(put.digest, True),)
 
@@ -283,7 +283,7 @@ class Acceptance:
 
     def _accepted(self, put: Put, record: Record, rows: Rows, replaced: Place | None) -> None:
         self._report_replaced(replaced)
-        self._report_siblings(rows)
+        self._report_conflict_copies(rows)
         self.tell(rows)
         self.enqueue(record, not isinstance(put.source, Referenced))
         self._answer(put, record)
@@ -371,8 +371,10 @@ class Acceptance:
         )
         meta = tuple(sorted([*lineage_fields(current), *meant, *marks]))
         tombstone = Record(current.name, hlc, self.ctx.node, NO_DIGEST, NO_DIGEST, 0, state=State.DELETED, meta=meta)
-        siblings = lacking(self.ctx, self.ctx.versions(current.name))  # the delete spares other writers' versions
-        self._commit_bare(request, tombstone, siblings)
+        conflict_copies = lacking(
+            self.ctx, self.ctx.versions(current.name)
+        )  # the delete spares other writers' versions
+        self._commit_bare(request, tombstone, conflict_copies)
 
     def _remove_version(self, event: Remove) -> None:
         """Delete one version by recording the others again above it (see removals.py)."""
@@ -403,11 +405,11 @@ class Acceptance:
         digest, path = event.place.digest, event.place.path
         if not any(holding.node == self.ctx.node for holding in self.ctx.catalog.holdings(digest)):
             return []
-        names = dict.fromkeys(r.name for r in self.ctx.catalog.sharers(digest) if self._stands_for(r, path))
+        names = dict.fromkeys(r.name for r in self.ctx.catalog.sharers(digest) if self._propagates_delete(r, path))
         newest = {name: self.ctx.current(name) for name in names}
         return [name for name, record in newest.items() if record is not None and record.digest == digest]
 
-    def _stands_for(self, record: Record, path: str) -> bool:
+    def _propagates_delete(self, record: Record, path: str) -> bool:
         kind = self.ctx.kind(record.name)
         if kind is None or kind.delete != "propagate":
             return False
@@ -469,10 +471,10 @@ class Acceptance:
         if replaced is not None:
             self._report_loss(replaced.digest, f"{replaced.path} was changed")
 
-    def _report_siblings(self, rows: Rows) -> None:
+    def _report_conflict_copies(self, rows: Rows) -> None:
         for record in rows.records:
             if record.conflict_of and record.origin != self.ctx.node:
-                self.ctx.report("info", "set_apart", apart_sentence(record))
+                self.ctx.report("info", "set_apart", describe_conflict_copy(record))
 
     def _report_loss(self, digest: Digest, why: str) -> None:
         """Drop and report the pending versions that were accepted by reference and whose file changed or vanished.
@@ -481,10 +483,10 @@ class Acceptance:
         temporary. A version that is backed up or was already sent is not reported as lost.
         """
         for pending in self.backlog.of(digest):
-            rests = pending.removed is not None and self.backlog.rests_outside(pending.record)
+            rests = pending.removed is not None and self.backlog.is_backed_up(pending.record)
             if pending.own and not pending.receipts and (rests or not pending.kept):
                 said = f"{pending.record.name} ({digest.hex()[:12]}) was lost before it was sent: {why}"
-                if not (self.backlog.rests_outside(pending.record) or self.backlog.was_sent(pending.record)):
+                if not (self.backlog.is_backed_up(pending.record) or self.backlog.was_sent(pending.record)):
                     self.ctx.report("error", "lost", said)
                 self.backlog.drop(pending.record.key)
                 self.ctx.emit(Release(self.backlog.released_with(pending.record)))
@@ -499,7 +501,7 @@ def _not_found(name: str) -> Reason:
     return Reason(Code.NOT_FOUND, f"there is no artifact {name}; `spore ls` shows what there is")
 
 
-def _lies_here(put: Put) -> bool:
+def _has_file(put: Put) -> bool:
     """Whether a put's data is in a file of ours. A symlink does not count."""
     return any(place.digest == put.digest for place in _places(put))
 

@@ -37,10 +37,10 @@ def set_apart(record: Record, label: str) -> Record:
     return replace(record, name=name_apart(record.name, label), meta=tuple(sorted(meta.items())))
 
 
-def apart_sentence(sibling: Record) -> str:
+def describe_conflict_copy(copy: Record) -> str:
     """Return a log message that says where a version is kept and how to delete it."""
-    stays = f"the version by {sibling.origin} is kept as {sibling.name}, until `spore rm '{sibling.name}'`"
-    return f"{sibling.conflict_of} now has another version; {stays}"
+    stays = f"the version by {copy.origin} is kept as {copy.name}, until `spore rm '{copy.name}'`"
+    return f"{copy.conflict_of} now has another version; {stays}"
 
 
 def are_kept(ctx: Context, name: str) -> bool:
@@ -161,29 +161,31 @@ class ConflictCopies:
     def on_record(self, record: Record) -> None:
         """Log that a version written by this node has become a conflict copy."""
         if record.conflict_of and record.origin == self.ctx.node:
-            self.ctx.report("info", "set_apart", apart_sentence(record))
+            self.ctx.report("info", "set_apart", describe_conflict_copy(record))
 
     def complete(self, versions: Sequence[Record]) -> bool:
         """Commit the missing conflict copies for which it is our turn. Returns whether none was missing."""
         missing = lacking(self.ctx, versions)
-        ours = [sibling for sibling in missing if self._is_our_turn(sibling)]
+        ours = [conflict_copy for conflict_copy in missing if self._is_our_turn(conflict_copy)]
         if ours:
             rows = Rows(tuple(ours))
             self.ctx.commit(Batch(rows), lambda: self.tell(rows), lambda error: None)  # retried at the next check
         return not missing
 
-    def _is_our_turn(self, sibling: Record) -> bool:
-        if self.ctx.writer(sibling.origin) == self.ctx.writer(self.ctx.node):
+    def _is_our_turn(self, conflict_copy: Record) -> bool:
+        if self.ctx.writer(conflict_copy.origin) == self.ctx.writer(self.ctx.node):
             return True
         if len(self._since_ms) >= LACKING_MAX:
             self._since_ms.clear()
-        since_ms = self._since_ms.setdefault(sibling.key, self.ctx.now_ms)
-        if self.ctx.now_ms - since_ms < WRITER_MS or not (self.ctx.states(sibling.digest) or self._is_away(sibling)):
+        since_ms = self._since_ms.setdefault(conflict_copy.key, self.ctx.now_ms)
+        if self.ctx.now_ms - since_ms < WRITER_MS or not (
+            self.ctx.states(conflict_copy.digest) or self._is_away(conflict_copy)
+        ):
             return False
-        del self._since_ms[sibling.key]
+        del self._since_ms[conflict_copy.key]
         return True
 
-    def _is_away(self, sibling: Record) -> bool:
+    def _is_away(self, conflict_copy: Record) -> bool:
         """Whether all holders of a version are down, perhaps permanently."""
-        holders = self.ctx.catalog.holdings(sibling.digest)
+        holders = self.ctx.catalog.holdings(conflict_copy.digest)
         return bool(holders) and not self.ctx.excluded and not any(self.members.is_alive(h.node) for h in holders)

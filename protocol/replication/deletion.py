@@ -89,9 +89,9 @@ class Deletions:
         # new version, above its replacement or tombstone. A file modified after the delete is forgotten for that
         # purpose.
         stays = stayed if tombstone else []
-        rumors = [place.path for place in stays if tombstone and _is_news(tombstone, place)]
-        alone = tuple(place.left_alone() for place in stays if place.path not in rumors)
-        forget = (*(place.path for place in removable if place.private), *rumors)
+        rewritten = [place.path for place in stays if tombstone and _written_after(tombstone, place)]
+        alone = tuple(place.left_alone() for place in stays if place.path not in rewritten)
+        forget = (*(place.path for place in removable if place.private), *rewritten)
         self.dropping |= dropped
         self.ctx.commit(Batch(rows, alone, tuple(dropped), forget), done, not_done)
 
@@ -231,9 +231,7 @@ class Deletions:
     def _is_backed_up(self, digest: Digest) -> bool:
         if self.ctx.coming(digest) or not all(place.private for place in self.ctx.places(digest)):
             return False
-        return all(
-            pending.removed and self.backlog.rests_outside(pending.record) for pending in self.backlog.of(digest)
-        )
+        return all(pending.removed and self.backlog.is_backed_up(pending.record) for pending in self.backlog.of(digest))
 
     def _drop_backed_up(self, digest: Digest) -> None:
         records = [pending.record for pending in self.backlog.of(digest)]
@@ -294,6 +292,6 @@ def is_ours(place: Place) -> bool:
     return place.private or place.published or place.path.startswith(f"{PEERS_FOLDER}/")
 
 
-def _is_news(tombstone: Record, place: Place) -> bool:
+def _written_after(tombstone: Record, place: Place) -> bool:
     """Whether a user wrote this file after its name was deleted."""
     return place.mtime_ns > stamp_ms(tombstone.hlc) * 1_000_000 and not tombstone.deletes(place.digest)

@@ -94,7 +94,7 @@ class ReplicationBacklog:
     # --- pending replications ---
 
     def add(
-        self, record: Record, own: bool, kept: bool = False, anew: bool = False, copies: int = 0
+        self, record: Record, own: bool, kept: bool = False, just_accepted: bool = False, copies: int = 0
     ) -> PendingReplication | None:
         """Open a pending replication and return it, or return None if the version already has enough receipts.
 
@@ -109,12 +109,12 @@ class ReplicationBacklog:
             )
             self._by_digest.add(record.digest, record.key)
             self.bytes += record.size
-        elif not anew or pending.knowing is not None:
-            pending.was_durable = pending.was_durable and not anew
+        elif not just_accepted or pending.knowing is not None:
+            pending.was_durable = pending.was_durable and not just_accepted
             pending.copies = min(pending.copies, copies)
             return pending
         pending.copies, pending.kept, pending.receipts = copies, kept, {}
-        if anew:  # repair may have opened it from the manifest before its commit was reported
+        if just_accepted:  # repair may have opened it from the manifest before its commit was reported
             pending.knowing = (self.ctx.store,)
         for holding in self.copies_of(record.digest):
             self._count(pending, holding)
@@ -149,11 +149,11 @@ class ReplicationBacklog:
 
     def on_holding(self, holding: Holding) -> list[PendingReplication]:
         """Count a committed holding. Returns the digest's remaining pending replications, which need replanning."""
-        still_open = [pending for pending in self.of(holding.digest) if self._hears(pending, holding)]
+        still_open = [pending for pending in self.of(holding.digest) if self._count_and_settle(pending, holding)]
         self._answer_waits(holding.digest)
         return still_open
 
-    def _hears(self, pending: PendingReplication, holding: Holding) -> bool:
+    def _count_and_settle(self, pending: PendingReplication, holding: Holding) -> bool:
         """Count a holding for one pending replication. Returns whether it is still open."""
         self._count(pending, holding)
         if not holding.present or holding.store in pending.receipts:
@@ -173,7 +173,7 @@ class ReplicationBacklog:
             return []
         pending.knowing += (store,)
         stated = [holding for holding in self.copies_of(record.digest) if holding.store == store]
-        still_open = all(self._hears(pending, holding) for holding in stated)
+        still_open = all(self._count_and_settle(pending, holding) for holding in stated)
         self._answer_waits(record.digest)
         return [pending] if stated and still_open else []
 
@@ -227,7 +227,7 @@ class ReplicationBacklog:
         """Whether this node is the whole fleet, so that nothing can become durable."""
         return not self.members.peers and all(node == self.ctx.node for node in self.ctx.fleet.hosts)
 
-    def rests_outside(self, record: Record) -> bool:
+    def is_backed_up(self, record: Record) -> bool:
         """Whether this node has no peers and a bucket has the version, so that its data need not be kept here."""
         return self.is_alone and self.backups.has(record)
 
@@ -340,7 +340,7 @@ class ReplicationBacklog:
         receipts = {
             store: candidate
             for store, candidate in self.receipts(record).items()
-            if not self.members.may_end(candidate.node)
+            if not self.members.was_audited(candidate.node)
         }
         return self._is_durable(record, receipts, copies, 0)
 

@@ -143,7 +143,7 @@ class Policy:
         newest = next((v for v in self.ctx.versions(record.name) if v.state is State.LIVE), None)
         if kind is None or (newest is not None and newest.order > record.order and newest.digest != record.digest):
             return None
-        if record.origin == self.ctx.node and (is_snapshot(kind, record) or _goes_on(record)):
+        if record.origin == self.ctx.node and (is_snapshot(kind, record) or _has_live_path(record)):
             return None  # the path belongs to the live database, the symlink or the open file
         return publication_path(record.name, record.origin, self.ctx.node, kind.namespace == "node")
 
@@ -215,6 +215,6 @@ def is_snapshot(kind: Kind | None, record: Record) -> bool:
     return (kind is not None and kind.snapshot is not None) or SNAPSHOT_MARK in record.meta
 
 
-def _goes_on(record: Record) -> bool:
+def _has_live_path(record: Record) -> bool:
     """Whether a version was read through a symlink or from an open file, whose path must not be overwritten."""
     return LINK_MARK in record.meta or OPEN_MARK in record.meta

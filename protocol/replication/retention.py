@@ -60,7 +60,7 @@ class Retention:
         self.deletions = deletions
         self.enqueue = enqueue
         self._name_held = name_held
-        self.siblings = ConflictCopies(ctx, members, tell)
+        self.conflict_copies = ConflictCopies(ctx, members, tell)
         self.withdrawals = Withdrawals(ctx)
         self._names: dict[str, None] = {}
         self._dropping = deletions.dropping
@@ -74,27 +74,31 @@ class Retention:
 
     def on_record(self, record: Record) -> None:
         """Handle a newly committed record."""
-        self.siblings.on_record(record)
+        self.conflict_copies.on_record(record)
         if record.conflict_of:
-            self._replicate_sibling(record)
+            self._replicate_conflict_copy(record)
         self.committed(record)
 
     def restored(self, record: Record) -> None:
         """Resume replicating the conflict copy of a version that was found in the WAL at startup."""
-        if sibling := self._named_apart(record):
-            self._replicate_sibling(sibling)
+        if conflict_copy := self._conflict_copy_of(record):
+            self._replicate_conflict_copy(conflict_copy)
 
-    def _replicate_sibling(self, sibling: Record) -> None:
+    def _replicate_conflict_copy(self, conflict_copy: Record) -> None:
         """Make the holders acknowledge our own conflict copy if we wrote a newer version under the first name.
 
         A holder that does not know the conflict copy treats the newer version as a successor and deletes the data.
         """
-        if sibling.origin != self.ctx.node or not self.ctx.holds(sibling.digest) or self.beyond(sibling):
+        if (
+            conflict_copy.origin != self.ctx.node
+            or not self.ctx.holds(conflict_copy.digest)
+            or self.beyond(conflict_copy)
+        ):
             return
-        if any(continues(self.ctx, newer, sibling) for newer in self.ctx.versions(sibling.conflict_of)):
-            unsent = self.backlog.is_unsent(sibling)
-            self.enqueue(sibling, any(place.private for place in self.ctx.places(sibling.digest)))
-            if pending := self.backlog.open.get(sibling.key):
+        if any(continues(self.ctx, newer, conflict_copy) for newer in self.ctx.versions(conflict_copy.conflict_of)):
+            unsent = self.backlog.is_unsent(conflict_copy)
+            self.enqueue(conflict_copy, any(place.private for place in self.ctx.places(conflict_copy.digest)))
+            if pending := self.backlog.open.get(conflict_copy.key):
                 pending.was_durable = pending.was_durable or not unsent
 
     def committed(self, record: Record) -> None:
@@ -105,7 +109,7 @@ class Retention:
 
     def beyond(self, record: Record, versions: list[Record] | None = None, by_age: bool = True) -> bool:
         """Whether retention has dropped or would drop this record, so that receiving it again changes nothing."""
-        if by_age and self._goes_alone(record):
+        if by_age and self._is_dropped_regardless(record):
             return True
         if versions is None:
             versions = self.ctx.versions(record.name)
@@ -127,12 +131,12 @@ class Retention:
             del self._names[name]
             versions = list(self.ctx.catalog.versions(name))
             if len(versions) <= 1 and not any(
-                self._outlived(v) or self._goes_alone(v) for v in versions
+                self._outlived(v) or self._is_dropped_regardless(v) for v in versions
             ):  # the common case
                 if versions and versions[0].state is State.DELETED:
                     self.deletions.unlink_deleted(versions[0])
                 continue
-            all_named = self.siblings.complete(versions)
+            all_named = self.conflict_copies.complete(versions)
             drops = [version for version in self._to_drop(versions) if not self._is_under_way(version)]
             if versions[0].state is State.LIVE and versions[0] not in drops:
                 self._name_held(versions[0])
@@ -162,7 +166,7 @@ class Retention:
         kind = self.ctx.kind(name)
         return left > (kind.versions if kind else 1)
 
-    def _goes_alone(self, version: Record) -> bool:
+    def _is_dropped_regardless(self, version: Record) -> bool:
         """Whether a version is dropped regardless of the number of versions."""
         return self._is_aged(version) or is_void(self.ctx, version)
 
@@ -178,7 +182,7 @@ class Retention:
 
     def _to_drop(self, versions: list[Record]) -> list[Record]:
         removed = removed_of(versions)
-        gone = [version for version in versions if version in removed or self._goes_alone(version)]
+        gone = [version for version in versions if version in removed or self._is_dropped_regardless(version)]
         left = [version for version in versions if version not in gone] if gone else versions
         # An expired version that is still left is at risk here. The peers refuse it, so it must not decide about the
         # other versions: this node would drop one that the peers keep, or keep one that they drop.
@@ -215,7 +219,7 @@ class Retention:
             return []  # the kind is from a hosts file that we do not have yet, so its policy is unknown
         keep = kind.versions if kind else 1
         newest = ranked[0]
-        if resting := [version for version in ranked[keep:] if self.backlog.rests_outside(version)]:
+        if resting := [version for version in ranked[keep:] if self.backlog.is_backed_up(version)]:
             return resting
         if len(ranked) <= keep or (kind is not None and not self.backlog.enough(newest, 0, 0)):
             return []
@@ -253,12 +257,12 @@ class Retention:
         for record in drops:
             pending = self.backlog.open.get(record.key)
             here = pending is not None or self.ctx.holds(record.digest)  # a restored machine may lack the data
-            unsent = pending is not None and not self.backlog.rests_outside(record)
-            if self.let_go(record, pending is not None and pending.kept, here) and unsent:
+            unsent = pending is not None and not self.backlog.is_backed_up(record)
+            if self.release_version(record, pending is not None and pending.kept, here) and unsent:
                 self.ctx.report("info", "superseded", f"{record.name}: an older version is dropped before it was sent")
         self.deletions.drop_versions(drops, versions, failed)
 
-    def let_go(self, record: Record, kept: bool, here: bool = True, unreplicated: bool = False) -> bool:
+    def release_version(self, record: Record, kept: bool, here: bool = True, unreplicated: bool = False) -> bool:
         """End the replication of a dropped version and release its WAL entry. Returns False if the entry must stay.
 
         It stays if the version has a conflict copy that is not durable, which is then enqueued instead. Pass
@@ -267,7 +271,7 @@ class Retention:
         unsent = unreplicated or self.backlog.is_unsent(record)
         unreplicated = unreplicated or record.key in self.backlog.open
         self.backlog.drop(record.key)
-        apart = self._named_apart(record) if self.ctx.accepted_here(record) else None
+        apart = self._conflict_copy_of(record) if self.ctx.accepted_here(record) else None
         if apart is not None and apart.key in self._dropping:
             apart = None  # a user has deleted the conflict copy, so no peer would accept it
         if (
@@ -285,7 +289,7 @@ class Retention:
             self.ctx.emit(Release(self.backlog.released_with(record)))
         return True
 
-    def _named_apart(self, record: Record) -> Record | None:
+    def _conflict_copy_of(self, record: Record) -> Record | None:
         """Return this version's conflict copy, labelled by its writer or as part of a recreated database."""
         apart = conflict_of(self.ctx, record)
         if apart is not None and apart.digest == record.digest:

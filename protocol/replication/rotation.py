@@ -190,7 +190,7 @@ class Rotation:
         Settling deletes our own copy, and a receipt alone may come from a machine that was destroyed since.
         """
         for digest in message.held:
-            if self._confirming.get((peer, digest), 0) <= self.ctx.now_ms or self.members.may_end(peer):
+            if self._confirming.get((peer, digest), 0) <= self.ctx.now_ms or self.members.was_audited(peer):
                 continue
             for pending in self.backlog.of(digest):
                 if pending.own and self._is_expendable(pending.record):

@@ -130,9 +130,9 @@ class Series:
         sweep.
         """
         self._forget_lone_ones()
-        rumors = not self.is_known and bool(self._read)
+        first_result = not self.is_known and bool(self._read)
         self._newest, self._read, self.is_known = self._read, {}, True
-        return rumors
+        return first_result
 
     def _forget_lone_ones(self) -> None:
         self._read = {series: members for series, members in self._read.items() if len(members) > 1}
@@ -241,7 +241,7 @@ class Series:
 
     def _has_copy(self, record: Record) -> bool:
         if self.backlog.is_alone:
-            return self.ctx.holds(record.digest) or self.backlog.rests_outside(record)
+            return self.ctx.holds(record.digest) or self.backlog.is_backed_up(record)
         return bool(self.backlog.receipts(record))
 
 

@@ -36,15 +36,15 @@ def are_alike(before: bytes, now: bytes) -> bool:
     return bool(now) and equal >= ALIKE_SHARE * len(now)
 
 
-def is_like(guessed: Mapping[int, Digest], leaves: Sequence[Digest]) -> bool:
+def is_like(sent: Mapping[int, Digest], leaves: Sequence[Digest]) -> bool:
     """Whether most speculatively sent chunks, given as digests by index, match the chunk list `leaves`."""
-    sample = list(guessed)[:: len(guessed) // SAMPLE_CHUNKS + 1]
-    return 2 * sum(index < len(leaves) and leaves[index] == guessed[index] for index in sample) > len(sample)
+    sample = list(sent)[:: len(sent) // SAMPLE_CHUNKS + 1]
+    return 2 * sum(index < len(leaves) and leaves[index] == sent[index] for index in sample) > len(sample)
 
 
-def proved(guessed: Mapping[int, Digest], leaves: Sequence[Digest]) -> list[int]:
+def proved(sent: Mapping[int, Digest], leaves: Sequence[Digest]) -> list[int]:
     """Return the indexes of the sent chunks that match the final file. Its writer may have rewritten any of them."""
-    return [index for index, leaf in enumerate(leaves) if guessed.get(index) == leaf]
+    return [index for index, leaf in enumerate(leaves) if sent.get(index) == leaf]
 
 
 def receivers(ctx: Context, members: Membership, kind: Kind, name: str) -> list[NodeId]:

@@ -36,9 +36,11 @@ def restored_record(ctx: Context, version: Record, replace_newest: bool) -> Reco
     meta |= {MODIFIED: modified_ns(version), SAVED: saved_stamp(version)}
     record = replace(version, meta=tuple(sorted(meta.items())))
     if standing(ctx.versions(version.name)) and not replace_newest:
-        sibling = set_apart(record, _label(version))
-        keeps_stamp = not (ctx.versions(sibling.name) or ctx.expired(sibling) or _was_deleted(ctx, sibling))
-        return sibling if keeps_stamp else replace(sibling, hlc=_new_stamp(ctx, sibling.name))
+        conflict_copy = set_apart(record, _label(version))
+        keeps_stamp = not (
+            ctx.versions(conflict_copy.name) or ctx.expired(conflict_copy) or _was_deleted(ctx, conflict_copy)
+        )
+        return conflict_copy if keeps_stamp else replace(conflict_copy, hlc=_new_stamp(ctx, conflict_copy.name))
     record = replace(record, meta=tuple(sorted({*record.meta, UNDELETED_MARK})))
     kind = ctx.kind(version.name)
     if kind is not None and kind.namespace != "node" and not version.conflict_of and version.origin != ctx.node:
@@ -48,9 +50,9 @@ def restored_record(ctx: Context, version: Record, replace_newest: bool) -> Reco
     return replace(record, hlc=_new_stamp(ctx, version.name))
 
 
-def _was_deleted(ctx: Context, sibling: Record) -> bool:
+def _was_deleted(ctx: Context, conflict_copy: Record) -> bool:
     """Whether a tombstone of the original name covers this data. Other nodes would discard such a conflict copy."""
-    return any(version.deletes(sibling.digest) for version in ctx.versions(sibling.conflict_of))
+    return any(version.deletes(conflict_copy.digest) for version in ctx.versions(conflict_copy.conflict_of))
 
 
 def _label(version: Record) -> str:

@@ -16,7 +16,7 @@ from protocol.values import Batch, Digest, Holding
 
 HEARD_MS = 600_000  # by then every live node has the retraction and has dropped the version
 NOTED_MAX = 100_000  # digests: 160 new versions a second, in some 10 MB
-LOOKS_MAX = 500  # digests examined per second: 20 ms of work
+EXAMINED_MAX = 500  # digests examined per second: 20 ms of work
 
 
 class Withdrawals:
@@ -34,7 +34,7 @@ class Withdrawals:
                 self._due_ms[digest] = self.ctx.now_ms + HEARD_MS
 
     def tick(self) -> None:
-        first = islice(self._due_ms.items(), LOOKS_MAX)
+        first = islice(self._due_ms.items(), EXAMINED_MAX)
         due = [digest for digest, due_ms in first if due_ms <= self.ctx.now_ms]
         if not due:
             return

@@ -48,7 +48,7 @@ class Audits:
         number = self.ctx.now_ms + self._count  # differs from the numbers of an earlier process
         run = AuditRun(event, number, self.policy, self.retention, self.outbound)
         self._running[event.request] = _Running(run, self.ctx.last_commit)
-        self.members.expect_end(run.ending, run.event.brief)
+        self.members.mark_audited(run.ending, run.event.brief)
         self.outbound.replan_all()
 
     def cancel(self, request: int) -> None:
@@ -102,14 +102,14 @@ class Audits:
     def _answer(self, request: int, *, finished: bool) -> None:
         run = self._running.pop(request).run
         report = run.report(finished)
-        self.members.expect_end(run.ending, run.event.brief)
+        self.members.mark_audited(run.ending, run.event.brief)
         self.ctx.emit(Answer(request, durable=report.complete and not report.shortfalls, audit=report))
 
     # --- the audits of other nodes ---
 
     def on_confirm(self, peer: NodeId, message: Confirm) -> None:
         """Have the driver check our files, and stop relying on the nodes that may be destroyed after the answer."""
-        self.members.expect_end(message.ending)
+        self.members.mark_audited(message.ending)
         held = self.ctx.held_among(message.digests) if self._is_reliable() else ()
         self.ctx.emit(CheckHeld(peer, message.digests, held, message.audit))
 

@@ -63,5 +63,5 @@ class Confirmations:
         """Whether a peer is down or has left our questions unanswered for too long. A late answer still counts."""
         peer = self._peers.get(node)
         since_ms = peer.waiting_since_ms if peer is not None else 0
-        patience_ms = SILENT_MS if node in self.members.sessions else UNCONNECTED_MS
-        return node not in self.members.alive or (since_ms > 0 and self.ctx.now_ms - since_ms >= patience_ms)
+        timeout_ms = SILENT_MS if node in self.members.sessions else UNCONNECTED_MS
+        return node not in self.members.alive or (since_ms > 0 and self.ctx.now_ms - since_ms >= timeout_ms)

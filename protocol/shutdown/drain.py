@@ -27,7 +27,7 @@ from protocol.values import Holding, Record, RecordKey, State
 
 PAGE = 500  # records per event: 20 ms of work; also the most that the drain enqueues at a time
 START = ("", 0, "")
-NEWS_MS = 2_000  # a healthy fleet replicates an artifact within this time; older ones are waited for
+RECENT_MS = 2_000  # a healthy fleet replicates an artifact within this time; older ones are waited for
 
 
 class NodeDrain:
@@ -38,13 +38,13 @@ class NodeDrain:
         ctx: Context,
         members: Membership,
         backlog: ReplicationBacklog,
-        hold_nothing_more: Callable[[bool, bool], None],
+        stop_accepting: Callable[[bool, bool], None],
         enqueue: Callable[[Record], None],
     ) -> None:
         self.ctx = ctx
         self.members = members
         self.backlog = backlog
-        self.hold_nothing_more = hold_nothing_more
+        self.stop_accepting = stop_accepting
         self.enqueue = enqueue
         self.drain: Drain | None = None
         self.safe = False  # a pass found nothing that depends on this node
@@ -74,7 +74,7 @@ class NodeDrain:
         self.backlog.without = b"" if self.members.has_root_peers() else self.ctx.store
         for pending in self.backlog.open.values():
             pending.receipts.pop(self.backlog.without, None)
-        self.hold_nothing_more(True, True)
+        self.stop_accepting(True, True)
 
     def step(self) -> None:
         """Start the scan once everything accepted before the request is committed. Called after each event."""
@@ -92,7 +92,7 @@ class NodeDrain:
                 if not self.ctx.knows_record(record):  # it was dropped while its page was read
                     self.backlog.drop(record.key)
         if not self._short and not self._op and self._upto is None:
-            self._go_on()
+            self._advance()
         if self.drain.request and self.ctx.now_ms >= self.drain.deadline_ms:
             self._answer(self.why())
 
@@ -104,14 +104,14 @@ class NodeDrain:
         for record, holdings in event.page:
             if self._depends_on_us(record, holdings):
                 self._short[record.key] = record
-                self._found_any |= not self._is_news(record)
+                self._found_any |= not self._is_recent(record)
                 self.enqueue(record)
         self._after = START if event.last or not event.page else event.page[-1][0].key
         if self.drain.request and (impossible := self._impossible()):
             self._answer(impossible)
             self._end()
         elif not self._short:
-            self._go_on()
+            self._advance()
 
     def why(self) -> Reason:
         """Return why the drain is not complete, or `NO_REASON` if it is or none is running."""
@@ -136,7 +136,7 @@ class NodeDrain:
             for holding in self.ctx.catalog.holdings(digest):
                 if holding.store == self.ctx.store:  # our own copy counts again
                     self.backlog.on_holding(holding)
-        self.hold_nothing_more(False, True)
+        self.stop_accepting(False, True)
 
     def _impossible(self) -> Reason:
         """Return why the drain cannot succeed even if every node came back, or `NO_REASON`."""
@@ -169,7 +169,7 @@ class NodeDrain:
                 stores[store] = None
         return len(stores), needed
 
-    def _go_on(self) -> None:
+    def _advance(self) -> None:
         """Read the next page. After the last one, finish if the pass found nothing, else start another."""
         if self._after != START:
             self._read(self._after)
@@ -180,14 +180,16 @@ class NodeDrain:
             self.ctx.report("info", "drained", "nothing depends on this node any more: it may be stopped")
             self._answer(NO_REASON)
 
-    def _is_news(self, record: Record) -> bool:
+    def _is_recent(self, record: Record) -> bool:
         """Whether a record was accepted here just before or during this pass. It does not require another pass."""
         pending = self.backlog.open.get(record.key)
-        return pending is not None and pending.own and pending.since_ms > max(self._asked_ms, self._began_ms - NEWS_MS)
+        return (
+            pending is not None and pending.own and pending.since_ms > max(self._asked_ms, self._began_ms - RECENT_MS)
+        )
 
     def _left_behind(self) -> bool:
         """Whether an artifact accepted during this pass has been pending for a while. The pass may have missed it."""
-        until_ms = self.ctx.now_ms - NEWS_MS
+        until_ms = self.ctx.now_ms - RECENT_MS
         return any(self._began_ms <= pending.since_ms <= until_ms for pending in self.backlog.own_open())
 
     def _begin_pass(self) -> None:

@@ -23,7 +23,7 @@ from protocol.gossip.members import Membership
 from protocol.messages import Farewell, Receipt, RowsMessage, Saved, Unsafe
 from protocol.placement.ranking import PlacementCandidate
 from protocol.replication.pending import NOT_RECORDED, PendingReplication, ReplicationBacklog
-from protocol.shutdown.in_flight import Flight, Flights
+from protocol.shutdown.in_flight import InFlightOffer, InFlightOffers
 from protocol.transfers.outbound import BATCH_BYTES, BATCH_COUNT, OFFERS_PER_PEER, SMALL_BYTES, Outbound, Outgoing
 from protocol.values import NodeId, Record, RecordKey, Rows
 
@@ -37,8 +37,8 @@ TAKE_MS_MAX = 2_000  # an offer that is unanswered for this long is reassigned,
 TAKE_SHARE = 6  # or for this fraction of the time left, since a four-second notice cannot wait two
 UNSYNCED_PER_PEER = 16  # unacknowledged uploads per peer: a slow disk must not idle the uplink
 SLOW_TIMES = 2  # an upload that takes this many times its estimate is reassigned if another peer is available
-SHUN_TIMES = 4  # a peer that did not answer gets no offers for this many offer timeouts
-LOOKS_MAX = 500  # pending replications examined per offer: a few milliseconds
+AVOID_TIMES = 4  # a peer that did not answer gets no offers for this many offer timeouts
+EXAMINED_MAX = 500  # pending replications examined per offer: a few milliseconds
 RECORDS_MAX = 2_000  # records sent again before any data: one message
 RECORD_BYTES = 300  # the size of one record on the wire
 RECORDS_SHARE = 50  # sending records again may use this fraction of the uplink
@@ -56,14 +56,14 @@ class Evacuation:
         self.outbound = outbound
         self.active = False
         self.deadline_ms = 0
-        self.flights = Flights()
+        self.flights = InFlightOffers()
         self._take_ms = TAKE_MS_MAX
         self._began: tuple[int, int] = (0, 0)  # all artifacts and bytes that were at risk during the evacuation
         self._saved: dict[NodeId, tuple[int, int]] = {}  # artifacts and bytes acknowledged by each peer
         self._order: list[tuple[int, int, int, RecordKey]] = []  # a heap: safety, priority, size
         self._queued: dict[RecordKey, int] = {}  # each key's current safety; other heap entries are stale
         self._late: list[tuple[int, RecordKey]] = []  # a heap by size of the artifacts that do not fit the time left
-        self._shunned: dict[NodeId, int] = {}
+        self._avoided_until_ms: dict[NodeId, int] = {}
         self._unconfirmed: dict[RecordKey, NodeId] = {}  # the receiver of an abandoned upload, which may have it
         self._begun: dict[RecordKey, tuple[NodeId, int]] = {}  # the peer with a partial upload, and its bytes
 
@@ -100,7 +100,7 @@ class Evacuation:
                 self._order,
                 self._queued,
                 self._late,
-                self._shunned,
+                self._avoided_until_ms,
                 self._begun,
                 self._unconfirmed,
             ):
@@ -154,7 +154,7 @@ class Evacuation:
 
     def _keep(self, peer: NodeId, transfer: int, offer: Outgoing, gone_bytes: int) -> None:
         size = sum(record.size for record in offer.records)
-        flight = Flight(peer, tuple(r.key for r in offer.records), size, offer.since_ms, offer.since_ms)
+        flight = InFlightOffer(peer, tuple(r.key for r in offer.records), size, offer.since_ms, offer.since_ms)
         flight.expected_ms, flight.gone_bytes = self._duration_ms(size) + self.ctx.now_ms - offer.since_ms, gone_bytes
         self.flights.of[transfer] = flight
 
@@ -165,8 +165,8 @@ class Evacuation:
         if not self.active:
             return
         self.flights.move(self.ctx.now_ms, self.outbound.uplink_rate())
-        self._land()
-        self._give_up()
+        self._update_flights()
+        self._abandon_stalled()
         self._fill()
         if self.flights.of:
             self.ctx.emit(SetTimer(PLAN, self.ctx.now_ms + STEP_MS))
@@ -182,7 +182,7 @@ class Evacuation:
         self._saved[peer] = (count + len(sizes), size + sum(sizes))
         self.flights.on_receipt(receipt.transfer, sum(sizes), self.ctx.now_ms)
 
-    def _land(self) -> None:
+    def _update_flights(self) -> None:
         """Update the in-flight offers from `Outbound`, and requeue the records that were refused or have finished."""
         for transfer, flight in list(self.flights.of.items()):
             offer = self.outbound.find(flight.peer, transfer)
@@ -197,15 +197,15 @@ class Evacuation:
                 self.flights.on_take(flight, self.ctx.now_ms, self._duration_ms(self.flights.left_bytes()))
             if offer is not None and offer.arrived and not flight.arrived_ms:
                 flight.arrived_ms = self.ctx.now_ms
-            self._look_again(back)
+            self._requeue(back)
 
-    def _look_again(self, keys: Iterable[RecordKey]) -> None:
+    def _requeue(self, keys: Iterable[RecordKey]) -> None:
         for key in keys:
             pending = self.backlog.open.get(key)
             if pending is not None and pending.own:
                 self._enqueue(pending)
 
-    def _give_up(self) -> None:
+    def _abandon_stalled(self) -> None:
         """Abandon uploads that cannot finish in time, and late transfers that a responsive peer could take instead.
 
         If all peers are late, this machine or the network is slow, so none is abandoned for lateness.
@@ -218,21 +218,21 @@ class Evacuation:
         others &= self._duration_ms(sent) <= self._left_ms()  # otherwise restarting would finish even later
         for transfer, flight in list(self.flights.of.items()):
             if others and transfer in late:
-                self._abandon(transfer, flight, late[transfer], shun=True)
+                self._abandon(transfer, flight, late[transfer], avoid=True)
             elif self._hopeless(flight):
-                self._abandon(transfer, flight, Reason(Code.TIMEOUT, "it cannot end in time"), shun=False)
+                self._abandon(transfer, flight, Reason(Code.TIMEOUT, "it cannot end in time"), avoid=False)
 
     def _answers(self, node: NodeId) -> bool:
         """Whether a peer has answered an offer during this evacuation."""
         return node in self._saved or any(flight.taken_ms for flight in self.flights.to(node))
 
-    def _is_late(self, flight: Flight) -> Reason:
+    def _is_late(self, flight: InFlightOffer) -> Reason:
         if self.flights.waits_too_long(flight, self.ctx.now_ms, self._take_ms):
             return Reason(Code.TIMEOUT, "it did not answer in time")
-        creeps = flight.taken_ms and not flight.arrived_ms and self._creeps(flight)
-        return Reason(Code.TIMEOUT, "it receives too slowly") if creeps else NO_REASON
+        too_slow = flight.taken_ms and not flight.arrived_ms and self._is_too_slow(flight)
+        return Reason(Code.TIMEOUT, "it receives too slowly") if too_slow else NO_REASON
 
-    def _creeps(self, flight: Flight) -> bool:
+    def _is_too_slow(self, flight: InFlightOffer) -> bool:
         """Whether an upload takes far longer than expected, or later uploads of several times its size have finished.
 
         With an evenly shared uplink, each other upload would transfer about its size in the same time.
@@ -242,24 +242,24 @@ class Evacuation:
         overtaken = elapsed_ms >= self._take_ms and flight.overtaken_bytes >= SLOW_TIMES * flight.size_bytes * others
         return overtaken or elapsed_ms >= flight.expected_ms * SLOW_TIMES + self._take_ms // 2
 
-    def _hopeless(self, flight: Flight) -> bool:
+    def _hopeless(self, flight: InFlightOffer) -> bool:
         """Whether a large upload cannot finish in time even with the whole uplink, while others are waiting."""
-        if flight.size_bytes <= SMALL_BYTES or flight.hoped or not (flight.taken_ms and self._order):
+        if flight.size_bytes <= SMALL_BYTES or flight.despite_estimate or not (flight.taken_ms and self._order):
             return False
         return self._duration_ms(flight.left_bytes) > self._left_ms()
 
-    def _abandon(self, transfer: int, flight: Flight, why: Reason, *, shun: bool) -> None:
-        if shun:
-            self._shunned[flight.peer] = self.ctx.now_ms + SHUN_TIMES * self._take_ms
+    def _abandon(self, transfer: int, flight: InFlightOffer, why: Reason, *, avoid: bool) -> None:
+        if avoid:
+            self._avoided_until_ms[flight.peer] = self.ctx.now_ms + AVOID_TIMES * self._take_ms
         if len(flight.keys) == 1 and flight.taken_ms:
             self._remember(flight.keys[0], flight.peer, flight.size_bytes - flight.left_bytes)
         if flight.taken_ms:
             self._unconfirmed |= dict.fromkeys(flight.keys, flight.peer)
         del self.flights.of[transfer]
-        if shun and not flight.arrived_ms:
+        if avoid and not flight.arrived_ms:
             self.flights.credit(flight.gone_bytes)  # the bytes estimated for a stalled upload went to the others
         self.outbound.abandon(flight.peer, transfer, why)
-        self._look_again(flight.keys)
+        self._requeue(flight.keys)
 
     # --- offering ---
 
@@ -277,7 +277,7 @@ class Evacuation:
             else:
                 del idle[candidate.node]
         if peers and not self.flights.of and self._late:
-            self._hope(peers)
+            self._offer_anyway(peers)
 
     def _load(self, node: NodeId) -> int:
         """Return a peer's unacknowledged bytes, so that a peer with a slow disk gets fewer offers."""
@@ -298,15 +298,17 @@ class Evacuation:
             if pending is not None:
                 self._enqueue(pending)
 
-    def _offer(self, candidate: PlacementCandidate, records: list[Record], *, hoped: bool = False) -> None:
+    def _offer(self, candidate: PlacementCandidate, records: list[Record], *, despite_estimate: bool = False) -> None:
         first = any(not pending.receipts for record in records for pending in self.backlog.of(record.digest))
         transfer = self.outbound.offer_now(candidate.node, records, "critical" if first else "normal")
         size = sum(record.size for record in records)
         keys = tuple(record.key for record in records)
-        self.flights.of[transfer] = Flight(candidate.node, keys, size, self.ctx.now_ms, hoped=hoped)
-        self._look_again(record.key for record in records)  # for the next copy
+        self.flights.of[transfer] = InFlightOffer(
+            candidate.node, keys, size, self.ctx.now_ms, despite_estimate=despite_estimate
+        )
+        self._requeue(record.key for record in records)  # for the next copy
 
-    def _hope(self, peers: list[PlacementCandidate]) -> None:
+    def _offer_anyway(self, peers: list[PlacementCandidate]) -> None:
         """Offer an artifact that seems not to fit. The estimate may be wrong, and the uplink is idle."""
         size, key = heappop(self._late)
         pending = self.backlog.open.get(key)
@@ -314,7 +316,7 @@ class Evacuation:
             (candidate for candidate in peers if pending is not None and self._suits(candidate, pending, peers)), None
         )
         if pending is not None and candidate is not None:
-            self._offer(candidate, [pending.record], hoped=True)
+            self._offer(candidate, [pending.record], despite_estimate=True)
         elif pending is not None:
             heappush(self._late, (size, key))
 
@@ -324,7 +326,7 @@ class Evacuation:
         aside: list[tuple[int, int, int, RecordKey]] = []
         size = 0
         batch_bytes = self._batch_bytes()
-        for _ in range(LOOKS_MAX):
+        for _ in range(EXAMINED_MAX):
             pending = self._next()
             if pending is None:
                 break
@@ -403,7 +405,7 @@ class Evacuation:
         chosen = persistent if len(persistent) >= self.ctx.routing.min_copies else candidates
         ranked = sorted(chosen, key=lambda candidate: blake2b(self.ctx.store + candidate.store, digest_size=8).digest())
         now = self.ctx.now_ms
-        fit = [candidate for candidate in ranked if self._shunned.get(candidate.node, 0) <= now]
+        fit = [candidate for candidate in ranked if self._avoided_until_ms.get(candidate.node, 0) <= now]
         fit = fit if any(self._answers(candidate.node) for candidate in fit) else ranked
         return [candidate for candidate in fit[:PEERS_MAX] if self.members.connect(candidate.node)]
 

@@ -11,12 +11,12 @@ from dataclasses import dataclass, field
 from protocol.values import NodeId, RecordKey
 
 WEIGHT = 4  # a new sample contributes one part in this many to a moving average
-PATIENCE = 2  # a timeout is this many times the average
+TIMEOUT_FACTOR = 2  # a timeout is this many times the average
 SYNC_TIMES = 3  # the timeout for the first receipt, as a multiple of the minimum: disk speeds are unknown
 
 
 @dataclass(slots=True)
-class Flight:
+class InFlightOffer:
     """One offer of the evacuation."""
 
     peer: NodeId
@@ -27,7 +27,7 @@ class Flight:
     expected_ms: int = 0
     gone_bytes: int = 0  # estimated bytes sent
     overtaken_bytes: int = 0  # bytes of later transfers that have already finished
-    hoped: bool = False  # started although it seemed not to fit, as nothing else was left
+    despite_estimate: bool = False  # started although it seemed not to fit, as nothing else was left
     arrived_ms: int = 0  # when the upload ended; the peer is now fsyncing it
 
     @property
@@ -36,38 +36,38 @@ class Flight:
 
 
 @dataclass(slots=True)
-class Flights:
+class InFlightOffers:
     """All offers in flight, by transfer number, with average delays from which the timeouts are derived."""
 
-    of: dict[int, Flight] = field(default_factory=dict)
+    of: dict[int, InFlightOffer] = field(default_factory=dict)
     answer_ms: int = 0  # from an offer to its answer, on average
     sync_ms: int = 0  # from the last byte to the receipt, on average
-    _looked_ms: int = 0
+    _moved_ms: int = 0
 
     def begin(self, now_ms: int) -> None:
         self.of.clear()
-        self.answer_ms, self.sync_ms, self._looked_ms = 0, 0, now_ms
+        self.answer_ms, self.sync_ms, self._moved_ms = 0, 0, now_ms
 
-    def to(self, peer: NodeId) -> list[Flight]:
+    def to(self, peer: NodeId) -> list[InFlightOffer]:
         return [flight for flight in self.of.values() if flight.peer == peer]
 
     def left_bytes(self) -> int:
         return sum(flight.left_bytes for flight in self.of.values())
 
-    def on_take(self, flight: Flight, now_ms: int, expected_ms: int) -> None:
+    def on_take(self, flight: InFlightOffer, now_ms: int, expected_ms: int) -> None:
         flight.taken_ms, flight.expected_ms = now_ms, expected_ms
         self.answer_ms = _mean(self.answer_ms, now_ms - flight.since_ms)
 
-    def waits_too_long(self, flight: Flight, now_ms: int, least_ms: int) -> bool:
+    def waits_too_long(self, flight: InFlightOffer, now_ms: int, least_ms: int) -> bool:
         """Whether an offer's answer, or a finished upload's receipt, is overdue."""
         if flight.arrived_ms:
-            patience_ms = max(least_ms, PATIENCE * self.sync_ms) if self.sync_ms else SYNC_TIMES * least_ms
-            return now_ms - flight.arrived_ms >= patience_ms
-        return not flight.taken_ms and now_ms - flight.since_ms >= max(least_ms, PATIENCE * self.answer_ms)
+            timeout_ms = max(least_ms, TIMEOUT_FACTOR * self.sync_ms) if self.sync_ms else SYNC_TIMES * least_ms
+            return now_ms - flight.arrived_ms >= timeout_ms
+        return not flight.taken_ms and now_ms - flight.since_ms >= max(least_ms, TIMEOUT_FACTOR * self.answer_ms)
 
     def move(self, now_ms: int, rate: int | None) -> None:
         """Credit the bytes sent since the last call."""
-        elapsed_ms, self._looked_ms = now_ms - self._looked_ms, now_ms
+        elapsed_ms, self._moved_ms = now_ms - self._moved_ms, now_ms
         self.credit(elapsed_ms * (rate or 0) // 1000)
 
     def credit(self, size_bytes: int) -> None:

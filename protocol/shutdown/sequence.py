@@ -20,7 +20,7 @@ from protocol.replication.pending import ReplicationBacklog
 from protocol.shutdown.evacuation import Evacuation
 from protocol.values import Digest, NodeId, Presence
 
-LOOK_MS = 50  # between checks whether the final flush is complete
+CHECK_MS = 50  # between checks whether the final flush is complete
 NAMED_MAX = 50  # artifacts of a leaving peer that we log; `spore risk --cluster` lists all
 
 
@@ -41,13 +41,13 @@ class Shutdown:
         members: Membership,
         backlog: ReplicationBacklog,
         evacuation: Evacuation,
-        hold_nothing_more: Callable[[bool, bool], None],
+        stop_accepting: Callable[[bool, bool], None],
     ) -> None:
         self.ctx = ctx
         self.members = members
         self.backlog = backlog
         self.evacuation = evacuation
-        self.hold_nothing_more = hold_nothing_more
+        self.stop_accepting = stop_accepting
         self._last: Flush | None = None
         self._flushes: dict[int, Awaited] = {}  # by request
         self._exited = False
@@ -64,7 +64,7 @@ class Shutdown:
         if self._last is not None:
             return
         self.has_notice = bool(event.deadline_ms)
-        self.hold_nothing_more(bool(event.deadline_ms), True)
+        self.stop_accepting(bool(event.deadline_ms), True)
         if event.deadline_ms:
             self.evacuation.begin(event.deadline_ms)
         else:
@@ -74,7 +74,7 @@ class Shutdown:
         """Replicate all artifacts at risk now. With `leave`, exit afterwards."""
         if event.leave:
             self._last = event
-            self.hold_nothing_more(True, False)
+            self.stop_accepting(True, False)
             self.evacuation.begin(event.deadline_ms)
         else:
             unreplicated = [*(pending.record.digest for pending in self.backlog.own_open()), *self.ctx.accepted_now()]
@@ -82,7 +82,7 @@ class Shutdown:
             self.evacuation.outbound.replan_all()
         self.leave_if_done()
         if event.leave and not self._exited:
-            self._look_again(event.deadline_ms)
+            self._schedule_check(event.deadline_ms)
 
     def step(self) -> None:
         """Answer the flushes that are complete. Called after each event."""
@@ -110,12 +110,12 @@ class Shutdown:
             return
         working = self.ctx.has_unlogged_puts or (own and not hopeless)
         if working and self.ctx.now_ms < self._last.deadline_ms:
-            self._look_again(self._last.deadline_ms)
+            self._schedule_check(self._last.deadline_ms)
         else:
             self._leave()
 
-    def _look_again(self, deadline_ms: int) -> None:
-        self.ctx.emit(SetTimer("flush", min(deadline_ms, self.ctx.now_ms + LOOK_MS)))
+    def _schedule_check(self, deadline_ms: int) -> None:
+        self.ctx.emit(SetTimer("flush", min(deadline_ms, self.ctx.now_ms + CHECK_MS)))
 
     def _leave(self) -> None:
         """Send the final report and a goodbye to every peer, then exit."""

@@ -31,7 +31,7 @@ CARRY_FACTOR = 2  # each claim is piggybacked on 2 log2 n probes and acks: λ in
 CARRIED_MAX = 512  # nodes with piggybacked claims; view comparison covers larger changes
 COMPARE_MS = 10_000  # 40 bytes to one peer; bounds how long a missed claim stays missed, per hop
 QUIET_MS = 3_000  # a flood ends within this time, so claims in flight are not taken for a difference
-PATIENCE_MS = 60_000  # under constant change, views are compared this often anyway
+COMPARE_MS_MAX = 60_000  # under constant change, views are compared this often anyway
 EXCHANGE_MS_MIN = 2_000  # a joiner that connects to twenty peers takes the list from one of them
 ANSWERS_MAX = 4  # comparisons answered per tick: at worst 4 x 450 kB in a fleet of 10,000
 
@@ -51,7 +51,7 @@ class Dissemination:
         self._next_ms = 0
         self._woken = False
 
-    def rumors(self, node: NodeId, source: NodeId, urgent: bool) -> None:
+    def on_change(self, node: NodeId, source: NodeId, urgent: bool) -> None:
         """Schedule the dissemination of a node's changed state."""
         self.changed_ms = self.swim_state.now_ms
         if not urgent:
@@ -129,7 +129,7 @@ class ViewComparison:
         swim_state, waited_ms = self.swim_state, self.swim_state.now_ms - self._asked_ms
         self._answered = 0
         quiet = swim_state.now_ms - self._dissemination.changed_ms >= QUIET_MS
-        if waited_ms >= COMPARE_MS and swim_state.sessions and (quiet or waited_ms >= PATIENCE_MS):
+        if waited_ms >= COMPARE_MS and swim_state.sessions and (quiet or waited_ms >= COMPARE_MS_MAX):
             self._asked_ms = swim_state.now_ms
             self._ask(swim_state.random.choice(sorted(swim_state.sessions)))
 

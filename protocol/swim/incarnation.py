@@ -94,4 +94,4 @@ class Incarnation:
 
     def _raise(self, incarnation: int, urgent: bool) -> None:
         self.swim_state.incarnation = incarnation
-        self._dissemination.rumors(self.swim_state.node, self.swim_state.node, urgent)
+        self._dissemination.on_change(self.swim_state.node, self.swim_state.node, urgent)

@@ -72,7 +72,7 @@ class Swim:
         "_challenges",
         "_comparison",
         "_dissemination",
-        "_own_life",
+        "_incarnation",
         "_probes",
         "_reconnection",
         "_stale_reports",
@@ -101,7 +101,7 @@ class Swim:
         self._stale_reports = StaleReports(self.swim_state, self._dissemination, self._hear)
         self._probes = Probes(self.swim_state, self._dissemination, self._suspicions.on_unanswered)
         self._reconnection = Reconnection(self.swim_state, is_ephemeral)
-        self._own_life = Incarnation(self.swim_state, self._dissemination)
+        self._incarnation = Incarnation(self.swim_state, self._dissemination)
         self._challenges: dict[NodeId, Challenge] = {}  # at most one for each peer we have a session with
         self._told_of_itself: dict[NodeId, None] = {}  # peers that were sent their own state since the last tick
         self._tick_ms = -1
@@ -150,7 +150,7 @@ class Swim:
             self._expire()
         self._probes.turn()
         self._reconnection.tick()
-        self._own_life.tick()
+        self._incarnation.tick()
         self._comparison.tick()
         self._dissemination.tick()
         return self._settle()
@@ -247,7 +247,7 @@ class Swim:
 
     def _silent(self) -> bool:
         """Whether this node has stopped sending, because it left or yielded to a twin."""
-        return self.swim_state.leaving or self._own_life.yielded
+        return self.swim_state.leaving or self._incarnation.yielded
 
     def _settle(self) -> list[Output]:
         if not self._silent():
@@ -311,7 +311,7 @@ class Swim:
         """Handle questions about reported deaths: refute, answer or forward each."""
         for claim in claims:
             if claim.node == self.swim_state.node:
-                self._own_life.on_claim(claim, peer)
+                self._incarnation.on_claim(claim, peer)
             else:
                 self._stale_reports.ask(claim, peer)
         known = [claim.node for claim in claims if self._knows_better(claim)]
@@ -338,7 +338,7 @@ class Swim:
 
     def _hear(self, claim: Claim, peer: NodeId) -> None:
         if claim.node == self.swim_state.node:
-            self._own_life.on_claim(claim, peer)
+            self._incarnation.on_claim(claim, peer)
         elif claim.standing is Standing.SUSPECT:
             if self._suspicions.on_accusation(claim, peer):
                 self._probes.begin(claim.node)
@@ -364,7 +364,7 @@ class Swim:
         """Report and disseminate a change in a node's state."""
         why = f"{peer} told it" if peer not in ("", node) else "it said so" if peer else "no answer in time"
         self.swim_state.note(node, old, new, why)
-        self._dissemination.rumors(node, peer, urgent=old is None or old.lives != new.lives)
+        self._dissemination.on_change(node, peer, urgent=old is None or old.lives != new.lives)
         self._suspicions.on_belief_changed(node, old, new)
         if new.standing is Standing.DEAD:
             self._tell_of_itself(node)
@@ -376,7 +376,7 @@ class Swim:
         self._probes.expire()
         self._suspicions.expire()
         self._stale_reports.expire()
-        for node in self._suspicions.stale_reports():
+        for node in self._suspicions.unverified():
             self._probes.begin(node)
         for peer, challenge in list(self._challenges.items()):
             if self.swim_state.lived_ms >= challenge.due_ms:

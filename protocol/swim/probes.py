@@ -126,8 +126,8 @@ class Probes:
         else:
             self._ask_others(probe)
 
-    def _due(self, patience_ms: int) -> int:
-        return self.swim_state.lived_ms + patience_ms * (1 + self.swim_state.health)
+    def _due(self, timeout_ms: int) -> int:
+        return self.swim_state.lived_ms + timeout_ms * (1 + self.swim_state.health)
 
     def _ping(self, target: NodeId, number: int, about: tuple[Claim, ...]) -> None:
         """Send a ping with the claims about its target and the piggybacked ones."""

@@ -93,7 +93,7 @@ class Suspicions:
             for prober in self.swim_state.rings.probers(node, self.swim_state.lives):
                 self._dissemination.tell(prober, (node,))
 
-    def stale_reports(self) -> list[NodeId]:
+    def unverified(self) -> list[NodeId]:
         """Return the nodes that only others suspect, and that we must still probe."""
         return [node for node, suspicion in self._suspicions.items() if suspicion.own_since_ms is None]
 
@@ -103,14 +103,14 @@ class Suspicions:
             since_ms, entry = suspicion.own_since_ms, self.swim_state.view.get(node)
             if since_ms is None or entry is None:
                 continue
-            if self.swim_state.lived_ms - since_ms >= self._patience_ms(node, suspicion):
+            if self.swim_state.lived_ms - since_ms >= self._timeout_ms(node, suspicion):
                 self.hear(Claim(node, Standing.DEAD, suspicion.incarnation, entry.instance), "")
 
-    def _patience_ms(self, node: NodeId, suspicion: Suspicion) -> int:
+    def _timeout_ms(self, node: NodeId, suspicion: Suspicion) -> int:
         """Return the timeout of our suspicion: one to two times the minimum by confirmations, scaled by health."""
         least_ms = SUSPICION_MS_BASE + SUSPICION_MS_STEP * (self.swim_state.view.alive + 1).bit_length()
         possible = min(CONFIRMATIONS, len(self.swim_state.rings.probers(node, self.swim_state.lives)) - 1)
         confirmed = len([accuser for accuser in suspicion.accusers if accuser != self.swim_state.node])
         shrunk = SHRINK[min(CONFIRMATIONS, confirmed)] if confirmed < possible else 1.0
-        patience_ms = least_ms * (SUSPICION_STRETCH - (SUSPICION_STRETCH - 1) * shrunk)
-        return int(patience_ms * (1 + self.swim_state.health))
+        timeout_ms = least_ms * (SUSPICION_STRETCH - (SUSPICION_STRETCH - 1) * shrunk)
+        return int(timeout_ms * (1 + self.swim_state.health))

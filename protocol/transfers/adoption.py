@@ -79,8 +79,8 @@ class Adoption:
         """
         if refusal := self._refusal(record):
             return Judgement(Availability.REFUSED, record, refusal)
-        siblings = self._siblings(record)
-        named = [sibling for sibling in siblings if sibling.order == record.order]
+        conflict_copies = self._conflict_copies(record)
+        named = [conflict_copy for conflict_copy in conflict_copies if conflict_copy.order == record.order]
         candidates = (record, *named, *self.ctx.catalog.sharers(record.digest))
         kept = next((version for version in candidates if not self._outlived(version)), None)
         if kept is None:
@@ -106,7 +106,7 @@ class Adoption:
             )
         return self.acceptance.refuses()
 
-    def _siblings(self, record: Record) -> list[Record]:
+    def _conflict_copies(self, record: Record) -> list[Record]:
         """Return the conflict copies that become necessary once this record is known."""
         versions = {version.key: version for version in (record, *self.ctx.versions(record.name))}
         return lacking(self.ctx, sorted(versions.values(), key=lambda version: version.order, reverse=True))
@@ -144,7 +144,7 @@ class Adoption:
         source = event.source
         places = () if isinstance(source, Inline) else (source.place,)
         holdings = (self.ctx.holding(record.digest, True),) if places and not self.ctx.excluded else ()
-        records = {version.key: version for version in (*self._siblings(record), record)}
+        records = {version.key: version for version in (*self._conflict_copies(record), record)}
         rows = Rows(tuple(version for version in records.values() if not self.ctx.knows_record(version)), holdings)
 
         def done() -> None:

@@ -23,19 +23,19 @@ class EgressCapacity:
 
     def together(self, rate: int | None) -> int | None:
         """Return the total rate to all candidates."""
-        self._look()
+        self._refresh()
         return _least(rate, self._together)
 
     def widest(self, rate: int | None) -> int | None:
         """Return the rate to the least limited candidate. In the final flush, a first copy goes whole to one peer."""
-        self._look()
+        self._refresh()
         return _least(rate, max(self._each.values(), default=UNLIMITED))
 
     def towards(self, peer: NodeId) -> float:
-        self._look()
+        self._refresh()
         return self._each.get(peer, UNLIMITED)
 
-    def _look(self) -> None:
+    def _refresh(self) -> None:
         routing = self._ctx.routing
         limited = routing.peer_limits or routing.provider_limits
         candidates = (

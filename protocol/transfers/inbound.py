@@ -22,14 +22,14 @@ from protocol.transfers.inbound_state import PUSH_GRACE_MS, WANTED_MAX, Expected
 from protocol.transfers.outbound import RECEIPT_MS_MAX, SMALL_BYTES, UPLOAD_BYTES_PER_SECOND_MIN
 from protocol.transfers.publication import Publications
 from protocol.transfers.swarms import Swarms
-from protocol.transfers.upload_requests import Errands, not_fetched
+from protocol.transfers.upload_requests import RequestedUploads, not_fetched
 from protocol.values import Batch, ChunkRange, Digest, NodeId, OfferItem, Record, Rows
 
 INCOMING_MAX = 64  # transfers being received: 4 from each of 16 peers; each has staging files and a thread
 ARRIVING_MAX = 50_000  # digests being received: about `INCOMING_MAX` full offers
 ASK_COUNT = 500  # small artifacts per upload request
 ANSWERS_PER_PEER = 4  # such batches in flight from one holder, so that fsyncs overlap with transfers
-LOOKS_MAX = 2_000  # wanted artifacts examined per event: 30 ms of work
+EXAMINED_MAX = 2_000  # wanted artifacts examined per event: 30 ms of work
 ASK_MS = 60_000  # an UploadRequest unanswered for this long was lost
 PULLED_BYTES_MAX = 1 << 46  # 64 TiB: above this, a `Pieces` message would be too large
 RETRY_MS = 5_000  # a failed fetch is tried again after this, from other holders first
@@ -53,7 +53,7 @@ class Inbound:
         self.incoming: dict[tuple[NodeId, int], Incoming] = {}
         self.arriving: dict[Digest, tuple[NodeId, int]] = {}
         self.wanted: dict[Digest, Wanted] = {}
-        self.errands = Errands(ctx, members, policy)
+        self.requested_uploads = RequestedUploads(ctx, members, policy)
         self.stopping = False
         self._asked: dict[Digest, tuple[NodeId, int]] = {}  # the holder asked, and the deadline for its offer
         self.expected = Expected()
@@ -70,7 +70,7 @@ class Inbound:
 
     def on_offer(self, peer: NodeId, offer: m.Offer) -> None:
         """Handle an offer. Records whose data we hold are committed first, because `have` counts as a receipt."""
-        records = [parcel.record for parcel in offer.parcels]
+        records = [item.record for item in offer.parcels]
         self.ctx.catalog.expect([record.name for record in records], [record.digest for record in records])
         named = [record for record in records if self._only_lacks_record(record)]
         if not named:
@@ -108,14 +108,14 @@ class Inbound:
             ]
         have = [r.digest for r, why in zip(incoming.offered, incoming.verdicts, strict=True) if why == m.HAVE]
         self._restate(peer, have)
-        self.errands.on_judged(incoming)
+        self.requested_uploads.on_judged(incoming)
         wanted = tuple(p for p, why in zip(offer.parcels, incoming.verdicts, strict=True) if not why)
         if not wanted:
             self.ctx.send(peer, m.Take(offer.transfer, tuple(incoming.verdicts), ((),) * len(incoming.offered)))
             return
         self.incoming[incoming.key] = incoming
-        for parcel in wanted:
-            digest = parcel.record.digest
+        for item in wanted:
+            digest = item.record.digest
             self.arriving[digest] = incoming.key
             self._asked.pop(digest, None)
             if digest in self.wanted:
@@ -178,7 +178,7 @@ class Inbound:
         """Return why an offered artifact is refused, or "" to accept it."""
         if self.stopping:
             return m.LEAVING
-        if refusal := "" if record.digest in self.errands.open else self.policy.refusal(record):
+        if refusal := "" if record.digest in self.requested_uploads.open else self.policy.refusal(record):
             return refusal
         if self.policy.holds(record.digest):
             known = self.ctx.catalog.record(record.key) is not None
@@ -217,7 +217,7 @@ class Inbound:
                 self.ctx.send(peer, m.Take(transfer, (incoming.verdicts[0] or m.FETCHING,), ((),)))
             self._start_fetch(incoming, missing[0])
             return
-        self.errands.on_judged(incoming)
+        self.requested_uploads.on_judged(incoming)
         self.ctx.send(incoming.peer, m.Take(incoming.transfer, tuple(incoming.verdicts), tuple(missing)))
         size = sum(record.size for record in incoming.accepted())
         incoming.deadline_ms = self.ctx.now_ms + RECEIPT_MS_MAX + size * 1000 // UPLOAD_BYTES_PER_SECOND_MIN
@@ -269,7 +269,9 @@ class Inbound:
             why = Reason(Code.UNAVAILABLE, f"no reachable node holds {record.name}; try again when one is back")
             self.ctx.emit(Answer(request, why, record))
             return
-        if not any(self.members.peers[node].address for node in sources) and self.errands.begin(request, record):
+        if not any(self.members.peers[node].address for node in sources) and self.requested_uploads.begin(
+            request, record
+        ):
             return
         self._begin_fetch(record, request, direct=direct)
 
@@ -318,7 +320,7 @@ class Inbound:
                 wanted.due_ms = now_ms + PUSH_GRACE_MS
                 continue
             due.append(digest)
-            if len(due) == LOOKS_MAX:
+            if len(due) == EXAMINED_MAX:
                 break
         self.ctx.catalog.expect(digests=due)
         return due
@@ -408,7 +410,7 @@ class Inbound:
             return
         allowed = {record.digest: record for record in incoming.accepted()}
         complete = [allowed[record.digest] for record in event.complete if record.digest in allowed]
-        complete = self.errands.on_transfer_ended(complete, incoming)
+        complete = self.requested_uploads.on_transfer_ended(complete, incoming)
         if complete:
             self.publications.publish(complete, incoming)
         else:
@@ -433,13 +435,13 @@ class Inbound:
 
     def _fail_fetch(self, incoming: Incoming, record: Record, why: str) -> None:
         if incoming.request:
-            if self.errands.begin(incoming.request, record, any_holder=incoming.direct):
+            if self.requested_uploads.begin(incoming.request, record, any_holder=incoming.direct):
                 incoming.request = 0
             else:
                 self._answer(incoming, not_fetched(record, why))
             return
         again = not incoming.pushed or self.policy.places_here(record)
-        if self._failures.is_news(record.digest, why, self.ctx.now_ms):
+        if self._failures.should_report(record.digest, why, self.ctx.now_ms):
             what = "was not fetched and will be tried again" if again else "was offered and could not be fetched"
             self.ctx.report("warning", "fetch_failed", f"{record.name} {what}: {why}")
         if again:
@@ -483,7 +485,7 @@ class Inbound:
 
     def session_down(self, peer: NodeId) -> None:
         """Cancel a peer's offers, as the peer does too before it offers again. Verified chunks stay in staging."""
-        self.errands.session_down(peer)
+        self.requested_uploads.session_down(peer)
         for incoming in [x for x in self.incoming.values() if x.peer == peer and not self.publications.is_under_way(x)]:
             self._close(incoming)
         for digest in [d for d, (asked, _) in self._asked.items() if asked == peer]:

@@ -104,15 +104,15 @@ class Failures:
     def __init__(self) -> None:
         self._told_ms: OrderedDict[tuple[Digest, str], int] = OrderedDict()
 
-    def is_news(self, digest: Digest, why: str, now_ms: int) -> bool:
+    def should_report(self, digest: Digest, why: str, now_ms: int) -> bool:
         """Whether to log a failure. Reasons that differ only in their numbers count as the same."""
         told = self._told_ms
         while told and (len(told) > WANTED_MAX or next(iter(told.values())) + REPEAT_MS <= now_ms):
             told.popitem(last=False)
         key = (digest, "".join(filter(str.isalpha, why)))
-        rumors = key not in told
+        is_new = key not in told
         told.setdefault(key, now_ms)
-        return rumors
+        return is_new
 
 
 def hash_order(node: NodeId, own: NodeId) -> int:

@@ -19,7 +19,7 @@ from protocol.values import NodeId, Record
 
 ASK_MS = 2_000  # a query may be lost or find no route, so it is repeated through other nodes
 KEYS_MAX = 1_000  # per query: 100 kB
-WAYS = 2  # nodes that forward one query
+INTERMEDIARIES = 2  # nodes that forward one query
 
 
 class IndirectQueries:
@@ -52,33 +52,35 @@ class IndirectQueries:
         asked = tuple(islice(keys, KEYS_MAX))
         for key in asked:
             keys[key] = keys.pop(key)  # moves it to the end, for the next query
-        ways = sorted(self.members.sessions)
-        for turn in range(self._turn, self._turn + min(WAYS, len(ways))):
-            self.ctx.send(ways[turn % len(ways)], IndirectQuery(self.ctx.node, node, asked, answer=False))
-        self._turn += WAYS
+        intermediaries = sorted(self.members.sessions)
+        for turn in range(self._turn, self._turn + min(INTERMEDIARIES, len(intermediaries))):
+            self.ctx.send(
+                intermediaries[turn % len(intermediaries)], IndirectQuery(self.ctx.node, node, asked, answer=False)
+            )
+        self._turn += INTERMEDIARIES
 
-    def on_indirect_query(self, peer: NodeId, inquiry: IndirectQuery) -> None:
+    def on_indirect_query(self, peer: NodeId, query: IndirectQuery) -> None:
         """Handle a query or answer that is addressed to us, or forward it by one hop."""
-        by, to = inquiry.asker, inquiry.asked
-        if inquiry.answer:
+        by, to = query.asker, query.asked
+        if query.answer:
             by, to = to, by
         if to != self.ctx.node:
             if peer == by and self.members.connect(to):
-                self.ctx.send(to, inquiry)
-        elif inquiry.answer:
-            self._answered(inquiry)
+                self.ctx.send(to, query)
+        elif query.answer:
+            self._answered(query)
         else:
-            records = [self.ctx.catalog.record(key) for key in inquiry.keys]
+            records = [self.ctx.catalog.record(key) for key in query.keys]
             held = tuple(record.key for record in records if record is not None and self.ctx.holds(record.digest))
             if held:
-                self.ctx.send(peer, replace(inquiry, keys=held, answer=True))
+                self.ctx.send(peer, replace(query, keys=held, answer=True))
 
-    def _answered(self, inquiry: IndirectQuery) -> None:
-        asked = self.backlog.unreached.get(inquiry.asked, {})
-        for key in inquiry.keys:
+    def _answered(self, query: IndirectQuery) -> None:
+        asked = self.backlog.unreached.get(query.asked, {})
+        for key in query.keys:
             asked.pop(key, None)
             pending = self.backlog.open.get(key)
             if pending is not None:
-                self.answered(inquiry.asked, pending.record)
+                self.answered(query.asked, pending.record)
         if asked:
-            self._ask(inquiry.asked)
+            self._ask(query.asked)

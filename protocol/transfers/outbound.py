@@ -72,7 +72,7 @@ class Outgoing:
     uploading: bool = False
     fetching: bool = False  # the receiver downloads it piece by piece and reports its progress
     arrived: bool = False  # the upload is complete, and the receipt is outstanding
-    priority: Priority = "normal"  
+    priority: Priority = "normal"
 
     @property
     def taken(self) -> bool:
@@ -80,7 +80,7 @@ class Outgoing:
 
 
 @dataclass(slots=True)
-class Lane:
+class PeerQueue:
     """The queued artifacts and open offers for one peer."""
 
     small: deque[RecordKey] = field(default_factory=deque)
@@ -95,7 +95,7 @@ class Outbound:
         self.ctx = ctx
         self.members = members
         self.backlog = backlog
-        self.lanes: dict[NodeId, Lane] = {}
+        self.lanes: dict[NodeId, PeerQueue] = {}
         self.uplink = Uplink()
         self.egress_capacity = EgressCapacity(ctx, members)
         self.indirect_queries = IndirectQueries(ctx, members, backlog, self._answered)
@@ -104,9 +104,9 @@ class Outbound:
         self._unplanned: dict[RecordKey, None] = {}
         self._abandoned: deque[tuple[NodeId, int]] = deque(maxlen=GIVEN_UP_MAX)  # offers abandoned in an evacuation
         self._given_up: dict[int, list[Record]] = {}  # recently closed offers, whose receipts may still arrive
-        self._fruitful = False  # the last replan found at least one target
+        self._replan_succeeded = False  # the last replan found at least one target
         self._doubted: dict[Digest, int] = {}  # when each digest was last rehashed after a receiver's complaint
-        self._told_refused: list[Callable[[NodeId, Record, Reason, bool], None]] = []
+        self._refusal_listeners: list[Callable[[NodeId, Record, Reason, bool], None]] = []
 
     def start_from(self, transfer: int) -> None:
         """Number transfers above those of earlier runs, so that a late answer never matches a new transfer."""
@@ -153,7 +153,7 @@ class Outbound:
 
     def _queue(self, pending: PendingReplication, node: NodeId) -> None:
         pending.ask(node)
-        lane = self.lanes.setdefault(node, Lane())
+        lane = self.lanes.setdefault(node, PeerQueue())
         (lane.small if pending.record.size <= SMALL_BYTES else lane.large).append(pending.record.key)
 
     def replan(self) -> None:
@@ -166,7 +166,7 @@ class Outbound:
             pending = self.backlog.open.get(key)
             if pending is not None:
                 self.plan(pending)
-        self._fruitful = any(key not in self._unplanned for key in keys)
+        self._replan_succeeded = any(key not in self._unplanned for key in keys)
 
     def replan_all(self) -> None:
         """Schedule all pending replications for replanning, and replan the first batch at once."""
@@ -196,14 +196,14 @@ class Outbound:
         """Offer pending records at once, bypassing the queues. Returns the transfer number."""
         for record in records:
             self.backlog.open[record.key].ask(peer)
-        lane = self.lanes.setdefault(peer, Lane())
+        lane = self.lanes.setdefault(peer, PeerQueue())
         self._offer(peer, lane, records, large=records[0].size > SMALL_BYTES)
         lane.offers[self._transfer].priority = priority
         return self._transfer
 
     def offer_to(self, peer: NodeId, records: list[Record]) -> list[Record]:
         """Offer records that need not be pending, up to the peer's limit of open offers. Returns those offered."""
-        lane, offered = self.lanes.setdefault(peer, Lane()), list[Record]()
+        lane, offered = self.lanes.setdefault(peer, PeerQueue()), list[Record]()
         small = [record for record in records if record.size <= SMALL_BYTES]
         fitting = sum(size <= BATCH_BYTES for size in accumulate(record.size for record in small[:BATCH_COUNT]))
         batches = [small[:fitting]] if small else []
@@ -224,7 +224,7 @@ class Outbound:
 
     def when_refused(self, then: Callable[[NodeId, Record, Reason, bool], None]) -> None:
         """Register a callback for an offered record that was refused (last argument True) or did not arrive (False)."""
-        self._told_refused.append(then)
+        self._refusal_listeners.append(then)
 
     def abandon(self, peer: NodeId, transfer: int, why: Reason) -> None:
         """Cancel an offer and its upload. With a reason, the peer is not offered these records again for a moment."""
@@ -281,12 +281,12 @@ class Outbound:
         """Return the data that would be lost if this node died now, and how much of it a notice could save."""
         own = [pending for pending in self.backlog.own_open() if not is_outside(pending.record)]
         notice, rate = self.ctx.notice_seconds, self.uplink_rate()
-        seated = [
+        placeable = [
             pending
             for pending in own
             if (notice or not pending.record.size) and len(self.backlog.candidates_of(pending.record))
         ]
-        takeable = measure(seated, notice, self.egress_capacity.widest(rate))
+        takeable = measure(placeable, notice, self.egress_capacity.widest(rate))
         return replace(
             measure(own, notice, rate),
             savable_artifacts=takeable.savable_artifacts,
@@ -297,7 +297,7 @@ class Outbound:
 
     def pump(self) -> None:
         """Send the queued offers within each peer's limit. Once the queues are empty, replan those without a target."""
-        if self._fruitful and not any(lane.small or lane.large for lane in self.lanes.values()):
+        if self._replan_succeeded and not any(lane.small or lane.large for lane in self.lanes.values()):
             self.replan()
         for node in sorted([node for node, lane in self.lanes.items() if lane.small or lane.large], key=self._rank):
             if self.members.connect(node):
@@ -305,7 +305,7 @@ class Outbound:
             elif not self.members.can_be_reached(node):
                 self.session_down(node)  # it cannot be dialled and has no reason to dial us: try other nodes
 
-    def _pump_lane(self, node: NodeId, lane: Lane) -> None:
+    def _pump_lane(self, node: NodeId, lane: PeerQueue) -> None:
         while lane.small and len(lane.offers) < OFFERS_PER_PEER:
             self._offer(node, lane, self._gather(lane.small), large=False)
         large = sum(offer.large for offer in lane.offers.values())
@@ -336,7 +336,7 @@ class Outbound:
                 size += pending.record.size
         return records
 
-    def _offer(self, node: NodeId, lane: Lane, records: list[Record], large: bool, answers: int = 0) -> None:
+    def _offer(self, node: NodeId, lane: PeerQueue, records: list[Record], large: bool, answers: int = 0) -> None:
         if not records:
             return
         self._transfer += 1
@@ -353,7 +353,7 @@ class Outbound:
         """Offer the requested digests that we hold. During an evacuation, the request is ignored to save the uplink."""
         if self.held:
             return
-        lane = self.lanes.setdefault(peer, Lane())
+        lane = self.lanes.setdefault(peer, PeerQueue())
         records = []
         for digest in ask.digests:
             sharers = self.ctx.catalog.sharers(digest)
@@ -520,7 +520,7 @@ class Outbound:
 
     def _refused(self, peer: NodeId, record: Record, text: str, final: bool = False) -> None:
         why = refusal_reason(text, Code.PEER_REJECTED if final else Code.TRANSFER_FAILED)
-        for tell in self._told_refused:
+        for tell in self._refusal_listeners:
             tell(peer, record, why, final)
         pending = self.backlog.open.get(record.key)
         if pending is None:

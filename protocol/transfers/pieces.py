@@ -62,12 +62,12 @@ class PieceOwners:
     @classmethod
     def of(cls, domains: dict[NodeId, str], seeded: Iterable[str], pieces: int) -> PieceOwners:
         """`domains` has every owner with its domain; `seeded` are the domains of seeds."""
-        root_peers: dict[str, list[NodeId]] = {}
+        by_domain: dict[str, list[NodeId]] = {}
         for node in sorted(domains):
-            root_peers.setdefault(domains[node], []).append(node)
-        first_in = sorted({*seeded} & root_peers.keys()) or sorted(root_peers)
+            by_domain.setdefault(domains[node], []).append(node)
+        first_in = sorted({*seeded} & by_domain.keys()) or sorted(by_domain)
         owned, first = dict.fromkeys(domains, 0), dict.fromkeys(domains, 0)
-        for domain, nodes in root_peers.items():
+        for domain, nodes in by_domain.items():
             period = len(first_in) * len(nodes)
             for at in range(period):
                 pieces_of_one = _every(period, at, pieces)
@@ -131,9 +131,9 @@ def _every(period: int, at: int, pieces: int) -> int:
     return (((1 << period * times) - 1) // ((1 << period) - 1)) << at if times else 0
 
 
-def swim_state_of(own: NodeId, others: list[NodeId]) -> list[NodeId]:
+def ring_neighbours(own: NodeId, others: list[NodeId]) -> list[NodeId]:
     """Return the nodes at distances 1, 2, 4, … from us in both directions, on a ring in name order."""
-    swim_state = sorted({own, *others})
-    at = swim_state.index(own)
-    steps = (1 << power for power in range((len(swim_state) // 2).bit_length()))
-    return [swim_state[(at + way * step) % len(swim_state)] for step in steps for way in (1, -1) if len(swim_state) > 1]
+    ring = sorted({own, *others})
+    at = ring.index(own)
+    steps = (1 << power for power in range((len(ring) // 2).bit_length()))
+    return [ring[(at + way * step) % len(ring)] for step in steps for way in (1, -1) if len(ring) > 1]

@@ -231,8 +231,8 @@ class Publications:
         stated = [record.digest for record in records] + self._adopted(event)
         holdings = tuple(self.ctx.holding(digest, True) for digest in dict.fromkeys(stated))
         holdings += tuple(self.ctx.holding(digest, False) for digest in self._displaced(event))
-        rumors = tuple(record for record in records if not self.ctx.knows_record(record))
-        rows = Rows(rumors, holdings)
+        unknown = tuple(record for record in records if not self.ctx.knows_record(record))
+        rows = Rows(unknown, holdings)
         batch = Batch(rows, tuple(places), forget_places=_left(event.moved, places))
         ended = records + [record for record, _ in event.failed]
         left_over = self._left_over(event)
@@ -296,7 +296,7 @@ class Publications:
         lost = [old.digest for old in gone if all(p.path == old.path for p in self.ctx.places(old.digest))]
         return [digest for digest in dict.fromkeys(lost) if self.ctx.holds(digest)]
 
-    def answer_for(self, digest: Digest) -> None:
+    def announce_holding(self, digest: Digest) -> None:
         """Commit and announce a holding for stored data that has none.
 
         The file was moved aside before its record arrived, or a shared-root peer retracted it after its own file

@@ -13,7 +13,7 @@ from protocol.replication.user_files import IN_ROOT_MARK
 from protocol.transfers.publication import Publications
 from protocol.values import Digest, Place, Record
 
-LOOK_MS = 1_000  # between checks of private copies that a pending replication protected
+CHECK_MS = 1_000  # between checks of private copies that a pending replication protected
 
 
 class Releases:
@@ -28,7 +28,7 @@ class Releases:
         self.deletions = deletions
         self._released: list[Record] = []
         self._protected: dict[Digest, None] = {}  # private copies kept for another pending replication
-        self._look_at_ms = 0
+        self._check_due_ms = 0
         publications.when_own_published(self.on_published)
 
     def on_settled(self, record: Record, removed: Place | None = None) -> None:
@@ -41,14 +41,14 @@ class Releases:
         private = _spooled(places)
         if places and private == tuple(places) and self._is_removed(record, removed, private):
             self._release(record)
-            self._let_go(record, removed, private)
+            self._delete_removed(record, removed, private)
             return
         if self._was_deleted_from_root(record, places):
             self._release(record)
             if len(private) < len(places):
                 self._forget(private)
             elif private and not self._is_replica(record.digest):
-                self._let_go(record, removed, private)
+                self._delete_removed(record, removed, private)
             return
         unnamed = not places or self.publications.lacks_name(record, places)
         if not self.ctx.excluded and unnamed and not (private and self._needed_privately(record)):
@@ -70,8 +70,8 @@ class Releases:
         if self._released:
             released, self._released = self._released, []
             self.ctx.emit(Release(tuple(entry for record in released for entry in self.backlog.released_with(record))))
-        if (self._protected or self.deletions.postponed) and self.ctx.now_ms >= self._look_at_ms:
-            self._look_at_ms = self.ctx.now_ms + LOOK_MS
+        if (self._protected or self.deletions.postponed) and self.ctx.now_ms >= self._check_due_ms:
+            self._check_due_ms = self.ctx.now_ms + CHECK_MS
             self._forget_unprotected()
             self._resume_postponed()
 
@@ -126,10 +126,10 @@ class Releases:
         """Return whether another node's version has the same bytes, so that our private file may be its copy."""
         return any(record.origin != self.ctx.node for record in self.ctx.catalog.sharers(digest))
 
-    def _let_go(self, record: Record, removed: Place | None, held: tuple[Place, ...]) -> None:
+    def _delete_removed(self, record: Record, removed: Place | None, held: tuple[Place, ...]) -> None:
         """Delete our private copies of a file that its user deleted, unless its replicas are on audited nodes."""
         audited = any(
-            self.backlog.members.may_end(candidate.node) for candidate in self.backlog.receipts(record).values()
+            self.backlog.members.was_audited(candidate.node) for candidate in self.backlog.receipts(record).values()
         )
         if audited and not self._stays_durable(record):
             self.deletions.postponed[record] = removed

@@ -22,7 +22,7 @@ from dataclasses import dataclass
 from random import Random
 
 from protocol.backoff import backoff
-from protocol.transfers.pieces import PIECE_CHUNKS_MAX, Layout, PieceCounts, PieceOwners, swim_state_of
+from protocol.transfers.pieces import PIECE_CHUNKS_MAX, Layout, PieceCounts, PieceOwners, ring_neighbours
 from protocol.values import ChunkRange, NodeId
 
 ALONE_SHARE = 16  # fetch new pieces while less than this fraction is only with us: the most that a death loses
@@ -37,9 +37,9 @@ UNREACHED_FAILURES = 3  # a failed dial counts as this many failures, since it h
 SLOW_MS_MIN = 500  # a request is slow after this time and three times the usual time
 SILENT_MS_MIN = 2_000  # a fetcher that is silent for longer is not relied on; it reports at least every 1.5 s
 STALL_MS = 3_000  # after this long without a request that the rules allow, any piece from any source is allowed
-SPEAK_MS_MIN = 200  # the minimum interval between reports, and so the longest that a new piece goes unannounced
-SPEAK_MS_MAX = 10_000
-SPEAK_SHARE = 50  # a long download is reported less often: at this fraction of its duration so far
+ANNOUNCE_MS_MIN = 200  # the minimum interval between reports, and so the longest that a new piece goes unannounced
+ANNOUNCE_MS_MAX = 10_000
+ANNOUNCE_SHARE = 50  # a long download is reported less often: at this fraction of its duration so far
 NEIGHBOURS_MAX = 16  # up to this many fetchers all exchange reports; more use `ring_neighbours`
 SEEDS_MAX = 8  # in our domain, and as many elsewhere; more would only share the same link
 
@@ -162,11 +162,11 @@ class Swarm:
             return False
         domain, serves = self.fetchers[node]
         source = self.sources.setdefault(node, Source(node, domain, serves))
-        rumors = have & ~source.have & ~self.have
+        fresh = have & ~source.have & ~self.have
         source.have, source.asked, source.heard_ms = have & self.layout.full, asked & self.layout.full, now_ms
         if source.have == self.layout.full:
             self.seed(node, domain, serves)
-        return bool(rumors)
+        return bool(fresh)
 
     def on_gone(self, node: NodeId) -> None:
         """Remove a node that died or no longer has the data."""
@@ -180,16 +180,16 @@ class Swarm:
         """
         if len(self.fetchers) <= NEIGHBOURS_MAX:
             return sorted(self.fetchers)
-        root_peers = [node for node, (domain, _) in self.fetchers.items() if domain == self.domain]
-        return sorted({*swim_state_of(self.own, root_peers), *swim_state_of(self.own, list(self.fetchers))})
+        near = [node for node, (domain, _) in self.fetchers.items() if domain == self.domain]
+        return sorted({*ring_neighbours(self.own, near), *ring_neighbours(self.own, list(self.fetchers))})
 
-    def speak_ms(self, now_ms: int) -> int:
+    def announce_ms(self, now_ms: int) -> int:
         """Return the interval between reports."""
-        return min(SPEAK_MS_MAX, max(SPEAK_MS_MIN, (now_ms - self._since_ms) // SPEAK_SHARE))
+        return min(ANNOUNCE_MS_MAX, max(ANNOUNCE_MS_MIN, (now_ms - self._since_ms) // ANNOUNCE_SHARE))
 
     def _lately_ms(self, now_ms: int) -> int:
         """Return the time since which a fetcher must have reported to be relied on."""
-        return now_ms - 3 * self.speak_ms(now_ms) - SILENT_MS_MIN
+        return now_ms - 3 * self.announce_ms(now_ms) - SILENT_MS_MIN
 
     # --- results of requests ---
 
@@ -209,7 +209,7 @@ class Swarm:
         self._brought |= ask.pieces & ~self._beside_us(spread)
         return [other.number for other in self.asks.values() if not other.pieces & ~self.have]
 
-    def on_failure(self, number: int, why: str, now_ms: int, for_ever: bool = False, unreached: bool = False) -> None:
+    def on_failure(self, number: int, why: str, now_ms: int, forever: bool = False, unreached: bool = False) -> None:
         """Record a failed request, and back off from its source, or ban it if it sent wrong bytes (`forever`).
 
         An unreachable source is given up sooner, because other transports may reach it.
@@ -219,7 +219,7 @@ class Swarm:
         self.why = why
         if source is not None:
             source.failures += UNREACHED_FAILURES if unreached else 1
-            source.barred = source.barred or for_ever
+            source.barred = source.barred or forever
             source.rests_until_ms = now_ms + backoff(REST_MS, REST_MS_MAX, source.failures - 1)
             source.have = source.have if source.seed else 0  # until its next report
 
@@ -343,7 +343,7 @@ class Swarm:
     def _stuck(self, spread: PieceCounts, now_ms: int) -> list[NodeId]:
         """Return the owners whose share may never arrive: they are banned, silent, or too slow to forward it."""
         if spread.stuck is None:
-            once = (spread.near_once if self._counts_root_peers(spread) else spread.once()) & ~self.have
+            once = (spread.near_once if self._counts_near_only(spread) else spread.once()) & ~self.have
             alone_max, lately_ms = self._alone_max(), self._lately_ms(now_ms)
             spread.stuck = [
                 owner.node
@@ -368,9 +368,9 @@ class Swarm:
 
     def _beside_us(self, spread: PieceCounts) -> int:
         """Return the pieces of near fetchers, or of all fetchers if there is no near one or there is a near seed."""
-        return spread.near_got if self._counts_root_peers(spread) else spread.near_got | spread.far_got
+        return spread.near_got if self._counts_near_only(spread) else spread.near_got | spread.far_got
 
-    def _counts_root_peers(self, spread: PieceCounts) -> bool:
+    def _counts_near_only(self, spread: PieceCounts) -> bool:
         return spread.near_fetcher and not spread.near_seed
 
     def _alone_max(self) -> int:

@@ -39,8 +39,8 @@ class UnderWay:
     record: Record
     swarm: Swarm
     holders: dict[NodeId, int] = field(default_factory=dict)  # holders, and when each got our last report
-    spoken_ms: int = 0
-    spoken: int = -1  # the pieces in our last report
+    announced_ms: int = 0
+    announced: int = -1  # the pieces in our last report
     told: dict[NodeId, None] = field(default_factory=dict)  # the fetchers that got that report
     hopeless_since_ms: int = 0
 
@@ -88,7 +88,7 @@ class Swarms:
         if swarm.complete:
             self._end(under_way, "")
             return
-        self._speak(under_way)
+        self._announce(under_way)
         self._pump(under_way)
         if self.under_way and not self._timed:
             self._set_timer()
@@ -101,7 +101,7 @@ class Swarms:
 
     def _end(self, under_way: UnderWay, error: str) -> None:
         if not error:
-            self._speak(under_way)  # other fetchers can now use us as a seed
+            self._announce(under_way)  # other fetchers can now use us as a seed
         self._forget(under_way)
         self.ended(under_way.transfer, under_way.record, error)
 
@@ -194,17 +194,17 @@ class Swarms:
 
     # --- reports ---
 
-    def _speak(self, under_way: UnderWay, to_all: bool = True) -> None:
+    def _announce(self, under_way: UnderWay, to_all: bool = True) -> None:
         """Report our progress to neighbours and holders. Without `to_all`, skip fetchers that have the last report."""
         swarm, now = under_way.swarm, self.ctx.now_ms
         message = Pieces(under_way.record.digest, swarm.have, swarm.asked)
         if to_all:
-            under_way.spoken_ms, under_way.spoken, under_way.told = now, swarm.have, {}
+            under_way.announced_ms, under_way.announced, under_way.told = now, swarm.have, {}
         for node in swarm.neighbours():
             if node not in under_way.told and self.members.connect(node):
                 under_way.told[node] = None
                 self.ctx.send(node, message)
-        due_ms = now - max(HOLDERS_TOLD_MS, swarm.speak_ms(now))
+        due_ms = now - max(HOLDERS_TOLD_MS, swarm.announce_ms(now))
         for node, told_ms in list(under_way.holders.items())[:HOLDERS_TOLD_MAX]:
             if (told_ms <= due_ms or swarm.complete) and self.members.connect(node):
                 under_way.holders[node] = now
@@ -245,7 +245,7 @@ class Swarms:
         """Add the fetchers that a holder has introduced."""
         under_way = self.under_way.get(message.digest)
         if under_way is not None and sum(self._add_fetcher(under_way, node) for node in message.nodes):
-            self._speak(under_way, to_all=False)
+            self._announce(under_way, to_all=False)
             self._pump(under_way)
 
     # --- time ---
@@ -254,10 +254,10 @@ class Swarms:
         """Send the reports that are due, and repeat slow requests."""
         self._timed = False
         for under_way in list(self.under_way.values()):
-            swarm, silent_ms = under_way.swarm, self.ctx.now_ms - under_way.spoken_ms
-            changed = swarm.have != under_way.spoken
-            if silent_ms >= swarm.speak_ms(self.ctx.now_ms) + (0 if changed else UNCHANGED_MS):
-                self._speak(under_way)
+            swarm, silent_ms = under_way.swarm, self.ctx.now_ms - under_way.announced_ms
+            changed = swarm.have != under_way.announced
+            if silent_ms >= swarm.announce_ms(self.ctx.now_ms) + (0 if changed else UNCHANGED_MS):
+                self._announce(under_way)
             self._pump(under_way)
         if self.under_way:
             self._set_timer()
@@ -279,7 +279,7 @@ class Swarms:
     def _set_timer(self) -> None:
         self._timed = True
         now = self.ctx.now_ms
-        self.ctx.emit(SetTimer(TIMER, now + min(x.swarm.speak_ms(now) for x in self.under_way.values())))
+        self.ctx.emit(SetTimer(TIMER, now + min(x.swarm.announce_ms(now) for x in self.under_way.values())))
 
     def bytes_of(self, digest: Digest, node: NodeId, size: int) -> int:
         """Return how many bytes of an artifact a fetcher has reported, or 0 without a report."""

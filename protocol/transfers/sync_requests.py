@@ -74,7 +74,7 @@ class SyncRequests:
         sync = self.requests[request] = SyncRequest(request, to)
         for record in records:
             item = sync.items[record.key] = Item(record)
-            self._look(sync, item)
+            self._update_status(sync, item)
             item.was_there = item.ended and not item.why
             if not item.ended:
                 self._begin_one(sync, item)
@@ -87,9 +87,9 @@ class SyncRequests:
     def tick(self) -> None:
         for sync in self.requests.values():
             for item in [item for item in sync.items.values() if not item.ended]:
-                self._look(sync, item)
+                self._update_status(sync, item)
                 if not item.ended:
-                    self._go_on(sync, item)
+                    self._advance(sync, item)
             if sync.to not in ("", self.ctx.node):
                 self._offer_due(sync)
 
@@ -110,13 +110,13 @@ class SyncRequests:
             elif self._is_wanted(sync, item.record):
                 self.inbound.wanted[item.record.digest] = Wanted(item.record, self.ctx.now_ms)
 
-    def _look(self, sync: SyncRequest, item: Item) -> None:
+    def _update_status(self, sync: SyncRequest, item: Item) -> None:
         """Update an item's status from the committed state, and end it if it is done or impossible."""
         record, held = item.record, self.ctx.holds(item.record.digest)
         if record.state is not State.LIVE or self.ctx.deleted(record):
             self._end(item, Reason(Code.DELETED, "it was deleted"))
         elif sync.to not in ("", self.ctx.node):
-            self._look_there(sync, item, held)
+            self._update_remote_status(sync, item, held)
         elif record.key in self.backlog.open:
             item.why = self.backlog.why(self.backlog.open[record.key], self.backlog.pool_of(record))
         elif self._is_wanted(sync, record):
@@ -126,18 +126,18 @@ class SyncRequests:
         else:
             self._end(item, self.inbound.policy.refusal(record) or Reason(Code.EXCLUDED, "it cannot be held here"))
 
-    def _look_there(self, sync: SyncRequest, item: Item, held: bool) -> None:
+    def _update_remote_status(self, sync: SyncRequest, item: Item, held: bool) -> None:
         row = self.members.row(sync.to)
         holders = self.ctx.catalog.holdings(item.record.digest)
         if any(h.node == sync.to or (row is not None and h.store == row.store) for h in holders):
             self._end(item, NO_REASON)
         elif not self.members.is_alive(sync.to):
             self._end(item, Reason(Code.PEER_UNREACHABLE, f"{sync.to} is down"))
-        elif not (held or self._stands_in_log(item.record)):
+        elif not (held or self._is_in_wal(item.record)):
             names = ", ".join(sorted(h.node for h in holders)) or "none is known"
             self._end(item, Reason(Code.FILE_MISSING, f"its bytes are not here; run this on a holder: {names}"))
 
-    def _stands_in_log(self, record: Record) -> bool:
+    def _is_in_wal(self, record: Record) -> bool:
         """Whether our WAL has the data. A small put has no holding until it is durable and published."""
         pending = self.backlog.open.get(record.key)
         return (pending is not None and pending.own) or self.inbound.publications.is_due(record)
@@ -148,7 +148,7 @@ class SyncRequests:
             return False
         return sync.to == self.ctx.node or self.inbound.policy.places_here(record)
 
-    def _go_on(self, sync: SyncRequest, item: Item) -> None:
+    def _advance(self, sync: SyncRequest, item: Item) -> None:
         """Keep an item's transfer going, and fail it after `HOPELESS_MS` without any possible progress."""
         now = self.ctx.now_ms
         if sync.to not in ("", self.ctx.node):

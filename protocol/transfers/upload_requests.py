@@ -19,11 +19,11 @@ from protocol.transfers.inbound_state import Incoming
 from protocol.transfers.outbound import RECEIPT_MS_MAX, UPLOAD_BYTES_PER_SECOND_MIN
 from protocol.values import Digest, NodeId, Record
 
-ERRANDS_MAX = 64  # equals the limit of incoming transfers
+REQUESTED_UPLOADS_MAX = 64  # equals the limit of incoming transfers
 
 
 @dataclass(frozen=True, slots=True)
-class Errand:
+class RequestedUpload:
     """One requested artifact. The request fails at `until_ms`."""
 
     request: int
@@ -37,14 +37,14 @@ def not_fetched(record: Record, why: str) -> Reason:
     return Reason(Code.UNAVAILABLE, f"{record.name} could not be fetched: {why}")
 
 
-class Errands:
+class RequestedUploads:
     """The open upload requests, by digest."""
 
     def __init__(self, ctx: Context, members: Membership, policy: Policy) -> None:
         self.ctx = ctx
         self.members = members
         self.policy = policy
-        self.open: dict[Digest, Errand] = {}
+        self.open: dict[Digest, RequestedUpload] = {}
 
     def begin(self, request: int, record: Record, any_holder: bool = False) -> bool:
         """Ask a connected holder for an upload. Returns False if there is none, or if we cannot be dialled either.
@@ -52,11 +52,11 @@ class Errands:
         With `any_holder`, a dialable holder may be asked too.
         """
         source = self._source(record.digest, any_holder)
-        busy = record.digest in self.open or len(self.open) >= ERRANDS_MAX
+        busy = record.digest in self.open or len(self.open) >= REQUESTED_UPLOADS_MAX
         if source is None or busy or not self.members.own.address:
             return False
         until_ms = self.ctx.now_ms + RECEIPT_MS_MAX + record.size * 1000 // UPLOAD_BYTES_PER_SECOND_MIN
-        self.open[record.digest] = Errand(request, record, source, until_ms)
+        self.open[record.digest] = RequestedUpload(request, record, source, until_ms)
         self.ctx.send(source, UploadRequest(len(self.open), (record.digest,)))
         return True
 
@@ -76,25 +76,25 @@ class Errands:
     def on_judged(self, incoming: Incoming) -> None:
         """Fail the requests whose upload this node has refused itself: the holder does not offer it again."""
         for record, verdict in zip(incoming.offered, incoming.verdicts, strict=True):
-            errand = self.open.get(record.digest)
-            if errand is not None and errand.source == incoming.peer and verdict not in ("", BUSY, HAVE):
+            upload = self.open.get(record.digest)
+            if upload is not None and upload.source == incoming.peer and verdict not in ("", BUSY, HAVE):
                 self.failed(record.digest, verdict)
 
     def _came(self, record: Record) -> bool:
-        errand = self.open.pop(record.digest, None)
-        if errand is not None:
-            self.ctx.emit(Answer(errand.request, NO_REASON, errand.record))
-        return errand is not None
+        upload = self.open.pop(record.digest, None)
+        if upload is not None:
+            self.ctx.emit(Answer(upload.request, NO_REASON, upload.record))
+        return upload is not None
 
     def failed(self, digest: Digest, why: str) -> None:
-        errand = self.open.pop(digest, None)
-        if errand is not None:
-            self.ctx.emit(Answer(errand.request, not_fetched(errand.record, why), errand.record))
+        upload = self.open.pop(digest, None)
+        if upload is not None:
+            self.ctx.emit(Answer(upload.request, not_fetched(upload.record, why), upload.record))
 
     def session_down(self, peer: NodeId) -> None:
-        for errand in [e for e in self.open.values() if e.source == peer]:
-            self.failed(errand.record.digest, f"the session with {peer} ended")
+        for upload in [e for e in self.open.values() if e.source == peer]:
+            self.failed(upload.record.digest, f"the session with {peer} ended")
 
     def tick(self) -> None:
-        for errand in [e for e in self.open.values() if e.until_ms <= self.ctx.now_ms]:
-            self.failed(errand.record.digest, f"{errand.source} did not upload it in time")
+        for upload in [e for e in self.open.values() if e.until_ms <= self.ctx.now_ms]:
+            self.failed(upload.record.digest, f"{upload.source} did not upload it in time")

@@ -67,17 +67,17 @@ STRIPES_MAX = 4_096  # chunk ranges per item; a more fragmented artifact is requ
 PIECES_BYTES_MAX = 256 << 10  # 2^21 pieces of 64 MiB are 128 TiB; a larger artifact is fetched whole
 FETCHERS_MAX = 10_000  # in a message: as many as members
 FINGERPRINTS_MAX = cells.CELLS_MAX  # per message: more than the largest sketch decodes
-SENTENCE_CHARS_MAX = 500  # enough for a human-readable reason
+REASON_CHARS_MAX = 500  # enough for a human-readable reason
 NONCE_BYTES = 16
 
 # --- offer items ---
 
 
-def _pack_parcel(p: OfferItem) -> Packed:
+def _pack_offer_item(p: OfferItem) -> Packed:
     return [pack_record(p.record), _pack_stripes(p.stripes)]
 
 
-def _unpack_parcels(value: object) -> tuple[OfferItem, ...]:
+def _unpack_offer_items(value: object) -> tuple[OfferItem, ...]:
     rows = [as_fields(row, 2, "offer item") for row in as_list(value, OFFER_ITEMS_MAX, "offer items")]
     records = unpack_records([record for record, *_ in rows])
     return tuple(OfferItem(record, _unpack_stripes(row[1])) for record, row in zip(records, rows, strict=True))
@@ -153,13 +153,13 @@ def _unpack_prints(f: Packed) -> m.Prints:
 
 
 def _unpack_offer(f: Packed) -> m.Offer:
-    parcels = _unpack_parcels(f[1])
+    parcels = _unpack_offer_items(f[1])
     pull = len(f) > 3 and f[3] is True  # older releases omit it, and always upload
     return m.Offer(as_int(f[0], SEQ_MAX, "transfer"), parcels, as_int(f[2], SEQ_MAX, "answers"), pull)
 
 
 def _unpack_take(f: Packed) -> m.Take:
-    refused = tuple(as_text(r, SENTENCE_CHARS_MAX, "reason") for r in as_list(f[1], OFFER_ITEMS_MAX, "refusals"))
+    refused = tuple(as_text(r, REASON_CHARS_MAX, "reason") for r in as_list(f[1], OFFER_ITEMS_MAX, "refusals"))
     missing = tuple(_unpack_stripes(s) for s in as_list(f[2], OFFER_ITEMS_MAX, "missing"))
     if len(refused) != len(missing):
         raise WireError("a take must answer each offer item with a refusal and a list of stripes")
@@ -170,7 +170,7 @@ def _unpack_receipt(f: Packed) -> m.Receipt:
     failed = []
     for row in as_list(f[2], OFFER_ITEMS_MAX, "failures"):
         pair = as_fields(row, 2, "failure")
-        failed.append((as_bytes(pair[0], DIGEST_BYTES, "digest"), as_text(pair[1], SENTENCE_CHARS_MAX, "reason")))
+        failed.append((as_bytes(pair[0], DIGEST_BYTES, "digest"), as_text(pair[1], REASON_CHARS_MAX, "reason")))
     holdings = unpack_holdings(as_list(f[1], OFFER_ITEMS_MAX, "holdings"))
     return m.Receipt(as_int(f[0], SEQ_MAX, "transfer"), holdings, tuple(failed))
 
@@ -249,7 +249,7 @@ def _unpack_unsafe(row: object) -> m.Unsafe:
         digest=as_bytes(f[3], DIGEST_BYTES, "digest"),
         size=as_int(f[4], SIZE_MAX, "size"),
         copies=as_int(f[5], SEQ_MAX, "copies"),
-        why=as_text(f[6], SENTENCE_CHARS_MAX, "reason"),
+        why=as_text(f[6], REASON_CHARS_MAX, "reason"),
     )
 
 
@@ -285,7 +285,7 @@ _TABLE: dict[int, tuple[type, int, Pack, Unpack]] = {
     4: (
         m.Offer,
         3,
-        lambda x: [x.transfer, [_pack_parcel(p) for p in x.parcels], x.answers, *([True] if x.pull else [])],
+        lambda x: [x.transfer, [_pack_offer_item(p) for p in x.parcels], x.answers, *([True] if x.pull else [])],
         _unpack_offer,
     ),
     5: (
@@ -325,7 +325,7 @@ _TABLE: dict[int, tuple[type, int, Pack, Unpack]] = {
     25: (m.Farewell, 8, _pack_farewell, _unpack_farewell),
     21: (m.Pieces, 3, lambda x: [x.digest, _pack_bits(x.have), _pack_bits(x.asked)], _unpack_pieces),
     22: (m.Fetchers, 2, lambda x: [x.digest, list(x.nodes)], _unpack_fetchers),
-    8: (m.Goodbye, 1, lambda x: [_clip(x.why)], lambda f: m.Goodbye(as_text(f[0], SENTENCE_CHARS_MAX, "reason"))),
+    8: (m.Goodbye, 1, lambda x: [_clip(x.why)], lambda f: m.Goodbye(as_text(f[0], REASON_CHARS_MAX, "reason"))),
 }
 _TABLE |= {
     33: (m.Confirm, 1, _pack_confirm, _unpack_confirm),
@@ -343,7 +343,7 @@ _NUMBERS = {row[0]: number for number, row in _TABLE.items()}
 
 def _clip(message: str) -> str:
     """Truncate a reason to the receiver's limit, so that a 1,024-byte name in it cannot invalidate the message."""
-    return message if len(message) <= SENTENCE_CHARS_MAX else message[: SENTENCE_CHARS_MAX - 1] + "…"
+    return message if len(message) <= REASON_CHARS_MAX else message[: REASON_CHARS_MAX - 1] + "…"
 
 
 def encode(message: m.Message) -> bytes:

@@ -9,7 +9,7 @@ import pytest
 from node.api.handlers.risk import SpotAnswers
 from protocol import effects as f
 from protocol.fleet import Bandwidth, Fleet, Host
-from protocol.gossip.members import FOR_EVER_MS
+from protocol.gossip.members import FOREVER_MS
 from protocol.placement.ranking import PlacementCandidate
 from protocol.replication.exposure import CARRIED_BYTES_MIN, is_too_much, is_urgent, measure
 from protocol.replication.pending import PendingReplication
@@ -171,13 +171,13 @@ def test_an_ephemeral_node_that_died_is_gone_at_once_and_a_persistent_one_has_it
     for ephemeral in (True, False):
         alpha = Bench().boot().connect("beta", "gamma").connect("delta", ephemeral=ephemeral)
         alpha.loses("delta")
-        assert (alpha.core.members.gone_ms("delta") == FOR_EVER_MS) == ephemeral
+        assert (alpha.core.members.gone_ms("delta") == FOREVER_MS) == ephemeral
 
 
 def test_an_ephemeral_node_that_was_not_seen_yet_in_this_life_is_not_called_gone() -> None:
     """At a start nobody is connected: their copies still count, or every restart would begin a repair of everything."""
     of = fleet(Host("delta", address="delta:7946", ephemeral=True))
-    assert Bench(of=of).boot().core.members.gone_ms("delta") < FOR_EVER_MS
+    assert Bench(of=of).boot().core.members.gone_ms("delta") < FOREVER_MS
 
 
 def test_a_death_with_a_debt_is_reported_at_once() -> None:

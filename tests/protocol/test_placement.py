@@ -147,16 +147,16 @@ def test_a_wish_for_domains_is_kept_as_it_was_stated() -> None:
 def test_seats_without_a_store_are_what_they_would_be_had_it_never_been_there(
     group: PlacementCandidates, left: bytes
 ) -> None:
-    without, anew = (
+    without, just_accepted = (
         CandidateTable(group).without(left),
         candidates_of(candidate for candidate in group if candidate.store != left),
     )
-    assert ([*without], [*without.persistent]) == ([*anew], [*anew.persistent])
-    assert (len(without), len(without.persistent)) == (len(anew), len(anew.persistent))
-    assert (without.domains, without.persistent.domains) == (anew.domains, anew.persistent.domains)
+    assert ([*without], [*without.persistent]) == ([*just_accepted], [*just_accepted.persistent])
+    assert (len(without), len(without.persistent)) == (len(just_accepted), len(just_accepted.persistent))
+    assert (without.domains, without.persistent.domains) == (just_accepted.domains, just_accepted.persistent.domains)
     assert without.at(left) is None
-    assert all(without.at(candidate.store) is candidate for candidate in anew)
-    assert {*without.roles} >= {*anew.roles}
+    assert all(without.at(candidate.store) is candidate for candidate in just_accepted)
+    assert {*without.roles} >= {*just_accepted.roles}
 
 
 # --- the targets ---

@@ -16,7 +16,7 @@ from protocol import events as e
 from protocol import messages as m
 from protocol.clock import COUNTER_BITS
 from protocol.fleet import Fleet, Host, Kind
-from protocol.gossip.anti_entropy import FED_MS, QUIET_MS
+from protocol.gossip.anti_entropy import BACKLOG_GAP_MS, QUIET_MS
 from protocol.gossip.snapshot_sync import ANSWER_MS, MARGIN_MS, PAGES_MAX, PAUSE_MS
 from protocol.maintenance import snapshot_apply
 from protocol.replication.conflicts import set_apart
@@ -177,7 +177,7 @@ def test_of_much_that_is_to_lie_here_some_is_fetched_at_once_and_a_sweep_follows
         alpha = bench_on(ours, mixed_fleet()).boot()
         by_table(alpha, ours, theirs, meets(alpha))
         assert len(alpha.core.inbound.wanted) == PAGE_ROWS
-        (scan,) = only(alpha.tick() + alpha.tick(FED_MS), f.Scan)
+        (scan,) = only(alpha.tick() + alpha.tick(BACKLOG_GAP_MS), f.Scan)
         alpha.done(e.Scanned(scan.op, *ours.run(ours.scan(scan.after, scan.limit))))
         assert len(alpha.core.inbound.wanted) == 20
 
@@ -257,7 +257,7 @@ def test_tables_are_read_where_much_is_lacking(ours: int, theirs: int, away_ms: 
 
 def test_one_peer_is_read_and_nobody_is_shown_the_sketch_meanwhile() -> None:
     alpha = having(0)
-    out = meets(alpha) + meets(alpha, "gamma") + alpha.tick(2 * FED_MS)
+    out = meets(alpha) + meets(alpha, "gamma") + alpha.tick(2 * BACKLOG_GAP_MS)
     assert sent(out, m.TableWanted) == [("beta", FIRST)]
     assert sent(out, m.CellsMessage) == sent(out, m.Lacking) == []
     assert alpha.core.anti_entropy.is_catching_up()
@@ -300,7 +300,7 @@ def test_another_peer_goes_on_where_one_has_died_or_does_not_answer(silent: bool
     alpha.handle(TAKEN)
     if not silent:
         alpha.handle(e.SessionDown("beta", "it was killed"))
-    alpha.tick(ANSWER_MS if silent else FED_MS)
+    alpha.tick(ANSWER_MS if silent else BACKLOG_GAP_MS)
     assert sent(meets(alpha, "gamma"), m.TableWanted) == [("gamma", after(2))]
 
 
@@ -313,7 +313,7 @@ def test_what_a_full_disk_refused_is_asked_for_again_after_a_pause() -> None:
     (report,) = only(alpha.handle(replace(TAKEN, error="the disk is full")), f.Report)
     assert "the disk is full" in report.message
     assert alpha.hears("beta", page_of(after(3), 4)) == []
-    alpha.tick(FED_MS)
+    alpha.tick(BACKLOG_GAP_MS)
     assert alpha.hears("beta", theirs) == []
     assert asked(alpha.tick(PAUSE_MS)) == [after(1)]
 

@@ -47,7 +47,7 @@ def test_after_a_full_disk_the_same_peer_is_asked_again_and_nobody_is_shown_the_
     alpha.handle(e.RowsTaken(m.TableRows(), m.TableRows(), "the disk is full"))
     paused = [effect for _ in range(PAUSE_MS // 1_000 - 1) for effect in alpha.tick()]
     assert sent(paused, m.CellsMessage) == sent(paused, m.TableWanted) == []
-    assert not alpha.core.anti_entropy.is_fed()  # sweeps go on: they find what may make room
+    assert not alpha.core.anti_entropy.is_receiving_backlog()  # sweeps go on: they find what may make room
     assert sent(alpha.tick(), m.TableWanted) == [("beta", m.TableWanted(m.BEFORE_HOLDINGS, 0))]
 
 

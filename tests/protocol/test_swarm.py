@@ -139,7 +139,7 @@ class World:
     def speak(self, name: str) -> None:
         if self.fetches(name):
             self.tell(name)
-            self.after(self.swarms[name].speak_ms(self.now), self.speak, name)
+            self.after(self.swarms[name].announce_ms(self.now), self.speak, name)
 
     def tell(self, name: str) -> None:
         swarm = self.swarms[name]
@@ -303,7 +303,7 @@ def test_a_source_that_lied_is_never_asked_again() -> None:
     alone = swarm()
     alone.seed("a", "here", True)
     (ask,) = alone.next(0)
-    alone.on_failure(ask.number, "it sent wrong bytes", 10, for_ever=True)
+    alone.on_failure(ask.number, "it sent wrong bytes", 10, forever=True)
     assert alone.next(10**9) == []
     assert alone.hopeless(10**9)
 
@@ -314,7 +314,7 @@ def test_a_liar_stays_one_whatever_else_it_brings() -> None:
     alone.seed("a", "here", True)
     alone.listed = True
     wrong, right = alone.next(0)
-    alone.on_failure(wrong.number, "it sent wrong bytes", 10, for_ever=True)
+    alone.on_failure(wrong.number, "it sent wrong bytes", 10, forever=True)
     alone.got(right.number, 20)
     assert alone.next(10**9) == []
     assert alone.hopeless(10**9)
@@ -328,7 +328,7 @@ def test_nothing_is_left_to_a_fetcher_that_lied() -> None:
     ours.fetcher("mate", "here", True)
     ours.on_pieces("mate", 1, 0, 0)
     wrong = next(ask for ask in ours.next(0) if ask.source == "mate")
-    ours.on_failure(wrong.number, "it sent wrong bytes", 10, for_ever=True)
+    ours.on_failure(wrong.number, "it sent wrong bytes", 10, forever=True)
     for now in range(20, 20 + 64 * 2):
         ours.on_pieces("mate", 1, 0, now)
         for ask in list(ours.asks.values()):

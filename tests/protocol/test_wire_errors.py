@@ -310,7 +310,7 @@ def test_too_many_of_anything_are_refused(message: m.Message) -> None:
 def test_sentences_are_bounded(kind: str) -> None:
     """Whatever a peer sends: our own are clipped before they leave."""
     fields = packed(MESSAGES[kind])
-    longest = "x" * (wire.SENTENCE_CHARS_MAX + 1)
+    longest = "x" * (wire.REASON_CHARS_MAX + 1)
     match kind:
         case "take":
             fields[3][0] = longest

@@ -222,7 +222,7 @@ class Bench:
         """The last offer of these to a peer."""
         keys = {record.key for record in records}
         offers = [offer for to, offer in sent(self.effects, m.Offer) if to == peer]
-        return next((o for o in reversed(offers) if keys <= {parcel.record.key for parcel in o.parcels}), None)
+        return next((o for o in reversed(offers) if keys <= {item.record.key for item in o.parcels}), None)
 
     def offer(self, peer: str, *records: Record, transfer: int = 7) -> list[f.Effect]:
         """A peer offers these; what the replica does with the offer."""

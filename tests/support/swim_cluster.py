@@ -78,7 +78,7 @@ class Life:
     swim: Swim
     sessions: dict[str, Life] = field(default_factory=dict)
     dialling: dict[str, None] = field(default_factory=dict)
-    apis: dict[tuple[str, int], Callable[[bool], None]] = field(default_factory=dict)  # who waits for a verdict
+    admissions: dict[tuple[str, int], Callable[[bool], None]] = field(default_factory=dict)  # who waits for a verdict
     side: int | None = None  # of a cut; None: as the world says of this name
     up: bool = True
     stalled: bool = False
@@ -253,7 +253,7 @@ class World:
                             self._session_ends(peer, life)
                 case Verdict():
                     life.verdicts.append(output)
-                    life.apis.pop((output.peer, output.instance))(output.admitted)
+                    life.admissions.pop((output.peer, output.instance))(output.admitted)
                 case Wake():
                     at_ms = output.at_ms
                     self.after(at_ms - self.now_ms, lambda: self.do(life, lambda: self._wake(life)))
@@ -323,9 +323,9 @@ class World:
                 self.do(dialler, lambda: self._dial_failed(dialler, acceptor.name))
 
         key = (dialler.name, dialler.instance)
-        if not dialler.up or key in acceptor.apis:
+        if not dialler.up or key in acceptor.admissions:
             return
-        acceptor.apis[key] = verdict
+        acceptor.admissions[key] = verdict
         asked = acceptor.swim.on_challenge(dialler.name, dialler.swim.incarnation, dialler.instance, self.now_ms)
         self.perform(acceptor, asked)
 

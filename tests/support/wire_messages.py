@@ -82,7 +82,7 @@ digests = st.binary(min_size=32, max_size=32)
 stores = st.binary(min_size=16, max_size=16)
 stamps = st.integers(0, wire.HLC_MAX)
 numbers = st.integers(0, wire.SEQ_MAX)
-sentences = st.text(st.characters(codec="utf-8"), max_size=wire.SENTENCE_CHARS_MAX)
+sentences = st.text(st.characters(codec="utf-8"), max_size=wire.REASON_CHARS_MAX)
 short = st.text(st.characters(codec="utf-8"), max_size=64)
 meta = st.lists(
     st.tuples(

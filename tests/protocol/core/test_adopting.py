@@ -39,7 +39,7 @@ def test_what_is_adopted_is_logged_told_and_offered_as_it_was_made() -> None:
     assert [effect.entry.record for effect in only(out, f.Log)] == [made]
     assert answer(out).error == ""
     assert made in [r for _, rows in sent(out, m.RowsMessage) for r in rows.rows.records]
-    assert made in [parcel.record for _, offer in sent(out, m.Offer) for parcel in offer.parcels]
+    assert made in [item.record for _, offer in sent(out, m.Offer) for item in offer.parcels]
     assert alpha.core.backlog.own_open()[0].record == made
 
 
@@ -76,7 +76,7 @@ def test_a_new_node_of_the_same_name_is_no_obstacle(origin: str) -> None:
     out = adopt(alpha, made)
     assert answer(out).error == ""
     assert [effect.entry.record for effect in only(out, f.Log)] == [made]
-    assert made in [parcel.record for _, offer in sent(out, m.Offer) for parcel in offer.parcels]
+    assert made in [item.record for _, offer in sent(out, m.Offer) for item in offer.parcels]
 
 
 def standing(alpha: Bench, made: Record, left_ms: int = 0) -> str:

@@ -10,7 +10,7 @@ from protocol import effects as f
 from protocol import events as e
 from protocol import messages as m
 from protocol.fleet import ExternalStorage, Fleet, Host, Routing
-from protocol.gossip.members import MAY_END_MS, STORE_FAILED_MS
+from protocol.gossip.members import AUDITED_MS, STORE_FAILED_MS
 from protocol.shutdown.audits import AUDIT
 from protocol.transfers.outbound import SMALL_BYTES
 from protocol.values import FAILED_STORE
@@ -65,7 +65,7 @@ class Auditing:
                 alpha.hears(peer, m.Confirmed(asked.digests, held, audit=asked.audit))
             case f.Send(peer, m.Offer() as offer) if peer in self.taking:
                 self.having.add(peer)
-                alpha.receipt(peer, *(parcel.record for parcel in offer.parcels), transfer=offer.transfer)
+                alpha.receipt(peer, *(item.record for item in offer.parcels), transfer=offer.transfer)
             case f.Send(peer, m.Offer() as offer) if peer not in self.silent:
                 alpha.hears(peer, m.Take(offer.transfer, ("the disk is full",), ((),)))
 
@@ -212,8 +212,8 @@ def test_an_audited_node_justifies_no_eviction_for_some_minutes():
     Auditing(alpha, having=["beta"]).run()
     assert checked(alpha, m.Confirm((digest(1),))) == ()
     assert checked(alpha, m.Confirm((digest(1),), 9, ("beta", "gamma"))) == (digest(1),)
-    assert [alpha.core.members.may_end(node) for node in ("beta", "gamma")] == [True, True]
-    alpha.now_ms += MAY_END_MS
+    assert [alpha.core.members.was_audited(node) for node in ("beta", "gamma")] == [True, True]
+    alpha.now_ms += AUDITED_MS
     assert checked(alpha, m.Confirm((digest(1),))) == (digest(1),)
 
 

@@ -7,7 +7,7 @@ import pytest
 from protocol import effects as f
 from protocol import events as e
 from protocol import messages as m
-from protocol.gossip.anti_entropy import FED_MS, QUIET_MS, RETRY_MS_MAX, STREAM_MS_MIN
+from protocol.gossip.anti_entropy import BACKLOG_GAP_MS, QUIET_MS, RETRY_MS_MAX, STREAM_MS_MIN
 from protocol.gossip.rumors import pages
 from protocol.sketch.cells import PREFIX_CELLS
 from protocol.values import Record, Rows
@@ -222,10 +222,10 @@ def backlog(*rows: Record) -> m.RowsMessage:
     return m.RowsMessage(Rows(rows), backlog=True)
 
 
-def newcomer(*elders: str) -> Bench:
+def newcomer(*larger_peers: str) -> Bench:
     """Beta, empty, has met gamma and delta, who began with it, and these, who know 2,000 rows."""
     beta = Bench("beta").boot().connect("gamma", "delta")
-    for node in elders:
+    for node in larger_peers:
         beta.done(e.SessionUp(node, hello(node, (2_000, 1))))
     return beta
 
@@ -258,7 +258,7 @@ def test_while_a_backlog_comes_nobody_else_is_asked_for_it() -> None:
     beta, knowing = newcomer("alpha"), cells(ready(*records(0, 2_000)))
     assert sent(feed(beta, seconds=200), m.CellsMessage) == []
     assert beta.hears("gamma", knowing) == []
-    beta.tick(FED_MS)  # alpha is gone, say
+    beta.tick(BACKLOG_GAP_MS)  # alpha is gone, say
     assert beta.hears("gamma", knowing) != []
 
 
@@ -276,8 +276,8 @@ def test_pages_of_fingerprints_announce_a_backlog() -> None:
 
 
 def test_what_a_newcomer_is_sent_it_tells_those_alone_who_began_with_it() -> None:
-    for elders, knowing in ((("alpha",), set()), (("alpha", "epsilon", "zeta"), {"epsilon", "zeta"})):
-        beta = newcomer(*elders)
+    for larger_peers, knowing in ((("alpha",), set()), (("alpha", "epsilon", "zeta"), {"epsilon", "zeta"})):
+        beta = newcomer(*larger_peers)
         told = {peer for peer, _ in sent(feed(beta, seconds=3), m.RowsMessage)}
         assert told == {*beta.core.members.neighbours()} - {"alpha"} - knowing
 
@@ -285,7 +285,7 @@ def test_what_a_newcomer_is_sent_it_tells_those_alone_who_began_with_it() -> Non
 def test_once_it_agrees_with_a_peer_it_is_no_newcomer() -> None:
     """What it lacks after a partition those on its own side may lack as well."""
     beta = newcomer("alpha", "epsilon", "zeta")
-    beta.tick(FED_MS)
+    beta.tick(BACKLOG_GAP_MS)
     beta.hears("alpha", cells(beta))
     told = {peer for peer, _ in sent(beta.done(e.Received("alpha", backlog(*records(50, 5)))), m.RowsMessage)}
     assert told & {"epsilon", "zeta"}
@@ -294,7 +294,7 @@ def test_once_it_agrees_with_a_peer_it_is_no_newcomer() -> None:
 def test_the_regular_sweep_waits_for_the_end_of_a_backlog_and_then_begins_at_once() -> None:
     beta = newcomer("alpha")
     assert only(feed(beta, seconds=60), f.Scan) == []
-    assert len(only(beta.tick(FED_MS), f.Scan)) == 1
+    assert len(only(beta.tick(BACKLOG_GAP_MS), f.Scan)) == 1
 
 
 def test_a_sweep_during_a_backlog_is_followed_by_one_after_it() -> None:
@@ -304,18 +304,18 @@ def test_a_sweep_during_a_backlog_is_followed_by_one_after_it() -> None:
     (scan,) = only(feed(beta, seconds=1), f.Scan)
     feed(beta, seconds=300)
     beta.handle(e.Scanned(scan.op, (), last=True))  # it took five minutes: the next one would be due in an hour
-    assert len(only(beta.tick(FED_MS), f.Scan)) == 1
+    assert len(only(beta.tick(BACKLOG_GAP_MS), f.Scan)) == 1
 
 
 def test_what_the_disk_is_slow_to_take_of_a_backlog_is_followed_by_a_sweep_all_the_same() -> None:
     beta = newcomer("alpha")
     beta.handle(e.Received("alpha", backlog(*records(5, 1))))
-    beta.now_ms += 3 * FED_MS
+    beta.now_ms += 3 * BACKLOG_GAP_MS
     (scan,) = only(beta.handle(e.Timer("tick")), f.Scan)  # it sees nothing of what is on its way
     beta.handle(e.Scanned(scan.op, (), last=True))
     beta.settle()
     assert only(beta.tick(), f.Scan) == []
-    assert len(only(beta.tick(FED_MS), f.Scan)) == 1
+    assert len(only(beta.tick(BACKLOG_GAP_MS), f.Scan)) == 1
 
 
 # --- what will not be taken ---

@@ -54,10 +54,10 @@ def test_whoever_saves_a_name_that_another_saved_last_keeps_that_version_in_the_
     alpha = ready()
     theirs = told_by_beta(alpha)
     (commit,) = only(alpha.handle(alpha.put(NAME, 6)), f.Commit)
-    sibling, own = commit.batch.rows.records
-    assert (sibling.name, own.name) == ("one/x.pth~beta", NAME)
-    assert replace(sibling, name=NAME, meta=()) == theirs
-    assert sibling.conflict_of == NAME
+    conflict_copy, own = commit.batch.rows.records
+    assert (conflict_copy.name, own.name) == ("one/x.pth~beta", NAME)
+    assert replace(conflict_copy, name=NAME, meta=()) == theirs
+    assert conflict_copy.conflict_of == NAME
 
 
 def test_both_outlast_everything_that_either_saves_later() -> None:
@@ -357,13 +357,15 @@ def test_what_is_not_safe_yet_when_its_name_is_deleted_is_owed_under_its_own_and
     alpha = ready()
     ours = alpha.accepted(NAME, 5)
     newer = record(NAME, 6, "beta", at_ms=NOW + 5)
-    sibling = set_apart(ours, "alpha")
-    alpha.told("beta", sibling, newer)
+    conflict_copy = set_apart(ours, "alpha")
+    alpha.told("beta", conflict_copy, newer)
     tombstone = Record(NAME, NOW + 9 << 16, "beta", NO_DIGEST, NO_DIGEST, 0, state=State.DELETED)
     out = alpha.told("beta", tombstone) + alpha.tick()
     assert only(out, f.Release) == []
-    assert [pending.record.name for pending in alpha.core.backlog.own_open()] == [sibling.name]
-    released = [r.key for peer in HOLDERS for e in only(alpha.receipt(peer, sibling), f.Release) for r in e.records]
+    assert [pending.record.name for pending in alpha.core.backlog.own_open()] == [conflict_copy.name]
+    released = [
+        r.key for peer in HOLDERS for e in only(alpha.receipt(peer, conflict_copy), f.Release) for r in e.records
+    ]
     assert ours.key in released
 
 
@@ -412,13 +414,13 @@ def test_a_restarted_database_stays_pending_until_its_holders_know_the_sibling(r
     alpha = ready()
     old = alpha.accepted("three/games.db", 5, watched=False)
     new = alpha.accepted("three/games.db", 6, watched=False, apart=((old, "label"),))
-    (sibling,) = alpha.catalog.versions("three/games.db~label")
+    (conflict_copy,) = alpha.catalog.versions("three/games.db~label")
     if restarted:
-        alpha = Bench(of=alpha.fleet, boot=2).has(old, new, sibling, holding("alpha", 5), places=[private(5)])
+        alpha = Bench(of=alpha.fleet, boot=2).has(old, new, conflict_copy, holding("alpha", 5), places=[private(5)])
         alpha.boot([f.Entry(old, f.PrivateCopy(private(5)))], new.hlc).connect("beta", "gamma")
     for peer in ("beta", "gamma"):
         alpha.told(peer, holding(peer, 5))
-    assert sibling.key in alpha.core.backlog.open
+    assert conflict_copy.key in alpha.core.backlog.open
     for peer in ("beta", "gamma"):
-        alpha.has_already(peer, sibling)
-    assert sibling.key not in alpha.core.backlog.open
+        alpha.has_already(peer, conflict_copy)
+    assert conflict_copy.key not in alpha.core.backlog.open

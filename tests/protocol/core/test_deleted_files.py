@@ -8,7 +8,7 @@ from protocol import effects as f
 from protocol import events as e
 from protocol import messages as m
 from protocol.fleet import Kind
-from protocol.gossip.members import MAY_END_MS
+from protocol.gossip.members import AUDITED_MS
 from protocol.names import rescued_path
 from protocol.replication.user_files import PUT_FROM_ROOT_MARK
 from protocol.transfers.publication import FOUND
@@ -128,6 +128,6 @@ def test_the_copy_of_a_deleted_file_is_kept_while_its_holders_may_be_destroyed(d
     assert alpha.catalog.places(made.digest) == (private(5),)
     for peer in ("beta", "gamma") * destroyed:
         alpha.loses(peer)
-    alpha.tick(MAY_END_MS)
+    alpha.tick(AUDITED_MS)
     assert alpha.catalog.places(made.digest) == (private(5),) * destroyed
     assert published_paths(alpha.effects) == []

@@ -136,5 +136,5 @@ def test_a_restart_reports_a_removed_file_as_lost_unless_a_bucket_has_it(backed_
 @pytest.mark.parametrize("audited", [False, True])
 def test_old_checkpoints_are_not_thinned_for_newer_copies_on_a_node_that_may_end(audited: bool) -> None:
     alpha = holder(step(1), step(2), step(3))
-    alpha.core.members.expect_end(["gamma"] * audited)
+    alpha.core.members.mark_audited(["gamma"] * audited)
     assert bool(asked(swept(alpha))) is not audited

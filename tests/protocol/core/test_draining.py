@@ -4,7 +4,7 @@ from protocol import effects as f
 from protocol import events as e
 from protocol import messages as m
 from protocol.fleet import Fleet, Host
-from protocol.shutdown.drain import NEWS_MS
+from protocol.shutdown.drain import RECENT_MS
 from protocol.values import Record
 from tests.support.cores import Bench, holding, only, place, record, sent
 
@@ -42,7 +42,7 @@ def answers(effects: list[f.Effect]) -> list[tuple[int, str, bool]]:
 
 
 def offered(effects: list[f.Effect]) -> set[tuple[str, Record]]:
-    return {(peer, parcel.record) for peer, offer in sent(effects, m.Offer) for parcel in offer.parcels}
+    return {(peer, item.record) for peer, offer in sent(effects, m.Offer) for item in offer.parcels}
 
 
 def held(number: int, *nodes: str) -> tuple[Record, ...]:
@@ -92,7 +92,7 @@ def test_what_is_written_while_a_drain_reads_on_is_waited_for_once_it_is_no_news
     first = alpha.accepted(f"{NAME}/2", 5)
     assert answers(drain(alpha)) == []
     missed = alpha.accepted(f"{NAME}/1", 6)
-    alpha.now_ms += NEWS_MS
+    alpha.now_ms += RECENT_MS
     for peer in ("beta", "gamma"):
         alpha.receipt(peer, first)
     assert answers(tick(alpha)) == []

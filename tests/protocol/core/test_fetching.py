@@ -9,7 +9,7 @@ from protocol import effects as f
 from protocol import events as e
 from protocol import messages as m
 from protocol.fleet import Host, Kind
-from protocol.gossip.anti_entropy import FED_MS
+from protocol.gossip.anti_entropy import BACKLOG_GAP_MS
 from protocol.replication.control_records import pin_name
 from protocol.transfers.inbound import ASK_COUNT, ASK_MS, RETRY_MS
 from protocol.transfers.inbound_state import PUSH_GRACE_MS
@@ -82,7 +82,7 @@ def test_what_a_backlog_brings_is_looked_at_by_the_sweep_after_it() -> None:
     said = holding("beta", 5)
     alpha.done(e.Received("beta", m.RowsMessage(Rows((made,), (said,)), backlog=True)))
     assert sent(alpha.tick(PUSH_GRACE_MS) + alpha.tick(), m.UploadRequest) == []
-    (scan,) = only(alpha.tick(FED_MS), f.Scan)
+    (scan,) = only(alpha.tick(BACKLOG_GAP_MS), f.Scan)
     out = alpha.done(e.Scanned(scan.op, ((made, (said,)),), last=True)) + alpha.tick(PUSH_GRACE_MS)
     assert [peer for peer, _ in sent(out, m.UploadRequest)] == ["beta"]
 

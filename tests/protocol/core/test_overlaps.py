@@ -150,14 +150,14 @@ def test_a_sibling_expires_unless_its_version_was_never_replicated(unsent: bool)
 
 
 @pytest.mark.parametrize("replica", [True, False], ids=["replica", "empty"])
-def test_an_own_version_that_comes_back_takes_its_path_only_from_an_older_replica(core: bool) -> None:
+def test_an_own_version_that_comes_back_takes_its_path_only_from_an_older_replica(replica: bool) -> None:
     alpha, path = connected(), NAME.partition("/")[2]
     older, own = record(NAME, 1), record(NAME, 2, origin="alpha", at_ms=NOW + 5_000)
-    alpha.has(older, own, places=[replace(place(path, 1), published=True)] * core)
+    alpha.has(older, own, places=[replace(place(path, 1), published=True)] * replica)
     alpha.offer("beta", own)
     alpha.handle(e.Reserved("beta", 7, ((),), ("",)))
     (publish,) = only(alpha.done(e.Arrived("beta", 7, (own,), ())), f.Publish)
-    assert publish.items[0].path == (path if core else f"peers/{NAME}")
+    assert publish.items[0].path == (path if replica else f"peers/{NAME}")
 
 
 def test_a_version_expires_although_its_origin_is_repairing_it() -> None:

@@ -100,7 +100,7 @@ def test_puts_that_become_durable_together_are_told_together() -> None:
     (to_beta,) = [message for peer, message in sent(out, m.RowsMessage) if peer == "beta"]
     assert [r.name for r in to_beta.rows.records] == names
     (offer,) = [message for peer, message in sent(out, m.Offer) if peer == "beta"]
-    assert [parcel.record.name for parcel in offer.parcels] == names
+    assert [item.record.name for item in offer.parcels] == names
 
 
 def test_bytes_in_the_log_have_no_place_until_they_are_published() -> None:

@@ -190,7 +190,7 @@ def test_the_reply_is_aligned_with_the_offer_when_some_are_refused() -> None:
     offered = [record(f"npz/training/{at}", at) for at in (5, 6, 7, 8)]
     alpha = ready().has(holding("alpha", 6), offered[1])
     (reserve,) = only(alpha.offer("beta", *offered), f.Reserve)
-    assert [parcel.record for parcel in reserve.parcels] == [offered[0], offered[2], offered[3]]
+    assert [item.record for item in reserve.parcels] == [offered[0], offered[2], offered[3]]
     gap = (ChunkRange(1, 1),)
     (take,) = takes(alpha.handle(e.Reserved("beta", 7, ((), (), gap), ("", "no room", ""))))
     assert take == m.Take(7, ("", m.HAVE, "no room", ""), ((), (), (), gap))

@@ -52,7 +52,7 @@ def test_the_first_holder_makes_the_missing_copy_at_once() -> None:
     assert sent(sweep(alpha, 16_000), m.Offer) == []
     alpha.told("beta", removal("gamma"))
     out = sweep(alpha)
-    assert {parcel.record.name for _, offer in sent(out, m.Offer) for parcel in offer.parcels} == {NAME}
+    assert {item.record.name for _, offer in sent(out, m.Offer) for item in offer.parcels} == {NAME}
 
 
 def test_rows_that_others_still_tell_of_it_do_not_bring_it_back() -> None:

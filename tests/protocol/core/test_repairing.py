@@ -26,7 +26,7 @@ def swept(alpha: Bench, after_ms: int = FIRST_MS) -> list[f.Effect]:
 
 
 def offered(effects: list[f.Effect]) -> list[str]:
-    return [parcel.record.name for _, offer in sent(effects, m.Offer) for parcel in offer.parcels]
+    return [item.record.name for _, offer in sent(effects, m.Offer) for item in offer.parcels]
 
 
 def mine(number: int, size: int = 1_000) -> Record:

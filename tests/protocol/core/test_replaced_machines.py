@@ -119,6 +119,6 @@ def test_a_name_outlives_more_replacements_than_there_are_numbered_labels() -> N
         beta = machine(f"store-{number}", number * 1_000, rows)
         made.append(beta.accepted(NAME, number))
         rows = beta.catalog.below("one", 1_000)
-    siblings = [row for row in rows if row.conflict_of]
-    assert sorted(row.digest for row in siblings) == [version.digest for version in made[:-1]]
-    assert len({row.name for row in siblings}) == len(siblings)
+    conflict_copies = [row for row in rows if row.conflict_of]
+    assert sorted(row.digest for row in conflict_copies) == [version.digest for version in made[:-1]]
+    assert len({row.name for row in conflict_copies}) == len(conflict_copies)

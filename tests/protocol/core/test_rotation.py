@@ -5,8 +5,8 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-
 from node.api.handlers.version import stated_meta
+
 from node.ipc.interface import PutRequest
 from protocol import effects as f
 from protocol import events as e

@@ -6,7 +6,7 @@ from protocol import effects as f
 from protocol import events as e
 from protocol import messages as m
 from protocol.fleet import Host, Kind
-from protocol.maintenance.shared_root import CACHED_MS_MAX, LOOK_MS
+from protocol.maintenance.shared_root import CACHED_MS_MAX, CHECK_MS
 from protocol.transfers.holders import holders
 from tests.support.cores import NOW, Bench, digest, fleet, holding, only, place, record, sent, store_of
 
@@ -56,15 +56,15 @@ def test_a_mark_is_looked_for_longer_than_a_client_caches() -> None:
     alpha = ready()
     alpha.hears("beta", m.RootPeerHello(OURS, NONCE))
     spent = 0
-    while spent < CACHED_MS_MAX - LOOK_MS:
+    while spent < CACHED_MS_MAX - CHECK_MS:
         assert reported(alpha.done(e.MarkSeen("beta", NONCE, False))) == []
-        assert looks(alpha.tick(LOOK_MS)) == [("beta", NONCE)]
-        spent += LOOK_MS
-    alpha.tick(LOOK_MS)
+        assert looks(alpha.tick(CHECK_MS)) == [("beta", NONCE)]
+        spent += CHECK_MS
+    alpha.tick(CHECK_MS)
     assert reported(alpha.done(e.MarkSeen("beta", NONCE, False))) == ["mate_contradicted"]
     (message,) = alpha.core.root_peers.contradictions().values()
     assert "one is a copy" in message
-    assert reported(alpha.tick(LOOK_MS) + alpha.done(e.MarkSeen("beta", NONCE, False))) == []  # said once
+    assert reported(alpha.tick(CHECK_MS) + alpha.done(e.MarkSeen("beta", NONCE, False))) == []  # said once
 
 
 def test_a_mark_of_an_earlier_life_proves_nothing() -> None:

@@ -188,7 +188,7 @@ def test_the_smallest_go_first_and_a_kind_of_high_priority_before_them() -> None
     w.noticed(60).connect()
     while w.lost(large):
         w.step()
-    offers = [parcel.record for _, offer in sent(w.alpha.effects, m.Offer) for parcel in offer.parcels]
+    offers = [item.record for _, offer in sent(w.alpha.effects, m.Offer) for item in offer.parcels]
     assert offers == [*first, *small, *large]
 
 

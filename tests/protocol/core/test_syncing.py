@@ -40,7 +40,7 @@ def test_what_is_owed_and_was_refused_is_offered_again_at_once() -> None:
     (offer,) = offers(alpha.effects, "beta")
     alpha.hears("beta", m.Take(offer.transfer, ("the disk of beta is at its cap",), ((),)))
     effects = sync(alpha, made)
-    assert [parcel.record for again in offers(effects, "beta") for parcel in again.parcels] == [made]
+    assert [item.record for again in offers(effects, "beta") for item in again.parcels] == [made]
     assert items(alpha) == [(False, "being sent to beta, gamma")]
     alpha.receipt("beta", made, transfer=offers(effects, "beta")[0].transfer)
     alpha.receipt("gamma", made, transfer=offers(alpha.effects, "gamma")[0].transfer)
