@@ -197,7 +197,6 @@ class CatalogCache:
                 self._changing[label] = left
 
     def forget(self) -> None:
-        """Clear the cache."""
         for table in (self._versions, self._statements, self._sharers, self._places, self._at):
             table.clear()
 

@@ -30,8 +30,6 @@ Failure = Callable[[str], None]
 
 @dataclass(slots=True)
 class PendingCommit:
-    """A commit in flight."""
-
     seq: int
     batch: Batch
     then: Continuation
@@ -77,7 +75,6 @@ class Context:
         return self.fleet.host(self.node)
 
     def change_fleet(self, fleet: Fleet) -> None:
-        """Switch to a reloaded hosts file."""
         self.fleet = fleet
         self._kinds = {kind.name: kind for kind in fleet.kinds}
         self._routing = None
@@ -172,7 +169,6 @@ class Context:
 
     @property
     def last_commit(self) -> int:
-        """The sequence number of the most recently started commit."""
         return self._seq
 
     def is_committing(self, upto: int) -> bool:
@@ -206,7 +202,6 @@ class Context:
         self._forget_entries(upto)
 
     def _prefetch(self, upto: int) -> None:
-        """Prefetch the holdings of the artifacts that these commits accept."""
         batches = takewhile(lambda started: started.seq <= upto, self._started)
         records = (record for each in batches for record in each.batch.rows.records)
         self.catalog.expect(digests=[record.digest for record in records if self.accepted_here(record)])
@@ -328,6 +323,10 @@ class Context:
         ours = self._holdings.get(key) or self.catalog.holding(key)
         return ours is not None and ours.present
 
+    def has_stated(self, digest: Digest) -> bool:
+        """Whether this node itself has a committed, present holding of a digest, for any store."""
+        return any(holding.node == self.node for holding in self.catalog.holdings(digest))
+
     def deleted(self, record: Record) -> bool:
         """Whether a tombstone of this name ranks above the record."""
         return any(v.state is State.DELETED and v.order > record.order for v in self.versions(record.name))
@@ -350,9 +349,7 @@ class Context:
 
     def logging(self, digest: Digest, name: str = "") -> bool:
         """Whether a WAL entry for this digest, and for `name` if given, is in flight."""
-        return any(
-            record.digest == digest and record.name == (name or record.name) for record in self._logging.values()
-        )
+        return any(r.digest == digest and r.name == (name or r.name) for r in self._logging.values())
 
     def holding(self, digest: Digest, present: bool) -> Holding:
         """Create a holding of this node for a digest, with a new sequence number."""
@@ -360,7 +357,6 @@ class Context:
 
 
 def _bytes_of(batch: Batch) -> list[Digest]:
-    """Return the digests of a batch's live versions and places."""
     return [r.digest for r in batch.rows.records if r.state is State.LIVE] + [p.digest for p in batch.places]
 
 

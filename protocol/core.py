@@ -110,7 +110,7 @@ class NodeCore:
         self.repair = Repair(ctx, self.members, self.backlog, self.policy, self._can_send, self._enqueue)
         self.root_peers = SharedRootPeers(ctx, self.members, self.policy, random)
         self.eviction = Eviction(ctx, self.members, self.backlog, self.inbound, self.deletions)
-        self.sweep = Sweep(*(ctx, self.members, self.backlog, self.retention, self.inbound, self.repair, self.eviction))
+        self.sweep = Sweep(ctx, self.members, self.backlog, self.retention, self.inbound, self.repair, self.eviction)
         self.audits = Audits(self.policy, self.retention, self.outbound, self.inbound)
         self.snapshot_applier = SnapshotApplier(ctx, self.rumors, self.inbound)
         self.outbound.start_from(boot * TRANSFERS_PER_BOOT)
@@ -327,7 +327,7 @@ class NodeCore:
         batch = self.members.restatement()
         if batch is not None:
             self.ctx.commit(
-                batch, lambda: self.rumors.tell(batch.rows), lambda error: self.members.on_restatement_failed(batch)
+                batch, lambda: self.rumors.tell(batch.rows), lambda _: self.members.on_restatement_failed(batch)
             )
 
     # --- committed rows ---
@@ -362,12 +362,8 @@ class NodeCore:
 
     def _prefetch_settled(self, holdings: Sequence[Holding]) -> None:
         """Prefetch local paths and versions for artifacts that these holdings may make durable."""
-        unreplicated = [
-            pending.record for holding in holdings for pending in self.backlog.of(holding.digest) if pending.own
-        ]
-        self.ctx.catalog.expect(
-            [record.name for record in unreplicated], placed=[record.digest for record in unreplicated]
-        )
+        unreplicated = [p.record for holding in holdings for p in self.backlog.of(holding.digest) if p.own]
+        self.ctx.catalog.expect([r.name for r in unreplicated], placed=[r.digest for r in unreplicated])
 
     def _on_withdrawn(self, event: e.Withdrawn) -> None:
         removed = self.acceptance.removed_names(event) if event.removed else []
@@ -439,9 +435,8 @@ class NodeCore:
         self.acceptance.healthy = self.inbound.recording = False
         self._healing = False
         self._heal_due_ms = self.ctx.now_ms + HEAL_MS
-        self.ctx.report(
-            "error", "disk_failed", f"cannot write to the disk: {event.error}; nothing is accepted until it recovers"
-        )
+        why = f"cannot write to the disk: {event.error}; nothing is accepted until it recovers"
+        self.ctx.report("error", "disk_failed", why)
         self.ctx.failed(event.first, event.upto, event.error)
 
     def _heal(self) -> None:

@@ -210,8 +210,6 @@ class DialFailed:
 
 @dataclass(frozen=True, slots=True)
 class Received:
-    """A decoded message from an authenticated peer."""
-
     peer: NodeId
     message: Message
 

@@ -279,7 +279,6 @@ class Host:
 
     @property
     def listen_address(self) -> str:
-        """The host:port that this node binds."""
         port = split_address(self.address)[1] if self.address else PORT_DEFAULT
         return self.listen or f"0.0.0.0:{port}"
 
@@ -457,7 +456,6 @@ def matches_any(patterns: tuple[str, ...], node: str) -> bool:
 
 
 def is_reserved(path: str) -> bool:
-    """Whether a path relative to the root is in a reserved directory."""
     return path.partition("/")[0] in RESERVED_FOLDERS
 
 

@@ -12,14 +12,11 @@ from protocol.values import NodeId, StoreId
 
 
 class Writers:
-    """Tracks the store of each node, and derives its writer."""
-
     def __init__(self) -> None:
         self._stores: dict[NodeId, StoreId] = {}
         self._sharing: dict[StoreId, dict[NodeId, None]] = {}
 
     def know(self, node: NodeId, store: StoreId) -> None:
-        """Record the store that a node reported."""
         before = self._stores.get(node, b"")
         if store != before:
             self._stores[node] = store

@@ -33,7 +33,6 @@ class Multimap(Generic[Key, Value]):
             self._several[key] = {self._one.pop(key): None, value: None}
 
     def discard(self, key: Key, value: Value) -> None:
-        """Remove a value from a key, and the key with its last value."""
         if key in self._several:
             self._several[key].pop(value, None)
             if not self._several[key]:

@@ -52,13 +52,11 @@ def called(name: str) -> str:
 
 
 def is_incomplete(name: str) -> bool:
-    """Whether this names a directory that its writer never finished."""
     return name.endswith(f"~{INCOMPLETE}")
 
 
 @lru_cache(maxsize=4096)  # called about twenty times per record
 def kind_in(name: str) -> str:
-    """Return the kind in a name."""
     return called(name).partition("/")[0]
 
 

@@ -38,8 +38,6 @@ NO_DIGEST = bytes(DIGEST_BYTES)  # the digest of tombstones and other records wi
 
 
 class State(enum.IntEnum):
-    """The state of a version: live, deleted by a user, or expired."""
-
     LIVE = 0
     DELETED = 1
     EXPIRED = 2
@@ -121,7 +119,6 @@ class Record:
 
 
 def copies_asked(meta: tuple[tuple[str, str | int], ...]) -> int:
-    """Return the number of copies in the meta fields of a put or record, or 0."""
     return number_in(meta, COPIES_ASKED) or 0
 
 
@@ -198,14 +195,11 @@ class Member:
 
     @property
     def failed(self) -> bool:
-        """Whether the node reports that its store has failed."""
         return (self.capacity_bytes, self.used_bytes) == FAILED_STORE
 
 
 @dataclass(frozen=True, slots=True)
 class Rows:
-    """A set of replicated rows in a message or a commit."""
-
     records: tuple[Record, ...] = ()
     holdings: tuple[Holding, ...] = ()
     members: tuple[Member, ...] = ()
@@ -280,12 +274,11 @@ def newer(ours: Holding | Member | None, theirs: Holding | Member) -> bool:
 
 
 def joined(several: Iterable[Rows]) -> Rows:
-    """Concatenate rows, in order."""
     known = list(several)
     if len(known) == 1:
         return known[0]
     return Rows(
-        tuple(record for rows in known for record in rows.records),
+        tuple(r for rows in known for r in rows.records),
         tuple(holding for rows in known for holding in rows.holdings),
         tuple(member for rows in known for member in rows.members),
     )

@@ -75,9 +75,7 @@ class Evidence:
     store_trouble: Reason = STORE_UNCHECKED  # "" once this node's own store has answered a probe
     backed_up: Collection[RecordKey] = frozenset()  # the shortfalls that a bucket has confirmed
     backup_troubles: Mapping[RecordKey, Reason] = field(default_factory=dict)  # why a bucket has not
-    required_backups: Mapping[str, Reason] = field(
-        default_factory=dict
-    )  # by name: missing in a bucket that must have it
+    required_backups: Mapping[str, Reason] = field(default_factory=dict)  # names that a required bucket lacks
     group: Mapping[NodeId, MemberVerdict] = field(default_factory=dict)  # the nodes that end together with this one
     ignore: Sequence[str] = ()  # patterns of unprotected files that may be lost
 

@@ -45,8 +45,6 @@ TRIED_MAX = 100_000  # fingerprints with a backoff; above this, all backoffs are
 
 
 class AntiEntropy:
-    """Sends and answers sketches, and requests missing rows."""
-
     def __init__(self, ctx: Context, members: Membership, random: Random, many_rows: int = MANY_ROWS) -> None:
         self.ctx = ctx
         self.members = members
@@ -72,17 +70,13 @@ class AntiEntropy:
 
     def is_receiving_backlog(self) -> bool:
         """Whether a peer is sending us all missing rows."""
-        return self.ctx.now_ms - self._backlog_ms < BACKLOG_GAP_MS or (
-            self.tables.is_reading() and not self.tables.is_paused()
-        )
+        reading = self.tables.is_reading() and not self.tables.is_paused()
+        return reading or self.ctx.now_ms - self._backlog_ms < BACKLOG_GAP_MS
 
     def is_catching_up(self) -> bool:
         """Whether a peer is known to have many rows that we lack."""
-        return (
-            self.is_receiving_backlog()
-            or self.tables.is_reading()
-            or not self.larger_peers.isdisjoint(self.members.alive)
-        )
+        receiving = self.is_receiving_backlog() or self.tables.is_reading()
+        return receiving or not self.larger_peers.isdisjoint(self.members.alive)
 
     def session_up(self, peer: NodeId, fold: tuple[int, int]) -> None:
         """Start a comparison. A nearly empty node requests all rows; otherwise the node with the smaller id begins."""
@@ -92,13 +86,11 @@ class AntiEntropy:
             self.larger_peers.add(peer)
         if fold == own:
             self._agree(peer)
-        elif not self.is_receiving_backlog() and self.tables.read(peer, own[0], fold[0], fold[0] - own[0]):
             return
-        elif (
-            not self._handle_newcomer(peer, own[0], fold[0])
-            and self.ctx.node < peer
-            and not self.is_receiving_backlog()
-        ):
+        reading = not self.is_receiving_backlog() and self.tables.read(peer, own[0], fold[0], fold[0] - own[0])
+        if reading or self._handle_newcomer(peer, own[0], fold[0]):
+            return
+        if self.ctx.node < peer and not self.is_receiving_backlog():
             self._send_cells(peer, PREFIX_CELLS)
 
     def tick(self) -> None:
@@ -121,8 +113,6 @@ class AntiEntropy:
             peers.append(self.random.choice(sorted(self.members.sessions)))
         for peer in dict.fromkeys(peers):
             self._send_cells(peer, PREFIX_CELLS)
-
-    # --- messages ---
 
     def on_cells(self, peer: NodeId, message: m.CellsMessage) -> None:
         """Decode a peer's sketch, then exchange the differing rows or start a larger round."""
@@ -196,11 +186,8 @@ class AntiEntropy:
             self._stream(StreamRows(peer, backlog=True))
 
     def on_prints(self, peer: NodeId, message: m.Prints) -> None:
-        """Have the driver compare a page of the peer's fingerprints with ours."""
         self.on_backlog_page()
         self.ctx.emit(ComparePrints(peer, message))
-
-    # --- helpers ---
 
     def _agree(self, peer: NodeId) -> None:
         self._agreed_ms[peer] = self.ctx.now_ms
@@ -232,11 +219,8 @@ class AntiEntropy:
                 self._tried[peer, fingerprint] = (tries + 1, now + wait_ms)
                 poison += tries == POISON_TRIES
         if poison:
-            self.ctx.report(
-                "warning",
-                "row_not_taken",
-                f"{poison} rows still differ at {peer}: check that it has the same hosts file",
-            )
+            why = f"{poison} rows still differ at {peer}: check that it has the same hosts file"
+            self.ctx.report("warning", "row_not_taken", why)
         return tuple(fresh)
 
     def _stream(self, effect: StreamRows | StreamPrints) -> None:

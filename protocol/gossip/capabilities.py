@@ -75,9 +75,8 @@ class Capabilities:
 
     def _comes_back(self, node: NodeId) -> bool:
         """Whether a node that is down runs an older release and is expected to return."""
-        return (
-            node in self.ctx.fleet.hosts and node not in self.members.removed and self._supports_folders(node) is False
-        )
+        expected = node in self.ctx.fleet.hosts and node not in self.members.removed
+        return expected and self._supports_folders(node) is False
 
     def _silent_since(self, since_ms: int, node: NodeId) -> int:
         """Restart the timeout of a node that went down before it expired."""

@@ -157,11 +157,8 @@ class Membership:
     def _differs(self) -> bool:
         if self.own == self._advertised:
             return False
-        more = abs(self.own.used_bytes - self._advertised.used_bytes)
-        return (
-            more > USED_SHARE * self.own.capacity_bytes
-            or replace(self.own, used_bytes=self._advertised.used_bytes) != self._advertised
-        )
+        usage_differs = abs(self.own.used_bytes - self._advertised.used_bytes) > USED_SHARE * self.own.capacity_bytes
+        return usage_differs or replace(self.own, used_bytes=self._advertised.used_bytes) != self._advertised
 
     def on_restatement_failed(self, batch: Batch) -> None:
         """Mark our row as not advertised after its commit failed, unless a later one has replaced it."""
@@ -291,7 +288,6 @@ class Membership:
         return self.ctx.know_holders(frozenset(roots if len(roots) <= 2 else ()))
 
     def has_root_peers(self) -> bool:
-        """Whether another live node has our store."""
         return bool(self.root_peers())
 
     def root_peers(self) -> tuple[NodeId, ...]:
@@ -393,7 +389,6 @@ class Membership:
             self._follow(self.swim.on_claims((left,), self.ctx.now_ms))
 
     def leave(self) -> None:
-        """Announce to every peer that this node leaves."""
         self._follow(self.swim.leave(self.ctx.now_ms))
 
     def remove(self, node: NodeId) -> None:
@@ -406,7 +401,6 @@ class Membership:
         self._update_liveness(node)
 
     def readmit(self, node: NodeId) -> None:
-        """Undo the removal of a node that has rejoined."""
         del self.removed[node]
         if node in self.peers:
             self.peers[node].next_dial_ms = 0
@@ -450,8 +444,6 @@ class Membership:
 
     def wake(self) -> None:
         self._follow(self.swim.wake(self.ctx.now_ms))
-
-    # --- helpers ---
 
     def _follow(self, outputs: Iterable[Output]) -> None:
         for output in outputs:
@@ -512,7 +504,6 @@ class Membership:
             self.peers[node].address = address
 
     def _take(self, member: Member, enrol: bool = True) -> None:
-        """Store the latest member row of a node."""
         self._rows[member.node] = member
         if member.node != self.ctx.node:  # our own row may be from an earlier run
             self.ctx.writers.know(member.node, member.store)

@@ -20,13 +20,10 @@ _REMOVED = f"{RESERVED_KIND}/removed/"
 
 
 def removed_name(node: NodeId) -> str:
-    """Return the name of the record that says whether a node is removed."""
     return f"{_REMOVED}{node}"
 
 
 class RemovedNodes:
-    """Applies revocations and removals as they are committed."""
-
     def __init__(self, ctx: Context, members: Membership) -> None:
         self.ctx = ctx
         self.members = members

@@ -20,8 +20,6 @@ DIRECT_MAX = 2  # an author reaches this many nodes directly: its two ring neigh
 
 
 class Rumors:
-    """Sends new rows and filters received ones."""
-
     def __init__(
         self,
         ctx: Context,
@@ -84,9 +82,8 @@ class Rumors:
 
     def _is_new_record(self, record: Record) -> bool:
         if record.state is State.DELETED and not self._may_delete(record):
-            self.ctx.report(
-                "warning", "delete_refused", f"{record.origin} is ephemeral and may not remove {record.name}"
-            )
+            why = f"{record.origin} is ephemeral and may not remove {record.name}"
+            self.ctx.report("warning", "delete_refused", why)
             return False
         versions = self.ctx.versions(record.name)
         return not self.ctx.knows_among(record, versions) and not self.beyond(record, versions)
@@ -115,10 +112,7 @@ class Rumors:
             return
         self.ctx.clock.remember(holding.seq)
         present = holding.store == self.ctx.store and bool(self.ctx.places(holding.digest))
-        correction = Holding(
-            self.ctx.node, holding.store, holding.digest, self.ctx.clock.stamp(self.ctx.now_ms), present
-        )
-        rows = Rows(holdings=(correction,))
+        rows = Rows(holdings=(holding._replace(seq=self.ctx.clock.stamp(self.ctx.now_ms), present=present),))
         self.ctx.commit(Batch(rows), lambda: self.tell(rows))
 
     def _is_new_member(self, member: Member) -> bool:
@@ -143,15 +137,12 @@ class Rumors:
         if better:
             self._send(better, peer)
 
-    # --- sessions ---
-
     def session_up(self, peer: NodeId, hello: m.Hello) -> None:
         self._member_up(peer, hello.member)
         self.anti_entropy.tables.session_up(peer, hello)
         self.anti_entropy.session_up(peer, hello.fold)
 
     def _member_up(self, peer: NodeId, member: Member) -> None:
-        """Commit the member row from a peer's hello if it is new."""
         if newer(self.ctx.catalog.member(peer), member):
             rows = Rows(members=(member,))
             self.ctx.commit(Batch(rows), lambda: self._introduce(rows, peer))
@@ -169,7 +160,6 @@ class Rumors:
 
 
 def pages(rows: Rows) -> list[Rows]:
-    """Split rows into messages of bounded size."""
     if len(rows.records) + len(rows.holdings) + len(rows.members) <= PAGE_ROWS:
         return [rows]
     out = [Rows(records=rows.records[at : at + PAGE_ROWS]) for at in range(0, len(rows.records), PAGE_ROWS)]

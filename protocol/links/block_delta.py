@@ -33,7 +33,6 @@ def block_count(length: int) -> int:
 
 
 def block_hints(chunk: Block) -> bytes:
-    """Return the concatenated checksums of a chunk's blocks."""
     view = memoryview(chunk)
     return b"".join([blake3(view[at : at + BLOCK_BYTES]).digest(HINT_BYTES) for at in range(0, len(view), BLOCK_BYTES)])
 

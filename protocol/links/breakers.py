@@ -13,7 +13,7 @@ An open breaker saves transfers the timeouts of a broken transport. Its wait dou
 from __future__ import annotations
 
 import enum
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from random import Random
 
 from protocol.backoff import backoff
@@ -30,8 +30,6 @@ Key = tuple[NodeId, str]
 
 
 class Phase(enum.Enum):
-    """The state of a breaker."""
-
     CLOSED = "closed"
     OPEN = "open"
     HALF_OPEN = "half open"
@@ -66,9 +64,7 @@ class Breakers:
             return True
         if now_ms < breaker.until_ms:
             return False
-        self._known[peer, transport] = Breaker(
-            breaker.failures, breaker.waits, now_ms + TRY_MS_MAX, trying=True, why=breaker.why
-        )
+        self._known[peer, transport] = replace(breaker, until_ms=now_ms + TRY_MS_MAX, trying=True)
         return True
 
     def on_success(self, peer: NodeId, transport: str) -> None:
@@ -84,9 +80,8 @@ class Breakers:
         if failures >= FAILURES_MAX:
             until_ms = now_ms + wait_ms(waits, chance)
             waits += 1
-        self._known[peer, transport] = Breaker(
-            failures, waits, until_ms, why=Reason(code_in(why, Code.TRANSFER_FAILED), why)
-        )
+        reason = Reason(code_in(why, Code.TRANSFER_FAILED), why)
+        self._known[peer, transport] = Breaker(failures, waits, until_ms, why=reason)
         self._bound()
 
     def on_sign_of_life(self, peer: NodeId, now_ms: int) -> None:

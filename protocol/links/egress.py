@@ -102,8 +102,6 @@ class Bucket:
 
 @dataclass(frozen=True, slots=True)
 class SendRequest:
-    """One queued piece."""
-
     ticket: int
     flow: Flow
     size_bytes: int
@@ -144,7 +142,6 @@ class Egress:
     # --- requests ---
 
     def piece_bytes(self, flow: Flow) -> int:
-        """Return the size of one piece of a flow."""
         slowest = self.budgets.slowest(flow)
         return int(max(PIECE_BYTES_MIN, min(PIECE_BYTES_MAX, slowest / PIECES_PER_SECOND)))
 
@@ -163,7 +160,6 @@ class Egress:
         return ask.ticket
 
     def withdraw(self, flow: Flow, ticket: int) -> None:
-        """Cancel a queued piece."""
         rank = self._ranks[flow.priority]
         queue = rank.queues.get(flow)
         kept = [ask for ask in queue.asks if ask.ticket != ticket] if queue else []
@@ -271,7 +267,6 @@ class Egress:
         return max(self.budgets.node - lent, RATE_BYTES_PER_SECOND_MIN)
 
     def _of(self, flow: Flow, now: float) -> list[Bucket]:
-        """The buckets of a flow, filled up to now."""
         found = []
         for name, stated in self.budgets.of(flow):
             rate = self._node_rate(now) if name == "node" else stated

@@ -99,17 +99,13 @@ class Eviction:
         begins = excess_bytes > 0 and not self.excess_bytes
         self.excess_bytes, self._freed_bytes = excess_bytes, 0
         if begins:
-            self.ctx.report(
-                "warning",
-                "disk_emergency",
-                f"{excess_bytes} bytes must be freed on this disk; evicting replicas that enough other nodes confirm",
-            )
+            why = f"{excess_bytes} bytes must be freed on this disk; evicting replicas that enough other nodes confirm"
+            self.ctx.report("warning", "disk_emergency", why)
         return begins
 
     # --- candidates ---
 
     def begin(self) -> None:
-        """Reset the candidates at the start of a sweep."""
         self._candidates.clear()
         for digest in [digest for digest, until in self._retry.items() if until <= self.ctx.now_ms]:
             del self._retry[digest]
@@ -250,14 +246,8 @@ class Eviction:
         for record in self.ctx.catalog.sharers(asking.record.digest):
             copies, candidates = 1 if spared else self.ctx.min_copies(record), self.backlog.candidates_of(record)
             origin = self.backlog.origin_store(record)
-            others = [
-                candidate
-                for candidate in asking.confirmed.values()
-                if origin != candidate.store and candidate.node != record.origin
-            ]
-            receipts = {
-                candidate.store: candidate for candidate in others if not self.members.was_audited(candidate.node)
-            }
+            others = [c for c in asking.confirmed.values() if origin != c.store and c.node != record.origin]
+            receipts = {c.store: c for c in others if not self.members.was_audited(c.node)}
             if not durable(receipts, unranked(candidates, copies), candidates):
                 return False
         return True
@@ -275,9 +265,7 @@ class Eviction:
             return
 
         def report() -> None:
-            self.ctx.report(
-                "info", "copy_given_up", f"evicted {record.name}: enough other nodes confirmed their copies"
-            )
+            self.ctx.report("info", "copy_given_up", f"evicted {record.name}: enough other nodes confirmed it")
 
         if self.deletions.evict(record.digest, asking.confirmed, report):
             self._freed_bytes += record.size
@@ -292,7 +280,7 @@ class Eviction:
     def _stays(self, peer: NodeId, digest: Digest) -> bool:
         if self.inbound.stopping or self.members.was_audited(self.ctx.node) or len(self._promised) >= PROMISES_MAX:
             return False
-        if not any(h.node == self.ctx.node for h in self.ctx.catalog.holdings(digest)):
+        if not self.ctx.has_stated(digest):
             return False
         if digest in self._asking:
             if self.ctx.node < peer:
@@ -303,22 +291,14 @@ class Eviction:
 
     def on_held_checked(self, event: HeldChecked) -> None:
         """Confirm the checked files that are unchanged and that we still hold."""
-        held = tuple(
-            digest
-            for digest in event.held
-            if digest in self._promised and any(h.node == self.ctx.node for h in self.ctx.catalog.holdings(digest))
-        )
+        held = tuple(digest for digest in event.held if digest in self._promised and self.ctx.has_stated(digest))
         if event.peer in self.members.sessions:
             self.ctx.send(event.peer, Confirmed(event.asked, held, tuple(filter(self._spares, event.asked))))
 
     def _spares(self, digest: Digest) -> bool:
         """Whether we promise to make no new copy while one exists. Never while it is at risk here or we are leaving."""
-        if (
-            self.inbound.stopping
-            or self.ctx.coming(digest)
-            or self.backlog.of(digest)
-            or self.backlog.has_pending(digest)
-        ):
+        at_risk = self.ctx.coming(digest) or self.backlog.of(digest) or self.backlog.has_pending(digest)
+        if self.inbound.stopping or at_risk:
             return False
         sharers = self.ctx.catalog.sharers(digest)
         return self.series.is_known and bool(sharers) and all(map(self.series.copies_needed, sharers))

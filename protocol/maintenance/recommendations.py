@@ -68,13 +68,8 @@ def recommend(
 
 
 def _hosts_files(candidates: Iterable[NodeView], own_hash: str) -> list[Advice]:
-    """Report nodes whose config hash differs from ours."""
-    differing = [
-        each.member.node for each in candidates if each.alive and each.member.policy_hash not in ("", own_hash)
-    ]
-    why = Reason(
-        Code.CONFLICT, "it has a different hosts file; no node deletes replicas or old versions until they match"
-    )
+    differing = [c.member.node for c in candidates if c.alive and c.member.policy_hash not in ("", own_hash)]
+    why = Reason(Code.CONFLICT, "it has a different hosts file; no replica or old version is deleted until they match")
     return [Advice("agree", "", "", node, why) for node in differing]
 
 

@@ -57,8 +57,6 @@ class SharedRootPeers:
     def boot(self) -> None:
         self.ctx.emit(Mark(self.nonce))
 
-    # --- finding ---
-
     def session_down(self, peer: NodeId) -> None:
         self._greeted.pop(peer, None)
 
@@ -135,8 +133,6 @@ class SharedRootPeers:
     def contradictions(self) -> dict[NodeId, Reason]:
         """Return, by node, how the actual roots contradict the hosts file or the store UUIDs."""
         return dict(self._contradictions)
-
-    # --- indexing ---
 
     def on_holdings(self, holdings: Iterable[Holding]) -> None:
         """Index the files that shared-root peers hold in our store."""

@@ -58,13 +58,11 @@ class SnapshotApplier:
         self.tables.on_page(peer, page)
 
     def _holdings(self, page: m.TablePage) -> tuple[m.TableRows, m.TableRows]:
-        """Return the plain holdings and the others."""
         rows, node = list(zip(*page.columns, strict=True)), self.ctx.node
         own = [row for row in rows if row[1] == node]
         return m.TableRows(holdings=[row for row in rows if row[1] != node]), m.TableRows(holdings=own)
 
     def _records(self, page: m.TablePage) -> tuple[m.TableRows, m.TableRows]:
-        """Return the plain records and the others."""
         plain: list[m.TableRow] = []
         others: list[m.TableRow] = []
         versions = Counter([page.after[0], *page.columns[0]])

@@ -86,18 +86,8 @@ def attempt_of(record: Record) -> Attempt | None:
     if record.state is not State.LIVE or record.origin != node or not all(type(n) is int for n in numbers):
         return None
     occurrence, at, files, size_bytes, left = (int(number or 0) for number in numbers)
-    why, sending = str(meta.get("why", "")), tuple(str(meta.get("sending", "")).split())
-    return Attempt(
-        node,
-        occurrence,
-        str(meta.get("state")),
-        at,
-        files,
-        size_bytes,
-        left,
-        Reason(Code.TRANSFER_FAILED, why),
-        sending,
-    )
+    why, sending = Reason(Code.TRANSFER_FAILED, str(meta.get("why", ""))), tuple(str(meta.get("sending", "")).split())
+    return Attempt(node, occurrence, str(meta.get("state")), at, files, size_bytes, left, why, sending)
 
 
 def runner(
@@ -134,11 +124,7 @@ def _first(key: str, occurrence: int, nodes: Iterable[NodeId]) -> NodeId:
 
 
 def _price_rank(price: float | None) -> float:
-    """Return a sort key that puts unknown prices last."""
     return math.inf if price is None else price
-
-
-# --- buckets ---
 
 
 def path_in(storage: ExternalStorage, record: Record, per_node: bool) -> str | None:
@@ -201,8 +187,6 @@ def can_upload(attempt: Attempt | None) -> bool:
 
 
 class Step(enum.Enum):
-    """A node's next action for one version."""
-
     WAIT = "wait"  # and call `step` again later
     LOOK = "look"  # check whether the bucket has it: it is another node's turn
     UPLOAD = "upload"  # unless the bucket has it

@@ -11,11 +11,9 @@ from dataclasses import dataclass
 from hashlib import blake2b
 
 from protocol.errors import NO_REASON, Code, Reason
-from protocol.fleet import Fleet, Kind, Priority
+from protocol.fleet import PRIORITIES, Fleet, Kind, Priority
 from protocol.placement.ranking import PlacementCandidate, Pool, eligible, pool, targets, wanted_by_role
 from protocol.values import STORE_BYTES, Digest, Member, NodeId, StoreId
-
-PRIORITIES: tuple[Priority, ...] = ("critical", "high", "normal", "low")  # highest first
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,20 +74,11 @@ def plan(
     candidates = eligible(can, origin_store)
     around = pool(digest, candidates, copies, 0, kind)
     first = targets(around.candidates, copies, around.domains)
-    chosen = [
-        *(_own(known, origin, origin_store)),
-        *_targets(known, first, kind),
-        *_further(known, candidates, first, kind),
-    ]
+    chosen = _own(known, origin, origin_store) + _targets(known, first, kind) + _further(known, candidates, first, kind)
     holding = {holder.node for holder in chosen}
-    others = [Refused(node, _why_not(known, node, around, first, chosen, kind)) for node in sorted(known)]
-    return Plan(
-        tuple(chosen),
-        tuple(other for other in others if other.node not in holding),
-        copies,
-        around.domains,
-        around.enough,
-    )
+    skipped = sorted(known.keys() - holding)
+    others = tuple(Refused(node, _why_not(known, node, around, first, chosen, kind)) for node in skipped)
+    return Plan(tuple(chosen), others, copies, around.domains, around.enough)
 
 
 def candidates_of(fleet: Fleet, members: Collection[Member], kind: str) -> list[NodeView]:
@@ -121,7 +110,6 @@ def _hypothetical_member(fleet: Fleet, node: NodeId) -> Member:
 
 
 def _own(known: dict[NodeId, NodeView], origin: NodeId, store: StoreId) -> list[Holder]:
-    """Return the origin as a holder, unless it is excluded."""
     own = known.get(origin)
     if own is None or own.member.excluded or not own.receives:
         return []
@@ -189,7 +177,6 @@ def _why_not(
 
 
 def _cannot(view: NodeView, kind: Kind) -> Reason:
-    """Return why a node is ineligible, or `NO_REASON`."""
     if view.member.excluded:
         return Reason(Code.EXCLUDED, "it is excluded from sync")
     if not view.receives:

@@ -62,9 +62,7 @@ class CandidateTable:
 
     def changed(self, candidates: Mapping[StoreId, PlacementCandidate | None]) -> CandidateTable:
         """Return a table with the candidates of these stores replaced, or removed if None."""
-        return CandidateTable(
-            candidate for candidate in {**self.by_store, **candidates}.values() if candidate is not None
-        )
+        return CandidateTable(c for c in {**self.by_store, **candidates}.values() if c is not None)
 
 
 class PlacementCandidates:
@@ -131,7 +129,6 @@ def candidate_table(
 
 
 def eligible(members: Iterable[Member], own_store: StoreId) -> PlacementCandidates:
-    """Return the eligible candidates without the origin's store."""
     return candidate_table(members).without(own_store)
 
 
@@ -227,11 +224,7 @@ def targets(
 
 def lacking(copies: int, domains: int, have: Sequence[PlacementCandidate]) -> int:
     """Return the minimum number of additional stores needed."""
-    return max(
-        copies - len({candidate.store for candidate in have}),
-        domains - len({candidate.domain for candidate in have}),
-        0,
-    )
+    return max(copies - len({c.store for c in have}), domains - len({c.domain for c in have}), 0)
 
 
 def durable(
@@ -243,11 +236,7 @@ def durable(
     """Whether these receipts, which exclude the origin's store, meet the copies and domains of the pool `around`."""
     counting = counted(receipts, around, candidates)
     needed = explicit_domains or around.domains
-    if (
-        not explicit_domains
-        and len(candidates.persistent) < around.copies
-        and not any(candidate.ephemeral for candidate in counting)
-    ):
+    if not explicit_domains and len(candidates.persistent) < around.copies and not any(c.ephemeral for c in counting):
         # Full persistent stores make up K, so ephemeral receipts do not count. Then their domains are not required.
         needed = min(needed, len({candidate.domain for candidate in (*counting, *candidates.persistent)}))
     return len(counting) >= around.copies and len({candidate.domain for candidate in counting}) >= needed

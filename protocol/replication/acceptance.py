@@ -118,13 +118,9 @@ class Acceptance:
     def refuses(self) -> Reason:
         """Return why this node accepts nothing at the moment, or `NO_REASON`."""
         if self.stopping:
-            return Reason(
-                Code.AGENT_STOPPING, "this agent is stopping and accepts nothing more; put it on another node"
-            )
+            return Reason(Code.AGENT_STOPPING, "this agent is stopping and accepts nothing more; use another node")
         if not self.healthy:
-            return Reason(
-                Code.IO_ERROR, "this node cannot write to its disk; see `spore status`, and free or repair it"
-            )
+            return Reason(Code.IO_ERROR, "this node cannot write to its disk; see `spore status`, then repair it")
         return NO_REASON
 
     def _kept_already(self, put: Put, current: Record) -> bool:
@@ -188,11 +184,8 @@ class Acceptance:
                 self._hold_again(put, version)
                 return
         if versions:
-            self.ctx.report(
-                "warning",
-                "older_file_found",
-                f"{put.name}: a file without history was found beside newer versions; it is kept as an older version",
-            )
+            why = f"{put.name}: a file without history was found beside newer versions; it is kept as an older version"
+            self.ctx.report("warning", "older_file_found", why)
         hlc = scanned(mtime_s)
         if put.place and not versions and self._is_output(put.place):
             hlc = max(hlc, min(put.place.mtime_ns // 1_000_000, self.ctx.now_ms) << COUNTER_BITS)
@@ -371,9 +364,7 @@ class Acceptance:
         )
         meta = tuple(sorted([*lineage_fields(current), *meant, *marks]))
         tombstone = Record(current.name, hlc, self.ctx.node, NO_DIGEST, NO_DIGEST, 0, state=State.DELETED, meta=meta)
-        conflict_copies = lacking(
-            self.ctx, self.ctx.versions(current.name)
-        )  # the delete spares other writers' versions
+        conflict_copies = lacking(self.ctx, self.ctx.versions(current.name))  # other writers' versions are spared
         self._commit_bare(request, tombstone, conflict_copies)
 
     def _remove_version(self, event: Remove) -> None:
@@ -403,7 +394,7 @@ class Acceptance:
         beforehand, and a shared-root peer handles its own holdings.
         """
         digest, path = event.place.digest, event.place.path
-        if not any(holding.node == self.ctx.node for holding in self.ctx.catalog.holdings(digest)):
+        if not self.ctx.has_stated(digest):
             return []
         names = dict.fromkeys(r.name for r in self.ctx.catalog.sharers(digest) if self._propagates_delete(r, path))
         newest = {name: self.ctx.current(name) for name in names}

@@ -14,8 +14,6 @@ BACKUPS_MAX = 500_000  # per bucket, about 100 MB; the oldest entry is forgotten
 
 
 class Backups:
-    """Remembers which bucket has which version."""
-
     def __init__(self, ctx: Context) -> None:
         self.ctx = ctx
         self._verified: dict[str, dict[RecordKey, None]] = {}

@@ -86,9 +86,7 @@ def is_meant(ctx: Context, versions: Sequence[Record], version: Record) -> bool:
     """
     if version in removed_of(versions):
         return True
-    tombstones = (
-        tombstone for tombstone in versions if tombstone.state is State.DELETED and tombstone.order > version.order
-    )
+    tombstones = (v for v in versions if v.state is State.DELETED and v.order > version.order)
     return any(_means(ctx, tombstone, versions, version) for tombstone in tombstones)
 
 
@@ -159,7 +157,6 @@ class ConflictCopies:
         self._since_ms: dict[RecordKey, int] = {}
 
     def on_record(self, record: Record) -> None:
-        """Log that a version written by this node has become a conflict copy."""
         if record.conflict_of and record.origin == self.ctx.node:
             self.ctx.report("info", "set_apart", describe_conflict_copy(record))
 
@@ -178,9 +175,8 @@ class ConflictCopies:
         if len(self._since_ms) >= LACKING_MAX:
             self._since_ms.clear()
         since_ms = self._since_ms.setdefault(conflict_copy.key, self.ctx.now_ms)
-        if self.ctx.now_ms - since_ms < WRITER_MS or not (
-            self.ctx.states(conflict_copy.digest) or self._is_away(conflict_copy)
-        ):
+        too_early = self.ctx.now_ms - since_ms < WRITER_MS
+        if too_early or not (self.ctx.states(conflict_copy.digest) or self._is_away(conflict_copy)):
             return False
         del self._since_ms[conflict_copy.key]
         return True

@@ -18,7 +18,6 @@ _BROADCASTS = f"{RESERVED_KIND}/broadcast"
 
 
 def pin_name(node: NodeId, name: str) -> str:
-    """The name of the record that pins an artifact's name to a node."""
     return f"{_PINS}/{node}/{name}"
 
 
@@ -28,13 +27,10 @@ def broadcast_name(name: str) -> str:
 
 
 def version_meta(record: Record) -> tuple[tuple[str, str | int], ...]:
-    """Return the meta fields that identify a broadcast version."""
     return (("hlc", record.hlc), ("origin", record.origin))
 
 
 class ControlRecords:
-    """Answers which names are pinned or broadcast."""
-
     def __init__(self, ctx: Context) -> None:
         self.ctx = ctx
         self._known = {folder: _Remembered(ctx, folder) for folder in (_PINS, _BROADCASTS)}
@@ -67,7 +63,6 @@ class ControlRecords:
         return pinned or bool(self._known[_BROADCASTS].newest(name))
 
     def is_broadcast(self, record: Record, kind: Kind, role: str) -> bool:
-        """Whether this version is broadcast to nodes of this role."""
         if kind.roles and role not in kind.roles:
             return False
         return self._known[_BROADCASTS].newest(record.name) == dict(version_meta(record))
@@ -83,7 +78,6 @@ class _Remembered:
         self.complete = False
 
     def boot(self) -> None:
-        """Load all records below the prefix."""
         records = self.ctx.catalog.below(self.folder, REMEMBERED_MAX + 1)
         self.complete = len(records) <= REMEMBERED_MAX
         self._metas = {record.name: _meta(record) for record in records} if self.complete else {}

@@ -61,7 +61,9 @@ class Deletions:
         live = tuple(record for record in drops if record.state is State.LIVE)
         digests = [digest for digest in dict.fromkeys(r.digest for r in live) if not self._is_shared(digest, dropped)]
         gone = [place for digest in digests for place in self.ctx.catalog.places(digest)]
-        rows = Rows(holdings=tuple(self.ctx.holding(digest, False) for digest in digests if self._is_stated(digest)))
+        rows = Rows(
+            holdings=tuple(self.ctx.holding(digest, False) for digest in digests if self.ctx.has_stated(digest))
+        )
         tombstone = versions[0] if versions and versions[0].state is State.DELETED else None
         removable = tuple(p for p in gone if is_ours(p) or (tombstone and self._is_meant(tombstone, p, drops)))
         stayed = [place for place in gone if place not in removable]
@@ -132,9 +134,6 @@ class Deletions:
 
     def _is_referenced(self, digest: Digest) -> bool:
         return self.ctx.coming(digest) or bool(self.ctx.catalog.sharers(digest)) or self.backlog.has_pending(digest)
-
-    def _is_stated(self, digest: Digest) -> bool:
-        return any(h.node == self.ctx.node for h in self.ctx.catalog.holdings(digest))
 
     def _is_meant(self, tombstone: Record, place: Place, drops: Sequence[Record]) -> bool:
         """Whether a delete also covers the user's own file at this place.
@@ -279,9 +278,8 @@ class Deletions:
         for pending in sorted(
             self.backlog.own_open(), key=lambda d: (not self.backlog.counting(d.receipts), d.record.hlc)
         ):
-            places = (
-                [] if pending.kept or self.ctx.coming(pending.record.digest) else self.ctx.places(pending.record.digest)
-            )
+            digest = pending.record.digest
+            places = [] if pending.kept or self.ctx.coming(digest) else self.ctx.places(digest)
             if all(is_held(place.path) for place in places):
                 found += [(pending.record, place) for place in places if place.path in sole_links]
         return found

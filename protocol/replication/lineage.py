@@ -38,7 +38,6 @@ def descends(newer: Record, version: Record) -> bool:
 
 
 def lineage_fields(record: Record) -> tuple[tuple[str, str | int], ...]:
-    """Return the meta fields that `descends` reads."""
     return tuple(item for item in record.meta if item[0] in (LINEAGE, UNSEEN))
 
 
@@ -77,11 +76,8 @@ class Lineages:
         if version.state is not State.LIVE or ctx.writer(version.origin) != ctx.writer(ctx.node):
             return False
         lineage = text_in(version.meta, LINEAGE)
-        if (
-            lineage == self._own
-            or self._is_recent(version)
-            or version.digest.hex()[:KNOWN_HEX] in compared_with(record)
-        ):
+        compared = version.digest.hex()[:KNOWN_HEX] in compared_with(record)
+        if lineage == self._own or self._is_recent(version) or compared:
             return True
         statements = ctx.catalog.statements(version.digest)
         if ctx.places(version.digest) or any(holding.store == ctx.store for holding in statements):

@@ -294,9 +294,8 @@ class ReplicationBacklog:
         member = self.members.row(holding.node)
         if member is None:
             host = self.ctx.fleet.host(holding.node)
-            return PlacementCandidate(
-                holding.node, holding.store, self.ctx.fleet.domain(holding.node), host.ephemeral, host.role
-            )
+            domain = self.ctx.fleet.domain(holding.node)
+            return PlacementCandidate(holding.node, holding.store, domain, host.ephemeral, host.role)
         return PlacementCandidate(holding.node, holding.store, member.domain, member.ephemeral, member.role)
 
     # --- waits ---
@@ -337,11 +336,7 @@ class ReplicationBacklog:
 
     def stays_durable(self, record: Record, copies: int = 0) -> bool:
         """Whether a version is durable without the recently audited nodes, which may be destroyed."""
-        receipts = {
-            store: candidate
-            for store, candidate in self.receipts(record).items()
-            if not self.members.was_audited(candidate.node)
-        }
+        receipts = {store: c for store, c in self.receipts(record).items() if not self.members.was_audited(c.node)}
         return self._is_durable(record, receipts, copies, 0)
 
     def _is_durable(

@@ -37,7 +37,6 @@ def _again(record: Record, removed: Digest, hlc: Hlc) -> Record:
 
 
 def removed_of(versions: Sequence[Record]) -> list[Record]:
-    """Return those versions of a name that a user has removed."""
     naming = _naming(versions)
     return [v for v in versions if any(n.order > v.order and n.deletes(v.digest) for n in naming)]
 

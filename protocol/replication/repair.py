@@ -57,8 +57,6 @@ class Repair:
         self._tokens = 0.0  # bytes that may be repaired now; negative after a large artifact
         self._filled_ms = 0
 
-    # --- responsibility ---
-
     def is_ours(self, record: Record) -> bool:
         """Whether this node is the one that makes the missing copies."""
         if not self.can_send(record):
@@ -83,8 +81,6 @@ class Repair:
     def _working_copies(self, record: Record) -> list[Holding]:
         """The holdings of a version, without those of stores that have failed or were replaced."""
         return [h for h in self.ctx.catalog.holdings(record.digest) if self.members.counts(h.node, h.store)]
-
-    # --- the queue ---
 
     def add(self, record: Record, holdings: Iterable[Holding]) -> None:
         """Queue an under-replicated artifact that this node is responsible for."""
@@ -119,9 +115,7 @@ class Repair:
     def pump(self) -> None:
         """Start as many repairs as the rate limit allows."""
         self._refill()
-        for pending in [
-            pending for pending in self.backlog.open.values() if pending.knowing is None
-        ]:  # opened by a repair or a drain
+        for pending in [p for p in self.backlog.open.values() if p.knowing is None]:  # opened by a repair or a drain
             if not self.ctx.places(pending.record.digest):  # our copy is gone: another holder repairs it
                 self.backlog.drop(pending.record.key)
         self._open = {key: None for key in self._open if key in self.backlog.open}
@@ -140,7 +134,6 @@ class Repair:
         return known and self.can_send(record) and not self.policy.enough(record)
 
     def _refill(self) -> None:
-        """Refill the token bucket."""
         rate = self._bytes_per_second()
         passed_ms = max(0, self.ctx.now_ms - self._filled_ms) if self._filled_ms else int(BURST_SECONDS * 1000)
         self._filled_ms = self.ctx.now_ms

@@ -73,7 +73,6 @@ class Retention:
         self._from_ms = 0
 
     def on_record(self, record: Record) -> None:
-        """Handle a newly committed record."""
         self.conflict_copies.on_record(record)
         if record.conflict_of:
             self._replicate_conflict_copy(record)
@@ -89,11 +88,8 @@ class Retention:
 
         A holder that does not know the conflict copy treats the newer version as a successor and deletes the data.
         """
-        if (
-            conflict_copy.origin != self.ctx.node
-            or not self.ctx.holds(conflict_copy.digest)
-            or self.beyond(conflict_copy)
-        ):
+        ours = conflict_copy.origin == self.ctx.node and self.ctx.holds(conflict_copy.digest)
+        if not ours or self.beyond(conflict_copy):
             return
         if any(continues(self.ctx, newer, conflict_copy) for newer in self.ctx.versions(conflict_copy.conflict_of)):
             unsent = self.backlog.is_unsent(conflict_copy)
@@ -130,9 +126,7 @@ class Retention:
         for name in names:
             del self._names[name]
             versions = list(self.ctx.catalog.versions(name))
-            if len(versions) <= 1 and not any(
-                self._outlived(v) or self._is_dropped_regardless(v) for v in versions
-            ):  # the common case
+            if len(versions) <= 1 and not any(self._outlived(v) or self._is_dropped_regardless(v) for v in versions):
                 if versions and versions[0].state is State.DELETED:
                     self.deletions.unlink_deleted(versions[0])
                 continue
@@ -167,7 +161,6 @@ class Retention:
         return left > (kind.versions if kind else 1)
 
     def _is_dropped_regardless(self, version: Record) -> bool:
-        """Whether a version is dropped regardless of the number of versions."""
         return self._is_aged(version) or is_void(self.ctx, version)
 
     def _is_aged(self, version: Record) -> bool:

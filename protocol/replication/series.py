@@ -100,7 +100,6 @@ class Series:
         self._from_ms = self.ctx.now_ms
 
     def begin(self) -> None:
-        """Start collecting for a new sweep."""
         self._read, self._members, self._is_full = {}, 0, False
 
     def read(self, record: Record, holdings: Iterable[Holding]) -> None:

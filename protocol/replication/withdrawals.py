@@ -27,7 +27,6 @@ class Withdrawals:
         self._due_ms: dict[Digest, int] = {}  # the earliest first
 
     def note(self, holdings: Iterable[Holding]) -> None:
-        """Schedule the retractions among these committed holdings."""
         for digest in [holding.digest for holding in holdings if not holding.present]:
             self._due_ms.pop(digest, None)
             if len(self._due_ms) < NOTED_MAX:

@@ -217,11 +217,7 @@ class AuditRun:
         if row is None or node in self.ending or row.store in self._ending_stores:
             return None
         candidate = candidate_of(row)
-        return (
-            candidate
-            if candidate.ephemeral or not self.ctx.fleet.host(node).ephemeral
-            else candidate._replace(ephemeral=True)
-        )
+        return candidate._replace(ephemeral=True) if self.ctx.fleet.host(node).ephemeral else candidate
 
     def _lacks(self, item: Item, candidates: Iterable[PlacementCandidate]) -> tuple[int, bool]:
         """How many more copies are wanted beside these, and whether the minimum is still missing."""
@@ -248,13 +244,8 @@ class AuditRun:
 
     def _ranked(self, holdings: Iterable[Holding]) -> list[PlacementCandidate]:
         """One node to ask for each store that counts: persistent and connected ones first."""
-        candidates = {
-            candidate.store: candidate for holding in holdings if (candidate := self._holder(holding)) is not None
-        }
-        return sorted(
-            candidates.values(),
-            key=lambda candidate: (candidate.ephemeral, candidate.node not in self.members.sessions),
-        )
+        candidates = {c.store: c for c in map(self._holder, holdings) if c is not None}
+        return sorted(candidates.values(), key=lambda c: (c.ephemeral, c.node not in self.members.sessions))
 
     def _holder(self, holding: Holding) -> PlacementCandidate | None:
         """The node to ask about a holding: its author or, if that is down, a node that shares its root."""

@@ -27,8 +27,6 @@ class _Running:
 
 
 class Audits:
-    """Starts, restarts and answers audits."""
-
     def __init__(self, policy: Policy, retention: Retention, outbound: Outbound, inbound: Inbound) -> None:
         self.ctx, self.members, self.backlog = policy.ctx, policy.members, policy.backlog
         self.policy, self.retention, self.outbound, self.inbound = policy, retention, outbound, inbound
@@ -36,8 +34,6 @@ class Audits:
         self._count = 0
         self._timer_set = False
         outbound.when_refused(self._on_refused)
-
-    # --- our own audits ---
 
     def start(self, event: Audit) -> None:
         if len(self._running) >= AUDITS_MAX and event.request not in self._running:
@@ -104,8 +100,6 @@ class Audits:
         report = run.report(finished)
         self.members.mark_audited(run.ending, run.event.brief)
         self.ctx.emit(Answer(request, durable=report.complete and not report.shortfalls, audit=report))
-
-    # --- the audits of other nodes ---
 
     def on_confirm(self, peer: NodeId, message: Confirm) -> None:
         """Have the driver check our files, and stop relying on the nodes that may be destroyed after the answer."""

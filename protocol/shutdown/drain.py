@@ -61,7 +61,6 @@ class NodeDrain:
         return self.drain is not None
 
     def start(self, event: Drain) -> None:
-        """Start a drain, or end it if `undo` is set."""
         if self.drain is not None and self.drain.request:
             self._answer(Reason(Code.CANCELLED, "another drain replaced this one"))
         self._short.clear()
@@ -128,7 +127,6 @@ class NodeDrain:
         return Reason(code_in(why, Code.UNDER_REPLICATED), text)
 
     def _end(self) -> None:
-        """End the drain and accept replicas again."""
         self.drain = self._upto = None
         self._short.clear()
         self.backlog.without = b""
@@ -146,9 +144,7 @@ class NodeDrain:
         if not too_few:
             return NO_REASON
         most, needed, name = min(too_few)
-        short = (
-            f"`spore drain --copies {most}`" if most else "stop the agent, which first sends its unreplicated artifacts"
-        )
+        short = f"`spore drain --copies {most}`" if most else "stop the agent, which first flushes its backlog"
         return Reason(
             Code.NOT_ENOUGH_NODES,
             f"{name} needs {needed} copies beside this node's and its origin's, and there are nodes for {most}. "
@@ -210,9 +206,7 @@ class NodeDrain:
             return False
         candidates = self.backlog.candidates_of(record)
         needed = unranked(candidates, self._copies() or self.ctx.min_copies(record))
-        return not durable(self.backlog.receipts(record), needed, candidates) and not self._only_origin(
-            record, holdings
-        )
+        return not (durable(self.backlog.receipts(record), needed, candidates) or self._only_origin(record, holdings))
 
     def _only_origin(self, record: Record, holdings: tuple[Holding, ...]) -> bool:
         """Whether, for a short stop with one copy, the live origin holds the record and no other node could."""

@@ -82,11 +82,7 @@ class Evacuation:
         self._tell_records(own)
         self.outbound.hold()
         self._adopt()
-        self._order = [
-            (self._safety(pending), *self._worth(pending), pending.record.key)
-            for pending in own
-            if self._wants(pending)
-        ]
+        self._order = [(self._safety(p), *self._worth(p), p.record.key) for p in own if self._wants(p)]
         self._queued = {key: safety for safety, _, _, key in self._order}
         heapify(self._order)
 
@@ -94,17 +90,9 @@ class Evacuation:
         """Return to the ordinary queues after a notice was cancelled."""
         if self.active:
             self.active = False
-            for kept in (
-                self.flights.of,
-                self._saved,
-                self._order,
-                self._queued,
-                self._late,
-                self._avoided_until_ms,
-                self._begun,
-                self._unconfirmed,
-            ):
-                kept.clear()
+            self.flights.of.clear()
+            self._order, self._queued, self._late = [], {}, []
+            self._saved, self._avoided_until_ms, self._begun, self._unconfirmed = {}, {}, {}, {}
             self.outbound.release()
 
     def enqueue(self, pending: PendingReplication) -> None:
@@ -136,10 +124,7 @@ class Evacuation:
         rate, sharing = self.outbound.uplink_rate(), max(1, sum(offer.taken for _, _, offer in under_way))
         for peer, transfer, offer in under_way:
             gone = 0 if rate is None else (self.ctx.now_ms - offer.since_ms) * rate // (1000 * sharing)
-            soon = (
-                rate is None
-                or (sum(record.size for record in offer.records) - gone) * sharing * 1000 < rate * WINDOW_MS
-            )
+            soon = rate is None or (sum(r.size for r in offer.records) - gone) * sharing * 1000 < rate * WINDOW_MS
             if offer.taken and soon:
                 self._keep(peer, transfer, offer, gone)
                 continue
@@ -312,9 +297,7 @@ class Evacuation:
         """Offer an artifact that seems not to fit. The estimate may be wrong, and the uplink is idle."""
         size, key = heappop(self._late)
         pending = self.backlog.open.get(key)
-        candidate = next(
-            (candidate for candidate in peers if pending is not None and self._suits(candidate, pending, peers)), None
-        )
+        candidate = next((c for c in peers if pending is not None and self._suits(c, pending, peers)), None)
         if pending is not None and candidate is not None:
             self._offer(candidate, [pending.record], despite_estimate=True)
         elif pending is not None:
@@ -353,7 +336,6 @@ class Evacuation:
         return records
 
     def _next(self) -> PendingReplication | None:
-        """Pop the first queued artifact that is still at risk."""
         while self._order:
             safety, _, _, key = heappop(self._order)
             if self._queued.get(key) != safety:
@@ -383,9 +365,7 @@ class Evacuation:
         return 2 * len(pending.receipts) + self._on_the_way(pending)
 
     def _on_the_way(self, pending: PendingReplication) -> int:
-        return sum(
-            1 for node in pending.asked if all(candidate.node != node for candidate in pending.receipts.values())
-        )
+        return sum(1 for node in pending.asked if all(c.node != node for c in pending.receipts.values()))
 
     def _worth(self, pending: PendingReplication) -> tuple[int, int]:
         kind = self.ctx.kind(pending.record.name)
@@ -398,9 +378,7 @@ class Evacuation:
 
         Avoided peers are included if no other peer answers, so that the uplink does not idle.
         """
-        candidates = [
-            candidate for candidate in self.members.candidates(self.ctx.store) if candidate.node != self.ctx.node
-        ]
+        candidates = [c for c in self.members.candidates(self.ctx.store) if c.node != self.ctx.node]
         persistent = [candidate for candidate in candidates if not candidate.ephemeral]
         chosen = persistent if len(persistent) >= self.ctx.routing.min_copies else candidates
         ranked = sorted(chosen, key=lambda candidate: blake2b(self.ctx.store + candidate.store, digest_size=8).digest())
@@ -427,11 +405,8 @@ class Evacuation:
 
     def _may_have(self, candidate: PlacementCandidate, pending: PendingReplication) -> bool:
         refused_until = pending.refused.get(candidate.node, (0, ""))[0]
-        return (
-            candidate.store not in pending.receipts
-            and candidate.node not in pending.asked
-            and refused_until <= self.ctx.now_ms
-        )
+        lacks = candidate.store not in pending.receipts and candidate.node not in pending.asked
+        return lacks and refused_until <= self.ctx.now_ms
 
     # --- time and bytes ---
 
@@ -482,19 +457,11 @@ class Evacuation:
         lost = [pending for pending in own if not self.backlog.counting(pending.receipts)]
         saved = tuple(Saved(peer, *self._saved[peer]) for peer in sorted(self._saved) if self._saved[peer][0])
         named = tuple(
-            Unsafe(
-                pending.record.key,
-                pending.record.digest,
-                pending.record.size,
-                len(pending.receipts),
-                self._why(pending),
-            )
-            for pending in own[:UNSAFE_MAX]
+            Unsafe(p.record.key, p.record.digest, p.record.size, len(p.receipts), self._why(p))
+            for p in own[:UNSAFE_MAX]
         )
-        return Farewell(
-            count, size, saved, len(own), sum(d.record.size for d in own), len(lost), sum(d.record.size for d in lost),
-            named,
-        )  # fmt: skip
+        unsafe_bytes, lost_bytes = sum(p.record.size for p in own), sum(p.record.size for p in lost)
+        return Farewell(count, size, saved, len(own), unsafe_bytes, len(lost), lost_bytes, named)
 
     def _why(self, pending: PendingReplication) -> Reason:
         if pending.withheld:

@@ -17,8 +17,6 @@ SYNC_TIMES = 3  # the timeout for the first receipt, as a multiple of the minimu
 
 @dataclass(slots=True)
 class InFlightOffer:
-    """One offer of the evacuation."""
-
     peer: NodeId
     keys: tuple[RecordKey, ...]
     size_bytes: int

@@ -151,7 +151,6 @@ class Shutdown:
 
 
 def farewell_sentence(report: Farewell) -> str:
-    """Return a one-line summary of a final flush."""
     begun = f"{report.artifacts} artifacts ({report.bytes} bytes) were at risk"
     where = ", ".join(f"{saved.node} took {saved.artifacts} ({saved.bytes} bytes)" for saved in report.saved)
     left = f"{report.unsafe} ({report.unsafe_bytes} bytes) are not durable" if report.unsafe else "all are durable"
@@ -160,7 +159,6 @@ def farewell_sentence(report: Farewell) -> str:
 
 
 def unsafe_sentence(unsafe: Unsafe) -> str:
-    """Return a line about one artifact that is not durable."""
     copies = f"{unsafe.copies} {'copy' if unsafe.copies == 1 else 'copies'}"
     fate = f"has {copies} elsewhere and is not durable" if unsafe.copies else "is on this disk alone"
     return f"{unsafe.key.name} ({unsafe.size} bytes, {unsafe.digest.hex()[:12]}) {fate}: {unsafe.why}"

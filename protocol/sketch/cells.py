@@ -67,7 +67,6 @@ class Cells:
 
     @property
     def end(self) -> int:
-        """The index after the last cell."""
         return self.first + len(self.items)
 
 
@@ -118,9 +117,6 @@ def _draws(state: int) -> Iterator[tuple[int, int]]:
     """
     states = state * _FACTORS & _LOW_HALVES
     return _LANE.iter_unpack((states ^ states >> 32 | _ODD).to_bytes(16 * _LANES, "little"))
-
-
-# --- on the wire ---
 
 
 def pack(cells: Cells) -> bytes:

@@ -111,9 +111,6 @@ def _take_out(items: list[int], tags: list[int], places: list[int], item: int, t
     return [place for place in places if tags[place] % COUNT_SPAN in SINGLE]
 
 
-# --- estimating ---
-
-
 def estimate(own: Sketch, theirs: Cells) -> int:
     """Estimate the number d of differing items from cells that could not be decoded.
 

@@ -75,7 +75,6 @@ class Sketch:
     __hash__ = None  # type: ignore[assignment]
 
     def copy(self) -> Self:
-        """Return an independent copy."""
         self._settle()
         twin = type(self)(b"", 1)  # a compiled class cannot be instantiated without its constructor
         twin._key, twin._rows, twin._warm = self._key, self._rows, self._warm
@@ -95,7 +94,6 @@ class Sketch:
         self._rows -= 1
 
     def _find(self, item: int) -> tuple[int, list[int]]:
-        """Return an item's tag and cells."""
         seed = seed_of(item, self._key)
         return tag_of(seed), places_of(seed, len(self._items))
 
@@ -137,15 +135,12 @@ class Sketch:
         return self._rows, self._items[0]
 
     def cells(self, first: int, end: int) -> Cells:
-        """Cells `first` up to `end`, or to the last that this sketch has."""
         fold = self.fold()
         return Cells(first, fold, tuple(self._items[first:end]), tuple(self._tags[first:end]))
 
     def prefix(self, count: int) -> bytes:
         """Return the first cells in the wire format, which `cells.parse` reads."""
         return pack(self.cells(0, count))
-
-    # --- serialization ---
 
     def to_bytes(self) -> bytes:
         """Serialize the sketch: 229 kB at full size."""

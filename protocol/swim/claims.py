@@ -123,9 +123,6 @@ class ViewPage:
 Message = Ping | Ack | PingRequest | Nack | Claims | Questions | ViewChecksum | ViewBuckets | ViewPage
 
 
-# --- outputs ---
-
-
 @dataclass(frozen=True, slots=True)
 class Say:
     """Send a message over the open session with `peer`."""

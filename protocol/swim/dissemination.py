@@ -37,8 +37,6 @@ ANSWERS_MAX = 4  # comparisons answered per tick: at worst 4 x 450 kB in a fleet
 
 
 class Dissemination:
-    """Floods and piggybacks claims."""
-
     __slots__ = ("_carried", "_later", "_next_ms", "_questions", "_soon", "_woken", "changed_ms", "swim_state")
 
     def __init__(self, swim_state: SwimState) -> None:
@@ -110,8 +108,6 @@ class Dissemination:
 
 
 class ViewComparison:
-    """Compares views with peers and exchanges the differences."""
-
     __slots__ = ("_answered", "_asked_ms", "_dissemination", "_exchanged_ms", "hear", "swim_state")
 
     def __init__(
@@ -175,5 +171,4 @@ class ViewComparison:
 
 
 def _pages(claims: list[Claim]) -> list[tuple[Claim, ...]]:
-    """Split claims into messages of bounded size."""
     return [tuple(claims[at : at + PAGE_CLAIMS_MAX]) for at in range(0, len(claims), PAGE_CLAIMS_MAX)]

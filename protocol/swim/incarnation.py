@@ -22,8 +22,6 @@ CONTEST_MS = 10_000  # two old twins that meet after a partition outbid each oth
 
 
 class Incarnation:
-    """Refutes claims about this node and detects twins."""
-
     __slots__ = ("_contested", "_contested_ms", "_dissemination", "_rivals", "swim_state", "yielded")
 
     def __init__(self, swim_state: SwimState, dissemination: Dissemination) -> None:
@@ -35,7 +33,6 @@ class Incarnation:
         self._contested_ms = -CONTEST_MS
 
     def on_claim(self, claim: Claim, peer: str) -> None:
-        """Handle a peer's claim about this node."""
         swim_state = self.swim_state
         if swim_state.leaving or self.yielded:
             return

@@ -161,7 +161,6 @@ class Swim:
         return self._settle()
 
     def on_message(self, peer: NodeId, message: Message, now_ms: int) -> list[Output]:
-        """Handle a message from an open session."""
         self.swim_state.advance(now_ms)
         if peer in self.swim_state.sessions and not self._silent():
             self.swim_state.heard_ms[peer] = self.swim_state.lived_ms
@@ -217,9 +216,8 @@ class Swim:
         if current is None or current == instance:
             self.swim_state.out.append(Verdict(peer, instance, True))
         elif peer in self._challenges:
-            self.swim_state.out.append(
-                Verdict(peer, instance, False, f"another instance of {peer} is being checked: try again")
-            )
+            why = f"another instance of {peer} is being checked: try again"
+            self.swim_state.out.append(Verdict(peer, instance, False, why))
         else:
             due_ms = self.swim_state.lived_ms + DIRECT_MS * (1 + self.swim_state.health)
             self._challenges[peer] = Challenge(self._probes.next_number(), instance, due_ms)
@@ -372,7 +370,6 @@ class Swim:
     # --- timeouts ---
 
     def _expire(self) -> None:
-        """Time out probes, suspicions, questions and challenges."""
         self._probes.expire()
         self._suspicions.expire()
         self._stale_reports.expire()

@@ -28,8 +28,6 @@ RELAY_MS = 3 * TICK_MS  # a later ack is useless to the requester
 
 @dataclass(slots=True)
 class Probe:
-    """One of our own probes."""
-
     target: NodeId
     number: int
     due_ms: int  # in running time
@@ -82,10 +80,7 @@ class Probes:
         self._number += 1
         return self._number
 
-    # --- timers ---
-
     def expire(self) -> None:
-        """Advance or end the probes that have timed out."""
         lived_ms = self.swim_state.lived_ms
         for probe in [probe for probe in self._probes.values() if lived_ms >= probe.due_ms]:
             if not self.swim_state.lives(probe.target):
@@ -113,10 +108,7 @@ class Probes:
             self._turn += 1
             self.begin(targets[self._turn % len(targets)])
 
-    # --- our own probes ---
-
     def begin(self, target: NodeId) -> None:
-        """Probe a node, unless it is being probed already."""
         if target in self._by_target:
             return
         probe = Probe(target, self.next_number(), self._due(DIRECT_MS))
@@ -154,8 +146,6 @@ class Probes:
 
     def _end(self, probe: Probe) -> None:
         del self._probes[probe.number], self._by_target[probe.target]
-
-    # --- input ---
 
     def on_ack(self, peer: NodeId, message: Ack) -> None:
         probe = self._probes.get(message.number)

@@ -24,8 +24,6 @@ REAP_EVERY_TICKS = 60
 
 
 class Reconnection:
-    """Requests the sessions that are needed, and reaps dead ephemeral nodes."""
-
     __slots__ = ("_ephemeral", "_missing", "_retries", "_stray_ms", "_ticks", "swim_state")
 
     def __init__(self, swim_state: SwimState, is_ephemeral: Callable[[NodeId], bool]) -> None:
@@ -73,7 +71,6 @@ class Reconnection:
         return True
 
     def _reap(self) -> None:
-        """Forget the ephemeral nodes that have been down for `REAP_MS`."""
         view = self.swim_state.view
         for node in [node for node in view.absent() if self._ephemeral(node)]:
             entry = view.get(node)

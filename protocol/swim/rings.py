@@ -126,9 +126,6 @@ def _position(node: NodeId, person: bytes) -> bytes:
     return blake2b(node.encode(), digest_size=16, person=person).digest()
 
 
-# --- interleaving ---
-
-
 def _interleave(order: Sequence[NodeId], domains: dict[NodeId, str]) -> list[NodeId]:
     """Reorder nodes so that neighbours on the ring are in different domains where possible.
 

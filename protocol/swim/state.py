@@ -52,8 +52,6 @@ class SwimState:
     _targets: Walk = NO_WALK
     _told: Walk = NO_WALK
 
-    # --- time and health ---
-
     def advance(self, now_ms: int) -> None:
         if self._started:
             self.lived_ms += min(max(0, now_ms - self.now_ms), STEP_MS_MAX)
@@ -66,10 +64,7 @@ class SwimState:
     def improve(self) -> None:
         self.health = max(0, self.health - 1)
 
-    # --- membership ---
-
     def own(self) -> Claim:
-        """Return our claim about this node."""
         return Claim(self.node, Standing.LEFT if self.leaving else Standing.ALIVE, self.incarnation, self.instance)
 
     def lives(self, node: NodeId) -> bool:
@@ -100,13 +95,11 @@ class SwimState:
         return self._around[2]
 
     def kept(self) -> tuple[NodeId, ...]:
-        """Return the peers with which sessions should be kept."""
         if self._kept[0] != self.view.version:
             self._kept = (self.view.version, 0, self.rings.session_peers(self.node, self.view.lives))
         return self._kept[2]
 
     def targets(self) -> tuple[NodeId, ...]:
-        """Return the nodes that we probe."""
         if self._targets[0] != self.view.version:
             self._targets = (self.view.version, 0, self.rings.probed_by(self.node, self.view.lives))
         return self._targets[2]
@@ -132,8 +125,6 @@ class SwimState:
 
     def claim(self, node: NodeId) -> Claim | None:
         return self.own() if node == self.node else self.view.claim(node)
-
-    # --- output ---
 
     def say(self, peer: NodeId, message: Message) -> None:
         if peer in self.sessions:

@@ -26,8 +26,6 @@ ACCUSERS_MAX = 8  # the three probers and nodes whose sessions closed; more add 
 
 @dataclass(slots=True)
 class Suspicion:
-    """One incarnation of one node, suspected."""
-
     incarnation: int
     accusers: dict[NodeId, None] = field(default_factory=dict)
     own_since_ms: int | None = None  # in running time; None: only other nodes got no answer

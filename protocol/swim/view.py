@@ -94,8 +94,6 @@ class View:
                 self._folds[bucket_of(viewer)] ^= _mark(viewer, entry.incarnation)
             self.forget(viewer)
 
-    # --- queries ---
-
     def get(self, node: NodeId) -> Belief | None:
         entry = self._entries.get(node)
         if entry is None and node not in self._forgotten:
@@ -138,8 +136,6 @@ class View:
             return None
         standing = Standing.ALIVE if entry.standing is Standing.SUSPECT else entry.standing
         return Claim(node, standing, entry.incarnation, entry.instance)
-
-    # --- changes ---
 
     def merge(self, claim: Claim, now_ms: int) -> tuple[Belief | None, Belief] | None:
         """Apply a claim if it outranks our belief, and return (before, after), or else None.
@@ -190,8 +186,6 @@ class View:
             self._absent.pop(node, None)
         else:
             self._absent[node] = None
-
-    # --- comparing views ---
 
     def folds(self, own: Claim) -> tuple[int, ...]:
         """Return the checksum of each bucket, including the viewer's own claim."""

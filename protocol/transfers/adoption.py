@@ -45,8 +45,6 @@ class Judgement(NamedTuple):
 
 
 class Adoption:
-    """Judges and adopts artifacts."""
-
     def __init__(
         self,
         ctx: Context,

@@ -39,12 +39,7 @@ class Inbound:
     """Accepts offers, fetches the artifacts that this node should hold, and publishes what arrives."""
 
     def __init__(
-        self,
-        ctx: Context,
-        members: Membership,
-        policy: Policy,
-        publications: Publications,
-        random: Random,
+        self, ctx: Context, members: Membership, policy: Policy, publications: Publications, random: Random
     ) -> None:
         self.ctx = ctx
         self.members = members
@@ -269,9 +264,8 @@ class Inbound:
             why = Reason(Code.UNAVAILABLE, f"no reachable node holds {record.name}; try again when one is back")
             self.ctx.emit(Answer(request, why, record))
             return
-        if not any(self.members.peers[node].address for node in sources) and self.requested_uploads.begin(
-            request, record
-        ):
+        dialable = any(self.members.peers[node].address for node in sources)
+        if not dialable and self.requested_uploads.begin(request, record):
             return
         self._begin_fetch(record, request, direct=direct)
 
@@ -478,9 +472,7 @@ class Inbound:
         for incoming in [x for x in self.incoming.values() if not x.request and not self.publications.is_under_way(x)]:
             refusals = [(record.digest, self.policy.refusal(record)) for record in incoming.accepted()]
             if any(why for _, why in refusals):
-                incoming.failed += [
-                    (digest, why or "another artifact in the same offer was refused") for digest, why in refusals
-                ]
+                incoming.failed += [(digest, why or "part of its offer was refused") for digest, why in refusals]
                 self._finish(incoming)
 
     def session_down(self, peer: NodeId) -> None:

@@ -54,9 +54,8 @@ class IndirectQueries:
             keys[key] = keys.pop(key)  # moves it to the end, for the next query
         intermediaries = sorted(self.members.sessions)
         for turn in range(self._turn, self._turn + min(INTERMEDIARIES, len(intermediaries))):
-            self.ctx.send(
-                intermediaries[turn % len(intermediaries)], IndirectQuery(self.ctx.node, node, asked, answer=False)
-            )
+            through = intermediaries[turn % len(intermediaries)]
+            self.ctx.send(through, IndirectQuery(self.ctx.node, node, asked, answer=False))
         self._turn += INTERMEDIARIES
 
     def on_indirect_query(self, peer: NodeId, query: IndirectQuery) -> None:

@@ -60,8 +60,6 @@ UPLOAD_BYTES_PER_SECOND_MIN = 16_384  # slower than this is a stalled peer; the 
 
 @dataclass(slots=True)
 class Outgoing:
-    """One open offer."""
-
     transfer: int
     peer: NodeId
     records: list[Record]
@@ -120,25 +118,16 @@ class Outbound:
             return
         self._ask_holders(pending)
         now = self.ctx.now_ms
-        copies, candidates = (
-            pending.copies or self.ctx.min_copies(pending.record),
-            self.backlog.candidates_of(pending.record),
-        )
+        copies = pending.copies or self.ctx.min_copies(pending.record)
+        candidates = self.backlog.candidates_of(pending.record)
         needed = unranked(candidates, copies)
         receipts = counted(self.backlog.counting(pending.receipts), needed, candidates)
-        have = receipts + [
-            candidate for candidate in counting_candidates(candidates, copies) if candidate.node in pending.asked
-        ]
+        have = receipts + [c for c in counting_candidates(candidates, copies) if c.node in pending.asked]
         if lacking(copies, needed.domains, have):  # otherwise enough stores are asked, so skip the ranking
             busy = {node for node, (until, _) in pending.refused.items() if until > now}
-            around = pool(
-                pending.record.ranked_by, candidates, copies, needed.domains, self.ctx.kind(pending.record.name)
-            )
-            ranked = [
-                candidate
-                for candidate in around.candidates
-                if candidate.node not in busy and candidate.store != self.ctx.store
-            ]
+            kind = self.ctx.kind(pending.record.name)
+            around = pool(pending.record.ranked_by, candidates, copies, needed.domains, kind)
+            ranked = [c for c in around.candidates if c.node not in busy and c.store != self.ctx.store]
             for candidate in targets(ranked, copies, needed.domains, have):
                 self._queue(pending, candidate.node)
         if not pending.asked:
@@ -281,11 +270,7 @@ class Outbound:
         """Return the data that would be lost if this node died now, and how much of it a notice could save."""
         own = [pending for pending in self.backlog.own_open() if not is_outside(pending.record)]
         notice, rate = self.ctx.notice_seconds, self.uplink_rate()
-        placeable = [
-            pending
-            for pending in own
-            if (notice or not pending.record.size) and len(self.backlog.candidates_of(pending.record))
-        ]
+        placeable = [p for p in own if (notice or not p.record.size) and len(self.backlog.candidates_of(p.record))]
         takeable = measure(placeable, notice, self.egress_capacity.widest(rate))
         return replace(
             measure(own, notice, rate),

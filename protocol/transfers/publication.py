@@ -282,7 +282,7 @@ class Publications:
     def _adopted(self, event: Published) -> list[Digest]:
         """Return the digests moved aside that only a shared-root peer had a holding for. We now hold them too."""
         digests = [place.digest for _, place in event.moved if self.ctx.catalog.sharers(place.digest)]
-        return [digest for digest in digests if not self._stated_by_us(digest)]
+        return [digest for digest in digests if not self.ctx.has_stated(digest)]
 
     def _displaced(self, event: Published) -> list[Digest]:
         """Return the digests that the manifest listed only at an overwritten path, and that were not moved aside.
@@ -310,7 +310,7 @@ class Publications:
         if not places:
             return
         digests = dict.fromkeys(place.digest for place in places)
-        rows = Rows(holdings=tuple(self.ctx.holding(d, False) for d in digests if self._stated_by_us(d)))
+        rows = Rows(holdings=tuple(self.ctx.holding(d, False) for d in digests if self.ctx.has_stated(d)))
 
         def done() -> None:
             self.tell(rows)
@@ -342,9 +342,6 @@ class Publications:
             then()
 
         self.ctx.commit(Batch(rows, forget_places=tuple(paths)), done)
-
-    def _stated_by_us(self, digest: Digest) -> bool:
-        return any(holding.node == self.ctx.node for holding in self.ctx.catalog.holdings(digest))
 
     def _committed(self, rows: Rows, ended: list[Record], incoming: Incoming | None) -> None:
         in_receipt = incoming is not None and not rows.records and all(holding.present for holding in rows.holdings)

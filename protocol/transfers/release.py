@@ -128,9 +128,7 @@ class Releases:
 
     def _delete_removed(self, record: Record, removed: Place | None, held: tuple[Place, ...]) -> None:
         """Delete our private copies of a file that its user deleted, unless its replicas are on audited nodes."""
-        audited = any(
-            self.backlog.members.was_audited(candidate.node) for candidate in self.backlog.receipts(record).values()
-        )
+        audited = any(self.backlog.members.was_audited(c.node) for c in self.backlog.receipts(record).values())
         if audited and not self._stays_durable(record):
             self.deletions.postponed[record] = removed
         elif not any(map(self._protects, held)):

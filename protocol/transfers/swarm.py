@@ -63,7 +63,6 @@ class Source:
     barred: bool = False  # it sent wrong bytes, and gets no more requests for this artifact
 
     def is_usable(self, now_ms: int) -> bool:
-        """Whether this source may be sent a request now."""
         return self.serves and not self.barred and self.rests_until_ms <= now_ms
 
 
@@ -136,7 +135,6 @@ class Swarm:
     # --- sources ---
 
     def seed(self, node: NodeId, domain: str, serves: bool) -> None:
-        """Add a node that has the whole artifact."""
         if self.fetchers.pop(node, None) is not None:
             self._shares = None
         source = self.sources.get(node)
@@ -184,7 +182,6 @@ class Swarm:
         return sorted({*ring_neighbours(self.own, near), *ring_neighbours(self.own, list(self.fetchers))})
 
     def announce_ms(self, now_ms: int) -> int:
-        """Return the interval between reports."""
         return min(ANNOUNCE_MS_MAX, max(ANNOUNCE_MS_MIN, (now_ms - self._since_ms) // ANNOUNCE_SHARE))
 
     def _lately_ms(self, now_ms: int) -> int:
@@ -224,7 +221,6 @@ class Swarm:
             source.have = source.have if source.seed else 0  # until its next report
 
     def cut(self, number: int) -> None:
-        """Record a request that we cancelled."""
         self._end(number)
 
     def _end(self, number: int) -> PieceRequest | None:

@@ -55,8 +55,6 @@ class Seen:
 
 
 class Swarms:
-    """All swarms of one node."""
-
     def __init__(
         self, ctx: Context, members: Membership, random: Random, ended: Callable[[int, Record, str], None]
     ) -> None:
@@ -147,7 +145,6 @@ class Swarms:
     # --- sources ---
 
     def on_seed(self, digest: Digest, node: NodeId) -> None:
-        """Add a node that has offered the whole artifact as a seed."""
         if digest in self.under_way:
             self._add_seed(self.under_way[digest], node)
 
@@ -211,7 +208,6 @@ class Swarms:
                 self.ctx.send(node, message)
 
     def on_pieces(self, peer: NodeId, message: Pieces) -> None:
-        """Handle another fetcher's progress report."""
         self.tell_pieces(peer, message)
         under_way = self.under_way.get(message.digest)
         if under_way is not None:
@@ -234,7 +230,6 @@ class Swarms:
                 self._introduce(peer, message.digest)
 
     def _introduce(self, newcomer: NodeId, digest: Digest) -> None:
-        """Introduce a new fetcher and the existing ones to each other."""
         others = tuple(sorted(node for node in self.audiences[digest] if node != newcomer))
         if others:
             self.ctx.send(newcomer, Fetchers(digest, others))
@@ -242,7 +237,6 @@ class Swarms:
             self.ctx.send(node, Fetchers(digest, (newcomer,)))
 
     def on_fetchers(self, peer: NodeId, message: Fetchers) -> None:
-        """Add the fetchers that a holder has introduced."""
         under_way = self.under_way.get(message.digest)
         if under_way is not None and sum(self._add_fetcher(under_way, node) for node in message.nodes):
             self._announce(under_way, to_all=False)

@@ -44,8 +44,6 @@ class Item:
 
 @dataclass(slots=True)
 class SyncRequest:
-    """One running request."""
-
     request: int
     to: NodeId
     items: dict[RecordKey, Item] = field(default_factory=dict)
@@ -94,11 +92,8 @@ class SyncRequests:
                 self._offer_due(sync)
 
     def on_holdings(self, holdings: Iterable[Holding]) -> None:
-        """Update the requests that these committed holdings affect."""
         if self.requests and {h.digest for h in holdings} & {d for s in self.requests.values() for d in _digests(s)}:
             self.tick()
-
-    # --- one item ---
 
     def _begin_one(self, sync: SyncRequest, item: Item) -> None:
         key = item.record.key

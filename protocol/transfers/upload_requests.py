@@ -38,8 +38,6 @@ def not_fetched(record: Record, why: str) -> Reason:
 
 
 class RequestedUploads:
-    """The open upload requests, by digest."""
-
     def __init__(self, ctx: Context, members: Membership, policy: Policy) -> None:
         self.ctx = ctx
         self.members = members

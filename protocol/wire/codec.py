@@ -16,17 +16,7 @@ from protocol import messages as m
 from protocol.clock import HLC_MAX
 from protocol.sketch import cells
 from protocol.sketch.fingerprints import PREFIXES
-from protocol.values import (
-    DIGEST_BYTES,
-    STATES,
-    STORE_BYTES,
-    ChunkRange,
-    Digest,
-    OfferItem,
-    Record,
-    RecordKey,
-    Rows,
-)
+from protocol.values import DIGEST_BYTES, STATES, STORE_BYTES, ChunkRange, Digest, OfferItem, Record, RecordKey, Rows
 from protocol.wire import tables
 from protocol.wire.claims import CLAIMS_TABLE, INCARNATION_MAX
 from protocol.wire.fields import (
@@ -185,7 +175,6 @@ def _unpack_indirect_query(f: Packed) -> m.IndirectQuery:
 
 
 def _key(f: Packed) -> RecordKey:
-    """Return the record key in the first three fields."""
     return RecordKey(as_name(f[0]), as_int(f[1], HLC_MAX, "hlc"), as_node(f[2]))
 
 
@@ -274,12 +263,7 @@ def _unpack_fetchers(f: Packed) -> m.Fetchers:
 
 # type number -> (class, count of known fields, fields from message, message from fields)
 _TABLE: dict[int, tuple[type, int, Pack, Unpack]] = {
-    1: (
-        m.Hello,
-        6,
-        _pack_hello,
-        _unpack_hello,
-    ),
+    1: (m.Hello, 6, _pack_hello, _unpack_hello),
     2: (m.RowsMessage, 3, _pack_rows, _unpack_rows),
     3: (m.CellsMessage, 1, lambda x: [cells.pack(x.cells)], lambda f: m.CellsMessage(_cells(f[0]))),
     4: (
@@ -326,8 +310,6 @@ _TABLE: dict[int, tuple[type, int, Pack, Unpack]] = {
     21: (m.Pieces, 3, lambda x: [x.digest, _pack_bits(x.have), _pack_bits(x.asked)], _unpack_pieces),
     22: (m.Fetchers, 2, lambda x: [x.digest, list(x.nodes)], _unpack_fetchers),
     8: (m.Goodbye, 1, lambda x: [_clip(x.why)], lambda f: m.Goodbye(as_text(f[0], REASON_CHARS_MAX, "reason"))),
-}
-_TABLE |= {
     33: (m.Confirm, 1, _pack_confirm, _unpack_confirm),
     34: (m.Confirmed, 2, _pack_confirmed, _unpack_confirmed),
     35: (
