@@ -1,4 +1,4 @@
-"""Who may hold what, as a node sees it: kept while members come, go and change, one store at a time."""
+"""A node's placement candidates stay correct under incremental membership changes."""
 
 from dataclasses import replace
 from random import Random
@@ -17,12 +17,12 @@ def seen(alpha: Bench, store: StoreId, kind: str = "model") -> set[PlacementCand
 
 
 def from_rows(alpha: Bench, store: StoreId, refusing: str = "") -> set[PlacementCandidate]:
-    """The same, worked out from nothing."""
+    """Compute the candidates from scratch."""
     members = alpha.core.members
     return set(eligible([row for row in (*members.alive.values(), members.own) if row.node != refusing], store))
 
 
-def test_after_any_changes_it_is_what_the_members_rows_say() -> None:
+def test_the_candidates_match_the_member_rows_after_any_changes() -> None:
     random = Random(7)
     alpha = Bench(of=fleet(Host(NAMES[1], f"{NAMES[1]}:7946", receive={"model": False}))).boot()
     alpha.connect(*NAMES[1:])
@@ -38,7 +38,7 @@ def test_after_any_changes_it_is_what_the_members_rows_say() -> None:
             store = random.choice([SHARED, store_of(node)])
             facts = {"accepting": random.random() < 0.7, "excluded": random.random() < 0.2}
             alpha.told(node, replace(member(node, store=store, **facts), seq=alpha.now_ms << 16))
-        if random.random() < 0.5:  # else several changes are taken up together
+        if random.random() < 0.5:  # otherwise several changes are applied together
             but = random.choice([SHARED, store_of(node), alpha.store])
             assert seen(alpha, but) == from_rows(alpha, but, refusing=NAMES[1]), number
             assert seen(alpha, but, "npz") == from_rows(alpha, but), number

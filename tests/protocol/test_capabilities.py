@@ -1,4 +1,4 @@
-"""Which members would refuse a folder as one artifact: what a node tells its intake now and then."""
+"""Which members would reject a directory artifact."""
 
 from dataclasses import replace
 
@@ -17,19 +17,19 @@ def without_folders(alpha: Bench) -> list[str]:
 
 
 def long_there(node: str) -> Member:
-    """A member that our earlier life knew well."""
+    """Return a member that an earlier run of this node knew for a long time."""
     return replace(member(node), seq=NOW - PATIENCE_MS << COUNTER_BITS)
 
 
-def test_what_a_member_says_when_a_session_begins_counts_at_once() -> None:
+def test_a_members_hello_counts_at_once() -> None:
     alpha = Bench().boot().connect("beta", folders=True).connect("gamma", folders=False)
     assert without_folders(alpha) == ["gamma"]
     alpha.tick(PATIENCE_MS)
     assert without_folders(alpha) == ["gamma"]
 
 
-def test_a_member_that_starts_again_and_again_keeps_folders_whole() -> None:
-    """Its agent is killed before it can say anything of its new life."""
+def test_a_member_that_keeps_restarting_does_not_disable_directory_artifacts() -> None:
+    """Its agent is killed before each new run can send anything."""
     alpha = Bench().has(record(folders_name("beta"), 0, "beta")).boot()
     for _ in range(3):
         alpha.connect("beta")
@@ -37,7 +37,7 @@ def test_a_member_that_starts_again_and_again_keeps_folders_whole() -> None:
         assert without_folders(alpha) == []
 
 
-def test_a_member_that_went_back_to_an_older_release_is_heard_at_its_next_session() -> None:
+def test_a_downgrade_is_detected_at_the_members_next_session() -> None:
     alpha = Bench().has(record(folders_name("beta"), 0, "beta")).boot().connect("beta")
     assert without_folders(alpha) == []
     alpha.loses("beta")
@@ -48,7 +48,7 @@ def test_a_member_that_went_back_to_an_older_release_is_heard_at_its_next_sessio
     assert without_folders(alpha) == []
 
 
-def test_a_member_without_a_session_to_us_has_time_to_say_so() -> None:
+def test_an_unconnected_member_has_time_to_announce_its_support() -> None:
     alpha = Bench().boot().connect("gamma")
     alpha.told("gamma", member("beta"))
     assert without_folders(alpha) == []
@@ -58,12 +58,12 @@ def test_a_member_without_a_session_to_us_has_time_to_say_so() -> None:
     assert without_folders(alpha) == []
 
 
-def test_a_member_that_was_there_before_the_start_and_never_said_so_is_of_an_older_release() -> None:
+def test_a_member_known_before_the_start_without_a_record_counts_as_older() -> None:
     alpha = Bench().has(long_there("beta"), member("gamma"), record(folders_name("gamma"), 0, "gamma")).boot()
     assert without_folders(alpha) == ["beta"]
 
 
-def test_in_a_fleet_of_seconds_a_restart_takes_nobody_for_an_older_release() -> None:
+def test_a_restart_in_a_brand_new_fleet_counts_no_member_as_older() -> None:
     young = replace(member("beta"), seq=NOW - 2_000 << COUNTER_BITS)
     alpha = Bench().has(young).boot()
     assert without_folders(alpha) == []
@@ -72,7 +72,7 @@ def test_in_a_fleet_of_seconds_a_restart_takes_nobody_for_an_older_release() -> 
     assert without_folders(alpha) == ["beta"]
 
 
-def test_a_node_that_died_before_it_heard_the_others_gives_them_time_again() -> None:
+def test_a_node_that_died_before_the_records_arrived_waits_for_them_again() -> None:
     alpha = Bench().has(long_there("beta"), record(folders_name("alpha"), 0, "alpha")).boot()
     assert without_folders(alpha) == []
     alpha.tick(PATIENCE_MS)
@@ -80,7 +80,7 @@ def test_a_node_that_died_before_it_heard_the_others_gives_them_time_again() -> 
 
 
 def restarted(alpha: Bench) -> Bench:
-    """With all the rows of its last life, in which it has said that it knows folders."""
+    """Restart alpha with all its rows, including the record of its own support."""
     tables = alpha.catalog.tables
     return Bench(boot=2).has(*tables.records.values(), member("beta"), record(folders_name("alpha"), 0, "alpha")).boot()
 
@@ -92,7 +92,7 @@ def test_an_older_member_is_remembered_through_a_restart_until_it_is_upgraded() 
     assert without_folders(alpha) == []
 
 
-def test_that_a_member_is_older_is_said_once() -> None:
+def test_an_older_member_is_recorded_once() -> None:
     alpha = Bench().boot().connect("beta", folders=False)
     alpha.loses("beta")
     alpha.connect("beta", folders=False).connect("gamma")
@@ -100,8 +100,8 @@ def test_that_a_member_is_older_is_said_once() -> None:
 
 
 @pytest.mark.parametrize(("node", "waited_for"), [("beta", ["beta"]), ("spot-7", [])])
-def test_an_older_member_that_is_away_counts_while_the_hosts_file_lists_it(node: str, waited_for: list[str]) -> None:
-    """It will be back, and a folder that was taken in meanwhile may have too few who can hold it."""
+def test_an_older_member_that_is_down_counts_while_the_hosts_file_lists_it(node: str, waited_for: list[str]) -> None:
+    """It will return, and a directory ingested meanwhile may have too few eligible holders."""
     alpha = Bench().boot().connect("gamma").connect(node, folders=False)
     alpha.loses(node)
     alpha.tick(REPAIR_GRACE_MS)
@@ -110,7 +110,7 @@ def test_an_older_member_that_is_away_counts_while_the_hosts_file_lists_it(node:
     assert without_folders(alpha) == []
 
 
-def test_a_node_says_once_for_all_that_it_knows_folders() -> None:
+def test_a_node_records_its_support_only_once() -> None:
     said = record(folders_name("alpha"), 0, "alpha")
     assert Bench().boot().core.capabilities.declaration() == folders_name("alpha")
     assert Bench().has(said).boot().core.capabilities.declaration() == ""

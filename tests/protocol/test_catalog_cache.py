@@ -1,4 +1,4 @@
-"""What the core remembers of the manifest: whatever happened, the same answers as asking the manifest itself."""
+"""The catalog cache returns the same results as the manifest after any history."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def commit(recent: CatalogCache, *batches: Batch) -> None:
 
 
 class Deaf:
-    """A manifest that must not be asked any more."""
+    """A manifest that fails the test if it is queried."""
 
     def __getattr__(self, name: str) -> Any:
         def ask(*_arguments: object) -> None:
@@ -47,7 +47,7 @@ class Deaf:
 
 
 def questions(recent: CatalogCache) -> list[Callable[[], object]]:
-    """Each look-up by itself, so that what is kept of one kind meets what is not kept of another."""
+    """Return each lookup separately, so that cached and uncached entries of different tables are mixed."""
     asked: list[Callable[[], object]] = [lambda: None, lambda: recent.expect(NAMES, [D1, D2], PATHS)]
     asked += [partial(recent.versions, name) for name in NAMES]
     asked += [partial(recent.place, path) for path in PATHS]
@@ -58,10 +58,10 @@ def questions(recent: CatalogCache) -> list[Callable[[], object]]:
 
 @given(groups, st.lists(st.integers(0, 18), min_size=1, max_size=60), st.lists(keys, max_size=4))
 @settings(max_examples=100, deadline=None)
-def test_what_is_remembered_is_what_the_manifest_says_after_any_history(
+def test_the_cache_equals_the_manifest_after_any_history(
     history: list[list[Batch]], moments: list[int], asked: list[RecordKey]
 ) -> None:
-    """Asked before, between the manifest's commit and the core's `Durable`, and while the core goes through a group."""
+    """Lookups run before a commit, between the commit and `Durable`, and while the core processes a group."""
     manifest, recent = pair()
     ask = questions(recent)
     moment = cycle(moments)
@@ -80,13 +80,13 @@ def test_what_is_remembered_is_what_the_manifest_says_after_any_history(
             recent.committed(batch)
             look()
         assert [recent.record(key) for key in asked] == [manifest.record(key) for key in asked]
-        kept = deepcopy(recent, {id(manifest): manifest})  # to be asked everything would be to keep everything
+        kept = deepcopy(recent, {id(manifest): manifest})  # querying the original would fill it
         assert answers(kept) == answers(manifest)
         kept.expect(NAMES, [D1, D2], PATHS)
         assert answers(kept) == answers(manifest)
 
 
-def test_what_a_path_or_a_name_had_before_need_not_be_known() -> None:
+def test_the_previous_state_of_a_path_or_name_need_not_be_cached() -> None:
     manifest, recent = pair()
     before, after = put(place("a"), record()), Batch(places=(place("a", D2),), forget_records=(record().key,))
     manifest.apply([before])
@@ -98,7 +98,7 @@ def test_what_a_path_or_a_name_had_before_need_not_be_known() -> None:
     assert recent.places(D2) == (place("a", D2),)
 
 
-def test_what_was_asked_or_committed_is_not_asked_again() -> None:
+def test_cached_or_committed_rows_are_not_queried_again() -> None:
     _, recent = pair()
     recent.expect(["model/a.pth", "model/b"], [D1, D2], ["a", "b"])
     assert recent.sharers(D1) == ()
@@ -114,7 +114,7 @@ def test_what_was_asked_or_committed_is_not_asked_again() -> None:
     assert recent.versions("model/b") == ()
 
 
-def test_a_withdrawal_is_remembered_and_no_holding() -> None:
+def test_a_retraction_is_cached_but_is_no_present_holding() -> None:
     manifest, recent = pair()
     batches = [put(holding(seq=1)), put(holding(seq=5, present=False)), put(holding(seq=3))]
     recent.holdings(D1)
@@ -135,7 +135,7 @@ def test_after_a_refused_row_or_a_failure_the_manifest_is_asked_again() -> None:
 
 @pytest.mark.parametrize("refused", [False, True])
 def test_a_row_that_the_manifest_refused_is_not_remembered(refused: bool) -> None:
-    """The manifest of this test takes no row at all, and says so or not."""
+    """This test's manifest stores no row at all, and may or may not report that."""
     ctx = Context(NODE, S1, Fleet("c"), CatalogCache(MemoryCatalog(CLUSTER, NODE)))
     assert ctx.versions("model/a.pth") == []
     ctx.commit(put(record()), lambda: None)
@@ -156,8 +156,8 @@ def test_a_failed_commit_is_not_remembered_even_where_it_was_seen() -> None:
     assert recent.sharers(D1) == ()
 
 
-def test_what_is_seen_before_its_commit_is_told_does_not_hide_whose_bytes_it_concerns() -> None:
-    """Else bytes that a version needs would be taken for unneeded."""
+def test_a_row_read_before_its_durable_event_does_not_hide_the_affected_digests() -> None:
+    """Otherwise data that a version needs would seem unreferenced."""
     manifest, recent = pair()
     manifest.apply([put(place("a"))])
     assert recent.sharers(D1) == ()
@@ -172,7 +172,7 @@ def test_what_is_seen_before_its_commit_is_told_does_not_hide_whose_bytes_it_con
     assert recent.places(D1) == ()
 
 
-def test_long_answers_are_not_kept_and_are_cut_as_the_manifest_cuts_them() -> None:
+def test_long_results_are_not_cached_and_are_truncated_like_the_manifests() -> None:
     manifest, recent = pair()
     for many in (ANSWER_ROWS_MAX, ANSWER_ROWS_MAX + 1, VERSIONS_MAX, VERSIONS_MAX + 1):
         batch = Batch(Rows(tuple(record(hlc=number) for number in range(many))))

@@ -1,4 +1,4 @@
-"""Digests: whatever the block size, the same digest; a list that is not the artifact's own is told apart."""
+"""Digests do not depend on the block size, and a chunk list matches only its own artifact."""
 
 from itertools import pairwise
 
@@ -67,8 +67,8 @@ def test_blocks_of_any_size_and_type_give_the_digest_of_the_whole(
     assert leaves == leaves_of(whole)
 
 
-def test_a_block_may_be_used_again_by_its_reader() -> None:
-    """The reader fills one buffer again and again: nothing of it may be kept."""
+def test_a_reader_may_reuse_its_buffer() -> None:
+    """The hasher must keep no reference to the buffer."""
     whole = content(CHUNK_BYTES + 500)
     buffer = bytearray(400)
     hasher = Hasher()
@@ -96,7 +96,7 @@ def test_the_chunks_of_any_size_add_up() -> None:
         assert all(length == CHUNK_BYTES for length in lengths[:-1])
 
 
-# --- lists from anywhere ---
+# --- untrusted chunk lists ---
 
 
 def test_the_list_of_an_artifact_matches_and_no_other_does() -> None:
@@ -112,8 +112,8 @@ def test_the_list_of_an_artifact_matches_and_no_other_does() -> None:
     assert not list_matches(leaves[0], len(whole), leaves)
 
 
-def test_the_cut_between_leaves_cannot_be_moved() -> None:
-    """The root is over joined bytes: two leaves of 16 and 48 bytes would give the same one."""
+def test_the_boundary_between_leaves_cannot_be_moved() -> None:
+    """The root hashes the concatenation, so two leaves of 16 and 48 bytes would give the same root."""
     whole = content(2 * CHUNK_BYTES)
     joined = b"".join(leaves_of(whole))
     assert list_matches(digest_of(whole)[0], len(whole), split_leaves(joined))
@@ -134,12 +134,12 @@ def test_a_chunk_never_passes_for_an_artifact_nor_for_its_plain_hash() -> None:
         digest, plain = digest_of(whole)
         assert len({digest, plain, chunk_digest(whole)}) == 3
     leaf = chunk_digest(b"x")
-    forged = (1).to_bytes(8, "little") + leaf  # bytes that read like what a root is made of
+    forged = (1).to_bytes(8, "little") + leaf  # bytes that look like the input of a root hash
     assert chunk_digest(forged) != root_digest(1, [leaf])
     assert digest_of(forged)[0] != root_digest(1, [leaf])
 
 
-# --- frozen: digests are identities, on disks and between releases ---
+# --- frozen values: digests are identities on disk and between releases ---
 
 FROZEN = {
     0: (
@@ -162,10 +162,10 @@ FROZEN = {
 
 
 @pytest.mark.parametrize("size", sorted(FROZEN))
-def test_digests_are_what_they_always_were(size: int) -> None:
+def test_artifact_digests_never_change(size: int) -> None:
     digest, plain = digest_of(content(size))
     assert (digest.hex(), plain.hex()) == FROZEN[size]
 
 
-def test_the_digest_of_a_chunk_is_what_it_always_was() -> None:
+def test_chunk_digests_never_change() -> None:
     assert chunk_digest(b"spore").hex() == "1424e4f8902994d382d82d899f81ed63973dece84bff26b6ede7e5230bb4396f"

@@ -1,4 +1,4 @@
-"""Stamps: each above the last, above what it replaces, and no wall clock that jumps can change that."""
+"""Timestamps increase and rank above the versions they replace, however the wall clock jumps."""
 
 import time
 
@@ -25,7 +25,7 @@ MINUTE = 60_000
 times = st.integers(NOW - 10 * MINUTE, NOW + 10 * MINUTE)
 
 
-def test_a_stamp_tells_the_wall_clock_in_milliseconds() -> None:
+def test_a_timestamp_contains_the_wall_clock_in_milliseconds() -> None:
     assert stamp_ms(HybridClock().stamp(NOW)) == NOW
 
 
@@ -71,14 +71,14 @@ def test_the_versions_of_one_name_never_share_a_stamp(wall: list[int], first: in
         (HLC_MAX, (), HLC_MAX),
     ],
 )
-def test_a_version_tells_when_its_file_was_modified_or_else_when_it_was_written(
+def test_a_version_has_its_files_modification_time_or_else_its_write_time(
     stamp: int, meta: tuple[tuple[str, str | int], ...], modified: int
 ) -> None:
     assert modified_ns(Record("model/a", stamp, "a", bytes(32), bytes(32), 5, meta=meta)) == modified
 
 
 @pytest.mark.parametrize("ahead", [0, 1, FUTURE_MS_MAX << COUNTER_BITS])
-def test_a_stamp_above_a_version_within_reach_is_not_given_again(ahead: int) -> None:
+def test_a_timestamp_above_a_slightly_future_version_is_not_issued_again(ahead: int) -> None:
     clock = HybridClock()
     replaced = clock.stamp(NOW) + 1 + ahead
     stamps = [clock.stamp(NOW, above=replaced), *(clock.stamp(NOW) for _ in range(3))]
@@ -125,7 +125,7 @@ def test_an_older_stamp_of_a_peer_changes_nothing() -> None:
     assert clock.stamp(NOW) == ours + 1
 
 
-def test_what_we_once_said_ourselves_is_followed_however_far_ahead() -> None:
+def test_our_own_earlier_timestamp_is_followed_however_far_ahead() -> None:
     clock = HybridClock()
     said = (NOW + 24 * 60 * MINUTE) << COUNTER_BITS
     clock.restate(said)
@@ -133,13 +133,13 @@ def test_what_we_once_said_ourselves_is_followed_however_far_ahead() -> None:
     assert clock.stamp(NOW) == said + 1
 
 
-def test_a_clock_follows_nothing_that_would_leave_it_no_stamp_to_go_on_with() -> None:
+def test_a_clock_ignores_timestamps_that_would_exhaust_its_range() -> None:
     clock = HybridClock()
     clock.restate(HLC_MAX)
     assert clock.stamp(NOW) == NOW << COUNTER_BITS
 
 
-def test_a_clock_goes_on_where_its_node_left_off() -> None:
+def test_a_clock_resumes_above_its_last_timestamp() -> None:
     assert HybridClock(last=(NOW + MINUTE) << COUNTER_BITS).stamp(NOW) > (NOW + MINUTE) << COUNTER_BITS
 
 
@@ -149,12 +149,12 @@ def test_a_clock_goes_on_where_its_node_left_off() -> None:
 @UNHURRIED
 @given(st.integers(-(1 << 40), 1 << 40), st.integers(0, 1 << 46))
 def test_a_scanned_stamp_is_below_every_written_one(mtime_s: int, now_ms: int) -> None:
-    """Written stamps are those of any wall clock that shows more than the first five minutes of 1970."""
+    """This holds for any wall clock later than the first five minutes of 1970."""
     written = HybridClock().stamp(max(now_ms, 5 * MINUTE))
     assert 0 < scanned(mtime_s) < SCANNED_MAX <= written
 
 
-def test_a_file_dated_in_the_far_future_is_still_below_what_is_written_now() -> None:
+def test_a_file_dated_in_the_far_future_still_ranks_below_a_new_write() -> None:
     assert scanned(1 << 60) < HybridClock().stamp(int(time.time() * 1000))
 
 
@@ -164,7 +164,7 @@ def test_scanned_stamps_follow_the_order_of_modification(earlier: int, later_by:
     assert scanned(earlier) < scanned(earlier + later_by)
 
 
-def test_what_a_peer_remembers_of_an_earlier_life_was_perhaps_not_its_last_word() -> None:
+def test_the_clock_skips_past_a_timestamp_that_only_a_peer_remembers() -> None:
     earlier = HybridClock()
     ahead = NOW + 2 * MINUTE << COUNTER_BITS  # it followed a clock that is ahead
     earlier.observe(ahead, NOW)
@@ -174,7 +174,7 @@ def test_what_a_peer_remembers_of_an_earlier_life_was_perhaps_not_its_last_word(
     assert later.stamp(NOW) > said[-1]
 
 
-def test_lives_that_begin_from_one_image_give_different_numbers_while_their_clock_is_behind() -> None:
+def test_runs_restored_from_one_image_issue_different_timestamps_while_their_clock_is_behind() -> None:
     last = HybridClock().stamp(NOW)
     stamps = set()
     for life in (7, 8):

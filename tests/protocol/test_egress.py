@@ -1,4 +1,4 @@
-"""The egress scheduler: no window above its budget, shares by weight, nobody starves, the critical first."""
+"""The egress scheduler keeps its limits, shares by weight, starves no transfer, and serves critical ones first."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ LOW, NORMAL, HIGH, CRITICAL = (Flow("b", "", priority, 1) for priority in WEIGHT
 
 @dataclass
 class Sender:
-    """A thread that sends: it asks for a piece, and for the next one so long after it went."""
+    """A sending thread, which requests its next piece a fixed time after the last was sent."""
 
     flow: Flow
     begins: float = 0.0
@@ -31,7 +31,7 @@ class Sender:
 
 @dataclass
 class Run:
-    """A machine, senders, and virtual time: each event is a sender's ask or the machine's wish to be called."""
+    """A scheduler and senders in virtual time. Each event is a sender's request or a wake-up of the scheduler."""
 
     egress: Egress
     senders: list[Sender]
@@ -52,7 +52,7 @@ class Run:
                     tickets[self.egress.ask(sender.flow, size)] = (index, size)
             for ticket in self.egress.grant(now):
                 if ticket not in tickets:
-                    continue  # of an earlier run on the same machine
+                    continue  # from an earlier run on the same scheduler
                 index, size = tickets.pop(ticket)
                 self.sent.append((now, self.senders[index].flow, size))
                 due = deque(sorted([*due, (now + self.senders[index].returns_seconds, index)]))
@@ -90,7 +90,7 @@ def test_a_critical_transfer_has_four_fifths_of_the_link_from_its_first_second_o
         share = run.bytes_of(CRITICAL, first, first + 1)
         assert share >= 0.8 * sum(size for at, _, size in run.sent if first <= at < first + 1)
     first_piece = next(at for at, flow, _ in run.sent if flow == CRITICAL)
-    assert first_piece - 3.0 < 0.01  # one piece of somebody else at most
+    assert first_piece - 3.0 < 0.01  # at most one other piece precedes it
 
 
 def test_the_lowest_priority_never_starves() -> None:
@@ -107,11 +107,11 @@ def test_transfers_of_one_priority_get_the_same_each() -> None:
     assert max(amounts) - min(amounts) <= 2 * (64 << 10)
 
 
-def test_who_is_late_by_a_thread_switch_keeps_its_share_and_nothing_is_lost() -> None:
+def test_a_sender_late_by_a_thread_switch_keeps_its_share_and_no_bandwidth_is_lost() -> None:
     run = Run(Egress(Budgets(RATE)), [Sender(CRITICAL, returns_seconds=0.004), Sender(LOW)]).until(4)
     sent = sum(size for _, _, size in run.sent)
     assert sent >= 0.97 * RATE * 4
-    assert run.bytes_of(CRITICAL) >= 0.8 * (64 << 10) * 4 / 0.004  # as fast as it comes back
+    assert run.bytes_of(CRITICAL) >= 0.8 * (64 << 10) * 4 / 0.004  # limited only by its own delay
 
 
 def test_a_slow_receiver_of_a_critical_transfer_holds_up_nobody() -> None:
@@ -127,7 +127,7 @@ def test_a_peer_at_its_own_limit_leaves_the_rest_to_the_others() -> None:
     assert run.bytes_of(slow) + run.bytes_of(fast) == pytest.approx(RATE * 5.2, rel=0.02)
 
 
-def test_what_goes_to_one_provider_shares_its_budget() -> None:
+def test_transfers_to_one_provider_share_its_limit() -> None:
     budgets = Budgets(None, providers=(("vast", 2_000_000.0),))
     first, second = (Flow(peer, "vast", "normal", 1) for peer in "ab")
     run = Run(Egress(budgets), [Sender(first), Sender(second)]).until(4)
@@ -135,7 +135,7 @@ def test_what_goes_to_one_provider_shares_its_budget() -> None:
     assert Egress(budgets).piece_bytes(Flow("c", "nebius")) == 1 << 20
 
 
-def test_a_loan_is_taken_from_the_node_and_given_back_when_its_time_is_over() -> None:
+def test_a_reservation_lowers_the_nodes_rate_until_it_expires() -> None:
     egress = Egress(Budgets(RATE))
     assert egress.lend(0.5, int(RATE), 0.0) == RATE / 2  # for two seconds
     run = Run(egress, [Sender(LOW)]).until(4)
@@ -144,7 +144,7 @@ def test_a_loan_is_taken_from_the_node_and_given_back_when_its_time_is_over() ->
     assert Egress().lend(0.5, 1, 0.0) is None
 
 
-def test_a_lower_budget_holds_at_once() -> None:
+def test_a_lower_limit_applies_at_once() -> None:
     egress = Egress(Budgets(RATE))
     Run(egress, [Sender(LOW, ends=1.0)]).until(1)
     egress.change(Budgets(100_000.0))
@@ -169,7 +169,7 @@ SENDERS = st.builds(
 
 @settings(max_examples=30, deadline=None)
 @given(RATES, RATES, RATES, st.lists(SENDERS, min_size=1, max_size=6))
-def test_no_window_of_five_seconds_holds_more_than_a_budget_allows(
+def test_no_five_second_window_exceeds_a_limit(
     node: float, provider: float, peer: float, senders: list[Sender]
 ) -> None:
     budgets = Budgets(node, (("vast", provider),), (("a", peer),))
@@ -185,7 +185,7 @@ def test_no_window_of_five_seconds_holds_more_than_a_budget_allows(
 
 @settings(max_examples=40, deadline=None)
 @given(st.lists(SENDERS, min_size=1, max_size=5), st.randoms(use_true_random=False))
-def test_everybody_who_waits_is_served_in_the_end(senders: list[Sender], random: Random) -> None:
+def test_every_queued_piece_is_eventually_sent(senders: list[Sender], random: Random) -> None:
     egress = Egress(Budgets(1_000_000.0))
     waiting = {egress.ask(sender.flow, 1 + random.randrange(64 << 10)) for sender in senders * 3}
     now = 0.0
@@ -198,7 +198,7 @@ def test_everybody_who_waits_is_served_in_the_end(senders: list[Sender], random:
     assert now < 3.0
 
 
-def test_whoever_gives_up_is_not_waited_for() -> None:
+def test_a_cancelled_piece_is_not_waited_for() -> None:
     egress = Egress(Budgets(RATE))
     while egress.grant(0.0) or egress.wake_at(0.0) is None:
         gone = egress.ask(CRITICAL, 64 << 10)
@@ -207,7 +207,7 @@ def test_whoever_gives_up_is_not_waited_for() -> None:
     egress.withdraw(CRITICAL, gone)
 
 
-def test_equal_questions_in_equal_order_have_equal_answers() -> None:
+def test_the_scheduler_is_deterministic() -> None:
     def story() -> list[tuple[float, Flow, int]]:
         budgets = Budgets(RATE, (("vast", RATE / 3),), (("c*", RATE / 9),))
         flows = [
@@ -224,7 +224,7 @@ def test_equal_questions_in_equal_order_have_equal_answers() -> None:
     ("stated", "env", "node"),
     [({}, {}, 50e6), ({}, VARIABLE, 7e6), ({"a": 3_000_000}, VARIABLE, 3e6)],
 )  # fmt: skip
-def test_what_an_operator_says_now_outranks_environment_and_file(
+def test_spore_limit_overrides_the_environment_and_the_hosts_file(
     stated: dict[str, int], env: dict[str, str], node: float
 ) -> None:
     limits: tuple[tuple[str, Bandwidth], ...] = (("runpod-*", Bandwidth(9_000_000)), ("free", Bandwidth(None)))

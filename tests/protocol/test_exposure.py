@@ -1,4 +1,4 @@
-"""What this node's end would lose, what a notice could save, when pushing is urgent; how fast bytes leave."""
+"""Exposure, urgency, back-pressure and the uplink estimate."""
 
 import asyncio
 from dataclasses import replace
@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from node.api.handlers.risk import SpotAnswers
+from node.api.handlers.put import apply_back_pressure
 from protocol import effects as f
 from protocol.fleet import Bandwidth, Fleet, Host
 from protocol.gossip.members import FOREVER_MS
@@ -28,12 +28,12 @@ def pending(size: int, *holders: str, kind: str = "npz") -> PendingReplication:
     )
 
 
-def test_what_somebody_else_has_is_not_lost_though_it_is_not_durable() -> None:
+def test_an_artifact_with_a_remote_copy_is_not_lost_even_if_not_durable() -> None:
     meter = measure([pending(5 * MB), pending(7 * MB, "beta"), pending(MB, kind="game")], 10, MB)
     assert (meter.lost_artifacts, meter.lost_bytes, meter.lost_kinds) == (2, 6 * MB, ("game", "npz"))
 
 
-def test_a_notice_saves_as_many_as_its_time_carries_the_smallest_first() -> None:
+def test_a_notice_saves_as_many_artifacts_as_fit_smallest_first() -> None:
     meter = measure([pending(5 * MB), pending(2 * MB), pending(MB)], 5, MB)
     assert (meter.savable_artifacts, meter.savable_bytes) == (2, 3 * MB)  # four fifths of five seconds
 
@@ -45,7 +45,7 @@ def test_without_a_notice_nothing_is_saved_and_without_a_limit_everything() -> N
     assert Fleet("x", hosts={"v": Host("v", provider="gcp")}).notice_seconds("v") == 25
 
 
-def test_a_notice_saves_nothing_while_nobody_can_take_it() -> None:
+def test_a_notice_saves_nothing_without_an_eligible_peer() -> None:
     alpha = Bench(of=fleet(Host("alpha", address="alpha:7946", provider="gcp"))).boot().connect("beta")
     alpha.accepted("npz/a", 6)
     assert alpha.core.outbound.survival().savable_artifacts == 1
@@ -79,7 +79,7 @@ def test_the_limit_of_a_slow_peer_decides_once_the_fast_one_is_gone() -> None:
     assert alpha.core.outbound.survival().savable_artifacts == 0
 
 
-def test_the_last_flush_sends_a_first_copy_where_the_limit_is_widest() -> None:
+def test_the_final_flush_sends_a_first_copy_to_the_least_limited_peer() -> None:
     alpha = limited({"peer_limits": (("beta", Bandwidth(MB)),)})
     plan = Evacuation(alpha.core.ctx, alpha.core.members, alpha.core.backlog, alpha.core.outbound)
     plan.begin(alpha.core.ctx.now_ms + 10_000)
@@ -88,7 +88,7 @@ def test_the_last_flush_sends_a_first_copy_where_the_limit_is_widest() -> None:
 
 
 def limited(limits: dict[str, object]) -> Bench:
-    """A node with 50 MB/s, a notice of 10 s, two peers at one provider, and an artifact of 12 MB that it alone has."""
+    """Return a node with 50 MB/s, a 10 s notice, two peers at one provider, and an unreplicated 12 MB artifact."""
     overrides = {"flush_seconds": 10.0, **limits}
     host = Host("alpha", address="alpha:7946", bandwidth_limit=Bandwidth(50 * MB), overrides=overrides)
     alpha = Bench(of=fleet(host)).boot().connect("beta", "gamma", provider="far")
@@ -96,17 +96,17 @@ def limited(limits: dict[str, object]) -> Bench:
     return alpha
 
 
-def test_pushing_is_urgent_from_half_of_what_can_be_carried_and_too_much_above_the_whole() -> None:
+def test_a_backlog_is_urgent_from_half_of_the_savable_bytes_and_too_large_above_all() -> None:
     assert not is_urgent(39 * MB, 100, MB)
     assert is_urgent(41 * MB, 100, MB)
     assert not is_too_much(80 * MB, 100, MB)
     assert is_too_much(81 * MB, 100, MB)
-    assert not is_too_much(CARRIED_BYTES_MIN, 0, MB)  # without a notice something must still be on its way
+    assert not is_too_much(CARRIED_BYTES_MIN, 0, MB)  # even without a notice, some data may be in flight
     assert not is_too_much(1 << 40, 100, None)
 
 
 def urgent_upload(seconds: float, ephemeral: bool) -> str:
-    """The priority of the upload of an artifact of 20 MB, with an uplink of 1 MB/s and so long a notice."""
+    """Return the upload priority of a 20 MB artifact, with a 1 MB/s uplink and this notice period."""
     host = Host("alpha", address="alpha:7946", ephemeral=ephemeral, bandwidth_limit=Bandwidth(MB),
                 overrides={"flush_seconds": seconds})  # fmt: skip
     alpha = Bench(of=fleet(host)).boot().connect("beta", "gamma")
@@ -118,7 +118,7 @@ def urgent_upload(seconds: float, ephemeral: bool) -> str:
     return offers[-1].priority
 
 
-def test_an_ephemeral_host_whose_debt_nears_its_notice_pushes_before_all_else() -> None:
+def test_an_ephemeral_host_prioritizes_pushes_when_its_backlog_nears_the_savable_bytes() -> None:
     assert urgent_upload(10.0, ephemeral=True) == "high"
     assert urgent_upload(100.0, ephemeral=True) == "normal"
     assert urgent_upload(10.0, ephemeral=False) == "normal"
@@ -128,10 +128,10 @@ def test_an_ephemeral_host_whose_debt_nears_its_notice_pushes_before_all_else() 
 
 
 class Pressed:
-    """As much of an agent as back-pressure looks at: so much at risk, for so many looks."""
+    """A fake agent that reports a fixed backlog for a fixed number of polls."""
 
-    def __init__(self, ephemeral: bool, sessions: int, looks: int) -> None:
-        self.looks = looks
+    def __init__(self, ephemeral: bool, sessions: int, polls: int) -> None:
+        self.polls = polls
         own = SimpleNamespace(ephemeral=ephemeral)
         members = SimpleNamespace(own=own, sessions=dict.fromkeys(range(sessions)))
         sending = SimpleNamespace(uplink_rate=lambda: MB)
@@ -140,47 +140,45 @@ class Pressed:
         self.core = SimpleNamespace(members=members, outbound=sending, backlog=backlog, ctx=ctx)
 
     def own_bytes(self) -> int:
-        self.looks -= 1
-        return 81 * MB if self.looks >= 0 else 79 * MB
+        self.polls -= 1
+        return 81 * MB if self.polls >= 0 else 79 * MB
 
     def eased(self, timeout_seconds: float) -> int:
-        """How many looks were left when the put went on."""
-        answers = SpotAnswers()
-        answers.agent = self  # type: ignore[assignment]
-        asyncio.run(answers.ease(timeout_seconds))
-        return self.looks
+        """Return how many polls were left when the put continued."""
+        asyncio.run(apply_back_pressure(self, timeout_seconds))  # type: ignore[arg-type]
+        return self.polls
 
 
-def test_a_put_that_waits_is_held_back_while_the_debt_passes_what_the_notice_carries() -> None:
-    assert Pressed(ephemeral=True, sessions=2, looks=3).eased(30.0) == -1
+def test_a_waiting_put_is_delayed_while_the_backlog_exceeds_the_savable_bytes() -> None:
+    assert Pressed(ephemeral=True, sessions=2, polls=3).eased(30.0) == -1
 
 
-def test_it_is_held_back_no_longer_than_it_would_wait() -> None:
-    assert Pressed(ephemeral=True, sessions=2, looks=10_000).eased(0.2) > 9_000
+def test_back_pressure_ends_at_the_puts_timeout() -> None:
+    assert Pressed(ephemeral=True, sessions=2, polls=10_000).eased(0.2) > 9_000
 
 
-def test_nobody_is_held_back_on_persistent_hosts_nor_where_nobody_can_be_reached() -> None:
-    assert Pressed(ephemeral=False, sessions=2, looks=5).eased(30.0) == 5
-    assert Pressed(ephemeral=True, sessions=0, looks=5).eased(30.0) == 5
+def test_there_is_no_back_pressure_on_persistent_or_isolated_hosts() -> None:
+    assert Pressed(ephemeral=False, sessions=2, polls=5).eased(30.0) == 5
+    assert Pressed(ephemeral=True, sessions=0, polls=5).eased(30.0) == 5
 
 
-# --- gone at once ---
+# --- lost nodes ---
 
 
-def test_an_ephemeral_node_that_died_is_gone_at_once_and_a_persistent_one_has_its_grace() -> None:
+def test_a_dead_ephemeral_node_is_lost_at_once_and_a_persistent_one_has_a_grace_period() -> None:
     for ephemeral in (True, False):
         alpha = Bench().boot().connect("beta", "gamma").connect("delta", ephemeral=ephemeral)
         alpha.loses("delta")
         assert (alpha.core.members.gone_ms("delta") == FOREVER_MS) == ephemeral
 
 
-def test_an_ephemeral_node_that_was_not_seen_yet_in_this_life_is_not_called_gone() -> None:
-    """At a start nobody is connected: their copies still count, or every restart would begin a repair of everything."""
+def test_an_ephemeral_node_not_yet_seen_in_this_run_is_not_lost() -> None:
+    """No peer is connected at startup. Their copies must still count, or every restart would repair everything."""
     of = fleet(Host("delta", address="delta:7946", ephemeral=True))
     assert Bench(of=of).boot().core.members.gone_ms("delta") < FOREVER_MS
 
 
-def test_a_death_with_a_debt_is_reported_at_once() -> None:
+def test_the_death_of_a_node_with_a_backlog_is_reported_at_once() -> None:
     alpha = Bench().boot().connect("beta").connect("delta", ephemeral=True, at_risk_count=3, at_risk_bytes=900)
     out = alpha.loses("delta")
     (report,) = [r for r in only(out, f.Report) if r.event == "orphans"]
@@ -190,20 +188,20 @@ def test_a_death_with_a_debt_is_reported_at_once() -> None:
 # --- the uplink ---
 
 
-def test_the_limit_is_believed_until_something_is_seen() -> None:
+def test_the_limit_is_the_estimate_until_there_is_a_measurement() -> None:
     assert Uplink().rate(5 * MB, 0) == 5 * MB
     assert Uplink().rate(None, 0) is None
 
 
-def test_a_link_that_gives_less_than_the_limit_is_found_out_while_nothing_arrives() -> None:
+def test_a_link_slower_than_the_limit_is_detected_before_any_receipt() -> None:
     uplink = Uplink()
     uplink.started(1, MB, 0)
-    assert uplink.rate(100 * MB, 4_000) == MB // 4  # at most all of it has left by now
+    assert uplink.rate(100 * MB, 4_000) == MB // 4  # at most all of it has been sent
     uplink.delivered(1, MB, 8_000)
     assert uplink.rate(None, 8_000) == MB // 8
 
 
-def test_a_limit_that_does_not_limit_is_found_out_by_what_arrives() -> None:
+def test_a_link_faster_than_the_limit_is_detected_from_receipts() -> None:
     uplink = Uplink()
     uplink.started(1, 4 * MB, 0)
     uplink.started(2, 4 * MB, 0)
@@ -211,7 +209,7 @@ def test_a_limit_that_does_not_limit_is_found_out_by_what_arrives() -> None:
     assert uplink.rate(MB, 1_000) == 4 * MB
 
 
-def test_uploads_that_broke_are_not_taken_for_a_slow_link() -> None:
+def test_failed_uploads_are_not_mistaken_for_a_slow_link() -> None:
     uplink = Uplink()
     uplink.started(1, 4 * MB, 0)
     uplink.started(2, 4 * MB, 0)

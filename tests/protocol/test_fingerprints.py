@@ -1,4 +1,4 @@
-"""Fingerprints: they tell rows that differ apart, and do not change from release to release."""
+"""Fingerprints distinguish different rows, and never change between releases."""
 
 from dataclasses import replace
 
@@ -21,13 +21,13 @@ RECORD = Record("model/best.pth", 5 << 16, "alpha", D1, D2, 70_000)
 HOLDING = Holding("beta", S1, D1, 9)
 
 
-def test_fingerprints_are_what_they_always_were() -> None:
-    """Nodes of two releases compare them: another value here would make them exchange everything for ever."""
+def test_fingerprints_never_change() -> None:
+    """Nodes of two releases compare them. Different values would make them exchange all rows forever."""
     assert record_fingerprint(KEY, RECORD) == 0x0101014DE8F93801
     assert holding_fingerprint(KEY, HOLDING) == 0x01010158858F0DBF
 
 
-def test_whatever_can_differ_between_two_rows_shows() -> None:
+def test_every_significant_field_changes_the_fingerprint() -> None:
     rows = [
         RECORD,
         replace(RECORD, name="model/best.pt"),
@@ -47,8 +47,8 @@ def test_whatever_can_differ_between_two_rows_shows() -> None:
     assert all(0 <= value < 1 << 64 for value in prints)
 
 
-def test_what_may_differ_without_a_difference_does_not_show() -> None:
-    """Restating a fact under a new number, or what is carried along unread, makes no node stream its rows."""
+def test_insignificant_fields_do_not_change_the_fingerprint() -> None:
+    """A new sequence number or different meta fields must not make a node stream its rows."""
     assert holding_fingerprint(KEY, HOLDING._replace(seq=10)) == holding_fingerprint(KEY, HOLDING)
     assert record_fingerprint(KEY, replace(RECORD, meta=(("a", 1),))) == record_fingerprint(KEY, RECORD)
 
@@ -59,7 +59,7 @@ def test_rows_of_two_clusters_never_look_alike() -> None:
     assert holding_fingerprint(KEY, HOLDING) != holding_fingerprint(other, HOLDING)
 
 
-def test_the_forms_from_fields_are_the_same() -> None:
+def test_fingerprints_from_fields_equal_those_from_rows() -> None:
     assert fingerprint_of_record(KEY, RECORD.name, RECORD.hlc, RECORD.origin, 0, D1) == record_fingerprint(KEY, RECORD)
     assert fingerprint_of_holding(KEY, "beta", S1, D1) == holding_fingerprint(KEY, HOLDING)
 

@@ -1,4 +1,4 @@
-"""The fleet and its policies: what each node's limits, domain and kinds are, from values alone."""
+"""The fleet's policy values: each node's limits, domain and kinds."""
 
 from dataclasses import replace
 
@@ -65,12 +65,12 @@ def test_egress_is_environment_then_host_then_provider_then_fleet() -> None:
 
 
 @pytest.mark.parametrize("text", ["fast", "-1", "0", "nan", "inf", "1e400", "50 MB"])
-def test_a_rate_that_is_none_is_refused_in_a_sentence(text: str) -> None:
+def test_an_invalid_rate_is_refused_with_a_message(text: str) -> None:
     with pytest.raises(ValueError, match="is not a rate: write megabytes per second"):
         fleet(Host("a")).egress_bytes_per_second("a", {"SPORE_SYNC_BANDWIDTH_MBPS": text})
 
 
-def test_a_hosts_own_statement_outranks_the_fleets() -> None:
+def test_a_hosts_own_setting_overrides_the_fleets() -> None:
     host = Host("a", overrides={"min_copies": 3, "gossip_interval_seconds": 5.0})
     both = fleet(host, Host("b"), routing=Routing(min_copies=1))
     assert (both.routing_for("a").min_copies, both.routing_for("b").min_copies) == (3, 1)
@@ -79,12 +79,12 @@ def test_a_hosts_own_statement_outranks_the_fleets() -> None:
     assert both.min_copies(Kind("x", min_copies=4), "a") == 4
 
 
-def test_a_kind_may_state_its_own_copy_bound_even_none_at_all() -> None:
+def test_a_kind_may_set_its_own_copy_limit_even_to_zero() -> None:
     assert fleet(Host("a")).copy_max_bytes(Kind("x"), "a") == 64 * MIB
     assert fleet(Host("a")).copy_max_bytes(Kind("x", copy_max_bytes=0), "a") == 0
 
 
-def test_an_ephemeral_host_looks_every_five_seconds_unless_it_says_otherwise() -> None:
+def test_an_ephemeral_host_syncs_every_five_seconds_by_default() -> None:
     stated = Host("b", ephemeral=True, overrides={"auto_sync_interval_seconds": 20.0})
     both = fleet(Host("a", ephemeral=True), stated)
     assert both.routing_for("a").auto_sync_interval_seconds == 5
@@ -129,7 +129,7 @@ def test_a_joined_node_is_known_and_leaves_the_hash_alone() -> None:
 def test_the_hash_changes_with_any_policy_and_with_nothing_else() -> None:
     base = fleet(Host("a"), Host("b"))
     assert base.hash == fleet(Host("b"), Host("a")).hash
-    assert base.hash == fleet(Host("a"), Host("b", downlink=Bandwidth(1))).hash  # it is no policy
+    assert base.hash == fleet(Host("a"), Host("b", downlink=Bandwidth(1))).hash  # it is not hashed
     assert len(base.hash) == 64
     plain = tuple(replace(kind, usual=(), usual_keep=0) for kind in base.kinds)
     assert base.hash == replace(base, kinds=plain).hash  # as the first release has them
@@ -177,7 +177,7 @@ def test_a_hostile_glob_is_not_slow() -> None:
     assert not path_matches("/".join(["**"] * 60) + "/x", "/".join(["a"] * 400))
 
 
-WRITTEN = {  # as the usual programs name it
+WRITTEN = {  # the names that common frameworks use
     "model": ["models/best.pt", "models/run7/best.pth", "Models/q4.GGUF", "models/bert/pytorch_model.bin"],
     "checkpoint": [
         "checkpoints/checkpoint-500/trainer_state.json",
@@ -190,7 +190,7 @@ WRITTEN = {  # as the usual programs name it
 
 
 @pytest.mark.parametrize(("kind", "path"), [(kind, path) for kind, paths in WRITTEN.items() for path in paths])
-def test_what_training_programs_write_has_a_default_kind(kind: str, path: str) -> None:
+def test_common_training_outputs_have_a_default_kind(kind: str, path: str) -> None:
     default = Fleet("test").kind(kind)
     assert Fleet("test").kind_of_path(path) == default
     kinds = Fleet("test").kinds
@@ -199,7 +199,7 @@ def test_what_training_programs_write_has_a_default_kind(kind: str, path: str) -
     assert all(watched.may_hold(path[:index]) for index, letter in enumerate(path) if letter == "/")
 
 
-def test_what_is_no_training_file_has_no_default_kind() -> None:
+def test_other_files_have_no_default_kind() -> None:
     others = (
         "models/README.md",
         "data/.env.npz/x",
@@ -214,18 +214,18 @@ def test_what_is_no_training_file_has_no_default_kind() -> None:
     assert watched.kind_of("checkpoints/.step-7.part") is None
 
 
-def test_a_stated_glob_keeps_its_files_though_a_default_kind_before_it_takes_such_files() -> None:
+def test_a_configured_glob_takes_precedence_over_an_earlier_kinds_fallback_glob() -> None:
     own = Fleet("test", kinds=(*Fleet("x").kinds, Kind("weights", paths=("models/**/*.safetensors",))))
     found = [own.kind_of_path(path) for path in ("models/a.safetensors", "models/a.pt", "models/a.pth")]
     assert [kind and kind.name for kind in found] == ["weights", "model", "model"]
 
 
-def test_of_the_ends_of_a_path_the_first_that_is_watched_by_a_stated_glob_tells_its_kind() -> None:
+def test_the_first_suffix_of_a_path_that_matches_a_configured_glob_decides_its_kind() -> None:
     found = Fleet("test").kind_of_path("checkpoints/run/models/best.pth", "run/models/best.pth", "models/best.pth")
     assert found == Fleet("test").kind("model")
 
 
-def test_a_files_kind_is_the_first_that_matches_and_never_in_our_own_folders() -> None:
+def test_a_files_kind_is_the_first_match_and_reserved_directories_have_none() -> None:
     own = Fleet("test", kinds=(Kind("opening", paths=("games/openings/*",)), *Fleet("x").kinds, Kind("rest", ("**",))))
     assert [kind.name for path in ("games/openings/a.db", "games/a.db", "b") if (kind := own.kind_of_path(path))] == [
         "opening",

@@ -1,4 +1,4 @@
-"""Who counts as one writer."""
+"""Which nodes count as one writer."""
 
 import pytest
 
@@ -11,7 +11,7 @@ GROUP = Fleet("test", hosts={name: Host(name, nfs_group="one") for name in ("one
 @pytest.mark.parametrize(
     ("stores", "writers"),
     [
-        ({}, {"one": "one", "two": "one", "alone": "alone"}),  # nobody was heard from: the hosts file tells
+        ({}, {"one": "one", "two": "one", "alone": "alone"}),  # no node has reported: the hosts file decides
         ({"two": b"S"}, {"one": "one", "two": "one"}),
         ({"one": b"S", "two": b"S"}, {"one": "one", "two": "one"}),
         ({"one": b"S", "two": b"T"}, {"one": "one", "two": "two"}),  # its mount failed
@@ -20,7 +20,7 @@ GROUP = Fleet("test", hosts={name: Host(name, nfs_group="one") for name in ("one
         ({"two": b"S", "x": b"S"}, {"two": "one", "x": "one"}),
     ],
 )
-def test_who_shares_a_store_is_one_writer(stores: dict[str, bytes], writers: dict[str, str]) -> None:
+def test_nodes_that_share_a_store_are_one_writer(stores: dict[str, bytes], writers: dict[str, str]) -> None:
     known = Writers()
     for node, store in stores.items():
         known.know(node, store)

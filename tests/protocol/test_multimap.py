@@ -1,4 +1,4 @@
-"""Several values to a key: as a dictionary of dictionaries, whatever comes and goes."""
+"""The multimap behaves like a dictionary of dictionaries under any operations."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ STEPS = st.lists(st.tuples(st.booleans(), st.integers(0, 2), st.integers(0, 3)),
 
 
 @given(STEPS)
-def test_it_holds_what_was_added_and_not_taken_in_the_order_in_which_it_came(
+def test_it_returns_the_remaining_values_in_insertion_order(
     steps: list[tuple[bool, int, int]],
 ) -> None:
     held, expected = Multimap[int, int](), dict[int, dict[int, None]]()

@@ -1,4 +1,4 @@
-"""Names: whatever passes stays below the root it is joined to, and out of the folders that are ours."""
+"""Every valid name maps to a path below the root and outside the reserved directories."""
 
 import os
 from unicodedata import category
@@ -66,13 +66,13 @@ BAD_PATHS = {
 
 
 @pytest.mark.parametrize("path", BAD_PATHS, ids=lambda path: repr(path[:20]))
-def test_a_bad_path_is_refused_and_the_sentence_says_why(path: str) -> None:
+def test_a_bad_path_is_refused_with_the_reason(path: str) -> None:
     with pytest.raises(InvalidNameError) as caught:
         check_path(path)
     said = str(caught.value)
     assert BAD_PATHS[path] in said
     assert "\n" not in said
-    said.encode()  # fit for a log
+    said.encode()  # it can be logged
 
 
 @pytest.mark.parametrize(
@@ -121,7 +121,7 @@ def test_a_whole_name_passes_unchanged(name: str) -> None:
     ["model", "model/", "/model/x", "Model/x", "9model/x", "-/x", "mo del/x", "m" * 33 + "/x", "model/../x", "é/x",
      f"model/{OWN_FOLDER}", f"model/{OWN_FOLDER}/store", f"{OWN_FOLDER}/x"],
 )  # fmt: skip
-def test_a_name_without_a_kind_or_into_our_folder_is_refused(name: str) -> None:
+def test_a_name_without_a_kind_or_in_a_reserved_directory_is_refused(name: str) -> None:
     with pytest.raises(InvalidNameError, match="is not usable"):
         check_name(name)
 
@@ -154,7 +154,7 @@ def test_a_per_node_name_is_published_below_peers_on_every_other_node() -> None:
     assert publication_path(name, "alpha", "beta", per_node=True) == "peers/alpha/games/first.db"
 
 
-def test_equal_paths_of_two_nodes_never_meet() -> None:
+def test_equal_paths_of_two_nodes_never_collide() -> None:
     published = {
         publication_path(name_of("game", "games/first.db", origin, True), origin, "gamma", True)
         for origin in ("alpha", "beta", "gamma")
@@ -164,7 +164,7 @@ def test_equal_paths_of_two_nodes_never_meet() -> None:
 
 @pytest.mark.parametrize("path", [f"{OWN_FOLDER}/store", OWN_FOLDER, f"{PEERS_FOLDER}/beta/x.db"])
 @pytest.mark.parametrize("per_node", [True, False])
-def test_a_file_in_a_folder_of_ours_gets_no_name(path: str, per_node: bool) -> None:
+def test_a_file_in_a_reserved_directory_gets_no_name(path: str, per_node: bool) -> None:
     with pytest.raises(InvalidNameError, match="own folder"):
         name_of("game", path, "alpha", per_node)
 
@@ -180,20 +180,20 @@ def test_a_file_in_a_folder_of_ours_gets_no_name(path: str, per_node: bool) -> N
     ],
 )
 def test_a_per_node_name_that_is_not_its_origins_own_is_not_publishable(name: str) -> None:
-    """From the network: beta may not write into alpha's name space, nor anybody into the folders that are ours."""
+    """A received record may not write into another node's namespace or into a reserved directory."""
     assert not publishable(name, "alpha", per_node=True)
     with pytest.raises(InvalidNameError):
         publication_path(name, "alpha", "gamma", per_node=True)
 
 
 @pytest.mark.parametrize("name", [f"model/{PEERS_FOLDER}/beta/x", f"model/{OWN_FOLDER}/store"])
-def test_a_cluster_wide_name_in_a_folder_of_ours_is_not_publishable(name: str) -> None:
+def test_a_cluster_wide_name_in_a_reserved_directory_is_not_publishable(name: str) -> None:
     assert not publishable(name, "alpha", per_node=False)
 
 
 @pytest.mark.parametrize("path", ["live.db-wal", "games/live.db-shm", "games/live.db-journal", "a/LIVE.DB-WAL", "-wal"])
 @pytest.mark.parametrize("per_node", [True, False])
-def test_a_name_that_sqlite_would_play_into_a_database_is_refused(path: str, per_node: bool) -> None:
+def test_the_name_of_an_sqlite_sidecar_is_refused(path: str, per_node: bool) -> None:
     with pytest.raises(InvalidNameError, match="a different ending"):
         name_of("game", path, "alpha", per_node)
     name = f"game/alpha/{path}" if per_node else f"game/{path}"
@@ -207,7 +207,7 @@ def test_a_name_that_only_resembles_a_sidecar_passes(path: str) -> None:
     assert publication_path(name_of("model", path, "alpha", False), "alpha", "beta", False) == path
 
 
-def test_a_per_node_name_leaves_room_for_the_folder_of_its_origin() -> None:
+def test_a_per_node_name_leaves_space_for_its_origins_directory() -> None:
     """`peers` is longer than `game`: a name that just passes would be too long a path on every other node."""
     longest = "/".join(["x" * 200] * 5) + "y" * 9
     assert check_name(f"game/alpha/{longest}")
@@ -219,7 +219,7 @@ def test_a_per_node_name_leaves_room_for_the_folder_of_its_origin() -> None:
 
 @UNHURRIED
 @given(st.sampled_from(["game", "a"]), anything, nodes, nodes, st.booleans())
-def test_whatever_gets_a_name_is_published_below_the_root_and_outside_our_own_folder(
+def test_every_local_name_is_published_below_the_root_and_outside_the_reserved_directory(
     kind: str, path: str, origin: str, own_node: str, per_node: bool
 ) -> None:
     try:
@@ -235,7 +235,7 @@ def test_whatever_gets_a_name_is_published_below_the_root_and_outside_our_own_fo
 
 @UNHURRIED
 @given(anything, nodes, nodes, st.booleans())
-def test_whatever_name_comes_from_the_network_is_published_below_the_root_or_refused(
+def test_every_received_name_is_published_below_the_root_or_refused(
     rest: str, origin: str, own_node: str, per_node: bool
 ) -> None:
     try:
@@ -252,7 +252,7 @@ def test_whatever_name_comes_from_the_network_is_published_below_the_root_or_ref
             publication_path(name, origin, own_node, per_node)
 
 
-def test_a_path_is_hidden_by_a_dot_before_any_part_but_for_the_index_of_a_checkpoint() -> None:
+def test_a_path_with_a_dot_component_is_hidden_except_for_a_checkpoint_index() -> None:
     hidden = [".env", "a/.env", ".git/config", "a/.b/c", ".metadata/x", ".a/.metadata", "a/.metadata2"]
     plain = ["a", "a.b/c.d", "a./b", ".metadata", "run/.metadata", "run/x.metadata"]
     assert [path for path in hidden + plain if is_hidden(path)] == hidden

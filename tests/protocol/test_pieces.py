@@ -1,4 +1,4 @@
-"""How a large artifact is cut into pieces, who brings which, and who has how much: sets of bits."""
+"""The division of a large artifact into pieces, their owners, and their availability."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from protocol.values import ChunkRange
 MIB = 1 << 20
 
 
-def test_a_large_artifact_is_cut_into_so_many_pieces_or_pieces_of_so_many_chunks() -> None:
+def test_the_number_and_size_of_pieces_follow_from_the_artifacts_size() -> None:
     for chunks in (2, PIECES, PIECES + 1, 100_000):
         layout = Layout(chunks * MIB)
         assert layout.pieces <= PIECES or layout.piece_chunks == PIECE_CHUNKS_MAX

@@ -1,4 +1,4 @@
-"""Placement: the same facts give the same answer, nobody is chosen who may not hold, and little moves."""
+"""Placement is deterministic, chooses only eligible stores, and moves little when the fleet changes."""
 
 from collections.abc import Iterable, Sequence
 
@@ -68,12 +68,12 @@ digests = st.integers(0, 999).map(digest)
 copies = st.integers(1, 4)
 
 
-# --- who is eligible ---
+# --- eligibility ---
 
 
 @UNHURRIED
 @given(members, st.integers(0, 7).map(store))
-def test_only_who_accepts_is_not_excluded_and_has_another_store_is_eligible(group: list[Member], own: bytes) -> None:
+def test_only_accepting_non_excluded_nodes_with_another_store_are_eligible(group: list[Member], own: bytes) -> None:
     stated = {(m.node, m.store): m for m in group}
     for chosen in eligible(group, own):
         its = stated[chosen.node, chosen.store]
@@ -83,13 +83,13 @@ def test_only_who_accepts_is_not_excluded_and_has_another_store_is_eligible(grou
 
 @UNHURRIED
 @given(members, st.integers(0, 7).map(store))
-def test_every_store_that_can_take_has_one_seat(group: list[Member], own: bytes) -> None:
+def test_every_eligible_store_has_one_candidate(group: list[Member], own: bytes) -> None:
     stores = [chosen.store for chosen in eligible(group, own)]
     assert len(stores) == len({*stores})
     assert {*stores} == {m.store for m in group if m.accepting and not m.excluded} - {own}
 
 
-def test_of_a_shared_store_the_member_first_in_name_order_that_may_receives() -> None:
+def test_the_first_eligible_member_in_name_order_receives_for_a_shared_store() -> None:
     group = [member("c", 1), member("b", 1), member("a", 1, excluded=True), member("d", 2)]
     assert [chosen.node for chosen in eligible(group, NOBODY)] == ["b", "d"]
     assert [*eligible(group, store(1))] == [candidate_of(member("d", 2))]
@@ -110,7 +110,7 @@ def test_equal_facts_in_any_order_give_equal_answers(group: list[Member], chance
 
 @UNHURRIED
 @given(candidates, st.randoms(), digests, copies)
-def test_a_pool_does_not_depend_on_the_order_of_its_seats(
+def test_a_pool_does_not_depend_on_the_order_of_its_candidates(
     group: PlacementCandidates, chance: object, what: bytes, k: int
 ) -> None:
     shuffled = list(group)
@@ -132,21 +132,19 @@ def test_ephemeral_stores_are_in_the_pool_only_when_persistent_ones_are_too_few(
 @pytest.mark.parametrize(
     ("domains", "k", "spread"), [("xyz", 2, 2), ("xyz", 4, 3), ("xxx", 2, 1), ("", 2, 0), ("x", 3, 1)]
 )
-def test_copies_are_to_lie_in_as_many_domains_as_there_are(domains: str, k: int, spread: int) -> None:
+def test_copies_must_span_as_many_domains_as_exist(domains: str, k: int, spread: int) -> None:
     around = pool(digest(1), candidates_of(candidate(number, domain) for number, domain in enumerate(domains)), k)
     assert around.domains == spread
     assert around.enough == (len(domains) >= k)
 
 
-def test_a_wish_for_domains_is_kept_as_it_was_stated() -> None:
+def test_an_explicit_number_of_domains_is_kept() -> None:
     assert pool(digest(1), candidates_of([candidate(1), candidate(2)]), 2, domains=2).domains == 2
 
 
 @UNHURRIED
 @given(candidates, st.integers(0, 11).map(store))
-def test_seats_without_a_store_are_what_they_would_be_had_it_never_been_there(
-    group: PlacementCandidates, left: bytes
-) -> None:
+def test_omitting_a_store_equals_never_having_had_it(group: PlacementCandidates, left: bytes) -> None:
     without, just_accepted = (
         CandidateTable(group).without(left),
         candidates_of(candidate for candidate in group if candidate.store != left),
@@ -174,7 +172,7 @@ def test_there_are_as_many_targets_as_copies_or_as_stores(group: PlacementCandid
 
 @UNHURRIED
 @given(candidates, digests, copies)
-def test_targets_lie_in_two_domains_when_there_are_two(group: PlacementCandidates, what: bytes, k: int) -> None:
+def test_targets_span_two_domains_when_there_are_two(group: PlacementCandidates, what: bytes, k: int) -> None:
     around = pool(what, group, k)
     chosen = targets(around.candidates, k, around.domains)
     there = {s.domain for s in around.candidates}
@@ -193,7 +191,7 @@ def test_no_ephemeral_store_is_chosen_before_a_persistent_one(group: PlacementCa
 
 @UNHURRIED
 @given(candidates, digests, copies, st.data())
-def test_what_is_held_already_is_not_asked_for_again(
+def test_an_existing_holder_is_not_a_target_again(
     group: PlacementCandidates, what: bytes, k: int, choice: st.DataObject
 ) -> None:
     around = pool(what, group, k)
@@ -210,10 +208,8 @@ def test_what_is_held_already_is_not_asked_for_again(
 
 @UNHURRIED
 @given(candidates, digests, copies)
-def test_once_the_targets_hold_it_an_artifact_is_durable_and_nothing_is_owed(
-    group: PlacementCandidates, what: bytes, k: int
-) -> None:
-    """Else a debt could wait for ever for what nobody is asked for."""
+def test_an_artifact_is_durable_once_its_targets_hold_it(group: PlacementCandidates, what: bytes, k: int) -> None:
+    """Otherwise a pending replication could wait forever for a copy that no node is asked for."""
     around = pool(what, group, k)
     chosen = targets(around.candidates, k, around.domains)
     receipts = {s.store: s for s in chosen}
@@ -221,14 +217,14 @@ def test_once_the_targets_hold_it_an_artifact_is_durable_and_nothing_is_owed(
     assert targets(around.candidates, k, around.domains, chosen) == []
 
 
-def test_a_copy_is_added_when_all_lie_in_one_domain() -> None:
+def test_a_copy_is_added_when_all_are_in_one_domain() -> None:
     """Two copies were made while only one domain was there; another has come."""
     here, there = [candidate(1, "x"), candidate(2, "x")], candidate(3, "y")
     around = pool(digest(1), candidates_of([*here, there]), 2)
     assert targets(around.candidates, 2, around.domains, here) == [there]
 
 
-# --- little moves ---
+# --- stability ---
 
 MANY = candidates_of(candidate(number, "xyz"[number % 3]) for number in range(12))
 FIRST, *_ = MANY
@@ -248,7 +244,7 @@ def test_ranks_of_the_others_stay_when_a_store_joins_or_leaves() -> None:
         assert [s for s in all_of_them if s != FIRST] == list(without)
 
 
-def test_when_a_store_leaves_only_what_it_had_moves() -> None:
+def test_when_a_store_leaves_only_its_own_copies_move() -> None:
     for what in SAMPLES:
         before, after = holders(MANY, what), holders(OTHERS, what)
         assert before - {FIRST.store} <= after
@@ -293,7 +289,7 @@ def test_k_receipts_over_the_domains_there_are_make_an_artifact_durable() -> Non
     assert is_durable(receipts(A, B), [A, B])
 
 
-def test_two_copies_in_one_domain_do_not_do_when_there_is_another() -> None:
+def test_two_copies_in_one_domain_are_not_durable_if_another_domain_exists() -> None:
     assert not is_durable(receipts(A, B), [A, B, C])
     assert is_durable(receipts(A, C), [A, B, C])
     assert is_durable(receipts(A, B, C), [A, B, C])
@@ -318,7 +314,7 @@ def test_an_ephemeral_receipt_counts_only_while_persistent_stores_are_too_few() 
 
 
 def test_a_holder_that_is_full_by_now_is_still_a_persistent_store() -> None:
-    """It holds, though it is no longer eligible: so an ephemeral copy does not stand in for the second one."""
+    """It is no longer eligible but still holds a copy, so an ephemeral copy cannot count as the second one."""
     assert not is_durable(receipts(A, E1), [B, E1])
 
 
@@ -326,7 +322,7 @@ def test_receipts_of_stores_that_are_gone_from_the_pool_still_count() -> None:
     assert is_durable(receipts(A, B), [])
 
 
-def test_asked_for_domains_must_be_there() -> None:
+def test_an_explicit_number_of_domains_is_required() -> None:
     assert not is_durable(receipts(A, B), [A, B], domains=2)
     assert is_durable(receipts(A, C), [A, B, C], domains=2)
     assert is_durable(receipts(A, B), [A, B, C], domains=1)
@@ -356,12 +352,12 @@ def test_a_pool_says_itself_whether_it_is_enough() -> None:
     assert not Pool((A,), 2, 1).enough
 
 
-# --- one store's own question ---
+# --- is_target ---
 
 
 @UNHURRIED
 @given(digests, candidates, copies, st.sampled_from([None, Kind("npz", strategy="hybrid", roles=("a",))]))
-def test_whether_a_store_is_a_target_is_what_the_ranking_of_all_says(
+def test_is_target_agrees_with_the_full_ranking(
     content: bytes, of: PlacementCandidates, wanted: int, kind: Kind | None
 ) -> None:
     of = candidates_of(candidate._replace(role="ab"[index % 2]) for index, candidate in enumerate(of))

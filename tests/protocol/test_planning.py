@@ -1,4 +1,4 @@
-"""The plan: the same decision as placement's, with a reason for every node; and how little moves when one comes."""
+"""`spore plan` agrees with placement, gives a reason for every node, and changes little when a node joins."""
 
 import time
 from collections.abc import Sequence
@@ -83,7 +83,9 @@ def test_every_node_is_a_holder_or_has_a_reason_why_not(what: bytes, kind: Kind,
 
 @UNHURRIED
 @given(digests, kinds, copies, fleets)
-def test_nobody_holds_who_may_not_and_no_store_twice(what: bytes, kind: Kind, k: int, group: list[NodeView]) -> None:
+def test_no_ineligible_node_holds_and_no_store_holds_twice(
+    what: bytes, kind: Kind, k: int, group: list[NodeView]
+) -> None:
     known = {candidate.member.node: candidate for candidate in group}
     found = made(what, kind, k, group)
     for holder in found.holders:
@@ -107,7 +109,9 @@ def test_equal_facts_in_any_order_give_equal_plans(
 
 @UNHURRIED
 @given(digests, kinds, copies, fleets)
-def test_who_counts_is_whom_the_core_pushes_to(what: bytes, kind: Kind, k: int, group: list[NodeView]) -> None:
+def test_the_counting_holders_are_the_cores_push_targets(
+    what: bytes, kind: Kind, k: int, group: list[NodeView]
+) -> None:
     candidates = eligible([c.member for c in group if c.eligible and c.member.node != "n00"], store(0))
     around = pool(what, candidates, k, 0, kind)
     pushed = {candidate.store for candidate in targets(around.candidates, k, around.domains)}
@@ -116,9 +120,7 @@ def test_who_counts_is_whom_the_core_pushes_to(what: bytes, kind: Kind, k: int, 
 
 @UNHURRIED
 @given(digests, copies, fleets)
-def test_a_change_of_priority_changes_the_order_and_nobody_who_holds(
-    what: bytes, k: int, group: list[NodeView]
-) -> None:
+def test_a_change_of_priority_changes_the_order_but_not_the_holders(what: bytes, k: int, group: list[NodeView]) -> None:
     plain = [NodeView(c.member, c.alive, c.left, c.receives, "normal", c.pinned) for c in group]
     one, other = made(what, HYBRID, k, group), made(what, HYBRID, k, plain)
     assert {holder.store for holder in one.holders} == {holder.store for holder in other.holders}
@@ -142,11 +144,11 @@ def why_not(node: str, kind: Kind, *group: NodeView) -> str:
         ({"ephemeral": True}, "it is ephemeral, and 2 or more persistent stores are eligible"),
     ],
 )
-def test_the_reason_says_what_keeps_a_node_from_holding(facts: dict[str, object], why: str) -> None:
+def test_the_reason_says_why_a_node_is_skipped(facts: dict[str, object], why: str) -> None:
     assert why_not("n05", HYBRID, candidate(1), candidate(2), candidate(5, **facts)) == why
 
 
-def test_a_mate_of_the_same_store_is_no_second_copy() -> None:
+def test_a_shared_root_peer_is_no_second_copy() -> None:
     root_peer = NodeView(Member("n09", 1, store=store(1), accepting=True))
     assert (
         why_not("n09", HYBRID, candidate(1), candidate(2), root_peer)
@@ -154,7 +156,7 @@ def test_a_mate_of_the_same_store_is_no_second_copy() -> None:
     )
 
 
-def test_on_request_means_nobody_beyond_the_copies_that_make_it_durable_until_somebody_asks_or_pins() -> None:
+def test_a_pull_kind_has_no_further_holders_unless_pinned() -> None:
     group = [candidate(number, pinned=number == 9) for number in (1, 2, 3, 9)]
     found = made(digest(1), PULL, 1, group)
     assert {holder.why for holder in found.holders if not holder.counts} <= {"it is pinned there"}
@@ -162,7 +164,7 @@ def test_on_request_means_nobody_beyond_the_copies_that_make_it_durable_until_so
     assert all("on request only" in other.why for other in found.others)
 
 
-def test_who_is_served_first_is_a_matter_of_priority() -> None:
+def test_priority_decides_the_serving_order() -> None:
     group = [candidate(1, role="a"), candidate(2, role="b", priority="critical"), candidate(3, role="c")]
     assert [holder.node for holder in made(digest(1), MODEL, 2, group).holders] == ["n02", "n01"]
 
@@ -175,7 +177,7 @@ def test_a_store_that_the_kind_wants_anyhow_is_one_of_the_copies() -> None:
         assert {holder.node for holder in found.holders} == {"n01", "n02"}
 
 
-# --- little moves ---
+# --- stability ---
 
 
 def assigned(group: Sequence[NodeView], kind: Kind) -> set[tuple[int, bytes]]:
@@ -186,7 +188,7 @@ def assigned(group: Sequence[NodeView], kind: Kind) -> set[tuple[int, bytes]]:
 @pytest.mark.parametrize("count", [6, 12, 24])
 @pytest.mark.parametrize("kind", [HYBRID, MODEL], ids=["hybrid", "broadcast"])
 def test_one_node_that_comes_or_goes_moves_at_most_two_nths(count: int, kind: Kind) -> None:
-    """Counted are copies that somebody else must make or may drop, beside those of the node itself."""
+    """This counts the copies that other nodes must make or may drop, apart from those of the node itself."""
     group = [candidate(number, "xyz"[number % 3], "ab"[number % 2]) for number in range(1, count + 1)]
     all_of_them, without = assigned(group, kind), assigned(group[1:], kind)
     own = {pair for pair in all_of_them if pair[1] == group[0].member.store}
@@ -221,5 +223,5 @@ def test_one_placement_among_fifty_nodes_takes_at_most_200_microseconds() -> Non
 
 
 def test_the_picture_of_the_example_fleet_is_what_the_plan_says() -> None:
-    """Else: `python -m tests.tools.policy_picture`."""
+    """To update it, run `python -m tests.tools.policy_picture`."""
     assert PICTURE.read_text() == draw()

@@ -1,4 +1,4 @@
-"""Recommendations: each says what to do, where, and why; nothing is recommended where all is well."""
+"""Each recommendation has an action, a target and a reason. A healthy fleet gets none."""
 
 from dataclasses import replace
 from typing import Any
@@ -49,30 +49,30 @@ def test_nothing_is_recommended_where_all_is_well() -> None:
         ({"alive": False, "at_risk_count": 3}, "start", "only on its disk"),
     ],
 )
-def test_a_node_that_needs_looking_after_is_named(facts: dict[str, Any], action: str, why: str) -> None:
+def test_a_node_that_needs_attention_is_named(facts: dict[str, Any], action: str, why: str) -> None:
     (found,) = [advice for advice in advised(fleet(candidate("delta", holds=True, **facts))) if advice.target]
     assert (found.action, found.target) == (action, "delta")
     assert why in found.why
 
 
-def test_who_should_have_the_newest_and_has_not_is_served_from_who_has_it() -> None:
+def test_a_missing_copy_of_the_newest_version_comes_from_a_holder() -> None:
     group = [candidate("alpha", holds=True), candidate("beta", "y"), candidate("gamma")]
     found = [(advice.action, advice.source, advice.target, advice.by_itself) for advice in advised(group)]
     assert sorted(found) == [("copy", "alpha", "beta", True), ("copy", "alpha", "gamma", True)]
 
 
-def test_too_few_stores_are_said_to_be_too_few() -> None:
+def test_too_few_stores_are_reported() -> None:
     found = advised([candidate("alpha", holds=True), candidate("beta", "y", holds=True)])
     assert [advice.action for advice in found] == ["grow"]
     assert "only 1 of the 2 stores" in found[0].why
 
 
-def test_one_domain_for_every_copy_is_one_failure_for_every_copy() -> None:
+def test_a_fleet_in_a_single_failure_domain_is_reported() -> None:
     group = [replace(each, member=replace(each.member, domain="x")) for each in fleet()]
     assert [advice.action for advice in advised(group)] == ["spread"]
 
 
-def test_what_waits_for_repair_stands_first_by_danger() -> None:
+def test_queued_repairs_come_first_most_endangered_first() -> None:
     found = advised(fleet(), endangered=[(Danger(1, 0, 5, MADE.key), MADE)])
     assert [(advice.action, advice.name) for advice in found] == [("copy", MADE.name)]
     assert "one copy is left, none on a persistent node" in found[0].why

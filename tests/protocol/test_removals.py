@@ -1,4 +1,4 @@
-"""One version is removed for good and no other, on every node, in a fleet of which half runs the released core, too."""
+"""Removing one version deletes it permanently and spares the others on every node, also in a mixed-release fleet."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def remove(world: World, node: SimNode, content: Digest) -> None:
 
 
 def digests(node: SimNode) -> list[Digest]:
-    """What is kept, the newest first; some of it may be recorded twice."""
+    """Return the kept digests, newest first. Some may be recorded twice."""
     return list(dict.fromkeys(version.digest for version in versions(node)))
 
 
@@ -88,7 +88,7 @@ def test_when_the_newest_version_is_removed_the_next_one_has_its_path_on_every_n
     assert [digests(node) for node in nodes] == [[NEXT, GOOD, OLD]] * 4
 
 
-def test_an_older_version_goes_alone() -> None:
+def test_removing_an_older_version_spares_the_others() -> None:
     world = started()
     nodes = today(world)
     saved(world, nodes[0], OLD, TORN, GOOD)
@@ -109,7 +109,7 @@ def test_the_only_version_and_one_that_is_not_there_are_refused() -> None:
     assert [version.digest for version in alpha.catalog.versions(NAME)] == [digest(5)]
 
 
-def test_a_removed_version_does_not_come_back_with_a_node_that_was_away() -> None:
+def test_a_removed_version_does_not_return_with_a_node_that_was_down() -> None:
     world = started()
     nodes = today(world)
     saved(world, nodes[0], OLD, GOOD, TORN)
@@ -123,7 +123,7 @@ def test_a_removed_version_does_not_come_back_with_a_node_that_was_away() -> Non
     assert [lying(node, TORN) for node in nodes] == [[]] * 4
 
 
-def test_what_stays_and_has_no_copy_yet_is_kept_by_its_writer_until_it_has() -> None:
+def test_a_remaining_version_without_a_copy_is_kept_by_its_writer_until_it_has_one() -> None:
     world = started()
     nodes = today(world)
     world.around.network.partition({node.name: int(node is nodes[0]) for node in nodes})
@@ -140,7 +140,7 @@ def test_what_stays_and_has_no_copy_yet_is_kept_by_its_writer_until_it_has() -> 
     assert at_path(nodes[0]) == GOOD
 
 
-def test_of_two_writers_neither_gets_a_name_for_what_was_removed() -> None:
+def test_a_removed_version_becomes_no_conflict_copy_for_either_writer() -> None:
     world = started()
     nodes = today(world)
     saved(world, nodes[0], GOOD)
@@ -152,7 +152,7 @@ def test_of_two_writers_neither_gets_a_name_for_what_was_removed() -> None:
     assert names == set()
 
 
-def test_agents_of_the_released_version_go_on_with_the_right_one_and_bring_nothing_back() -> None:
+def test_released_agents_converge_on_the_remaining_version_and_restore_nothing() -> None:
     world = started(released=0.5)
     ours = today(world)
     theirs = [node for node in world.nodes.values() if node not in ours]
@@ -169,7 +169,7 @@ def test_agents_of_the_released_version_go_on_with_the_right_one_and_bring_nothi
 
 
 def remove_some_version(users: Clients) -> None:
-    """In the place of whole names, where a name has two versions and its node knows how."""
+    """Remove one version instead of the whole name, if the name has two and the node supports that."""
     nodes = [node for node in users.nodes.values() if node.up and not isinstance(node.core, ReleasedCore)]
     known = [(node, node.core.ctx.versions(name)) for node in nodes for name in sorted(users.around.oracle.by_name)]
     several = [(node, versions) for node, versions in known if len(versions) > 1 and versions[0].state is State.LIVE]

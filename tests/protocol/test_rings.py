@@ -1,4 +1,4 @@
-"""Rings: who tells whom, who probes whom, who keeps a session with whom. Measured, not believed."""
+"""Measured properties of the rings: gossip neighbours, probe targets and persistent sessions."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def fleet(count: int, seed: int = 1, domains: int = 5) -> list[tuple[str, str]]:
 
 
 def flood(rings: Rings, start: str, lives: Callable[[str], bool] = everybody) -> tuple[dict[str, int], int]:
-    """Each node forwards once to its neighbours. Returns after how many hops each was reached, and the copies sent."""
+    """Flood a message along the rings. Returns each node's hop count, and the number of messages sent."""
     hops, copies, front = {start: 0}, 0, [start]
     while front:
         following = []
@@ -42,7 +42,7 @@ def flood(rings: Rings, start: str, lives: Callable[[str], bool] = everybody) ->
 
 @pytest.mark.parametrize("count", [100, 1_000, 10_000])
 def test_a_flood_reaches_every_node_in_few_hops_and_two_copies_each(count: int) -> None:
-    """p95 of 20 seeds is the 19th of 20; here the 20th is held to the bound."""
+    """The p95 of 20 seeds is the 19th, but here even the 20th must meet the bound."""
     for seed in range(20 if count <= 1_000 else 3):
         members = fleet(count, seed)
         hops, copies = flood(Rings.build(members), members[0][0])
@@ -52,7 +52,7 @@ def test_a_flood_reaches_every_node_in_few_hops_and_two_copies_each(count: int) 
 
 
 @pytest.mark.parametrize("count", [3, 8, 500])
-def test_whoever_a_dead_neighbour_would_have_told_is_compared_with(count: int) -> None:
+def test_the_nodes_behind_a_dead_neighbour_get_a_comparison(count: int) -> None:
     rings = Rings.build(fleet(count))
     for node in rings.a.order:
         beyond = rings.beyond(node, everybody)
@@ -62,7 +62,7 @@ def test_whoever_a_dead_neighbour_would_have_told_is_compared_with(count: int) -
         assert len(beyond) == len(set(beyond)) <= 2
 
 
-def test_a_flood_goes_past_the_dead_that_are_known() -> None:
+def test_a_flood_skips_known_dead_nodes() -> None:
     members = fleet(1_000)
     dead = {node for node, _ in Random(3).sample(members, 300)}
     start = next(node for node, _ in members if node not in dead)
@@ -115,7 +115,9 @@ def test_both_ends_want_the_same_sessions_and_one_of_them_dials(count: int, seed
 
 @given(st.integers(1, 60), st.integers(0, 100), st.sets(st.integers(0, 59)))
 @UNHURRIED
-def test_whom_a_node_probes_and_tells_it_has_sessions_with(count: int, seed: int, dead: set[int]) -> None:
+def test_a_node_has_sessions_with_its_probe_targets_and_gossip_neighbours(
+    count: int, seed: int, dead: set[int]
+) -> None:
     members = fleet(count, seed)
     rings = Rings.build(members)
     alive = {node for at, (node, _) in enumerate(members) if at not in dead}
@@ -141,7 +143,7 @@ def test_a_node_has_two_different_neighbours_where_two_others_live(count: int, s
 
 @given(st.lists(st.integers(0, 4), min_size=2, max_size=60))
 @UNHURRIED
-def test_neighbours_on_ring_b_lie_in_different_domains_as_far_as_the_counts_allow(domains: list[int]) -> None:
+def test_neighbours_on_ring_b_are_in_different_domains_where_possible(domains: list[int]) -> None:
     members = [(f"node-{at}", f"domain-{domain}") for at, domain in enumerate(domains)]
     order, domain_of = Rings.build(members).b.order, dict(members)
     assert sorted(order) == sorted(domain_of)
@@ -151,14 +153,14 @@ def test_neighbours_on_ring_b_lie_in_different_domains_as_far_as_the_counts_allo
     assert beside_itself == unavoidable
 
 
-def test_the_rings_do_not_follow_each_other() -> None:
+def test_the_two_rings_are_independent() -> None:
     rings = Rings.build(fleet(1_000))
     shared = sum(rings.a.walk(n, 1, everybody) == rings.b.walk(n, 1, everybody) for n in rings.a.order)
     assert shared <= 10  # one is to be expected by chance
 
 
 def test_one_node_more_moves_few_others() -> None:
-    """Whoever changes neighbours changes sessions."""
+    """A node whose neighbours change must open new sessions."""
 
     def pairs(rings: Rings) -> set[tuple[str, str]]:
         return {(order[at - 1], order[at]) for order in (rings.a.order, rings.b.order) for at in range(len(order))}
@@ -173,13 +175,13 @@ def test_the_order_in_which_members_are_named_does_not_matter_and_equal_views_sh
     assert Rings.build(members) is Rings.build(members[::-1])
 
 
-def test_a_death_costs_no_rebuild_the_walk_goes_on() -> None:
+def test_a_walk_skips_a_dead_node_without_a_rebuild() -> None:
     rings = Rings.build(fleet(10))
     first, second = rings.a.walk(rings.a.order[0], 2, everybody)
     assert rings.a.walk(rings.a.order[0], 1, lambda node: node != first) == [second]
 
 
-def test_a_node_without_a_place_has_no_neighbours_and_is_alone_with_itself() -> None:
+def test_a_node_that_is_not_on_the_rings_has_no_neighbours() -> None:
     rings = Rings.build(fleet(3))
     assert rings.neighbours("stranger", everybody) == ()
     assert rings.session_peers("stranger", everybody) == ()

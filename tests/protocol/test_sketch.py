@@ -1,4 +1,4 @@
-"""Sketches: two sets' cells give exactly their difference, never anything else, and cost little."""
+"""Sketches decode exactly the difference of two sets, at a small cost."""
 
 from array import array
 from contextlib import suppress
@@ -31,7 +31,7 @@ from protocol.sketch.fingerprints import cluster_key
 from protocol.sketch.sketch import BATCH_ITEMS_MIN, Sketch, SketchDamagedError
 
 KEY = cluster_key("fleet")
-CELLS = 512  # what most tests keep: enough for a hundred differences
+CELLS = 512  # the size in most tests: enough for a hundred differences
 ITEMS = st.integers(0, (1 << 64) - 1)
 SETS = st.sets(ITEMS, max_size=60)
 
@@ -49,7 +49,7 @@ def drawn(count: int, seed: int) -> list[int]:
 
 
 def two_sets(common: int, ours: int, theirs: int, seed: int = 1, cells: int = CELLS_MAX) -> tuple[Sketch, Sketch]:
-    """A sketch of ours and one of theirs, made of random items."""
+    """Return sketches of two random sets."""
     items = drawn(common + ours + theirs, seed)
     own, other = Sketch(KEY, cells), Sketch(KEY, cells)
     own.apply(items[: common + ours])
@@ -57,11 +57,11 @@ def two_sets(common: int, ours: int, theirs: int, seed: int = 1, cells: int = CE
     return own, other
 
 
-# --- what nodes of all releases and platforms must agree on ---
+# --- frozen values, on which all releases and platforms must agree ---
 
 
-def test_checks_and_places_are_what_they_always_were() -> None:
-    """Nodes of two releases subtract each other's cells: other values need another version of wire and file."""
+def test_tags_and_cell_mappings_never_change() -> None:
+    """Nodes of two releases subtract each other's cells, so other values need a new wire and file version."""
     key = sketch_key(KEY)
     assert key == 0xBF88647D862DB920
     assert seed_of(0, key) == 0x024474E071723C51
@@ -80,7 +80,7 @@ def test_checks_and_places_are_what_they_always_were() -> None:
     ]  # fmt: skip
 
 
-def test_a_sketch_is_what_it_always_was_on_the_wire_and_on_disk() -> None:
+def test_the_wire_and_disk_formats_of_a_sketch_never_change() -> None:
     sketch = sketch_of(drawn(1000, 7))
     assert sketch.fold() == (1000, 0x3558E5E3AD244EFE)
     assert sketch.prefix(2).hex() == (
@@ -107,7 +107,7 @@ def test_places_ascend_from_zero_and_do_not_depend_on_how_many_cells_there_are(s
     assert places == [place for place in places_of(seed, CELLS_MAX) if place < cells]
 
 
-# --- keeping a sketch ---
+# --- updating a sketch ---
 
 
 @settings(deadline=None)
@@ -123,7 +123,7 @@ def test_the_order_of_updates_does_not_matter(items: set[int], random: Random) -
 
 @settings(deadline=None)
 @given(SETS, SETS)
-def test_what_is_put_in_and_taken_out_leaves_no_trace(items: set[int], passing: set[int]) -> None:
+def test_adding_and_removing_an_item_leaves_no_trace(items: set[int], passing: set[int]) -> None:
     sketch = sketch_of(items)
     before = sketch.copy()
     for item in sorted(passing - items):
@@ -183,7 +183,7 @@ def test_a_smaller_sketch_is_the_beginning_of_a_larger_one() -> None:
     assert sketch_of(items, 64).prefix(64) == sketch_of(items, CELLS_MAX).prefix(64)
 
 
-def test_a_copy_goes_its_own_way() -> None:
+def test_a_copy_is_independent() -> None:
     sketch = sketch_of({1, 2})
     twin = sketch.copy()
     twin.add(3)
@@ -212,7 +212,7 @@ def test_any_two_sets_give_exactly_their_difference(common: set[int], ours: set[
 
 @settings(deadline=None)
 @given(SETS, SETS, st.integers(1, 80))
-def test_too_few_cells_tell_less_but_nothing_untrue(own: set[int], other: set[int], cells: int) -> None:
+def test_too_few_cells_give_a_partial_but_correct_result(own: set[int], other: set[int], cells: int) -> None:
     decoded = decode(sketch_of(own), sketch_of(other).cells(0, cells))
     assert {*decoded.only_ours} <= own - other
     assert {*decoded.only_theirs} <= other - own
@@ -252,7 +252,7 @@ def test_a_sketch_with_fewer_cells_decodes_with_those_it_has() -> None:
     assert decode(small, other.cells(0, CELLS_MAX)) == decode(own, other.cells(0, 64))
 
 
-def test_sketches_of_two_clusters_have_nothing_in_common() -> None:
+def test_sketches_of_two_clusters_are_unrelated() -> None:
     items = drawn(100, 1)
     stranger = sketch_of(items, key=cluster_key("fleet2"))
     assert not decode(sketch_of(items), stranger.cells(0, CELLS)).complete
@@ -287,14 +287,14 @@ def test_cells_with_a_gap_or_an_overlap_do_not_continue(start: int) -> None:
         continued(other.cells(0, 64), other.cells(start, 128))
 
 
-def test_no_difference_is_read_from_the_middle() -> None:
+def test_decoding_must_start_at_the_first_cell() -> None:
     with pytest.raises(InvalidCellsError):
         decode(sketch_of({1}), sketch_of({1}).cells(64, 128))
     with pytest.raises(InvalidCellsError):
         estimate(sketch_of({1}), sketch_of({1}).cells(64, 128))
 
 
-# --- what it costs ---
+# --- cost ---
 
 
 def test_a_thousand_differences_are_found_in_two_rounds_and_40_kilobytes() -> None:
@@ -348,12 +348,12 @@ def test_cells_asked_for_are_more_than_before_and_never_more_than_there_are(esti
     assert wanted <= cells_for(estimated + 1, seen)
 
 
-# --- what a peer may send ---
+# --- untrusted input ---
 
 
 @settings(deadline=None)
 @given(st.binary(max_size=2_000))
-def test_bytes_that_are_no_cells_are_refused_and_nothing_else_happens(frame: bytes) -> None:
+def test_malformed_cells_are_refused_without_side_effects(frame: bytes) -> None:
     with suppress(InvalidCellsError):
         assert pack(parse(frame)) == frame
 
@@ -407,8 +407,8 @@ def test_true_cells_with_a_few_changed_are_never_complete(items: set[int], seed:
 
 
 @pytest.mark.parametrize("batches_from", [1, 10_000_000], ids=["in rounds", "one by one"])
-def test_cells_made_to_show_items_for_ever_end(monkeypatch: pytest.MonkeyPatch, batches_from: int) -> None:
-    """Every item stands in its last cell alone: taken out there, it shows as missing in all its others, and again."""
+def test_decoding_terminates_on_cells_crafted_to_cycle(monkeypatch: pytest.MonkeyPatch, batches_from: int) -> None:
+    """Each item is only in its last cell. Peeling it makes it appear negated in all its other cells, and so on."""
     monkeypatch.setattr(differences, "BATCH_CELLS_MIN", batches_from)
     own = Sketch(KEY)
     items, tags = [0] * CELLS_MAX, [0] * CELLS_MAX
@@ -420,7 +420,7 @@ def test_cells_made_to_show_items_for_ever_end(monkeypatch: pytest.MonkeyPatch, 
     assert not decoded.complete
 
 
-def test_an_item_shown_as_ours_and_as_theirs_is_neither() -> None:
+def test_an_item_decoded_as_both_ours_and_theirs_is_neither() -> None:
     own = Sketch(KEY, 64)
     seed = seed_of(77, own.key)
     places = places_of(seed, 64)
@@ -432,8 +432,10 @@ def test_an_item_shown_as_ours_and_as_theirs_is_neither() -> None:
 
 
 @pytest.mark.parametrize("batches_from", [1, 10_000_000], ids=["in rounds", "one by one"])
-def test_items_in_cells_that_are_not_their_own_do_not_show(monkeypatch: pytest.MonkeyPatch, batches_from: int) -> None:
-    """All other cells hold so much that nothing else can show, nor correct what was shown."""
+def test_an_item_in_a_cell_that_it_does_not_map_to_is_not_decoded(
+    monkeypatch: pytest.MonkeyPatch, batches_from: int
+) -> None:
+    """All other cells are so full that no further item can be decoded to correct the error."""
     monkeypatch.setattr(differences, "BATCH_CELLS_MIN", batches_from)
     own = Sketch(KEY)
     items, tags = drawn(CELLS_MAX, 1), [5] * CELLS_MAX
@@ -450,12 +452,12 @@ def test_a_count_that_contradicts_the_items_is_not_complete() -> None:
     assert not decode(sketch_of({1}), Cells(0, (2 + 4096, cells.fold[1]), cells.items, cells.tags)).complete
 
 
-# --- saved ---
+# --- serialization ---
 
 
 @settings(deadline=None)
 @given(SETS)
-def test_what_is_saved_is_what_was_kept(items: set[int]) -> None:
+def test_a_saved_sketch_loads_unchanged(items: set[int]) -> None:
     sketch = sketch_of(items)
     again = Sketch.from_bytes(KEY, sketch.to_bytes(), CELLS)
     assert again == sketch
@@ -477,7 +479,7 @@ def test_a_saved_sketch_that_was_changed_or_cut_is_damaged(data: st.DataObject) 
         Sketch.from_bytes(KEY, bytes(saved), 16)
 
 
-def test_a_sketch_of_another_cluster_size_or_release_is_made_anew() -> None:
+def test_a_sketch_of_another_cluster_size_or_release_is_rebuilt() -> None:
     saved = sketch_of({1, 2}).to_bytes()
     with pytest.raises(SketchDamagedError, match="another cluster"):
         Sketch.from_bytes(cluster_key("fleet2"), saved, CELLS)

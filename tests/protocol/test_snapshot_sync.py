@@ -1,4 +1,4 @@
-"""Catching up by the table: it ends as the way by rows does, is taken only where it pays, and outlasts what fails."""
+"""Snapshot sync gives the same result as row-by-row gossip, is used only where it pays off, and survives faults."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ DAY_MS = 86_400_000
 PAGE_ROWS = 7
 FIRST = m.TableWanted(m.BEFORE_HOLDINGS, 0)
 REMOVED = 99
-OWN_FILES = [place(f"é{number}", REMOVED) for number in range(12)]  # which a removal may mean
+OWN_FILES = [place(f"é{number}", REMOVED) for number in range(12)]  # files that a removal may cover
 KINDS = (
     Kind("npz", roles=("training",), versions=1),
     Kind("model", strategy="broadcast", versions=2),
@@ -53,7 +53,7 @@ def mixed_fleet(kinds: tuple[Kind, ...] = KINDS) -> Fleet:
 
 
 def some_record(chance: Random) -> Record:
-    """Mostly a plain one; else anything that a rule is about."""
+    """Return a random record: usually a plain one, else one that some rule applies to."""
     kind = chance.choice(["npz"] * 5 + ["model", "log", "log", "unknown", "spore-folder/model", "spore-folder/log"])
     name = f"{kind}/{chance.choice('aé𝄞')}{chance.randrange(12)}"
     origin = chance.choice(["beta"] * 5 + ["gamma", "alpha", "zeta"])
@@ -74,7 +74,7 @@ def some_record(chance: Random) -> Record:
 
 
 def some_rows(chance: Random, count: int) -> list[Any]:
-    """What is said of alpha is of other bytes: whether it fetches those again goes by what it has heard just then."""
+    """Return random rows. Alpha's own holdings use separate digests, since refetching depends on arrival order."""
     nodes = ["beta", "gamma", "delta"]
     holdings = [
         holding(chance.choice(nodes), chance.randrange(1, 80), NOW - chance.randrange(3), chance.random() < 0.8)
@@ -86,7 +86,7 @@ def some_rows(chance: Random, count: int) -> list[Any]:
 
 
 def ending(alpha: Bench, manifest: AtOnce) -> dict[str, Any]:
-    """What it has, what it means to do and what it has said, once retention has had its turn."""
+    """Return a node's rows, queued work and sent messages after retention has run."""
     core = alpha.core
     ended = {
         "wanted": {wanted.record for wanted in core.inbound.wanted.values()},
@@ -116,7 +116,7 @@ def ending(alpha: Bench, manifest: AtOnce) -> dict[str, Any]:
 def both_endings(tmp_path: Path, seed: int, kinds: tuple[Kind, ...]) -> list[dict[str, Any]]:
     chance = Random(seed)
     rows = some_rows(chance, 100)
-    known = [*chance.sample(rows, 60), *some_rows(chance, 20)] if seed % 2 else []  # back after weeks, or new
+    known = [*chance.sample(rows, 60), *some_rows(chance, 20)] if seed % 2 else []  # it returns after weeks, or is new
     ends = []
     with ExitStack() as stack:
         theirs = stack.enter_context(manifest_of(tmp_path / "beta", "beta"))
@@ -136,7 +136,7 @@ def both_endings(tmp_path: Path, seed: int, kinds: tuple[Kind, ...]) -> list[dic
 
 @pytest.mark.usefixtures("small_pages")
 @pytest.mark.parametrize("seed", [1, 2, 6, 8])
-def test_both_ways_keep_the_same_newest_checkpoints_at_expiry(tmp_path: Path, seed: int) -> None:
+def test_both_methods_keep_the_same_newest_checkpoints_at_expiry(tmp_path: Path, seed: int) -> None:
     """Until retention has run, the order of arrival decides which expired checkpoints a node has."""
     by_tables, by_rows = both_endings(tmp_path, seed, tuple(replace(kind, expire_newest=False) for kind in KINDS))
     assert by_tables["records"] == by_rows["records"]
@@ -144,10 +144,10 @@ def test_both_ways_keep_the_same_newest_checkpoints_at_expiry(tmp_path: Path, se
 
 @pytest.mark.usefixtures("small_pages")
 @pytest.mark.parametrize("seed", [*range(16), *(pytest.param(n, marks=pytest.mark.soak) for n in range(16, 120))])
-def test_both_ways_end_in_equal_manifests_and_sketches(tmp_path: Path, seed: int) -> None:
+def test_both_methods_end_in_equal_manifests_and_sketches(tmp_path: Path, seed: int) -> None:
     ends = both_endings(tmp_path, seed, KINDS)
     assert len(ends[0]["records"]) > 40
-    assert ends[0].pop("indexed") >= ends[1]["indexed"]  # a mate's holding may be committed with its record
+    assert ends[0].pop("indexed") >= ends[1]["indexed"]  # a shared-root peer's holding may be committed with its record
     for what in ends[0]:
         assert ends[0][what] == ends[1][what], what
     with manifest_of(tmp_path / "table", "alpha") as again:
@@ -155,7 +155,7 @@ def test_both_ways_end_in_equal_manifests_and_sketches(tmp_path: Path, seed: int
 
 
 @pytest.mark.usefixtures("small_pages")
-def test_plain_rows_come_past_the_commits_of_news_and_are_seen_at_once(tmp_path: Path) -> None:
+def test_plain_rows_bypass_the_rumor_commits_and_are_visible_at_once(tmp_path: Path) -> None:
     records = [record(f"npz/{number}", number, meta=(("mtime", NOW * 1_000_000),)) for number in range(1, 40)]
     with manifest_of(tmp_path / "beta", "beta") as theirs, manifest_of(tmp_path / "alpha", "alpha") as ours:
         theirs.apply([Batch(rows_of(*records, *(holding("beta", number) for number in range(1, 40))))])
@@ -168,7 +168,7 @@ def test_plain_rows_come_past_the_commits_of_news_and_are_seen_at_once(tmp_path:
 
 
 @pytest.mark.usefixtures("small_pages")
-def test_of_much_that_is_to_lie_here_some_is_fetched_at_once_and_a_sweep_follows(
+def test_some_wanted_records_are_fetched_at_once_and_a_sweep_finds_the_rest(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(snapshot_apply, "WANTED_AT_ONCE", PAGE_ROWS)
@@ -182,7 +182,7 @@ def test_of_much_that_is_to_lie_here_some_is_fetched_at_once_and_a_sweep_follows
         assert len(alpha.core.inbound.wanted) == 20
 
 
-def test_the_versions_of_a_name_are_heard_in_their_order_across_pages() -> None:
+def test_the_versions_of_a_name_are_applied_in_order_across_pages() -> None:
     alpha, older = having(0), record("npz/a", 1, at_ms=NOW - 1)
     meets(alpha)
     alpha.hears("beta", page_of(FIRST))
@@ -191,7 +191,7 @@ def test_the_versions_of_a_name_are_heard_in_their_order_across_pages() -> None:
     assert only(out, f.TakeRows) == [f.TakeRows(m.TableRows([record_row(record("npz/b", 3))]))]
 
 
-def test_a_page_has_only_what_was_stamped_since_and_fits_a_message(tmp_path: Path) -> None:
+def test_a_page_has_only_rows_since_the_given_timestamp_and_fits_a_message(tmp_path: Path) -> None:
     long = "/".join(["é" * 120] * 4)
     records = [record(f"npz/{long}/{n:04}", n, at_ms=NOW + n, meta=(("note", "x" * 2_000),)) for n in range(1_500)]
     with manifest_of(tmp_path, "beta") as theirs:
@@ -202,11 +202,11 @@ def test_a_page_has_only_what_was_stamped_since_and_fits_a_message(tmp_path: Pat
     assert list(zip(*page.columns, strict=True)) == list(map(record_row, records[10 : 10 + len(page.columns[0])])) != []
 
 
-# --- which way is taken ---
+# --- choice of method ---
 
 
 class Counted:
-    """A sketch of so many rows, from the one on that has this number."""
+    """A sketch of consecutively numbered rows."""
 
     def __init__(self, first: int, count: int) -> None:
         self.sketch = Bench().catalog.sketch().copy()
@@ -250,12 +250,14 @@ TAKEN = e.RowsTaken(m.TableRows(), m.TableRows())
         (100_000, 111_000, DAY_MS, [replace(FIRST, since=NOW - DAY_MS - MARGIN_MS << COUNTER_BITS)]),
     ],
 )
-def test_tables_are_read_where_much_is_lacking(ours: int, theirs: int, away_ms: int, expected: list[Any]) -> None:
+def test_snapshot_sync_is_used_if_many_rows_are_missing(
+    ours: int, theirs: int, away_ms: int, expected: list[Any]
+) -> None:
     assert asked(meets(having(ours, away_ms), fold=(theirs, 1))) == expected
     assert asked(meets(having(ours, away_ms), fold=(theirs, 1), tables=False)) == []
 
 
-def test_one_peer_is_read_and_nobody_is_shown_the_sketch_meanwhile() -> None:
+def test_only_one_peer_is_read_and_no_sketch_is_sent_meanwhile() -> None:
     alpha = having(0)
     out = meets(alpha) + meets(alpha, "gamma") + alpha.tick(2 * BACKLOG_GAP_MS)
     assert sent(out, m.TableWanted) == [("beta", FIRST)]
@@ -263,7 +265,7 @@ def test_one_peer_is_read_and_nobody_is_shown_the_sketch_meanwhile() -> None:
     assert alpha.core.anti_entropy.is_catching_up()
 
 
-def test_of_two_that_differ_by_much_the_one_that_was_away_reads_and_else_they_compare() -> None:
+def test_with_a_large_difference_only_a_node_that_was_down_uses_snapshot_sync() -> None:
     other = Counted(30_001, 100_000)
     for away_ms in (DAY_MS, 0):
         alpha = having(100_000, away_ms)
@@ -274,7 +276,7 @@ def test_of_two_that_differ_by_much_the_one_that_was_away_reads_and_else_they_co
     assert only(alpha.hears("beta", other.cells()), f.StreamPrints) == [f.StreamPrints("beta")]
 
 
-def test_a_newcomer_that_knows_tables_is_never_sent_all_unasked() -> None:
+def test_a_new_node_that_supports_snapshot_sync_is_never_sent_all_rows_unasked() -> None:
     alpha = having(100_000)
     meets(alpha, fold=(0, 0))
     alpha.now_ms += QUIET_MS
@@ -282,7 +284,7 @@ def test_a_newcomer_that_knows_tables_is_never_sent_all_unasked() -> None:
     assert (len(sent(out, m.CellsMessage)), only(out, f.StreamRows)) == (3, [])
 
 
-def test_pages_are_asked_for_as_fast_as_the_disk_takes_them_and_others_are_ignored() -> None:
+def test_pages_are_requested_at_the_disks_pace_and_unexpected_ones_are_ignored() -> None:
     alpha = having(0)
     (wanted,) = asked(meets(alpha) + meets(alpha, "gamma"))
     assert alpha.hears("gamma", page_of(wanted, 1)) == alpha.hears("beta", page_of(after(5), 6)) == []
@@ -293,7 +295,7 @@ def test_pages_are_asked_for_as_fast_as_the_disk_takes_them_and_others_are_ignor
 
 
 @pytest.mark.parametrize("silent", [False, True])
-def test_another_peer_goes_on_where_one_has_died_or_does_not_answer(silent: bool) -> None:
+def test_another_peer_continues_if_the_first_dies_or_times_out(silent: bool) -> None:
     alpha = having(0)
     meets(alpha)
     alpha.hears("beta", page_of(FIRST, 1, 2))
@@ -304,7 +306,7 @@ def test_another_peer_goes_on_where_one_has_died_or_does_not_answer(silent: bool
     assert sent(meets(alpha, "gamma"), m.TableWanted) == [("gamma", after(2))]
 
 
-def test_what_a_full_disk_refused_is_asked_for_again_after_a_pause() -> None:
+def test_pages_that_a_full_disk_rejected_are_requested_again_after_a_pause() -> None:
     alpha, theirs = having(0), Counted(1, 20_000).cells()
     meets(alpha)
     for wanted, number in ((FIRST, 1), (after(1), 2), (after(2), 3)):
@@ -318,7 +320,7 @@ def test_what_a_full_disk_refused_is_asked_for_again_after_a_pause() -> None:
     assert asked(alpha.tick(PAUSE_MS)) == [after(1)]
 
 
-def test_tables_that_were_read_in_vain_are_not_read_again_at_once() -> None:
+def test_a_peer_that_was_read_without_effect_is_not_read_again_at_once() -> None:
     alpha = having(0)
     meets(alpha)
     (records,) = asked(alpha.hears("beta", page_of(FIRST)))
@@ -326,7 +328,7 @@ def test_tables_that_were_read_in_vain_are_not_read_again_at_once() -> None:
     assert asked(meets(alpha, fold=MILLION)) == []
 
 
-# --- what a peer sends ---
+# --- untrusted input ---
 
 SOUND = {
     "holdings": (m.BEFORE_HOLDINGS, [holding_row(holding("beta", number)) for number in (1, 2)]),

@@ -1,4 +1,4 @@
-"""Catching up by the table, where something comes between: other commits, a full disk, a row that SQLite refuses."""
+"""Snapshot sync with concurrent commits, a full disk, or a row that SQLite rejects."""
 
 from __future__ import annotations
 
@@ -21,9 +21,7 @@ def holdings_page(*numbers: int, node: str = "beta") -> m.TablePage:
 
 
 @pytest.mark.parametrize("withdrawn", [False, True])
-def test_a_holding_that_was_withdrawn_while_its_page_waited_to_be_heard_is_no_receipt(
-    tmp_path: Path, withdrawn: bool
-) -> None:
+def test_a_holding_retracted_while_its_page_was_waiting_is_no_receipt(tmp_path: Path, withdrawn: bool) -> None:
     with manifest_of(tmp_path, "alpha") as ours:
         alpha = bench_on(ours).boot().connect("gamma", "delta")
         made = alpha.accepted("npz/a", 1)
@@ -39,19 +37,19 @@ def test_a_holding_that_was_withdrawn_while_its_page_waited_to_be_heard_is_no_re
         assert (made.key in alpha.core.backlog.open) == withdrawn
 
 
-def test_after_a_full_disk_the_same_peer_is_asked_again_and_nobody_is_shown_the_sketch() -> None:
-    """Whoever sees it twice sends all its fingerprints, and then the rows come one by one."""
+def test_after_a_full_disk_the_same_peer_is_asked_again_and_no_sketch_is_sent() -> None:
+    """A peer that gets the sketch twice sends all its fingerprints, and then the rows arrive one by one."""
     alpha = Bench().boot()
     meets(alpha)
     alpha.hears("beta", holdings_page(1))
     alpha.handle(e.RowsTaken(m.TableRows(), m.TableRows(), "the disk is full"))
     paused = [effect for _ in range(PAUSE_MS // 1_000 - 1) for effect in alpha.tick()]
     assert sent(paused, m.CellsMessage) == sent(paused, m.TableWanted) == []
-    assert not alpha.core.anti_entropy.is_receiving_backlog()  # sweeps go on: they find what may make room
+    assert not alpha.core.anti_entropy.is_receiving_backlog()  # sweeps continue, since they may free space
     assert sent(alpha.tick(), m.TableWanted) == [("beta", m.TableWanted(m.BEFORE_HOLDINGS, 0))]
 
 
-def test_pages_with_a_row_that_sqlite_refuses_are_left_to_the_way_that_sets_it_aside(tmp_path: Path) -> None:
+def test_a_page_with_a_row_that_sqlite_rejects_falls_back_to_row_by_row_commits(tmp_path: Path) -> None:
     sound = record("npz/a", 1)
     pages = [m.TableRows([record_row(each)]) for each in (sound, replace(record("npz/b", 2), size=-1))]
     with manifest_of(tmp_path, "alpha") as ours:

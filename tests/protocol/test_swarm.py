@@ -1,6 +1,6 @@
-"""Swarms alone, in a small world: one uplink for each node, first come first served, and the machine as it is.
+"""The swarm scheduler in a small network model, in which each node has one first-come, first-served uplink.
 
-The world knows nothing of the core: it performs asks, carries what fetchers say with some latency, and kills.
+The model does not use the core. It executes piece requests, delivers reports with some latency, and kills nodes.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ from protocol.values import ChunkRange
 MIB = 1 << 20
 UPLINK = 25_000  # bytes a millisecond: 200 Mbit/s
 LATENCY_MS = 20
-NOTICED_MS = 300  # between a death and everybody's knowing of it
+NOTICED_MS = 300  # from a death until all nodes know of it
 SOURCE = "source"
 
 
 @dataclass
 class World:
-    """`size` bytes go from the source to nodes; `domains` of them, `uplinks` that differ, `deaths` in milliseconds."""
+    """Distributes `size` bytes from the source to nodes with given `domains`, `uplinks` and times of death."""
 
     nodes: int
     size: int = 256 * MIB
@@ -34,7 +34,7 @@ class World:
     source_domain: str = "d0"
     uplinks: Mapping[str, int] = field(default_factory=dict)
     deaths: Mapping[str, int] = field(default_factory=dict)
-    deaf: tuple[str, ...] = ()  # cannot be dialled: they pass nothing on
+    deaf: tuple[str, ...] = ()  # undialable nodes, which forward nothing
     seed: int = 1
     now: int = 0
     wasted: int = 0
@@ -90,7 +90,7 @@ class World:
     def sent_in_all(self) -> float:
         return sum(self.sent.values()) / self.size / self.nodes
 
-    # What happens
+    # Events
 
     def fetches(self, name: str) -> bool:
         return name not in self.done and name not in self.dead
@@ -180,7 +180,7 @@ def test_two_receivers_have_it_in_the_time_that_one_would_need(domains: int, sou
 @pytest.mark.parametrize("uplink", [UPLINK // 10, UPLINK // 100])
 @pytest.mark.parametrize("domains", [1, 2])
 @pytest.mark.parametrize("source_domain", ["d0", "elsewhere"])
-def test_a_receiver_with_a_small_uplink_holds_the_other_up_by_a_third_at_most(
+def test_a_receiver_with_a_slow_uplink_delays_the_other_by_a_third_at_most(
     slow: str, uplink: int, domains: int, source_domain: str
 ) -> None:
     world = World(2, domains=domains, source_domain=source_domain, uplinks={slow: uplink}).run()
@@ -195,7 +195,7 @@ def test_a_receiver_that_dies_costs_the_other_a_sixteenth_at_most(at_ms: int, do
     assert max(world.done.values()) <= (1 + 1 / ALONE_SHARE) * world.size / UPLINK + 1_000
 
 
-def test_when_the_source_dies_what_both_have_together_is_had_by_both() -> None:
+def test_when_the_source_dies_both_receivers_get_all_pieces_that_either_has() -> None:
     world = World(2, deaths={SOURCE: 5_000})
     for _ in range(100_000):
         if not world._heap and world.now:
@@ -218,16 +218,14 @@ def test_when_the_source_dies_what_both_have_together_is_had_by_both() -> None:
 @pytest.mark.parametrize("domains", [1, 2])
 @pytest.mark.parametrize("source_domain", ["d0", "elsewhere"])
 @pytest.mark.parametrize("deaf", [("n000",), ("n001",)])
-def test_a_receiver_that_nobody_can_dial_holds_nobody_up(
-    deaf: tuple[str, ...], domains: int, source_domain: str
-) -> None:
+def test_an_undialable_receiver_delays_no_other(deaf: tuple[str, ...], domains: int, source_domain: str) -> None:
     world = World(2, domains=domains, source_domain=source_domain, deaf=deaf).run()
-    beside_the_source = domains == 2 and source_domain == world.domain[deaf[0]]  # what it has cannot leave the domain
+    beside_the_source = domains == 2 and source_domain == world.domain[deaf[0]]  # its pieces cannot leave the domain
     assert max(world.done.values()) <= (2.1 if beside_the_source else 1.25) * world.size / UPLINK
     assert world.sent_in_all <= 1.01
 
 
-def test_receivers_that_nobody_can_dial_get_all_from_the_source() -> None:
+def test_undialable_receivers_get_everything_from_the_source() -> None:
     world = World(2, deaf=("n000", "n001")).run()
     assert max(world.done.values()) <= 2.1 * world.size / UPLINK
 
@@ -256,18 +254,18 @@ def test_each_domain_is_entered_about_once(domains: int, source_domain: str) -> 
 
 
 @pytest.mark.parametrize("victims", [("n003",), ("n000", "n005", "n007")])
-def test_deaths_in_the_middle_hold_the_others_up_little(victims: tuple[str, ...]) -> None:
+def test_deaths_during_a_broadcast_delay_the_others_little(victims: tuple[str, ...]) -> None:
     world = World(8, deaths={name: 3_000 + 2_000 * number for number, name in enumerate(victims)}).run()
     assert world.makespan <= 1.4
 
 
-def test_uplinks_that_differ_are_each_used_for_what_they_carry() -> None:
+def test_unequal_uplinks_are_each_used_to_capacity() -> None:
     world = World(8, uplinks={"n001": UPLINK // 10, "n002": UPLINK // 5}).run()
     assert world.makespan <= 1.45
     assert world.sent_in_all <= 1.03
 
 
-def test_many_fetchers_hear_a_few_neighbours_each_and_all_get_it() -> None:
+def test_in_a_large_swarm_each_fetcher_has_few_neighbours_and_all_finish() -> None:
     world = World(24, size=128 * MIB, domains=2).run()
     assert all(len(swarm.neighbours()) < len(world.names) - 1 for swarm in world.swarms.values())
     assert world.makespan <= 2.0  # a small artifact: the last hops count
@@ -291,7 +289,7 @@ def test_one_piece_is_asked_for_until_the_chunk_list_has_come() -> None:
     assert len(alone.next(10)) == 4  # two from each
 
 
-def test_what_staging_has_is_not_asked_for() -> None:
+def test_pieces_in_staging_are_not_requested() -> None:
     resumed = swarm(missing=(ChunkRange(3, 2),))
     resumed.seed("a", "here", True)
     resumed.listed = True
@@ -299,7 +297,7 @@ def test_what_staging_has_is_not_asked_for() -> None:
     assert swarm(missing=(ChunkRange(0, 0),)).complete
 
 
-def test_a_source_that_lied_is_never_asked_again() -> None:
+def test_a_source_that_sent_wrong_bytes_is_never_asked_again() -> None:
     alone = swarm()
     alone.seed("a", "here", True)
     (ask,) = alone.next(0)
@@ -308,8 +306,8 @@ def test_a_source_that_lied_is_never_asked_again() -> None:
     assert alone.hopeless(10**9)
 
 
-def test_a_liar_stays_one_whatever_else_it_brings() -> None:
-    """Two pieces were under way: one of them is wrong, and the other right."""
+def test_a_banned_source_stays_banned_after_a_correct_piece() -> None:
+    """Two pieces were in flight: one is wrong and the other correct."""
     alone = swarm()
     alone.seed("a", "here", True)
     alone.listed = True
@@ -320,8 +318,8 @@ def test_a_liar_stays_one_whatever_else_it_brings() -> None:
     assert alone.hopeless(10**9)
 
 
-def test_nothing_is_left_to_a_fetcher_that_lied() -> None:
-    """It goes on fetching, and says so; what would come by it is asked of the source at once."""
+def test_a_banned_fetchers_share_is_taken_over() -> None:
+    """It keeps fetching and reporting, but its pieces are requested from the source at once."""
     ours = swarm()
     ours.listed = True
     ours.seed("far", "there", True)
@@ -337,7 +335,7 @@ def test_nothing_is_left_to_a_fetcher_that_lied() -> None:
     assert ours.complete
 
 
-def test_a_source_that_failed_is_asked_again_after_a_rest() -> None:
+def test_a_failed_source_is_asked_again_after_a_backoff() -> None:
     alone = swarm()
     alone.seed("a", "here", True)
     (ask,) = alone.next(0)
@@ -347,7 +345,7 @@ def test_a_source_that_failed_is_asked_again_after_a_rest() -> None:
     assert len(alone.next(2_000)) == 1
 
 
-def test_who_cannot_be_dialled_is_asked_for_nothing_and_owns_nothing() -> None:
+def test_an_undialable_fetcher_gets_no_requests_and_owns_no_pieces() -> None:
     ours = swarm()
     ours.seed("a", "here", True)
     ours.fetcher("deaf", "here", False)
@@ -368,7 +366,7 @@ def test_the_last_piece_is_asked_of_another_source_when_the_first_is_slow() -> N
     assert ours.got(again.number, 5_100) == [slow.number]
 
 
-def test_who_fetches_alone_asks_for_more_at_once_as_long_as_it_comes_quickly() -> None:
+def test_a_lone_fetcher_requests_longer_runs_while_they_arrive_quickly() -> None:
     alone = swarm(size=256 * MIB)
     alone.seed("a", "here", True)
     alone.listed = True
@@ -376,7 +374,7 @@ def test_who_fetches_alone_asks_for_more_at_once_as_long_as_it_comes_quickly() -
     while not alone.complete:
         alone.next(now)
         ask = min(alone.asks.values(), key=lambda ask: ask.number)
-        now += 10 * ask.count  # two are under way: each takes twice as long
+        now += 10 * ask.count  # two are in flight, so each takes twice as long
         alone.got(ask.number, now)
         counts.append(ask.count)
     assert sum(counts) == 256  # nothing is asked for twice
@@ -397,7 +395,7 @@ def test_while_others_fetch_too_each_piece_is_asked_for_alone() -> None:
     assert {ask.count for ask in ours.next(2)} == {1}
 
 
-def test_of_a_slow_run_each_piece_is_asked_of_another_source() -> None:
+def test_each_piece_of_a_slow_run_is_requested_from_another_source() -> None:
     ours = swarm(size=4 * MIB)
     ours.listed = True
     ours.seed("a", "here", True)
@@ -411,11 +409,11 @@ def test_of_a_slow_run_each_piece_is_asked_of_another_source() -> None:
         for again in ours.next(5_000):
             assert (again.source, again.count) == ("b", 1)
             came += ours.got(again.number, 5_010)
-    assert came == [slow.number]  # which is cut once all of it is here
+    assert came == [slow.number]  # it is cancelled once all its pieces are here
 
 
-def test_when_nothing_may_be_asked_for_a_while_anything_may() -> None:
-    """The owner of the last pieces never speaks."""
+def test_after_a_stall_any_piece_may_be_requested() -> None:
+    """The owner of the last pieces never reports."""
     ours = swarm(size=8 * MIB)
     ours.listed = True
     ours.seed("far", "there", True)
@@ -430,8 +428,8 @@ def test_when_nothing_may_be_asked_for_a_while_anything_may() -> None:
     assert asked == set(range(8))
 
 
-def test_a_fetcher_that_never_speaks_holds_us_up_once() -> None:
-    """It ended its fetch before it heard of us: the half that it was to bring is ours to ask for."""
+def test_a_fetcher_that_never_reports_delays_us_only_once() -> None:
+    """It finished before it learned of us, so we must request its half ourselves."""
     ours = swarm()
     ours.listed = True
     ours.seed("a", "here", True)

@@ -1,4 +1,4 @@
-"""Membership: who is believed alive, in a world of virtual time. Seconds here are virtual."""
+"""SWIM failure detection, in virtual time."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def test_a_crash_is_known_to_all_within_20_seconds_and_nobody_else_is_thought_de
     assert {node for _, _, node in w.deaths()} == {"n0003", "n0077"}
 
 
-def test_a_third_of_the_fleet_dies_at_once_and_the_rest_know_exactly_whom_they_lost() -> None:
+def test_when_a_third_of_the_fleet_dies_the_rest_know_exactly_which_nodes() -> None:
     w = world(100)
     for victim in w.random.sample(names(100), 33):
         w.power_off(victim)
@@ -73,11 +73,11 @@ def test_nodes_that_stall_for_five_seconds_are_never_thought_dead() -> None:
     storm()
     w.run(290)
     assert stalls >= 280
-    assert any(change.new is SUSPECT for life in w.up() for _, change in life.changes)  # the stalls bite
+    assert any(change.new is SUSPECT for life in w.up() for _, change in life.changes)  # the stalls do cause suspicions
     assert w.deaths() == []
 
 
-def test_a_stall_that_outlasts_every_patience_is_a_death_and_then_is_not() -> None:
+def test_a_node_that_stalls_beyond_every_timeout_is_declared_dead_and_then_recovers() -> None:
     w = world(30)
     w.stall("n0004", 40)
     w.run_until(lambda: w.all_see("n0004", DEAD), 20)
@@ -114,7 +114,7 @@ def test_nobody_but_its_owner_ever_raises_an_incarnation() -> None:
             assert entry is None or entry.incarnation <= other.swim.incarnation
 
 
-# --- links that lose ---
+# --- lossy links ---
 
 
 def test_a_link_that_loses_one_way_is_bridged_by_others() -> None:
@@ -127,7 +127,7 @@ def test_a_link_that_loses_one_way_is_bridged_by_others() -> None:
     assert [change for life in w.up() for _, change in life.changes] == [], "nobody is even suspected"
 
 
-def test_a_node_that_nobody_hears_is_dead_to_them_until_it_is_heard() -> None:
+def test_a_node_that_cannot_send_is_dead_until_it_is_heard() -> None:
     w = world(40)
     w.lost = lambda sender, receiver: sender == "n0005"
     w.run_until(lambda: w.all_see("n0005", DEAD), 20)
@@ -136,7 +136,7 @@ def test_a_node_that_nobody_hears_is_dead_to_them_until_it_is_heard() -> None:
     assert {node for _, by, node in w.deaths() if by != "n0005"} == {"n0005"}
 
 
-def test_a_node_that_hears_nobody_doubts_itself_and_persuades_nobody() -> None:
+def test_a_node_that_cannot_receive_loses_health_and_convinces_no_other() -> None:
     w = world(40)
     w.lost = lambda sender, receiver: receiver == "n0005"
     w.run(60)
@@ -181,7 +181,7 @@ def test_goodbye_is_known_to_all_at_once_and_suspected_by_nobody() -> None:
     assert set(rumors) == {LEFT}
 
 
-def test_who_left_comes_back_with_its_next_boot() -> None:
+def test_a_node_that_left_returns_with_its_next_boot() -> None:
     w = world(30)
     w.leave("n0004")
     w.run(20)
@@ -192,13 +192,13 @@ def test_who_left_comes_back_with_its_next_boot() -> None:
 # --- local health ---
 
 
-def test_a_lagging_event_loop_costs_health_and_answered_probes_bring_it_back() -> None:
+def test_event_loop_lag_worsens_health_and_answered_probes_restore_it() -> None:
     swim = alone_with(8)
     swim.tick(0)
     assert swim.health == 0
     swim.tick(TICK_MS, lag_ms=600)
     assert swim.health == 1
-    swim.tick(8 * TICK_MS)  # six seconds late: nobody measured that, but the clock shows it
+    swim.tick(8 * TICK_MS)  # six seconds late: no lag is reported, but the clock shows it
     assert swim.health >= 3
     now_ms = 8 * TICK_MS
     for _ in range(60):
@@ -209,7 +209,7 @@ def test_a_lagging_event_loop_costs_health_and_answered_probes_bring_it_back() -
     assert swim.health == 0
 
 
-def test_time_that_a_node_did_not_live_through_is_no_time_for_others_to_answer() -> None:
+def test_time_during_which_a_node_was_paused_does_not_count_against_its_peers() -> None:
     swim = alone_with(8)
     swim.tick(0)
     out = [o for at in range(1, 4) for o in swim.tick(at * TICK_MS)]
@@ -300,7 +300,7 @@ def test_a_run_does_not_depend_on_the_hash_seed(hash_seed: str) -> None:
 # --- bad input ---
 
 
-def test_messages_from_nowhere_change_nothing() -> None:
+def test_messages_without_a_session_change_nothing() -> None:
     swim = alone_with(5)
     swim.tick(0)
     assert swim.on_message("n0099", Claims((Claim("n0001", DEAD, 1 << 30),)), 10) == []
@@ -315,7 +315,7 @@ def test_answers_that_nobody_asked_for_change_nothing() -> None:
     assert swim.health == 0
 
 
-def test_a_second_newcomer_is_turned_away_while_the_first_is_being_checked() -> None:
+def test_a_second_new_instance_is_rejected_while_the_first_is_being_checked() -> None:
     swim = alone_with(5)
     peer = swim.kept()[0]
     asked = swim.on_challenge(peer, 2 << 20, 8, 0)

@@ -1,4 +1,4 @@
-"""Membership: who joins, comes back or comes twice, and what is believed of the dead. Seconds here are virtual."""
+"""SWIM with nodes that join, restart or are duplicated, and reports of deaths. Time is virtual."""
 
 from __future__ import annotations
 
@@ -34,10 +34,10 @@ def boot_of(life_incarnation: int) -> int:
     return life_incarnation >> REFUTATION_BITS
 
 
-# --- lives ---
+# --- restarts ---
 
 
-def test_a_restart_is_a_new_life_above_the_old_one() -> None:
+def test_a_restart_has_a_higher_incarnation() -> None:
     w = world(40)
     w.kill("n0004")
     w.run(2)
@@ -50,7 +50,7 @@ def test_a_restart_is_a_new_life_above_the_old_one() -> None:
     assert w.deaths() == []
 
 
-def test_a_machine_that_lost_power_and_is_back_before_its_sessions_end_is_let_in() -> None:
+def test_a_machine_that_reboots_before_its_sessions_time_out_is_admitted() -> None:
     w = world(40)
     w.power_off("n0004")
     w.run(4)
@@ -63,7 +63,9 @@ def test_a_machine_that_lost_power_and_is_back_before_its_sessions_end_is_let_in
 
 
 @pytest.mark.parametrize("away_seconds", [1, 30])
-def test_a_node_restored_from_an_old_snapshot_raises_itself_above_what_is_remembered(away_seconds: int) -> None:
+def test_a_node_restored_from_an_old_snapshot_raises_its_incarnation_above_the_remembered_one(
+    away_seconds: int,
+) -> None:
     """It is remembered as alive, or as dead."""
     w = world(40)
     w.kill("n0004")
@@ -80,7 +82,7 @@ def test_a_node_restored_from_an_old_snapshot_raises_itself_above_what_is_rememb
     assert w.lives["n0004"].twins == [], "a memory is no twin"
 
 
-def test_the_incarnation_of_a_life_begins_above_every_earlier_one() -> None:
+def test_a_runs_first_incarnation_is_above_every_earlier_one() -> None:
     assert first_incarnation(2) > first_incarnation(1) + (1 << REFUTATION_BITS) - 1
     assert first_incarnation((1 << 43) - 1) < 1 << 63, "fits SQLite's integers and the wire"
 
@@ -88,7 +90,7 @@ def test_the_incarnation_of_a_life_begins_above_every_earlier_one() -> None:
 # --- twins ---
 
 
-def test_a_copy_of_a_running_machine_is_refused_by_those_who_know_the_original() -> None:
+def test_a_clone_of_a_running_machine_is_rejected_by_the_originals_peers() -> None:
     w = world(6)  # every peer has a session with the original
     twin = w.start("n0004", boot=2, replace=False)
     w.run(30)
@@ -102,7 +104,7 @@ def test_a_copy_of_a_running_machine_is_refused_by_those_who_know_the_original()
 
 
 @pytest.mark.parametrize("boot", [1, 2, 7])
-def test_a_copy_that_is_let_in_somewhere_meets_its_original_and_yields(boot: int) -> None:
+def test_a_clone_that_is_admitted_somewhere_meets_its_original_and_yields(boot: int) -> None:
     w = world(100)
     w.run(90)
     original = w.lives["n0004"]
@@ -126,7 +128,7 @@ def test_two_old_copies_that_meet_when_a_partition_heals_report_each_other_and_d
     w.partition(side)
     w.run(60)
     original = w.lives["n0004"]
-    twin = w.start("n0004", boot=2)  # on the far side, and found there under its name
+    twin = w.start("n0004", boot=2)  # it runs on the other side of the partition
     original.side, twin.side = 0, 1
     w.run(120)
     assert original.up
@@ -148,7 +150,7 @@ def test_an_old_node_answers_its_rival_at_most_once_in_ten_seconds() -> None:
         rival = Claim("n0000", ALIVE, swim.incarnation + 1, 99)
         twins += sum(isinstance(o, Twin) for o in swim.on_message(peer, Claims((rival,)), 70_000 + 100 * at))
         raised, seen = raised + (swim.incarnation != seen), swim.incarnation
-    assert (twins, raised) == (1, 2)  # the first might have been a memory
+    assert (twins, raised) == (1, 2)  # the first claim could have been stale
     answering(swim, range(80, 82))
     assert swim.incarnation > seen, "and stays above in the end"
 
@@ -225,7 +227,7 @@ def test_the_smaller_id_dials_and_the_greater_when_that_does_not_help() -> None:
     assert wanted == [["n0002"], ["n0002"], ["n0002"], ["n0000", "n0002"], ["n0000", "n0002"]]
 
 
-def test_the_dead_are_dialled_for_ever_with_pauses_that_stay_short() -> None:
+def test_dead_nodes_are_dialled_forever_with_a_bounded_backoff() -> None:
     swim = alone_with(3)
     swim.tick(0)
     swim.on_claims([Claim("n0001", DEAD, 1 << 20, 7)], 0)
@@ -242,7 +244,7 @@ def test_the_dead_are_dialled_for_ever_with_pauses_that_stay_short() -> None:
     assert dials[-1] > 3_900
 
 
-def test_what_a_flood_did_not_bring_the_comparison_of_views_does() -> None:
+def test_view_comparison_delivers_the_claims_that_a_flood_missed() -> None:
     w = world(60)
     deafened = "n0030"
     w.drops = lambda sender, receiver, message: isinstance(message, Claims) and receiver == deafened
@@ -253,7 +255,7 @@ def test_what_a_flood_did_not_bring_the_comparison_of_views_does() -> None:
 
 
 def carry(swims: dict[str, Swim], outputs: list[tuple[str, Output]], now_ms: int) -> int:
-    """Pass messages between machines until there are none; returns how many claims that took in pages."""
+    """Deliver messages between machines until none is left. Returns the number of claims sent in pages."""
     paged = 0
     while outputs:
         sender, out = outputs.pop(0)
@@ -264,7 +266,7 @@ def carry(swims: dict[str, Swim], outputs: list[tuple[str, Output]], now_ms: int
     return paged
 
 
-def test_two_views_that_differ_exchange_what_differs_and_no_more() -> None:
+def test_two_views_exchange_only_their_differing_buckets() -> None:
     nodes = names(600)
     base = Base.build({node: Belief(ALIVE, 1 << 20, 7) for node in nodes})
     rings = Rings.build([(node, domain_of(node)) for node in nodes])
@@ -282,7 +284,7 @@ def test_two_views_that_differ_exchange_what_differs_and_no_more() -> None:
     assert carry(swims, again, 20_010) == 0
 
 
-def test_any_of_the_dead_is_dialled_now_and_then_and_somebody_at_once_by_who_is_alone() -> None:
+def test_a_random_dead_node_is_dialled_periodically_and_at_once_by_an_isolated_node() -> None:
     swim = alone_with(60)
     far = next(node for node in names(61)[1:] if node not in swim.kept())
     swim.tick(0)
@@ -293,10 +295,10 @@ def test_any_of_the_dead_is_dialled_now_and_then_and_somebody_at_once_by_who_is_
     assert all(NeedSession("n0001", "is it back?") in lonely.tick(at * TICK_MS) for at in range(9))
 
 
-# --- what is said of the dead, and believed ---
+# --- reports of deaths ---
 
 
-def test_who_speaks_while_it_counts_as_suspect_or_dead_is_told_so_once_a_second() -> None:
+def test_a_suspect_or_dead_node_that_sends_a_message_learns_its_state_once_a_second() -> None:
     swim = alone_with(8)
     peer = swim.kept()[-1]
     swim.on_claims([Claim(peer, SUSPECT, 1 << 20, 7, "n0005")], 10)
@@ -309,7 +311,7 @@ def test_who_speaks_while_it_counts_as_suspect_or_dead_is_told_so_once_a_second(
     assert Say(peer, Claims((Claim(peer, DEAD, 1 << 20, 7),))) in swim.session_up(peer, 1 << 20, 7, 1_100)
 
 
-def test_a_death_of_somebody_who_just_spoke_is_not_believed_and_goes_to_whom_it_concerns() -> None:
+def test_the_death_of_a_node_just_heard_from_is_not_believed_and_is_forwarded_to_it() -> None:
     swim = alone_with(30)
     answering(swim, range(5))
     one, other = swim.swim_state.targets()[:2]
@@ -319,10 +321,10 @@ def test_a_death_of_somebody_who_just_spoke_is_not_believed_and_goes_to_whom_it_
 
 
 @pytest.mark.parametrize(("boot", "away_seconds", "said_ms"), [(2, 1, 900), (2, 1, 0), (1, 1, 0), (1, 200, 0)])
-def test_what_a_returning_peer_says_of_the_dead_is_asked_about_first_and_believed_when_nobody_answers(
+def test_a_returning_peers_death_report_is_questioned_and_believed_if_unanswered(
     boot: int, away_seconds: int, said_ms: int
 ) -> None:
-    """Also in the moment of its return, and while it counts as dead itself (boot 1: it has refuted nothing yet)."""
+    """This also holds at the moment of its return, while it still counts as dead (boot 1: it has refuted nothing)."""
     swim = alone_with(60)
     answering(swim, range(5))
     returned = swim.kept()[0]
@@ -343,7 +345,7 @@ def test_what_a_returning_peer_says_of_the_dead_is_asked_about_first_and_believe
 
 
 def test_answers_that_waited_unread_through_a_stall_count() -> None:
-    """The tick comes first when a process runs again: nothing may expire in it."""
+    """After a stall, the tick runs before the sockets are read, so nothing may time out in it."""
 
     def asking(until: int) -> tuple[Swim, list[Output]]:
         swim = alone_with(1)

@@ -1,4 +1,4 @@
-"""Who sends a version to a bucket, when another takes over, and what that costs."""
+"""Which node uploads a version to a bucket, when another takes over, and what it costs."""
 
 from dataclasses import replace
 from random import Random
@@ -38,7 +38,7 @@ DUE = Due("mark", ["a", "b", "c"], 0.0)
 NOW = 10_000
 
 
-def test_holders_come_first_the_cheapest_then_one_that_lasts_then_the_origin() -> None:
+def test_holders_rank_by_price_then_persistence_then_origin() -> None:
     able = [Uploader("free", 0), Uploader("spot", 0.01, True), Uploader("origin", 0.01), Uploader("other", 0.01)]
     uploaders = Uploaders([*able, Uploader("unknown")])
     assert uploaders.of(MADE, ["unknown", "spot", "other", "origin"]) == ["origin", "other", "spot"]
@@ -47,7 +47,7 @@ def test_holders_come_first_the_cheapest_then_one_that_lasts_then_the_origin() -
     assert Uploaders(()).of(MADE, ["origin"]) == []
 
 
-def test_all_nodes_say_the_same_and_those_that_must_fetch_share_the_work() -> None:
+def test_all_nodes_agree_and_non_holders_share_the_work() -> None:
     random, able, firsts = Random(1), [Uploader(f"n{number}") for number in range(9)], set()
     for number in range(200):
         made, holders = replace(MADE, hlc=number), [each.node for each in random.sample(able, number % 5)]
@@ -59,7 +59,7 @@ def test_all_nodes_say_the_same_and_those_that_must_fetch_share_the_work() -> No
 
 
 def steps(due: Due, *attempts: Attempt) -> str:
-    """Of a, b, c and one that is none of the uploaders."""
+    """Return the steps of a, b, c and a node that is not an uploader."""
     said = {attempt.node: attempt for attempt in attempts}
     others = {node: {name: each for name, each in said.items() if name != node} for node in "abcx"}
     return " ".join(step(node, due, others[node], NOW).value for node in "abcx")
@@ -71,7 +71,7 @@ def test_one_uploads_and_the_others_follow_in_turn() -> None:
     assert steps(DUE._replace(waited_seconds=3 * TURN_SECONDS, own=True)) == "upload upload upload upload"
 
 
-def test_one_that_works_is_not_passed_over_until_it_is_silent_or_very_late() -> None:
+def test_a_working_uploader_is_replaced_only_if_it_is_silent_or_very_late() -> None:
     late, working = DUE._replace(waited_seconds=9 * TURN_SECONDS), Attempt("a", AT_ONCE, RUNNING, NOW)
     very_late = DUE._replace(waited_seconds=BACKLOG_SECONDS)
     assert steps(late, working) == "upload look look forget"
@@ -83,33 +83,33 @@ def test_one_that_works_is_not_passed_over_until_it_is_silent_or_very_late() -> 
 @pytest.mark.parametrize(
     ("facts", "seconds"), [({"settled": False}, DURABLE_SECONDS), ({"still_open": True}, OPEN_SECONDS)]
 )
-def test_what_is_not_durable_or_not_closed_waits_but_not_for_ever(facts: dict[str, bool], seconds: float) -> None:
+def test_a_pending_or_open_version_waits_a_bounded_time(facts: dict[str, bool], seconds: float) -> None:
     due = DUE._replace(**facts)  # type: ignore[arg-type]
     assert steps(due) == "wait wait wait forget"
     assert step("a", due._replace(waited_seconds=seconds), {}, NOW) is Step.UPLOAD
     assert step("a", due._replace(asked_seconds=0), {}, NOW) is Step.UPLOAD
 
 
-def test_a_log_that_is_never_quiet_goes_all_the_same() -> None:
+def test_a_log_that_keeps_changing_is_still_uploaded() -> None:
     due = DUE._replace(still_open=True, own=True)
     assert step("b", due._replace(behind_seconds=OPEN_SECONDS_MAX - 1), {}, NOW) is Step.WAIT
     assert step("b", due._replace(behind_seconds=OPEN_SECONDS_MAX), {}, NOW) is Step.UPLOAD
 
 
-def test_who_is_asked_gives_the_first_a_moment_unless_that_one_waits_itself() -> None:
+def test_a_node_with_a_waiting_user_briefly_defers_to_the_first_uploader_of_a_durable_version() -> None:
     assert steps(DUE._replace(asked_seconds=0)) == "upload look look look"
     assert steps(DUE._replace(asked_seconds=ASKED_SECONDS)) == "upload upload upload upload"
     assert steps(DUE._replace(asked_seconds=0, settled=False)) == "upload upload upload upload"
 
 
-def test_only_who_says_that_it_reaches_the_bucket_counts() -> None:
+def test_only_nodes_that_report_reaching_the_bucket_count() -> None:
     said = Attempt("origin", AT_ONCE, RUNNING, NOW, sending=("1f", "2e"))
     assert attempt_of(replace(MADE, name=record_name("key", "origin"), meta=said.meta)) == said
     others = (None, replace(said, state=FAILED), replace(said, occurrence=60, state=DONE))
     assert [can_upload(each) for each in (said, *others)] == [True, False, False, False]
 
 
-def test_on_a_schedule_the_cheapest_runs_and_a_dear_one_takes_over() -> None:
+def test_the_cheapest_node_runs_a_scheduled_backup_and_an_expensive_one_takes_over() -> None:
     prices = {"a": 0.09, "b": 0.0, "c": None}
     assert {runner("key", due, due, "abc", [], prices) for due in range(60, 999, 60)} == {"b"}
     assert runner("key", 60, 60, "abc", [Attempt("b", 60, FAILED, 60)], prices) == "a"
@@ -132,7 +132,7 @@ def test_a_bucket_takes_its_kinds_or_its_folder(said: dict[str, str], name: str,
     assert path_in(storage, replace(MADE, name=name), name.startswith("game/")) == path
 
 
-def test_a_move_says_what_it_costs_and_who_would_make_it_for_less() -> None:
+def test_advice_shows_the_cost_and_a_cheaper_source() -> None:
     move, prices = Advice("copy", "n", "a", "t", "why"), {"a": 0.09, "b": 0.01, "c": None}
     assert priced(move, 10**11, prices) == replace(
         move, why="why; it costs 9.00, from b 1.00", cost=9.0, cheaper="b", cheaper_cost=1.0

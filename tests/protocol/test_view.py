@@ -1,4 +1,4 @@
-"""Views: whoever hears the same claims believes the same, and the folds say whether two views differ."""
+"""Views that receive the same claims are equal, and their checksums show whether they differ."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ claims = st.builds(Claim, nodes, standings, st.integers(1, 4), st.integers(0, 2)
 
 
 def settled() -> Base:
-    """Eight nodes, alive; shared by whoever asks."""
+    """Return a shared base of eight live nodes."""
     return Base.build({f"n{at}": Belief(Standing.ALIVE, 1) for at in range(9)})
 
 
@@ -42,7 +42,7 @@ def test_the_order_in_which_claims_are_heard_does_not_matter(heard: list[Claim],
 
 @given(st.lists(claims), st.lists(nodes))
 @UNHURRIED
-def test_counts_and_folds_kept_are_those_counted_afresh(heard: list[Claim], forgotten: list[str]) -> None:
+def test_incremental_counts_and_checksums_equal_recomputed_ones(heard: list[Claim], forgotten: list[str]) -> None:
     view = View(settled(), "n0")
     for claim in heard:
         view.merge(claim, 5)
@@ -59,7 +59,7 @@ def test_counts_and_folds_kept_are_those_counted_afresh(heard: list[Claim], forg
 @given(st.lists(claims))
 @UNHURRIED
 def test_a_view_that_starts_from_nothing_ends_like_one_that_shares_a_base(heard: list[Claim]) -> None:
-    """What is shared shows nowhere, once the same was heard."""
+    """Sharing a base is not observable once both views have the same claims."""
     everybody = [Claim(f"n{at}", Standing.ALIVE, 1) for at in range(1, 9)]
     shared, own = View(settled(), "n0"), View()
     for claim in everybody + heard:
@@ -71,7 +71,7 @@ def test_a_view_that_starts_from_nothing_ends_like_one_that_shares_a_base(heard:
         assert sorted(shared.bucket(bucket), key=str) == sorted(own.bucket(bucket), key=str)
 
 
-def test_a_change_of_who_is_alive_shows_in_its_bucket_alone() -> None:
+def test_a_change_in_liveness_changes_only_its_bucket() -> None:
     view = View(settled(), "n0")
     before = view.folds(OWN)
     view.merge(Claim("n3", Standing.DEAD, 1), 5)
@@ -92,13 +92,13 @@ def test_the_base_that_all_share_never_changes() -> None:
     assert other.get("n0") is not None
 
 
-def test_views_of_the_same_fleet_have_one_fold_whoever_looks() -> None:
+def test_all_nodes_compute_the_same_checksum_for_the_same_fleet() -> None:
     base = settled()
     folds = {folded(View(base, node).folds(Claim(node, Standing.ALIVE, 1))) for node in ("n0", "n1", "n2")}
     assert len(folds) == 1
 
 
-def test_a_suspicion_is_told_to_others_as_life_and_changes_no_fold() -> None:
+def test_a_suspect_is_gossiped_as_alive_and_changes_no_checksum() -> None:
     view = View(settled(), "n0")
     before = view.folds(OWN)
     view.merge(Claim("n3", Standing.SUSPECT, 1, 0, "n4"), 5)
@@ -106,7 +106,7 @@ def test_a_suspicion_is_told_to_others_as_life_and_changes_no_fold() -> None:
     assert view.folds(OWN) == before
 
 
-def test_the_dead_whom_nobody_knows_are_not_heard_of() -> None:
+def test_a_death_claim_about_an_unknown_node_is_ignored() -> None:
     view = View()
     assert view.merge(Claim("n1", Standing.DEAD, 5), 1) is None
     assert view.merge(Claim("n1", Standing.LEFT, 5), 1) is None
@@ -134,7 +134,7 @@ def test_a_view_is_bounded_and_counts_what_it_ignores() -> None:
     assert view.merge(Claim("n1", Standing.DEAD, 1), 1) is not None, "who is known goes on being judged"
 
 
-def test_marks_and_buckets_are_the_same_in_every_process_and_version() -> None:
-    """Frozen: nodes of two versions compare folds."""
+def test_hashes_and_buckets_are_the_same_in_every_process_and_version() -> None:
+    """Frozen: nodes of two releases compare checksums."""
     assert [bucket_of(f"n{at}") for at in range(4)] == [6, 4, 27, 41]
     assert folded(Base.build({"n1": Belief(Standing.ALIVE, 1 << 20)}).folds) == 0x005C015473F98E02

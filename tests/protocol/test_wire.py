@@ -1,4 +1,4 @@
-"""The wire form: what is sent arrives as it was, and its bytes never change."""
+"""The wire format: every message survives a round trip, and its bytes never change."""
 
 from collections.abc import Callable
 from dataclasses import replace
@@ -27,8 +27,8 @@ from tests.support.wire_messages import (
     records,
 )
 
-# The bytes of the messages above. Nodes of two releases speak to each other for as long as these stay as they are: a
-# change here needs a new VERSION, unless it only adds fields at the end (see the charter of codec.py).
+# The encoded sample messages. Nodes of two releases can talk only while these stay the same. A change needs a new
+# VERSION, unless it only appends fields (see the docstring of codec.py).
 FROZEN = {
     "hello, with tables": (
         "9a0101a5666c656574dc0010a5616c706861ce00090000ad31302e302e302e353a37393436a8747261696e696e67a66e6562"
@@ -120,7 +120,7 @@ FROZEN = {
 }
 
 
-# --- what is sent arrives ---
+# --- round trips ---
 
 
 @UNHURRIED
@@ -165,7 +165,7 @@ def test_the_frozen_bytes_still_mean_the_same(kind: str) -> None:
     assert decode(bytes.fromhex(FROZEN[kind])) == MESSAGES[kind]
 
 
-def test_what_is_spared_stands_in_a_field_that_older_nodes_ignore() -> None:
+def test_spared_digests_are_in_a_field_that_older_nodes_ignore() -> None:
     confirmed = MESSAGES["confirmed"]
     assert isinstance(confirmed, m.Confirmed)
     spared = replace(confirmed, spared=confirmed.asked)
@@ -190,7 +190,7 @@ def test_fields_beyond_those_known_are_ignored_in_rows_too() -> None:
 
 
 @pytest.mark.parametrize("number", [0, 98, 99, -1, 1 << 40, True, "1", None, [1], 1.0])
-def test_an_unknown_type_is_told_apart_so_that_it_can_be_ignored(number: object) -> None:
+def test_an_unknown_type_has_its_own_error_so_that_it_can_be_ignored(number: object) -> None:
     with pytest.raises(UnknownMessageError) as caught:
         decode(msgpack.packb([wire.VERSION, number, "whatever"]))
     is_one_sentence(caught.value)
@@ -242,7 +242,7 @@ JUNK: tuple[object, ...] = (
 
 
 @pytest.mark.parametrize("at", range(11))
-def test_many_rows_are_taken_or_refused_as_each_one_is(at: int) -> None:
+def test_bulk_validation_agrees_with_row_by_row_validation(at: int) -> None:
     version = Record("model/a.pth", 5, "alpha", bytes(32), bytes(32), 1, meta=(("copies", 3),))
     stated = Holding("alpha", bytes(16), bytes(32), 5)
     for many, one, row in (
@@ -251,7 +251,7 @@ def test_many_rows_are_taken_or_refused_as_each_one_is(at: int) -> None:
     ):
         assert many([]) == ()
         assert many([row, row]) == (one(row), one(row))
-        for junk in JUNK:  # in the place of a field, or as one more
+        for junk in JUNK:  # instead of a field, or appended
             odd = [*row[:at], junk, *row[at + 1 :]]
             for rows in ([odd], [row, row, odd], [odd, row]):
                 assert outcome(many, rows) == outcome(lambda rows, one=one: tuple(map(one, rows)), rows)

@@ -1,4 +1,4 @@
-"""What comes over the wire: no message, or one out of bounds, is refused in a sentence; plain values come back."""
+"""Malformed or out-of-bounds messages are refused with a one-line error, and plain values survive a round trip."""
 
 from dataclasses import replace
 from typing import Any
@@ -30,7 +30,7 @@ from tests.support.wire_messages import (
     packed,
 )
 
-# --- what is no message ---
+# --- malformed messages ---
 
 
 @pytest.mark.parametrize(
@@ -56,13 +56,13 @@ from tests.support.wire_messages import (
         ([20, [], [64]], "bucket"),
     ],
 )
-def test_what_is_no_part_of_a_comparison_or_a_claim_is_refused(fields: list[Any], why: str) -> None:
+def test_malformed_comparison_and_claim_messages_are_refused(fields: list[Any], why: str) -> None:
     with pytest.raises(WireError, match=why):
         decode(msgpack.packb([wire.VERSION, *fields]))
 
 
 def refused(frame: bytes) -> str:
-    """What the refusal of a frame says; fails unless it is refused with one sentence."""
+    """Return the error for a frame. Fails unless decoding raises a one-sentence error."""
     with pytest.raises(WireError) as caught:
         decode(frame)
     is_one_sentence(caught.value)
@@ -132,7 +132,7 @@ junk = st.recursive(
 
 
 def places(fields: list[Any], at: tuple[int, ...] = ()) -> list[tuple[int, ...]]:
-    """Where in a nested list each of its elements stands."""
+    """Return the index path of every element in a nested list."""
     found = []
     for index, element in enumerate(fields):
         found.append((*at, index))
@@ -307,8 +307,8 @@ def test_too_many_of_anything_are_refused(message: m.Message) -> None:
 
 
 @pytest.mark.parametrize("kind", ["goodbye", "take", "receipt", "hello"])
-def test_sentences_are_bounded(kind: str) -> None:
-    """Whatever a peer sends: our own are clipped before they leave."""
+def test_reasons_are_bounded(kind: str) -> None:
+    """This applies to received reasons. Our own are truncated before they are sent."""
     fields = packed(MESSAGES[kind])
     longest = "x" * (wire.REASON_CHARS_MAX + 1)
     match kind:
@@ -321,12 +321,12 @@ def test_sentences_are_bounded(kind: str) -> None:
     refused(msgpack.packb(fields))
 
 
-def test_a_take_must_answer_every_parcel_twice() -> None:
+def test_a_take_needs_a_verdict_and_ranges_for_every_item() -> None:
     refused(encode(m.Take(1, ("", ""), ((),))))
 
 
 def test_the_fullest_messages_of_the_core_fit_the_bound() -> None:
-    """What the core sends is cut by counts; the bytes must follow from them, for `encode` does not cut."""
+    """The core limits messages by counts, which must also bound their bytes, because `encode` does not truncate."""
     long_name = "checkpoint/" + "/".join(["x" * 200] * 5)
     largest = replace(
         RECORD,

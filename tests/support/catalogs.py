@@ -1,4 +1,4 @@
-"""Both catalogues behind one face, the agent's over SQLite and the simulator's, with rows to put into them."""
+"""One test interface for both catalogs, the agent's over SQLite and the simulator's, and sample rows."""
 
 import inspect
 import tempfile
@@ -26,7 +26,7 @@ S1, S2, S3 = (bytes([number]) * 16 for number in (1, 2, 3))
 
 
 class Actor:
-    """A catalogue to ask, and the way to change it."""
+    """A catalog, with the operations that change it."""
 
     def __init__(self, catalog: Manifest | MemoryCatalog) -> None:
         self.catalog: Catalog = catalog
@@ -107,7 +107,7 @@ def put(*rows: Record | Holding | Member | Place) -> Batch:
 
 
 def prints_of(*rows: Record | Holding | Member) -> list[int]:
-    """The fingerprints of what counts: not of withdrawn holdings."""
+    """Return the fingerprints of these rows, without retracted holdings."""
     key = cluster_key(CLUSTER)
     prints = [record_fingerprint(key, row) for row in rows if isinstance(row, Record)]
     prints += [holding_fingerprint(key, row) for row in rows if isinstance(row, Holding) and row.present]
@@ -115,7 +115,7 @@ def prints_of(*rows: Record | Holding | Member) -> list[int]:
 
 
 def recount(*rows: Record | Holding | Member) -> Cells:
-    """The sketch by its definition."""
+    """Compute the sketch of these rows from scratch."""
     sketch = Sketch(cluster_key(CLUSTER), CELLS)
     sketch.apply(prints_of(*rows))
     return sketch.cells(0, CELLS)
@@ -165,7 +165,7 @@ groups = st.lists(st.lists(batches_strategy, max_size=4), min_size=1, max_size=4
 
 
 def answers(catalog: Catalog) -> list[object]:
-    """What a catalogue says to every question that the random histories can have touched."""
+    """Return a catalog's result for every lookup that the random histories can affect."""
     all_names = ["model/a", "model/a/b", "game/alpha/x", "game/beta/\u00fc", "npz/\U0001f600"]
     found: list[object] = [
         catalog.sketch().cells(0, CELLS),

@@ -1,7 +1,7 @@
-"""One replica under test: events in, effects out, on a catalogue in memory and a clock that stands until it is moved.
+"""A test bench for one `NodeCore`, with an in-memory catalog and a manual clock.
 
-Nothing becomes durable by itself: what `Log` and `Commit` started stays under way until `settle` (or `fail`) is called,
-so that a test says exactly what was told before and what after. Peers are names: a test speaks for them.
+`Log` and `Commit` effects stay in flight until the test calls `settle` or `fail`, so a test can assert exactly what is
+sent before and after a commit. The test plays all peers.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ def member(node: str, **facts: Any) -> Member:
 
 
 def fleet(*hosts: Host, **settings: Any) -> Fleet:
-    """Six plain hosts, of which those given replace their namesakes."""
+    """Return a fleet of six default hosts, in which the given hosts replace those of the same name."""
     known = {name: Host(name, address=f"{name}:7946") for name in NAMES}
     known |= {host.name: host for host in hosts}
     return Fleet("test", hosts=known, **settings)
@@ -75,7 +75,7 @@ def hello(node: str, fold: tuple[int, int], boot: int = 1, folders: bool = True,
 
 
 class Bench:
-    """One node's core, its catalogue and what it has under way."""
+    """One node's core, its catalog and its uncommitted effects."""
 
     def __init__(self, node: str = "alpha", of: Fleet | None = None, store: StoreId = b"", boot: int = 1) -> None:
         self.node = node
@@ -83,17 +83,17 @@ class Bench:
         self.fleet = of or fleet()
         self.catalog = MemoryCatalog("test", node)
         self.now_ms = NOW
-        self.effects: list[f.Effect] = []  # everything that ever was asked for
+        self.effects: list[f.Effect] = []  # all effects so far
         self._under_way: list[f.Log | f.Commit] = []
         self._boots: dict[str, int] = {}
         self.gone: dict[str, None] = {}  # peers that answer no probe any more
-        self.heard: list[m.Message] = []  # what was said about who is alive, which tests of other things leave out
+        self.heard: list[m.Message] = []  # SWIM messages, which `handle` filters out
         self.core = NodeCore(node, self.store, self.fleet, self.catalog, Random(0), boot)
 
     # --- events ---
 
     def handle(self, event: e.Event) -> list[f.Effect]:
-        """The effects of an event, without what is said about who is alive: peers answer probes by themselves."""
+        """Return the effects of an event without SWIM messages. Peers answer probes automatically."""
         out = []
         for effect in self.core.handle(event, self.now_ms):
             if isinstance(effect, f.Send) and isinstance(effect.message, get_args(claims.Message)):
@@ -116,7 +116,7 @@ class Bench:
         return []
 
     def settle(self) -> list[f.Effect]:
-        """Everything under way reaches the disk, and what follows from it, until nothing is left; all that followed."""
+        """Complete all commits, including those that they trigger, and return the effects."""
         out: list[f.Effect] = []
         while self._under_way:
             group, self._under_way = self._under_way, []
@@ -125,31 +125,31 @@ class Bench:
         return out
 
     def fail(self, error: str = "no space left on device") -> list[f.Effect]:
-        """Nothing under way reaches the disk."""
+        """Fail all commits in flight."""
         group, self._under_way = self._under_way, []
         return self.handle(e.DurableFailed(group[0].seq, group[-1].seq, error))
 
     def done(self, event: e.Event) -> list[f.Effect]:
-        """The effects of an event and of its becoming durable."""
+        """Return the effects of an event and of its commits."""
         return self.handle(event) + self.settle()
 
     def tick(self, after_ms: int = 1_000) -> list[f.Effect]:
         self.now_ms += after_ms
         return self.done(e.Timer("tick"))
 
-    # --- the world around ---
+    # --- setup and peers ---
 
     def boot(self, pending: Sequence[f.Entry] = (), last_hlc: int = 0, accepting: bool = True) -> Bench:
-        """Start, with room on the disk, and say of itself what there is to say."""
+        """Boot with free disk space, and commit the node's member row."""
         self.done(e.Boot(tuple(pending), last_hlc))
         self.done(e.DiskChanged(accepting, True, 1 << 40, 1 << 30))
         self.done(e.RootKnown())
         return self
 
     def connect(self, *nodes: str, **facts: Any) -> Bench:
-        """Sessions with these nodes, which have the same rows and room for more."""
+        """Open sessions with these nodes, which have the same rows and accept replicas."""
         for node in nodes:
-            if node in self.gone:  # it begins a new life
+            if node in self.gone:  # it restarts
                 del self.gone[node]
                 self._boots[node] = self._boots.get(node, 1) + 1
             fold = self.catalog.sketch().fold()
@@ -157,7 +157,7 @@ class Bench:
         return self
 
     def loses(self, node: str) -> list[f.Effect]:
-        """A peer dies: its session ends, nobody reaches it, and in the end it counts as dead; all that followed."""
+        """Kill a peer, advance until it counts as dead, and return the effects."""
         self.gone[node] = None
         out = self.done(e.SessionDown(node, "it was killed"))
         for _ in range(120):
@@ -167,7 +167,7 @@ class Bench:
         raise AssertionError(f"{node} still counts as alive after two minutes")
 
     def has(self, *rows: Record | Holding | Member, places: Sequence[Place] = ()) -> Bench:
-        """Rows and places that were committed before the test begins."""
+        """Insert rows and places as if they had been committed before the test."""
         self.catalog.apply([Batch(rows_of(*rows), tuple(places))])
         return self
 
@@ -175,15 +175,15 @@ class Bench:
         return self.handle(e.Received(peer, message))
 
     def told(self, peer: str, *rows: Record | Holding | Member) -> list[f.Effect]:
-        """A peer tells rows, and they are committed."""
+        """Receive rows from a peer and commit them."""
         return self.done(e.Received(peer, m.RowsMessage(rows_of(*rows))))
 
-    # --- stories that many tests begin with ---
+    # --- common scenarios ---
 
     def put(
         self, name: str, number: int, request: int = 0, watched: bool = True, mtime_s: int = 1_750_000_000, **facts: Any
     ) -> e.Put:
-        """The event of a new artifact: a watched file with a private copy, or bytes from the command line."""
+        """Return a `Put` for a watched file with a private copy, or for data from the command line."""
         path = name.partition("/")[2]
         return e.Put(
             request,
@@ -198,12 +198,12 @@ class Bench:
         )
 
     def accepted(self, name: str, number: int, **facts: Any) -> Record:
-        """Put something and let it become durable here; its record."""
+        """Put an artifact, commit it, and return its record."""
         out = self.done(self.put(name, number, **facts))
         return next(effect.entry.record for effect in out if isinstance(effect, f.Log))
 
     def receipt(self, peer: str, *records: Record, transfer: int = 0) -> list[f.Effect]:
-        """A peer gets what it was offered, and says that it holds it; one that was not asked has it already."""
+        """Have a peer acknowledge these records. A peer that got no offer already holds them."""
         holdings = tuple(Holding(peer, store_of(peer), r.digest, self.now_ms << COUNTER_BITS) for r in records)
         offer = self.offer_of(peer, *records)
         if offer is not None or transfer:
@@ -211,7 +211,7 @@ class Bench:
         return self.told(peer, *holdings) + self.has_already(peer, *records)
 
     def has_already(self, peer: str, *records: Record) -> list[f.Effect]:
-        """A peer answers its last offer of these, if there is one: it has them."""
+        """Have a peer answer its last offer of these records, if any, with `have`."""
         offer = self.offer_of(peer, *records)
         if offer is None:
             return []
@@ -219,23 +219,23 @@ class Bench:
         return self.done(e.Received(peer, m.Take(offer.transfer, (m.HAVE,) * count, ((),) * count)))
 
     def offer_of(self, peer: str, *records: Record) -> m.Offer | None:
-        """The last offer of these to a peer."""
+        """Return the last offer of these records to a peer."""
         keys = {record.key for record in records}
         offers = [offer for to, offer in sent(self.effects, m.Offer) if to == peer]
         return next((o for o in reversed(offers) if keys <= {item.record.key for item in o.parcels}), None)
 
     def offer(self, peer: str, *records: Record, transfer: int = 7) -> list[f.Effect]:
-        """A peer offers these; what the replica does with the offer."""
+        """Receive a peer's offer of these records, and return the effects."""
         return self.hears(peer, m.Offer(transfer, tuple(OfferItem(r) for r in records)))
 
     def arrives(self, peer: str, *records: Record, transfer: int = 7) -> list[f.Effect]:
-        """From the offer to the bytes in staging, the records written: what the replica asks for then."""
+        """Run a transfer until its data is in staging and its records are committed. Returns the last effects."""
         self.offer(peer, *records, transfer=transfer)
         self.handle(e.Reserved(peer, transfer, ((),) * len(records), ("",) * len(records)))
         return self.done(e.Arrived(peer, transfer, records))
 
     def holds_from(self, peer: str, *records: Record, transfer: int = 7) -> list[f.Effect]:
-        """A whole transfer from a peer, up to the committed holding."""
+        """Run a whole transfer from a peer, up to the committed holding."""
         (publish,) = only(self.arrives(peer, *records, transfer=transfer), f.Publish)
         done = tuple((item.record, self.published_at(item)) for item in publish.items)
         return self.done(e.Published(publish.op, done))
@@ -246,7 +246,7 @@ class Bench:
 
 
 def named(record: Record, path: str) -> f.Publication:
-    """How an artifact is published at a path of which nothing is known."""
+    """Return the publication of an artifact at a path that the manifest does not list."""
     return f.Publication(record, path, beside=f"peers/{record.name}")
 
 
@@ -259,7 +259,7 @@ def rows_of(*rows: Record | Holding | Member) -> Rows:
 
 
 def only(effects: Sequence[f.Effect], *kinds: type[Kind]) -> list[Kind]:
-    """The effects of these kinds, in their order."""
+    """Return the effects of these types, in order."""
     return [effect for effect in effects if isinstance(effect, kinds)]
 
 
@@ -268,7 +268,7 @@ def without(effects: Sequence[f.Effect], *kinds: type[f.Effect]) -> list[f.Effec
 
 
 def sent(effects: Sequence[f.Effect], kind: type[m.Message]) -> list[tuple[str, Any]]:
-    """To whom which messages of a kind go."""
+    """Return the sent messages of a type, each with its receiver."""
     return [(effect.peer, effect.message) for effect in only(effects, f.Send) if isinstance(effect.message, kind)]
 
 
@@ -277,12 +277,12 @@ def offers(effects: list[f.Effect]) -> list[tuple[str, tuple[Record, ...]]]:
 
 
 def transfer_to(alpha: Bench, peer: str) -> int:
-    """The number of the last offer to a peer."""
+    """Return the transfer number of the last offer to a peer."""
     return [offer.transfer for to, offer in sent(alpha.effects, m.Offer) if to == peer][-1]  # type: ignore[no-any-return]
 
 
 def offered_to(alpha: Bench, made: Record) -> list[str]:
-    """Whom a version was offered to, in order, once each time."""
+    """Return the receiver of each offer of a version, in order."""
     return [peer for peer, records in offers(alpha.effects) if made in records]
 
 
@@ -300,7 +300,7 @@ def takes(effects: list[f.Effect]) -> list[m.Take]:
 
 
 def refusal(effects: list[f.Effect]) -> str:
-    """Why a lone parcel was not taken; fails unless that is all that happened."""
+    """Return the refusal of a single offered item. Fails if there was any other effect."""
     (take,) = takes(effects)
     ((why,), (missing,)) = take.refused, take.missing
     assert missing == ()

@@ -1,8 +1,7 @@
-"""A small world for `Swim`: virtual time, sessions, latency, stalls, cuts. A dial stands for the session layer.
+"""A small network model for `Swim`, with virtual time, sessions, latency, stalls and partitions.
 
-Sessions behave like TCP: in order, nothing lost while one stands, unless a test says so (`lost`, `drops`). Where the
-network is cut they fall silent and end after a while; where a process dies they end at once, where a machine dies they
-do not.
+Sessions behave like TCP: ordered and lossless, unless a test sets `lost` or `drops`. In a partition they go silent and
+time out. They close at once when a process dies, but not when a machine loses power.
 """
 
 from __future__ import annotations
@@ -39,8 +38,8 @@ from protocol.swim.state import TICK_MS
 from protocol.swim.view import Base, Belief
 
 ALIVE, SUSPECT, DEAD, LEFT = Standing.ALIVE, Standing.SUSPECT, Standing.DEAD, Standing.LEFT
-SILENT_MS = 20_000  # a session into nothing ends: the kernel gives up on what nobody acknowledges
-DIAL_FAILS_MS = 3_000  # a dial into nothing
+SILENT_MS = 20_000  # the kernel closes an unacknowledged connection after this
+DIAL_FAILS_MS = 3_000  # a dial to an unreachable host
 DOMAINS = 5
 
 
@@ -53,7 +52,7 @@ def domain_of(node: str) -> str:
 
 
 def fits(message: Message) -> bool:
-    """Whether a message keeps the bounds that a decoder will hold it to."""
+    """Whether a message is within the bounds that the decoder enforces."""
     match message:
         case Ping(claims=claims) | Ack(claims=claims):
             return len(claims) <= PROBE_CLAIMS_MAX
@@ -70,7 +69,7 @@ def fits(message: Message) -> bool:
 
 @dataclass
 class Life:
-    """One process: a `Swim`, and what its driver knows."""
+    """One process: a `Swim` and its driver's state."""
 
     name: str
     instance: int
@@ -78,8 +77,9 @@ class Life:
     swim: Swim
     sessions: dict[str, Life] = field(default_factory=dict)
     dialling: dict[str, None] = field(default_factory=dict)
-    admissions: dict[tuple[str, int], Callable[[bool], None]] = field(default_factory=dict)  # who waits for a verdict
-    side: int | None = None  # of a cut; None: as the world says of this name
+    # dials that wait for a verdict
+    admissions: dict[tuple[str, int], Callable[[bool], None]] = field(default_factory=dict)
+    side: int | None = None  # its side of a partition; None: the side of its node name
     up: bool = True
     stalled: bool = False
     missed: list[Callable[[], None]] = field(default_factory=list)
@@ -95,7 +95,7 @@ class World:
     def __init__(self, seed: int = 1) -> None:
         self.random = Random(seed)
         self.now_ms = 0
-        self.lives: dict[str, Life] = {}  # the latest of each name
+        self.lives: dict[str, Life] = {}  # the latest process of each node
         self.sides: dict[str, int] = {}
         self.lost: Callable[[str, str], bool] = lambda sender, receiver: False
         self.drops: Callable[[str, str, Message], bool] = lambda sender, receiver, message: False
@@ -124,17 +124,17 @@ class World:
         self.now_ms = until_ms
 
     def run_until(self, holds: Callable[[], bool], limit_seconds: float) -> float:
-        """Run until something holds; returns how many seconds that took."""
+        """Run until a condition holds, and return the seconds elapsed."""
         start_ms = self.now_ms
         while not holds():
             assert self.now_ms - start_ms <= limit_seconds * 1000, f"not within {limit_seconds} s"
             self.run(0.5)
         return (self.now_ms - start_ms) / 1000
 
-    # --- lives ---
+    # --- processes ---
 
     def settled(self, count: int) -> World:
-        """A fleet that has known each other for long, sessions standing."""
+        """Start a converged fleet with open sessions."""
         nodes = names(count)
         self.rings = Rings.build([(node, domain_of(node)) for node in nodes])
         instances = {node: self.random.getrandbits(64) for node in nodes}
@@ -150,7 +150,7 @@ class World:
     def start(
         self, node: str, boot: int = 1, base: Base | None = None, instance: int = 0, replace: bool = True
     ) -> Life:
-        """A process starts. `base` None: it knows its hosts file alone. `replace` False: a twin."""
+        """Start a process. Without a `base` it knows only its hosts file. With `replace` False it is a twin."""
         if base is None:
             base = Base.build({name: Belief(Standing.DEAD, 0) for name in self.rings.a.order})
         instance = instance or self.random.getrandbits(64)
@@ -167,7 +167,7 @@ class World:
         return [(node, domain_of(node)) for node in self.rings.a.order]
 
     def kill(self, node: str) -> None:
-        """A process dies; its machine tells those it was connected to."""
+        """Kill a process. Its sessions close at once."""
         life = self.lives[node]
         life.up = False
         for peer in list(life.sessions.values()):
@@ -175,7 +175,7 @@ class World:
         life.sessions.clear()
 
     def power_off(self, node: str) -> None:
-        """A machine dies; its peers find out by silence."""
+        """Power a machine off. Its peers notice only by timeouts."""
         life = self.lives[node]
         life.up = False
         for peer in list(life.sessions.values()):
@@ -188,7 +188,7 @@ class World:
         self.after(200, lambda: self.kill(node))
 
     def stall(self, node: str, seconds: float) -> None:
-        """The process does nothing for a while; what is sent to it waits."""
+        """Pause a process. Messages to it are queued."""
         life = self.lives[node]
         if life.stalled or not life.up:
             return
@@ -219,7 +219,7 @@ class World:
     # --- inputs ---
 
     def do(self, life: Life, act: Callable[[], None]) -> None:
-        """Something reaches a process: now, or when it runs again."""
+        """Deliver an input to a process, now or when its stall ends."""
         if life.stalled:
             life.missed.append(act)
         elif life.up:
@@ -259,7 +259,7 @@ class World:
                     self.after(at_ms - self.now_ms, lambda: self.do(life, lambda: self._wake(life)))
 
     def _enrol(self, life: Life, node: str) -> None:
-        """A node outside the hosts file is given its places, as its row would have the driver do."""
+        """Add a node outside the hosts file to the rings, as the driver does when its member row arrives."""
         rings = life.swim.swim_state.rings
         if node not in rings:
             life.swim.enrol(Rings.build([*((n, domain_of(n)) for n in rings.a.order), (node, domain_of(node))]))
@@ -310,7 +310,7 @@ class World:
             self.perform(life, life.swim.on_dial_failed(node, self.now_ms))
 
     def knock(self, dialler: Life, acceptor: Life) -> None:
-        """A hello is read; the acceptor's core says whether the session is let in."""
+        """Deliver a hello, and let the acceptor decide whether to admit the session."""
 
         def verdict(admitted: bool) -> None:
             dialler.dialling.pop(acceptor.name, None)
@@ -346,7 +346,7 @@ class World:
             del life.sessions[peer.name]
             self.do(life, lambda: self.perform(life, life.swim.session_down(peer.name, self.now_ms)))
 
-    # --- what is believed ---
+    # --- views ---
 
     def believes(self, at: str, node: str) -> Standing | None:
         entry = self.lives[at].swim.view.get(node)
@@ -356,7 +356,7 @@ class World:
         return all(self.believes(life.name, node) in standings for life in self.up() if life.name != node)
 
     def agree(self) -> bool:
-        """Everybody alive is believed alive by everybody alive, and nobody else is."""
+        """Whether every live node's view has exactly the live nodes as alive."""
         alive = {life.name for life in self.up()}
         return all(
             {node for node in life.swim.view.nodes() if life.swim.is_alive(node)} == alive - {life.name}
@@ -364,7 +364,7 @@ class World:
         )
 
     def deaths(self) -> list[tuple[int, str, str]]:
-        """(when, by whom, of whom) a death was believed."""
+        """Return (time, observer, subject) for each death that a node believed."""
         return [
             (at, life.name, change.node)
             for life in self.all_lives
@@ -374,14 +374,14 @@ class World:
 
 
 def world(count: int, seed: int = 1) -> World:
-    """A settled fleet after some seconds."""
+    """Return a converged fleet that has run for a few seconds."""
     settled = World(seed).settled(count)
     settled.run(5)
     return settled
 
 
 def alone_with(peers: int) -> Swim:
-    """One machine that believes so many others alive, with sessions to those it keeps."""
+    """Return one `Swim` that believes this many peers alive, with its ring sessions open."""
     nodes = names(peers + 1)
     base = Base.build({node: Belief(ALIVE, 1 << 20, 7) for node in nodes})
     swim = Swim("n0000", 7, 1, Rings.build([(node, domain_of(node)) for node in nodes]), Random(1), base)
@@ -391,7 +391,7 @@ def alone_with(peers: int) -> Swim:
 
 
 def answering(swim: Swim, seconds: range) -> list[Output]:
-    """Ticks in which every probe is answered."""
+    """Run ticks in which every probe is answered."""
     out: list[Output] = []
     for at in seconds:
         said = swim.tick(at * TICK_MS)

@@ -1,4 +1,4 @@
-"""Messages to send: one of each with every field set, and random ones that are sound."""
+"""Sample messages: one of each type with every field set, and strategies for random valid ones."""
 
 from dataclasses import replace
 from typing import Any
@@ -33,7 +33,7 @@ CLAIM = c.Claim("beta", c.Standing.SUSPECT, 7 << 20, 9, "alpha")
 SKETCH = Sketch(b"fleet", 4)
 SKETCH.apply([1 << 40, 2 << 40, 3])
 
-# One of each, with every field away from its default.
+# One of each type, with no field at its default.
 MESSAGES: dict[str, m.Message] = {
     "hello": m.Hello("fleet", MEMBER, 7, (12, 1 << 63), 7 << 20, 9),
     "hello, with folders": m.Hello("fleet", MEMBER, 7, (12, 1 << 63), 7 << 20, 9, folders=True),

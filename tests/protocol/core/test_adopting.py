@@ -1,4 +1,4 @@
-"""Adopting what the fleet lacks of a disk: delivered under its own stamp and origin, whoever bears that name now."""
+"""Adoption replicates artifacts that the fleet lacks, under their original timestamp and origin."""
 
 from dataclasses import replace
 
@@ -13,7 +13,7 @@ from protocol.values import Record
 from tests.protocol.core.test_series import swept
 from tests.support.cores import NOW, Bench, fleet, holding, member, only, private, record, sent, store_of
 
-NAME = "npz/training/5.npz"  # of whose kind one version is kept
+NAME = "npz/training/5.npz"  # its kind keeps one version
 
 
 def lost(**facts: object) -> Record:
@@ -33,7 +33,7 @@ def answer(effects: list[f.Effect]) -> f.Answer:
     return found
 
 
-def test_what_is_adopted_is_logged_told_and_offered_as_it_was_made() -> None:
+def test_an_adopted_version_is_logged_announced_and_offered_unchanged() -> None:
     alpha, made = ready(), lost()
     out = adopt(alpha, made)
     assert [effect.entry.record for effect in only(out, f.Log)] == [made]
@@ -43,7 +43,7 @@ def test_what_is_adopted_is_logged_told_and_offered_as_it_was_made() -> None:
     assert alpha.core.backlog.own_open()[0].record == made
 
 
-def test_it_is_let_go_when_enough_others_have_it() -> None:
+def test_an_adopted_version_is_released_once_it_is_durable() -> None:
     alpha, made = ready(), lost()
     adopt(alpha, made)
     alpha.receipt("beta", made)
@@ -63,7 +63,7 @@ def test_the_next_sweep_retries_a_failed_publication_of_an_adopted_version() -> 
     assert again.items == first.items
 
 
-def test_after_a_crash_of_the_adopter_it_is_still_owed() -> None:
+def test_an_adopted_version_is_still_pending_after_a_crash() -> None:
     alpha, made = ready(), lost()
     again = Bench(boot=2).boot((f.Entry(made, f.PrivateCopy(private(5))),)).connect("beta", "gamma")
     assert [pending.record for pending in again.core.backlog.own_open()] == [made]
@@ -71,7 +71,7 @@ def test_after_a_crash_of_the_adopter_it_is_still_owed() -> None:
 
 
 @pytest.mark.parametrize("origin", ["alpha", "zeta"])
-def test_a_new_node_of_the_same_name_is_no_obstacle(origin: str) -> None:
+def test_a_new_node_with_the_origins_name_does_not_prevent_adoption(origin: str) -> None:
     alpha, made = ready().connect("zeta"), record(NAME, 5, origin=origin)
     out = adopt(alpha, made)
     assert answer(out).error == ""
@@ -83,7 +83,7 @@ def standing(alpha: Bench, made: Record, left_ms: int = 0) -> str:
     return alpha.core.adoption.judge(made, left_ms).standing
 
 
-def test_missing_is_what_fewer_live_stores_hold_than_its_kind_asks_for() -> None:
+def test_a_version_is_missing_if_too_few_live_stores_hold_it() -> None:
     made = lost()
     held = {
         "by nobody who is there": ("epsilon", "zeta"),
@@ -95,18 +95,18 @@ def test_missing_is_what_fewer_live_stores_hold_than_its_kind_asks_for() -> None
     assert stands == {"by nobody who is there": "missing", "by one": "missing", "by enough": "there", "here": "there"}
 
 
-def test_what_was_adopted_is_a_copy_at_once_though_nobody_else_is_there() -> None:
+def test_an_adopted_version_is_published_at_once_without_peers() -> None:
     out = adopt(Bench().boot(), lost())
     assert [item.record for publish in only(out, f.Publish) for item in publish.items] == [lost()]
 
 
-def test_an_older_version_comes_back_unless_newer_ones_have_outlived_it() -> None:
+def test_an_older_version_is_adopted_unless_it_is_superseded() -> None:
     older, newer = lost(), record(NAME, 6, origin="zeta", at_ms=NOW + 1)
     assert standing(ready().has(newer, holding("beta", 6), holding("gamma", 6)), older) == "gone"
     assert standing(ready().has(newer, holding("epsilon", 6)), older) == "missing"
 
 
-def test_a_version_whose_name_others_went_on_with_comes_back_under_its_own() -> None:
+def test_a_version_superseded_by_other_writers_is_adopted_as_a_conflict_copy() -> None:
     made, newer = lost(), record(NAME, 6, origin="beta", at_ms=NOW + 1)
     alpha = ready().has(newer, holding("beta", 6), holding("gamma", 6))
     out = adopt(alpha, made)
@@ -117,13 +117,13 @@ def test_a_version_whose_name_others_went_on_with_comes_back_under_its_own() -> 
     assert standing(alpha, made) == "there"
 
 
-def test_what_a_version_from_a_disk_outranks_gets_a_name_of_its_own_with_it() -> None:
+def test_a_version_outranked_by_an_adopted_one_becomes_a_conflict_copy() -> None:
     made, older = lost(), record(NAME, 4, origin="beta", at_ms=NOW - 1)
     out = adopt(ready().has(older, holding("beta", 4), holding("gamma", 4)), made)
     assert only(out, f.Commit)[0].batch.rows.records == (set_apart(older, "beta"), made)
 
 
-def test_what_may_have_been_deleted_before_anybody_remembers_stays_away_unless_it_was_owed() -> None:
+def test_a_version_older_than_any_tombstone_is_adopted_only_if_it_was_pending() -> None:
     made, long_ago = lost(), NOW - TOMBSTONE_MS - 1
     assert [standing(ready(), made, left_ms) for left_ms in (long_ago, NOW - 1_000, 0)] == [
         "gone",
@@ -133,21 +133,21 @@ def test_what_may_have_been_deleted_before_anybody_remembers_stays_away_unless_i
     assert standing(ready().has(made), made, long_ago) == "missing"
 
 
-def test_two_versions_of_one_moment_are_not_taken_for_one() -> None:
+def test_two_versions_with_the_same_timestamp_and_origin_are_not_confused() -> None:
     made, other = lost(), record(NAME, 6, origin="zeta")
     out = adopt(ready().has(other), made)
     assert "two machines called zeta" in answer(out).error
     assert only(out, f.Log) == []
 
 
-def test_what_is_durable_already_is_answered_and_not_taken_again() -> None:
+def test_a_durable_version_is_answered_without_adopting_it() -> None:
     made = lost()
     alpha = ready().has(made, holding("beta", 5), holding("gamma", 5))
     out = adopt(alpha, made)
     assert (answer(out).error, answer(out).durable, only(out, f.Log)) == ("", True, [])
 
 
-def test_what_was_deleted_since_stays_deleted() -> None:
+def test_a_deleted_version_is_not_adopted() -> None:
     from protocol.values import NO_DIGEST, State
 
     made = lost()
@@ -163,7 +163,7 @@ def test_names_that_do_not_belong_to_the_origin_are_refused(name: str) -> None:
     assert only(out, f.Log) == []
 
 
-def test_an_adoption_that_does_not_reach_the_disk_is_refused_and_forgotten() -> None:
+def test_an_adoption_whose_commit_fails_is_refused_and_forgotten() -> None:
     alpha, made = ready(), lost()
     alpha.handle(e.Adopt(3, made, f.PrivateCopy(private(5))))
     out = alpha.fail()

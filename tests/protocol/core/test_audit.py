@@ -110,7 +110,7 @@ def test_a_last_copy_goes_back_to_its_origin_if_no_other_node_takes_it():
     assert [peer for peer, _ in offers(alpha.effects)] == ["gamma", "beta"]
 
 
-def test_an_own_version_gets_its_lost_copy_back_where_a_node_has_room():
+def test_an_own_version_regains_a_lost_copy_if_a_node_has_space():
     alpha, made = holding_node(small_fleet("alpha", "beta", "gamma", "delta"), origin="alpha")
     auditing = Auditing(alpha, having=["beta"], taking=["gamma", "delta"])
     assert reasons(auditing.run()) == []
@@ -191,7 +191,7 @@ def test_a_large_store_is_confirmed_in_batches_and_an_unfinished_listing_proves_
 
 
 def checked(alpha, question):
-    """What alpha would confirm if its files are intact."""
+    """Return the digests that alpha would confirm if its files are intact."""
     (check,) = only(alpha.hears("beta", question), f.CheckHeld)
     ((_, answer),) = sent(alpha.handle(e.HeldChecked("beta", check.asked, check.stays, check.audit)), m.Confirmed)
     assert answer.audit == question.audit
@@ -199,7 +199,7 @@ def checked(alpha, question):
 
 
 @pytest.mark.parametrize("event", [e.Notice(1 << 50, ""), e.Drain(0, 0, 0), e.Flush(0, 1 << 50, leave=True)])
-def test_a_node_that_is_about_to_end_confirms_nothing(event):
+def test_a_node_that_is_stopping_confirms_nothing(event):
     alpha, _ = holding_node(THREE)
     question = m.Confirm((digest(1), digest(2)), 9, ("beta",))
     assert checked(alpha, question) == (digest(1),)
@@ -217,7 +217,7 @@ def test_an_audited_node_justifies_no_eviction_for_some_minutes():
     assert checked(alpha, m.Confirm((digest(1),))) == (digest(1),)
 
 
-# --- stores that are gone ---
+# --- lost stores ---
 
 
 @pytest.mark.parametrize(
@@ -234,7 +234,7 @@ def test_a_replaced_or_failed_store_stops_counting_and_repair_begins(row):
     assert offers(out) == [("delta", (made,))]
 
 
-def test_a_node_reports_its_store_as_failed_after_a_grace_and_takes_that_back():
+def test_a_node_reports_its_store_as_failed_after_a_grace_period_until_it_recovers():
     alpha, _ = holding_node(THREE)
     alpha.done(e.DiskChanged(False, False, 100, 10, trouble=True))
     alpha.tick(STORE_FAILED_MS - 1)
@@ -246,7 +246,7 @@ def test_a_node_reports_its_store_as_failed_after_a_grace_and_takes_that_back():
     assert not alpha.core.members.own.failed
 
 
-def test_a_node_withdraws_the_holdings_of_its_former_store():
+def test_a_node_retracts_the_holdings_of_its_former_store():
     rows = (record(NAME, 1), holding("alpha", 1), holding("beta", 1))
     alpha = Bench(of=THREE, store=store_of("new")).has(*rows).boot().connect("beta")
     (scan,) = only(alpha.tick(20_000), f.Scan)

@@ -1,4 +1,4 @@
-"""A host that comes to be excluded, or to refuse a kind, gets nothing more: what runs stops, on both sides."""
+"""When a host becomes excluded or stops receiving a kind, running transfers to it stop on both sides."""
 
 from dataclasses import replace
 
@@ -23,13 +23,13 @@ def ready(*nodes: str) -> Bench:
 
 
 def pushing(alpha: Bench) -> tuple[str, int]:
-    """A push under way: to whom, and its number."""
+    """Start a push, and return its receiver and transfer number."""
     (peer, offer), *_ = sent(alpha.done(alpha.put(NAME, 5)), m.Offer)
     alpha.handle(e.Received(peer, m.Take(offer.transfer, ("",), ((),))))
     return peer, offer.transfer
 
 
-def test_an_upload_to_a_host_that_comes_to_be_excluded_stops_and_goes_to_another() -> None:
+def test_an_upload_to_a_newly_excluded_host_moves_to_another() -> None:
     alpha = ready("beta", "gamma", "delta")
     peer, transfer = pushing(alpha)
     out = alpha.done(e.FleetChanged(without(peer)))
@@ -40,30 +40,30 @@ def test_an_upload_to_a_host_that_comes_to_be_excluded_stops_and_goes_to_another
     assert peer not in [to for to, _ in sent(alpha.tick(), m.Offer)]
 
 
-def test_what_is_of_another_kind_goes_on() -> None:
+def test_uploads_of_other_kinds_continue() -> None:
     alpha = ready("beta", "gamma", "delta")
     peer, _ = pushing(alpha)
     out = alpha.done(e.FleetChanged(without(peer, excluded=False, receive={"game": False})))
     assert only(out, f.Abandon) == []
 
 
-def test_a_host_that_says_so_itself_gets_nothing_more() -> None:
-    """By its own row: its hosts file may be newer than ours."""
+def test_a_host_whose_member_row_says_excluded_gets_nothing_more() -> None:
+    """Its hosts file may be newer than ours."""
     alpha = ready("beta", "gamma", "delta")
     peer, transfer = pushing(alpha)
     out = alpha.told(peer, replace(member(peer, excluded=True), seq=NOW << 17))
     assert [stop.transfer for stop in only(out, f.Abandon)] == [transfer]
 
 
-def test_what_it_asked_for_itself_goes_on() -> None:
-    """An excluded node may get."""
+def test_an_upload_that_an_excluded_host_requested_continues() -> None:
+    """An excluded node may still run `spore get`."""
     alpha = ready("beta", "gamma").has(record(NAME, 5, "gamma"), holding("alpha", 5))
     ((_, offer),) = sent(alpha.hears("beta", m.UploadRequest(3, (record(NAME, 5).digest,))), m.Offer)
     alpha.handle(e.Received("beta", m.Take(offer.transfer, ("",), ((),))))
     assert only(alpha.done(e.FleetChanged(without("beta"))), f.Abandon) == []
 
 
-def test_what_is_coming_in_stops_when_we_come_to_be_excluded_and_its_sender_hears_why() -> None:
+def test_a_newly_excluded_node_aborts_incoming_transfers_and_notifies_the_sender() -> None:
     alpha, made = ready("beta", "gamma"), record(NAME, 5)
     alpha.offer("beta", made)
     alpha.handle(e.Reserved("beta", 7, ((),), ("",)))
@@ -74,7 +74,7 @@ def test_what_is_coming_in_stops_when_we_come_to_be_excluded_and_its_sender_hear
     assert [(gone.peer, gone.transfer) for gone in only(out, f.Unreserve)] == [("beta", 7)]
 
 
-def test_a_fetch_by_policy_stops_and_one_for_a_user_goes_on() -> None:
+def test_a_fetch_by_policy_stops_and_a_users_fetch_continues() -> None:
     alpha = ready("beta", "gamma")
     large, wanted = (replace(record(f"npz/{n}", n), size=SMALL_BYTES * 3) for n in (5, 6))
     alpha.told("beta", large, wanted, holding("beta", 5), holding("beta", 6))

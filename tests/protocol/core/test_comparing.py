@@ -1,4 +1,4 @@
-"""The replica compares: sketches find what two nodes do not both have, whatever it is, and rows close the gap."""
+"""Anti-entropy: sketches find the rows that differ between two nodes, which then exchange them."""
 
 from collections.abc import Sequence
 
@@ -17,7 +17,7 @@ NAME = "checkpoint/checkpoints/a"
 
 
 def ready(*rows: Record, node: str = "alpha") -> Bench:
-    """A node that knows these records, with a session to everybody, long after the last news."""
+    """Return a node with these records and a session to every peer, long after its last change."""
     bench = Bench(node).boot().connect("beta" if node == "alpha" else "alpha", "gamma")
     bench.has(*rows)
     bench.tick(60_000)
@@ -33,7 +33,7 @@ def cells(bench: Bench, count: int = PREFIX_CELLS) -> m.CellsMessage:
 
 
 def performed(bench: Bench, effect: f.Effect) -> list[m.Message]:
-    """What a driver sends for this effect."""
+    """Return the messages that a driver sends for this effect."""
     match effect:
         case f.Send():
             return [effect.message]
@@ -52,7 +52,7 @@ def performed(bench: Bench, effect: f.Effect) -> list[m.Message]:
 
 
 def converse(alpha: Bench, beta: Bench, first: m.Message) -> list[m.Message]:
-    """What both send each other, from a first message of alpha's on, until neither has an answer; commits are done."""
+    """Exchange messages, starting with alpha's `first`, until neither node answers. Returns them all."""
     said: list[m.Message] = []
     waiting: list[tuple[Bench, Bench, m.Message]] = [(alpha, beta, first)]
     while waiting:
@@ -71,25 +71,25 @@ def same(alpha: Bench, beta: Bench) -> bool:
     return known[0] == known[1]
 
 
-# --- when ---
+# --- when sketches are sent ---
 
 
-def test_a_sketch_goes_to_one_peer_at_each_interval_when_nothing_happens() -> None:
+def test_an_idle_node_sends_a_sketch_to_one_peer_each_interval() -> None:
     alpha = ready()
     sketches = [sent(alpha.tick(), m.CellsMessage) for _ in range(60)]
     assert sum(map(len, sketches)) == 2  # a gossip interval is 30 s
     assert {peer for some in sketches for peer, _ in some} <= {"beta", "gamma"}
 
 
-def test_a_sketch_follows_news_within_two_ticks() -> None:
+def test_a_sketch_follows_a_change_within_two_ticks() -> None:
     alpha = ready()
     alpha.accepted(NAME, 5)
     sketches = sent(alpha.tick(QUIET_MS) + alpha.tick(QUIET_MS), m.CellsMessage)
     assert [message for _, message in sketches][-1] == cells(alpha)
 
 
-def test_after_news_those_behind_the_neighbours_are_compared_with() -> None:
-    """They miss it when a neighbour has just died and nobody knows."""
+def test_after_a_change_sketches_go_to_the_nodes_beyond_the_neighbours() -> None:
+    """They miss the change if a neighbour has just died unnoticed."""
     alpha = ready().connect("delta", "epsilon", "zeta")
     alpha.accepted(NAME, 5)
     told = {peer for peer, _ in sent(alpha.effects, m.RowsMessage)}
@@ -99,7 +99,7 @@ def test_after_news_those_behind_the_neighbours_are_compared_with() -> None:
     assert sketches - told
 
 
-def test_of_two_that_meet_and_differ_the_one_with_the_smaller_id_begins() -> None:
+def test_the_node_with_the_smaller_id_starts_the_comparison() -> None:
     alpha, beta = (Bench(node).boot() for node in ("alpha", "beta"))
     begun = [
         sent(bench.done(e.SessionUp(peer.node, peer.core.hello())), m.CellsMessage)
@@ -108,19 +108,19 @@ def test_of_two_that_meet_and_differ_the_one_with_the_smaller_id_begins() -> Non
     assert [len(messages) for messages in begun] == [1, 0]
 
 
-def test_equal_sketches_end_the_matter() -> None:
+def test_equal_sketches_get_no_answer() -> None:
     alpha = ready()
     assert alpha.hears("beta", cells(alpha)) == []
 
 
-def test_a_difference_while_rows_are_under_way_is_none_yet() -> None:
+def test_a_difference_is_ignored_while_rows_are_in_flight() -> None:
     alpha, beta = ready(), ready(*records(1, 3), node="beta")
     alpha.accepted(NAME, 5)
     alpha.now_ms += QUIET_MS - 1
     assert alpha.hears("beta", cells(beta)) == []
 
 
-def test_under_a_load_that_never_rests_what_differs_for_long_is_exchanged_all_the_same() -> None:
+def test_under_constant_load_a_lasting_difference_is_still_exchanged() -> None:
     alpha, beta = ready(), ready(*records(1, 3), node="beta")
     answered = []
     for number in range(200):
@@ -130,13 +130,13 @@ def test_under_a_load_that_never_rests_what_differs_for_long_is_exchanged_all_th
     assert answered
 
 
-# --- how ---
+# --- how differences are resolved ---
 
 
 @pytest.mark.parametrize(
     ("ours", "theirs"), [(1, 0), (0, 1), (5, 5), (0, 20), (150, 150), (400, 10), (3_000, 3_000), (12_000, 0)]
 )
-def test_whatever_differs_both_end_with_the_same_rows(ours: int, theirs: int) -> None:
+def test_both_nodes_converge_for_any_difference(ours: int, theirs: int) -> None:
     shared = records(0, 30)
     alpha = ready(*shared, *records(100, ours))
     beta = ready(*shared, *records(100_000, theirs), node="beta")
@@ -152,7 +152,7 @@ def test_a_few_differences_take_one_round_and_only_the_rows_that_differ() -> Non
     assert sum(len(message.rows.records) for message in said if isinstance(message, m.RowsMessage)) == 7
 
 
-def test_more_differences_take_a_second_round_of_as_many_cells_as_they_need() -> None:
+def test_more_differences_take_a_second_round_with_more_cells() -> None:
     shared = records(0, 500)
     alpha, beta = ready(*shared, *records(1_000, 80)), ready(*shared, *records(2_000, 70), node="beta")
     kinds = [type(message) for message in converse(alpha, beta, cells(alpha))]
@@ -161,7 +161,7 @@ def test_more_differences_take_a_second_round_of_as_many_cells_as_they_need() ->
     assert same(alpha, beta)
 
 
-def test_too_many_for_cells_are_compared_page_by_page() -> None:
+def test_a_difference_too_large_for_cells_is_compared_page_by_page() -> None:
     """The simulator's sketches hold 512 cells, an agent's 16,384."""
     alpha, beta = ready(*records(1_000, 900)), ready(*records(5_000, 900), node="beta")
     said = converse(alpha, beta, cells(alpha))
@@ -169,7 +169,7 @@ def test_too_many_for_cells_are_compared_page_by_page() -> None:
     assert same(alpha, beta)
 
 
-def test_a_node_with_next_to_nothing_is_sent_all_without_a_comparison() -> None:
+def test_a_nearly_empty_node_is_sent_all_rows_without_a_comparison() -> None:
     for first in (True, False):
         alpha, beta = ready(*records(1_000, 2_000)), ready(node="beta")
         one, other = (alpha, beta) if first else (beta, alpha)
@@ -178,19 +178,19 @@ def test_a_node_with_next_to_nothing_is_sent_all_without_a_comparison() -> None:
         assert same(alpha, beta)
 
 
-def test_a_newcomer_asks_the_first_that_it_meets_for_everything_at_once() -> None:
-    """It waited for a gossip interval before: the rows by which it had introduced itself were still under way."""
+def test_a_new_node_asks_its_first_peer_for_all_rows_at_once() -> None:
+    """It must not wait a gossip interval because its own member row is still in flight."""
     alpha, beta = ready(*records(0, 100)), Bench("beta").boot().connect("alpha", "gamma")
     assert sent(beta.hears("alpha", cells(alpha)), m.Lacking) == [("alpha", m.Lacking(()))]
     assert sent(beta.hears("gamma", cells(alpha)), m.Lacking) == []
 
 
-def test_a_newcomer_that_begins_is_shown_what_there_is() -> None:
+def test_a_new_node_that_starts_a_comparison_gets_the_peers_sketch() -> None:
     beta, alpha = Bench("beta").boot().connect("alpha", "gamma").has(*records(0, 100)), Bench("alpha").boot()
     assert sent(beta.hears("alpha", cells(alpha)), m.CellsMessage) == [("alpha", cells(beta))]
 
 
-def test_an_exchange_of_everything_with_one_peer_is_bounded_in_time() -> None:
+def test_full_exchanges_with_one_peer_are_rate_limited() -> None:
     alpha, beta = ready(*records(1_000, 900)), ready(*records(5_000, 900), node="beta")
     large = cells(beta, 512)
     assert only(alpha.hears("beta", large), f.StreamPrints)
@@ -200,13 +200,13 @@ def test_an_exchange_of_everything_with_one_peer_is_bounded_in_time() -> None:
     assert only(alpha.hears("beta", large), f.StreamPrints)
 
 
-def test_rows_are_given_to_whom_they_lack() -> None:
+def test_requested_rows_are_sent_to_the_peer_that_lacks_them() -> None:
     alpha = ready()
     assert alpha.hears("beta", m.Lacking((5, 6))) == [f.StreamRows("beta", (5, 6))]
     assert alpha.hears("beta", m.Lacking(())) == [f.StreamRows("beta", backlog=True)]
 
 
-def test_a_withdrawn_holding_that_a_peer_still_counts_is_withdrawn_there_too() -> None:
+def test_a_retraction_reaches_a_peer_that_still_counts_the_holding() -> None:
     alpha, beta = ready(), ready(node="beta")
     alpha.has(holding("gamma", 7, seq=9, present=False))
     beta.has(holding("gamma", 7, seq=5))
@@ -223,7 +223,7 @@ def backlog(*rows: Record) -> m.RowsMessage:
 
 
 def newcomer(*larger_peers: str) -> Bench:
-    """Beta, empty, has met gamma and delta, who began with it, and these, who know 2,000 rows."""
+    """Return an empty beta, connected to the empty gamma and delta and to these nodes, which have 2,000 rows."""
     beta = Bench("beta").boot().connect("gamma", "delta")
     for node in larger_peers:
         beta.done(e.SessionUp(node, hello(node, (2_000, 1))))
@@ -231,21 +231,21 @@ def newcomer(*larger_peers: str) -> Bench:
 
 
 def feed(beta: Bench, *, seconds: int) -> list[f.Effect]:
-    """Alpha sends it all there is, a page a second."""
+    """Have alpha stream its rows to beta, one page per second."""
     out: list[f.Effect] = []
     for second in range(seconds):
         out += beta.done(e.Received("alpha", backlog(*records(second, 1)))) + beta.tick()
     return out
 
 
-def test_a_newcomer_asks_one_of_those_that_it_meets_and_shows_nobody_that_it_has_nothing() -> None:
-    """Whoever saw its sketch sent it all."""
+def test_a_new_node_asks_only_one_peer_and_sends_no_sketch() -> None:
+    """Every peer that saw its sketch would send it all rows."""
     beta = newcomer("epsilon", "zeta")
     assert sent(beta.effects, m.Lacking) == [("epsilon", m.Lacking(()))]
     assert {peer for peer, _ in sent(beta.effects, m.CellsMessage)} <= {"gamma", "delta"}
 
 
-def test_a_newcomer_says_that_it_is_catching_up_until_it_has_what_a_peer_has() -> None:
+def test_a_new_node_reports_catching_up_until_it_has_its_peers_rows() -> None:
     beta = newcomer("alpha")
     beta.tick(60_000)
     assert beta.core.anti_entropy.is_catching_up()
@@ -253,16 +253,16 @@ def test_a_newcomer_says_that_it_is_catching_up_until_it_has_what_a_peer_has() -
     assert not beta.core.anti_entropy.is_catching_up()
 
 
-def test_while_a_backlog_comes_nobody_else_is_asked_for_it() -> None:
-    """Each peer that was compared with meanwhile sent all that was still to come."""
+def test_no_other_peer_is_asked_while_a_backlog_arrives() -> None:
+    """Each peer compared with meanwhile would send the rest of the backlog again."""
     beta, knowing = newcomer("alpha"), cells(ready(*records(0, 2_000)))
     assert sent(feed(beta, seconds=200), m.CellsMessage) == []
     assert beta.hears("gamma", knowing) == []
-    beta.tick(BACKLOG_GAP_MS)  # alpha is gone, say
+    beta.tick(BACKLOG_GAP_MS)  # as if alpha had died
     assert beta.hears("gamma", knowing) != []
 
 
-def test_a_backlog_that_brings_nothing_new_holds_up_nothing() -> None:
+def test_a_backlog_without_new_rows_delays_nothing() -> None:
     beta = ready(*records(0, 100), node="beta")
     beta.done(e.Received("alpha", backlog(*records(0, 100))))
     assert beta.hears("gamma", cells(ready(*records(0, 2_000)))) != []
@@ -275,15 +275,15 @@ def test_pages_of_fingerprints_announce_a_backlog() -> None:
     assert beta.hears("alpha", m.Lacking((5,), backlog=True)) == [f.StreamRows("alpha", (5,), backlog=True)]
 
 
-def test_what_a_newcomer_is_sent_it_tells_those_alone_who_began_with_it() -> None:
+def test_a_new_node_forwards_a_backlog_only_to_other_new_nodes() -> None:
     for larger_peers, knowing in ((("alpha",), set()), (("alpha", "epsilon", "zeta"), {"epsilon", "zeta"})):
         beta = newcomer(*larger_peers)
         told = {peer for peer, _ in sent(feed(beta, seconds=3), m.RowsMessage)}
         assert told == {*beta.core.members.neighbours()} - {"alpha"} - knowing
 
 
-def test_once_it_agrees_with_a_peer_it_is_no_newcomer() -> None:
-    """What it lacks after a partition those on its own side may lack as well."""
+def test_a_node_stops_counting_as_new_once_it_agrees_with_a_peer() -> None:
+    """After a partition, the nodes on its own side may lack the same rows."""
     beta = newcomer("alpha", "epsilon", "zeta")
     beta.tick(BACKLOG_GAP_MS)
     beta.hears("alpha", cells(beta))
@@ -307,22 +307,22 @@ def test_a_sweep_during_a_backlog_is_followed_by_one_after_it() -> None:
     assert len(only(beta.tick(BACKLOG_GAP_MS), f.Scan)) == 1
 
 
-def test_what_the_disk_is_slow_to_take_of_a_backlog_is_followed_by_a_sweep_all_the_same() -> None:
+def test_a_sweep_follows_a_backlog_that_is_slow_to_commit() -> None:
     beta = newcomer("alpha")
     beta.handle(e.Received("alpha", backlog(*records(5, 1))))
     beta.now_ms += 3 * BACKLOG_GAP_MS
-    (scan,) = only(beta.handle(e.Timer("tick")), f.Scan)  # it sees nothing of what is on its way
+    (scan,) = only(beta.handle(e.Timer("tick")), f.Scan)  # it does not see the uncommitted rows
     beta.handle(e.Scanned(scan.op, (), last=True))
     beta.settle()
     assert only(beta.tick(), f.Scan) == []
     assert len(only(beta.tick(BACKLOG_GAP_MS), f.Scan)) == 1
 
 
-# --- what will not be taken ---
+# --- rows that a peer rejects ---
 
 
-def test_a_row_that_a_peer_never_takes_is_tried_more_and_more_seldom_and_reported_once() -> None:
-    """A version that the rule has dropped there, while here, by another hosts file, it is kept."""
+def test_a_row_that_a_peer_rejects_is_retried_with_backoff_and_reported_once() -> None:
+    """The peer's retention has dropped the version, while our hosts file keeps it."""
     alpha, beta = ready(*records(1, 1), *records(2, 2)), ready(node="beta")
     tries, reports = [], []
     for second in range(1_300):
@@ -336,7 +336,7 @@ def test_a_row_that_a_peer_never_takes_is_tried_more_and_more_seldom_and_reporte
     assert RETRY_MS_MAX == 600_000
 
 
-def test_fingerprints_that_nobody_has_are_answered_with_nothing() -> None:
+def test_unknown_fingerprints_get_no_answer() -> None:
     beta: Bench = ready(node="beta")
     wanted: Sequence[f.Effect] = beta.hears("alpha", m.Lacking((12345,)))
     assert [performed(beta, effect) for effect in wanted] == [[m.RowsMessage(Rows())]]

@@ -1,4 +1,4 @@
-"""What several nodes write under one name: the last version of each stays until that node replaces it."""
+"""When several nodes write one name, each node's last version is kept until that node replaces it."""
 
 from dataclasses import replace
 from typing import Any
@@ -24,7 +24,7 @@ def ready(*hosts: Host, **facts: Any) -> Bench:
 
 
 def told_by_beta(alpha: Bench, name: str = NAME, number: int = 5, at_ms: int = NOW) -> Record:
-    """A version of beta's that is durable."""
+    """Return a durable version written by beta."""
     theirs = record(name, number, "beta", at_ms=at_ms)
     alpha.told("beta", theirs, *(holding(node, number) for node in HOLDERS))
     return theirs
@@ -38,19 +38,19 @@ def durable(alpha: Bench, made: Record) -> None:
 
 
 def deleted_by(node: str, name: str, what: Record, at_ms: int) -> Record:
-    """The delete of a name whose newest version, as far as this node knew, was that one."""
+    """Return a node's tombstone for a name whose newest version it knew to be `what`."""
     meta = ((DELETED_BYTES, what.digest.hex()), (DELETED_ORIGIN, what.origin), (DELETED_STAMP, what.hlc))
     return Record(name, at_ms << 16, node, NO_DIGEST, NO_DIGEST, 0, state=State.DELETED, meta=meta)
 
 
 def names(alpha: Bench, *prefixes: str) -> list[tuple[str, str]]:
-    """What is known of these names: each with who wrote its newest version."""
+    """Return the known names with these prefixes, each with the origin of its newest version."""
     tables = alpha.catalog.tables.names
     found = [alpha.catalog.versions(name)[0] for name in sorted(tables) if name.startswith(prefixes)]
     return [(version.name, version.origin) for version in found if version.state is State.LIVE]
 
 
-def test_whoever_saves_a_name_that_another_saved_last_keeps_that_version_in_the_same_commit_before_its_own() -> None:
+def test_saving_over_another_writers_version_commits_its_conflict_copy_first() -> None:
     alpha = ready()
     theirs = told_by_beta(alpha)
     (commit,) = only(alpha.handle(alpha.put(NAME, 6)), f.Commit)
@@ -60,7 +60,7 @@ def test_whoever_saves_a_name_that_another_saved_last_keeps_that_version_in_the_
     assert conflict_copy.conflict_of == NAME
 
 
-def test_both_outlast_everything_that_either_saves_later() -> None:
+def test_both_writers_last_versions_survive_later_saves() -> None:
     alpha = ready()
     theirs = told_by_beta(alpha)
     for number in (6, 7, 8):
@@ -73,7 +73,7 @@ def test_both_outlast_everything_that_either_saves_later() -> None:
     assert newer.key == alpha.catalog.versions(NAME)[0].key
 
 
-def test_one_writer_replaces_its_own_versions_and_nothing_stays() -> None:
+def test_a_single_writer_creates_no_conflict_copies() -> None:
     alpha = ready()
     for number in (5, 6, 7):
         durable(alpha, alpha.accepted(NAME, number))
@@ -92,14 +92,14 @@ def test_members_of_an_nfs_group_are_one_writer_while_they_share_a_store(
     assert names(alpha, NAME) == [(NAME, "alpha"), *kept]
 
 
-def test_a_kind_that_is_handed_over_has_one_newest_version() -> None:
+def test_a_handover_kind_creates_no_conflict_copies() -> None:
     alpha = ready()
     told_by_beta(alpha, "run/last")
     durable(alpha, alpha.accepted("run/last", 6))
     assert names(alpha, "run/") == [("run/last", "alpha")]
 
 
-def test_the_same_bytes_need_no_second_name() -> None:
+def test_identical_data_needs_no_conflict_copy() -> None:
     alpha = ready()
     told_by_beta(alpha)
     alpha.handle(e.Cancel(0))
@@ -107,7 +107,7 @@ def test_the_same_bytes_need_no_second_name() -> None:
     assert [version.name for version in commit.batch.rows.records] == [NAME]
 
 
-def test_after_a_partition_the_outranked_writer_names_its_version_and_nobody_drops_it_before() -> None:
+def test_after_a_partition_a_version_is_kept_until_its_writer_creates_the_conflict_copy() -> None:
     alpha = ready()
     ours = alpha.accepted(NAME, 6)
     durable(alpha, ours)
@@ -118,8 +118,8 @@ def test_after_a_partition_the_outranked_writer_names_its_version_and_nobody_dro
 
 
 @pytest.mark.parametrize("holds", [True, False])
-def test_where_the_writer_says_nothing_whoever_holds_the_bytes_names_them_after_a_while(holds: bool) -> None:
-    """The writer is gone, or runs a release that knows of no siblings."""
+def test_a_holder_creates_the_conflict_copy_if_the_writer_does_not(holds: bool) -> None:
+    """The writer is lost, or runs a release without conflict copies."""
     alpha = Bench(of=fleet(kinds=KINDS))
     if holds:
         alpha.has(holding("alpha", 5), places=[place(PATH, 5)])
@@ -135,8 +135,8 @@ def test_where_the_writer_says_nothing_whoever_holds_the_bytes_names_them_after_
     assert names(alpha, f"{NAME}~") == [(f"{NAME}~beta", "beta")] * holds
 
 
-def test_anybody_names_what_only_a_machine_that_is_away_has() -> None:
-    """Else released agents, which go by the count alone, would have other rows than ours for as long."""
+def test_any_node_creates_the_conflict_copy_if_all_holders_are_down() -> None:
+    """Otherwise released agents, which only count versions, would have different rows meanwhile."""
     alpha = ready()
     alpha.told("beta", record(NAME, 5, "omega"), holding("omega", 5))
     newer = record(NAME, 6, "gamma", at_ms=NOW + 5)
@@ -149,7 +149,7 @@ def test_anybody_names_what_only_a_machine_that_is_away_has() -> None:
     assert alpha.catalog.versions(NAME) == (newer,)
 
 
-def test_a_file_found_without_history_beside_newer_versions_is_its_writers_last_one() -> None:
+def test_a_scanned_file_beside_newer_versions_is_its_writers_last_version() -> None:
     alpha = ready()
     told_by_beta(alpha)
     ours = alpha.accepted(NAME, 6, known=False)
@@ -157,7 +157,7 @@ def test_a_file_found_without_history_beside_newer_versions_is_its_writers_last_
     assert names(alpha, NAME) == [(NAME, "beta"), (f"{NAME}~alpha", "alpha")]
 
 
-def test_a_delete_means_the_newest_version_and_leaves_what_others_wrote() -> None:
+def test_a_delete_covers_the_newest_version_and_spares_other_writers() -> None:
     alpha = ready()
     theirs = told_by_beta(alpha)
     durable(alpha, alpha.accepted(NAME, 6))
@@ -170,14 +170,14 @@ def test_a_delete_means_the_newest_version_and_leaves_what_others_wrote() -> Non
     assert alpha.catalog.sharers(theirs.digest) == ()
 
 
-def test_a_sibling_of_bytes_that_were_deleted_at_that_moment_goes_once_nobody_has_them() -> None:
-    """Found by `swarm --seed 5`: one node deletes a name while another, which has not heard of it, saves it anew."""
+def test_a_conflict_copy_of_concurrently_deleted_data_is_dropped_once_it_has_no_holder() -> None:
+    """Found by `swarm --seed 5`: one node deletes a name while another concurrently saves it."""
     alpha = ready()
     theirs = told_by_beta(alpha)
     alpha.accepted(NAME, 6)
     alpha.told("beta", deleted_by("beta", NAME, theirs, at_ms=alpha.now_ms + 9))
     alpha.tick()
-    ours = (f"{NAME}~alpha", "alpha")  # nor has whoever deleted it heard of this one
+    ours = (f"{NAME}~alpha", "alpha")  # the deleter did not know this one either
     assert names(alpha, f"{NAME}~") == [ours, (f"{NAME}~beta", "beta")]
     alpha.told("beta", *(holding(node, 5, seq=NOW << 17, present=False) for node in HOLDERS))
     alpha.core.retention.committed(set_apart(theirs, "beta"))  # as each sweep does
@@ -185,7 +185,7 @@ def test_a_sibling_of_bytes_that_were_deleted_at_that_moment_goes_once_nobody_ha
     assert names(alpha, f"{NAME}~") == [ours]
 
 
-def test_a_delete_by_a_node_that_had_not_heard_of_the_newest_version_leaves_it_and_its_file() -> None:
+def test_a_delete_spares_a_newer_version_and_file_that_the_deleter_did_not_know() -> None:
     alpha = ready()
     older = told_by_beta(alpha)
     ours = alpha.accepted(NAME, 6)
@@ -196,7 +196,7 @@ def test_a_delete_by_a_node_that_had_not_heard_of_the_newest_version_leaves_it_a
     assert [pending.record.name for pending in alpha.core.backlog.own_open()] == [f"{NAME}~alpha"]
 
 
-def test_a_delete_by_a_release_that_knows_no_siblings_leaves_what_others_wrote_before() -> None:
+def test_a_delete_by_an_older_release_spares_other_writers_earlier_versions() -> None:
     alpha = ready()
     ours = alpha.accepted("three/x.pth", 6)
     alpha.catalog.tables.names.pop("three/x.pth~alpha", None)
@@ -208,7 +208,7 @@ def test_a_delete_by_a_release_that_knows_no_siblings_leaves_what_others_wrote_b
     assert alpha.catalog.sharers(ours.digest)
 
 
-def test_a_delete_of_a_writers_older_version_never_means_its_later_one() -> None:
+def test_a_delete_of_a_writers_older_version_never_covers_its_later_one() -> None:
     alpha = ready()
     told_by_beta(alpha)
     durable(alpha, alpha.accepted(NAME, 6))
@@ -221,7 +221,7 @@ def test_a_delete_of_a_writers_older_version_never_means_its_later_one() -> None
     assert alpha.catalog.sharers(last.digest)
 
 
-def test_a_users_own_name_that_looks_like_a_siblings_takes_the_place_of_none() -> None:
+def test_a_users_name_that_resembles_a_conflict_copy_is_not_mistaken_for_one() -> None:
     alpha = ready()
     theirs = told_by_beta(alpha)
     durable(alpha, alpha.accepted(f"{NAME}~beta", 9))
@@ -230,7 +230,7 @@ def test_a_users_own_name_that_looks_like_a_siblings_takes_the_place_of_none() -
     assert (f"{NAME}~beta", "alpha") in names(alpha, NAME)
 
 
-def test_a_delete_of_a_sibling_removes_no_file_of_its_user() -> None:
+def test_deleting_a_conflict_copy_removes_no_user_file() -> None:
     alpha = ready()
     ours = alpha.accepted(NAME, 5)
     durable(alpha, ours)
@@ -242,7 +242,7 @@ def test_a_delete_of_a_sibling_removes_no_file_of_its_user() -> None:
     assert PATH not in removed
 
 
-def test_a_file_that_a_new_machine_found_is_not_succeeded_by_the_old_ones_versions() -> None:
+def test_a_file_scanned_on_a_new_machine_is_not_superseded_by_the_old_machines_versions() -> None:
     """The machine was replaced, and training wrote before the agent started: the file has no history here."""
     alpha = ready()
     before = record(NAME, 5, "alpha", at_ms=NOW - 60_000)
@@ -255,7 +255,7 @@ def test_a_file_that_a_new_machine_found_is_not_succeeded_by_the_old_ones_versio
     assert PATH in [place.path for place in alpha.catalog.places(fresh.digest)]
 
 
-def test_new_times_alone_do_not_make_an_outranked_file_the_newest() -> None:
+def test_touching_an_outranked_file_does_not_make_it_the_newest() -> None:
     alpha = ready()
     durable(alpha, alpha.accepted(NAME, 5))
     newest = told_by_beta(alpha, number=6, at_ms=alpha.now_ms + 5)
@@ -264,8 +264,8 @@ def test_new_times_alone_do_not_make_an_outranked_file_the_newest() -> None:
     assert alpha.catalog.versions(NAME)[0] == newest
 
 
-def test_older_bytes_that_are_saved_again_over_what_a_mate_saved_are_the_newest() -> None:
-    """Our manifest still has them at that path: the file in between was for the mate to accept."""
+def test_older_data_saved_over_a_shared_root_peers_version_is_the_newest() -> None:
+    """Our manifest still lists the old data at that path, because the peer ingested the file in between."""
     group = [Host(node, address=f"{node}:7946", nfs_group="alpha") for node in ("alpha", "beta")]
     alpha = Bench(of=fleet(*group, kinds=KINDS)).boot()
     alpha.connect("beta", store=store_of("alpha")).connect("gamma", "delta")
@@ -287,7 +287,7 @@ def test_a_touched_file_that_is_durable_is_not_kept_twice(outranked: bool) -> No
     assert [there.path for there in alpha.catalog.places(digest(5))] == [PATH]
 
 
-def test_who_waits_for_a_name_waits_for_what_was_written_here() -> None:
+def test_a_wait_for_a_name_refers_to_the_local_version() -> None:
     alpha = ready()
     ours = alpha.accepted(NAME, 5)
     told_by_beta(alpha, number=6, at_ms=alpha.now_ms + 5)
@@ -297,8 +297,8 @@ def test_who_waits_for_a_name_waits_for_what_was_written_here() -> None:
     assert [(answer.request, answer.error) for answer in answers] == [(9, "")]
 
 
-def test_what_a_version_does_not_continue_stays_under_the_label_given() -> None:
-    """A database that was begun anew."""
+def test_a_version_that_a_put_does_not_continue_is_kept_under_the_given_label() -> None:
+    """This happens when a database is recreated."""
     alpha = ready()
     old = alpha.accepted("three/games.db", 5, watched=False)
     durable(alpha, old)
@@ -312,8 +312,8 @@ def test_what_a_version_does_not_continue_stays_under_the_label_given() -> None:
     assert alpha.core.ctx.holds(digest(5))
 
 
-def test_old_games_are_owed_though_the_name_of_the_database_is_deleted() -> None:
-    """Nobody else has them yet. Found by `swarm --seed 900153`."""
+def test_old_games_stay_pending_after_the_databases_name_is_deleted() -> None:
+    """No other node has them yet. Found by `swarm --seed 900153`."""
     alpha = ready()
     old = alpha.accepted("three/games.db", 5, watched=False)
     alpha.accepted("three/games.db", 6, watched=False, apart=((old, "20261220T231500Z"),))
@@ -323,7 +323,7 @@ def test_old_games_are_owed_though_the_name_of_the_database_is_deleted() -> None
     assert [pending.record.name for pending in alpha.core.backlog.own_open()] == ["three/games.db~20261220T231500Z"]
 
 
-def test_the_log_lets_go_of_what_another_writer_has_saved_as_well() -> None:
+def test_the_wal_releases_data_that_another_writer_has_also_saved() -> None:
     """Those bytes are kept under that writer's name. Found by `swarm --seed 901125`."""
     alpha = ready()
     ours = alpha.accepted("three/x.pth", 5)
@@ -332,7 +332,7 @@ def test_the_log_lets_go_of_what_another_writer_has_saved_as_well() -> None:
     assert [entry for release in only(out, f.Release) for entry in release.records] == [ours]
 
 
-def test_a_sibling_is_never_broadcast_and_has_no_path() -> None:
+def test_a_conflict_copy_is_never_broadcast_and_has_no_path() -> None:
     model = Kind("model", strategy="broadcast", versions=1)
     alpha = Bench(of=fleet(kinds=(model,))).boot().connect("beta", "gamma", "delta")
     policy = alpha.core.policy
@@ -344,7 +344,7 @@ def test_a_sibling_is_never_broadcast_and_has_no_path() -> None:
 
 @pytest.mark.parametrize("name", ["one/x", "game/n/" + "d" * 255, "one/" + "é" * 127, "one/" + "d/" * 480 + "x" * 50])
 @pytest.mark.parametrize("label", ["b", "n" * 63, "gpu-journal", "X-WAL"])
-def test_every_name_has_room_for_a_label(name: str, label: str) -> None:
+def test_every_name_can_take_a_label(name: str, label: str) -> None:
     apart = name_apart(name, label)
     assert check_name(apart) == apart
     assert f"~{label}" in apart
@@ -352,8 +352,8 @@ def test_every_name_has_room_for_a_label(name: str, label: str) -> None:
     assert name_apart(name + "y", label) != apart
 
 
-def test_what_is_not_safe_yet_when_its_name_is_deleted_is_owed_under_its_own_and_stays_in_the_log() -> None:
-    """Found by `swarm --seed 204`: saved over by another node, who then deleted the name."""
+def test_a_pending_version_of_a_deleted_name_stays_in_the_wal_as_a_conflict_copy() -> None:
+    """Found by `swarm --seed 204`: another node saved over it and then deleted the name."""
     alpha = ready()
     ours = alpha.accepted(NAME, 5)
     newer = record(NAME, 6, "beta", at_ms=NOW + 5)
@@ -370,8 +370,8 @@ def test_what_is_not_safe_yet_when_its_name_is_deleted_is_owed_under_its_own_and
 
 
 @pytest.mark.parametrize("holders", [(), HOLDERS])
-def test_a_start_owes_it_as_well(holders: tuple[str, ...]) -> None:
-    """Others may have the same bytes for another name, and not know of this one: found by `swarm --seed 391`."""
+def test_a_restart_resumes_the_replication_of_a_conflict_copy(holders: tuple[str, ...]) -> None:
+    """Peers may have the data under another name without knowing this one. Found by `swarm --seed 391`."""
     alpha = ready()
     ours = alpha.accepted(NAME, 5)
     tombstone = Record(NAME, NOW + 9 << 16, "beta", NO_DIGEST, NO_DIGEST, 0, state=State.DELETED)
@@ -382,7 +382,7 @@ def test_a_start_owes_it_as_well(holders: tuple[str, ...]) -> None:
     assert [pending.record.name for pending in again.core.backlog.own_open()] == [f"{NAME}~alpha"]
 
 
-def test_who_deletes_the_second_name_of_a_version_leaves_what_is_owed_for_it_under_the_first() -> None:
+def test_deleting_a_conflict_copy_keeps_the_version_pending_under_its_first_name() -> None:
     alpha = ready()
     name = "three/x.pth"
     own = alpha.accepted(name, 5)
@@ -397,7 +397,7 @@ def test_who_deletes_the_second_name_of_a_version_leaves_what_is_owed_for_it_und
     assert own.key in [entry.key for release in only(out, f.Release) for entry in release.records]
 
 
-def test_a_delete_means_no_version_of_another_writer_though_the_one_that_it_names_is_unknown_here() -> None:
+def test_a_delete_of_an_unknown_version_covers_no_other_writers_version() -> None:
     alpha = ready()
     ours = alpha.accepted(NAME, 5)
     unheard = record(NAME, 6, "beta", at_ms=alpha.now_ms + 1)
@@ -409,8 +409,8 @@ def test_a_delete_means_no_version_of_another_writer_though_the_one_that_it_name
 
 
 @pytest.mark.parametrize("restarted", [False, True])
-def test_a_restarted_database_stays_pending_until_its_holders_know_the_sibling(restarted: bool) -> None:
-    """A holder without the sibling deletes the bytes with the first name. Found by `safety --seed 101887`."""
+def test_a_restarted_database_stays_pending_until_its_holders_know_the_conflict_copy(restarted: bool) -> None:
+    """A holder without the conflict copy deletes the data with the first name. Found by `safety --seed 101887`."""
     alpha = ready()
     old = alpha.accepted("three/games.db", 5, watched=False)
     new = alpha.accepted("three/games.db", 6, watched=False, apart=((old, "label"),))

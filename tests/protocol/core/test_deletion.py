@@ -1,4 +1,4 @@
-"""The deletion gate: what it sends to the trash and logs, and when a backup lets a lone node delete."""
+"""The deletion gate: the trash, its log events, and deletions that rely on a backup."""
 
 import pytest
 
@@ -134,7 +134,7 @@ def test_a_restart_reports_a_removed_file_as_lost_unless_a_bucket_has_it(backed_
 
 
 @pytest.mark.parametrize("audited", [False, True])
-def test_old_checkpoints_are_not_thinned_for_newer_copies_on_a_node_that_may_end(audited: bool) -> None:
+def test_old_checkpoints_are_not_evicted_for_newer_copies_on_an_audited_node(audited: bool) -> None:
     alpha = holder(step(1), step(2), step(3))
     alpha.core.members.mark_audited(["gamma"] * audited)
     assert bool(asked(swept(alpha))) is not audited

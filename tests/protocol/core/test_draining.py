@@ -1,4 +1,4 @@
-"""Before a node is stopped, all that depends on it is made to depend on others; then, and only then, it says so."""
+"""A drain replicates everything that depends on a node, and succeeds only after that."""
 
 from protocol import effects as f
 from protocol import events as e
@@ -16,12 +16,12 @@ def ready(*peers: str) -> Bench:
 
 
 def drain(alpha: Bench, copies: int = 0, seconds: int = 60) -> list[f.Effect]:
-    """Ask, and let every page be read at once; all that followed."""
+    """Start a drain and answer all its scans. Returns the effects."""
     return read(alpha, alpha.done(e.Drain(9, copies, alpha.now_ms + seconds * 1000)))
 
 
 def read(alpha: Bench, effects: list[f.Effect]) -> list[f.Effect]:
-    """Answer what is read, until nothing more is."""
+    """Answer scans until no more are requested."""
     out = list(effects)
     pages = [scan for scan in only(effects, f.Scan) if scan.op < 0]
     while pages:
@@ -46,7 +46,7 @@ def offered(effects: list[f.Effect]) -> set[tuple[str, Record]]:
 
 
 def held(number: int, *nodes: str) -> tuple[Record, ...]:
-    """An artifact of beta's that these nodes hold; its record."""
+    """Return an artifact of beta's with the holdings of these nodes."""
     return (record(NAME, number), *(holding(node, number) for node in nodes))  # type: ignore[return-value]
 
 
@@ -55,7 +55,7 @@ def test_a_node_on_which_nothing_depends_may_be_stopped_at_once() -> None:
     assert answers(drain(alpha)) == [(9, "", True)]
 
 
-def test_what_would_have_too_few_copies_is_sent_to_others_first() -> None:
+def test_versions_that_would_lack_copies_are_replicated_first() -> None:
     rows = held(5, "alpha", "beta", "gamma")
     alpha = ready().has(*rows, places=[place("checkpoints/a", 5)])
     out = drain(alpha)
@@ -65,7 +65,7 @@ def test_what_would_have_too_few_copies_is_sent_to_others_first() -> None:
     assert answers(tick(alpha)) == [(9, "", True)]
 
 
-def test_a_drained_node_takes_nothing_for_others() -> None:
+def test_a_drained_node_accepts_no_replicas() -> None:
     alpha = ready()
     drain(alpha)
     assert not alpha.core.members.own.accepting
@@ -73,7 +73,7 @@ def test_a_drained_node_takes_nothing_for_others() -> None:
     assert answer[1].refused == (m.LEAVING,)
 
 
-def test_what_is_written_on_a_drained_node_is_accepted_pushed_and_waited_for() -> None:
+def test_a_put_on_a_drained_node_is_accepted_replicated_and_waited_for() -> None:
     alpha = ready()
     assert answers(drain(alpha)) == [(9, "", True)]
     out = alpha.done(alpha.put(NAME, 5, request=3))
@@ -86,8 +86,8 @@ def test_what_is_written_on_a_drained_node_is_accepted_pushed_and_waited_for() -
     assert answers(tick(alpha)) == [(9, "", True)]
 
 
-def test_what_is_written_while_a_drain_reads_on_is_waited_for_once_it_is_no_news() -> None:
-    """Its name was read before it was there."""
+def test_a_put_during_the_scan_is_waited_for_once_it_is_no_longer_recent() -> None:
+    """The scan had passed its name before it was written."""
     alpha = ready()
     first = alpha.accepted(f"{NAME}/2", 5)
     assert answers(drain(alpha)) == []
@@ -101,7 +101,7 @@ def test_what_is_written_while_a_drain_reads_on_is_waited_for_once_it_is_no_news
     assert answers(tick(alpha)) == [(9, "", True)]
 
 
-def test_a_node_at_which_somebody_writes_all_the_time_may_go_all_the_same() -> None:
+def test_a_node_with_constant_writes_can_be_drained() -> None:
     alpha = ready()
     before = alpha.accepted(f"{NAME}/9999", 5)
     assert answers(drain(alpha)) == []
@@ -115,7 +115,7 @@ def test_a_node_at_which_somebody_writes_all_the_time_may_go_all_the_same() -> N
     assert said == [(9, "", True)]
 
 
-def test_what_is_at_risk_here_is_waited_for() -> None:
+def test_pending_artifacts_are_waited_for() -> None:
     alpha = ready()
     made = alpha.accepted(NAME, 5)
     assert answers(drain(alpha)) == []
@@ -125,8 +125,8 @@ def test_what_is_at_risk_here_is_waited_for() -> None:
     assert answers(tick(alpha)) == [(9, "", True)]
 
 
-def test_what_was_accepted_before_the_question_is_waited_for_however_slow_the_disk_is() -> None:
-    """No page has it yet, however often it is read."""
+def test_a_put_before_the_request_is_waited_for_however_slow_the_disk_is() -> None:
+    """No scan can see it yet."""
     alpha = ready()
     alpha.handle(alpha.put(NAME, 5))
     out = alpha.handle(e.Drain(9, 1, alpha.now_ms + 60_000))
@@ -139,13 +139,13 @@ def test_what_was_accepted_before_the_question_is_waited_for_however_slow_the_di
 
 
 def test_as_many_copies_as_asked_for_are_enough() -> None:
-    """For a short stop one other copy will do: nothing is sent that is there again in a minute."""
+    """One other copy is enough for a short stop, so nothing needs to be sent."""
     alpha = ready().has(*held(5, "alpha", "beta", "gamma"), places=[place("checkpoints/a", 5)])
     out = drain(alpha, copies=1)
     assert (offered(out), answers(out)) == (set(), [(9, "", True)])
 
 
-def test_the_only_copy_besides_ours_on_a_node_that_is_away_is_none() -> None:
+def test_a_copy_on_a_node_that_is_down_does_not_count() -> None:
     rows = held(5, "alpha", "gamma")
     alpha = ready().has(*rows, places=[place("checkpoints/a", 5)])
     alpha.loses("gamma")
@@ -153,7 +153,7 @@ def test_the_only_copy_besides_ours_on_a_node_that_is_away_is_none() -> None:
     assert answers(drain(alpha, copies=1)) == []
 
 
-def test_at_the_deadline_it_says_what_is_in_the_way_and_goes_on() -> None:
+def test_at_the_deadline_the_drain_reports_the_obstacle_and_continues() -> None:
     alpha = ready("beta").has(*held(5, "alpha", "beta"), places=[place("checkpoints/a", 5)])
     assert answers(drain(alpha, seconds=5)) == []
     ((request, error, safe),) = answers(tick(alpha, 5_000))
@@ -166,13 +166,13 @@ def test_at_the_deadline_it_says_what_is_in_the_way_and_goes_on() -> None:
 
 
 def three(*away: str) -> Bench:
-    """A fleet of three, in which alpha has a copy of what beta made."""
+    """Return a fleet of three, in which alpha holds a replica of beta's artifact."""
     hosts = {name: Host(name, address=f"{name}:7946") for name in ("alpha", "beta", "gamma")}
     alpha = Bench(of=Fleet("test", hosts=hosts)).boot().connect(*({"beta", "gamma"} - {*away}))
     return alpha.has(*held(5, "alpha", "beta", "gamma"), places=[place("checkpoints/a", 5)])
 
 
-def test_where_the_other_nodes_are_too_few_it_says_so_at_once_and_what_to_do_instead() -> None:
+def test_with_too_few_other_nodes_the_drain_fails_at_once_with_advice() -> None:
     alpha = three()
     ((request, error, safe),) = answers(drain(alpha))
     assert (request, safe) == (9, False)
@@ -194,14 +194,14 @@ def test_one_of_two_nodes_may_stop_for_a_short_time() -> None:
     assert not any(safe for _, _, safe in answers(drain(alpha, copies=1)))
 
 
-def test_a_node_that_is_away_may_come_back_and_is_waited_for() -> None:
+def test_a_node_that_is_down_is_waited_for() -> None:
     alpha = ready("beta").has(*held(5, "alpha", "beta"), places=[place("checkpoints/a", 5)])
     assert answers(drain(alpha)) == []
     alpha = three("gamma")
     assert answers(drain(alpha, copies=1)) == [(9, "", True)]
 
 
-def test_mates_of_a_shared_store_keep_its_copies() -> None:
+def test_shared_root_peers_keep_the_stores_copies() -> None:
     alpha = ready("gamma").connect("zeta", store=Bench().store)
     alpha.has(*held(5, "alpha", "gamma"), places=[place("checkpoints/a", 5)])
     alpha.told("zeta", holding("zeta", 5, store=alpha.store))
@@ -209,7 +209,7 @@ def test_mates_of_a_shared_store_keep_its_copies() -> None:
     assert (offered(out), answers(out)) == (set(), [(9, "", True)])
 
 
-def test_undone_it_accepts_again_and_counts_its_own_copies() -> None:
+def test_after_undo_the_node_accepts_replicas_and_counts_its_own_copies() -> None:
     alpha = ready("beta").has(*held(5, "alpha", "gamma"), places=[place("checkpoints/a", 5)])
     drain(alpha)
     assert answers(alpha.done(e.Drain(10, 0, 0, undo=True)))[-1][:2] == (10, "")
@@ -218,14 +218,14 @@ def test_undone_it_accepts_again_and_counts_its_own_copies() -> None:
     assert alpha.accepted("checkpoint/checkpoints/b", 6)
 
 
-def test_the_look_at_the_disk_does_not_make_a_drained_node_accept() -> None:
+def test_a_disk_measurement_does_not_make_a_drained_node_accept() -> None:
     alpha = ready()
     drain(alpha)
     alpha.done(e.DiskChanged(True, True, 1 << 40, 1 << 30))
     assert not alpha.core.members.own.accepting
 
 
-def test_a_page_at_a_time_is_owed_and_the_last_pass_finds_nothing() -> None:
+def test_one_page_is_enqueued_at_a_time_and_the_last_pass_finds_nothing() -> None:
     alpha = ready()
     rows = [record(f"checkpoint/checkpoints/{number:04}", number) for number in range(1, 1_203)]
     alpha.has(*rows, *(holding(node, r) for r in range(1, 1_203) for node in ("alpha", "beta", "gamma")))

@@ -1,4 +1,4 @@
-"""The replica gives up copies: only those made for others, only by the word of enough others, never the last ones."""
+"""Eviction deletes only replicas, only after enough other nodes confirm theirs, and never the last copies."""
 
 from dataclasses import replace
 from typing import Any
@@ -27,14 +27,14 @@ def ours(path: str = "x", number: int = 5) -> Place:
 
 
 def holder(made: Record, *places: Place, holders: tuple[str, ...] = ("gamma", "delta"), **facts: Any) -> Bench:
-    """Alpha holds an artifact of beta's for others; so do the other holders."""
+    """Return alpha with a replica of beta's artifact, which the other `holders` also have."""
     rows = [made, *(holding(node, 5) for node in ("alpha", *holders))]
     alpha = Bench(of=fleet(kinds=KINDS, **facts)).has(*rows, places=places or (ours(),)).boot()
     return alpha.connect("beta", "gamma", "delta", "epsilon")
 
 
 def swept(alpha: Bench, *events: e.Event, after_ms: int = FIRST_MS) -> list[f.Effect]:
-    """All that follows from the events and a sweep over what the catalogue has."""
+    """Return the effects of these events and of a sweep."""
     out = [effect for event in events for effect in alpha.done(event)]
     out += alpha.tick(after_ms)
     for scan in only(out, f.Scan):
@@ -58,7 +58,7 @@ def unlinked(effects: list[f.Effect]) -> list[str]:
     return [gone.path for unlink in only(effects, f.Unlink) for gone in unlink.places]
 
 
-def test_when_others_fill_the_disk_a_copy_goes_once_enough_others_confirm_theirs() -> None:
+def test_on_a_full_disk_a_replica_is_evicted_once_enough_others_confirm() -> None:
     alpha = holder(record(NAME, 5))
     assert questions(swept(alpha, FULL)) == ["delta", "gamma"]
     assert unlinked(confirms(alpha, "delta")) == []
@@ -66,7 +66,7 @@ def test_when_others_fill_the_disk_a_copy_goes_once_enough_others_confirm_theirs
     assert not alpha.core.ctx.holds(digest(5))
 
 
-def test_the_withdrawal_is_written_before_the_file_goes() -> None:
+def test_the_retraction_is_committed_before_the_file_is_deleted() -> None:
     alpha = holder(record(NAME, 5))
     swept(alpha, FULL)
     confirms(alpha, "delta")
@@ -76,7 +76,7 @@ def test_the_withdrawal_is_written_before_the_file_goes() -> None:
     assert unlinked(alpha.settle()) == ["x"]
 
 
-def test_a_withdrawal_that_cannot_be_written_removes_nothing() -> None:
+def test_a_retraction_that_cannot_be_committed_deletes_nothing() -> None:
     alpha = holder(record(NAME, 5))
     swept(alpha, FULL)
     confirms(alpha, "delta")
@@ -85,13 +85,13 @@ def test_a_withdrawal_that_cannot_be_written_removes_nothing() -> None:
     assert alpha.core.ctx.holds(digest(5))
 
 
-def test_who_has_lost_its_copy_does_not_count() -> None:
+def test_a_holder_that_lost_its_copy_does_not_count() -> None:
     alpha = holder(record(NAME, 5))
     swept(alpha, FULL)
     assert unlinked(confirms(alpha, "delta") + confirms(alpha, "gamma", held=False)) == []
 
 
-def test_who_does_not_answer_in_time_does_not_count() -> None:
+def test_a_holder_that_does_not_answer_in_time_does_not_count() -> None:
     alpha = holder(record(NAME, 5))
     swept(alpha, FULL)
     confirms(alpha, "delta")
@@ -110,17 +110,17 @@ def test_the_origins_own_copy_is_no_receipt() -> None:
     assert unlinked(confirms(alpha, "beta", "gamma")) == []
 
 
-def test_a_disk_that_is_no_emergency_makes_nothing_go_soon() -> None:
+def test_without_a_disk_emergency_nothing_is_evicted_soon() -> None:
     assert questions(swept(holder(record(NAME, 5)), FINE)) == []
 
 
-def test_while_a_hosts_file_is_rolled_out_nothing_goes() -> None:
+def test_nothing_is_evicted_while_config_hashes_differ() -> None:
     alpha = holder(record(NAME, 5))
     alpha.told("epsilon", replace(member("epsilon", policy_hash="another"), seq=NOW << 17))
     assert questions(swept(alpha, FULL)) == []
 
 
-def test_a_hosts_file_that_comes_between_question_and_answer_stops_it() -> None:
+def test_a_config_change_before_the_confirmation_cancels_the_eviction() -> None:
     alpha = holder(record(NAME, 5))
     swept(alpha, FULL)
     confirms(alpha, "delta")
@@ -135,17 +135,17 @@ def test_a_hosts_file_that_comes_between_question_and_answer_stops_it() -> None:
         (record(NAME, 5), place("x", 5)),  # a user's own file with the same bytes
     ],
 )
-def test_what_is_our_own_or_a_users_never_goes(made: Record, place_here: Place) -> None:
+def test_own_versions_and_user_files_are_never_evicted(made: Record, place_here: Place) -> None:
     assert questions(swept(holder(made, place_here), FULL)) == []
 
 
-def test_a_private_copy_that_was_made_for_others_goes_as_well() -> None:
+def test_a_private_replica_is_evicted_too() -> None:
     alpha = holder(record(NAME, 5), private(5))
     swept(alpha, FULL)
     assert unlinked(confirms(alpha, "delta", "gamma")) == [private(5).path]
 
 
-def test_what_is_pinned_here_never_goes() -> None:
+def test_a_pinned_replica_is_never_evicted() -> None:
     pin = replace(record(pin_name("alpha", NAME), 0, meta=(("pinned", 1),)), digest=NO_DIGEST)
     alpha = holder(record(NAME, 5))
     alpha.told("beta", pin)
@@ -154,13 +154,13 @@ def test_what_is_pinned_here_never_goes() -> None:
     assert questions(swept(alpha, after_ms=INTERVAL_MS)) == ["delta", "gamma"]
 
 
-def test_what_another_name_of_ours_needs_never_goes() -> None:
+def test_data_shared_with_an_own_version_is_never_evicted() -> None:
     alpha = holder(record(NAME, 5)).has(record("one/mine", 5, "alpha"))
     assert questions(swept(alpha, FULL)) == []
 
 
-def test_what_a_mate_of_the_store_states_stays() -> None:
-    """The mate would go on saying that the store has it."""
+def test_data_that_a_shared_root_peer_holds_is_not_evicted() -> None:
+    """The peer's holding would still claim that the store has it."""
     alpha = holder(record(NAME, 5)).has(holding("mate", 5, store=alpha_store()))
     assert questions(swept(alpha, FULL)) == []
 
@@ -169,7 +169,7 @@ def alpha_store() -> bytes:
     return Bench().store
 
 
-def test_no_more_goes_than_must() -> None:
+def test_no_more_is_evicted_than_necessary() -> None:
     alpha = holder(record(NAME, 5))
     more = [record(f"one/{number}", number) for number in range(10, 20)]
     places = [replace(place(made.name[4:], number), published=True) for number, made in enumerate(more, 10)]
@@ -192,12 +192,12 @@ def untargeted(alpha: Bench, **facts: Any) -> Record:
 
 
 def trimmed(alpha: Bench) -> list[f.Effect]:
-    """Long after anybody came or went."""
+    """Sweep long after the last membership change."""
     return swept(alpha, after_ms=TRIM_SWEEPS * INTERVAL_MS)
 
 
 @pytest.mark.parametrize("strategy", ["hybrid", "broadcast"])
-def test_a_copy_too_many_goes_late_unless_the_strategy_wants_it(strategy: str) -> None:
+def test_a_surplus_copy_is_evicted_late_unless_the_strategy_wants_it(strategy: str) -> None:
     kinds = (Kind("one", strategy=strategy, versions=1, roles=()),)  # type: ignore[arg-type]
     rows = [record(NAME, 5), *(holding(node, 5) for node in ("alpha", "gamma", "delta"))]
     alpha = Bench(of=fleet(kinds=kinds)).has(*rows, places=(ours(),)).boot().connect("beta", "gamma", "delta")
@@ -207,8 +207,8 @@ def test_a_copy_too_many_goes_late_unless_the_strategy_wants_it(strategy: str) -
     assert bool(asked) == (strategy == "hybrid" and not targeted)
 
 
-def test_what_the_strategy_of_another_name_wants_here_is_not_given_up_and_fetched_again_for_ever() -> None:
-    """The stores of gamma and delta come first for these bytes; alpha has them for the name that goes to everybody."""
+def test_data_wanted_under_another_name_is_not_evicted_and_refetched_forever() -> None:
+    """Gamma and delta rank first for this digest, but alpha holds it for a broadcast name."""
     for number in range(5, 50):
         one, every = record(NAME, number), record("all/y", number)
         rows = [one, *(holding(node, number) for node in ("alpha", "gamma", "delta"))]
@@ -221,7 +221,7 @@ def test_what_the_strategy_of_another_name_wants_here_is_not_given_up_and_fetche
     raise AssertionError("alpha is a target of everything")
 
 
-def test_who_comes_or_goes_puts_off_what_is_too_many() -> None:
+def test_a_membership_change_postpones_the_eviction_of_surplus_copies() -> None:
     alpha = holder(record(NAME, 5))
     alpha.tick(TRIM_SWEEPS * INTERVAL_MS - 2_000)
     alpha.loses("epsilon")
@@ -235,7 +235,7 @@ def asks(alpha: Bench, peer: str = "beta") -> list[f.Effect]:
     return alpha.done(e.Received(peer, m.Confirm((digest(5),))))
 
 
-def test_a_holder_looks_at_its_file_before_it_confirms() -> None:
+def test_a_holder_checks_its_file_before_it_confirms() -> None:
     alpha = holder(record(NAME, 5))
     (look,) = only(asks(alpha), f.CheckHeld)
     assert (look.peer, look.asked, look.stays) == ("beta", (digest(5),), (digest(5),))
@@ -250,28 +250,28 @@ def test_a_file_that_changed_is_not_confirmed() -> None:
     assert sent(out, m.Confirmed) == [("beta", m.Confirmed((digest(5),), ()))]
 
 
-def test_what_is_not_held_is_not_confirmed() -> None:
+def test_a_digest_that_is_not_held_is_not_confirmed() -> None:
     alpha = Bench(of=fleet(kinds=KINDS)).has(record(NAME, 5)).boot().connect("beta")
     (look,) = only(asks(alpha), f.CheckHeld)
     assert look.stays == ()
 
 
-def test_what_was_confirmed_is_kept_for_a_while() -> None:
+def test_a_confirmed_copy_is_kept_for_a_while() -> None:
     alpha = holder(record(NAME, 5))
     asks(alpha, "gamma")
     assert questions(swept(alpha, FULL)) == []
     assert questions(swept(alpha, after_ms=PROMISE_MS)) == ["delta", "gamma"]
 
 
-def test_of_two_that_give_up_the_same_the_first_in_name_order_may() -> None:
+def test_of_two_concurrent_evictions_the_first_node_in_name_order_wins() -> None:
     alpha = holder(record(NAME, 5))
     swept(alpha, FULL)
     (look,) = only(asks(alpha, "gamma"), f.CheckHeld)
-    assert look.stays == ()  # alpha goes on
+    assert look.stays == ()  # alpha continues its eviction
     assert unlinked(confirms(alpha, "delta", "gamma")) == ["x"]
 
 
-def test_the_other_confirms_and_keeps_its_copy() -> None:
+def test_the_second_node_in_name_order_confirms_and_keeps_its_copy() -> None:
     rows = [record(NAME, 5), *(holding(node, 5) for node in ("zeta", "gamma", "delta"))]
     zeta = Bench("zeta", of=fleet(kinds=KINDS)).has(*rows, places=(ours(),)).boot().connect("beta", "gamma", "delta")
     assert questions(swept(zeta, FULL)) == ["delta", "gamma"]

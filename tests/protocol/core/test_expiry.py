@@ -1,4 +1,4 @@
-"""What goes by age, by hand, or with a user's file: only what policy names, and never back from its grave."""
+"""Expiry, `rm --expire` and propagated deletes remove only the versions that policy names, permanently."""
 
 from dataclasses import replace
 
@@ -42,7 +42,7 @@ def unlinked(effects: list[f.Effect]) -> list[str]:
     return [gone.path for unlink in only(effects, f.Unlink) for gone in unlink.places]
 
 
-def test_what_is_older_than_its_kind_allows_goes_the_newest_too_and_its_bytes_with_it() -> None:
+def test_expired_versions_are_dropped_with_their_data_including_the_newest() -> None:
     made = [record("one/old", 5, at_ms=OLD), record("one/new", 6, at_ms=NEW), record("kept/old", 7, at_ms=OLD)]
     places = [replace(place(f"{n}", n), published=True) for n in (5, 6, 7)]
     alpha = ready().has(*made, *(holding("alpha", n) for n in (5, 6, 7)), places=places)
@@ -52,14 +52,14 @@ def test_what_is_older_than_its_kind_allows_goes_the_newest_too_and_its_bytes_wi
     assert not alpha.core.ctx.holds(digest(5))
 
 
-def test_a_users_own_file_stays_though_its_version_goes() -> None:
+def test_a_users_file_stays_when_its_version_expires() -> None:
     alpha = ready().has(record("one/old", 5, "alpha", at_ms=OLD), holding("alpha", 5), places=[place("old", 5)])
     out = swept(alpha)
     assert forgotten(out) == ["one/old"]
     assert unlinked(out) == []
 
 
-def test_what_is_at_risk_is_not_dropped_by_age() -> None:
+def test_a_pending_version_does_not_expire() -> None:
     alpha = ready()
     made = alpha.accepted("one/x", 5)
     alpha.now_ms += 2 * DAY_MS
@@ -68,19 +68,19 @@ def test_what_is_at_risk_is_not_dropped_by_age() -> None:
     assert [pending.record for pending in alpha.core.backlog.own_open()] == [made]
 
 
-def test_who_is_offered_what_is_too_old_says_so() -> None:
+def test_an_offer_of_an_expired_version_is_refused_with_the_reason() -> None:
     alpha = ready()
     (_, take), *_ = sent(alpha.offer("beta", record("one/old", 5, at_ms=OLD)), m.Take)
     assert take.refused == ("it is older than expire_after of the kind one on alpha",)
 
 
-def test_what_went_by_age_is_not_believed_again() -> None:
-    """A node that was away tells it anew."""
+def test_an_expired_version_is_not_accepted_again() -> None:
+    """A node that was down sends it again."""
     alpha = ready()
     assert only(alpha.told("beta", record("one/old", 5, at_ms=OLD)), f.Commit) == []
 
 
-def test_an_entry_of_the_log_is_not_released_for_its_age() -> None:
+def test_a_wal_entry_is_not_released_for_its_age() -> None:
     made = record("one/x", 5, "alpha", at_ms=OLD)
     alpha = Bench(of=fleet(kinds=KINDS))
     alpha.done(e.Boot((f.Entry(made, f.PrivateCopy(private(5))),), 0))
@@ -88,13 +88,13 @@ def test_an_entry_of_the_log_is_not_released_for_its_age() -> None:
     assert [pending.record for pending in alpha.core.backlog.own_open()] == [made]
 
 
-def test_while_a_hosts_file_is_rolled_out_nothing_goes_by_age() -> None:
+def test_nothing_expires_while_config_hashes_differ() -> None:
     alpha = Bench(of=fleet(kinds=KINDS)).boot().connect("beta").connect("gamma", policy_hash="another")
     alpha.has(record("one/old", 5, at_ms=OLD))
     assert forgotten(swept(alpha)) == []
 
 
-def test_a_file_found_without_history_is_as_old_as_its_modification() -> None:
+def test_a_scanned_file_ages_from_its_modification_time() -> None:
     made = replace(record("one/x", 5), hlc=scanned((NOW - 2 * DAY_MS) // 1000))
     young = replace(record("one/y", 6), hlc=scanned((NOW - 3_600_000) // 1000))
     assert forgotten(swept(ready().has(made, young))) == ["one/x"]
@@ -128,33 +128,33 @@ def holder(kind: str, origin: str = "alpha") -> Bench:
     return ready().has(made, holding("alpha", 5), holding("beta", 5), holding("gamma", 5), places=[place("x", 5)])
 
 
-def test_a_deleted_file_means_a_delete_only_where_the_kind_says_so() -> None:
+def test_deleting_a_file_propagates_only_if_the_kind_says_so() -> None:
     assert removed(deleted(holder("kept"), "x", 5, removed=True)) == []
     assert [made.name for made in removed(deleted(holder("gone"), "x", 5, removed=True))] == ["gone/x"]
 
 
 @pytest.mark.parametrize("facts", [{}, {"damaged": True}])
-def test_a_file_that_nobody_saw_being_deleted_or_that_the_disk_spoilt_means_none(facts: dict[str, bool]) -> None:
+def test_an_unobserved_deletion_or_damage_does_not_propagate(facts: dict[str, bool]) -> None:
     assert removed(deleted(holder("gone"), "x", 5, **facts)) == []
 
 
-def test_a_file_of_an_older_version_means_none() -> None:
+def test_deleting_the_file_of_an_older_version_does_not_propagate() -> None:
     alpha = holder("gone").has(record("gone/x", 6, at_ms=NOW + 5))
     assert removed(deleted(alpha, "x", 5, removed=True)) == []
 
 
-def test_what_we_gave_up_ourselves_means_none() -> None:
-    """Our statement was withdrawn before the file went."""
+def test_an_eviction_does_not_propagate() -> None:
+    """Our holding was retracted before the file was deleted."""
     others = [holding(node, 5) for node in ("beta", "gamma")]
     alpha = ready().has(record("gone/x", 5, "beta"), *others, places=[place("x", 5)])
     assert removed(deleted(alpha, "x", 5, removed=True)) == []
 
 
-def test_another_place_of_the_same_bytes_means_none() -> None:
+def test_deleting_another_path_with_the_same_data_does_not_propagate() -> None:
     assert removed(deleted(holder("gone"), "elsewhere", 5, removed=True)) == []
 
 
-def test_an_ephemeral_host_may_not_delete_so_what_others_wrote() -> None:
+def test_an_ephemeral_host_cannot_propagate_the_deletion_of_anothers_version() -> None:
     of = fleet(Host("alpha", address="alpha:7946", ephemeral=True), kinds=KINDS)
     alpha = Bench(of=of).boot().connect("beta", "gamma")
     alpha.has(record("gone/x", 5, "beta"), holding("alpha", 5), member("beta"), places=[place("x", 5)])

@@ -1,4 +1,4 @@
-"""The replica fetches what nobody pushes: broadcasts, pins, what was lost, and what a user asks for."""
+"""The core fetches artifacts that no node pushes: broadcasts, pins, lost copies and user requests."""
 
 from dataclasses import replace
 from typing import Any
@@ -37,7 +37,7 @@ def ready(*peers: str, **facts: Any) -> Bench:
     return Bench(**facts).boot().connect(*(peers or ("beta", "gamma")))
 
 
-# --- fetching what nobody pushes ---
+# --- fetches by policy ---
 
 
 def test_a_broadcast_artifact_is_fetched_from_its_holder() -> None:
@@ -49,7 +49,7 @@ def test_a_broadcast_artifact_is_fetched_from_its_holder() -> None:
 
 
 def untargeted(name: str, alpha: Bench, **facts: Any) -> Record:
-    """An artifact of beta's that its origin would not push to alpha."""
+    """Return an artifact of beta's for which alpha is not a push target."""
     for number in range(100, 200):
         made = record(name, number, **facts)
         if not alpha.core.policy.is_target(made):
@@ -76,8 +76,8 @@ def test_a_target_waits_for_the_push_before_it_fetches_by_itself() -> None:
     assert [peer for peer, _ in sent(alpha.tick(1), m.UploadRequest)] == ["beta"]
 
 
-def test_what_a_backlog_brings_is_looked_at_by_the_sweep_after_it() -> None:
-    """A newcomer kept the last 100,000 records of it in memory, and asked for each whether somebody would push it."""
+def test_the_records_of_a_backlog_are_left_to_the_next_sweep() -> None:
+    """A new node must not keep 100,000 records in memory to see whether each is pushed."""
     alpha, made = ready("beta"), record(NAME, 5)
     said = holding("beta", 5)
     alpha.done(e.Received("beta", m.RowsMessage(Rows((made,), (said,)), backlog=True)))
@@ -87,7 +87,7 @@ def test_what_a_backlog_brings_is_looked_at_by_the_sweep_after_it() -> None:
     assert [peer for peer, _ in sent(out, m.UploadRequest)] == ["beta"]
 
 
-def test_what_the_push_brings_is_not_fetched_too() -> None:
+def test_a_pushed_artifact_is_not_also_fetched() -> None:
     alpha, made = ready("beta"), record(NAME, 5)
     alpha.told("beta", made, holding("beta", 5))
     alpha.holds_from("beta", made)
@@ -95,7 +95,7 @@ def test_what_the_push_brings_is_not_fetched_too() -> None:
     assert sent(alpha.effects, m.UploadRequest) == []
 
 
-def test_what_a_holder_was_asked_for_and_did_not_bring_is_asked_of_the_next_one() -> None:
+def test_the_next_holder_is_asked_if_the_first_does_not_deliver() -> None:
     alpha = ready("beta", "gamma", "delta", "epsilon", "zeta")
     made = untargeted("model/models/a.pth", alpha)
     said = [holding(node, number_of(made)) for node in ("beta", "gamma")]
@@ -108,7 +108,7 @@ def test_what_a_holder_was_asked_for_and_did_not_bring_is_asked_of_the_next_one(
     ]
 
 
-def test_who_is_no_target_of_a_hybrid_kind_without_roles_fetches_nothing() -> None:
+def test_a_node_that_is_no_target_of_a_hybrid_kind_without_roles_fetches_nothing() -> None:
     alpha = ready("beta", "gamma", "delta", "epsilon", "zeta")
     made = untargeted(NAME, alpha)
     alpha.told("beta", made, holding("beta", number_of(made)))
@@ -120,13 +120,13 @@ def test_who_is_no_target_of_a_hybrid_kind_without_roles_fetches_nothing() -> No
 def test_a_kind_with_roles_is_fetched_by_these_roles(role: str, fetched: bool) -> None:
     of = fleet(Host("alpha", address="alpha:7946", role=role), kinds=(Kind("npz", roles=("training",)),))
     alpha = ready(*NAMES[1:], of=of)
-    made = record(NAME, 100) if fetched else untargeted(NAME, alpha)  # who wants it anyhow is a target of its push
+    made = record(NAME, 100) if fetched else untargeted(NAME, alpha)  # a node whose role wants it is a push target
     out = alpha.told("beta", made, holding("beta", number_of(made))) + alpha.tick(PUSH_GRACE_MS)
     assert bool(sent(out, m.UploadRequest)) is fetched
 
 
-def test_a_copy_that_is_there_stays_where_it_is_whoever_joins() -> None:
-    """Nothing moves without need: a target that comes to be one later fetches only while copies are too few."""
+def test_existing_copies_do_not_move_to_a_new_node() -> None:
+    """A node that becomes a target later fetches only while copies are too few."""
     alpha = ready("beta", "gamma", "delta")
     made = targeted(NAME, alpha)
     alpha.told("beta", made, *(holding(node, number_of(made)) for node in ("beta", "gamma", "delta")))
@@ -142,7 +142,7 @@ def test_a_kind_that_a_host_does_not_receive_is_refused_there() -> None:
     assert sent(alpha.told("beta", made, holding("beta", 5)) + alpha.tick(PUSH_GRACE_MS * 2), m.UploadRequest) == []
 
 
-def test_what_is_pinned_here_is_fetched_whatever_the_strategy_says() -> None:
+def test_a_pinned_name_is_fetched_regardless_of_the_strategy() -> None:
     alpha = ready(of=fleet(kinds=(Kind("npz", strategy="pull"),)))
     alpha.told("beta", record(NAME, 5), holding("beta", 5))
     assert sent(alpha.tick(), m.UploadRequest) == []
@@ -151,9 +151,7 @@ def test_what_is_pinned_here_is_fetched_whatever_the_strategy_says() -> None:
 
 
 @pytest.mark.parametrize("remembered", [0, 10])
-def test_what_was_pinned_in_an_earlier_life_is_pinned_however_many_pins_there_are(
-    monkeypatch: pytest.MonkeyPatch, remembered: int
-) -> None:
+def test_a_pin_survives_a_restart_however_many_pins_there_are(monkeypatch: pytest.MonkeyPatch, remembered: int) -> None:
     monkeypatch.setattr("protocol.replication.control_records.REMEMBERED_MAX", remembered)
     pin = replace(record(pin_name("alpha", NAME), 0, meta=(("pinned", 1),)), digest=NO_DIGEST)
     alpha = Bench(of=fleet(kinds=(Kind("npz", strategy="pull"),))).has(pin).boot().connect("beta")
@@ -162,14 +160,14 @@ def test_what_was_pinned_in_an_earlier_life_is_pinned_however_many_pins_there_ar
     )
 
 
-def test_a_kind_to_be_pulled_is_not_fetched_unasked() -> None:
+def test_a_pull_kind_is_fetched_only_on_request() -> None:
     alpha = ready(of=fleet(kinds=(Kind("npz", strategy="pull"),)))
     alpha.told("beta", record(NAME, 5), holding("beta", 5))
     alpha.tick(PUSH_GRACE_MS)
     assert sent(alpha.effects, m.UploadRequest) == []
 
 
-def test_small_artifacts_are_asked_for_many_at_once_and_not_again_until_that_is_lost() -> None:
+def test_small_artifacts_are_requested_in_batches_and_again_only_after_a_timeout() -> None:
     alpha = ready("beta")
     made = [record(f"model/{number}", number + 10) for number in range(ASK_COUNT + 7)]
     alpha.told("beta", *made, *(holding("beta", number + 10) for number in range(ASK_COUNT + 7)))
@@ -185,16 +183,16 @@ def test_a_large_artifact_is_pulled_piece_by_piece_from_every_live_holder() -> N
     (reserve,) = only(alpha.tick(PUSH_GRACE_MS), f.Reserve)
     assert (reserve.peer, reserve.parcels) == ("alpha", (OfferItem(made),))
     (first,) = only(alpha.handle(e.Reserved("alpha", reserve.transfer, ((),), ("",))), f.Pull)
-    (second,) = only(alpha.handle(e.Pulled(first.number)), f.Pull)  # the chunk list is here: now from both
+    (second,) = only(alpha.handle(e.Pulled(first.number)), f.Pull)  # with the chunk list, both are used
     assert {first.source, second.source} == {"beta", "gamma"}
     assert sorted(run.first for run in (first.run, second.run)) == [0, 1]
     (publish,) = only(alpha.handle(e.Pulled(second.number)), f.Publish)
     out = alpha.done(e.Published(publish.op, ((made, place("a", 5)),)))
-    assert sent(out, m.Receipt) == []  # nobody sent it: nobody waits
+    assert sent(out, m.Receipt) == []  # there was no offer to answer
     assert alpha.core.ctx.holds(made.digest)
 
 
-def test_fetches_at_once_are_bounded_by_the_hosts_file() -> None:
+def test_concurrent_fetches_are_bounded_by_the_hosts_file() -> None:
     alpha = ready("beta")
     alpha.told(
         "beta", *(large(f"model/{at}", at + 10) for at in range(9)), *(holding("beta", at + 10) for at in range(9))
@@ -202,7 +200,7 @@ def test_fetches_at_once_are_bounded_by_the_hosts_file() -> None:
     assert len(only(alpha.tick(PUSH_GRACE_MS), f.Reserve)) == alpha.core.ctx.routing.max_concurrent_syncs
 
 
-def test_a_fetch_that_fails_is_made_again_later() -> None:
+def test_a_failed_fetch_is_retried_later() -> None:
     alpha, made = ready("beta"), large("model/a", 5)
     alpha.told("beta", made, holding("beta", 5))
     (reserve,) = only(alpha.tick(PUSH_GRACE_MS), f.Reserve)
@@ -214,7 +212,7 @@ def test_a_fetch_that_fails_is_made_again_later() -> None:
     assert len(only(alpha.tick(1), f.Reserve)) == 1
 
 
-def test_a_fetch_for_which_there_is_no_room_is_made_again_later() -> None:
+def test_a_fetch_without_disk_space_is_retried_later() -> None:
     alpha, made = ready("beta"), large("model/a", 5)
     alpha.told("beta", made, holding("beta", 5))
     (reserve,) = only(alpha.tick(PUSH_GRACE_MS), f.Reserve)
@@ -223,8 +221,8 @@ def test_a_fetch_for_which_there_is_no_room_is_made_again_later() -> None:
     assert len(only(alpha.tick(RETRY_MS), f.Reserve)) == 1
 
 
-def test_a_fetch_of_our_own_may_take_as_long_as_its_driver_lets_it() -> None:
-    """A large artifact over a slow link takes hours; the driver sees whether bytes come, and ends what stalls."""
+def test_the_core_sets_no_deadline_for_its_own_fetches() -> None:
+    """A large artifact on a slow link takes hours. The driver ends transfers that stall."""
     alpha, made = ready("beta"), large("model/a", 5)
     alpha.told("beta", made, holding("beta", 5))
     (reserve,) = only(alpha.tick(PUSH_GRACE_MS), f.Reserve)
@@ -234,7 +232,7 @@ def test_a_fetch_of_our_own_may_take_as_long_as_its_driver_lets_it() -> None:
     assert f.Unreserve("alpha", reserve.transfer) in out
 
 
-def test_of_a_shared_store_the_first_in_name_order_fetches() -> None:
+def test_on_a_shared_root_the_first_node_in_name_order_fetches() -> None:
     of = fleet(*(Host(name, address=f"{name}:7946", nfs_group="alpha") for name in ("alpha", "beta")))
     shared, made = store_of("nfs"), record("model/models/a.pth", 5, origin="gamma")
     for node, root_peer, fetches in (("alpha", "beta", True), ("beta", "alpha", False)):
@@ -243,7 +241,7 @@ def test_of_a_shared_store_the_first_in_name_order_fetches() -> None:
         assert bool(sent(bench.tick(PUSH_GRACE_MS), m.UploadRequest)) is fetches
 
 
-def test_a_node_that_nobody_can_dial_fetches_what_it_is_offered() -> None:
+def test_an_undialable_node_fetches_the_artifacts_it_is_offered() -> None:
     of = fleet(Host("alpha"))
     alpha, made = ready("beta", of=of), record(NAME, 5)
     assert refusal(alpha.offer("beta", made)) == m.BUSY
@@ -252,7 +250,7 @@ def test_a_node_that_nobody_can_dial_fetches_what_it_is_offered() -> None:
     assert fetch.sources == ("beta",)
 
 
-def test_what_is_large_is_asked_of_a_holder_that_nobody_can_dial() -> None:
+def test_a_large_artifact_is_requested_from_an_undialable_holder() -> None:
     alpha = Bench(of=fleet(Host("beta"))).boot().connect("beta", address="")
     alpha.told("beta", large("model/a", 5), holding("beta", 5))
     out = alpha.tick(PUSH_GRACE_MS)
@@ -260,7 +258,7 @@ def test_what_is_large_is_asked_of_a_holder_that_nobody_can_dial() -> None:
     assert only(out, f.Reserve) == []
 
 
-def test_what_was_damaged_here_is_fetched_again_where_copies_are_too_few() -> None:
+def test_a_damaged_copy_is_fetched_again_if_copies_are_too_few() -> None:
     alpha, made = ready("beta"), record(NAME, 5)
     alpha.holds_from("beta", made)
     alpha.told("beta", holding("beta", 5))
@@ -269,7 +267,7 @@ def test_what_was_damaged_here_is_fetched_again_where_copies_are_too_few() -> No
     assert [ask.digests for _, ask in sent(alpha.tick(), m.UploadRequest)] == [(digest(5),)]
 
 
-def test_what_a_user_deleted_here_is_not_fetched_again_where_copies_are_enough() -> None:
+def test_a_copy_that_a_user_deleted_is_not_refetched_if_copies_are_enough() -> None:
     alpha, made = ready("beta", "gamma", "delta"), record(NAME, 5)
     alpha.holds_from("beta", made)
     alpha.told("beta", holding("beta", 5), holding("gamma", 5), holding("delta", 5))
@@ -281,7 +279,7 @@ def test_what_a_user_deleted_here_is_not_fetched_again_where_copies_are_enough()
 # --- a user's get ---
 
 
-def test_bytes_for_a_user_are_fetched_into_staging_and_held_by_nobody() -> None:
+def test_a_get_fetches_into_staging_without_creating_a_holding() -> None:
     alpha, made = ready("beta"), record(NAME, 5)
     alpha.has(made, holding("beta", 5))
     (reserve,) = alpha.handle(e.Want(3, made))
@@ -295,7 +293,7 @@ def test_bytes_for_a_user_are_fetched_into_staging_and_held_by_nobody() -> None:
     assert not alpha.core.ctx.holds(made.digest)
 
 
-def test_a_user_is_told_when_nobody_has_it() -> None:
+def test_a_get_fails_if_no_node_has_the_artifact() -> None:
     alpha, made = ready("beta"), record(NAME, 5)
     alpha.has(made, holding("zeta", 5))
     (answer,) = only(alpha.handle(e.Want(3, made)), f.Answer)
@@ -303,7 +301,7 @@ def test_a_user_is_told_when_nobody_has_it() -> None:
 
 
 @pytest.mark.parametrize("refused", ["no room for it", ""])
-def test_a_user_is_told_why_it_could_not_be_fetched(refused: str) -> None:
+def test_a_failed_get_reports_the_reason(refused: str) -> None:
     alpha, made = ready("beta"), record(NAME, 5)
     alpha.has(made, holding("beta", 5))
     (reserve,) = only(alpha.handle(e.Want(3, made)), f.Reserve)
@@ -316,7 +314,7 @@ def test_a_user_is_told_why_it_could_not_be_fetched(refused: str) -> None:
     assert f.Unreserve("alpha", reserve.transfer) in out
 
 
-def test_a_user_is_told_when_a_fetch_ends_without_the_bytes_and_without_a_reason() -> None:
+def test_a_get_fails_if_the_fetch_ends_without_data_or_reason() -> None:
     alpha, made = ready("beta"), record(NAME, 5)
     alpha.has(made, holding("beta", 5))
     (reserve,) = only(alpha.handle(e.Want(3, made)), f.Reserve)

@@ -78,7 +78,7 @@ def test_a_failing_store_and_a_file_with_another_link_lose_nothing() -> None:
     assert freed(removed(*STEPS), 1, sole=(2, 3)) == [link(2)]
 
 
-def test_the_depot_lists_a_held_file_only_after_its_last_other_link_is_removed(tmp_path: Path) -> None:
+def test_the_blob_store_lists_a_held_file_only_after_its_last_other_link_is_removed(tmp_path: Path) -> None:
     story = Story(tmp_path)
     blobstore, moved = story.bench.blobstore, story.file.rename(tmp_path / "moved")
     assert blobstore.sole_links() == ()

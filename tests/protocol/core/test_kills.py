@@ -1,4 +1,4 @@
-"""What `tests/support/kills.py` found in the core, each told as the events that led to it."""
+"""Regressions that the kill tests found in the core, each reproduced as a sequence of events."""
 
 import pytest
 
@@ -15,7 +15,7 @@ NAME = "checkpoint/checkpoints/step-5"
 
 
 def unreplicated(bench: Bench) -> set[int]:
-    """The stamps of the versions that are at risk at this node."""
+    """Return the timestamps of this node's pending versions."""
     return {pending.record.hlc for pending in bench.core.backlog.own_open()}
 
 
@@ -23,8 +23,8 @@ def kept(bench: Bench) -> set[int]:
     return {version.hlc for version in bench.catalog.versions(NAME)}
 
 
-def test_a_version_is_not_dropped_between_its_row_and_the_news_of_it() -> None:
-    """The manifest has a row before `Durable` is handled. Dropped in between, it would be owed to others for ever."""
+def test_a_version_is_not_dropped_between_its_commit_and_the_durable_event() -> None:
+    """The manifest has the row before `Durable` is handled. If dropped then, it would stay pending forever."""
     alpha = Bench().boot().connect("beta", "gamma")
     alpha.has(holding("beta", 5), holding("gamma", 5))  # under another name: the last version is durable at once
     alpha.accepted(NAME, 9)
@@ -35,7 +35,7 @@ def test_a_version_is_not_dropped_between_its_row_and_the_news_of_it() -> None:
     assert unreplicated(alpha) <= kept(alpha)
 
 
-def test_a_version_that_a_sweep_read_before_it_was_dropped_is_not_owed_afterwards() -> None:
+def test_a_version_dropped_after_the_sweep_read_it_is_not_enqueued() -> None:
     alpha = Bench().boot().connect("beta", "gamma")
     versions = [alpha.accepted(NAME, number) for number in range(1, 5)]
     (scan,) = only(alpha.tick(FIRST_MS), f.Scan)
@@ -44,19 +44,19 @@ def test_a_version_that_a_sweep_read_before_it_was_dropped_is_not_owed_afterward
         alpha.receipt(peer, versions[-1])
     dropped = drop_under_way(alpha)
     assert [version.hlc for version in versions if version.hlc in dropped] == [versions[0].hlc]
-    alpha.handle(alpha.put(NAME, 7))  # and now the newest is not durable: the rule alone would not drop the first
+    alpha.handle(alpha.put(NAME, 7))  # the newest is now not durable, so retention would keep the first
     alpha.handle(e.Scanned(scan.op, tuple(page), last=True))
     alpha.settle()
     assert unreplicated(alpha) <= kept(alpha)
 
 
 def drop_under_way(bench: Bench) -> set[int]:
-    """A tick that begins to drop versions, and nothing of it on the disk yet."""
+    """Run a tick that starts dropping versions, without completing its commit."""
     commits = only(bench.handle(e.Timer("tick")), f.Commit)
     return {key.hlc for commit in commits for key in commit.batch.forget_records}
 
 
-def test_what_the_disk_damaged_is_fetched_again_though_enough_others_hold_it() -> None:
+def test_a_damaged_file_is_fetched_again_even_if_enough_others_hold_it() -> None:
     alpha = Bench().boot().connect("beta", "gamma")
     made = alpha.accepted(NAME, 5)
     for peer in ("beta", "gamma"):
@@ -69,25 +69,25 @@ def test_what_the_disk_damaged_is_fetched_again_though_enough_others_hold_it() -
 
 
 def wanted(bench: Bench) -> set[bytes]:
-    """The digests that a replica has begun to fetch, or means to."""
+    """Return the digests that a node is fetching or has queued."""
     receiving = bench.core.inbound
     return {*receiving.wanted, *receiving.arriving}
 
 
-def test_what_a_path_held_before_a_crash_is_withdrawn_when_it_did_not_make_room() -> None:
-    """Killed after the rename of a newer version, whose commit and the older one's private name are lost with it."""
+def test_data_overwritten_before_a_crash_is_retracted_if_it_was_not_moved_aside() -> None:
+    """The node was killed after renaming a newer version, which lost that commit and the old version's new path."""
     alpha = Bench().boot().connect("beta", "gamma")
     older, newer = record(NAME, 5), record(NAME, 6, at_ms=NOW + 1)
     alpha.holds_from("beta", older)
     assert alpha.core.ctx.holds(older.digest)
-    out = alpha.holds_from("beta", newer)  # nothing made room: the file was found to be the newer one already
+    out = alpha.holds_from("beta", newer)  # nothing was moved aside: the file already had the newer version
     assert alpha.core.ctx.holds(newer.digest)
     assert not alpha.core.ctx.holds(older.digest)
     (receipt,) = [message for _, message in sent(out, m.Receipt)]
     assert [holding.digest for holding in receipt.holdings] == [newer.digest]
 
 
-def test_what_made_room_is_still_held() -> None:
+def test_a_file_that_was_moved_aside_is_still_held() -> None:
     alpha = Bench().boot().connect("beta", "gamma")
     older, newer = record(NAME, 5), record(NAME, 6, at_ms=NOW + 1)
     alpha.holds_from("beta", older)
@@ -99,10 +99,10 @@ def test_what_made_room_is_still_held() -> None:
 
 
 @pytest.mark.parametrize(("group", "removed"), [(None, [private(9)]), ("alpha", [])])
-def test_what_made_room_and_is_unknown_goes_unless_a_mate_may_have_published_it(
+def test_an_unknown_file_that_was_moved_aside_is_deleted_unless_the_root_is_shared(
     group: str | None, removed: list[Place]
 ) -> None:
-    """A mate may know a newer version, of which this node has not heard: its bytes are not this node's to remove."""
+    """It may be a shared-root peer's newer version that this node does not know yet."""
     hosts = (Host(name, address=f"{name}:7946", nfs_group=group) for name in ("alpha", "beta"))
     alpha = Bench(of=fleet(*hosts)).boot().connect("gamma")
     (publish,) = only(alpha.arrives("gamma", record(NAME, 5, origin="gamma")), f.Publish)
@@ -112,20 +112,20 @@ def test_what_made_room_and_is_unknown_goes_unless_a_mate_may_have_published_it(
 
 
 def dropped(effects: list[f.Effect]) -> set[int]:
-    """The stamps of the versions that are being dropped."""
+    """Return the timestamps of the versions being dropped."""
     return {key.hlc for commit in only(effects, f.Commit) for key in commit.batch.forget_records}
 
 
 def superseded(bench: Bench) -> Record:
-    """Four versions of a name that keeps three are told, the newest of them durable; the oldest."""
+    """Add four versions of a name that keeps three, with the newest durable. Returns the oldest."""
     versions = [record(NAME, number, origin="delta", at_ms=NOW + number) for number in range(5, 9)]
     bench.told("beta", *versions, holding("beta", 8))
     bench.told("gamma", holding("gamma", 8))
     return versions[0]
 
 
-def test_no_version_is_dropped_after_a_start_before_the_root_was_read() -> None:
-    """Its file may lie there, published and not committed: of no known version, it would pass for a user's new one."""
+def test_no_version_is_dropped_after_a_start_until_the_root_is_scanned() -> None:
+    """Its file may be published but uncommitted. Without its version, it would be ingested as a user's new file."""
     alpha = Bench()
     alpha.done(e.Boot((), 0))
     oldest = superseded(alpha.connect("beta", "gamma"))
@@ -134,14 +134,14 @@ def test_no_version_is_dropped_after_a_start_before_the_root_was_read() -> None:
     assert dropped(alpha.tick()) == {oldest.hlc}
 
 
-def test_a_root_that_is_never_read_to_its_end_does_not_keep_every_version_for_ever() -> None:
+def test_a_scan_that_never_ends_does_not_suspend_retention_forever() -> None:
     alpha = Bench()
     alpha.done(e.Boot((), 0))
     oldest = superseded(alpha.connect("beta", "gamma"))
     assert dropped(alpha.tick(ROOT_KNOWN_MS_MAX)) == {oldest.hlc}
 
 
-def test_a_version_is_not_dropped_while_its_bytes_take_their_name() -> None:
+def test_a_version_is_not_dropped_while_it_is_being_published() -> None:
     alpha = Bench().boot().connect("beta", "gamma")
     first = record(NAME, 5, origin="delta", at_ms=NOW + 5)
     (publish,) = only(alpha.arrives("beta", first), f.Publish)
@@ -152,7 +152,7 @@ def test_a_version_is_not_dropped_while_its_bytes_take_their_name() -> None:
     assert dropped(alpha.tick()) == {first.hlc}
 
 
-def test_a_stamp_from_the_future_does_not_keep_others_from_repairing() -> None:
+def test_a_future_timestamp_does_not_prevent_repair_by_other_nodes() -> None:
     """Its origin, whose clock was ahead, has lost the file: the first holder makes the missing copy."""
     ahead = record(NAME, 5, origin="gamma", at_ms=NOW + 600_000)
     alpha = Bench().boot().connect("beta", "gamma").has(ahead, holding("alpha", 5), places=[private(5)])
@@ -162,7 +162,7 @@ def test_a_stamp_from_the_future_does_not_keep_others_from_repairing() -> None:
 
 
 def test_a_deleted_file_stays_known_until_it_is_gone_and_is_removed_again_after_a_crash() -> None:
-    """Unknown and still there, it would be taken for a user's new file and rise from its grave."""
+    """If it were forgotten while still on disk, it would be ingested as a new file and undo the delete."""
     alpha = Bench().boot().connect("beta", "gamma")
     made = alpha.accepted(NAME, 5)
     named = next(found for found in alpha.catalog.places(made.digest) if not found.private)
@@ -178,8 +178,8 @@ def test_a_deleted_file_stays_known_until_it_is_gone_and_is_removed_again_after_
     assert again.catalog.place(named.path) is None
 
 
-def test_what_the_log_says_of_where_bytes_lie_is_known_after_a_start() -> None:
-    """A file accepted by reference made room for a newer version, and its new place was not committed."""
+def test_a_restart_recovers_a_place_from_the_wal() -> None:
+    """A referenced file was moved aside for a newer version, and its new place was not committed."""
     before = Bench().boot()
     made = before.accepted(NAME, 5, source=f.Referenced(place("checkpoints/step-5", 5)))
     alpha = Bench().has(made, holding("alpha", 5), places=[place("checkpoints/step-5", 5)])

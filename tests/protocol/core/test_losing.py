@@ -1,4 +1,4 @@
-"""The replica deletes and loses: a delete is a tombstone, and a copy counts until its loss is written."""
+"""Deletes and losses: a delete is a tombstone, and a copy counts until its retraction is committed."""
 
 from dataclasses import replace
 
@@ -16,12 +16,12 @@ PATH = "checkpoints/step-5"
 
 
 def ready(**facts: object) -> Bench:
-    """Alpha with sessions to beta and gamma, which can hold."""
+    """Return alpha with sessions to beta and gamma, which accept replicas."""
     return Bench(**facts).boot().connect("beta", "gamma")  # type: ignore[arg-type]
 
 
-def test_a_private_copy_goes_with_the_last_version_that_owed_it_though_that_was_given_up() -> None:
-    """One file is copied over another, then a third one, and the first again, before anybody has answered."""
+def test_a_private_copy_is_deleted_when_its_last_pending_version_is_dropped() -> None:
+    """A file is overwritten twice and then restored, all before any peer has answered."""
     alpha, latest = ready(of=fleet(kinds=(Kind("checkpoint", versions=1),))), "checkpoint/checkpoints/latest"
     named_file = alpha.accepted(NAME, 5)
     for number in (5, 6, 5):
@@ -36,8 +36,10 @@ def test_a_private_copy_goes_with_the_last_version_that_owed_it_though_that_was_
 
 
 @pytest.mark.parametrize("replaced", [False, True])
-def test_a_file_that_goes_while_its_last_receipt_is_written_is_stated_no_longer(replaced: bool) -> None:
-    """Its private copy goes at that moment, too: each counted on the other. Found by `partition --seed 1400017`."""
+def test_a_file_deleted_while_its_last_receipt_is_committed_is_retracted(replaced: bool) -> None:
+    """Its private copy is deleted at the same time, and each relied on the other. Found by `partition --seed
+    1400017`.
+    """
     alpha = ready()
     made = alpha.accepted(NAME, 5)
     alpha.receipt("beta", made)
@@ -69,7 +71,7 @@ def test_a_delete_is_a_tombstone_above_the_current_version() -> None:
     ]
 
 
-def test_after_a_delete_the_versions_the_holding_and_the_files_go() -> None:
+def test_a_delete_removes_the_versions_the_holding_and_the_files() -> None:
     alpha = ready()
     made = alpha.accepted(NAME, 5)
     alpha.done(e.Remove(4, NAME))
@@ -83,7 +85,7 @@ def test_after_a_delete_the_versions_the_holding_and_the_files_go() -> None:
     assert [v.state for v in alpha.catalog.versions(NAME)] == [State.DELETED]
 
 
-def test_files_go_only_after_the_delete_is_on_the_disk() -> None:
+def test_files_are_unlinked_only_after_the_delete_is_committed() -> None:
     alpha = ready()
     alpha.accepted(NAME, 5)
     alpha.done(e.Remove(4, NAME))
@@ -92,8 +94,8 @@ def test_files_go_only_after_the_delete_is_on_the_disk() -> None:
     assert only(alpha.settle(), f.Unlink) != []
 
 
-def test_a_deleted_version_told_again_stays_deleted() -> None:
-    """By a node that was away; a tombstone outlives what it deleted."""
+def test_a_deleted_version_that_is_gossiped_again_stays_deleted() -> None:
+    """A node that was down may send it, so the tombstone outlives the versions that it deleted."""
     alpha = ready()
     made = alpha.accepted(NAME, 5)
     alpha.done(e.Remove(4, NAME))
@@ -101,7 +103,7 @@ def test_a_deleted_version_told_again_stays_deleted() -> None:
     assert only(alpha.told("beta", made), f.Commit) == []
 
 
-def test_what_is_put_after_a_delete_is_there_again() -> None:
+def test_a_put_after_a_delete_recreates_the_name() -> None:
     alpha = ready()
     alpha.accepted(NAME, 5)
     alpha.done(e.Remove(4, NAME))
@@ -109,7 +111,7 @@ def test_what_is_put_after_a_delete_is_there_again() -> None:
     assert alpha.core.ctx.current(NAME) == again
 
 
-def test_there_is_nothing_to_delete_twice() -> None:
+def test_a_name_cannot_be_deleted_twice() -> None:
     alpha = ready()
     alpha.accepted(NAME, 5)
     alpha.done(e.Remove(4, NAME))
@@ -118,7 +120,7 @@ def test_there_is_nothing_to_delete_twice() -> None:
         assert "there is no artifact" in answer.error
 
 
-def test_an_ephemeral_host_deletes_only_what_it_wrote_under_its_own_name() -> None:
+def test_an_ephemeral_host_deletes_only_in_its_own_namespace() -> None:
     alpha = Bench(of=fleet(Host("alpha", address="alpha:7946", ephemeral=True))).boot().connect("beta")
     alpha.accepted(NAME, 5)
     alpha.accepted("game/alpha/games/x.db", 6)
@@ -127,8 +129,8 @@ def test_an_ephemeral_host_deletes_only_what_it_wrote_under_its_own_name() -> No
     assert only(alpha.done(e.Remove(5, "game/alpha/games/x.db")), f.Answer)[0].error == ""
 
 
-def test_nothing_is_deleted_by_absence() -> None:
-    """A user removes the file: the holding is withdrawn, the artifact stays."""
+def test_a_missing_file_does_not_delete_the_artifact() -> None:
+    """If a user removes the file, only the holding is retracted."""
     alpha = ready()
     made = alpha.accepted(NAME, 5)
     for peer in ("beta", "gamma"):
@@ -142,7 +144,7 @@ def test_nothing_is_deleted_by_absence() -> None:
 # --- losses ---
 
 
-def test_a_file_that_changes_withdraws_its_holding_once_that_is_written() -> None:
+def test_a_modified_file_retracts_its_holding_after_the_commit() -> None:
     alpha = ready().has(record(NAME, 5), holding("alpha", 5), places=[place(PATH, 5)])
     out = alpha.handle(e.Withdrawn(place(PATH, 5), "it changed"))
     (commit,) = out
@@ -154,18 +156,18 @@ def test_a_file_that_changes_withdraws_its_holding_once_that_is_written() -> Non
     ]
 
 
-def test_a_file_at_risk_that_a_mate_moved_aside_is_not_lost() -> None:
+def test_a_pending_file_that_a_shared_root_peer_moved_aside_is_not_lost() -> None:
     alpha = ready()
     made = alpha.accepted(NAME, 5, source=f.Referenced(place(PATH, 5)))
-    out = alpha.done(e.Withdrawn(place(PATH, 5), "a mate has changed it", aside=private(5)))
+    out = alpha.done(e.Withdrawn(place(PATH, 5), "a peer has changed it", aside=private(5)))
     assert only(out, f.Report) == []
     assert list(alpha.core.backlog.open) == [made.key]
     assert alpha.core.ctx.places(digest(5)) == [private(5)]
     assert alpha.core.ctx.holds(digest(5))
 
 
-def test_a_file_that_another_with_its_bytes_has_replaced_goes_on_counting() -> None:
-    """A restored backup, say: only the stat is another."""
+def test_a_file_replaced_by_an_identical_one_still_counts() -> None:
+    """For example, it was restored from a backup, and only its stat differs."""
     alpha = ready().has(record(NAME, 5), holding("alpha", 5), places=[place(PATH, 5)])
     now = replace(place(PATH, 5), inode=77)
     out = alpha.done(e.Withdrawn(place(PATH, 5), "it was restored", aside=now))
@@ -174,7 +176,7 @@ def test_a_file_that_another_with_its_bytes_has_replaced_goes_on_counting() -> N
     assert alpha.core.ctx.holds(digest(5))
 
 
-def test_bytes_that_were_recognised_do_not_come_back_where_others_were_accepted_meanwhile() -> None:
+def test_a_revalidated_file_does_not_override_data_ingested_meanwhile() -> None:
     alpha = ready().has(record(NAME, 5), holding("alpha", 5), places=[place(PATH, 5)])
     alpha.handle(alpha.put(NAME, 6))
     alpha.handle(e.Withdrawn(place(PATH, 5), "it was restored", aside=replace(place(PATH, 5), inode=77)))
@@ -189,7 +191,7 @@ def test_a_holding_stays_while_another_file_of_ours_has_the_bytes() -> None:
     assert alpha.core.ctx.holds(digest(5))
 
 
-def test_a_holding_stays_while_another_file_with_the_bytes_is_on_its_way_to_the_disk() -> None:
+def test_a_holding_stays_while_another_file_with_the_data_is_being_committed() -> None:
     """A user moves a watched file: the put of the new path and the loss of the old one come together."""
     alpha = ready().has(record(NAME, 5), holding("alpha", 5), places=[place(PATH, 5)])
     alpha.handle(alpha.put("checkpoint/checkpoints/moved", 5, source=f.Inline(b"x")))
@@ -199,7 +201,7 @@ def test_a_holding_stays_while_another_file_with_the_bytes_is_on_its_way_to_the_
     assert alpha.catalog.places(digest(5)) == (place("checkpoints/moved", 5),)
 
 
-def test_two_files_with_the_same_bytes_that_vanish_together_withdraw_their_holding() -> None:
+def test_two_identical_files_that_vanish_together_retract_their_holding() -> None:
     alpha = ready().has(record(NAME, 5), holding("alpha", 5), places=[place(PATH, 5), place("copy", 5)])
     alpha.handle(e.Withdrawn(place(PATH, 5), "it was deleted"))
     alpha.handle(e.Withdrawn(place("copy", 5), "it was deleted"))
@@ -208,14 +210,14 @@ def test_two_files_with_the_same_bytes_that_vanish_together_withdraw_their_holdi
     assert not alpha.core.ctx.holds(digest(5))
 
 
-def test_a_file_overwritten_while_its_copy_vanishes_withdraws_the_holding_of_both() -> None:
+def test_a_file_overwritten_while_its_copy_vanishes_retracts_the_holding() -> None:
     alpha = ready().has(record(NAME, 5), holding("alpha", 5), places=[place(PATH, 5), place("copy", 5)])
     alpha.handle(e.Withdrawn(place("copy", 5), "it was deleted"))
     alpha.done(alpha.put(NAME, 6))
     assert not alpha.core.ctx.holds(digest(5))
 
 
-def test_a_loss_told_late_does_not_forget_what_lies_at_the_path_by_now() -> None:
+def test_a_late_loss_report_does_not_forget_the_new_file_at_the_path() -> None:
     alpha = ready().has(record(NAME, 5), holding("alpha", 5), places=[place(PATH, 5)])
     alpha.handle(alpha.put(NAME, 6))
     alpha.handle(e.Withdrawn(place(PATH, 5), "it changed"))
@@ -223,30 +225,30 @@ def test_a_loss_told_late_does_not_forget_what_lies_at_the_path_by_now() -> None
     assert alpha.catalog.place(PATH) == place(PATH, 6)
 
 
-def test_a_loss_that_cannot_be_written_is_forgotten_and_the_place_is_known_again() -> None:
+def test_a_loss_whose_commit_fails_leaves_the_place_known() -> None:
     alpha = ready().has(record(NAME, 5), holding("alpha", 5), places=[place(PATH, 5)])
     alpha.handle(e.Withdrawn(place(PATH, 5), "it was deleted"))
     alpha.fail()
     assert alpha.core.ctx.places(digest(5)) == [place(PATH, 5)]
 
 
-def test_a_put_of_bytes_of_which_only_our_statement_is_left_is_written_to_the_log() -> None:
-    """The statement says that we hold them; no file and no log entry of ours has them, so these are the only bytes."""
+def test_a_put_is_logged_if_only_our_holding_remains_of_its_data() -> None:
+    """We have a holding but no file or WAL entry, so this put has the only copy."""
     alpha = ready().has(record(NAME, 5), holding("alpha", 5))
     out = alpha.done(alpha.put(NAME, 5, request=1, watched=False, source=f.Inline(b"x")))
     assert [log.entry.source for log in only(out, f.Log)] == [f.Inline(b"x")]
     assert [answer.error for answer in only(out, f.Answer)] == [""]
 
 
-def test_a_log_entry_of_another_name_does_not_answer_for_the_same_bytes() -> None:
-    """It goes when that name is deleted. Found by `deletes --seed 3258`."""
+def test_a_wal_entry_under_another_name_does_not_protect_the_same_data() -> None:
+    """That entry is released when its name is deleted. Found by `deletes --seed 3258`."""
     alpha = ready().has(record(NAME, 5, origin="beta"))
     alpha.accepted("checkpoint/checkpoints/other", 5, watched=False, source=f.Inline(b"x"))
     out = alpha.done(alpha.put(NAME, 5, request=1, watched=False, source=f.Inline(b"x")))
     assert [log.entry.record.name for log in only(out, f.Log)] == [NAME]
 
 
-def test_what_changed_before_it_was_sent_is_reported_as_lost_by_name() -> None:
+def test_a_file_modified_before_replication_is_reported_as_lost_by_name() -> None:
     """Accepted by reference: there never was another copy."""
     alpha = Bench().boot()
     made = alpha.accepted(NAME, 5, source=f.Referenced(place(PATH, 5)))
@@ -258,7 +260,7 @@ def test_what_changed_before_it_was_sent_is_reported_as_lost_by_name() -> None:
     assert alpha.core.backlog.open == {}
 
 
-def test_what_stands_in_the_log_is_not_lost_with_its_file() -> None:
+def test_data_in_the_wal_is_not_lost_with_its_file() -> None:
     alpha = Bench().boot()
     made = alpha.accepted(NAME, 5, source=f.Inline(b"x"))
     out = alpha.done(e.Withdrawn(place(PATH, 5), "it changed"))
@@ -268,8 +270,8 @@ def test_what_stands_in_the_log_is_not_lost_with_its_file() -> None:
 
 
 @pytest.mark.parametrize("lives", [1, 2])
-def test_what_stands_in_a_private_file_is_not_given_up_when_that_is_missing(lives: int) -> None:
-    """A store that is away for a moment shows no file at all: the log must still answer for what it accepted."""
+def test_a_version_stays_pending_while_its_private_file_is_missing(lives: int) -> None:
+    """A briefly unmounted store shows no files at all, so the WAL must keep its entries."""
     alpha = Bench().boot()
     made = alpha.accepted(NAME, 5)
     if lives == 2:
@@ -281,8 +283,8 @@ def test_what_stands_in_a_private_file_is_not_given_up_when_that_is_missing(live
     assert list(alpha.core.backlog.open) == [made.key]
 
 
-def test_a_loss_that_was_written_down_just_before_a_crash_is_reported_by_the_next_start() -> None:
-    """Nobody can be sent it, however often it is offered. Found by `swarm --seed 2103`."""
+def test_a_loss_committed_just_before_a_crash_is_reported_at_the_next_start() -> None:
+    """It can never be sent, however often it is offered. Found by `swarm --seed 2103`."""
     source = f.Referenced(place(PATH, 5))
     made = Bench().boot().accepted(NAME, 5, source=source)
     alpha = Bench(boot=2).has(made)
@@ -293,8 +295,8 @@ def test_a_loss_that_was_written_down_just_before_a_crash_is_reported_by_the_nex
 
 
 @pytest.mark.parametrize("peers", ["there", "said goodbye", "had it before"])
-def test_an_entry_whose_release_a_power_cut_has_swallowed_is_no_loss(peers: str) -> None:
-    """Releases are not synced. What was committed after one stands: its user has removed the file, as he might."""
+def test_a_wal_release_lost_in_a_power_cut_is_not_reported_as_a_loss(peers: str) -> None:
+    """Releases are not fsynced, but later commits are: here, that the user removed the replicated file."""
     source, alpha = f.Referenced(place(PATH, 5)), ready()
     made = alpha.accepted(NAME, 5, source=source)
     alpha.now_ms += -1_000 if peers == "had it before" else 1_000
@@ -308,7 +310,7 @@ def test_an_entry_whose_release_a_power_cut_has_swallowed_is_no_loss(peers: str)
     assert again.core.backlog.open == {}
 
 
-def test_what_a_node_that_is_gone_once_had_of_the_same_bytes_hides_no_loss() -> None:
+def test_an_old_holding_of_a_lost_node_does_not_hide_a_loss() -> None:
     alpha = Bench().has(member("beta", presence=Presence.LEFT), holding("beta", 5, seq=1)).boot()
     alpha.accepted(NAME, 5, source=f.Referenced(place(PATH, 5)))
     out = alpha.done(e.Withdrawn(place(PATH, 5), "it changed"))
@@ -316,8 +318,8 @@ def test_what_a_node_that_is_gone_once_had_of_the_same_bytes_hides_no_loss() -> 
 
 
 @pytest.mark.parametrize("excluded", [False, True])
-def test_a_referenced_file_that_is_saved_anew_before_it_was_sent_is_a_loss(excluded: bool) -> None:
-    """An excluded node has no holding to withdraw, and offered it for ever. Found by `swarm --seed 1400187`."""
+def test_a_referenced_file_overwritten_before_replication_is_a_loss(excluded: bool) -> None:
+    """An excluded node has no holding to retract, and offered it forever. Found by `swarm --seed 1400187`."""
     alpha = ready(of=fleet(Host("alpha", address="alpha:7946", excluded=excluded)))
     made = alpha.accepted(NAME, 5, source=f.Referenced(place(PATH, 5)))
     out = alpha.done(alpha.put(NAME, 6))
@@ -326,7 +328,7 @@ def test_a_referenced_file_that_is_saved_anew_before_it_was_sent_is_a_loss(exclu
     assert made.key not in alpha.core.backlog.open
 
 
-def test_what_one_other_node_has_is_not_lost() -> None:
+def test_a_version_with_one_remote_copy_is_not_lost() -> None:
     alpha = ready()
     made = alpha.accepted(NAME, 5, source=f.Referenced(place(PATH, 5)))
     alpha.receipt("beta", made)

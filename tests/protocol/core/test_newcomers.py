@@ -1,4 +1,4 @@
-"""A newcomer with the name of a connected peer: the life that we know is asked before the newcomer is let in."""
+"""When a new instance of a connected peer appears, the connected instance is probed before it is admitted."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.support.cores import Bench, member, only, rows_of
 
 
 def newcomer(boot: int = 2) -> e.Challenged:
-    """Another life of gamma, as the session layer reads it in a hello."""
+    """Return the event for a hello from another instance of gamma."""
     return e.Challenged("gamma", first_incarnation(boot), boot)
 
 
@@ -21,7 +21,7 @@ def verdicts(alpha: Bench) -> list[f.Admit]:
     return list(dict.fromkeys(only(alpha.effects, f.Admit)))
 
 
-def test_a_newcomer_is_turned_away_when_the_life_we_know_answers() -> None:
+def test_a_new_instance_is_rejected_if_the_old_one_answers() -> None:
     alpha = Bench().boot()
     alpha.connect("gamma")
     alpha.handle(newcomer())
@@ -30,7 +30,7 @@ def test_a_newcomer_is_turned_away_when_the_life_we_know_answers() -> None:
     assert "another machine runs as gamma" in verdict.refusal
 
 
-def test_a_newcomer_is_let_in_when_the_life_we_know_is_silent() -> None:
+def test_a_new_instance_is_admitted_if_the_old_one_is_silent() -> None:
     alpha = Bench().boot()
     alpha.connect("gamma")
     alpha.gone["gamma"] = None
@@ -42,7 +42,7 @@ def test_a_newcomer_is_let_in_when_the_life_we_know_is_silent() -> None:
     assert verdicts(alpha) == [f.Admit("gamma", 2)]
 
 
-def test_a_newcomer_is_let_in_at_once_when_the_session_is_gone_by_then() -> None:
+def test_a_new_instance_is_admitted_at_once_if_the_old_session_has_closed() -> None:
     alpha = Bench().boot()
     alpha.handle(newcomer())
     assert verdicts(alpha) == [f.Admit("gamma", 2)]

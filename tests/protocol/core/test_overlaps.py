@@ -129,7 +129,7 @@ def test_a_start_does_not_claim_a_private_copy_that_was_lost_with_a_former_store
 
 
 @pytest.mark.parametrize("unsent", [False, True], ids=["repaired", "unsent"])
-def test_a_sibling_expires_unless_its_version_was_never_replicated(unsent: bool) -> None:
+def test_a_conflict_copy_expires_unless_its_version_was_never_replicated(unsent: bool) -> None:
     alpha = connected(kinds=(Kind("npz", versions=1, expire_after_seconds=60),))
     if unsent:
         own = alpha.accepted(NAME, 1)
@@ -183,7 +183,7 @@ def test_the_domain_of_an_ephemeral_store_is_not_required_while_its_receipt_does
     assert not durable({accepting.store: accepting}, unranked(candidates, 2), candidates)
 
 
-def test_the_sibling_of_an_expired_version_is_not_replicated_anew() -> None:
+def test_the_conflict_copy_of_an_expired_version_is_not_replicated_again() -> None:
     alpha, own = connected(kinds=(Kind("npz", expire_after_seconds=60),)), record(NAME, 1, origin="alpha")
     apart = replace(own, name=f"{NAME}~alpha", meta=((CONFLICT_OF, NAME),))
     alpha.has(own, apart, holding("alpha", 1), places=[private(1)])

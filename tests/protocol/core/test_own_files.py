@@ -1,4 +1,4 @@
-"""A user's files are the user's: where what comes from others lies, and what makes room for it."""
+"""Replicas never overwrite a user's files: where received versions are published, and which files they replace."""
 
 from dataclasses import replace
 from typing import Any
@@ -20,7 +20,7 @@ def ready(**facts: Any) -> Bench:
 
 
 def asked(alpha: Bench, theirs: Record) -> f.Publication:
-    """How a version that arrives from beta is to be published."""
+    """Return the publication of a version that arrives from beta."""
     (publish,) = only(alpha.arrives("beta", theirs, transfer=theirs.size), f.Publish)
     return publish.items[0]
 
@@ -29,18 +29,18 @@ def copied(path: str, number: int) -> Place:
     return Place(*[getattr(place(path, number), name) for name in Place.__slots__[:-1]], published=True)
 
 
-def test_a_free_path_is_taken_and_what_else_may_lie_there_is_for_the_disk_to_say() -> None:
+def test_a_free_path_is_chosen_and_the_driver_checks_for_unknown_files() -> None:
     item = asked(ready(), record(NAME, 6))
     assert (item.path, item.over, item.beside) == (PATH, bytes(32), BESIDE)
 
 
-def test_a_file_that_this_nodes_user_wrote_stays_and_the_newer_version_lies_beside_it() -> None:
+def test_a_users_file_stays_and_the_newer_version_is_published_below_peers() -> None:
     alpha = ready()
     alpha.accepted(NAME, 5)
     assert asked(alpha, record(NAME, 6, at_ms=NOW + 9)).path == BESIDE
 
 
-def test_a_copy_follows_the_newest_version() -> None:
+def test_a_replica_is_replaced_by_the_newest_version() -> None:
     alpha = ready()
     older = record(NAME, 5)
     alpha.has(older, holding("alpha", 5), places=[copied(PATH, 5)])
@@ -49,9 +49,7 @@ def test_a_copy_follows_the_newest_version() -> None:
 
 
 @pytest.mark.parametrize(("origin", "path"), [("beta", PATH), ("alpha", BESIDE)])
-def test_a_file_whose_bytes_another_store_recorded_under_that_name_is_a_copy_whoever_put_it_there(
-    origin: str, path: str
-) -> None:
+def test_a_file_whose_data_another_store_recorded_first_counts_as_a_replica(origin: str, path: str) -> None:
     alpha = ready().has(record(NAME, 5, origin), holding("alpha", 5), places=[place(PATH, 5)])
     assert asked(alpha, record(NAME, 6, at_ms=NOW + 9)).path == path
 
@@ -79,7 +77,7 @@ def test_a_newer_put_of_the_same_node_replaces_its_own_older_file() -> None:
     assert (publish.items[0].path, publish.items[0].over) == (PATH, older.digest)
 
 
-def test_it_does_so_too_once_the_older_version_has_another_name() -> None:
+def test_a_newer_put_replaces_its_own_file_that_has_become_a_conflict_copy() -> None:
     holders = ("beta", "gamma", "delta")
     alpha = Bench(of=fleet(kinds=(Kind("npz", versions=1),))).boot().connect(*holders)
     older = alpha.accepted(NAME, 5)
@@ -94,7 +92,7 @@ def test_it_does_so_too_once_the_older_version_has_another_name() -> None:
     assert (publish.items[0].path, publish.items[0].over) == (PATH, older.digest)
 
 
-def test_a_kind_that_is_handed_over_shows_the_newest_everywhere() -> None:
+def test_a_handover_kind_publishes_the_newest_version_everywhere() -> None:
     alpha = Bench(of=fleet(kinds=(Kind("npz", versions=1, handover=True),))).boot().connect("beta", "gamma")
     ours = alpha.accepted(NAME, 5)
     item = asked(alpha, record(NAME, 6, at_ms=NOW + 9))
@@ -102,15 +100,15 @@ def test_a_kind_that_is_handed_over_shows_the_newest_everywhere() -> None:
 
 
 @pytest.mark.parametrize("name", ["npz/.env", "npz/.ssh/config", "npz/a/.git/hooks/post-commit"])
-def test_what_programs_read_without_being_told_never_comes_from_others(name: str) -> None:
+def test_a_peers_dotfiles_are_never_published_at_their_own_path(name: str) -> None:
     assert asked(ready(), record(name, 6)).path == f"peers/{name}"
 
 
-def test_the_index_of_a_checkpoint_lies_with_its_shards() -> None:
+def test_the_index_of_a_checkpoint_is_published_with_its_shards() -> None:
     assert asked(ready(), record("npz/step-1/.metadata", 6)).path == "step-1/.metadata"
 
 
-def test_what_lies_beside_is_not_published_again() -> None:
+def test_a_version_below_peers_is_not_published_again() -> None:
     alpha = ready()
     alpha.accepted(NAME, 5)
     newer = record(NAME, 6, at_ms=NOW + 9)
@@ -120,7 +118,7 @@ def test_what_lies_beside_is_not_published_again() -> None:
     assert only(out, f.Publish) == []
 
 
-def test_what_lies_beside_takes_the_path_once_the_file_there_turns_out_to_be_a_copy() -> None:
+def test_a_version_below_peers_takes_its_path_once_the_file_there_proves_a_replica() -> None:
     alpha = ready()
     older = alpha.accepted(NAME, 5)  # restored from a backup, say, while the manifest was lost
     newer = record(NAME, 6, at_ms=NOW + 9)
@@ -131,7 +129,7 @@ def test_what_lies_beside_takes_the_path_once_the_file_there_turns_out_to_be_a_c
     assert (publish.items[0].path, publish.items[0].over) == (PATH, older.digest)
 
 
-def test_a_user_may_say_that_a_path_follows_from_now_on() -> None:
+def test_a_user_can_make_a_path_follow_the_newest_version() -> None:
     alpha = ready()
     own = alpha.accepted(NAME, 5)
     newer = record(NAME, 6, at_ms=NOW + 9)
@@ -147,7 +145,7 @@ def test_a_user_may_say_that_a_path_follows_from_now_on() -> None:
     assert asked(alpha, record(NAME, 7, at_ms=NOW + 10)).path == PATH
 
 
-def test_who_asks_for_a_path_hears_why_it_was_not_had() -> None:
+def test_a_failed_follow_reports_why_the_path_was_unavailable() -> None:
     alpha = ready()
     alpha.accepted(NAME, 5)
     newer = record(NAME, 6, at_ms=NOW + 9)
@@ -160,7 +158,7 @@ def test_who_asks_for_a_path_hears_why_it_was_not_had() -> None:
     assert "has no path" in refused.error
 
 
-def test_a_link_to_a_file_stays_one_and_is_no_copy_of_its_bytes() -> None:
+def test_a_symlink_stays_a_symlink_and_counts_as_no_copy() -> None:
     alpha = ready()
     put = alpha.put(NAME, 5, source=f.Inline(b"bytes"), meta=(LINK_MARK,))
     assert put.place is not None
@@ -171,7 +169,7 @@ def test_a_link_to_a_file_stays_one_and_is_no_copy_of_its_bytes() -> None:
     assert [item.path for publish in only(out, f.Publish) for item in publish.items] == [None]
 
 
-def test_once_the_file_of_a_link_is_taken_in_nothing_else_is_kept_for_it() -> None:
+def test_no_other_copy_is_kept_once_a_symlinks_target_is_ingested() -> None:
     alpha = ready()
     file = alpha.accepted("npz/training/b.npz", 5)
     put = alpha.put(NAME, 5, meta=(LINK_MARK,))

@@ -1,4 +1,4 @@
-"""Where the replica puts what it receives: which version takes a name, and which lies beside it."""
+"""The paths at which received versions are published."""
 
 from typing import Any
 
@@ -18,7 +18,7 @@ def ready(*peers: str, **facts: Any) -> Bench:
 # --- which path ---
 
 
-def test_an_older_version_that_arrives_later_does_not_take_the_name() -> None:
+def test_an_older_version_that_arrives_later_does_not_take_the_path() -> None:
     alpha = ready()
     older, newer = record("checkpoint/a", 5), record("checkpoint/a", 6, at_ms=NOW + 1)
     alpha.holds_from("beta", newer)
@@ -30,7 +30,7 @@ def test_an_older_version_that_arrives_later_does_not_take_the_name() -> None:
     assert alpha.core.ctx.holds(older.digest)
 
 
-def test_a_newer_version_of_which_only_the_record_is_here_keeps_the_older_from_the_name() -> None:
+def test_the_record_of_a_newer_version_keeps_an_older_one_from_the_path() -> None:
     alpha = ready()
     older, newer = record("checkpoint/a", 5), record("checkpoint/a", 6, at_ms=NOW + 1)
     alpha.told("beta", newer)
@@ -38,7 +38,7 @@ def test_a_newer_version_of_which_only_the_record_is_here_keeps_the_older_from_t
     assert publish.items == (f.Publication(older, None),)
 
 
-def test_the_file_that_makes_room_is_still_held_at_its_new_place() -> None:
+def test_a_file_that_is_moved_aside_is_still_held_at_its_new_place() -> None:
     alpha = ready()
     older, newer = record("checkpoint/a", 5), record("checkpoint/a", 6, at_ms=NOW + 1)
     alpha.holds_from("beta", older)
@@ -56,7 +56,7 @@ def test_the_files_of_another_node_are_published_below_peers() -> None:
     assert publish.items == (named(theirs, "peers/beta/games/x.db"),)
 
 
-def test_two_nodes_files_of_one_name_do_not_meet() -> None:
+def test_two_nodes_files_of_one_name_do_not_collide() -> None:
     alpha = ready()
     one, other = record("game/beta/games/x.db", 5), record("game/gamma/games/x.db", 6, origin="gamma")
     alpha.holds_from("beta", one)
@@ -65,7 +65,7 @@ def test_two_nodes_files_of_one_name_do_not_meet() -> None:
     assert alpha.catalog.places(digest(6))[0].path == "peers/gamma/games/x.db"
 
 
-def test_two_kinds_with_one_path_do_not_push_each_other_out() -> None:
+def test_two_kinds_with_one_path_do_not_displace_each_other() -> None:
     kinds = (Kind("one"), Kind("two"))
     alpha = ready(of=fleet(kinds=kinds))
     alpha.holds_from("beta", record("one/x", 5))
@@ -73,7 +73,7 @@ def test_two_kinds_with_one_path_do_not_push_each_other_out() -> None:
     assert publish.items[0].path == "peers/two/x"
 
 
-def test_held_bytes_take_a_second_name_from_our_own_copy() -> None:
+def test_held_data_is_published_under_another_name_from_our_own_copy() -> None:
     alpha = ready()
     alpha.holds_from("beta", record(NAME, 5))
     other = record("npz/training/b.npz", 5)
@@ -85,7 +85,7 @@ def test_held_bytes_take_a_second_name_from_our_own_copy() -> None:
 # --- senders that fail ---
 
 
-def test_bytes_get_a_second_name_though_the_place_of_the_first_is_still_on_its_way_to_the_disk() -> None:
+def test_data_is_published_under_another_name_while_its_first_place_is_uncommitted() -> None:
     alpha = Bench().boot().connect("beta")
     first, second = record("npz/training/step-1", 5), record("npz/training/latest", 5)
     alpha.told("beta", first, second)

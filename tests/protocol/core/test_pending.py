@@ -1,4 +1,4 @@
-"""The replica finds what it owes: in its log after a restart, and in sweeps through its records."""
+"""The core finds pending replications in its WAL after a restart, and in sweeps over its records."""
 
 from dataclasses import replace
 from typing import Any
@@ -22,14 +22,14 @@ def ready(*peers: str, **facts: Any) -> Bench:
     return Bench(**facts).boot().connect(*(peers or ("beta", "gamma")))
 
 
-# --- the beginning ---
+# --- restarts ---
 
 
 def entry(made: Record, source: f.Source | None = None) -> f.Entry:
     return f.Entry(made, source or f.Inline(b"x"))
 
 
-def test_what_the_log_kept_is_owed_again_after_a_restart() -> None:
+def test_wal_entries_are_pending_again_after_a_restart() -> None:
     made = record(NAME, 5, origin="alpha")
     alpha = Bench().has(made).boot(pending=[entry(made)])
     assert list(alpha.core.backlog.open) == [made.key]
@@ -37,7 +37,7 @@ def test_what_the_log_kept_is_owed_again_after_a_restart() -> None:
     assert [peer for peer, _ in sent(alpha.effects, m.Offer)] == ["beta", "gamma"]
 
 
-def test_what_the_log_kept_and_the_manifest_lost_is_committed_first() -> None:
+def test_a_wal_entry_that_the_manifest_lost_is_committed_first() -> None:
     """Power was lost after the log's sync and before the manifest's."""
     made = record(NAME, 5, origin="alpha")
     alpha = Bench()
@@ -51,7 +51,7 @@ def test_what_the_log_kept_and_the_manifest_lost_is_committed_first() -> None:
     assert list(alpha.core.backlog.open) == [made.key]
 
 
-def test_what_the_log_kept_and_was_deleted_meanwhile_is_released() -> None:
+def test_a_wal_entry_whose_name_was_deleted_meanwhile_is_released() -> None:
     made = record(NAME, 5, origin="alpha")
     gone = replace(record(NAME, 0, at_ms=NOW + 1), state=State.DELETED)
     alpha = Bench().has(gone)
@@ -60,8 +60,8 @@ def test_what_the_log_kept_and_was_deleted_meanwhile_is_released() -> None:
     assert alpha.core.backlog.open == {}
 
 
-def test_what_the_log_kept_and_two_others_have_by_now_is_released_once_they_say_so_again() -> None:
-    """They may have let it go with an older version while this node was away."""
+def test_a_wal_entry_with_two_holders_is_released_once_they_acknowledge_it_again() -> None:
+    """They may have deleted the data with an older version while this node was down."""
     made = record(NAME, 5, origin="alpha")
     alpha = Bench().has(made, holding("beta", 5), holding("gamma", 5), places=[place("checkpoints/a", 5)])
     alpha.boot(pending=[entry(made)])
@@ -74,7 +74,7 @@ def test_what_the_log_kept_and_two_others_have_by_now_is_released_once_they_say_
     assert only(alpha.effects, f.Release) == [f.Release((made,))]
 
 
-def test_stamps_of_this_life_are_above_those_of_the_last_one() -> None:
+def test_timestamps_after_a_restart_are_above_the_earlier_ones() -> None:
     last = STAMP + (600_000 << COUNTER_BITS)  # then the wall clock was ten minutes ahead
     alpha = Bench().boot(last_hlc=last)
     assert alpha.accepted(NAME, 5).hlc > last
@@ -90,8 +90,8 @@ def sweep(alpha: Bench, *page: Record) -> list[f.Effect]:
     return alpha.done(e.Scanned(scan.op, tuple((r, alpha.catalog.holdings(r.digest)) for r in page), last=True))
 
 
-def test_what_made_room_before_its_record_was_known_is_stated_once_it_is_known() -> None:
-    """Nobody else says that this store has it: its mate saw the file change, and its origin is gone."""
+def test_a_file_moved_aside_before_its_record_arrived_gets_a_holding_later() -> None:
+    """The store has no other holding for it: the shared-root peer saw its file change, and the origin is lost."""
     alpha = ready()
     alpha.has(old := record("npz/1", 5, origin="delta"), places=[private(5)])
     sweep(alpha, old)
@@ -99,7 +99,7 @@ def test_what_made_room_before_its_record_was_known_is_stated_once_it_is_known()
     assert [(h.node, h.digest, h.present) for h in told.rows.holdings] == [("alpha", old.digest, True)]
 
 
-def test_the_sweep_reads_page_after_page_and_rests_until_the_next_interval() -> None:
+def test_the_sweep_reads_all_pages_and_then_waits_for_the_next_interval() -> None:
     alpha = ready()
     pages = [record(f"npz/{number}", number + 10) for number in range(2)]
     (scan,) = only(alpha.tick(FIRST_MS), f.Scan)
@@ -110,8 +110,8 @@ def test_the_sweep_reads_page_after_page_and_rests_until_the_next_interval() -> 
     assert len(only(alpha.tick(60_000), f.Scan)) == 1
 
 
-def test_where_most_lacks_copies_fewer_records_are_looked_at_in_one_event() -> None:
-    """Each costs ten times as much: a node that has lost all others would answer nobody while it reads a million."""
+def test_the_sweep_uses_smaller_pages_if_most_records_lack_copies() -> None:
+    """Each costs ten times as much, so an isolated node with a million records would become unresponsive."""
     alpha = ready()
     page = tuple((record(f"npz/{number}", number + 10), ()) for number in range(PAGE))
     (scan,) = only(alpha.tick(FIRST_MS), f.Scan)
@@ -122,7 +122,7 @@ def test_where_most_lacks_copies_fewer_records_are_looked_at_in_one_event() -> N
     assert following.limit == PAGE
 
 
-def test_the_regular_sweep_waits_for_the_end_of_a_burst_but_not_for_ever() -> None:
+def test_the_regular_sweep_waits_a_bounded_time_for_a_burst_to_end() -> None:
     alpha = ready()
     for number in range(PAGE):
         alpha.handle(alpha.put(f"npz/{number}", number + 10))
@@ -131,7 +131,7 @@ def test_the_regular_sweep_waits_for_the_end_of_a_burst_but_not_for_ever() -> No
     assert len(only(alpha.tick(BURST_MS_MAX), f.Scan)) == 1
 
 
-def test_so_it_does_where_the_records_of_another_node_pour_in() -> None:
+def test_the_regular_sweep_also_waits_for_a_burst_from_another_node() -> None:
     alpha = ready()
     alpha.told("beta", *(record(f"npz/{number}", number + 10, origin="beta") for number in range(BURST_RECORDS)))
     assert only(alpha.tick(FIRST_MS), f.Scan) == []
@@ -143,14 +143,14 @@ def test_a_page_of_an_earlier_sweep_is_ignored() -> None:
     assert alpha.handle(e.Scanned(99, ((record(NAME, 5), ()),), last=False)) == []
 
 
-def test_the_sweep_owes_what_has_too_few_copies_and_is_ours() -> None:
+def test_the_sweep_enqueues_our_own_under_replicated_versions() -> None:
     made = record(NAME, 5, origin="alpha")
     alpha = ready().has(made, holding("alpha", 5), places=[place("checkpoints/a", 5)])
     assert [peer for peer, _ in sent(sweep(alpha, made), m.Offer)] == ["beta", "gamma"]
 
 
 @pytest.mark.parametrize(("away_ms", "repairs"), [(REPAIR_GRACE_MS - FIRST_MS - 1, False), (REPAIR_GRACE_MS, True)])
-def test_the_first_live_holder_repairs_what_an_origin_left_that_is_long_gone(away_ms: int, repairs: bool) -> None:
+def test_the_first_live_holder_repairs_for_an_origin_that_is_long_down(away_ms: int, repairs: bool) -> None:
     made = record(NAME, 5, origin="zeta")
     alpha = ready("beta", "gamma", "zeta").has(made, holding("alpha", 5), holding("zeta", 5), places=[place("a", 5)])
     alpha.loses("zeta")
@@ -158,7 +158,7 @@ def test_the_first_live_holder_repairs_what_an_origin_left_that_is_long_gone(awa
     assert bool(sent(sweep(alpha, made), m.Offer)) is repairs
 
 
-def test_of_two_live_holders_the_second_in_name_order_leaves_the_repair_to_the_first() -> None:
+def test_the_second_of_two_live_holders_leaves_the_repair_to_the_first() -> None:
     made = record(NAME, 5, origin="zeta")
     gamma = Bench("gamma").boot().connect("beta", "delta")
     gamma.has(made, holding("beta", 5), holding("gamma", 5), places=[place("a", 5)])

@@ -1,4 +1,4 @@
-"""The replica pushes and something fails: refusals, ended sessions, lost copies and late answers."""
+"""Failures during a push: refusals, closed sessions, lost copies and late answers."""
 
 from typing import Any
 
@@ -41,7 +41,7 @@ def refuse(alpha: Bench, peer: str, why: str) -> list[f.Effect]:
 # --- refusals and failures ---
 
 
-def test_a_refusal_sends_it_to_the_next_store_at_once() -> None:
+def test_a_refused_artifact_is_offered_to_the_next_store_at_once() -> None:
     alpha = ready()
     made = alpha.accepted(NAME, 5)
     first, _ = offered_to(alpha, made)
@@ -50,7 +50,7 @@ def test_a_refusal_sends_it_to_the_next_store_at_once() -> None:
     assert [peer for peer, _ in offers(out)] == [next_one]
 
 
-def test_who_refused_is_asked_again_later_and_not_before() -> None:
+def test_a_store_that_refused_is_retried_only_after_a_delay() -> None:
     alpha = ready("beta")
     made = alpha.accepted(NAME, 5)
     refuse(alpha, "beta", "the disk of beta is at its cap")
@@ -60,7 +60,7 @@ def test_who_refused_is_asked_again_later_and_not_before() -> None:
     assert offered_to(alpha, made) == ["beta", "beta"]
 
 
-def test_a_busy_store_is_asked_again_soon_and_keeps_its_seat() -> None:
+def test_a_busy_store_is_retried_soon_and_stays_a_target() -> None:
     alpha = ready()
     made = alpha.accepted(NAME, 5)
     first, second = offered_to(alpha, made)
@@ -69,7 +69,7 @@ def test_a_busy_store_is_asked_again_soon_and_keeps_its_seat() -> None:
     assert offered_to(alpha, made) == [first, second, first]
 
 
-def test_a_store_that_has_it_already_says_so_and_counts_once_its_statement_is_here() -> None:
+def test_a_store_that_answers_have_counts_once_its_holding_arrives() -> None:
     alpha = ready("beta", "gamma")
     made = alpha.accepted(NAME, 5)
     refuse(alpha, "beta", m.HAVE)
@@ -79,8 +79,8 @@ def test_a_store_that_has_it_already_says_so_and_counts_once_its_statement_is_he
     assert offered_to(alpha, made) == ["beta", "gamma"]
 
 
-def test_who_had_the_bytes_before_they_were_accepted_is_asked_first_and_counts_once_it_says_so_again() -> None:
-    """It may have let them go with an older version, and that may not be known here yet."""
+def test_an_earlier_holder_is_asked_first_and_counts_once_it_acknowledges() -> None:
+    """It may have deleted the data with an older version, and its retraction may not have arrived yet."""
     alpha = ready()
     alpha.told("delta", holding("delta", 5))
     alpha.told("delta", holding("gamma", 5))
@@ -90,7 +90,7 @@ def test_who_had_the_bytes_before_they_were_accepted_is_asked_first_and_counts_o
     assert only(refuse(alpha, "gamma", m.HAVE), f.Release) == [f.Release((made,))]
 
 
-def test_who_had_the_bytes_and_let_them_go_gets_them_again() -> None:
+def test_an_earlier_holder_that_deleted_the_data_receives_it_again() -> None:
     alpha = ready("beta", "gamma")
     alpha.told("beta", holding("beta", 5))
     made = alpha.accepted(NAME, 5)
@@ -99,7 +99,7 @@ def test_who_had_the_bytes_and_let_them_go_gets_them_again() -> None:
     assert pending_of(alpha, made) is not None
 
 
-def test_a_store_that_cannot_be_dialled_and_does_not_dial_keeps_nothing_waiting() -> None:
+def test_an_undialable_store_without_a_session_delays_nothing() -> None:
     alpha = ready("beta", of=fleet(Host("alpha"), Host("beta"), Host("gamma"), Host("delta")))
     alpha.connect("gamma", address="")
     alpha.done(e.SessionDown("gamma", "it was cut"))
@@ -108,7 +108,7 @@ def test_a_store_that_cannot_be_dialled_and_does_not_dial_keeps_nothing_waiting(
     assert offered_to(alpha, made) == ["beta", "delta"]
 
 
-def test_what_a_receipt_leaves_out_is_offered_to_the_next_store() -> None:
+def test_an_artifact_missing_from_a_receipt_is_offered_to_the_next_store() -> None:
     alpha = ready()
     made = alpha.accepted(NAME, 5)
     first, _ = offered_to(alpha, made)
@@ -119,7 +119,7 @@ def test_what_a_receipt_leaves_out_is_offered_to_the_next_store() -> None:
     assert offers(out)[0][0] not in offered_to(alpha, made)[:2]
 
 
-def test_when_wrong_bytes_arrived_our_files_are_read_again_once_in_a_while() -> None:
+def test_wrong_bytes_trigger_a_rate_limited_rehash_of_our_files() -> None:
     alpha = ready()
     made = alpha.accepted(NAME, 5)
     found = []
@@ -133,7 +133,7 @@ def test_when_wrong_bytes_arrived_our_files_are_read_again_once_in_a_while() -> 
 
 
 def test_one_failure_in_a_batch_leaves_the_others_delivered() -> None:
-    """The log of pending work was cleared after any item succeeded."""
+    """The success of one item must not clear the others from the WAL."""
     alpha = ready("beta", "gamma")
     alpha.handle(alpha.put("checkpoint/a", 5))
     alpha.handle(alpha.put("checkpoint/b", 6))
@@ -152,7 +152,7 @@ def test_one_failure_in_a_batch_leaves_the_others_delivered() -> None:
     assert [r for release in only(alpha.effects, f.Release) for r in release.records] == [one]
 
 
-def test_an_upload_that_breaks_off_is_reported_and_goes_elsewhere() -> None:
+def test_a_broken_upload_is_reported_and_moves_to_another_store() -> None:
     alpha = ready()
     made = alpha.accepted(NAME, 5)
     first, _ = offered_to(alpha, made)
@@ -163,7 +163,7 @@ def test_an_upload_that_breaks_off_is_reported_and_goes_elsewhere() -> None:
 
 
 @pytest.mark.parametrize("taken", [False, True])
-def test_an_offer_that_is_never_answered_is_given_up(taken: bool) -> None:
+def test_an_unanswered_offer_times_out(taken: bool) -> None:
     alpha = ready("beta")
     made = alpha.accepted(NAME, 5)
     if taken:
@@ -176,7 +176,7 @@ def test_an_offer_that_is_never_answered_is_given_up(taken: bool) -> None:
     assert offered_to(alpha, made) == ["beta", "beta"]
 
 
-def test_the_end_of_a_session_sends_what_it_had_to_the_next_store() -> None:
+def test_a_closed_session_moves_its_offers_to_the_next_store() -> None:
     alpha = ready()
     made = alpha.accepted(NAME, 5)
     first, _ = offered_to(alpha, made)
@@ -186,7 +186,7 @@ def test_the_end_of_a_session_sends_what_it_had_to_the_next_store() -> None:
     assert offers(out)[0][0] not in offered_to(alpha, made)[:2]
 
 
-def test_the_end_of_the_only_session_leaves_it_at_risk_until_it_is_back() -> None:
+def test_an_artifact_stays_at_risk_until_the_only_session_returns() -> None:
     alpha = ready("beta")
     made = alpha.accepted(NAME, 5)
     alpha.loses("beta")
@@ -198,7 +198,7 @@ def test_the_end_of_the_only_session_leaves_it_at_risk_until_it_is_back() -> Non
     assert offered_to(alpha, made) == ["beta", "beta"]
 
 
-def test_a_goodbye_is_the_end_of_a_session() -> None:
+def test_a_goodbye_closes_the_session() -> None:
     alpha = ready()
     made = alpha.accepted(NAME, 5)
     first, _ = offered_to(alpha, made)
@@ -207,8 +207,8 @@ def test_a_goodbye_is_the_end_of_a_session() -> None:
     assert len(offers(out)) == 1
 
 
-def test_two_copies_lost_with_their_sessions_are_still_two_copies() -> None:
-    """A node that is away keeps what it has: nothing is sent again because a session ended."""
+def test_copies_still_count_after_their_sessions_close() -> None:
+    """A node that is down keeps its data, so a closed session alone triggers no repair."""
     alpha = ready()
     made = alpha.accepted(NAME, 5)
     for peer in offered_to(alpha, made):
@@ -220,7 +220,7 @@ def test_two_copies_lost_with_their_sessions_are_still_two_copies() -> None:
 
 
 def without_its_copies(alpha: Bench) -> Record:
-    """Of an artifact of ours that beta and gamma have, both are killed; delta is there and may have it too."""
+    """Kill beta and gamma, the holders of our artifact. Delta stays up and can take a copy."""
     made = alpha.accepted(NAME, 5)
     for peer in offered_to(alpha, made):
         alpha.receipt(peer, made)
@@ -231,14 +231,14 @@ def without_its_copies(alpha: Bench) -> Record:
 
 
 def swept(alpha: Bench, made: Record) -> list[str]:
-    """Whom a sweep over this record makes us offer it to."""
+    """Return the nodes to which a sweep offers this record."""
     alpha.tick()
     scan = only(alpha.effects, f.Scan)[-1]
     page = ((made, alpha.catalog.holdings(made.digest)),)
     return [peer for peer, _ in sent(alpha.done(e.Scanned(scan.op, page, last=True)), m.Offer)]
 
 
-def test_copies_of_nodes_that_are_away_for_long_are_made_anew() -> None:
+def test_copies_on_nodes_that_stay_down_are_repaired() -> None:
     alpha = ready("beta", "gamma")
     made = without_its_copies(alpha)
     alpha.now_ms += REPAIR_GRACE_MS
@@ -246,7 +246,7 @@ def test_copies_of_nodes_that_are_away_for_long_are_made_anew() -> None:
     assert list(alpha.core.backlog.open) == [made.key]
 
 
-def test_copies_of_nodes_that_left_are_made_anew_at_the_next_sweep() -> None:
+def test_copies_on_nodes_that_left_are_repaired_at_the_next_sweep() -> None:
     alpha = ready().connect("delta", "epsilon")
     made = alpha.accepted(NAME, 5)
     targets = offered_to(alpha, made)
@@ -258,7 +258,7 @@ def test_copies_of_nodes_that_left_are_made_anew_at_the_next_sweep() -> None:
     assert sorted(swept(alpha, made)) == sorted({"beta", "gamma", "delta", "epsilon"} - set(targets))
 
 
-def test_a_copy_of_a_dead_node_counts_while_a_mate_of_its_store_is_there() -> None:
+def test_a_dead_nodes_copy_counts_while_a_shared_root_peer_is_alive() -> None:
     nfs = store_of("nfs")
     alpha = Bench().boot().connect("beta", "gamma", store=nfs).connect("delta")
     made = alpha.accepted(NAME, 5)
@@ -271,7 +271,7 @@ def test_a_copy_of_a_dead_node_counts_while_a_mate_of_its_store_is_there() -> No
     assert swept(alpha, made) == []
 
 
-def test_what_was_owed_because_its_copies_were_away_is_settled_when_they_are_back() -> None:
+def test_a_repair_is_settled_when_the_old_holders_return() -> None:
     alpha = ready("beta", "gamma")
     made = without_its_copies(alpha)
     alpha.now_ms += REPAIR_GRACE_MS
@@ -280,7 +280,7 @@ def test_what_was_owed_because_its_copies_were_away_is_settled_when_they_are_bac
     assert alpha.core.backlog.open == {}
 
 
-def test_a_wait_counts_the_copies_of_nodes_that_are_there_and_is_answered_when_they_are_back() -> None:
+def test_a_wait_counts_only_live_holders_and_is_answered_when_they_return() -> None:
     alpha = ready("beta", "gamma")
     without_its_copies(alpha)
     alpha.now_ms += REPAIR_GRACE_MS
@@ -291,7 +291,7 @@ def test_a_wait_counts_the_copies_of_nodes_that_are_there_and_is_answered_when_t
     assert (answer.request, answer.error, answer.copies) == (9, "", 2)
 
 
-def test_a_peer_that_comes_to_many_debts_is_planned_for_in_bounded_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_large_backlog_is_replanned_for_a_new_peer_in_bounded_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("protocol.transfers.outbound.REPLANS_MAX", 3)
     alpha = Bench().boot()
     made = [alpha.accepted(f"npz/{number}", number) for number in range(1, 8)]
@@ -299,11 +299,11 @@ def test_a_peer_that_comes_to_many_debts_is_planned_for_in_bounded_steps(monkeyp
     for _ in range(3):
         alpha.tick()
     offered = [records for _, records in offers(alpha.effects)]
-    assert [len(records) for records in offered] == [3, 3, 1]  # each of them follows from an event of its own
+    assert [len(records) for records in offered] == [3, 3, 1]  # each comes from a separate event
     assert sorted(r.name for records in offered for r in records) == sorted(r.name for r in made)
 
 
-def test_debts_that_a_new_hosts_file_settles_are_settled_in_bounded_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_new_hosts_file_settles_the_backlog_in_bounded_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("protocol.replication.pending.RECOUNTS_PER_TICK", 3)
     alpha = ready("beta", "gamma")
     for number in range(1, 8):
@@ -334,14 +334,14 @@ def test_an_answer_to_an_unknown_transfer_changes_nothing(message: m.Message) ->
     assert alpha.done(e.Received("beta", message)) == []
 
 
-def test_a_take_from_another_than_was_offered_changes_nothing() -> None:
+def test_a_take_from_the_wrong_peer_changes_nothing() -> None:
     alpha = ready("beta")
     alpha.accepted(NAME, 5)
     alpha.connect("gamma")
     assert alpha.hears("gamma", m.Take(transfer_to(alpha, "beta"), ("",), ((),))) == []
 
 
-def test_a_take_of_another_length_than_the_offer_changes_nothing() -> None:
+def test_a_take_of_the_wrong_length_changes_nothing() -> None:
     alpha = ready("beta")
     alpha.accepted(NAME, 5)
     assert alpha.hears("beta", m.Take(transfer_to(alpha, "beta"), ("", ""), ((), ()))) == []
@@ -353,14 +353,14 @@ def test_the_end_of_an_unknown_upload_changes_nothing() -> None:
     assert alpha.done(e.Uploaded(99, "broken")) == []
 
 
-def test_an_answer_of_an_ended_session_is_void() -> None:
+def test_an_answer_after_the_session_closed_is_ignored() -> None:
     alpha = ready("beta")
     alpha.accepted(NAME, 5)
     alpha.done(e.SessionDown("beta", "gone"))
     assert take(alpha, "beta") == []
 
 
-def test_transfers_of_two_lives_never_share_a_number() -> None:
+def test_transfers_of_two_runs_never_share_a_number() -> None:
     numbers = []
     for boot in (1, 2):
         alpha = ready("beta", boot=boot)

@@ -1,4 +1,4 @@
-"""The replica pushes: offers to two stores in batches, and only receipts for a digest count."""
+"""Pushing: artifacts are offered to two stores in batches, and only receipts for their digest count."""
 
 from dataclasses import replace
 from typing import Any
@@ -49,15 +49,15 @@ def test_a_new_artifact_is_offered_to_two_stores_and_no_more() -> None:
     assert len(offered_to(alpha, made)) == 2
 
 
-def test_a_take_starts_one_upload_of_what_is_missing() -> None:
+def test_a_take_starts_one_upload_of_the_missing_ranges() -> None:
     alpha = ready("beta")
     made = alpha.accepted(NAME, 5)
     missing = (ChunkRange(3, 2),)
     assert take(alpha, "beta", missing) == [f.Upload(transfer_to(alpha, "beta"), "beta", (OfferItem(made, missing),))]
-    assert take(alpha, "beta", missing) == []  # said twice
+    assert take(alpha, "beta", missing) == []  # a duplicate
 
 
-def test_the_receipts_of_two_stores_settle_it_and_release_its_log_entry() -> None:
+def test_two_receipts_settle_an_artifact_and_release_its_wal_entry() -> None:
     alpha = ready()
     made = alpha.accepted(NAME, 5)
     first, second = offered_to(alpha, made)
@@ -76,7 +76,7 @@ def test_a_receipt_counts_only_once_it_is_committed_here() -> None:
     assert [answer.durable for answer in only(alpha.settle(), f.Answer)] == [True]
 
 
-def test_the_end_of_an_upload_promises_nothing() -> None:
+def test_the_end_of_an_upload_is_no_receipt() -> None:
     alpha = ready()
     made = alpha.accepted(NAME, 5)
     for peer in offered_to(alpha, made):
@@ -87,7 +87,7 @@ def test_the_end_of_an_upload_promises_nothing() -> None:
 
 
 def test_a_receipt_for_an_older_digest_of_the_same_name_counts_for_nothing() -> None:
-    """Receipts counted by path: a database that had grown since its receipt counted as safe."""
+    """Counting receipts by path would treat a database that has grown since its receipt as safe."""
     alpha = ready()
     older, newer = alpha.accepted(NAME, 5), alpha.accepted(NAME, 6)
     for peer in ("beta", "gamma"):
@@ -97,8 +97,8 @@ def test_a_receipt_for_an_older_digest_of_the_same_name_counts_for_nothing() -> 
     assert pending.receipts == {}
 
 
-def test_the_same_bytes_under_two_names_are_sent_to_each_store_once_and_both_must_be_known_there() -> None:
-    """Who holds them for one name only lets them go when that one is deleted."""
+def test_data_under_two_names_is_sent_once_but_both_records_must_be_acknowledged() -> None:
+    """A peer that knows only one name deletes the data with that name."""
     alpha = ready("beta", "gamma")
     one, other = alpha.accepted(NAME, 5), alpha.accepted("model/models/x", 5)
     for peer in ("beta", "gamma"):
@@ -111,7 +111,7 @@ def test_the_same_bytes_under_two_names_are_sent_to_each_store_once_and_both_mus
     assert only(alpha.effects, f.Upload) == []
 
 
-def test_who_says_that_it_has_the_bytes_counts_once_it_has_answered_an_offer_of_this_record() -> None:
+def test_a_holder_counts_once_it_has_answered_an_offer_of_this_record() -> None:
     alpha = ready("beta", "gamma").connect("delta")
     made = alpha.accepted(NAME, 5)
     (other,) = {"beta", "gamma", "delta"} - set(offered_to(alpha, made))
@@ -125,7 +125,7 @@ def test_who_says_that_it_has_the_bytes_counts_once_it_has_answered_an_offer_of_
 
 
 def test_a_holder_that_cannot_be_reached_is_asked_through_others() -> None:
-    """Between the two every port is closed, and a third tells each of the other."""
+    """The two nodes cannot connect, and a third gossips between them."""
     alpha = ready("beta", "delta")
     alpha.done(e.SessionDown("delta", "the port was closed"))
     made = alpha.accepted(NAME, 5)
@@ -135,7 +135,7 @@ def test_a_holder_that_cannot_be_reached_is_asked_through_others() -> None:
     out = [effect for _ in range(3) for effect in alpha.tick()]
     (question, *again) = sent(out, m.IndirectQuery)
     assert question == ("beta", m.IndirectQuery("alpha", "delta", (made.key,), answer=False))
-    assert again == [question]  # it may not have come through
+    assert again == [question]  # the first may have been lost
     pending = pending_of(alpha, made)
     assert pending is not None
     assert list(pending.receipts) == [store_of("beta")]
@@ -143,7 +143,7 @@ def test_a_holder_that_cannot_be_reached_is_asked_through_others() -> None:
     assert pending_of(alpha, made) is None
 
 
-def test_a_question_is_answered_for_what_is_held_and_known_and_passed_on_once() -> None:
+def test_an_indirect_query_is_answered_for_known_held_records_and_forwarded_once() -> None:
     known, unknown = record(NAME, 5, origin="alpha"), record("checkpoint/checkpoints/other", 5, origin="alpha")
     question = m.IndirectQuery("alpha", "beta", (known.key, unknown.key), answer=False)
     beta = Bench("beta").boot().connect("gamma").has(known, holding("beta", 5), places=[place("a", 5)])
@@ -152,11 +152,11 @@ def test_a_question_is_answered_for_what_is_held_and_known_and_passed_on_once() 
     gamma = Bench("gamma").boot().connect("alpha", "beta", "delta")
     assert sent(gamma.done(e.Received("alpha", question)), m.IndirectQuery) == [("beta", question)]
     assert sent(gamma.done(e.Received("beta", answer[1])), m.IndirectQuery) == [("alpha", answer[1])]
-    assert sent(gamma.done(e.Received("delta", question)), m.IndirectQuery) == []  # it is not delta's question
+    assert sent(gamma.done(e.Received("delta", question)), m.IndirectQuery) == []  # delta is not the asker
 
 
-def test_who_sent_a_receipt_that_the_disk_did_not_take_is_asked_anew() -> None:
-    """It may have lost the bytes since, and would be waited for without end. Found by `swarm --seed 2120`."""
+def test_a_receipt_whose_commit_failed_is_requested_again() -> None:
+    """The peer may have lost the data since, and would be waited for forever. Found by `swarm --seed 2120`."""
     alpha = ready("beta", "gamma")
     made = alpha.accepted(NAME, 5)
     receipt = m.Receipt(transfer_to(alpha, "beta"), (holding("beta", 5, store=store_of("beta")),))
@@ -169,7 +169,7 @@ def test_who_sent_a_receipt_that_the_disk_did_not_take_is_asked_anew() -> None:
     assert offered_to(alpha, made).count("beta") == 2
 
 
-def test_a_receipt_counts_though_its_offer_was_given_up() -> None:
+def test_a_receipt_counts_after_its_offer_timed_out() -> None:
     alpha = ready("beta", "gamma")
     made = alpha.accepted(NAME, 5)
     transfer = transfer_to(alpha, "beta")
@@ -208,7 +208,7 @@ def test_two_nodes_of_one_store_are_one_receipt() -> None:
     assert pending_of(alpha, made) is None
 
 
-def test_the_mate_that_shares_our_store_is_neither_asked_nor_counted() -> None:
+def test_a_shared_root_peer_is_neither_asked_nor_counted() -> None:
     of = fleet(*(Host(name, address=f"{name}:7946", nfs_group="alpha") for name in ("alpha", "beta")))
     alpha = Bench(of=of, store=store_of("nfs")).boot().connect("beta", store=store_of("nfs")).connect("gamma")
     made = alpha.accepted(NAME, 5)
@@ -219,7 +219,7 @@ def test_the_mate_that_shares_our_store_is_neither_asked_nor_counted() -> None:
     assert pending.receipts == {}
 
 
-def test_a_receipt_that_is_withdrawn_no_longer_counts_and_the_next_store_is_asked() -> None:
+def test_a_retracted_receipt_stops_counting_and_the_next_store_is_asked() -> None:
     alpha = ready("beta", "gamma", "delta")
     made = alpha.accepted(NAME, 5)
     first, second = offered_to(alpha, made)
@@ -232,7 +232,7 @@ def test_a_receipt_that_is_withdrawn_no_longer_counts_and_the_next_store_is_aske
     assert len(offers(out)) == 1
 
 
-def test_when_one_of_a_shared_store_withdraws_and_the_other_does_not_the_copy_counts() -> None:
+def test_a_shared_stores_copy_counts_while_one_of_its_nodes_holds_it() -> None:
     alpha = ready("gamma").connect("beta", "delta", store=store_of("nfs"))
     made = alpha.accepted(NAME, 5)
     for node in ("beta", "delta"):
@@ -244,7 +244,7 @@ def test_when_one_of_a_shared_store_withdraws_and_the_other_does_not_the_copy_co
     assert list(pending.receipts) == [store_of("nfs")]
 
 
-# --- who is asked ---
+# --- choice of targets ---
 
 
 def test_persistent_stores_are_asked_before_ephemeral_ones() -> None:
@@ -263,7 +263,7 @@ def test_ephemeral_stores_serve_where_there_are_too_few_others() -> None:
 
 
 def test_a_persistent_store_that_comes_later_is_asked_although_an_ephemeral_one_has_a_copy() -> None:
-    """The ephemeral receipt no longer counts then: it must not hold the seat of one that would."""
+    """The ephemeral receipt stops counting then, so it must not block a store that would count."""
     alpha = ready("delta").connect("beta", ephemeral=True)
     made = alpha.accepted(NAME, 5)
     alpha.receipt("beta", made)
@@ -275,7 +275,7 @@ def test_a_persistent_store_that_comes_later_is_asked_although_an_ephemeral_one_
 
 
 @pytest.mark.parametrize("facts", [{"accepting": False}, {"excluded": True}, {"store": store_of("alpha")}])
-def test_who_cannot_hold_is_never_asked(facts: dict[str, Any]) -> None:
+def test_an_ineligible_node_is_never_asked(facts: dict[str, Any]) -> None:
     alpha = ready("gamma").connect("beta", **facts)
     made = alpha.accepted(NAME, 5)
     alpha.tick(10_000)
@@ -293,14 +293,14 @@ def test_two_domains_are_used_when_there_are_two() -> None:
             alpha.receipt(peer, made, transfer=transfer_to(alpha, peer))
 
 
-def test_a_node_that_begins_to_accept_is_asked_for_what_is_still_owed() -> None:
+def test_a_node_that_starts_accepting_is_offered_the_pending_artifacts() -> None:
     alpha = ready("beta").connect("gamma", accepting=False)
     made = alpha.accepted(NAME, 5)
     alpha.told("gamma", replace(member("gamma"), seq=alpha.now_ms << 17))
     assert offered_to(alpha, made) == ["beta", "gamma"]
 
 
-def test_with_nobody_there_it_stays_at_risk_and_is_offered_to_who_comes() -> None:
+def test_without_peers_an_artifact_stays_at_risk_until_one_connects() -> None:
     alpha = Bench().boot()
     made = alpha.accepted(NAME, 5)
     alpha.tick()
@@ -311,7 +311,7 @@ def test_with_nobody_there_it_stays_at_risk_and_is_offered_to_who_comes() -> Non
     assert offered_to(alpha, made) == ["beta", "gamma"]
 
 
-def test_the_kind_says_how_many_copies_are_owed() -> None:
+def test_the_kind_sets_the_number_of_copies() -> None:
     kinds = (Kind("triple", min_copies=3), Kind("single", min_copies=1))
     alpha = ready("beta", "gamma", "delta", "epsilon", of=fleet(kinds=kinds))
     assert len(offered_to(alpha, alpha.accepted("triple/x", 5))) == 3
@@ -333,7 +333,7 @@ def test_many_small_artifacts_travel_in_one_offer() -> None:
     assert [len(records) for _, records in offers(alpha.settle())] == [BATCH_COUNT, 10]
 
 
-def test_offers_to_one_peer_are_bounded_and_go_on_when_one_ends() -> None:
+def test_offers_to_one_peer_are_bounded_and_resume_when_one_ends() -> None:
     alpha = ready("beta")
     made = [alpha.accepted(f"checkpoint/{number}", number + 10) for number in range(OFFERS_PER_PEER + 3)]
     assert len(offers(alpha.effects)) == OFFERS_PER_PEER
@@ -342,7 +342,7 @@ def test_offers_to_one_peer_are_bounded_and_go_on_when_one_ends() -> None:
     assert offers(out) == [("beta", tuple(made[OFFERS_PER_PEER:]))]
 
 
-def test_a_large_artifact_travels_alone_and_leaves_room_for_small_ones() -> None:
+def test_a_large_artifact_has_its_own_offer_and_does_not_block_small_ones() -> None:
     alpha = ready("beta")
     big = [put_sized(alpha, f"checkpoint/big-{number}", number + 10, SMALL_BYTES + 1) for number in range(4)]
     small = alpha.accepted("checkpoint/small", 5)
@@ -357,10 +357,10 @@ def test_one_transfer_at_a_time_is_kept_where_the_hosts_file_says_so() -> None:
     assert len(offers(alpha.effects)) == 1
 
 
-# --- asking ---
+# --- upload requests ---
 
 
-def test_an_ask_is_answered_with_an_offer_of_what_is_held() -> None:
+def test_an_upload_request_is_answered_with_an_offer_of_the_held_digests() -> None:
     here, gone = record("npz/training/a", 5), record("npz/training/b", 6)
     alpha = ready().has(here, gone, holding("alpha", 5), places=[place("training/a", 5)])
     out = alpha.hears("beta", m.UploadRequest(44, (digest(5), digest(6), digest(7))))
@@ -372,12 +372,12 @@ def test_an_ask_is_answered_with_an_offer_of_what_is_held() -> None:
     assert isinstance(upload, f.Upload)
 
 
-def test_an_ask_for_nothing_that_is_here_is_not_answered() -> None:
+def test_an_upload_request_for_unknown_digests_is_not_answered() -> None:
     assert ready().hears("beta", m.UploadRequest(44, (digest(5),))) == []
 
 
-def test_asks_are_answered_with_a_bounded_number_of_offers() -> None:
-    """A peer that asks for everything again and again must not fill our account of them."""
+def test_upload_requests_cause_a_bounded_number_of_offers() -> None:
+    """A peer that repeatedly requests everything must not exhaust our memory."""
     records = [
         replace(record(f"npz/training/{number}", number), size=SMALL_BYTES + number % 2) for number in range(200)
     ]
@@ -389,10 +389,10 @@ def test_asks_are_answered_with_a_bounded_number_of_offers() -> None:
     assert len(offers(alpha.hears("beta", m.UploadRequest(99, (digest(1), digest(2)))))) == 2
 
 
-# --- our own copy, once it is safe ---
+# --- the origin's copy after replication ---
 
 
-def test_bytes_from_the_command_line_take_their_final_path_once_they_are_durable() -> None:
+def test_data_from_the_command_line_is_published_once_it_is_durable() -> None:
     alpha = ready()
     made = alpha.accepted(NAME, 5, watched=False)
     out = [effect for peer in ("beta", "gamma", "delta") for effect in alpha.receipt(peer, made)]
@@ -405,7 +405,7 @@ def test_bytes_from_the_command_line_take_their_final_path_once_they_are_durable
     assert alpha.catalog.places(digest(5)) == (place("checkpoints/step-5", 5),)
 
 
-def test_a_private_copy_beside_a_watched_file_goes_once_it_is_durable() -> None:
+def test_the_private_copy_of_a_watched_file_is_deleted_once_it_is_durable() -> None:
     alpha = ready()
     made = alpha.accepted(NAME, 5)
     out = [effect for peer in ("beta", "gamma", "delta") for effect in alpha.receipt(peer, made)]
@@ -434,7 +434,7 @@ def test_the_private_copy_of_a_snapshot_is_the_artifact_and_stays() -> None:
     assert alpha.catalog.places(digest(5)) == (private(5),)
 
 
-def test_of_many_files_with_the_same_bytes_the_holding_is_stated_once() -> None:
+def test_many_identical_files_create_one_holding() -> None:
     alpha = Bench().boot().connect("beta", "gamma")
     stated = []
     for number in range(3):

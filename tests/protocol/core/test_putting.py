@@ -1,4 +1,4 @@
-"""The replica accepts: the log and the manifest first, then answer, rows and offers; and old never beats new."""
+"""Puts: the WAL and manifest are written before any answer, row or offer, and old data never outranks new."""
 
 import sqlite3
 from dataclasses import replace
@@ -37,14 +37,14 @@ STAMP = NOW << COUNTER_BITS
 
 
 def ready(**facts: object) -> Bench:
-    """Alpha with sessions to beta and gamma, which can hold."""
+    """Return alpha with sessions to beta and gamma, which accept replicas."""
     return Bench(**facts).boot().connect("beta", "gamma")  # type: ignore[arg-type]
 
 
-# --- write, then tell ---
+# --- commit before announcing ---
 
 
-def test_a_put_writes_the_log_and_the_manifest_and_tells_nobody() -> None:
+def test_a_put_writes_the_wal_and_the_manifest_and_sends_nothing() -> None:
     alpha = ready()
     first = alpha.core.ctx._seq + 1
     modified = (IN_ROOT_MARK, (LINEAGE, sha256(alpha.store).hexdigest()[:10]), (MODIFIED, place(PATH, 5).mtime_ns))
@@ -56,13 +56,13 @@ def test_a_put_writes_the_log_and_the_manifest_and_tells_nobody() -> None:
     ]
 
 
-def test_once_it_is_durable_it_is_answered_told_and_offered_in_that_order() -> None:
+def test_a_committed_put_is_answered_announced_and_offered_in_that_order() -> None:
     alpha = ready()
     logged, committed = only(alpha.handle(alpha.put(NAME, 5, request=3)), f.Log, f.Commit)
     assert isinstance(logged, f.Log)
     assert isinstance(committed, f.Commit)
     made, rows = logged.entry.record, committed.batch.rows
-    transfer = 1 << 32  # numbers of the first life
+    transfer = 1 << 32  # transfer numbers of the first run
     assert alpha.settle() == [
         f.Answer(3, "", made, copies=0),
         f.Send("beta", m.RowsMessage(rows)),
@@ -72,13 +72,13 @@ def test_once_it_is_durable_it_is_answered_told_and_offered_in_that_order() -> N
     ]
 
 
-def test_nothing_is_told_while_only_the_log_entry_is_durable() -> None:
+def test_nothing_is_announced_while_only_the_wal_entry_is_durable() -> None:
     alpha = ready()
     logged = only(alpha.handle(alpha.put(NAME, 5, request=3)), f.Log)[0]
     assert alpha.handle(e.Durable(logged.seq)) == []
 
 
-def test_no_effect_tells_of_what_is_not_durable_whatever_happens_meanwhile() -> None:
+def test_no_effect_reveals_an_uncommitted_put() -> None:
     alpha = ready()
     alpha.handle(alpha.put(NAME, 5, request=3))
     told = (
@@ -90,7 +90,7 @@ def test_no_effect_tells_of_what_is_not_durable_whatever_happens_meanwhile() -> 
     assert sent(told, m.RowsMessage) == sent(told, m.Offer) == []
 
 
-def test_puts_that_become_durable_together_are_told_together() -> None:
+def test_puts_that_commit_together_are_announced_together() -> None:
     alpha = ready()
     names = [f"checkpoint/checkpoints/{number}" for number in range(3)]
     for number, name in enumerate(names):
@@ -103,7 +103,7 @@ def test_puts_that_become_durable_together_are_told_together() -> None:
     assert [item.record.name for item in offer.parcels] == names
 
 
-def test_bytes_in_the_log_have_no_place_until_they_are_published() -> None:
+def test_data_in_the_wal_has_no_place_until_it_is_published() -> None:
     alpha = ready()
     out = alpha.handle(alpha.put(NAME, 5, watched=False, source=f.Inline(b"x")))
     committed = only(out, f.Commit)[0].batch
@@ -114,7 +114,7 @@ def test_bytes_in_the_log_have_no_place_until_they_are_published() -> None:
 # --- a failing disk ---
 
 
-def test_a_put_that_cannot_be_written_is_told_to_nobody_and_answered_with_a_sentence() -> None:
+def test_a_put_whose_commit_fails_is_not_announced_and_returns_an_error() -> None:
     alpha = ready()
     alpha.handle(alpha.put(NAME, 5, request=3))
     out = alpha.fail("no space left on device")
@@ -124,7 +124,7 @@ def test_a_put_that_cannot_be_written_is_told_to_nobody_and_answered_with_a_sent
     assert alpha.core.backlog.open == {}
 
 
-def test_what_was_not_written_is_not_known_afterwards() -> None:
+def test_a_failed_put_is_forgotten() -> None:
     alpha = ready()
     first = only(alpha.handle(alpha.put(NAME, 5)), f.Log)[0].entry.record
     alpha.fail()
@@ -152,7 +152,7 @@ def test_after_a_failure_nothing_is_accepted_until_a_probe_reaches_the_disk() ->
     assert only(alpha.done(alpha.put(NAME, 6, request=5)), f.Answer)[0].error == ""
 
 
-def test_a_probe_that_fails_is_made_again() -> None:
+def test_a_failed_probe_is_retried() -> None:
     alpha = ready()
     alpha.handle(alpha.put(NAME, 5))
     alpha.fail()
@@ -165,8 +165,8 @@ def test_a_probe_that_fails_is_made_again() -> None:
     assert only(alpha.done(alpha.put(NAME, 6, request=5)), f.Answer)[0].error == ""
 
 
-def test_what_failed_is_never_told_as_durable_though_telling_of_it_fails_as_well() -> None:
-    """Whoever is told first may look into the manifest, on the disk that has just failed."""
+def test_a_failed_commit_never_passes_for_durable_even_if_a_callback_raises() -> None:
+    """The first failure callback may read the manifest, on the disk that has just failed."""
     alpha = ready()
     told: list[str] = []
 
@@ -175,15 +175,15 @@ def test_what_failed_is_never_told_as_durable_though_telling_of_it_fails_as_well
 
     alpha.core.ctx.commit(Batch(), lambda: told.append("first"), unreadable)
     alpha.core.ctx.commit(Batch(), lambda: told.append("second"))
-    alpha.handle(alpha.put(NAME, 5, request=3))  # its entry leaves with them
+    alpha.handle(alpha.put(NAME, 5, request=3))  # its entry is in the same group
     with pytest.raises(sqlite3.OperationalError):
         alpha.fail()
     heal(alpha)
     assert told == []
 
 
-def test_rows_of_a_peer_that_could_not_be_written_are_heard_again() -> None:
-    """Remembered as seen is only what is committed."""
+def test_a_peers_rows_whose_commit_failed_are_accepted_again() -> None:
+    """Only committed rows count as seen."""
     alpha = ready()
     theirs = record("npz/training/a.npz", 9)
     alpha.hears("beta", m.RowsMessage(Rows((theirs,))))
@@ -193,7 +193,7 @@ def test_rows_of_a_peer_that_could_not_be_written_are_heard_again() -> None:
     assert again.batch.rows.records == (theirs,)
 
 
-# --- what is refused ---
+# --- refusals ---
 
 
 @pytest.mark.parametrize(
@@ -211,7 +211,7 @@ def test_rows_of_a_peer_that_could_not_be_written_are_heard_again() -> None:
         ("game/alpha/.spore/store", "own folder"),
     ],
 )
-def test_a_name_that_cannot_be_used_is_refused_before_anything_is_written(name: str, why: str) -> None:
+def test_an_invalid_name_is_refused_before_anything_is_written(name: str, why: str) -> None:
     alpha = ready()
     out = alpha.handle(replace(alpha.put("checkpoint/a", 5, request=3), name=name))
     assert [type(effect) for effect in out] == [f.Answer]
@@ -220,15 +220,15 @@ def test_a_name_that_cannot_be_used_is_refused_before_anything_is_written(name: 
     assert "\n" not in answer.error
 
 
-def test_what_nobody_waits_for_is_refused_in_the_log() -> None:
+def test_a_refusal_without_a_request_is_logged() -> None:
     alpha = ready()
     (report,) = alpha.handle(alpha.put("nokind/x", 5))
     assert isinstance(report, f.Report)
     assert (report.level, report.event) == ("error", "not_accepted")
 
 
-def test_a_full_disk_refuses_bytes_from_the_command_line_but_keeps_what_lies_there_already() -> None:
-    """A full node still evacuates: a file in a watched folder takes no more room, and is sent away."""
+def test_a_full_disk_refuses_data_from_the_command_line_but_accepts_existing_files() -> None:
+    """A watched file needs no more space, so a full node can still replicate it."""
     alpha = ready()
     alpha.done(e.DiskChanged(False, False, 1 << 40, 1 << 40))
     (answer,) = only(alpha.handle(alpha.put(NAME, 5, request=3, watched=False)), f.Answer)
@@ -250,7 +250,7 @@ def test_a_second_file_under_a_name_is_a_new_version_above_the_first() -> None:
     assert alpha.core.ctx.current(NAME) == second
 
 
-def test_a_second_put_ranks_above_the_first_even_while_that_is_on_its_way() -> None:
+def test_a_second_put_ranks_above_an_uncommitted_first() -> None:
     alpha = ready()
     first, second = (only(alpha.handle(alpha.put(NAME, number)), f.Log)[0].entry.record for number in (5, 6))
     assert second.order > first.order
@@ -275,7 +275,7 @@ def test_a_new_version_ranks_above_one_from_the_far_future() -> None:
     assert alpha.accepted("checkpoint/checkpoints/other", 6).hlc < ahead.hlc
 
 
-def test_a_name_whose_version_stands_at_the_end_of_time_is_refused_and_the_clock_goes_on() -> None:
+def test_a_name_with_the_maximum_timestamp_is_refused_and_the_clock_still_works() -> None:
     alpha = ready()
     alpha.told("beta", replace(record(NAME, 9), hlc=HLC_MAX))
     for event in (alpha.put(NAME, 5, request=3), e.Remove(3, NAME)):
@@ -294,7 +294,7 @@ def test_the_same_bytes_again_make_no_new_version() -> None:
     assert alpha.catalog.versions(NAME) == (first,)
 
 
-def test_the_same_bytes_while_the_first_put_is_on_its_way_make_no_new_version() -> None:
+def test_the_same_data_during_the_first_commit_makes_no_new_version() -> None:
     alpha = ready()
     alpha.handle(alpha.put(NAME, 5, request=3))
     assert only(alpha.handle(alpha.put(NAME, 5, request=4)), f.Log) == []
@@ -303,7 +303,7 @@ def test_the_same_bytes_while_the_first_put_is_on_its_way_make_no_new_version() 
     assert len(alpha.catalog.versions(NAME)) == 1
 
 
-def test_bytes_that_are_known_from_a_peer_become_a_holding_and_no_version() -> None:
+def test_data_known_from_a_peer_becomes_a_holding_and_not_a_version() -> None:
     """Somebody copied the file here by hand."""
     alpha = ready()
     theirs = record(NAME, 5)
@@ -322,7 +322,7 @@ def test_going_back_to_older_bytes_is_a_new_version() -> None:
     assert alpha.core.ctx.current(NAME) == third
 
 
-def test_a_file_that_is_overwritten_no_longer_holds_what_it_held() -> None:
+def test_an_overwritten_file_no_longer_holds_its_old_data() -> None:
     alpha = ready()
     put = alpha.put(NAME, 5, source=f.Inline(b"x"))
     alpha.done(put)
@@ -354,7 +354,7 @@ def test_files_without_history_rank_among_themselves_by_modification() -> None:
     assert alpha.core.ctx.current(NAME) == newest
 
 
-def test_files_without_history_never_share_a_stamp() -> None:
+def test_files_without_history_never_share_a_timestamp() -> None:
     """Two snapshots of one database before the first scan has ended: records of one key must not differ."""
     alpha = ready()
     names = [alpha.accepted("checkpoint/a", number, known=False, watched=False).key for number in range(5, 15)]
@@ -373,8 +373,8 @@ def test_a_file_without_history_whose_bytes_are_an_older_version_becomes_a_holdi
 
 
 @pytest.mark.parametrize("live", [True, False])
-def test_what_a_scan_finds_where_nothing_was_known_is_the_version_it_has_the_bytes_of(live: bool) -> None:
-    """We published it and died before the manifest learned it; written while we watch, it is a user's new version."""
+def test_a_scanned_file_at_an_unknown_path_is_matched_to_the_version_with_its_data(live: bool) -> None:
+    """We published it and crashed before the commit. An observed write of the same data is a new version."""
     old, new = record(NAME, 5, at_ms=NOW - 2), record(NAME, 6, at_ms=NOW - 1)
     alpha = ready().has(old, new)
     out = alpha.done(alpha.put(NAME, 5, live=live))
@@ -390,16 +390,16 @@ def test_older_bytes_that_a_scan_finds_over_a_known_file_are_a_new_version() -> 
     assert only(alpha.done(alpha.put(NAME, 5, live=False)), f.Log)
 
 
-def test_a_file_without_history_is_written_after_it_like_any_other() -> None:
+def test_a_scanned_file_is_superseded_normally_by_a_later_write() -> None:
     alpha = ready()
     found = alpha.accepted(NAME, 5, known=False)
     assert alpha.accepted(NAME, 6).hlc > max(found.hlc, SCANNED_MAX)
 
 
-# --- declarations ---
+# --- control records ---
 
 
-def test_a_declaration_is_told_to_everybody_once_it_is_written() -> None:
+def test_a_control_record_is_announced_once_it_is_committed() -> None:
     alpha = ready()
     out = alpha.handle(e.Declare(4, "spore/revoked/beta", (("until", 7),)))
     (declared,) = only(out, f.Commit)[0].batch.rows.records
@@ -419,7 +419,7 @@ def excluded() -> Bench:
     return Bench(of=of).boot().connect("beta", "gamma")
 
 
-def test_an_excluded_node_accepts_and_sends_but_states_no_holding() -> None:
+def test_an_excluded_node_accepts_and_sends_but_creates_no_holding() -> None:
     alpha = excluded()
     made = alpha.accepted(NAME, 5, watched=False)
     assert [h for commit in only(alpha.effects, f.Commit) for h in commit.batch.rows.holdings] == []

@@ -1,4 +1,4 @@
-"""The replica takes in: room first, then bytes, publication and the committed holding, and only then the receipt."""
+"""Receiving: reserve space, receive, publish and commit the holding, and only then send the receipt."""
 
 from dataclasses import replace
 from typing import Any
@@ -40,12 +40,12 @@ def ready(*peers: str, **facts: Any) -> Bench:
 # --- from the offer to the receipt ---
 
 
-def test_room_is_reserved_before_a_byte_is_asked_for() -> None:
+def test_space_is_reserved_before_any_data_is_requested() -> None:
     alpha, made = ready(), record(NAME, 5)
     assert alpha.offer("beta", made) == [f.Reserve("beta", 7, (OfferItem(made),))]
 
 
-def test_with_room_the_sender_is_told_what_is_missing() -> None:
+def test_after_the_reservation_the_take_lists_the_missing_ranges() -> None:
     alpha, made, other = ready(), record(NAME, 5), record("npz/training/b.npz", 6)
     alpha.offer("beta", made, other)
     gaps = (ChunkRange(2, 3), ChunkRange(9, 1))
@@ -53,13 +53,13 @@ def test_with_room_the_sender_is_told_what_is_missing() -> None:
     assert out == [f.Send("beta", m.Take(7, ("", ""), ((), gaps)))]
 
 
-def test_what_has_arrived_is_published_under_its_name() -> None:
+def test_received_data_is_published_at_its_path() -> None:
     alpha, made = ready(), record(NAME, 5)
     alpha.told("beta", made)
     assert alpha.arrives("beta", made) == [f.Publish(1, (named(made, PATH),))]
 
 
-def test_a_record_that_nobody_has_told_yet_is_written_before_the_file_gets_its_name() -> None:
+def test_an_unknown_record_is_committed_before_its_file_is_published() -> None:
     """After a crash between the two, the next scan would take the file for a user's new version."""
     alpha, made = ready(), record(NAME, 5)
     alpha.offer("beta", made)
@@ -70,7 +70,7 @@ def test_a_record_that_nobody_has_told_yet_is_written_before_the_file_gets_its_n
     assert only(alpha.settle(), f.Publish) == [f.Publish(1, (named(made, PATH),))]
 
 
-def test_a_file_whose_record_cannot_be_written_gets_no_name_and_the_sender_hears_why() -> None:
+def test_a_file_whose_record_cannot_be_committed_is_not_published_and_the_sender_learns_why() -> None:
     alpha, made = ready(), record(NAME, 5)
     alpha.offer("beta", made)
     alpha.handle(e.Reserved("beta", 7, ((),), ("",)))
@@ -81,7 +81,7 @@ def test_a_file_whose_record_cannot_be_written_gets_no_name_and_the_sender_hears
     assert receipt.failed == ((made.digest, "its record could not be written"),)
 
 
-def test_a_published_file_becomes_a_holding_and_nobody_is_told_before_that_is_written() -> None:
+def test_a_published_file_becomes_a_holding_that_is_announced_only_after_its_commit() -> None:
     alpha, made = ready(), record(NAME, 5)
     (publish,) = only(alpha.arrives("beta", made), f.Publish)
     (commit,) = alpha.handle(e.Published(publish.op, ((made, place(PATH, 5)),)))
@@ -102,12 +102,12 @@ def arrived_before_its_record_is_written() -> tuple[Bench, Record]:
     return alpha, made
 
 
-def test_bytes_that_overtake_their_record_wait_for_it_and_it_is_written_and_told_once() -> None:
+def test_data_that_overtakes_its_record_waits_and_the_record_is_committed_once() -> None:
     alpha, made = arrived_before_its_record_is_written()
     assert alpha.settle() == [f.Publish(1, (named(made, PATH),))]
 
 
-def test_they_get_no_name_until_a_record_that_the_disk_did_not_take_is_written() -> None:
+def test_data_is_not_published_until_a_failed_commit_of_its_record_is_repeated() -> None:
     alpha, made = arrived_before_its_record_is_written()
     out = alpha.fail()
     assert only(out, f.Publish) == []
@@ -155,7 +155,7 @@ def test_a_holding_that_could_not_be_written_is_no_receipt() -> None:
     assert not alpha.core.ctx.holds(made.digest)
 
 
-def test_what_did_not_arrive_is_named_in_the_receipt_with_its_reason() -> None:
+def test_the_receipt_lists_missing_items_with_their_reasons() -> None:
     alpha = ready()
     good, bad, never = (record(f"npz/training/{at}", at) for at in (5, 6, 7))
     alpha.offer("beta", good, bad, never)
@@ -176,7 +176,7 @@ def test_a_publication_that_fails_is_no_holding() -> None:
     assert [report.event for report in only(out, f.Report)] == ["not_published"]
 
 
-def test_bytes_named_twice_in_an_offer_travel_once() -> None:
+def test_data_listed_twice_in_an_offer_is_transferred_once() -> None:
     alpha = ready()
     one, other = record(NAME, 5), record("npz/training/b.npz", 5)
     (reserve,) = alpha.offer("beta", one, other)
@@ -196,18 +196,18 @@ def test_the_reply_is_aligned_with_the_offer_when_some_are_refused() -> None:
     assert take == m.Take(7, ("", m.HAVE, "no room", ""), ((), (), (), gap))
 
 
-# --- what is refused ---
+# --- refusals ---
 
 
-def test_no_room_on_the_disk_is_a_refusal_and_gives_the_reservation_back() -> None:
+def test_a_lack_of_disk_space_refuses_the_offer_and_releases_the_reservation() -> None:
     alpha, made = ready(), record(NAME, 5)
     alpha.offer("beta", made)
     out = alpha.handle(e.Reserved("beta", 7, ((),), ("no room for 1,005 bytes",)))
     assert out == [f.Send("beta", m.Take(7, ("no room for 1,005 bytes",), ((),))), f.Unreserve("beta", 7)]
-    assert alpha.offer("gamma", made, transfer=8) != []  # nothing of it is remembered as on its way
+    assert alpha.offer("gamma", made, transfer=8) != []  # it no longer counts as arriving
 
 
-def test_a_node_at_its_cap_refuses_what_is_for_others() -> None:
+def test_a_node_at_its_cap_refuses_replicas() -> None:
     alpha = Bench().boot(accepting=False).connect("beta")
     assert "at its cap" in refusal(alpha.offer("beta", record(NAME, 5)))
 
@@ -221,7 +221,7 @@ def test_an_excluded_node_refuses_every_offer_and_fetches_nothing() -> None:
     assert sent(out, m.UploadRequest) == []
 
 
-def test_a_leaving_node_takes_nothing_more() -> None:
+def test_a_leaving_node_refuses_offers() -> None:
     alpha = ready()
     alpha.accepted("checkpoint/a", 9)  # something to push, so that it does not leave at once
     alpha.done(e.Flush(1, NOW + 8_000, leave=True))
@@ -242,18 +242,18 @@ def test_a_leaving_node_takes_nothing_more() -> None:
     ],
     ids=lambda value: value.name[:24] if isinstance(value, Record) else "",
 )
-def test_what_may_not_lie_here_is_refused_with_its_reason(made: Record, why: str) -> None:
+def test_a_version_that_policy_forbids_is_refused_with_the_reason(made: Record, why: str) -> None:
     alpha = ready()
     assert why in refusal(alpha.offer("beta", made))
 
 
-def test_what_was_deleted_is_refused() -> None:
+def test_a_deleted_version_is_refused() -> None:
     alpha, made = ready(), record(NAME, 5)
     alpha.told("gamma", replace(record(NAME, 0, at_ms=NOW + 1), state=State.DELETED, size=0))
     assert "deleted" in refusal(alpha.offer("beta", made))
 
 
-def test_what_is_held_is_answered_with_have_and_the_statement_of_it() -> None:
+def test_held_data_is_answered_with_have_and_its_holding() -> None:
     alpha, made = ready().has(record(NAME, 5), holding("alpha", 5), places=[place(PATH, 5)]), record(NAME, 5)
     out = alpha.offer("beta", made)
     assert out == [
@@ -262,8 +262,8 @@ def test_what_is_held_is_answered_with_have_and_the_statement_of_it() -> None:
     ]
 
 
-def test_what_is_held_for_another_name_is_answered_once_this_one_is_written() -> None:
-    """The answer is a receipt: bytes are kept for as long as a record of ours needs them, and no longer."""
+def test_data_held_under_another_name_is_answered_once_this_record_is_committed() -> None:
+    """The answer counts as a receipt, and data is kept only while one of our records references it."""
     alpha, other = ready(), record("npz/training/b.npz", 5)
     alpha.holds_from("beta", record(NAME, 5))
     assert takes(alpha.offer("beta", other, transfer=8)) == []
@@ -271,14 +271,14 @@ def test_what_is_held_for_another_name_is_answered_once_this_one_is_written() ->
     assert alpha.catalog.record(other.key) == other
 
 
-def test_what_is_held_for_another_name_and_cannot_be_written_under_this_one_is_refused() -> None:
+def test_data_held_under_another_name_is_refused_if_this_record_cannot_be_committed() -> None:
     alpha, other = ready(), record("npz/training/b.npz", 5)
     alpha.holds_from("beta", record(NAME, 5))
     alpha.handle(e.Received("beta", m.Offer(8, (OfferItem(other),))))
     assert "could not be written" in refusal(alpha.fail())
 
 
-def test_what_the_mate_of_a_shared_store_holds_is_held() -> None:
+def test_data_that_a_shared_root_peer_holds_counts_as_held() -> None:
     of = fleet(*(Host(name, address=f"{name}:7946", nfs_group="alpha") for name in ("alpha", "beta")))
     shared = store_of("nfs")
     alpha = Bench(of=of, store=shared).boot().connect("beta", store=shared).connect("gamma")
@@ -288,7 +288,7 @@ def test_what_the_mate_of_a_shared_store_holds_is_held() -> None:
     assert sent(out, m.RowsMessage) == [("gamma", m.RowsMessage(Rows(holdings=(holding("beta", 5, store=shared),))))]
 
 
-def test_what_is_on_its_way_from_another_is_busy() -> None:
+def test_data_arriving_from_another_peer_is_answered_with_busy() -> None:
     alpha, made = ready(), record(NAME, 5)
     alpha.offer("beta", made)
     assert refusal(alpha.offer("gamma", made, transfer=8)) == m.BUSY
@@ -303,7 +303,7 @@ def test_a_repeated_offer_is_answered_once() -> None:
 # --- bounds ---
 
 
-def test_transfers_at_once_are_bounded() -> None:
+def test_concurrent_transfers_are_bounded() -> None:
     alpha = ready()
     for number in range(INCOMING_MAX):
         assert only(alpha.offer("beta", record(f"npz/{number}", number + 10), transfer=number + 1), f.Reserve)
@@ -312,7 +312,7 @@ def test_transfers_at_once_are_bounded() -> None:
     assert only(alpha.offer("beta", record(NAME, 5), transfer=1_001), f.Reserve)
 
 
-def test_digests_on_their_way_in_are_bounded() -> None:
+def test_arriving_digests_are_bounded() -> None:
     alpha = ready()
     in_each = 1_000
     for number in range(ARRIVING_MAX // in_each):
@@ -321,8 +321,8 @@ def test_digests_on_their_way_in_are_bounded() -> None:
     assert refusal(alpha.offer("beta", record(NAME, 5), transfer=1_000)) == m.BUSY
 
 
-def test_what_is_to_be_fetched_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The sweep finds again what did not fit."""
+def test_the_fetch_queue_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The sweep finds the rest again."""
     monkeypatch.setattr("protocol.transfers.inbound.WANTED_MAX", 20)
     alpha = ready("beta")
     numbers = range(10, 50)
@@ -330,7 +330,7 @@ def test_what_is_to_be_fetched_is_bounded(monkeypatch: pytest.MonkeyPatch) -> No
     assert len(alpha.core.inbound.wanted) == 20
 
 
-def test_what_was_lost_here_is_fetched_again_within_the_same_bound(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_refetches_of_lost_data_respect_the_same_bound(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("protocol.transfers.inbound.WANTED_MAX", 20)
     numbers = range(10, 50)
     lost = [place(f"lost/{at}", at) for at in numbers]
@@ -341,7 +341,7 @@ def test_what_was_lost_here_is_fetched_again_within_the_same_bound(monkeypatch: 
     assert len(alpha.core.inbound.wanted) == 20
 
 
-def test_the_end_of_a_session_makes_room_for_the_same_bytes_from_another() -> None:
+def test_after_a_session_closes_another_peer_may_send_the_same_data() -> None:
     alpha, made = ready(), record(NAME, 5)
     alpha.offer("beta", made)
     alpha.handle(e.Reserved("beta", 7, ((),), ("",)))
@@ -352,7 +352,7 @@ def test_the_end_of_a_session_makes_room_for_the_same_bytes_from_another() -> No
 # --- late and unknown ---
 
 
-def test_room_for_an_unknown_transfer_is_given_back() -> None:
+def test_space_reserved_for_an_unknown_transfer_is_released() -> None:
     assert ready().handle(e.Reserved("beta", 99, ((),), ("",))) == [f.Unreserve("beta", 99)]
 
 
@@ -372,7 +372,7 @@ def test_bytes_that_were_not_agreed_to_are_not_published() -> None:
 
 
 def test_a_record_from_the_stream_never_replaces_the_one_agreed_to() -> None:
-    """Same bytes, another name: what is published is what was offered."""
+    """The stream names the same data differently, and the offered record is published."""
     alpha, made = ready(), record(NAME, 5)
     alpha.offer("beta", made)
     alpha.handle(e.Reserved("beta", 7, ((),), ("",)))
@@ -384,12 +384,12 @@ def test_a_record_from_the_stream_never_replaces_the_one_agreed_to() -> None:
 
 
 def accepts(alpha: Bench, peer: str, made: Record, transfer: int) -> list[f.Effect]:
-    """Alpha takes what a peer offers and has room for it; nothing of it comes."""
+    """Have alpha accept a peer's offer and reserve space, without any data arriving."""
     out = alpha.offer(peer, made, transfer=transfer)
     return out + alpha.handle(e.Reserved(peer, transfer, ((),), ("",)))
 
 
-def test_an_offer_made_again_replaces_the_one_that_failed_at_its_sender() -> None:
+def test_a_repeated_offer_replaces_the_one_that_failed_at_its_sender() -> None:
     alpha, made = ready("beta", "gamma"), record(NAME, 5)
     accepts(alpha, "beta", made, 7)
     again = accepts(alpha, "beta", made, 8)
@@ -405,13 +405,13 @@ def test_an_offer_of_another_peer_replaces_nothing() -> None:
     assert only(out, f.Unreserve) == []
 
 
-def test_an_offer_made_again_leaves_what_is_being_published_alone() -> None:
+def test_a_repeated_offer_does_not_interrupt_a_publication() -> None:
     alpha, made = ready("beta"), record(NAME, 5)
     alpha.arrives("beta", made, transfer=7)
     assert only(alpha.offer("beta", made, transfer=8), f.Unreserve) == []
 
 
-def test_an_upload_that_never_comes_is_given_up_and_its_sender_told() -> None:
+def test_an_upload_that_never_starts_times_out_and_its_sender_is_notified() -> None:
     alpha, made = ready("beta", "gamma"), record(NAME, 5)
     accepts(alpha, "beta", made, 7)
     assert only(alpha.tick(RECEIPT_MS_MAX), f.Unreserve) == []

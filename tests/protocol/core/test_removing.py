@@ -1,4 +1,4 @@
-"""A node that was removed is gone for good: it counts for nothing, nobody brings it back, and repair begins at once."""
+"""A removed node counts for nothing, gossip cannot bring it back, and repair begins at once."""
 
 from dataclasses import replace
 
@@ -23,7 +23,7 @@ def removal(node: str, removed: int = 1, at_ms: int = NOW + 1) -> Record:
     )
 
 
-def test_it_is_not_alive_and_its_session_ends() -> None:
+def test_a_removed_node_is_not_alive_and_its_session_ends() -> None:
     alpha = ready()
     out = alpha.told("beta", removal("gamma"))
     assert [effect.peer for effect in only(out, f.Hangup)] == ["gamma"]
@@ -31,8 +31,8 @@ def test_it_is_not_alive_and_its_session_ends() -> None:
     assert [report.event for report in only(out, f.Report)].count("removed") == 1
 
 
-def test_what_it_held_is_no_copy_from_that_moment_on() -> None:
-    """Not after the grace that others are given: it is not coming back."""
+def test_a_removed_nodes_copies_stop_counting_at_once() -> None:
+    """There is no grace period, because it will not return."""
     alpha = ready().has(record(NAME, 5, origin="alpha"), holding("beta", 5), holding("gamma", 5))
     assert alpha.core.backlog.enough(record(NAME, 5, origin="alpha"), 0, 0)
     alpha.told("beta", removal("gamma"))
@@ -40,7 +40,7 @@ def test_what_it_held_is_no_copy_from_that_moment_on() -> None:
 
 
 def sweep(alpha: Bench, after_ms: int = 1_000) -> list[f.Effect]:
-    """The sweep that is due by now, read to its end; all that followed."""
+    """Run the sweep that is due to its end, and return the effects."""
     (scan,) = only(alpha.tick(after_ms), f.Scan)
     page, last = alpha.catalog.scan(scan.after, scan.limit)
     return alpha.done(e.Scanned(scan.op, page, last)) + alpha.tick() + alpha.tick()
@@ -55,7 +55,7 @@ def test_the_first_holder_makes_the_missing_copy_at_once() -> None:
     assert {item.record.name for _, offer in sent(out, m.Offer) for item in offer.parcels} == {NAME}
 
 
-def test_rows_that_others_still_tell_of_it_do_not_bring_it_back() -> None:
+def test_gossip_about_a_removed_node_does_not_bring_it_back() -> None:
     alpha = ready()
     alpha.told("beta", removal("gamma"))
     alpha.handle(e.SessionDown("gamma", "hung up"))
@@ -63,14 +63,14 @@ def test_rows_that_others_still_tell_of_it_do_not_bring_it_back() -> None:
     assert not alpha.core.members.is_alive("gamma")
 
 
-def test_it_is_never_dialled_again() -> None:
+def test_a_removed_node_is_never_dialled_again() -> None:
     alpha = ready("beta", "delta")
     alpha.told("beta", removal("gamma"))
     out = [effect for _ in range(60) for effect in alpha.tick(15_000)]
     assert "gamma" not in {dial.peer for dial in only(out, f.Dial)}
 
 
-def test_a_session_that_it_still_gets_ends_at_once() -> None:
+def test_a_new_session_with_a_removed_node_ends_at_once() -> None:
     alpha = ready("beta")
     alpha.told("beta", removal("gamma"))
     alpha.effects.clear()
@@ -79,13 +79,13 @@ def test_a_session_that_it_still_gets_ends_at_once() -> None:
     assert not alpha.core.members.is_alive("gamma")
 
 
-def test_it_stays_removed_after_a_restart() -> None:
+def test_a_removal_survives_a_restart() -> None:
     alpha = Bench().has(removal("gamma"), member("gamma")).boot().connect("beta", "gamma")
     assert not alpha.core.members.is_alive("gamma")
     assert alpha.core.members.is_alive("beta")
 
 
-def test_whoever_joins_anew_is_a_member_again() -> None:
+def test_a_node_that_rejoins_is_a_member_again() -> None:
     alpha = ready()
     alpha.told("beta", removal("gamma"))
     alpha.done(e.SessionDown("gamma", "hung up"))

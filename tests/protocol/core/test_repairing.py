@@ -1,4 +1,4 @@
-"""The replica repairs: the most endangered first, slower than fresh data, after a grace, at once after a goodbye."""
+"""Repair: most endangered first, slower than new data, after a grace period, or at once after a goodbye."""
 
 import pytest
 
@@ -34,7 +34,7 @@ def mine(number: int, size: int = 1_000) -> Record:
 
 
 def with_copies(of: dict[int, tuple[str, ...]], size: int = 1_000, **facts: object) -> Bench:
-    """Alpha wrote artifacts, by number, that these nodes hold beside it."""
+    """Return alpha with its own artifacts, by number, which these nodes also hold."""
     alpha = Bench(of=fleet(Host("alpha", address="alpha:7946", **facts), kinds=KINDS))  # type: ignore[arg-type]
     for number, holders in of.items():
         rows = [mine(number, size), *(holding(node, number) for node in ("alpha", *holders))]
@@ -65,7 +65,7 @@ def test_fresh_data_makes_repair_slower() -> None:
     assert len({*offered(swept(alpha))} - {"one/fresh"}) <= 3
 
 
-def test_what_waits_for_its_repair_is_at_risk_and_told() -> None:
+def test_an_artifact_queued_for_repair_is_advertised_as_at_risk() -> None:
     size = 1_000_000
     alpha = with_copies(dict.fromkeys(range(40), ("beta",)), size, bandwidth_limit=Bandwidth(size))
     swept(alpha)
@@ -73,7 +73,7 @@ def test_what_waits_for_its_repair_is_at_risk_and_told() -> None:
     assert alpha.core.members.own.at_risk_count == 40
 
 
-def test_what_has_enough_copies_by_its_turn_is_left_alone() -> None:
+def test_an_artifact_that_regained_its_copies_in_the_queue_is_skipped() -> None:
     size = 1_000_000
     alpha = with_copies(dict.fromkeys(range(40), ("beta",)), size, bandwidth_limit=Bandwidth(size))
     swept(alpha)
@@ -121,8 +121,8 @@ def test_a_node_that_stays_away_is_replaced_as_soon_as_the_grace_is_over() -> No
     assert offered(swept(alpha, 3_000)) == ["one/x"]
 
 
-def test_one_holder_repairs_and_all_say_the_same_which() -> None:
-    """By a hash of content and node: the work of a dead origin is spread over its holders."""
+def test_all_holders_agree_on_the_one_that_repairs() -> None:
+    """They rank by a hash of digest and node, which spreads a dead origin's work over its holders."""
     number = next(n for n in range(100) if weight(digest(n), "alpha") > weight(digest(n), "gamma"))
     rows = [record("one/x", number), *(holding(node, number) for node in ("alpha", "gamma"))]
     alpha = Bench(of=fleet(kinds=KINDS)).has(*rows, places=[place("x", number)]).boot()

@@ -25,7 +25,7 @@ def machine(store: str, later_ms: int = 0, known: tuple[Record, ...] = ()) -> Be
 
 
 def kept_by_a_holder(*versions: Record) -> dict[str, list[Record]]:
-    """Tell a third node of these fully replicated versions, and return the live ones that it keeps, by name."""
+    """Send a third node these fully replicated versions, and return the live ones that it keeps, by name."""
     alpha = Bench(of=FLEET).boot().connect("beta", "gamma", "delta")
     for version in versions:
         copies = [Holding(node, store_of(node), version.digest, version.hlc) for node in ("alpha", "gamma")]
@@ -45,7 +45,7 @@ def bare(*versions: Record) -> list[Record]:
 
 
 @pytest.mark.parametrize("meta", [DATABASE, (OPEN_MARK,), ()], ids=["database", "log", "file"])
-def test_the_last_version_of_a_replaced_machine_gets_its_own_name(meta: tuple[tuple[str, str], ...]) -> None:
+def test_the_last_version_of_a_replaced_machine_becomes_a_conflict_copy(meta: tuple[tuple[str, str], ...]) -> None:
     old, new = machine("old"), machine("new", 5_000)
     before = [old.accepted(NAME, number, meta=meta) for number in (1, 2)]
     after = [new.accepted(NAME, number, meta=meta) for number in (3, 4, 5)]
@@ -64,7 +64,7 @@ def test_an_upgraded_node_supersedes_the_versions_of_its_older_release() -> None
     assert kept_by_a_holder(old, new) == {NAME: bare(new)}
 
 
-def test_a_new_machine_that_knows_the_old_file_but_never_had_it_names_it_at_once() -> None:
+def test_a_new_machine_that_knows_but_never_had_the_old_file_creates_its_conflict_copy_at_once() -> None:
     old = machine("old").accepted(NAME, 1)
     new = machine("new", 5_000, (old,))
     new.accepted(NAME, 2)
@@ -98,7 +98,7 @@ def test_a_machine_restored_from_an_image_does_not_supersede_the_games_played_si
     assert kept_by_a_holder(imaged, lost, *after) == {NAME: bare(after[-1]), APART: bare(lost)}
 
 
-def test_ordinary_restarts_set_nothing_apart_even_for_a_node_that_missed_the_versions_between() -> None:
+def test_restarts_create_no_conflict_copies_even_on_a_node_that_missed_versions() -> None:
     made: list[Record] = []
     for number in range(1, UNSEEN_MAX + 4):
         made.append(machine("old", number * 1_000, tuple(made[-1:])).accepted(NAME, number, meta=DATABASE))

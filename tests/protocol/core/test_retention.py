@@ -1,4 +1,4 @@
-"""The replica forgets by rule: versions beyond the kind's count, only once the newest is safe, never what is needed."""
+"""Retention drops versions beyond the kind's limit, only once the newest is durable, and never needed data."""
 
 from collections.abc import Iterable
 from dataclasses import replace
@@ -44,7 +44,7 @@ def settle(alpha: Bench, made: Record) -> list[f.Effect]:
 
 
 @pytest.mark.parametrize("name", [NAME, "run/x"])
-def test_an_older_version_goes_once_the_newest_is_durable_and_not_before(name: str) -> None:
+def test_an_older_version_is_dropped_only_once_the_newest_is_durable(name: str) -> None:
     alpha = ready()
     older = alpha.accepted(name, 5)
     newer = alpha.accepted(name, 6)
@@ -54,15 +54,15 @@ def test_an_older_version_goes_once_the_newest_is_durable_and_not_before(name: s
     assert alpha.catalog.versions(name) == (newer,)
 
 
-def test_a_version_that_stands_alone_is_not_looked_at_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A newcomer hears of a million of them: to look at 500 a second it would remember their names for an hour."""
+def test_a_names_only_version_is_not_examined_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A new node receives a million of them. At 500 per second, their names would be queued for an hour."""
     alpha, looked = ready(), list[str]()
     for name, number in (("one/alone", 5), ("one/twice", 6), ("one/twice", 7)):
         alpha.told("beta", record(name, number, at_ms=NOW + number))
         alpha.settle()
 
     def expect(names: Iterable[str] = (), digests: Iterable[Digest] = (), paths: Iterable[str] = ()) -> None:
-        looked.extend(names if not digests else ())  # whoever fetches asks for digests, too
+        looked.extend(names if not digests else ())  # the fetch code prefetches digests too
 
     monkeypatch.setattr(alpha.core.ctx.catalog, "expect", expect)
     alpha.tick()
@@ -70,7 +70,7 @@ def test_a_version_that_stands_alone_is_not_looked_at_again(monkeypatch: pytest.
 
 
 def test_a_newest_version_that_loses_its_copies_protects_the_older_one() -> None:
-    """Evict only against receipts for the current digest, looked at again just before."""
+    """Only receipts for the current digest count, and they are recounted just before the drop."""
     alpha = ready()
     alpha.accepted(NAME, 5)
     newer = alpha.accepted(NAME, 6)
@@ -80,7 +80,7 @@ def test_a_newest_version_that_loses_its_copies_protects_the_older_one() -> None
     assert drops(alpha.tick()) == []
 
 
-def test_while_a_hosts_file_is_rolled_out_nothing_is_dropped_by_count() -> None:
+def test_nothing_is_dropped_by_count_while_config_hashes_differ() -> None:
     """The other file may keep more versions."""
     alpha = Bench(of=fleet(kinds=KINDS)).boot().connect("beta").connect("gamma", policy_hash="another")
     older, newer = alpha.accepted(NAME, 5), alpha.accepted(NAME, 6)
@@ -89,7 +89,7 @@ def test_while_a_hosts_file_is_rolled_out_nothing_is_dropped_by_count() -> None:
     assert forgotten(alpha.tick()) == {older.key}
 
 
-def test_a_delete_counts_while_a_hosts_file_is_rolled_out() -> None:
+def test_a_delete_applies_while_config_hashes_differ() -> None:
     alpha = Bench(of=fleet(kinds=KINDS)).boot().connect("beta").connect("gamma", policy_hash="another")
     older = alpha.accepted(NAME, 5)
     settle(alpha, older)
@@ -104,7 +104,7 @@ def test_as_many_versions_are_kept_as_the_kind_says() -> None:
     assert forgotten(out) == {version.key for version in made[:2]}
 
 
-def test_the_bytes_of_a_dropped_version_go_after_the_drop_is_written() -> None:
+def test_a_dropped_versions_data_is_deleted_after_the_commit() -> None:
     alpha = ready().has(record(NAME, 5, "alpha"), holding("alpha", 5), places=[private(5)])
     newer = alpha.accepted(NAME, 6)
     alpha.receipt("beta", newer)
@@ -130,7 +130,7 @@ def test_a_drop_that_cannot_be_written_removes_nothing() -> None:
 def test_a_users_own_file_is_never_removed_because_a_newer_version_exists() -> None:
     alpha = ready().has(record(NAME, 5, "alpha"), holding("alpha", 5), places=[place("somewhere/else", 5)])
     newer = alpha.accepted(NAME, 6)
-    assert unlinked(settle(alpha, newer)) == [private(6).path]  # the private copy of what is durable by now
+    assert unlinked(settle(alpha, newer)) == [private(6).path]  # the private copy of the version that is now durable
 
 
 def test_bytes_that_another_name_needs_stay() -> None:
@@ -142,7 +142,7 @@ def test_bytes_that_another_name_needs_stay() -> None:
     assert alpha.core.ctx.holds(digest(5))
 
 
-def test_bytes_go_with_two_names_that_are_dropped_at_one_moment() -> None:
+def test_data_is_deleted_when_its_two_names_are_dropped_together() -> None:
     names = (NAME, "also/y")
     alpha = ready().has(*(record(name, 5) for name in names), holding("alpha", 5), places=[private(5)])
     alpha.told("beta", *(replace(record(name, 0, at_ms=NOW + 1), state=State.DELETED, size=0) for name in names))
@@ -163,7 +163,7 @@ def test_a_repair_that_begins_while_a_drop_is_written_ends_with_it() -> None:
 
 
 def test_bytes_that_are_being_put_again_stay() -> None:
-    """A user goes back to an older file while the rule drops it: its only private copy must not be removed."""
+    """A user restores an older file while retention drops it. Its only private copy must not be deleted."""
     alpha = ready().has(record(NAME, 5, "alpha"), holding("alpha", 5), places=[private(5)])
     newer = alpha.accepted(NAME, 6)
     alpha.receipt("beta", newer)
@@ -190,7 +190,7 @@ def test_bytes_that_are_put_again_while_the_drop_is_written_stay() -> None:
     assert alpha.core.ctx.holds(digest(5))
 
 
-def test_an_older_version_at_risk_is_no_longer_owed_once_the_newest_is_durable() -> None:
+def test_a_pending_older_version_is_dequeued_once_the_newest_is_durable() -> None:
     alpha = ready()
     older = alpha.accepted(NAME, 5)
     newer = alpha.accepted(NAME, 6)
@@ -200,7 +200,7 @@ def test_an_older_version_at_risk_is_no_longer_owed_once_the_newest_is_durable()
     assert alpha.core.backlog.open == {}
 
 
-def test_a_dropped_version_told_again_is_no_news() -> None:
+def test_a_dropped_version_that_is_gossiped_again_is_ignored() -> None:
     alpha = ready()
     older = alpha.accepted(NAME, 5)
     settle(alpha, alpha.accepted(NAME, 6))
@@ -217,7 +217,7 @@ def test_a_tombstone_drops_everything_below_it_and_nothing_above() -> None:
     assert alpha.catalog.versions(NAME) == (above, tombstone)
 
 
-def test_a_tombstone_that_arrives_before_what_it_deletes_deletes_it_all_the_same() -> None:
+def test_a_tombstone_deletes_versions_that_arrive_after_it() -> None:
     alpha = ready()
     tombstone = replace(record(NAME, 0, at_ms=NOW + 5), state=State.DELETED, size=0)
     alpha.told("beta", tombstone)
@@ -227,7 +227,7 @@ def test_a_tombstone_that_arrives_before_what_it_deletes_deletes_it_all_the_same
 DAYS_MS = 24 * 3600 * 1000
 
 
-def test_a_tombstone_goes_after_120_days_and_not_before() -> None:
+def test_a_tombstone_is_dropped_after_120_days_and_not_before() -> None:
     alpha = ready()
     tombstone = replace(record(NAME, 0), state=State.DELETED, size=0)
     alpha.told("beta", tombstone)
@@ -238,10 +238,10 @@ def test_a_tombstone_goes_after_120_days_and_not_before() -> None:
     alpha.core.retention.committed(tombstone)
     assert forgotten(alpha.tick()) == {tombstone.key}
     assert alpha.catalog.versions(NAME) == ()
-    assert alpha.told("gamma", tombstone) == []  # from whom it has not gone yet
+    assert alpha.told("gamma", tombstone) == []  # gamma has not dropped it yet
 
 
-def test_a_tombstone_of_old_deletes_what_is_left_below_it_before_it_goes() -> None:
+def test_an_old_tombstone_deletes_the_versions_below_it_before_it_is_dropped() -> None:
     alpha = ready()
     tombstone = replace(record(NAME, 0, at_ms=NOW + 5), state=State.DELETED, size=0)
     alpha.told("gamma", record(NAME, 1))
@@ -265,7 +265,7 @@ def test_a_version_written_after_a_delete_outlives_the_tombstone() -> None:
 
 
 def test_versions_of_a_kind_that_is_not_in_our_hosts_file_are_all_kept() -> None:
-    """The file is being rolled out: what the kind keeps is not ours to guess."""
+    """The hosts file is being rolled out, so the kind's version limit is unknown."""
     alpha = ready()
     versions = [record("later/x", number, at_ms=NOW + number) for number in (1, 2, 3)]
     alpha.told("beta", *versions)
@@ -273,7 +273,7 @@ def test_versions_of_a_kind_that_is_not_in_our_hosts_file_are_all_kept() -> None
     assert alpha.catalog.versions("later/x") == tuple(reversed(versions))
 
 
-def test_of_a_declaration_only_the_newest_is_kept() -> None:
+def test_only_the_newest_version_of_a_control_record_is_kept() -> None:
     alpha = ready()
     first, second = (record("spore/revoked/zeta", 0, at_ms=NOW + at) for at in (1, 2))
     alpha.told("beta", first, second)
@@ -281,7 +281,7 @@ def test_of_a_declaration_only_the_newest_is_kept() -> None:
     assert alpha.catalog.versions("spore/revoked/zeta") == (second,)
 
 
-def test_two_nodes_that_heard_the_same_in_another_order_keep_the_same() -> None:
+def test_two_nodes_keep_the_same_versions_regardless_of_arrival_order() -> None:
     versions = [record("two/x", number, at_ms=NOW + number) for number in range(1, 6)]
     held = [holding(node, 5) for node in ("beta", "gamma", "delta")]
     kept = []
@@ -296,7 +296,7 @@ def test_two_nodes_that_heard_the_same_in_another_order_keep_the_same() -> None:
     assert kept[0] == kept[1] == tuple(versions[:2:-1])
 
 
-def test_what_a_mate_of_a_shared_store_stated_is_not_withdrawn_by_us() -> None:
+def test_a_shared_root_peers_holding_is_not_retracted_by_us() -> None:
     shared = store_of("nfs")
     alpha = Bench(of=fleet(kinds=KINDS), store=shared).boot().connect("beta", "gamma")
     alpha.has(record(NAME, 5, origin="delta"), holding("delta", 5, store=shared))
@@ -305,7 +305,7 @@ def test_what_a_mate_of_a_shared_store_stated_is_not_withdrawn_by_us() -> None:
     assert [h for batch in drops(out) for h in batch.rows.holdings] == []
 
 
-def test_bytes_stay_for_a_name_that_is_not_among_the_sharers_which_one_look_shows() -> None:
+def test_data_is_kept_for_a_name_beyond_the_limit_of_one_lookup() -> None:
     """Hundreds of runs have the same configuration, and all but one are removed at once."""
     names = [f"one/{number:03}" for number in range(SHARERS_MAX + 10)]
     alpha = ready().has(*(record(name, 5) for name in (*names, NAME)), holding("alpha", 5), places=[private(5)])
@@ -314,7 +314,7 @@ def test_bytes_stay_for_a_name_that_is_not_among_the_sharers_which_one_look_show
     assert (alpha.core.ctx.holds(digest(5)), alpha.catalog.places(digest(5))) == (True, (private(5),))
 
 
-def test_bytes_go_with_more_names_than_one_look_shows() -> None:
+def test_data_is_deleted_with_more_names_than_one_lookup_returns() -> None:
     names = [f"one/{number:03}" for number in range(SHARERS_MAX + 10)]
     alpha = ready().has(*(record(name, 5) for name in names), holding("alpha", 5), places=[private(5)])
     alpha.told("beta", *(replace(record(name, 0, at_ms=NOW + 1), state=State.DELETED, size=0) for name in names))
@@ -323,7 +323,9 @@ def test_bytes_go_with_more_names_than_one_look_shows() -> None:
 
 @pytest.mark.parametrize("folders", [False, True])
 @pytest.mark.parametrize("deleted", [False, True])
-def test_a_delete_takes_a_users_file_of_another_name_only_if_that_was_deleted_too(deleted: bool, folders: bool) -> None:
+def test_a_delete_removes_a_users_file_of_another_name_only_if_that_name_was_deleted_too(
+    deleted: bool, folders: bool
+) -> None:
     """It has the same bytes, and its own version has expired, or was deleted while the other kept them."""
     kinds = (Kind("one", versions=1), Kind("brief", expire_after_seconds=5))
     alpha = Bench(of=fleet(kinds=kinds)).boot().connect("beta", "gamma")
@@ -345,10 +347,10 @@ def test_a_delete_takes_a_users_file_of_another_name_only_if_that_was_deleted_to
     assert [path for path in unlinked(alpha.tick()) if path != private(5).path] == paths[: 1 + deleted]
 
 
-def test_a_flush_does_not_owe_what_was_dropped_while_it_waited_for_its_repair() -> None:
+def test_a_flush_skips_a_version_that_was_dropped_while_queued_for_repair() -> None:
     older = record(NAME, 5, "alpha")
     alpha = ready().has(older, holding("alpha", 5), places=[private(5)])
     assert forgotten(settle(alpha, alpha.accepted(NAME, 6))) == {older.key}
-    alpha.core.repair.add(older, [holding("alpha", 5)])  # as one that larger ones have kept waiting
+    alpha.core.repair.add(older, [holding("alpha", 5)])  # as if other repairs had kept it waiting
     (answer,) = only(alpha.done(e.Flush(9, NOW * 2, leave=False)), f.Answer)
     assert (answer.durable, alpha.core.backlog.open) == (True, {})

@@ -5,8 +5,8 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from node.api.handlers.version import stated_meta
 
+from node.api.put_source import stated_meta
 from node.ipc.interface import PutRequest
 from protocol import effects as f
 from protocol import events as e
@@ -85,7 +85,7 @@ def deleted(alpha: Bench, seconds: int = 3) -> list[int]:
     return [step for step in range(1, 20) if any(v.state is State.DELETED for v in alpha.catalog.versions(name(step)))]
 
 
-def test_the_oldest_rotated_checkpoint_makes_room_and_the_new_one_is_offered_again() -> None:
+def test_the_oldest_rotated_checkpoint_is_deleted_and_the_new_one_is_offered_again() -> None:
     alpha = trainer()
     made = save(alpha, 7)
     assert deleted(alpha, 5) == [1]  # no more while the peers still hold it
@@ -97,7 +97,7 @@ def test_the_oldest_rotated_checkpoint_makes_room_and_the_new_one_is_offered_aga
     assert sorted(offered_to(alpha, made)) == sorted(PEERS * 2)
 
 
-def test_the_newest_durable_checkpoints_stay_however_much_room_is_missing() -> None:
+def test_the_newest_durable_checkpoints_stay_however_much_space_is_missing() -> None:
     alpha = trainer(on_disk=())
     for step in range(7, 19):
         save(alpha, step)
@@ -137,7 +137,7 @@ def test_checkpoints_that_were_lost_with_an_earlier_machine_of_this_name_stay(st
     assert deleted(alpha) == expected
 
 
-def test_a_kind_without_keep_gives_nothing_up() -> None:
+def test_a_kind_without_keep_deletes_nothing() -> None:
     alpha = trainer(keep=None)
     save(alpha, 7)
     assert deleted(alpha) == []
@@ -148,7 +148,7 @@ def test_a_kind_without_keep_gives_nothing_up() -> None:
     [DiskLimits(50.0, 0, None), DiskLimits(99.0, 59 << 20, None), DiskLimits(99.0, 0, 1 << 20)],
     ids=["disk cap", "min_free_bytes", "max_bytes"],
 )
-def test_each_refusal_that_a_full_disk_sends_makes_room(limits: DiskLimits) -> None:
+def test_each_refusal_that_a_full_disk_sends_triggers_rotation(limits: DiskLimits) -> None:
     alpha, space = trainer(), DiskSpace(limits, lambda: DiskUsage(40 << 20, 60 << 20))
     save(alpha, 7, why=space.reserve(1, digest(7), 20 << 20))
     assert deleted(alpha) == [1]
@@ -222,7 +222,7 @@ def test_an_overtaken_checkpoint_is_kept_unless_its_only_holder_confirms_a_lasti
 
 
 @pytest.mark.parametrize("published", [False, True])
-def test_making_room_deletes_replicas_but_no_file_of_a_user(published: bool) -> None:
+def test_rotation_deletes_replicas_but_no_file_of_a_user(published: bool) -> None:
     alpha = trainer()
     save(alpha, 7)
     deleted(alpha)
@@ -235,7 +235,7 @@ def test_making_room_deletes_replicas_but_no_file_of_a_user(published: bool) -> 
 
 
 @pytest.mark.parametrize("writer", ["alpha", "delta"])
-def test_peers_accept_that_a_spot_node_makes_room_with_checkpoints_of_spot_nodes(writer: str) -> None:
+def test_peers_accept_a_spot_nodes_rotation_of_spot_nodes_checkpoints(writer: str) -> None:
     alpha = trainer([saved(step, writer) for step in range(1, 7)], spot=("alpha", "delta"))
     save(alpha, 7)
     assert deleted(alpha) == [1]
@@ -246,7 +246,7 @@ def test_peers_accept_that_a_spot_node_makes_room_with_checkpoints_of_spot_nodes
     assert beta.catalog.versions(name(1)) == (tombstone,)
 
 
-def test_a_spot_node_cannot_make_room_with_checkpoints_of_a_persistent_node() -> None:
+def test_a_spot_node_cannot_rotate_the_checkpoints_of_a_persistent_node() -> None:
     steps = [saved(step, "delta") for step in range(1, 7)]
     alpha, persistent = trainer(steps, spot=("alpha",)), trainer(steps)
     for bench in (alpha, persistent):

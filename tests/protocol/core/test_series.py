@@ -1,5 +1,4 @@
-"""The replica gives up copies of what newer ones of a series have taken the place of: all but one, and only if the
-newer ones are durable, everybody agrees, and nobody has asked for more."""
+"""Superseded checkpoints are evicted down to one copy, if their successors are durable and all nodes agree."""
 
 from dataclasses import replace
 from typing import Any
@@ -24,14 +23,14 @@ HOUR_MS = 3_600_000
 
 
 def step(number: int, **facts: Any) -> Record:
-    """What beta saved an hour ago, one step after the other."""
+    """Return a checkpoint that beta saved an hour ago. Higher steps were saved later."""
     kind, size = facts.pop("kind", "run"), facts.pop("size", 5_000)
     made = record(f"{kind}/a/step-{number}", number, at_ms=NOW - HOUR_MS + number, **facts)
     return replace(made, size=size)
 
 
 def holder(*steps: Record, holders: tuple[str, ...] = ("alpha", "gamma"), **facts: Any) -> Bench:
-    """Alpha and gamma hold for beta what it has saved, each with a file that was made for others."""
+    """Return alpha with replicas of beta's checkpoints, which the other `holders` also have."""
     numbers = [int.from_bytes(made.digest[:4], "big") for made in steps]
     rows = [holding(node, number) for node in ("beta", *holders) for number in numbers]
     places = [replace(place(f"a/step-{number}", number), published=True) for number in numbers]
@@ -40,7 +39,7 @@ def holder(*steps: Record, holders: tuple[str, ...] = ("alpha", "gamma"), **fact
 
 
 def swept(alpha: Bench, after_ms: int = FIRST_MS) -> list[f.Effect]:
-    """All that follows from the next sweep, and from those that follow at once: the first one only learns."""
+    """Return the effects of the next sweep and of those that follow at once. The first only collects the series."""
     out = alpha.tick(after_ms)
     for _ in range(10):
         scans = only(out, f.Scan)
@@ -57,7 +56,7 @@ def asked(effects: list[f.Effect]) -> dict[str, tuple[Digest, ...]]:
 
 
 def confirms(alpha: Bench, number: int, **spared: bool) -> list[str]:
-    """These nodes answer; the files that go then. Gamma alone holds it."""
+    """Have these nodes answer, with only gamma holding the data. Returns the deleted paths."""
     out: list[f.Effect] = []
     for node, says_so in spared.items():
         held = (digest(number),) if node == "gamma" else ()
@@ -77,7 +76,7 @@ def confirms(alpha: Bench, number: int, **spared: bool) -> list[str]:
         (folder_name("checkpoint/run/step-5"), "spore-folder/checkpoint/run/step-\0", 5),
     ],
 )
-def test_the_last_number_of_a_name_tells_its_place_in_a_series(name: str, series: str, number: int) -> None:
+def test_the_last_number_in_a_name_is_its_position_in_a_series(name: str, series: str, number: int) -> None:
     assert series_of(name) == (series, number)
 
 
@@ -96,11 +95,11 @@ def test_the_last_number_of_a_name_tells_its_place_in_a_series(name: str, series
         "checkpoint/last/model-00001-of-00004.safetensors",
     ],
 )
-def test_what_counts_no_steps_is_in_no_series(name: str) -> None:
+def test_a_name_without_a_step_number_is_in_no_series(name: str) -> None:
     assert series_of(name) is None
 
 
-def test_a_copy_goes_once_two_newer_ones_are_durable_and_everybody_agrees() -> None:
+def test_a_copy_is_evicted_once_two_newer_ones_are_durable_and_all_nodes_agree() -> None:
     alpha = holder(step(1), step(2), step(3))
     assert asked(swept(alpha)) == {"beta": (digest(1),), "gamma": (digest(1),)}
     assert confirms(alpha, 1, gamma=True) == []
@@ -115,7 +114,7 @@ def test_the_last_copy_elsewhere_stays_though_the_origin_has_its_file() -> None:
 
 
 @pytest.mark.parametrize(("rotated", "published"), [(True, True), (False, True), (True, False)])
-def test_the_origin_s_copy_goes_only_if_its_put_asked_for_that_and_it_is_no_user_s_file(
+def test_the_origins_copy_is_evicted_only_if_its_put_allows_it_and_it_is_no_user_file(
     rotated: bool, published: bool
 ) -> None:
     steps = [replace(step(number), origin="alpha", meta=(ROTATED_MARK,) * rotated) for number in (1, 2, 3)]
@@ -128,7 +127,7 @@ def test_the_origin_s_copy_goes_only_if_its_put_asked_for_that_and_it_is_no_user
 
 
 @pytest.mark.parametrize("own_file", [False, True])
-def test_a_user_s_file_that_is_found_while_a_rotated_put_gets_its_path_stays_the_user_s(own_file: bool) -> None:
+def test_a_user_file_found_while_a_rotated_put_is_published_stays_the_users(own_file: bool) -> None:
     alpha = Bench(of=fleet(kinds=KINDS)).boot().connect("beta", "gamma", "delta")
     made, there = alpha.accepted("run/a/step-1", 1, watched=False, meta=(ROTATED_MARK,)), place("a/step-1", 1)
     (publish,) = only([each for peer in offered_to(alpha, made) for each in alpha.receipt(peer, made)], f.Publish)
@@ -138,7 +137,7 @@ def test_a_user_s_file_that_is_found_while_a_rotated_put_gets_its_path_stays_the
     assert [each.published for each in alpha.catalog.places(made.digest) if each == there] == [not own_file]
 
 
-def test_it_stays_if_the_other_holder_has_lost_its_file() -> None:
+def test_a_copy_stays_if_the_other_holder_has_lost_its_file() -> None:
     alpha = holder(step(1), step(2), step(3))
     swept(alpha)
     for node in ("beta", "gamma"):
@@ -147,8 +146,8 @@ def test_it_stays_if_the_other_holder_has_lost_its_file() -> None:
 
 
 @pytest.mark.parametrize("who", ["beta", "gamma"])
-def test_who_would_copy_it_again_keeps_it_here(who: str) -> None:
-    """An older release, or the origin, where it is at risk."""
+def test_a_copy_stays_if_any_node_would_replicate_it_again(who: str) -> None:
+    """That is an older release, or an origin where it is still at risk."""
     alpha = holder(step(1), step(2), step(3))
     swept(alpha)
     assert confirms(alpha, 1, **{"beta": True, "gamma": True, who: False}) == []
@@ -158,29 +157,29 @@ def test_who_would_copy_it_again_keeps_it_here(who: str) -> None:
 @pytest.mark.parametrize(
     "newest",
     [
-        step(3, origin="gamma"),  # of another run
-        step(3, size=2_000),  # cut off
+        step(3, origin="gamma"),  # from another run
+        step(3, size=2_000),  # truncated
         step(3, meta=(OPEN_MARK,)),  # still being written
         replace(step(3), hlc=SCANNED_MAX - 1),  # found by a scan: it may be older
     ],
 )
-def test_what_is_no_whole_successor_takes_no_place(newest: Record) -> None:
+def test_an_incomplete_or_unrelated_checkpoint_supersedes_nothing(newest: Record) -> None:
     assert digest(1) not in asked(swept(holder(step(1), step(2), newest))).get("gamma", ())
 
 
-def test_a_newer_one_that_is_not_durable_takes_no_place() -> None:
+def test_a_newer_checkpoint_that_is_not_durable_supersedes_nothing() -> None:
     alpha = holder(step(1), step(2), step(3))
     alpha.told("gamma", holding("gamma", 3, seq=NOW << 17, present=False))
     assert asked(swept(alpha)) == {}
 
 
-def test_a_run_that_was_begun_anew_is_newer_than_an_old_one() -> None:
+def test_a_restarted_run_is_newer_than_an_old_one() -> None:
     old = [replace(step(number), hlc=step(1).hlc - number) for number in (9_000, 10_000)]
     alpha = holder(*old, step(1), step(2))
     assert sorted(asked(swept(alpha))["gamma"]) == [made.digest for made in old]
 
 
-def test_among_what_a_first_scan_found_the_number_decides() -> None:
+def test_checkpoints_from_a_first_scan_are_ordered_by_number() -> None:
     found = [replace(step(number), hlc=1_000 - number) for number in (9, 10, 11)]
     assert asked(swept(holder(*found)))["gamma"] == (digest(9),)
 
@@ -192,13 +191,13 @@ def test_among_what_a_first_scan_found_the_number_decides() -> None:
         record(broadcast_name("run/a/step-1"), 0, meta=version_meta(step(1))),
     ],
 )
-def test_what_is_pinned_anywhere_or_was_sent_to_all_keeps_its_copies(declared: Record) -> None:
+def test_a_pinned_or_broadcast_checkpoint_keeps_its_copies(declared: Record) -> None:
     alpha = holder(step(1), step(2), step(3))
     alpha.told("beta", replace(declared, digest=NO_DIGEST))
     assert asked(swept(alpha)) == {}
 
 
-def test_what_somebody_waited_for_keeps_its_copies() -> None:
+def test_a_checkpoint_whose_put_waited_for_copies_keeps_them() -> None:
     alpha = holder(step(1, meta=((COPIES_ASKED, 2),)), step(2), step(3))
     assert asked(swept(alpha)) == {}
     made = alpha.accepted("run/by/hand-1", 7, watched=False, request=1, wait_copies=1)
@@ -210,13 +209,13 @@ def test_the_same_bytes_under_a_name_that_is_needed_stay() -> None:
     assert asked(swept(alpha)) == {}
 
 
-def test_while_a_hosts_file_is_rolled_out_nothing_goes() -> None:
+def test_no_checkpoint_is_evicted_while_config_hashes_differ() -> None:
     alpha = holder(step(1), step(2), step(3))
     alpha.told("delta", replace(member("delta", policy_hash="another"), seq=NOW << 17))
     assert asked(swept(alpha)) == {}
 
 
-def test_one_copy_is_not_made_two_again_by_the_next_sweep_nor_by_the_first_after_a_start() -> None:
+def test_a_single_copy_is_not_repaired_by_the_next_sweep_or_after_a_restart() -> None:
     alpha = holder(step(1), step(2), step(3), holders=("gamma",))
     alpha.has(*(holding("alpha", number) for number in (1, 2, 3)), holding("gamma", 1, seq=NOW << 17, present=False))
     alpha.loses("beta")
@@ -224,7 +223,7 @@ def test_one_copy_is_not_made_two_again_by_the_next_sweep_nor_by_the_first_after
         assert sent(swept(alpha, INTERVAL_MS), m.Offer) == []
 
 
-def test_what_has_no_copy_elsewhere_any_more_gets_one() -> None:
+def test_a_superseded_checkpoint_without_a_remote_copy_is_repaired() -> None:
     steps = [step(number, origin="alpha") for number in (1, 2, 3)]
     rows = [holding(node, number) for node in ("alpha", "gamma", "delta") for number in (1, 2, 3)]
     rows = [row for row in rows if row.node == "alpha" or row.digest != digest(1)]
@@ -238,7 +237,7 @@ def test_what_has_no_copy_elsewhere_any_more_gets_one() -> None:
     assert offered_to(alpha, steps[0]) == [peer]
 
 
-def test_a_role_does_not_fetch_what_newer_ones_have_taken_the_place_of() -> None:
+def test_a_role_does_not_fetch_superseded_checkpoints() -> None:
     steps = [step(number, kind="wide") for number in (1, 2, 3)]
     rows = [holding(node, number) for node in ("beta", "gamma", "delta") for number in (1, 2, 3)]
     alpha = Bench(of=fleet(kinds=KINDS)).has(*steps, *rows).boot().connect("beta", "gamma", "delta")
@@ -253,7 +252,7 @@ def answer(alpha: Bench, number: int) -> m.Confirmed:
     return confirmed
 
 
-def test_a_holder_spares_what_it_would_not_copy_again_once_it_knows() -> None:
+def test_a_holder_spares_a_superseded_checkpoint_after_its_first_sweep() -> None:
     alpha = holder(step(1), step(2), step(3), holders=("alpha", "gamma", "delta"))
     assert answer(alpha, 1).spared == ()
     swept(alpha)
@@ -261,7 +260,7 @@ def test_a_holder_spares_what_it_would_not_copy_again_once_it_knows() -> None:
     assert answer(alpha, 2).spared == ()
 
 
-def test_an_origin_does_not_spare_what_is_at_risk() -> None:
+def test_an_origin_does_not_spare_a_pending_checkpoint() -> None:
     alpha = Bench(of=fleet(kinds=KINDS)).boot().connect("beta", "gamma")
     old, *newer = [alpha.accepted(f"run/a/step-{number}", number) for number in (1, 2, 3)]
     for made in newer:
@@ -274,7 +273,7 @@ def test_an_origin_does_not_spare_what_is_at_risk() -> None:
     assert answer(alpha, 1).spared == (digest(1),)
 
 
-def test_old_steps_to_which_results_were_added_do_not_outgrow_the_newest() -> None:
+def test_old_steps_with_added_results_do_not_supersede_the_newest() -> None:
     evaluated = [replace(old, hlc=step(9).hlc, meta=((SAVED, old.hlc),)) for old in (step(1), step(2))]
     alpha = holder(*evaluated, step(3))
     swept(alpha)

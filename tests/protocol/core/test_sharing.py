@@ -1,4 +1,4 @@
-"""Mates of a shared root: believed once seen, contradicted aloud, and served from as if the files were our own."""
+"""Shared-root peers are verified by marker files, contradictions are logged, and their files are served."""
 
 from dataclasses import replace
 
@@ -28,7 +28,7 @@ def reported(effects: list[f.Effect]) -> list[str]:
     return [report.event for report in only(effects, f.Report) if report.event.startswith("mate_")]
 
 
-def test_a_mark_is_written_at_the_start_and_told_to_whoever_states_our_store() -> None:
+def test_a_marker_is_written_at_startup_and_its_nonce_sent_to_nodes_with_our_store() -> None:
     alpha = Bench(of=fleet(kinds=KINDS))
     (mark,) = only(alpha.done(e.Boot((), 0)), f.Mark)
     alpha.connect("beta", store=OURS).connect("gamma")
@@ -36,7 +36,7 @@ def test_a_mark_is_written_at_the_start_and_told_to_whoever_states_our_store() -
     assert sent(alpha.tick(), m.RootPeerHello) == []
 
 
-def test_a_mate_is_believed_once_its_mark_was_seen() -> None:
+def test_a_shared_root_peer_is_confirmed_once_its_marker_is_seen() -> None:
     alpha = ready()
     assert looks(alpha.hears("beta", m.RootPeerHello(OURS, NONCE))) == [("beta", NONCE)]
     assert not alpha.core.root_peers.root_peers["beta"].seen
@@ -46,13 +46,13 @@ def test_a_mate_is_believed_once_its_mark_was_seen() -> None:
     assert alpha.core.root_peers.root_peers["beta"].seen
 
 
-def test_a_mate_that_the_hosts_file_names_is_no_news() -> None:
+def test_a_shared_root_peer_in_the_hosts_file_is_not_reported() -> None:
     alpha = ready(*GROUP)
     alpha.hears("beta", m.RootPeerHello(OURS, NONCE))
     assert reported(alpha.done(e.MarkSeen("beta", NONCE, True)) + alpha.tick()) == []
 
 
-def test_a_mark_is_looked_for_longer_than_a_client_caches() -> None:
+def test_a_marker_is_polled_for_longer_than_nfs_caches() -> None:
     alpha = ready()
     alpha.hears("beta", m.RootPeerHello(OURS, NONCE))
     spent = 0
@@ -64,39 +64,39 @@ def test_a_mark_is_looked_for_longer_than_a_client_caches() -> None:
     assert reported(alpha.done(e.MarkSeen("beta", NONCE, False))) == ["mate_contradicted"]
     (message,) = alpha.core.root_peers.contradictions().values()
     assert "one is a copy" in message
-    assert reported(alpha.tick(CHECK_MS) + alpha.done(e.MarkSeen("beta", NONCE, False))) == []  # said once
+    assert reported(alpha.tick(CHECK_MS) + alpha.done(e.MarkSeen("beta", NONCE, False))) == []  # logged only once
 
 
-def test_a_mark_of_an_earlier_life_proves_nothing() -> None:
+def test_a_marker_from_an_earlier_run_proves_nothing() -> None:
     alpha = ready()
     alpha.hears("beta", m.RootPeerHello(OURS, NONCE))
     alpha.hears("beta", m.RootPeerHello(OURS, rb"\8" * 16))
     assert only(alpha.done(e.MarkSeen("beta", NONCE, True)), f.ClaimFiles) == []
 
 
-def test_who_states_another_store_is_not_looked_for() -> None:
+def test_a_node_with_another_store_is_not_checked() -> None:
     alpha = ready()
     assert looks(alpha.hears("gamma", m.RootPeerHello(store_of("gamma"), NONCE))) == []
 
 
-def test_a_hosts_file_that_names_a_mate_with_another_store_is_contradicted() -> None:
+def test_a_declared_shared_root_peer_with_another_store_is_reported() -> None:
     group = tuple(Host(node, address=f"{node}:7946", nfs_group="alpha") for node in ("alpha", "gamma"))
     alpha = ready(*group)
     assert reported(alpha.tick()) == ["mate_contradicted"]
-    assert reported(alpha.tick()) == []  # said once
+    assert reported(alpha.tick()) == []  # logged only once
     assert "gamma shares our root, but it has a different one" in alpha.core.root_peers.contradictions()["gamma"]
 
 
-# --- what a mate holds ---
+# --- files of shared-root peers ---
 
 
-def test_what_a_mate_states_in_our_store_is_looked_for_at_once() -> None:
+def test_a_peers_holding_in_our_store_is_indexed_at_once() -> None:
     alpha = ready()
     out = alpha.told("beta", record("npz/x", 5, "gamma"), holding("beta", 5, store=OURS))
     assert [(look.record.name, look.path) for look in only(out, f.Index)] == [("npz/x", "x"), ("npz/x", "peers/npz/x")]
 
 
-def test_what_is_found_is_known_and_the_mate_goes_on_stating_it_alone() -> None:
+def test_an_indexed_file_gets_a_place_but_no_holding_of_ours() -> None:
     alpha, made = ready(), record("npz/x", 5, "gamma")
     alpha.told("beta", made, holding("beta", 5, store=OURS))
     alpha.done(e.Indexed(made, replace(place("x", 5), published=True)))
@@ -104,7 +104,7 @@ def test_what_is_found_is_known_and_the_mate_goes_on_stating_it_alone() -> None:
     assert [held.node for held in alpha.catalog.holdings(digest(5))] == ["beta"]
 
 
-def test_what_does_not_show_or_is_no_longer_stated_is_left_alone() -> None:
+def test_a_file_that_is_invisible_or_retracted_is_not_indexed() -> None:
     alpha, made = ready(), record("npz/x", 5, "gamma")
     alpha.told("beta", made, holding("beta", 5, store=OURS))
     assert only(alpha.done(e.Indexed(made, None)), f.Commit) == []
@@ -112,15 +112,15 @@ def test_what_does_not_show_or_is_no_longer_stated_is_left_alone() -> None:
     assert only(alpha.done(e.Indexed(made, place("x", 5))), f.Commit) == []
 
 
-def test_a_fetcher_asks_every_mate_of_a_store_that_holds() -> None:
+def test_a_fetch_uses_every_node_on_a_holders_root() -> None:
     alpha = Bench(of=fleet(kinds=KINDS)).boot()
     alpha.connect("beta", "gamma", store=store_of("shared")).connect("delta")
     alpha.told("beta", record("npz/x", 5, "delta"), holding("beta", 5, store=store_of("shared")))
     assert sorted(holders(alpha.core.ctx, alpha.core.members, digest(5))) == ["beta", "gamma"]
 
 
-def test_of_a_group_the_first_that_may_receive_fetches_for_all() -> None:
-    """The one before it is full: its mate fetches instead."""
+def test_the_first_eligible_node_of_an_nfs_group_fetches_for_all() -> None:
+    """The node before it in name order is full."""
     beta = Bench("beta", of=fleet(kinds=KINDS), store=OURS).boot().connect("alpha", store=OURS)
     assert not beta.core.policy.receives_for_store()
     full = replace(beta.core.members.alive["alpha"], accepting=False, seq=NOW << 17)

@@ -1,4 +1,4 @@
-"""A node that must go within a deadline: what it saves, in which order, and that it says exactly what it did not."""
+"""An evacuation saves artifacts in the right order before its deadline, and reports exactly the rest."""
 
 from random import Random
 
@@ -22,7 +22,7 @@ def world(neighbours: dict[str, str] | None = None, **facts: object) -> World:
 
 
 def sizes(seed: int, total: int, of: tuple[int, ...] = ()) -> list[int]:
-    """Artifacts of these sizes; else of a few bytes to a quarter of the total."""
+    """Return these sizes, or random ones from a few bytes to a quarter of the total."""
     random, left, drawn = Random(seed), total, []
     while left > 0:
         size = min(left, random.choice(of or (200, 5_000, 60_000, 400_000, total // 4)))
@@ -33,7 +33,7 @@ def sizes(seed: int, total: int, of: tuple[int, ...] = ()) -> list[int]:
 
 @pytest.mark.parametrize("budget_ms", [4_000, 25_000])
 @pytest.mark.parametrize("seed", range(4))
-def test_what_fits_into_four_fifths_of_the_time_is_saved(seed: int, budget_ms: int) -> None:
+def test_a_backlog_that_fits_four_fifths_of_the_time_is_saved(seed: int, budget_ms: int) -> None:
     w = world()
     unreplicated = w.owes(*sizes(seed, RATE * budget_ms * 8 // 10_000))
     w.connect().leave(budget_ms)
@@ -43,7 +43,7 @@ def test_what_fits_into_four_fifths_of_the_time_is_saved(seed: int, budget_ms: i
 
 @pytest.mark.parametrize("fault", ["dead", "stalled", "slow"])
 @pytest.mark.parametrize("seed", range(3))
-def test_a_neighbour_that_fails_costs_little_of_it(seed: int, fault: str) -> None:
+def test_a_failing_neighbour_costs_little_of_the_backlog(seed: int, fault: str) -> None:
     w = world({"beta": "prompt", "gamma": fault, "delta": "prompt", "epsilon": "prompt"})
     unreplicated = w.owes(*sizes(seed, RATE * 3))
     w.connect().leave(8_000)
@@ -52,7 +52,7 @@ def test_a_neighbour_that_fails_costs_little_of_it(seed: int, fault: str) -> Non
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_neighbours_that_answer_are_not_given_up_for_one_that_does_not(seed: int) -> None:
+def test_responsive_neighbours_are_not_abandoned_for_a_silent_one(seed: int) -> None:
     """Uploads do not share the uplink quite evenly: the older ones of both look slow."""
     w = world({"beta": "prompt", "gamma": "dead", "delta": "prompt"}, newest_share=0.7)
     unreplicated = w.owes(*sizes(seed, RATE * 3, SMALL))
@@ -61,8 +61,8 @@ def test_neighbours_that_answer_are_not_given_up_for_one_that_does_not(seed: int
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_nothing_is_begun_again_that_would_end_later_still(seed: int) -> None:
-    """The limit is three times what the link gives: everything takes longer than expected."""
+def test_no_upload_is_restarted_if_that_would_finish_later(seed: int) -> None:
+    """The limit is three times the link's speed, so everything takes longer than expected."""
     w = world(limit=3 * RATE)
     unreplicated = w.owes(*sizes(seed, RATE * 3, SMALL))
     w.connect().leave(6_000)
@@ -70,8 +70,8 @@ def test_nothing_is_begun_again_that_would_end_later_still(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(2))
-def test_where_all_neighbours_are_late_none_is_given_up(seed: int) -> None:
-    """A busy machine, or a disk that syncs slowly, makes them all look alike: the uplink is used all the same."""
+def test_no_neighbour_is_abandoned_if_all_are_late(seed: int) -> None:
+    """A busy machine or a slow disk makes all peers seem late. The uplink must still be used."""
     w = world(answer_ms=2_300, sync_ms=3_000)
     unreplicated = w.owes(*sizes(seed, RATE * 15))
     w.connect().leave(25_000)
@@ -79,14 +79,14 @@ def test_where_all_neighbours_are_late_none_is_given_up(seed: int) -> None:
     assert w.sent_bytes >= 0.75 * RATE * 25
 
 
-def test_a_node_goes_once_its_own_is_safe_whatever_is_still_being_written() -> None:
+def test_a_node_exits_once_its_artifacts_are_durable_despite_other_commits() -> None:
     alpha = Bench().boot().connect("beta", "gamma")
     told = m.RowsMessage(Rows(records=(record("npz/training/theirs", 5),)))
     assert only(alpha.hears("beta", told), f.Commit) != []  # and its disk does not answer
     assert only(alpha.handle(e.Flush(0, alpha.now_ms + 60_000, leave=True)), f.Exit) != []
 
 
-def test_beyond_it_the_report_names_exactly_what_is_lost() -> None:
+def test_with_too_little_time_the_report_names_exactly_the_lost_artifacts() -> None:
     w = world()
     unreplicated = w.owes(*[300_000] * 40)
     w.connect().leave(4_000)
@@ -103,7 +103,7 @@ def test_beyond_it_the_report_names_exactly_what_is_lost() -> None:
     assert sum(saved.artifacts for saved in report.saved) >= 40 - len(lost)
 
 
-def test_what_the_log_promises_is_named_though_the_disk_does_not_take_its_record() -> None:
+def test_the_report_names_a_wal_entry_whose_record_cannot_be_committed() -> None:
     """A start on a full disk. Found by `swarm --seed 1301`."""
     made = record("npz/training/w9", 5)
     alpha = Bench()
@@ -119,7 +119,7 @@ def test_what_the_log_promises_is_named_though_the_disk_does_not_take_its_record
     assert (end.farewell.artifacts, end.farewell.lost, end.farewell.named[0].key) == (1, 1, made.key)
 
 
-def test_what_a_slow_neighbour_may_have_is_named_with_that_neighbour() -> None:
+def test_an_unconfirmed_upload_is_reported_with_its_receiver() -> None:
     w = world({"beta": "prompt", "gamma": "slow"})
     w.owes(*[600_000] * 5)
     w.connect().leave(4_000)
@@ -152,7 +152,7 @@ def test_first_copies_of_all_come_before_second_ones() -> None:
     assert w.exit.unsafe  # the time is not enough for two of each
 
 
-def test_with_time_enough_every_copy_is_made_and_the_node_goes_at_once() -> None:
+def test_with_enough_time_every_copy_is_made_and_the_node_exits_at_once() -> None:
     w = world()
     w.owes(*[50_000] * 10)
     w.connect().leave(100_000)
@@ -179,7 +179,7 @@ def test_two_copies_in_one_domain_are_followed_by_one_in_another() -> None:
     assert all(record.digest in w.has["gamma"] for record in unreplicated)
 
 
-def test_the_smallest_go_first_and_a_kind_of_high_priority_before_them() -> None:
+def test_high_priority_kinds_are_sent_first_and_then_the_smallest() -> None:
     kinds = (NPZ, Kind("model", versions=1_000, priority="high"))
     w = world({"beta": "prompt"}, kinds=kinds)
     large = w.owes(900_000)
@@ -192,7 +192,7 @@ def test_the_smallest_go_first_and_a_kind_of_high_priority_before_them() -> None
     assert offers == [*first, *small, *large]
 
 
-def test_a_transfer_that_cannot_end_in_time_is_given_up_for_those_that_can() -> None:
+def test_a_transfer_that_cannot_finish_in_time_is_abandoned_for_those_that_can() -> None:
     w = world()
     (huge,) = w.owes(100 * RATE)
     w.connect()
@@ -206,22 +206,22 @@ def test_a_transfer_that_cannot_end_in_time_is_given_up_for_those_that_can() -> 
     assert w.lost([huge]) == [huge]
 
 
-def test_what_cannot_fit_is_still_tried_when_nothing_else_is_left() -> None:
-    """The estimate may be wrong: here the limit says less than the uplink gives."""
+def test_an_artifact_that_cannot_fit_is_still_tried_when_nothing_else_is_left() -> None:
+    """The estimate may be wrong: here the link is faster than the limit."""
     w = world(rate=10 * RATE, limit=RATE)
     unreplicated = w.owes(6 * RATE)
     w.connect().leave(4_000)
     assert w.lost(unreplicated) == []
 
 
-def test_an_uplink_slower_than_its_limit_is_found_out() -> None:
+def test_an_uplink_slower_than_its_limit_is_detected() -> None:
     w = world(rate=RATE // 4, limit=RATE * 100)
     unreplicated = w.owes(*[20_000] * 40)
     w.connect().leave(6_000)
     assert w.lost(unreplicated) == []
 
 
-def test_before_any_byte_the_records_are_told() -> None:
+def test_records_are_sent_before_any_data() -> None:
     w = world()
     unreplicated = w.owes(*[300_000] * 5)
     w.connect()
@@ -253,7 +253,7 @@ def test_ephemeral_peers_are_better_than_none() -> None:
 # --- notices ---
 
 
-def test_a_node_with_a_notice_goes_on_accepting_and_takes_nothing_for_others() -> None:
+def test_a_node_with_a_notice_accepts_puts_but_no_replicas() -> None:
     w = world()
     w.connect()
     w.noticed(60)
@@ -266,7 +266,7 @@ def test_a_node_with_a_notice_goes_on_accepting_and_takes_nothing_for_others() -
     assert [s.member.accepting for s in (w.alpha.core.hello(),)] == [False]
 
 
-def test_a_notice_that_is_withdrawn_leaves_no_trace() -> None:
+def test_a_cancelled_notice_leaves_no_trace() -> None:
     w = world()
     w.connect()
     w.noticed(60)
@@ -287,7 +287,7 @@ def test_peers_are_not_served_while_the_uplink_is_needed() -> None:
     assert sent(w.alpha.hears("beta", m.UploadRequest(5, (made.digest,))), m.Offer) == []
 
 
-def test_a_farewell_is_reported_by_those_who_stay() -> None:
+def test_the_remaining_nodes_log_a_farewell() -> None:
     beta = Bench("beta").boot().connect("alpha")
     own = record("npz/training/a", 5, origin="alpha")
     lost = m.Unsafe(own.key, own.digest, 500, 0, "the time was over before its turn came")

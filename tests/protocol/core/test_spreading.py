@@ -1,4 +1,4 @@
-"""The replica among its peers: what it tells and believes, and whom it dials."""
+"""Gossip and sessions: which rows the core sends and accepts, and which peers it dials."""
 
 from collections.abc import Callable
 from dataclasses import replace
@@ -41,11 +41,11 @@ def ready(*peers: str, **facts: Any) -> Bench:
     return Bench(**facts).boot().connect(*(peers or ("beta", "gamma")))
 
 
-# --- what is heard ---
+# --- received rows ---
 
 
-def test_rows_from_a_peer_are_committed_and_told_to_nobody_else() -> None:
-    """Their author tells everybody; a comparison finds whom that did not reach."""
+def test_rows_from_a_peer_are_committed_and_not_forwarded_in_a_small_fleet() -> None:
+    """Their author reaches every node, and anti-entropy covers any that it missed."""
     alpha = ready()
     rows = Rows((record(NAME, 5),), (holding("beta", 5),))
     assert commits(alpha.hears("beta", m.RowsMessage(rows))) == [Batch(rows)]
@@ -56,7 +56,7 @@ def test_rows_from_a_peer_are_committed_and_told_to_nobody_else() -> None:
     ("name", "taken"),
     [("model/models/best.pth", False), ("game/beta/games/a.db", True), ("game/gamma/games/a.db", False)],
 )
-def test_a_host_that_can_vanish_deletes_within_its_own_names_alone(name: str, taken: bool) -> None:
+def test_an_ephemeral_hosts_tombstones_apply_only_in_its_own_namespace(name: str, taken: bool) -> None:
     alpha = ready(of=fleet(Host("beta", address="beta:7946", ephemeral=True)))
     gone = replace(record(name, 5), state=State.DELETED, digest=NO_DIGEST, size=0)
     out = alpha.told("beta", gone)
@@ -64,7 +64,7 @@ def test_a_host_that_can_vanish_deletes_within_its_own_names_alone(name: str, ta
     assert [report.event for report in only(out, f.Report)] == ([] if taken else ["delete_refused"])
 
 
-def test_who_says_what_is_outdated_is_told_what_replaced_it() -> None:
+def test_a_peer_that_sends_an_outdated_row_gets_the_newer_one() -> None:
     alpha = ready()
     gone = replace(record(NAME, 5), state=State.DELETED)
     alpha.told("beta", gone, holding("gamma", 5, seq=STAMP + 2, present=False), replace(member("gamma"), seq=STAMP + 2))
@@ -75,21 +75,21 @@ def test_who_says_what_is_outdated_is_told_what_replaced_it() -> None:
     assert out == [f.Send("gamma", m.RowsMessage(better))]
 
 
-def test_what_is_known_is_not_committed_again() -> None:
+def test_a_known_row_is_not_committed_again() -> None:
     alpha = ready()
     rows = (record(NAME, 5), holding("beta", 5), member("zeta"))
     alpha.told("beta", *rows)
     assert alpha.told("gamma", *rows) == []
 
 
-def test_what_is_on_its_way_to_the_disk_is_not_committed_twice() -> None:
+def test_an_uncommitted_row_is_not_committed_twice() -> None:
     alpha = ready()
     message = m.RowsMessage(Rows((record(NAME, 5),), (holding("beta", 5),)))
     assert len(commits(alpha.hears("beta", message))) == 1
     assert alpha.hears("gamma", message) == []
 
 
-def test_of_a_message_only_the_news_is_committed() -> None:
+def test_only_the_new_rows_of_a_message_are_committed() -> None:
     alpha = ready()
     alpha.told("beta", record(NAME, 5))
     fresh = record(NAME, 6, at_ms=NOW + 1)
@@ -99,7 +99,7 @@ def test_of_a_message_only_the_news_is_committed() -> None:
 @pytest.mark.parametrize(
     "said", [partial(holding, "beta", 5), lambda seq: replace(member("zeta"), seq=seq)], ids=["holding", "member"]
 )
-def test_a_statement_is_replaced_by_its_authors_next_and_never_by_an_earlier_one(said: Callable[..., Any]) -> None:
+def test_a_holding_is_replaced_only_by_a_later_one_of_its_author(said: Callable[..., Any]) -> None:
     alpha = ready()
     alpha.told("beta", said(seq=STAMP))
     earlier, later = said(seq=STAMP - 1), said(seq=STAMP + 1)
@@ -107,7 +107,7 @@ def test_a_statement_is_replaced_by_its_authors_next_and_never_by_an_earlier_one
     assert len(commits(alpha.told("gamma", later))) == 1
 
 
-def test_a_record_of_the_far_future_is_taken_and_the_clock_does_not_follow_it() -> None:
+def test_a_record_from_the_far_future_is_accepted_without_moving_the_clock() -> None:
     alpha = ready()
     ahead = record(NAME, 5, at_ms=NOW + FUTURE_MS_MAX + 1)
     alpha.told("beta", ahead)
@@ -122,7 +122,7 @@ def test_a_record_of_the_near_future_moves_the_clock() -> None:
     assert alpha.accepted("checkpoint/other", 6).hlc > ahead.hlc
 
 
-def test_a_message_of_a_peer_without_a_session_is_void() -> None:
+def test_a_message_from_a_peer_without_a_session_is_ignored() -> None:
     alpha = ready("beta")
     for message in (
         m.RowsMessage(Rows((record(NAME, 5),))),
@@ -133,15 +133,15 @@ def test_a_message_of_a_peer_without_a_session_is_void() -> None:
         assert alpha.hears("zeta", message) == []
 
 
-def test_a_second_hello_says_nothing_new() -> None:
+def test_a_second_hello_is_ignored() -> None:
     alpha = ready("beta")
     assert alpha.hears("beta", hello("beta", (7, 7))) == []
 
 
-# --- statements about ourselves ---
+# --- rows about this node ---
 
 
-def test_a_statement_about_us_that_we_never_made_is_corrected() -> None:
+def test_a_holding_about_us_that_we_never_created_is_corrected() -> None:
     alpha = ready()
     out = alpha.told("beta", holding("alpha", 5, seq=STAMP + 99))
     (batch,) = commits(out)
@@ -151,15 +151,15 @@ def test_a_statement_about_us_that_we_never_made_is_corrected() -> None:
     assert sent(out, m.RowsMessage) == [(peer, m.RowsMessage(batch.rows)) for peer in ("beta", "gamma")]
 
 
-def test_what_we_said_in_an_earlier_life_and_still_have_is_said_again() -> None:
+def test_a_holding_from_an_earlier_run_is_repeated_if_we_still_have_the_data() -> None:
     """The manifest was lost and rebuilt; the files are there."""
     alpha = ready().has(record(NAME, 5), places=[place("checkpoints/a", 5)])
     (batch,) = commits(alpha.told("beta", holding("alpha", 5, seq=STAMP + 99)))
     assert [(h.present, h.seq > STAMP + 99) for h in batch.rows.holdings] == [(True, True)]
 
 
-def test_what_we_said_earlier_does_not_deny_what_is_just_being_written() -> None:
-    """The rescan after a lost manifest, while peers stream what they know of us."""
+def test_correcting_an_earlier_holding_does_not_retract_an_uncommitted_one() -> None:
+    """This happens during the rescan after a lost manifest, while peers stream our old rows."""
     for said in (STAMP - 99, STAMP + 99_999):
         alpha = ready()
         alpha.handle(alpha.put(NAME, 5))
@@ -168,7 +168,7 @@ def test_what_we_said_earlier_does_not_deny_what_is_just_being_written() -> None
         assert alpha.core.ctx.holds(digest(5))
 
 
-def test_an_old_statement_of_ours_changes_nothing() -> None:
+def test_an_old_holding_of_ours_changes_nothing() -> None:
     alpha = ready()
     alpha.accepted(NAME, 5)
     out = alpha.told("beta", holding("alpha", 5, seq=1))
@@ -176,25 +176,25 @@ def test_an_old_statement_of_ours_changes_nothing() -> None:
     assert [message.rows.holdings for _, message in sent(out, m.RowsMessage)] == [alpha.catalog.holdings(digest(5))]
 
 
-def test_a_statement_about_another_store_of_ours_is_withdrawn() -> None:
-    """Our root was replaced; what lay in the old one is not here."""
+def test_a_holding_about_a_former_store_of_ours_is_retracted() -> None:
+    """Our root was replaced, so the old root's files are gone."""
     alpha = ready().has(record(NAME, 5), places=[place("checkpoints/a", 5)])
     old = holding("alpha", 5, store=store_of("old"))
     (batch,) = commits(alpha.told("beta", old))
     assert [(h.store, h.present) for h in batch.rows.holdings] == [(store_of("old"), False)]
 
 
-def test_our_own_row_is_ours_alone() -> None:
+def test_our_own_member_row_is_never_accepted_from_a_peer() -> None:
     alpha = ready()
     assert alpha.told("beta", replace(member("alpha"), seq=STAMP + 99, accepting=False)) == []
     alpha.done(e.DiskChanged(False, True, 1 << 40, 1 << 39))
-    assert alpha.core.members.own.seq > STAMP + 99  # above what was said, or nobody would hear it
+    assert alpha.core.members.own.seq > STAMP + 99  # otherwise peers would ignore it
 
 
 # --- sessions ---
 
 
-def test_our_hello_says_who_we_are_and_what_we_have() -> None:
+def test_our_hello_has_our_identity_and_checksum() -> None:
     alpha = ready()
     hello = alpha.core.hello()
     assert (hello.cluster, hello.member.node, hello.boot) == ("test", "alpha", 1)
@@ -210,7 +210,7 @@ def test_a_node_outside_the_hosts_file_is_introduced_to_the_others() -> None:
     assert sent(known, m.RowsMessage) == []
 
 
-def test_rows_are_told_in_pages_of_a_bounded_size() -> None:
+def test_rows_are_sent_in_pages_of_bounded_size() -> None:
     alpha = ready("beta")
     for number in range(PAGE_ROWS + 1):
         alpha.handle(alpha.put(f"checkpoint/{number}", number + 10))
@@ -220,7 +220,7 @@ def test_rows_are_told_in_pages_of_a_bounded_size() -> None:
     assert sum(len(rows.records) for rows in pages) == PAGE_ROWS + 1
 
 
-def test_a_revoked_node_is_hung_up_on() -> None:
+def test_a_revoked_node_is_disconnected() -> None:
     alpha = ready()
     out = alpha.told("gamma", record("spore/revoked/beta", 0, origin="gamma"))
     assert f.Hangup("beta", "its certificate is revoked") in out
@@ -240,7 +240,7 @@ def test_every_listed_host_that_has_an_address_is_dialled() -> None:
     assert dials(alpha.tick()) == []  # their outcome is not known yet
 
 
-def test_a_host_that_does_not_answer_is_dialled_for_ever_and_ever_less_often() -> None:
+def test_a_silent_host_is_dialled_forever_with_backoff() -> None:
     alpha = Bench().boot()
     dialled_ms = []
     for _ in range(600):
@@ -259,7 +259,7 @@ def test_a_peer_whose_session_ends_is_dialled_at_once() -> None:
     assert dials(alpha.done(e.SessionDown("beta", "it was killed"))) == ["beta"]
 
 
-def test_a_peer_whose_session_ended_lives_until_nobody_reaches_it() -> None:
+def test_a_disconnected_peer_stays_alive_until_no_node_reaches_it() -> None:
     alpha = ready(*NAMES[1:])
     alpha.done(e.SessionDown("beta", "the network hiccuped"))
     alpha.tick()
@@ -269,7 +269,7 @@ def test_a_peer_whose_session_ended_lives_until_nobody_reaches_it() -> None:
     assert not alpha.core.members.is_alive("gamma")
 
 
-def test_a_peer_that_said_goodbye_is_dialled_all_the_same() -> None:
+def test_a_peer_that_said_goodbye_is_still_dialled() -> None:
     alpha = ready(*NAMES[1:])
     out = alpha.done(e.Received("beta", m.Goodbye("")))
     assert {report.level for report in only(out, f.Report)} == {"info"}
@@ -283,7 +283,7 @@ def test_a_node_heard_of_from_others_is_dialled() -> None:
     assert only(alpha.tick(), f.Dial) == [f.Dial("vast-1", "10.0.0.9:7946")]
 
 
-def test_members_known_from_an_earlier_life_are_dialled() -> None:
+def test_members_known_from_an_earlier_run_are_dialled() -> None:
     alpha = Bench().has(member("vast-1", address="10.0.0.9:7946")).boot()
     assert "vast-1" in dials(alpha.tick())
 
@@ -309,13 +309,13 @@ def members_told(effects: list[f.Effect]) -> list[Member]:
     return [row for _, message in sent(effects, m.RowsMessage) for row in message.rows.members]
 
 
-def test_what_placement_depends_on_is_told_at_once() -> None:
+def test_a_change_that_affects_placement_is_advertised_at_once() -> None:
     alpha = ready("beta")
     (row,) = members_told(alpha.done(e.DiskChanged(False, True, 1 << 40, 1 << 39)))
     assert (row.node, row.accepting) == ("alpha", False)
 
 
-def test_what_changes_all_the_time_is_told_now_and_then() -> None:
+def test_frequently_changing_fields_are_advertised_periodically() -> None:
     alpha = ready("beta")
     alpha.tick(RESTATE_MS_MIN)
     told = []
@@ -325,7 +325,7 @@ def test_what_changes_all_the_time_is_told_now_and_then() -> None:
     assert 1 <= len(told) <= 2
 
 
-def test_disk_use_that_hardly_changes_is_not_told() -> None:
+def test_a_small_change_in_disk_usage_is_not_advertised() -> None:
     alpha = ready("beta")
     alpha.done(e.DiskChanged(True, True, 1 << 40, 1 << 39))
     alpha.tick(RESTATE_MS_MIN)
@@ -337,7 +337,7 @@ def test_disk_use_that_hardly_changes_is_not_told() -> None:
     assert told == []
 
 
-def test_what_is_safe_again_at_once_was_never_told_to_be_at_risk() -> None:
+def test_a_backlog_that_clears_at_once_is_never_advertised() -> None:
     alpha = ready("beta", "gamma")
     alpha.tick(RESTATE_MS_MIN)
     alpha.tick(RESTATE_MS_MIN)
@@ -351,7 +351,7 @@ def test_what_is_safe_again_at_once_was_never_told_to_be_at_risk() -> None:
     assert told == []
 
 
-def test_what_we_say_of_ourselves_is_said_again_when_it_could_not_be_written() -> None:
+def test_our_member_row_is_advertised_again_after_its_commit_fails() -> None:
     alpha = ready("beta")
     alpha.tick(RESTATE_MS_MIN)
     alpha.handle(e.DiskChanged(True, True, 1 << 40, 2 << 35))
@@ -364,7 +364,7 @@ def test_what_we_say_of_ourselves_is_said_again_when_it_could_not_be_written() -
     assert [x.used_bytes for _, told in sent(again, m.RowsMessage) for x in told.rows.members] == [2 << 35]
 
 
-def test_what_would_be_lost_if_this_node_died_now_is_told() -> None:
+def test_the_data_at_risk_is_advertised() -> None:
     alpha = ready("beta")
     made = alpha.accepted(NAME, 5)
     alpha.tick(1)
@@ -372,8 +372,8 @@ def test_what_would_be_lost_if_this_node_died_now_is_told() -> None:
     assert (row.at_risk_count, row.at_risk_bytes) == (1, made.size)
 
 
-def test_a_hello_says_what_was_told_under_its_number() -> None:
-    """Else a newcomer would know another row than everybody, and nothing would ever tell them apart."""
+def test_a_hello_has_the_figures_advertised_under_its_sequence_number() -> None:
+    """Otherwise a new peer would have a different row under the same number, which no comparison could detect."""
     alpha = ready("beta")
     alpha.tick(RESTATE_MS_MIN)
     told = alpha.core.members.hello(1).member
@@ -384,7 +384,7 @@ def test_a_hello_says_what_was_told_under_its_number() -> None:
     assert alpha.core.members.hello(1).member == row != told
 
 
-def test_a_new_hosts_file_changes_our_row_and_who_is_owed() -> None:
+def test_a_new_hosts_file_changes_our_row_and_the_push_targets() -> None:
     alpha = ready("beta", "gamma")
     made = alpha.accepted(NAME, 5)
     alpha.receipt("beta", made)

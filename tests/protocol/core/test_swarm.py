@@ -1,4 +1,4 @@
-"""The core in a swarm: what it answers to an offer to pull, what it says to whom, and what becomes of failures."""
+"""The core in a swarm: answers to pull offers, progress reports, and failures."""
 
 from __future__ import annotations
 
@@ -33,14 +33,14 @@ def offered(alpha: Bench, peer: str, made: Record, transfer: int = 7) -> list[f.
 
 
 def begun(alpha: Bench, peer: str, made: Record, missing: tuple[ChunkRange, ...] = ()) -> list[f.Effect]:
-    """An offer to pull, and room for it: what follows."""
+    """Offer an artifact for pulling and reserve space for it. Returns the effects."""
     (reserve,) = only(offered(alpha, peer, made), f.Reserve)
     assert reserve.peer == "alpha"
     return alpha.handle(e.Reserved("alpha", reserve.transfer, (missing,), ("",)))
 
 
 def pulled_all(alpha: Bench, out: list[f.Effect]) -> list[f.Effect]:
-    """Every pull brings its run, and those that follow; the effects after the last."""
+    """Complete every pull, including follow-ups, and return the effects of the last."""
     pulls = only(out, f.Pull)
     while pulls:
         out = alpha.handle(e.Pulled(pulls.pop(0).number))
@@ -51,7 +51,7 @@ def pulled_all(alpha: Bench, out: list[f.Effect]) -> list[f.Effect]:
 # --- the receiver ---
 
 
-def test_an_offer_to_pull_is_taken_by_fetching_and_ends_with_a_receipt() -> None:
+def test_a_pull_offer_is_answered_with_fetching_and_ends_with_a_receipt() -> None:
     alpha, made = ready("beta"), large("model/a", 5)
     out = begun(alpha, "beta", made)
     assert sent(out, m.Take) == [("beta", m.Take(7, (m.FETCHING,), ((),)))]
@@ -61,7 +61,7 @@ def test_an_offer_to_pull_is_taken_by_fetching_and_ends_with_a_receipt() -> None
     assert (peer, receipt.transfer, [h.digest for h in receipt.holdings]) == ("beta", 7, [made.digest])
 
 
-def test_an_offer_for_which_there_is_no_room_is_refused_with_the_reason() -> None:
+def test_an_offer_without_disk_space_is_refused_with_the_reason() -> None:
     alpha, made = ready("beta"), large("model/a", 5)
     (reserve,) = only(offered(alpha, "beta", made), f.Reserve)
     out = alpha.handle(e.Reserved("alpha", reserve.transfer, ((),), ("the disk is full",)))
@@ -69,7 +69,7 @@ def test_an_offer_for_which_there_is_no_room_is_refused_with_the_reason() -> Non
     assert only(out, f.Pull) == []
 
 
-def test_a_second_offer_of_what_is_being_fetched_is_another_source() -> None:
+def test_a_second_offer_of_a_running_download_adds_a_source() -> None:
     alpha, made = ready("beta", "gamma"), large("model/a", 5)
     out = begun(alpha, "beta", made)
     again = offered(alpha, "gamma", made, 9)
@@ -79,7 +79,7 @@ def test_a_second_offer_of_what_is_being_fetched_is_another_source() -> None:
     assert {pull.source for pull in only(out, f.Pull)} == {"beta", "gamma"}
 
 
-def test_what_staging_has_is_not_pulled_again() -> None:
+def test_chunks_in_staging_are_not_pulled_again() -> None:
     alpha, made = ready("beta"), large("model/a", 5)
     out = begun(alpha, "beta", made, (ChunkRange(6, 1),))
     (pull,) = only(out, f.Pull)
@@ -87,14 +87,14 @@ def test_what_staging_has_is_not_pulled_again() -> None:
     assert only(alpha.handle(e.Pulled(pull.number)) + alpha.settle(), f.Publish)
 
 
-def test_chunks_that_lay_here_under_another_name_are_not_pulled() -> None:
+def test_chunks_stored_here_under_another_name_are_not_pulled() -> None:
     alpha, made = ready("beta"), large("model/a", 5)
     (first,) = only(begun(alpha, "beta", made), f.Pull)
     out = alpha.handle(e.Pulled(first.number, missing=(ChunkRange(2, 1),)))
     assert [pull.run for pull in only(out, f.Pull)] == [ChunkRange(2, 1)]
 
 
-def test_fetchers_of_the_same_bytes_tell_each_other_what_they_have() -> None:
+def test_fetchers_of_one_artifact_report_their_pieces_to_each_other() -> None:
     alpha, made = ready("beta", "gamma"), large("model/a", 5)
     (pull,) = only(begun(alpha, "beta", made), f.Pull)
     out = alpha.hears("beta", m.Fetchers(made.digest, ("gamma",)))
@@ -104,10 +104,10 @@ def test_fetchers_of_the_same_bytes_tell_each_other_what_they_have() -> None:
     alpha.now_ms += 1_000
     told = dict(sent(alpha.handle(e.Timer("swarm")), m.Pieces))
     assert told["gamma"].have == asked
-    assert set(told) == {"beta", "gamma"}  # the source is told too, so that it waits for the receipt
+    assert set(told) == {"beta", "gamma"}  # the source gets reports too, so it keeps waiting
 
 
-def test_what_another_fetcher_has_is_pulled_from_it() -> None:
+def test_pieces_are_pulled_from_another_fetcher_that_has_them() -> None:
     alpha, made = ready("beta", "gamma"), large("model/a", 5)
     (pull,) = only(begun(alpha, "beta", made), f.Pull)
     alpha.hears("beta", m.Fetchers(made.digest, ("gamma",)))
@@ -127,7 +127,7 @@ def test_a_fetcher_that_dies_is_asked_no_more() -> None:
     assert "gamma" not in swarm.sources
 
 
-def test_when_nobody_can_be_pulled_from_a_plain_fetch_is_tried_and_then_the_reason_told() -> None:
+def test_without_a_usable_source_a_plain_fetch_is_tried_before_failing() -> None:
     alpha, made = ready("beta"), large("model/a", 5)
     pulls, out = only(begun(alpha, "beta", made), f.Pull), []
     for _ in range(600):
@@ -144,7 +144,7 @@ def test_when_nobody_can_be_pulled_from_a_plain_fetch_is_tried_and_then_the_reas
     assert (peer, receipt.failed) == ("beta", ((made.digest, "no way leads there"),))
 
 
-def test_who_fetches_alone_tries_other_ways_soon_and_who_does_not_waits_for_the_others() -> None:
+def test_a_lone_fetcher_falls_back_soon_and_one_in_a_swarm_waits() -> None:
     """A source that restarts is back within seconds: eight plain fetches would then cost its uplink eight times."""
     waited = {}
     for others in ((), ("gamma",)):
@@ -161,7 +161,7 @@ def test_who_fetches_alone_tries_other_ways_soon_and_who_does_not_waits_for_the_
     assert 4 < waited[()] < HOPELESS_MS // 1_000 < waited["gamma",]
 
 
-def test_a_source_that_lied_is_never_asked_again() -> None:
+def test_a_source_that_sent_wrong_bytes_is_never_asked_again() -> None:
     alpha, made = ready("beta"), large("model/a", 5)
     (pull,) = only(begun(alpha, "beta", made), f.Pull)
     alpha.handle(e.Pulled(pull.number, "beta sent wrong bytes", lied=True))
@@ -172,8 +172,8 @@ def test_a_source_that_lied_is_never_asked_again() -> None:
     assert len(only(out, f.Fetch)) == 1
 
 
-def test_when_the_source_goes_a_push_that_nobody_wants_any_more_ends() -> None:
-    """Its policy gives the receiver no copy of its own accord: the source will offer it again."""
+def test_a_download_that_only_an_offer_started_ends_when_the_source_disconnects() -> None:
+    """Policy does not want a copy on the receiver, and the source will offer it again."""
     alpha = ready("beta", "gamma", "delta", "epsilon")
     made = next(
         candidate
@@ -186,7 +186,7 @@ def test_when_the_source_goes_a_push_that_nobody_wants_any_more_ends() -> None:
     assert made.digest not in alpha.core.swarms.under_way
 
 
-def test_when_the_source_goes_what_policy_wants_here_is_fetched_on() -> None:
+def test_a_download_that_policy_wants_continues_when_the_source_disconnects() -> None:
     alpha, made = ready("beta", "gamma"), large("model/a", 5)  # broadcast: every node is to have it
     alpha.told("gamma", made)
     begun(alpha, "beta", made)
@@ -209,14 +209,14 @@ def test_a_large_artifact_is_offered_to_be_pulled_and_small_ones_are_not() -> No
     assert [message.pull for _, message in sent(out, m.Offer)] == [False, False]
 
 
-def test_who_cannot_be_dialled_offers_to_send() -> None:
+def test_an_undialable_sender_offers_an_upload_instead_of_a_pull() -> None:
     alpha = Bench(of=fleet(Host("alpha", address=None))).boot().connect("beta")
     out = alpha.done(replace(alpha.put("checkpoint/large", 5), size=CHUNKS * CHUNK_BYTES))
     assert [message.pull for _, message in sent(out, m.Offer)] == [False]
 
 
 def offering(alpha: Bench) -> tuple[Record, dict[str, int]]:
-    """A large artifact of ours, being fetched by beta and gamma; the numbers of its offers."""
+    """Return a large artifact of ours that beta and gamma are fetching, and its transfer numbers."""
     out = alpha.done(replace(alpha.put("checkpoint/large", 5), size=CHUNKS * CHUNK_BYTES))
     transfers = {peer: message.transfer for peer, message in sent(out, m.Offer)}
     for peer, transfer in transfers.items():
@@ -226,7 +226,7 @@ def offering(alpha: Bench) -> tuple[Record, dict[str, int]]:
     return made, transfers
 
 
-def test_holders_introduce_those_who_fetch_from_them() -> None:
+def test_holders_introduce_their_fetchers_to_each_other() -> None:
     alpha = ready("beta", "gamma")
     made, _ = offering(alpha)
     assert sent(alpha.hears("beta", m.Pieces(made.digest, 0, 0)), m.Fetchers) == []
@@ -239,7 +239,7 @@ def test_holders_introduce_those_who_fetch_from_them() -> None:
     assert alpha.core.swarms.bytes_of(made.digest, "gamma", made.size) == CHUNK_BYTES
 
 
-def test_who_goes_on_fetching_is_waited_for_and_who_falls_silent_is_not() -> None:
+def test_a_fetcher_is_waited_for_only_while_it_reports_progress() -> None:
     alpha = ready("beta", "gamma", "delta")
     made, transfers = offering(alpha)
     silent, other = sorted(transfers)
@@ -251,7 +251,7 @@ def test_who_goes_on_fetching_is_waited_for_and_who_falls_silent_is_not() -> Non
     assert any(report.event == "push_failed" and silent in report.message for report in only(out, f.Report))
 
 
-def test_receipts_of_those_who_pulled_make_it_durable() -> None:
+def test_receipts_from_fetchers_make_an_artifact_durable() -> None:
     alpha = ready("beta", "gamma")
     made, transfers = offering(alpha)
     for peer, transfer in transfers.items():
@@ -277,7 +277,7 @@ def test_a_broadcast_version_is_fetched_by_every_node_whatever_the_strategy() ->
     assert [r.parcels[0].record for r in only(alpha.tick(5_000), f.Reserve)] == [made]
 
 
-def test_another_version_than_the_broadcast_one_is_not() -> None:
+def test_only_the_broadcast_version_is_fetched() -> None:
     kinds = tuple(replace(kind, strategy="pull") for kind in DEFAULT_KINDS)
     alpha = ready("beta", kinds=kinds)
     old, new = large("checkpoint/a", 5), large("checkpoint/a", 6, at_ms=1_760_000_000_500)
@@ -294,7 +294,7 @@ def test_a_broadcast_keeps_to_the_roles_of_its_kind() -> None:
     assert not alpha.core.policy.wants(made)
 
 
-def test_the_least_time_is_that_of_the_source_or_of_all_uplinks_together() -> None:
+def test_the_minimum_broadcast_time_depends_on_the_source_or_the_total_uplink() -> None:
     assert bound(100, {"a": 10, "b": 100, "c": 100}, "a", 2).seconds == 10
     assert bound(100, {"a": 100, "b": 10, "c": 10}, "a", 2) == Bound(
         200 / 120, "all uplinks together, 0.00012 MB/s, of which b has the least"
@@ -303,7 +303,7 @@ def test_the_least_time_is_that_of_the_source_or_of_all_uplinks_together() -> No
     assert bound(100, {"a": None, "b": None}, "a", 1) == Bound(0.0, "")
 
 
-def test_a_downlink_that_is_stated_may_be_what_limits() -> None:
+def test_a_configured_downlink_can_limit_a_broadcast() -> None:
     slow = Bound(20, "the downlink of c, 5e-06 MB/s")
     assert bound(100, {"a": 10, "b": 100}, "a", 2, {"b": 50, "c": 5}) == slow
     assert bound(100, {"a": None, "b": None}, "a", 2, {"b": 50, "c": 5}) == slow

@@ -1,4 +1,4 @@
-"""`spore sync`, one question at a time: what is offered and fetched at once, and how each artifact ends."""
+"""`spore sync`: which artifacts are offered or fetched at once, and how each item ends."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def offers(effects: list[f.Effect], peer: str) -> list[m.Offer]:
     return [message for message in said if isinstance(message, m.Offer)]
 
 
-def test_what_is_owed_and_was_refused_is_offered_again_at_once() -> None:
+def test_a_refused_pending_artifact_is_offered_again_at_once() -> None:
     alpha = ready("beta", "gamma")
     made = alpha.accepted("model/a", 1)
     (offer,) = offers(alpha.effects, "beta")
@@ -47,7 +47,7 @@ def test_what_is_owed_and_was_refused_is_offered_again_at_once() -> None:
     assert items(alpha) == [(True, "")]
 
 
-def test_what_policy_places_here_is_fetched_without_the_grace_of_a_push() -> None:
+def test_a_wanted_artifact_is_fetched_without_waiting_for_a_push() -> None:
     alpha = ready("beta")
     made = record("model/a", 1)
     alpha.told("beta", made, holding("beta", 1))
@@ -60,7 +60,7 @@ def test_what_policy_places_here_is_fetched_without_the_grace_of_a_push() -> Non
     assert items(alpha) == [(True, "")]
 
 
-def test_what_is_where_it_should_be_is_done_at_once() -> None:
+def test_an_artifact_that_needs_no_transfer_is_done_at_once() -> None:
     alpha = ready("beta")
     made = record("model/a", 1)
     alpha.told("beta", made, holding("beta", 1))
@@ -83,7 +83,7 @@ def test_a_copy_goes_to_a_node_that_policy_would_not_choose() -> None:
     assert items(alpha) == [(True, "")]
 
 
-def test_a_refusal_of_the_node_is_the_last_word_and_a_passing_one_is_not() -> None:
+def test_a_permanent_refusal_ends_an_item_and_a_temporary_one_does_not() -> None:
     alpha = ready("beta")
     made = alpha.accepted("npz/a", 1)
     (first,) = offers(alpha.effects, "beta")
@@ -96,7 +96,7 @@ def test_a_refusal_of_the_node_is_the_last_word_and_a_passing_one_is_not() -> No
     assert items(alpha) == [(True, "beta: beta is excluded from sync")]
 
 
-def test_a_node_that_is_down_or_bytes_that_are_not_here_are_said_at_once() -> None:
+def test_a_target_that_is_down_or_missing_local_data_fails_at_once() -> None:
     alpha = ready("beta")
     made = alpha.accepted("npz/a", 1)
     sync(alpha, made, to="zeta")
@@ -107,7 +107,7 @@ def test_a_node_that_is_down_or_bytes_that_are_not_here_are_said_at_once() -> No
     assert items(alpha) == [(True, "its bytes are not here; run this on a holder: gamma")]
 
 
-def test_with_our_own_name_it_is_fetched_here_wherever_policy_would_place_it() -> None:
+def test_a_sync_to_this_node_fetches_regardless_of_placement() -> None:
     alpha = ready("beta", "gamma", "delta", "epsilon")
     made = record("npz/a", 1)
     alpha.told("beta", made, *[holding(node, 1) for node in ("beta", "gamma", "delta", "epsilon")])
@@ -115,7 +115,7 @@ def test_with_our_own_name_it_is_fetched_here_wherever_policy_would_place_it() -
     assert only(effects, f.Reserve) or [x for x in only(effects, f.Send) if isinstance(x.message, m.UploadRequest)]
 
 
-def test_what_nobody_can_do_anything_for_ends_with_the_reason() -> None:
+def test_an_item_without_possible_progress_ends_with_the_reason() -> None:
     alpha = ready()
     made = alpha.accepted("npz/a", 1)
     sync(alpha, made)
@@ -125,7 +125,7 @@ def test_what_nobody_can_do_anything_for_ends_with_the_reason() -> None:
     assert (ended, why) == (True, "only 0 eligible stores of the 2 needed are reachable")
 
 
-def test_nodes_whose_disks_are_full_are_not_called_out_of_reach() -> None:
+def test_full_nodes_are_not_reported_as_unreachable() -> None:
     alpha = Bench().boot().connect("beta", "gamma", accepting=False)
     made = alpha.accepted("npz/a", 1)
     backlog = alpha.core.backlog
@@ -158,7 +158,7 @@ def test_hosts_of_a_higher_priority_are_offered_first_and_critical_ones_wait_for
 
 @pytest.mark.parametrize("store", [b"", store_of("gamma")])
 def test_a_copy_in_the_store_of_the_node_is_enough(store: bytes) -> None:
-    """A mate of its NFS group may have said so."""
+    """The holding may come from another node in its NFS group."""
     alpha = ready("beta", "gamma")
     made = alpha.accepted("npz/a", 1)
     alpha.told("beta", holding("gamma", 1, store=store))

@@ -1,4 +1,4 @@
-"""A folder joins with files under names that were deleted in the fleet: a delete removes what it meant, and no more."""
+"""A node joins with files whose names were deleted in the fleet. A delete removes only the files that it covers."""
 
 from dataclasses import replace
 
@@ -33,7 +33,7 @@ def a_minute_later(alpha: Bench) -> Bench:
 
 
 def found(alpha: Bench, mtime_s: int) -> list[f.Effect]:
-    """The first scan of a folder that has a file nobody knows."""
+    """Run the first scan of a root that has an unknown file."""
     return alpha.done(alpha.put(NAME, 5, request=9, known=False, mtime_s=mtime_s)) + alpha.tick() + alpha.tick()
 
 
@@ -47,10 +47,10 @@ def test_a_file_from_before_the_delete_is_neither_removed_nor_sent() -> None:
     assert "kept but not replicated" in answer.error
     assert "`spore put`" in answer.error
     assert alpha.catalog.versions(NAME) == (DELETED,)
-    assert alpha.catalog.place(PATH) == LEFT_ALONE  # known: no scan looks at it again
+    assert alpha.catalog.place(PATH) == LEFT_ALONE  # it is recorded, so later scans skip it
     later = record(NAME, 6, at_ms=alpha.now_ms)
     (publish,) = only(alpha.arrives("beta", later), f.Publish)
-    assert publish.items[0].path == f"peers/{NAME}"  # what comes under this name does not take its place
+    assert publish.items[0].path == f"peers/{NAME}"  # a new version of this name does not replace it
 
 
 def test_a_file_that_was_changed_after_the_delete_is_a_new_version() -> None:
@@ -67,8 +67,8 @@ def current(alpha: Bench) -> Record:
 
 
 @pytest.mark.parametrize(("mtime_s", "again"), [(BEFORE_S, False), (AFTER_S, True)])
-def test_a_delete_heard_of_after_the_scan_removes_no_file_that_it_cannot_have_meant(mtime_s: int, again: bool) -> None:
-    """A node that joins reads its folder before it has heard everything. What is news is found by the next scan."""
+def test_a_delete_received_after_the_scan_removes_no_file_that_it_cannot_cover(mtime_s: int, again: bool) -> None:
+    """A joining node scans its root before it has all rows. The next scan ingests a file that is new."""
     alpha = a_minute_later(ready())
     found(alpha, mtime_s)
     assert current(alpha).hlc < SCANNED_MAX
@@ -81,13 +81,13 @@ def test_a_delete_heard_of_after_the_scan_removes_no_file_that_it_cannot_have_me
 
 
 def test_a_file_that_was_an_older_version_when_its_name_was_deleted_stays() -> None:
-    """It was changed here while this node was away, and newer versions came first. Found by `swarm --seed 200427`."""
+    """It was modified while this node was down, and newer versions arrived first. Found by `swarm --seed 200427`."""
     alpha = ready()
     newer = record(NAME, 6, at_ms=NOW - 1)
     alpha.told("beta", newer, *(holding(node, 6) for node in ("beta", "gamma", "delta")))
     found(alpha, BEFORE_S)
     alpha.tick()
-    assert alpha.catalog.versions(NAME) == (newer,)  # one version is kept, and ours has a name of its own
+    assert alpha.catalog.versions(NAME) == (newer,)  # one version is kept, and ours is a conflict copy
     tombstone = replace(DELETED, meta=((DELETED_BYTES, digest(6).hex()),))
     out = alpha.told("beta", tombstone) + alpha.tick() + alpha.tick()
     assert alpha.catalog.versions(NAME) == (tombstone,)
@@ -102,8 +102,8 @@ def test_a_delete_that_knew_of_the_file_removes_it() -> None:
     assert removed(alpha.done(e.Remove(4, NAME)) + alpha.tick()) == [PATH]
 
 
-def test_a_copy_of_what_was_deleted_is_no_news_however_late_it_was_written() -> None:
-    """Published here while the delete was on its way, and forgotten. Found by `deletes --seed 3015`."""
+def test_a_copy_of_deleted_data_is_not_a_new_version_however_late_it_was_written() -> None:
+    """It was published here during the delete, and then forgotten. Found by `deletes --seed 3015`."""
     tombstone = replace(DELETED, meta=((DELETED_BYTES, digest(5).hex()),))
     for heard_first in (True, False):
         alpha = a_minute_later(ready())

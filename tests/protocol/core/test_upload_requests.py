@@ -1,4 +1,4 @@
-"""Bytes that only a holder has whom nobody can dial, and offers that cannot be uploaded to their receiver."""
+"""Upload requests to undialable holders, and offers whose receiver cannot be dialled."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ EXCLUDED = fleet(Host("alpha", address="alpha:7946", excluded=True), Host("beta"
 
 
 def carrying(excluded: bool = True) -> tuple[Bench, Record]:
-    """A node that can be dialled, and knows of an artifact on beta, which cannot: its session stands."""
+    """Return a dialable node with a session to the undialable beta, and an artifact that beta holds."""
     alpha = Bench(of=EXCLUDED if excluded else fleet(Host("beta")))
     alpha.boot()
     alpha.connect("beta", address="")
@@ -29,7 +29,7 @@ def carrying(excluded: bool = True) -> tuple[Bench, Record]:
 
 
 def asked_of_beta(alpha: Bench, made: Record) -> m.UploadRequest:
-    """The question that a Want leads to."""
+    """Return the upload request that a `Want` causes."""
     (send,) = [x for x in only(alpha.handle(e.Want(7, made)), f.Send) if isinstance(x.message, m.UploadRequest)]
     assert send.peer == "beta"
     assert isinstance(send.message, m.UploadRequest)
@@ -37,7 +37,7 @@ def asked_of_beta(alpha: Bench, made: Record) -> m.UploadRequest:
 
 
 def uploaded(alpha: Bench, made: Record, answers: int, *failed: tuple[Record, str]) -> list[f.Effect]:
-    """beta offers and uploads; what follows from the arrival."""
+    """Have beta offer and upload an artifact. Returns the effects of its arrival."""
     (reserve,) = only(alpha.hears("beta", m.Offer(5, (OfferItem(made),), answers)), f.Reserve)
     alpha.handle(e.Reserved("beta", reserve.transfer, ((),), ("",)))
     complete = () if failed else (made,)
@@ -52,7 +52,7 @@ def test_a_holder_that_cannot_be_dialled_is_asked_for_an_upload_and_the_waiter_i
     assert only(effects, f.Answer) == [f.Answer(7, "", made)]
 
 
-def test_an_excluded_node_carries_it_and_publishes_nothing() -> None:
+def test_an_excluded_node_relays_the_artifact_and_publishes_nothing() -> None:
     alpha, made = carrying()
     effects = uploaded(alpha, made, asked_of_beta(alpha, made).transfer)
     assert only(effects, f.Publish) == only(effects, f.Commit) == []
@@ -75,27 +75,27 @@ def test_the_waiter_is_answered_at_once_if_the_disk_is_at_its_cap_when_the_offer
     assert answer.error == "model/a could not be fetched: the disk of alpha is at its cap"
 
 
-def test_the_waiter_is_answered_at_once_if_no_room_can_be_reserved() -> None:
+def test_the_waiter_is_answered_at_once_if_no_space_can_be_reserved() -> None:
     alpha, made = carrying()
     alpha.hears("beta", m.Offer(5, (OfferItem(made),), asked_of_beta(alpha, made).transfer))
     (answer,) = only(alpha.handle(e.Reserved("beta", 5, ((),), ("there is no room",))), f.Answer)
     assert answer.error == "model/a could not be fetched: there is no room"
 
 
-def test_a_failed_upload_is_told_to_whom_it_concerns() -> None:
+def test_a_failed_upload_is_reported_to_the_waiter() -> None:
     alpha, made = carrying()
     effects = uploaded(alpha, made, asked_of_beta(alpha, made).transfer, (made, "it was changed"))
     assert only(effects, f.Answer) == [f.Answer(7, "model/a could not be fetched: it was changed", made)]
 
 
-def test_nobody_waits_for_an_upload_for_ever() -> None:
+def test_an_upload_request_times_out() -> None:
     alpha, made = carrying()
     asked_of_beta(alpha, made)
     (answer,) = only(alpha.tick(RECEIPT_MS_MAX + 1_000), f.Answer)
     assert answer.error == "model/a could not be fetched: beta did not upload it in time"
 
 
-def test_a_session_that_ends_ends_the_errand() -> None:
+def test_a_closed_session_fails_the_upload_request() -> None:
     alpha, made = carrying()
     asked_of_beta(alpha, made)
     (answer,) = only(alpha.handle(e.SessionDown("beta", "gone")), f.Answer)
@@ -118,7 +118,7 @@ def test_a_fetch_that_failed_is_tried_once_more_as_an_upload() -> None:
     ]
 
 
-def test_a_receiver_that_cannot_be_dialled_is_told_to_fetch() -> None:
+def test_an_undialable_receiver_is_asked_to_fetch() -> None:
     alpha = Bench(of=fleet())
     alpha.boot()
     alpha.connect("beta", "gamma")
@@ -130,7 +130,7 @@ def test_a_receiver_that_cannot_be_dialled_is_told_to_fetch() -> None:
     assert f.Send("beta", m.Unreachable(offer.transfer)) in effects
 
 
-def test_whoever_is_told_to_fetch_does_so_at_once_and_gives_the_room_back() -> None:
+def test_a_receiver_asked_to_fetch_starts_at_once_and_releases_its_reservation() -> None:
     alpha = Bench()
     alpha.boot()
     alpha.connect("beta")
@@ -158,7 +158,7 @@ def test_a_small_artifact_is_fetched_when_no_holder_has_a_session() -> None:
 
 
 def beside_a_clone(holder: str, clone: str, excluded: bool, **of_clone) -> tuple[Bench, Record]:
-    """A large artifact on a holder that cannot be dialled. The clone of its disk has its UUID, and not the bytes."""
+    """Set up a large artifact on an undialable holder, and a cloned disk with its UUID but without the data."""
     alpha = Bench(of=fleet(Host("alpha", address="alpha:7946", excluded=excluded), Host(holder), Host(clone)))
     alpha.boot()
     alpha.connect(holder, address="")
@@ -176,7 +176,7 @@ either_way = pytest.mark.parametrize(("holder", "clone"), [("beta", "gamma"), ("
 
 
 @either_way
-def test_a_holder_that_cannot_be_dialled_has_its_turn_when_the_others_bring_nothing(holder: str, clone: str) -> None:
+def test_an_undialable_holder_is_asked_when_the_others_fail(holder: str, clone: str) -> None:
     alpha, made = beside_a_clone(holder, clone, excluded=False)
     for _ in range(30):
         for reserve in only(alpha.tick(), f.Reserve):
@@ -193,6 +193,6 @@ def test_a_get_asks_that_holder_too(holder: str, clone: str) -> None:
 
 
 @either_way
-def test_where_nobody_can_be_dialled_a_get_asks_who_states_the_holding(holder: str, clone: str) -> None:
+def test_if_no_node_is_dialable_a_get_asks_the_author_of_the_holding(holder: str, clone: str) -> None:
     alpha, made = beside_a_clone(holder, clone, excluded=True, address="")
     assert asked_for_uploads(alpha.handle(e.Want(7, made))) == [holder]

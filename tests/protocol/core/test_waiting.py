@@ -1,4 +1,4 @@
-"""Who waits is answered, once; a node that leaves sends what is at risk, names what is not safe, and goes in time."""
+"""Each wait is answered once. A leaving node flushes its backlog, reports what is not durable, and exits in time."""
 
 from typing import Any
 
@@ -35,7 +35,7 @@ def test_a_put_that_waits_is_answered_by_the_receipt_that_completes_it() -> None
     assert answers(alpha.receipt("delta", made)) == []
 
 
-def test_a_wait_for_more_copies_than_are_owed_is_answered_when_they_are_there() -> None:
+def test_a_wait_for_more_copies_than_policy_makes_is_answered_when_they_exist() -> None:
     alpha = ready()
     made = alpha.accepted(NAME, 5)
     alpha.handle(e.Await(3, NAME, 3, 0, 0))
@@ -44,14 +44,14 @@ def test_a_wait_for_more_copies_than_are_owed_is_answered_when_they_are_there() 
     assert answers(alpha.receipt("delta", made)) == [(3, "", 3, True)]
 
 
-def test_a_wait_for_what_is_there_is_answered_at_once() -> None:
+def test_a_wait_for_existing_copies_is_answered_at_once() -> None:
     alpha = ready().has(record(NAME, 5), holding("beta", 5), holding("gamma", 5))
     # beta wrote it: its own copy is no receipt
     assert answers(alpha.handle(e.Await(3, NAME, 1, 0, 0))) == [(3, "", 1, True)]
     assert answers(alpha.handle(e.Await(4, NAME, 2, 0, 0))) == []
 
 
-def test_the_copy_of_an_origin_of_which_nothing_else_is_known_yet_is_no_receipt() -> None:
+def test_the_copy_of_an_origin_with_an_unknown_store_is_no_receipt() -> None:
     alpha = ready("beta").has(record(NAME, 5, origin="gamma"), holding("gamma", 5))
     assert answers(alpha.handle(e.Await(3, NAME, 1, 0, 0))) == []
 
@@ -74,7 +74,7 @@ def test_more_domains_than_copies_are_waited_for_too() -> None:
     assert answers(alpha.receipt("delta", made)) == [(3, "", 3, True)]
 
 
-def test_a_wait_whose_time_is_over_says_how_far_it_got_and_what_is_missing() -> None:
+def test_a_wait_that_times_out_reports_its_progress_and_the_obstacle() -> None:
     alpha = ready("beta")
     made = alpha.accepted(NAME, 5)
     alpha.handle(e.Await(3, NAME, 2, 0, NOW + 5_000))
@@ -88,7 +88,7 @@ def test_a_wait_whose_time_is_over_says_how_far_it_got_and_what_is_missing() -> 
     assert answers(alpha.tick(60_000)) == []
 
 
-def test_a_wait_says_that_disks_are_full_and_not_that_nodes_are_out_of_reach() -> None:
+def test_a_wait_reports_full_disks_and_not_unreachable_nodes() -> None:
     alpha = Bench().boot().connect("beta", "gamma", accepting=False)
     alpha.accepted(NAME, 5)
     alpha.handle(e.Await(3, NAME, 2, 0, NOW + 5_000))
@@ -96,7 +96,7 @@ def test_a_wait_says_that_disks_are_full_and_not_that_nodes_are_out_of_reach() -
     assert "(beta, gamma: online but not accepting replicas" in error
 
 
-def test_a_put_whose_wait_times_out_stays_accepted_and_owed() -> None:
+def test_a_put_whose_wait_times_out_stays_pending() -> None:
     alpha = ready("beta")
     made = alpha.accepted(NAME, 5, request=3, wait_copies=2, deadline_ms=NOW + 1_000)
     ((_, error, _, _),) = answers(alpha.tick())
@@ -123,14 +123,14 @@ def test_a_wait_that_is_cancelled_is_not_answered_and_forgotten() -> None:
     assert alpha.core.backlog.waiting() == 0
 
 
-def test_who_goes_away_before_the_put_is_durable_leaves_no_wait_behind() -> None:
-    """Without a deadline it would stay for ever: the client's connection is closed, nobody cancels twice."""
+def test_a_request_cancelled_before_the_commit_leaves_no_wait_behind() -> None:
+    """Without a deadline it would stay forever, because a closed connection cancels only once."""
     alpha = ready()
     alpha.handle(alpha.put(NAME, 5, request=3, wait_copies=2))
     alpha.handle(e.Cancel(3))
     alpha.settle()
     assert alpha.core.backlog.waiting() == 0
-    assert alpha.core.backlog.open != {}  # accepted all the same
+    assert alpha.core.backlog.open != {}  # it is still accepted
 
 
 def test_waits_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -154,7 +154,7 @@ def test_two_waits_for_one_artifact_are_each_answered_at_their_own_count() -> No
     assert [answer[0] for answer in answers(alpha.receipt("gamma", made))] == [4]
 
 
-def test_a_wait_means_the_version_that_was_current_when_it_began() -> None:
+def test_a_wait_refers_to_the_version_that_was_current_when_it_began() -> None:
     alpha = ready()
     older = alpha.accepted(NAME, 5)
     alpha.handle(e.Await(3, NAME, 2, 0, 0))
@@ -191,13 +191,13 @@ def test_a_flush_is_answered_when_the_last_artifact_is_safe() -> None:
     assert answers(alpha.effects) == [(3, "", 0, True)]  # by the receipt, not by the clock
 
 
-def test_a_flush_waits_for_what_is_just_being_written() -> None:
+def test_a_flush_waits_for_an_uncommitted_put() -> None:
     alpha = ready("beta")
     alpha.handle(alpha.put(NAME, 5))
     assert answers(alpha.handle(e.Flush(3, NOW + BUDGET_MS, leave=False))) == []
 
 
-def test_a_flush_whose_time_is_over_says_how_many_are_left() -> None:
+def test_a_flush_that_times_out_reports_how_many_are_left() -> None:
     alpha = ready("beta")
     alpha.accepted(NAME, 5)
     alpha.handle(e.Flush(3, NOW + BUDGET_MS, leave=False))
@@ -206,7 +206,7 @@ def test_a_flush_whose_time_is_over_says_how_many_are_left() -> None:
     assert "1 artifacts are still at risk" in error
 
 
-def test_a_flush_with_nobody_there_is_answered_at_once() -> None:
+def test_a_flush_without_peers_is_answered_at_once() -> None:
     alpha = Bench().boot()
     alpha.accepted(NAME, 5)
     ((request, error, left, _),) = answers(alpha.handle(e.Flush(3, NOW + BUDGET_MS, leave=False)))
@@ -225,7 +225,7 @@ def exits(effects: list[f.Effect]) -> list[tuple[Record, ...]]:
     return [leaving.unsafe for leaving in only(effects, f.Exit)]
 
 
-def test_a_node_with_nothing_at_risk_says_goodbye_and_goes_at_once() -> None:
+def test_a_node_with_nothing_at_risk_says_goodbye_and_exits_at_once() -> None:
     alpha = ready("beta", "gamma")
     out = leave(alpha)
     assert [effect for effect in out if isinstance(effect, f.Send | f.Exit)] == [
@@ -235,24 +235,24 @@ def test_a_node_with_nothing_at_risk_says_goodbye_and_goes_at_once() -> None:
     ]
 
 
-def test_a_node_alone_goes_at_once_and_names_what_is_not_safe() -> None:
+def test_a_node_without_peers_exits_at_once_and_reports_its_backlog() -> None:
     alpha = Bench().boot()
     made = alpha.accepted(NAME, 5)
     assert exits(leave(alpha)) == [(made,)]
 
 
-def test_a_node_goes_as_soon_as_what_was_at_risk_is_safe() -> None:
+def test_a_node_exits_as_soon_as_its_backlog_is_durable() -> None:
     alpha = ready("beta", "gamma")
     made = alpha.accepted(NAME, 5)
     assert exits(leave(alpha)) == []
     alpha.receipt("beta", made)
     alpha.receipt("gamma", made)
-    out = alpha.tick(50) + alpha.tick(50)  # in between, its row is written down: it takes nothing more
+    out = alpha.tick(50) + alpha.tick(50)  # meanwhile it commits its row as not accepting
     assert exits(out) == [()]
     assert sent(out, m.Goodbye) == [(peer, m.Goodbye("nothing at risk")) for peer in ("beta", "gamma")]
 
 
-def test_a_node_goes_at_the_deadline_whatever_is_left_and_names_it() -> None:
+def test_a_node_exits_at_the_deadline_and_reports_the_remaining_backlog() -> None:
     alpha = ready("beta", "gamma")
     safe, unsafe = alpha.accepted(NAME, 5), alpha.accepted(f"{NAME}2", 6)
     leave(alpha)
@@ -271,14 +271,14 @@ def test_the_timer_of_a_leaving_node_never_passes_its_deadline() -> None:
     assert f.SetTimer("flush", NOW + 30) in out
 
 
-def test_a_node_goes_when_the_last_peer_does() -> None:
+def test_a_node_exits_when_its_last_peer_does() -> None:
     alpha = ready("beta")
     made = alpha.accepted(NAME, 5)
     leave(alpha)
     assert exits(alpha.done(e.SessionDown("beta", "it was killed")) + alpha.tick(50)) == [(made,)]
 
 
-def test_a_node_that_leaves_waits_for_what_is_just_being_written() -> None:
+def test_a_leaving_node_waits_for_an_uncommitted_put() -> None:
     alpha = ready("beta")
     alpha.handle(alpha.put(NAME, 5, request=3))
     assert exits(alpha.handle(e.Flush(9, NOW + BUDGET_MS, leave=True))) == []
@@ -301,7 +301,7 @@ def test_a_node_leaves_once() -> None:
     assert len(exits(leave(alpha) + leave(alpha) + alpha.tick() + alpha.tick(BUDGET_MS))) == 1
 
 
-def test_a_leaving_node_accepts_nothing_more_and_says_where_to_go() -> None:
+def test_a_leaving_node_refuses_puts_and_suggests_another_node() -> None:
     alpha = ready("beta")
     alpha.accepted(NAME, 5)
     leave(alpha)
@@ -309,8 +309,8 @@ def test_a_leaving_node_accepts_nothing_more_and_says_where_to_go() -> None:
     assert "stopping" in error
 
 
-def test_a_node_that_leaves_for_others_is_not_kept_by_what_they_are_owed() -> None:
-    """Repairs of other nodes' artifacts go on elsewhere."""
+def test_repairs_of_other_nodes_artifacts_do_not_delay_the_exit() -> None:
+    """Other holders continue those repairs."""
     made = record(NAME, 5, origin="zeta")
     left = member("zeta", presence=Presence.LEFT)
     alpha = Bench().has(left, made, holding("alpha", 5), places=[place("checkpoints/a", 5)]).boot().connect("beta")
@@ -320,7 +320,7 @@ def test_a_node_that_leaves_for_others_is_not_kept_by_what_they_are_owed() -> No
     assert exits(leave(alpha)) == [()]
 
 
-def test_an_ephemeral_host_is_told_the_same_as_any_other() -> None:
+def test_an_ephemeral_host_leaves_like_any_other() -> None:
     of = fleet(Host("alpha", address="alpha:7946", ephemeral=True))
     alpha = ready("beta", "gamma", of=of)
     made = alpha.accepted(NAME, 5)
@@ -333,7 +333,7 @@ def test_an_ephemeral_host_is_told_the_same_as_any_other() -> None:
 # --- more copies than policy makes ---
 
 
-def test_a_put_that_asks_for_more_copies_gets_them_and_is_owed_until_then() -> None:
+def test_a_put_that_asks_for_more_copies_stays_pending_until_it_has_them() -> None:
     alpha = ready()
     made = alpha.accepted(NAME, 5, request=3, wait_copies=3, meta=((COPIES_ASKED, 3),))
     assert sorted(peer for peer, _ in sent(alpha.effects, m.Offer)) == ["beta", "delta", "gamma"]
@@ -343,7 +343,7 @@ def test_a_put_that_asks_for_more_copies_gets_them_and_is_owed_until_then() -> N
     assert alpha.core.backlog.open == {}
 
 
-def test_bytes_that_are_there_with_fewer_copies_are_put_anew_for_more() -> None:
+def test_a_put_of_existing_data_with_more_copies_creates_a_new_version() -> None:
     alpha = ready()
     before = alpha.accepted(NAME, 5)
     assert only(alpha.done(alpha.put(NAME, 5)), f.Log) == []

@@ -1,4 +1,4 @@
-"""Who has had which bytes is forgotten once no record has them: the manifest's size follows what lives."""
+"""Retracted holdings are deleted once no record has their digest, so the manifest does not grow with history."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def withdrawn(alpha: Bench, node: str, number: int) -> Holding:
     return Holding(node, store_of(node), digest(number), alpha.now_ms << 16, present=False)
 
 
-def test_what_was_withdrawn_is_forgotten_once_no_record_has_the_bytes_and_all_have_heard() -> None:
+def test_a_retraction_is_deleted_after_a_delay_once_no_record_has_its_digest() -> None:
     alpha = ready()
     alpha.told("beta", gone := withdrawn(alpha, "beta", 5))
     alpha.tick(HEARD_MS - 1)
@@ -32,7 +32,7 @@ def test_what_was_withdrawn_is_forgotten_once_no_record_has_the_bytes_and_all_ha
     assert alpha.catalog.statements(digest(5)) == ()
 
 
-def test_while_a_record_has_the_bytes_it_stays_known_who_has_them_no_more() -> None:
+def test_a_retraction_is_kept_while_a_record_has_its_digest() -> None:
     alpha = ready()
     alpha.told("beta", record(NAME, 5, "beta"), holding("gamma", 5), gone := withdrawn(alpha, "beta", 5))
     alpha.tick(HEARD_MS)
@@ -40,7 +40,7 @@ def test_while_a_record_has_the_bytes_it_stays_known_who_has_them_no_more() -> N
     assert gone in alpha.catalog.statements(digest(5))
 
 
-def test_an_old_word_about_ourselves_that_comes_back_later_is_put_right() -> None:
+def test_an_old_holding_of_ours_that_returns_later_is_corrected() -> None:
     alpha = ready()
     said = holding("alpha", 5)
     alpha.has(said._replace(present=False))
@@ -56,7 +56,7 @@ def test_an_old_word_about_ourselves_that_comes_back_later_is_put_right() -> Non
 # --- in a fleet ---
 
 
-def test_rows_follow_what_lives_and_not_how_often_it_was_saved(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_number_of_rows_does_not_grow_with_the_number_of_saves(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(withdrawals, "HEARD_MS", 20_000)
     world = build_case(Case("convergence", seed=3, nodes=4, operations=1))
     world.start()
@@ -71,10 +71,10 @@ def test_rows_follow_what_lives_and_not_how_often_it_was_saved(monkeypatch: pyte
 
 
 @pytest.mark.parametrize("scenario", ["swarm", "nfs-fleet", "deletes", "half-upgraded"])
-def test_nothing_withdrawn_comes_back_though_it_is_forgotten_at_once(
+def test_no_retracted_holding_returns_even_if_retractions_are_deleted_at_once(
     scenario: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Before everybody who is there has heard of it, while the fleet parts and machines are set back."""
+    """They are deleted before every node has them, during partitions and restores from old images."""
     monkeypatch.setattr(withdrawals, "HEARD_MS", 3_000)
     for seed in (1, 2):
         report = run(scenario, seed=seed)
