@@ -144,7 +144,7 @@ def test_after_a_failure_nothing_is_accepted_until_a_probe_reaches_the_disk() ->
     alpha.handle(alpha.put(NAME, 5))
     alpha.fail()
     (refused,) = only(alpha.handle(alpha.put(NAME, 6, request=4)), f.Answer)
-    assert "does not take writes" in refused.error
+    assert "cannot write to its disk" in refused.error
     assert only(alpha.tick(1_000), f.Commit) == []  # too early for a probe
     healed = heal(alpha)
     assert next(commit.batch for commit in only(healed, f.Commit)) == Batch()
