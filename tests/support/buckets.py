@@ -1,12 +1,12 @@
-"""Object stores for tests, all on loopback: moto as S3 and as GCS, Azurite as Azure, each behind a `Gate` of ours.
+"""Object stores for tests, on loopback: moto for S3 and GCS, and Azurite for Azure, each behind a `Gate` proxy.
 
     with s3_store() as store:
         url = store.new_bucket()            # "s3://bucket-1"
         ... run spore with `store.env` ...
         assert store.contents(url) == {"a.txt": b"a"}
 
-What a store holds is read and written with its provider's own library, past the gate. A store takes seconds to start:
-share one in a module, with a bucket for each test. Servers end when the test's process does.
+Tests read and write a store's contents with the provider's own library, bypassing the proxy. A store takes seconds to
+start, so share one per module and use a bucket per test. The servers exit with the test process.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from tests.support.gates import KEY, SECRET, Gate
 
 ACCOUNT, ACCOUNT_KEY = "tests", base64.b64encode(b"a key of the tests").decode()
 NOWHERE = "/nonexistent"
-# Whatever a test leaves out, nobody's real credentials are found and no metadata service is asked.
+# These settings keep a test from finding real credentials or querying a metadata service.
 CLOSED = {
     "AWS_EC2_METADATA_DISABLED": "true",
     "AWS_CONFIG_FILE": NOWHERE,
@@ -59,7 +59,7 @@ _UNTIL_INPUT_ENDS = 'exec 3<&0; "$@" & server=$!; cat <&3 >/dev/null; kill -9 $s
 
 
 class Store:
-    """`env` is all that spore needs to use it."""
+    """A test object store. `env` has all the variables that spore needs to use it."""
 
     scheme = "s3"
 
@@ -82,7 +82,7 @@ class Store:
         return open_bucket(read_location(url), control, self.env)
 
     def contents(self, url: str) -> dict[str, bytes]:
-        """Everything below a prefix, by the rest of its key."""
+        """Return the objects under a prefix, by relative key."""
         location = read_location(url)
         keys = self._keys(location.bucket, location.folder)
         return {key.removeprefix(location.folder): self._read(location.bucket, key) for key in keys}
@@ -92,7 +92,7 @@ class Store:
         self._write(bucket, key, content)
 
     def unfinished(self, url: str) -> list[str]:
-        """The keys of uploads in parts that were begun and not ended."""
+        """Return the keys of unfinished multipart uploads."""
         listed = self.sdk.list_multipart_uploads(Bucket=read_location(url).bucket)
         return [upload["Key"] for upload in listed.get("Uploads", ())]
 
@@ -125,7 +125,9 @@ class Store:
 
 
 class GoogleStore(Store):
-    """No emulator has the XML API's uploads in parts. So this is moto, with the gate speaking as GCS is documented."""
+    """moto behind a proxy that behaves as GCS is documented, because no emulator has the XML API's multipart
+    uploads.
+    """
 
     scheme = "gs"
 
@@ -227,6 +229,6 @@ def served_fixture() -> Iterator[Store]:
 
 @pytest.fixture(name="store")
 def store_fixture(served: Store) -> Store:
-    """The module's S3 store, whatever the test before has done to its gate."""
+    """Return the module's S3 store with its proxy reset."""
     served.gate.reset()
     return served

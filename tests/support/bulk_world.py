@@ -1,4 +1,4 @@
-"""Nodes that speak the bulk path over real TLS on loopback, and peers that misbehave, for the tests of that path."""
+"""Test nodes that speak the bulk protocol over real TLS on loopback, and peers that misbehave."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def leaves_of(content: bytes) -> list[Digest]:
 
 
 class Shelf:
-    """A real depot whose methods a test can replace, and artifacts to hold in it."""
+    """Wraps a real blob store, so that tests can replace its methods and add artifacts."""
 
     def __init__(self, folder: Path, files: FileLayer | None = None) -> None:
         self.bench = Bench(folder, files)
@@ -69,7 +69,7 @@ class Shelf:
         self.batches: list[int] = []
 
     def hold(self, content: bytes, name: str = "", inline: bool = False) -> Record:
-        """Hold these bytes: as a user's own file, or, `inline`, in the WAL."""
+        """Store content as a user's file, or in the WAL if `inline`."""
         record = record_of(content, name)
         if inline:
             self.bench.manifest.inline[record.digest] = content
@@ -95,7 +95,7 @@ class Shelf:
         (missing,) = self.blobstore.reserve(1, [OfferItem(record)]).missing
         return missing
 
-    # What the bulk path calls
+    # The `BulkBlobStore` interface
 
     def open_blob(self, digest: Digest) -> Blob | None:
         return self.blobstore.open_blob(digest)
@@ -124,7 +124,7 @@ class Shelf:
 
 @dataclass
 class Heard:
-    """Everything a node was told, and a way to wait for it."""
+    """Records a node's callbacks, and lets a test wait for them."""
 
     arrived: list[Arrived] = field(default_factory=list)
     uploaded: list[Uploaded] = field(default_factory=list)
@@ -157,7 +157,7 @@ class Heard:
 
 
 class Node:
-    """One node: identity, shelf, bulk server behind a real port, transfers."""
+    """A node with an identity, a blob store, a bulk server on a real port, and transfers."""
 
     def __init__(self, identity: Identity, folder: Path, patience: Patience, files: FileLayer | None = None) -> None:
         self.name = identity.node
@@ -212,7 +212,7 @@ class Node:
 
 
 class Port:
-    """A listening port that gives each connection a thread."""
+    """A listening port with one thread per connection."""
 
     def __init__(self, serve: Callable[[socket.socket, str], None]) -> None:
         self._serve = serve
@@ -242,13 +242,13 @@ class Port:
 
 
 class Wire:
-    """A wire between a client and a server that counts what the client sends, and is cut when told to."""
+    """A TCP proxy that counts the client's bytes and can cut the connection."""
 
     def __init__(self, target: str, cut_after_bytes: int | None = None) -> None:
         self._target = target
         self.cut_after_bytes = cut_after_bytes
         self.sent_bytes = self.came_bytes = 0
-        self.silent = False  # what the server says from now on never arrives
+        self.silent = False  # if set, the server's bytes are dropped
         self.port = Port(self._carry)
         self.address = self.port.address
 
@@ -278,7 +278,7 @@ class Wire:
 
 
 class World:
-    """A cluster in a folder."""
+    """A cluster in one directory."""
 
     def __init__(self, folder: Path, patience: Patience | None = None) -> None:
         self.folder = folder
@@ -301,7 +301,7 @@ class World:
         return made
 
     def wire(self, near: Node, far: Node, cut_after_bytes: int | None = None) -> Wire:
-        """Let `near` reach `far` over a wire that counts."""
+        """Route `near` to `far` through a counting proxy."""
         wire = Wire(far.address, cut_after_bytes)
         near.addresses[far.name] = wire.address
         self._wires.append(wire)
@@ -315,7 +315,7 @@ class World:
 
 
 class Pusher:
-    """A peer that writes an upload by hand, honestly or not."""
+    """A peer that writes upload frames directly, valid or not."""
 
     def __init__(self, near: Node, far: Node, transfer: int) -> None:
         self.job = Job()
@@ -336,7 +336,7 @@ class Pusher:
         self.frames.keep(len(content))
 
     def large(self, record: Record, content: bytes, size: int | None = None) -> None:
-        """Announce and send every chunk of `content` as the record's."""
+        """Send every chunk of `content` under the record's digest."""
         self.frames.large(record.digest, record.size if size is None else size, leaves_of(content))
         for at in range(0, len(content), CHUNK_BYTES):
             self.chunk(at // CHUNK_BYTES, content[at : at + CHUNK_BYTES])

@@ -1,4 +1,4 @@
-"""For the tests of mirrors: trees as dictionaries, and both ends in one process."""
+"""Helpers for mirror tests: directory trees as dictionaries, and both endpoints in one process."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.support.agents import GENEROUS_SECONDS
 from tests.support.paths import ROOT
 from tests.support.sshd import Sshd
 
-Files = Mapping[str, bytes | str | None]  # a file's bytes, where a link points, None for a folder
+Files = Mapping[str, bytes | str | None]  # a file's bytes, a symlink's target, or None for a directory
 
 
 def write(root: Path, files: Files) -> Path:
@@ -38,7 +38,7 @@ def write(root: Path, files: Files) -> Path:
 
 
 def read(root: Path) -> dict[str, bytes | str | None]:
-    """As `write` takes it; folders only where they are empty. What goes meanwhile is left out."""
+    """Read a tree in the format of `write`. Lists only empty directories, and skips files that vanish."""
     found: dict[str, bytes | str | None] = {}
     for above, folders, files in os.walk(root):
         folders[:] = [name for name in folders if not is_ours(name)]
@@ -71,7 +71,7 @@ def far_end(access: Access | None = None, pace: Callable[[int], int] = int) -> I
 def mirrored(
     source: Path | Tree, to: Path | str, access: Access | None = None, pace: Callable[[int], int] = int, **manner: bool
 ) -> Lane:
-    """What is in the source, once."""
+    """Sync the source once."""
     tree = source if isinstance(source, Tree) else Tree(str(source))
     tree.look()
     how = Manner(**{"mirror": True, "delete": True, **manner})
@@ -82,7 +82,7 @@ def mirrored(
 
 
 def ssh_command(sshd: Sshd) -> str:
-    """For `--ssh`: this server, and nothing of the user's own configuration."""
+    """Return an `--ssh` value for this server that ignores the user's own configuration."""
     known = sshd.folder / "known_hosts"
     known.write_text(f"[127.0.0.1]:{sshd.port} {sshd.host_key}\n")
     return f"ssh -F /dev/null -p {sshd.port} -i {sshd.key} -oIdentitiesOnly=yes -oUserKnownHostsFile={known}"
@@ -103,7 +103,7 @@ def until_equal(fleet: LocalFleet, source: Path, *places: Path) -> None:
 
 @contextmanager
 def live(fleet: LocalFleet, node: str, *arguments: object) -> Iterator[subprocess.Popen[bytes]]:
-    """`spore mirror` in a terminal; what it says is in `mirror.log` of the fleet's folder."""
+    """Run `spore mirror` in the foreground. Its output is in `mirror.log` in the cluster's directory."""
     with (fleet.folder / "mirror.log").open("ab") as log:
         command = fleet.command(node, "mirror", *map(str, arguments))
         process = LocalFleet.popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, cwd=ROOT)

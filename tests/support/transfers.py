@@ -1,4 +1,4 @@
-"""What the tests of `spore transfer` share: folders to move, the command with a store's environment, a fleet for it."""
+"""Helpers for tests of `spore transfer`: sample directories, the command, and a cluster with store credentials."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def contents_of(folder: Path) -> dict[str, bytes]:
 
 
 class Command:
-    """`spore transfer`, started at once."""
+    """A running `spore transfer`."""
 
     def __init__(self, env: Mapping[str, str], *arguments: object, directory: object = "/nonexistent") -> None:
         self._out, self._errors = TemporaryFile("w+"), TemporaryFile("w+")  # noqa: SIM115 - `ended` closes them
@@ -57,7 +57,7 @@ class Command:
         )
 
     def said(self) -> str:
-        """On stderr, so far."""
+        """Return the standard error output so far."""
         return os.pread(self._errors.fileno(), MIB, 0).decode(errors="replace")
 
     def ended(self) -> subprocess.CompletedProcess[str]:
@@ -71,7 +71,7 @@ class Command:
             return subprocess.CompletedProcess(self.process.args, code, self._out.read(), self._errors.read())
 
     def report(self, code: int = 0) -> dict[str, Any]:
-        """Of one with --json."""
+        """Wait for the command and parse its `--json` output."""
         done = self.ended()
         assert done.returncode == code, done.stdout + done.stderr
         return dict(json.loads(done.stdout))
@@ -88,7 +88,7 @@ def workers_of(fleet: LocalFleet, node: str) -> list[psutil.Process]:
 def fleet_for(
     store: Store, folder: Path, buckets: list[str], hosts: Mapping[str, Any] = HOSTS, **routing: Any
 ) -> Iterator[LocalFleet]:
-    """Whose nodes have the store's credentials, and may write into this folder and these buckets."""
+    """Return a cluster whose nodes have the store's credentials and may write this directory and these buckets."""
     opened = {f"p{at}": {"path": str(path), "writable": True} for at, path in enumerate([folder, *buckets])}
     with running(hosts, env=store.env, allowed_paths=opened | routing.pop("allowed_paths", {}), **routing) as fleet:
         yield fleet

@@ -1,4 +1,4 @@
-"""A node that fetches with the real programs, and the nodes that it can reach over SSH alone."""
+"""A node that fetches with the real external programs, and sources that it can reach only over SSH."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def sshd_fixture(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Sshd]:
 
 
 class Fetcher:
-    """Node `b` with every transport; what it fetches, and what the carrier said of it."""
+    """Node `b` with every transport. It records the fetch results and the failover's log events."""
 
     def __init__(self, node: Node, hosts: dict[str, Host] | None = None, relays: tuple[str, ...] = ()) -> None:
         self.node = node
@@ -73,7 +73,7 @@ class Fetcher:
         return self.carrier.fetch(effect, Meter(1, ",".join(sources), "fetch", record.size), job or Job())
 
     def by(self, record: Record) -> list[tuple[str, bool]]:
-        """Each transport that was tried, and whether it brought the artifact."""
+        """Return each transport that was tried, and whether it succeeded."""
         return [(c.transport, c.outcome == "arrived") for c in self.carrier.choices(record.digest)]
 
     def has(self, record: Record, content: bytes) -> bool:
@@ -82,7 +82,7 @@ class Fetcher:
 
 
 def lender(folder: Path, path: Path, content: bytes, size: int | None = None, rate: int | None = None) -> str:
-    """What stands for `spore` over there: it lends one file."""
+    """Return a fake `spore` command for the source, which exports one file."""
     folder.mkdir(parents=True, exist_ok=True)
     size = len(content) if size is None else size
     rows = [{"path": str(path), "size": size, "bytes_per_second": rate}]
@@ -93,7 +93,7 @@ def lender(folder: Path, path: Path, content: bytes, size: int | None = None, ra
 
 @pytest.fixture(name="only_ssh")
 def only_ssh_fixture(world: World, sshd: Sshd, tmp_path: Path) -> tuple[Fetcher, Record]:
-    """Node b reaches a by SSH alone; a lends one file."""
+    """Node b reaches a only by SSH, and a exports one file."""
     b = world.node("b")
     b.addresses["a"] = closed_port()
     path = tmp_path / "held.bin"
@@ -125,7 +125,7 @@ def _written(workshop: Path) -> int:
 
 
 def _below(process: int, name: str) -> list[int]:
-    """Processes of this name that descend from us."""
+    """Return the descendant processes with this name."""
     found = []
     for entry in Path("/proc").iterdir():
         try:

@@ -1,4 +1,4 @@
-"""Copies outside the fleet: one node for each scheduled moment, hand-over, and what lies over there is verified."""
+"""Scheduled backups: the choice of one runner per occurrence, takeover, and verified copies over SSH."""
 
 import json
 import os
@@ -39,7 +39,7 @@ NODES = [f"n{number}" for number in range(6)]
 DUE = 1_760_000_400
 
 
-# --- who ---
+# --- choosing the runner ---
 
 
 def first(*attempts: Attempt, now: int = DUE, nodes: list[str] = NODES) -> str | None:
@@ -48,7 +48,7 @@ def first(*attempts: Attempt, now: int = DUE, nodes: list[str] = NODES) -> str |
 
 @settings(deadline=None)
 @given(st.integers(0, 10**9), st.lists(st.sampled_from(NODES), unique=True), st.randoms())
-def test_every_node_says_the_same_one(occurrence: int, nodes: list[str], chance: object) -> None:
+def test_all_nodes_choose_the_same_runner(occurrence: int, nodes: list[str], chance: object) -> None:
     shuffled = list(nodes)
     chance.shuffle(shuffled)  # type: ignore[attr-defined]
     chosen = runner("key", occurrence, occurrence, nodes, [])
@@ -56,16 +56,16 @@ def test_every_node_says_the_same_one(occurrence: int, nodes: list[str], chance:
     assert (chosen in nodes) == bool(nodes)
 
 
-def test_another_moment_is_another_nodes_turn() -> None:
+def test_the_runner_varies_between_occurrences() -> None:
     assert len({runner("key", DUE + 60 * number, DUE, NODES, []) for number in range(50)}) == len(NODES)
 
 
-def test_what_is_done_is_done_by_nobody_again() -> None:
+def test_a_finished_occurrence_is_not_repeated() -> None:
     assert first(Attempt("n3", DUE, DONE, DUE + 5)) is None
     assert first(Attempt("n3", DUE - 60, DONE, DUE - 55)) is not None
 
 
-def test_who_fails_is_followed_by_the_next_until_all_have_failed() -> None:
+def test_the_next_node_takes_over_after_a_failure_until_all_have_failed() -> None:
     failed: list[Attempt] = []
     for _ in NODES:
         chosen = first(*failed)
@@ -75,28 +75,28 @@ def test_who_fails_is_followed_by_the_next_until_all_have_failed() -> None:
     assert first(*failed) is None
 
 
-def test_who_is_gone_is_followed_by_the_next() -> None:
+def test_the_next_node_takes_over_from_a_dead_runner() -> None:
     chosen = first()
     left = [node for node in NODES if node != chosen]
     assert first(Attempt(str(chosen), DUE, RUNNING, DUE), nodes=left) in left
 
 
-def test_who_runs_goes_on_and_nobody_joins() -> None:
+def test_a_running_attempt_keeps_its_runner() -> None:
     assert first(Attempt("n2", DUE, RUNNING, DUE), now=DUE + SILENT_SECONDS - 1) == "n2"
 
 
-def test_who_falls_silent_in_the_middle_is_followed_by_the_next() -> None:
+def test_the_next_node_takes_over_from_a_silent_runner() -> None:
     chosen = first(Attempt("n2", DUE, RUNNING, DUE), now=DUE + SILENT_SECONDS)
     assert chosen not in (None, "n2")
 
 
-def test_who_does_not_begin_is_passed_over_for_a_while() -> None:
+def test_a_runner_that_does_not_start_is_skipped_for_a_while() -> None:
     order = [first(now=DUE + START_SECONDS * turn) for turn in range(len(NODES) + 3)]
     assert {*order} == {*NODES}
     assert order[-1] == order[-2]
 
 
-def test_an_attempt_is_told_in_a_record_of_its_own_node() -> None:
+def test_each_node_publishes_its_attempt_in_its_own_record() -> None:
     attempt = Attempt("n1", DUE, DONE, DUE + 9, 7, 1_000, 2, "why")
     made = Record(record_name("key", "n1"), 1, "n1", NO_DIGEST, NO_DIGEST, 0, meta=attempt.meta)
     assert attempt_of(made) == attempt
@@ -104,7 +104,7 @@ def test_an_attempt_is_told_in_a_record_of_its_own_node() -> None:
     assert attempt_of(Record(record_name("key", "n1"), 1, "n1", NO_DIGEST, NO_DIGEST, 0)) is None
 
 
-# --- when ---
+# --- schedules ---
 
 
 def test_a_schedule_is_read_in_utc() -> None:
@@ -121,7 +121,7 @@ def test_a_bad_schedule_is_an_error_of_the_hosts_file(text: str) -> None:
     assert [problem for problem in found.errors if "schedule" in problem.path]
 
 
-# --- over there ---
+# --- copying over SSH ---
 
 
 @pytest.fixture(scope="module")
@@ -145,7 +145,7 @@ def sent(copy: ExternalCopy, *items: Item) -> Outcome:
     return copy.send(items, lambda outcome: None)
 
 
-def test_what_is_copied_is_verified_and_noted_and_an_older_version_stays(sshd: Sshd, tmp_path: Path) -> None:
+def test_a_copy_is_verified_and_indexed_and_keeps_the_older_version(sshd: Sshd, tmp_path: Path) -> None:
     there = tmp_path / "there it's"
     copy = copier(sshd, there)
     assert copy.notes() == Notes()
@@ -156,8 +156,8 @@ def test_what_is_copied_is_verified_and_noted_and_an_older_version_stays(sshd: S
     assert copy.notes().noted >= {one.record.key, two.record.key}
 
 
-def test_a_wrong_file_over_there_is_found_and_replaced_by_the_right_one(sshd: Sshd, tmp_path: Path) -> None:
-    """It has the right name, size and time: only its hash tells."""
+def test_a_corrupt_remote_file_is_detected_and_replaced(sshd: Sshd, tmp_path: Path) -> None:
+    """The file has the right name, size and mtime, so only its hash differs."""
     there = tmp_path / "there"
     copy, made = copier(sshd, there), item(tmp_path, "npz/a", b"right")
     copy.notes()
@@ -169,7 +169,7 @@ def test_a_wrong_file_over_there_is_found_and_replaced_by_the_right_one(sshd: Ss
     assert target.read_bytes() == b"right"
 
 
-def test_a_file_that_is_not_what_its_record_says_is_not_noted(sshd: Sshd, tmp_path: Path) -> None:
+def test_a_file_that_does_not_match_its_record_is_not_indexed(sshd: Sshd, tmp_path: Path) -> None:
     copy, made = copier(sshd, tmp_path / "there"), item(tmp_path, "npz/a", b"right")
     copy.notes()
     made.path.write_bytes(b"changed meanwhile")
@@ -177,7 +177,7 @@ def test_a_file_that_is_not_what_its_record_says_is_not_noted(sshd: Sshd, tmp_pa
     assert copy.notes() == Notes()
 
 
-def test_without_b3sum_over_there_sha256_decides(sshd: Sshd, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sha256_is_used_if_the_host_lacks_b3sum(sshd: Sshd, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     copy, made = copier(sshd, tmp_path / "there"), item(tmp_path, "npz/a", b"right")
     copy.notes()
     remote = copy._remote
@@ -186,10 +186,10 @@ def test_without_b3sum_over_there_sha256_decides(sshd: Sshd, tmp_path: Path, mon
     assert "sha256sum" not in (tmp_path / "there" / FILE).read_text()
 
 
-def test_an_rsync_that_leaves_paths_to_the_shell_over_there_finds_the_same_folder(
+def test_an_rsync_that_does_not_escape_remote_paths_finds_the_same_directory(
     sshd: Sshd, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As those before 3.2.4 do, which cut a path at its spaces."""
+    """rsync before 3.2.4 lets the remote shell split a path at its spaces."""
     old = tmp_path / "old" / "rsync"
     old.parent.mkdir()
     old.write_text(f'#!/bin/sh\nexec {shutil.which("rsync")} --old-args "$@"\n')
@@ -215,12 +215,12 @@ def test_a_name_with_a_backslash_is_verified_too(
 
 
 def before_every_command(copy: ExternalCopy, words: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """As the start-up files of the login over there would."""
+    """Prepend a command to every remote command, like a login script."""
     remote = copy._remote
     monkeypatch.setattr(copy, "_remote", lambda command, seconds: remote(f"{words}; {command}", seconds))
 
 
-def test_a_login_that_warns_of_something_is_verified_all_the_same(
+def test_warnings_of_a_login_script_do_not_break_verification(
     sshd: Sshd, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     copy = copier(sshd, tmp_path / "there")
@@ -229,7 +229,7 @@ def test_a_login_that_warns_of_something_is_verified_all_the_same(
     assert sent(copy, item(tmp_path, "npz/a", b"right")) == Outcome(1, 5)
 
 
-def test_shasum_of_macos_will_do_and_a_host_that_cannot_hash_is_an_error(
+def test_shasum_of_macos_suffices_and_a_host_without_a_hash_tool_is_an_error(
     sshd: Sshd, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     copy, made = copier(sshd, tmp_path / "there"), item(tmp_path, "npz/a", b"right")
@@ -242,14 +242,14 @@ def test_shasum_of_macos_will_do_and_a_host_that_cannot_hash_is_an_error(
     assert sent(copy, made) == Outcome(1, 5)
 
 
-def test_a_file_that_was_rotated_away_meanwhile_keeps_no_other_from_being_copied(sshd: Sshd, tmp_path: Path) -> None:
+def test_a_file_deleted_during_the_backup_does_not_block_the_others(sshd: Sshd, tmp_path: Path) -> None:
     copy, gone = copier(sshd, tmp_path / "there"), item(tmp_path, "npz/a", b"old")
     copy.notes()
     gone.path.unlink()
     assert sent(copy, gone, item(tmp_path, "npz/b", b"right")) == Outcome(1, 5, ["npz/a"])
 
 
-def test_a_note_that_was_cut_short_does_not_spoil_the_next(sshd: Sshd, tmp_path: Path) -> None:
+def test_a_truncated_index_line_does_not_corrupt_the_next(sshd: Sshd, tmp_path: Path) -> None:
     copy, made = copier(sshd, tmp_path), item(tmp_path, "npz/a", b"right")
     (tmp_path / FILE).write_text(note(made.record)[:30])
     copy.notes()
@@ -257,7 +257,7 @@ def test_a_note_that_was_cut_short_does_not_spoil_the_next(sshd: Sshd, tmp_path:
     assert copy.notes().noted == {made.record.key}
 
 
-def test_the_folder_over_there_stays_as_private_as_its_owner_made_it(sshd: Sshd, tmp_path: Path) -> None:
+def test_the_remote_directory_keeps_its_mode(sshd: Sshd, tmp_path: Path) -> None:
     there = tmp_path / "there"
     there.mkdir()
     there.chmod(0o710)
@@ -265,13 +265,13 @@ def test_the_folder_over_there_stays_as_private_as_its_owner_made_it(sshd: Sshd,
     assert there.stat().st_mode & 0o777 == 0o710
 
 
-def test_holes_take_no_room_over_there(sshd: Sshd, tmp_path: Path) -> None:
+def test_sparse_files_stay_sparse(sshd: Sshd, tmp_path: Path) -> None:
     made = item(tmp_path, "npz/a", b"a" + bytes(8 << 20) + b"z")
     assert sent(copier(sshd, tmp_path), made).files == 1
     assert (tmp_path / made.name).stat().st_blocks * 512 < 1 << 20
 
 
-def test_all_notes_are_read_however_many_there_are(sshd: Sshd, tmp_path: Path) -> None:
+def test_a_very_large_index_is_read_completely(sshd: Sshd, tmp_path: Path) -> None:
     copy = copier(sshd, tmp_path)
     records = [Record(f"npz/{number:05}{'x' * 200}", 5, "a", bytes(32), bytes(32), 1) for number in range(25_000)]
     (tmp_path / FILE).write_text("".join(f"{note(record)}\n" for record in records))
@@ -279,7 +279,7 @@ def test_all_notes_are_read_however_many_there_are(sshd: Sshd, tmp_path: Path) -
     assert copy.notes().noted == {record.key for record in records}
 
 
-def test_what_was_removed_is_noted_and_an_older_release_skips_the_line(sshd: Sshd, tmp_path: Path) -> None:
+def test_a_deletion_is_indexed_in_a_line_that_older_releases_skip(sshd: Sshd, tmp_path: Path) -> None:
     copy, made = copier(sshd, tmp_path / "there"), item(tmp_path, "npz/a", b"right")
     copy.notes()
     sent(copy, made, item(tmp_path, "npz/b", b"other"))
@@ -295,7 +295,7 @@ def test_what_was_removed_is_noted_and_an_older_release_skips_the_line(sshd: Ssh
     assert summed([note(made.record), note(again), note(tombstones[0])]).names == {"npz/a"}
 
 
-def test_nothing_over_there_is_ever_deleted(sshd: Sshd, tmp_path: Path) -> None:
+def test_remote_files_are_never_deleted(sshd: Sshd, tmp_path: Path) -> None:
     there = tmp_path / "there"
     there.mkdir()
     (there / "somebody's").write_bytes(b"own")
@@ -305,18 +305,18 @@ def test_nothing_over_there_is_ever_deleted(sshd: Sshd, tmp_path: Path) -> None:
     assert (there / "somebody's").read_bytes() == b"own"
 
 
-def test_a_place_that_cannot_be_written_is_an_error_in_a_sentence(sshd: Sshd, tmp_path: Path) -> None:
+def test_an_unwritable_destination_gives_a_readable_error(sshd: Sshd, tmp_path: Path) -> None:
     (tmp_path / "file").write_bytes(b"")
     with pytest.raises(ProgramFailedError, match=r"ssh ended with"):
         copier(sshd, tmp_path / "file" / "below").notes()
 
 
-def test_a_long_name_still_fits_and_tells_its_version(tmp_path: Path) -> None:
+def test_a_long_name_is_truncated_and_keeps_its_digest_suffix(tmp_path: Path) -> None:
     made = item(tmp_path, f"npz/{'ä' * 127}", b"x")
     assert len(remote_name(made.record).rpartition("/")[2].encode()) <= 255
 
 
-def test_what_is_noted_over_there_is_the_whole_record() -> None:
+def test_an_index_line_holds_the_whole_record() -> None:
     record = Record("game/n1/ä '\".db", 7, "n1", *digest_of(b"x"), 1, 0o600, meta=(("snapshot", "sqlite"), ("n", 3)))
     assert noted(note(record)) == record
     assert [noted(line) for line in ("", "model/models/best.pth.0123456789ab", note(record)[:-9], "[]")] == [None] * 4

@@ -1,4 +1,4 @@
-"""Only what changed travels: equal chunks come from what lies here, and of a changed one the blocks that differ."""
+"""Block deltas: equal chunks are copied locally, and only the differing blocks of a changed chunk are sent."""
 
 from __future__ import annotations
 
@@ -41,12 +41,12 @@ def world(tmp_path: Path) -> Iterator[World]:
 
 @pytest.fixture
 def pair(world: World) -> tuple[Node, Node]:
-    """The receiver and the holder."""
+    """Return the receiver and the holder."""
     return world.node("a"), world.node("b")
 
 
 def fetched(pair: tuple[Node, Node], content: bytes, name: str = "model/best.pth") -> tuple[bytes, int]:
-    """What the receiver has afterwards, and how many bytes of payload the holder sent for it."""
+    """Fetch the content. Return the received bytes, and the payload size that the holder sent."""
     near, far = pair
     record = far.thread_catalog.hold(content, name)
     number = next(_numbers)
@@ -72,7 +72,7 @@ def changed(content: bytes, blocks: list[int]) -> bytes:
     return bytes(new)
 
 
-def test_of_a_file_that_was_appended_to_only_the_tail_travels(pair: tuple[Node, Node]) -> None:
+def test_only_the_tail_of_an_appended_file_is_sent(pair: tuple[Node, Node]) -> None:
     old = content_of(8 * MIB + 100 * BLOCK_BYTES)
     holds_older(pair[0], old)
     new = old + content_of(50 * BLOCK_BYTES, seed=3)
@@ -81,7 +81,7 @@ def test_of_a_file_that_was_appended_to_only_the_tail_travels(pair: tuple[Node, 
     assert payload == 50 * BLOCK_BYTES
 
 
-def test_of_a_database_updated_in_place_the_changed_pages_travel(pair: tuple[Node, Node]) -> None:
+def test_only_the_changed_pages_of_a_database_are_sent(pair: tuple[Node, Node]) -> None:
     old = content_of(16 * MIB)
     holds_older(pair[0], old)
     pages = sorted(random.Random(1).sample(range(16 * CHUNK_BLOCKS), 20))
@@ -90,7 +90,7 @@ def test_of_a_database_updated_in_place_the_changed_pages_travel(pair: tuple[Nod
     assert payload == 20 * BLOCK_BYTES
 
 
-def test_equal_chunks_are_taken_from_any_artifact_at_any_place(pair: tuple[Node, Node]) -> None:
+def test_equal_chunks_are_copied_from_any_artifact_at_any_offset(pair: tuple[Node, Node]) -> None:
     chunks = [content_of(MIB, seed) for seed in range(6)]
     pair[0].thread_catalog.hold(b"".join(chunks), "checkpoint/step-1")
     new = b"".join([chunks[4], content_of(MIB, 99), chunks[0], chunks[4], chunks[2]])
@@ -99,14 +99,14 @@ def test_equal_chunks_are_taken_from_any_artifact_at_any_place(pair: tuple[Node,
     assert payload == MIB
 
 
-def test_an_artifact_made_of_what_is_here_needs_no_payload_at_all(pair: tuple[Node, Node]) -> None:
+def test_an_artifact_made_of_local_chunks_needs_no_payload(pair: tuple[Node, Node]) -> None:
     old = content_of(5 * MIB)
     holds_older(pair[0], old)
     came, payload = fetched(pair, old[: 3 * MIB])
     assert (came, payload) == (old[: 3 * MIB], 0)
 
 
-def test_where_the_link_is_faster_than_the_comparison_the_whole_chunk_goes(pair: tuple[Node, Node]) -> None:
+def test_whole_chunks_are_sent_if_the_link_is_faster_than_comparing(pair: tuple[Node, Node]) -> None:
     old = content_of(4 * MIB)
     holds_older(pair[0], old)
     speeds = pair[0].transfers._connections.speeds
@@ -116,7 +116,7 @@ def test_where_the_link_is_faster_than_the_comparison_the_whole_chunk_goes(pair:
     assert payload == MIB
 
 
-def test_an_older_version_that_shares_little_is_not_compared_any_further(pair: tuple[Node, Node]) -> None:
+def test_comparing_stops_if_the_base_has_little_in_common(pair: tuple[Node, Node]) -> None:
     holds_older(pair[0], content_of(140 * MIB, seed=1))
     asked: Counter[Stream] = Counter()
     whole = server_side.send_hints
@@ -131,11 +131,11 @@ def test_an_older_version_that_shares_little_is_not_compared_any_further(pair: t
         came, payload = fetched(pair, new)
     assert came == new
     assert payload == len(new)
-    assert max(asked.values()) <= 64  # one run on each stream; a slow answer makes it more than one stream
+    assert max(asked.values()) <= 64  # one run per stream; a slow response adds streams
 
 
-def test_a_chunk_that_changed_altogether_does_not_end_the_comparison(pair: tuple[Node, Node]) -> None:
-    """Pieces are small: an appended tail, or one chunk written anew, says nothing of the others."""
+def test_a_completely_changed_chunk_does_not_stop_the_comparison(pair: tuple[Node, Node]) -> None:
+    """Pieces are small, so an appended tail or one rewritten chunk says nothing about the others."""
     old = content_of(5 * MIB)
     holds_older(pair[0], old)
     new = content_of(MIB, seed=9) + changed(old, [CHUNK_BLOCKS * 3 + 7])[MIB:] + content_of(2 * MIB, seed=8)
@@ -146,13 +146,13 @@ def test_a_chunk_that_changed_altogether_does_not_end_the_comparison(pair: tuple
     assert payload == 3 * MIB + BLOCK_BYTES
 
 
-def test_an_older_version_that_is_damaged_here_costs_its_chunk_again_and_nothing_else(pair: tuple[Node, Node]) -> None:
+def test_a_damaged_base_causes_only_that_chunk_to_be_refetched(pair: tuple[Node, Node]) -> None:
     old = content_of(4 * MIB)
     record = holds_older(pair[0], old)
     new = changed(old, [3, CHUNK_BLOCKS + 9])
     path = pair[0].thread_catalog.path(record)
     with pytest.MonkeyPatch.context() as patched:
-        # The disk changes bytes without anybody noticing: between the comparison and the copy.
+        # Simulate silent corruption between the comparison and the copy.
         put = server_side.Delta.put_together
 
         def damaged(self: object, index: int, runs: object, view: memoryview) -> None:
@@ -167,7 +167,7 @@ def test_an_older_version_that_is_damaged_here_costs_its_chunk_again_and_nothing
     assert pair[0].heard.wrong == []
 
 
-def test_an_older_version_that_changes_in_the_middle_of_an_answer_costs_its_chunks_again(
+def test_a_base_that_changes_during_a_response_causes_its_chunks_to_be_refetched(
     pair: tuple[Node, Node],
 ) -> None:
     old = content_of(4 * MIB)
@@ -188,7 +188,7 @@ def test_an_older_version_that_changes_in_the_middle_of_an_answer_costs_its_chun
     assert pair[0].heard.wrong == []
 
 
-def test_a_holder_that_lies_about_its_blocks_gains_nothing(pair: tuple[Node, Node]) -> None:
+def test_false_block_checksums_do_not_corrupt_the_download(pair: tuple[Node, Node]) -> None:
     old = content_of(4 * MIB)
     holds_older(pair[0], old)
     new = changed(old, [3, CHUNK_BLOCKS + 9])
@@ -204,7 +204,7 @@ def test_a_holder_that_lies_about_its_blocks_gains_nothing(pair: tuple[Node, Nod
     assert payload == 2 * MIB
 
 
-def test_an_older_version_that_changes_meanwhile_is_left_alone(pair: tuple[Node, Node]) -> None:
+def test_a_modified_base_is_no_longer_used(pair: tuple[Node, Node]) -> None:
     old = content_of(4 * MIB)
     record = holds_older(pair[0], old)
     pair[0].thread_catalog.path(record).write_bytes(content_of(4 * MIB, seed=7))
@@ -250,19 +250,19 @@ def test_hints_and_blocks_are_served_as_documented(pair: tuple[Node, Node]) -> N
     [(0, 0), (5, 1), (2**63, 1), (514, 2)],
     ids=["empty", "beneath the one before", "far outside", "over the end"],
 )
-def test_runs_that_are_none_of_the_artifact_are_refused(pair: tuple[Node, Node], first: int, count: int) -> None:
+def test_invalid_block_runs_are_rejected(pair: tuple[Node, Node], first: int, count: int) -> None:
     record = pair[1].thread_catalog.hold(content_of(2 * MIB + 5000))
     runs = b"".join(at.to_bytes(8, "little") + n.to_bytes(4, "little") for at, n in [(9, 1), (first, count)])
     assert ask(pair, "POST", f"/v1/blocks/{record.digest.hex()}", runs)[0] == 400
 
 
 @pytest.mark.parametrize("query", ["?from=0&count=0", "?from=3&count=1", "?from=0&count=65", ""])
-def test_hints_of_chunks_that_are_not_there_are_refused(pair: tuple[Node, Node], query: str) -> None:
+def test_checksums_of_chunks_out_of_range_are_rejected(pair: tuple[Node, Node], query: str) -> None:
     record = pair[1].thread_catalog.hold(content_of(3 * MIB))
     assert ask(pair, "GET", f"/v1/blocks/{record.digest.hex()}{query}")[0] == 400
 
 
-def test_blocks_of_what_is_not_held_are_not_found(pair: tuple[Node, Node]) -> None:
+def test_blocks_of_an_unknown_digest_are_not_found(pair: tuple[Node, Node]) -> None:
     record = record_of(content_of(3 * MIB))
     assert ask(pair, "GET", f"/v1/blocks/{record.digest.hex()}?from=0&count=1")[0] == 404
 
@@ -276,7 +276,7 @@ def test_blocks_of_what_is_not_held_are_not_found(pair: tuple[Node, Node]) -> No
     st.integers(0, 6 * BLOCK_BYTES),
 )
 @settings(max_examples=60, deadline=None)
-def test_the_old_bytes_and_the_differing_blocks_make_the_new_ones(
+def test_the_base_and_the_differing_blocks_rebuild_the_new_content(
     new: bytes, changes: list[tuple[int, int]], old_length: int
 ) -> None:
     old = bytearray(new[:old_length])

@@ -1,4 +1,4 @@
-"""Circuit breakers: three failures open one, it waits ever longer, and somebody always tries again."""
+"""Circuit breakers open after three failures, back off exponentially, and always allow another try. Also progress."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ WAY = ("b", "p2p_http")
 
 
 class Chance(Random):
-    """Takes nothing off: waits are as long as they can be."""
+    """Disables jitter, so that every wait has its maximum length."""
 
     def randrange(self, *bounds: int) -> int:  # type: ignore[override]
         return 0
@@ -40,7 +40,7 @@ def phase(breakers: Breakers, now_ms: int) -> Phase:
     return next((breaker.phase(now_ms) for key, breaker in breakers.all() if key == WAY), Phase.CLOSED)
 
 
-def test_two_failures_in_a_row_close_nothing_and_the_third_opens() -> None:
+def test_the_third_consecutive_failure_opens_the_breaker() -> None:
     breakers = Breakers()
     failed(breakers, 2)
     assert breakers.admits(*WAY, 0)
@@ -49,7 +49,7 @@ def test_two_failures_in_a_row_close_nothing_and_the_third_opens() -> None:
     assert phase(breakers, 0) is Phase.OPEN
 
 
-def test_a_success_between_failures_begins_the_count_anew() -> None:
+def test_a_success_resets_the_failure_count() -> None:
     breakers = Breakers()
     failed(breakers, 2)
     breakers.on_success(*WAY)
@@ -57,7 +57,7 @@ def test_a_success_between_failures_begins_the_count_anew() -> None:
     assert breakers.admits(*WAY, 0)
 
 
-def test_one_way_that_is_broken_says_nothing_of_another() -> None:
+def test_breakers_of_different_routes_are_independent() -> None:
     breakers = Breakers()
     failed(breakers, 3)
     assert breakers.admits("b", "rsync", 0)
@@ -88,14 +88,14 @@ def test_each_failed_try_doubles_the_wait_up_to_a_minute() -> None:
     assert waits == [min(WAIT_MS_MIN << n, WAIT_MS_MAX) for n in range(9)]
 
 
-def test_a_try_that_is_never_reported_does_not_close_the_way_for_ever() -> None:
+def test_an_unreported_try_does_not_block_the_route_forever() -> None:
     breakers = Breakers()
     failed(breakers, 3)
     assert breakers.admits(*WAY, WAIT_MS_MIN)
     assert breakers.admits(*WAY, WAIT_MS_MIN + TRY_MS_MAX)
 
 
-def test_stragglers_of_an_open_breaker_do_not_lengthen_its_wait() -> None:
+def test_late_failures_do_not_extend_the_wait_of_an_open_breaker() -> None:
     breakers = Breakers()
     failed(breakers, 3)
     before = breakers.until_ms(*WAY)
@@ -108,7 +108,7 @@ def test_a_sign_of_life_lets_the_next_try_begin_at_once() -> None:
     failed(breakers, 3)
     breakers.on_sign_of_life("b", 10)
     assert breakers.admits(*WAY, 10)
-    assert not breakers.admits(*WAY, 10)  # one try, as ever
+    assert not breakers.admits(*WAY, 10)  # still only one try
 
 
 def test_the_memory_of_failures_is_bounded() -> None:
@@ -119,7 +119,7 @@ def test_the_memory_of_failures_is_bounded() -> None:
 
 
 @pytest.mark.parametrize("waits", [0, 1, 5, 40, 10_000])
-def test_jitter_takes_off_up_to_half(waits: int) -> None:
+def test_jitter_shortens_the_wait_by_up_to_half(waits: int) -> None:
     full = min(WAIT_MS_MAX, WAIT_MS_MIN << min(waits, 16))
     seen = {wait_ms(waits, Random(seed)) for seed in range(50)}
     assert min(seen) > full // 2
@@ -128,7 +128,7 @@ def test_jitter_takes_off_up_to_half(waits: int) -> None:
 
 
 @given(st.lists(st.tuples(st.sampled_from(["fail", "succeed", "ask", "hear"]), st.integers(0, 5_000)), max_size=60))
-def test_whatever_happened_a_minute_later_somebody_may_try(history: list[tuple[str, int]]) -> None:
+def test_a_try_is_allowed_within_a_minute_after_any_history(history: list[tuple[str, int]]) -> None:
     breakers, now = Breakers(), 0
     for what, later_ms in history:
         now += later_ms
@@ -143,7 +143,7 @@ def test_whatever_happened_a_minute_later_somebody_may_try(history: list[tuple[s
     assert breakers.admits(*WAY, now + max(WAIT_MS_MAX, TRY_MS_MAX))
 
 
-def test_the_guards_say_why_and_for_how_long_and_show_it() -> None:
+def test_an_open_breaker_reports_its_reason_and_remaining_time() -> None:
     now = [100.0]
     guards = CircuitBreakers(lambda: now[0], Chance())
     assert guards.admits("b", P2P_HTTP) == ""
@@ -184,11 +184,11 @@ def world(tmp_path: Path) -> Iterator[World]:
 
 
 def stop_clock(node: Node) -> None:
-    """What its breakers leave alone they leave alone for good, however long the next step of a test takes."""
+    """Freeze the breakers' clock, so that an open breaker stays open however slowly the test runs."""
     node.guards._clock_seconds = lambda: 100.0
 
 
-def test_three_uploads_that_cannot_reach_a_peer_spare_the_fourth_the_attempt(world: World) -> None:
+def test_the_fourth_upload_to_an_unreachable_peer_is_not_attempted(world: World) -> None:
     near, far = world.node("a"), world.node("b")
     stop_clock(near)
     record = near.thread_catalog.hold(content_of(1000))
@@ -207,7 +207,7 @@ def test_three_uploads_that_cannot_reach_a_peer_spare_the_fourth_the_attempt(wor
     assert near.guards.facts() == []
 
 
-def test_a_refusal_is_no_failure_of_the_way(world: World) -> None:
+def test_a_rejection_does_not_count_as_a_failure(world: World) -> None:
     near, _ = world.node("a"), world.node("b")
     record = near.thread_catalog.hold(content_of(1000))
     for number in range(4):
@@ -216,7 +216,7 @@ def test_a_refusal_is_no_failure_of_the_way(world: World) -> None:
     assert near.guards.facts() == []
 
 
-def test_who_sends_wrong_bytes_three_times_is_not_asked_a_fourth_time(world: World) -> None:
+def test_a_peer_that_sends_wrong_bytes_three_times_is_not_asked_again(world: World) -> None:
     near, far = world.node("a"), world.node("b")
     stop_clock(near)
     record, content = record_of(content_of(3000)), content_of(3000, seed=2)
@@ -233,7 +233,7 @@ def test_who_sends_wrong_bytes_three_times_is_not_asked_a_fourth_time(world: Wor
     assert "left alone over p2p_http" in why
 
 
-def test_a_transfer_past_its_deadline_is_ended_and_says_so() -> None:
+def test_a_transfer_past_its_deadline_is_reported_as_overdue() -> None:
     meter = Meter(1, "b", "out", 0)
     meter.start()
     assert meter.read().overdue() == ""
@@ -241,7 +241,7 @@ def test_a_transfer_past_its_deadline_is_ended_and_says_so() -> None:
     assert "not done within" in meter.read().overdue()
 
 
-def test_a_transfer_that_waits_for_its_peer_without_a_byte_is_ended_and_one_that_waits_for_the_disk_is_not() -> None:
+def test_waiting_for_the_peer_counts_as_a_stall_and_waiting_for_the_disk_does_not() -> None:
     meter = Meter(1, "b", "out", 1 << 40)
     meter.start()
     meter._moved -= STALLED_SECONDS + 1
@@ -250,7 +250,7 @@ def test_a_transfer_that_waits_for_its_peer_without_a_byte_is_ended_and_one_that
     assert meter.read().overdue() == ""
 
 
-def test_what_a_thread_computes_is_not_taken_for_waiting() -> None:
+def test_cpu_time_is_not_counted_as_waiting() -> None:
     meter = Meter(1, "b", "fetch", 1 << 40)
     meter.start()
     meter.enter(NETWORK)
@@ -259,10 +259,10 @@ def test_what_a_thread_computes_is_not_taken_for_waiting() -> None:
     counted = sum(meter._spent_seconds.values())
     time.sleep(0.05)
     meter.enter(DISK)
-    assert sum(meter._spent_seconds.values()) == counted  # what a thread does elsewhere is not counted
+    assert sum(meter._spent_seconds.values()) == counted  # time after `leave` is not counted
 
 
-def test_the_bottleneck_is_what_most_of_the_time_went_to() -> None:
+def test_the_bottleneck_is_the_phase_with_the_most_time() -> None:
     meter = Meter(1, "b", "fetch", 1_000_000)
     meter.start()
     meter._spent_seconds.update({DISK: 3.0, NETWORK: 2.0, CPU: 1.0})
@@ -272,14 +272,14 @@ def test_the_bottleneck_is_what_most_of_the_time_went_to() -> None:
     assert meter.read().message("model/best.pth").endswith("bottleneck: disk")
 
 
-def test_a_sender_tells_a_slow_peer_from_a_slow_link() -> None:
+def test_a_sender_distinguishes_a_slow_peer_from_a_slow_link() -> None:
     listening = socket.create_server(("127.0.0.1", 0))
     sender = socket.create_connection(listening.getsockname())
     receiver, _ = listening.accept()
     assert not is_held_up(sender)
     sender.settimeout(0.5)
     with pytest.raises(TimeoutError):
-        sender.sendall(bytes(64 << 20))  # it does not read: its window shuts, and the kernel counts how long
+        sender.sendall(bytes(64 << 20))  # the peer does not read, so its receive window closes
     assert is_held_up(sender)
     sender.close()
     assert not is_held_up(sender)
@@ -300,7 +300,7 @@ def test_the_watchdog_ends_an_upload_that_hangs(world: World) -> None:
     far.thread_catalog.blobstore.reserve(1, [OfferItem(record)])
     far.server.inbox.expect("a", 1, [OfferItem(record)])
     near.throttle.set_rate(64 << 10)
-    near.throttle.take(10 << 20)  # a debt that takes minutes to pay: the upload waits
+    near.throttle.take(10 << 20)  # exhausts the rate limit for minutes, so the upload waits
     near.transfers.upload(Upload(1, "b", (OfferItem(record),)))
     (task,) = near.transfers._tasks
     until(lambda: task.meter._phase == LIMIT)

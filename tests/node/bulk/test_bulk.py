@@ -1,4 +1,4 @@
-"""The bulk path over real TLS on loopback: uploads and fetches, and how they end."""
+"""Uploads and fetches over real TLS on loopback, including cancellation and shutdown."""
 
 from __future__ import annotations
 
@@ -35,9 +35,7 @@ from tests.support.bulk_world import (
 # --- uploads ---
 
 
-def test_two_thousand_small_artifacts_travel_in_one_stream_and_reach_the_store_in_batches(
-    world: World, a: Node, b: Node
-) -> None:
+def test_two_thousand_small_artifacts_use_one_stream_and_are_stored_in_batches(world: World, a: Node, b: Node) -> None:
     wire = world.wire(a, b)
     records = [a.thread_catalog.hold(content_of(10 << 10, seed), inline=seed % 2 == 0) for seed in range(2_000)]
     push(a, b, 1, parcels(records))
@@ -68,7 +66,7 @@ def test_sizes_around_the_chunk_arrive_whole(a: Node, b: Node, size: int) -> Non
     assert b.thread_catalog.arrived_bytes(record) == content_of(size)
 
 
-def test_after_a_cut_only_the_missing_chunks_are_sent_again(world: World, a: Node, b: Node) -> None:
+def test_only_the_missing_chunks_are_resent_after_a_disconnect(world: World, a: Node, b: Node) -> None:
     content = content_of(32 * MIB)
     record = a.thread_catalog.hold(content)
     wire = world.wire(a, b, cut_after_bytes=20 * MIB)
@@ -86,7 +84,7 @@ def test_after_a_cut_only_the_missing_chunks_are_sent_again(world: World, a: Nod
     assert wire.port.accepted == 1
 
 
-def test_what_stands_in_staging_already_is_complete_without_being_sent(world: World, a: Node, b: Node) -> None:
+def test_an_artifact_already_in_staging_completes_without_being_sent(world: World, a: Node, b: Node) -> None:
     contents = [content_of(3 * MIB, 1), content_of(700, 2), content_of(800, 3)]
     records = [a.thread_catalog.hold(content) for content in contents]
     push(a, b, 1, parcels(records[:2]))
@@ -101,7 +99,7 @@ def test_what_stands_in_staging_already_is_complete_without_being_sent(world: Wo
     assert wire.sent_bytes < 20_000
 
 
-def test_bytes_named_twice_travel_once_and_serve_both_names(world: World, a: Node, b: Node) -> None:
+def test_content_with_two_names_is_sent_once(world: World, a: Node, b: Node) -> None:
     first = a.thread_catalog.hold(content_of(3 * MIB), "model/one.bin")
     second = a.thread_catalog.hold(content_of(3 * MIB), "model/two.bin")
     wire = world.wire(a, b)
@@ -110,7 +108,7 @@ def test_bytes_named_twice_travel_once_and_serve_both_names(world: World, a: Nod
     assert wire.sent_bytes < 4 * MIB
 
 
-def test_an_upload_nobody_expects_is_refused_before_a_byte_of_it_and_the_connection_goes_on(
+def test_an_unexpected_upload_is_rejected_before_its_body_and_the_connection_is_kept(
     world: World, a: Node, b: Node
 ) -> None:
     wire = world.wire(a, b)
@@ -125,7 +123,7 @@ def test_an_upload_nobody_expects_is_refused_before_a_byte_of_it_and_the_connect
     assert len(b.heard.arrived) == 1
 
 
-def test_a_forgotten_transfer_is_refused_and_a_running_one_is_cut(a: Node, b: Node) -> None:
+def test_forgetting_a_transfer_rejects_it_or_aborts_its_stream(a: Node, b: Node) -> None:
     record = a.thread_catalog.hold(content_of(MIB))
     b.server.inbox.expect("a", 1, parcels([record]))
     b.server.inbox.forget("a", 1)
@@ -138,7 +136,7 @@ def test_a_forgotten_transfer_is_refused_and_a_running_one_is_cut(a: Node, b: No
     pusher.close()
 
 
-def test_another_peer_cannot_push_what_was_agreed_with_one(world: World, a: Node, b: Node) -> None:
+def test_a_peer_cannot_push_a_transfer_expected_from_another(world: World, a: Node, b: Node) -> None:
     c = world.node("c")
     record = c.thread_catalog.hold(content_of(1000))
     b.server.inbox.expect("a", 1, parcels([record]))
@@ -147,7 +145,7 @@ def test_another_peer_cannot_push_what_was_agreed_with_one(world: World, a: Node
     assert b.server.inbox.is_expected("a", 1)
 
 
-def test_an_artifact_that_is_no_longer_held_is_left_out_with_the_reason(a: Node, b: Node) -> None:
+def test_a_deleted_artifact_is_skipped_with_a_reason(a: Node, b: Node) -> None:
     here, gone = a.thread_catalog.hold(content_of(2 * MIB, 1)), record_of(content_of(3 * MIB, 2))
     push(a, b, 1, parcels([gone, here]))
     assert a.heard.upload_end().error == ""
@@ -158,7 +156,7 @@ def test_an_artifact_that_is_no_longer_held_is_left_out_with_the_reason(a: Node,
 
 
 def at_read(thread_catalog: Shelf, number: int, deed: Callable[[], None]) -> None:
-    """Run a deed when the blobs of a shelf are read for the n-th time."""
+    """Run an action at the n-th read of any blob in this store."""
     reads, original = itertools.count(1), thread_catalog.open_blob
 
     class Watched:
@@ -197,21 +195,21 @@ def test_a_file_that_changes_while_it_is_uploaded_never_becomes_wrong_bytes(a: N
     bench = a.thread_catalog.bench
     assert (
         bench.blobstore.open_blob(changing.digest) is None
-    )  # a few of its chunks are as they were: it is read whole first
+    )  # it is read completely first, so a few chunks are unchanged
     (doubted,) = iter(bench.blobstore.recognition.next_in_part, None)
     bench.blobstore.verify(doubted)
     assert [place for place, _ in bench.withdrawn] == [doubted]
     assert b.heard.wrong == []
 
 
-def test_a_kept_connection_that_the_peer_has_closed_is_replaced_without_an_error(
+def test_an_idle_connection_that_the_peer_closed_is_replaced_silently(
     a: Node, b: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     first, second = a.thread_catalog.hold(b"one"), a.thread_catalog.hold(b"two")
     arrive_small = b.thread_catalog.arrive_small
 
     def then_hurry(items: list[tuple[Record, Chunk]]) -> list[tuple[Record, str]]:
-        for stream in b.server._streams:  # the first request may take its time, the next one may not
+        for stream in b.server._streams:  # shorten the idle timeout only after the first request
             stream.patience = Patience(idle_seconds=0.05)
         return arrive_small(items)
 
@@ -228,7 +226,7 @@ def test_a_kept_connection_that_the_peer_has_closed_is_replaced_without_an_error
 # --- fetches ---
 
 
-def test_a_fetch_brings_large_and_small_artifacts(world: World, a: Node, b: Node) -> None:
+def test_a_fetch_downloads_large_and_small_artifacts(world: World, a: Node, b: Node) -> None:
     for transfer, size in enumerate((0, 500, CHUNK_BYTES, 20 * MIB + 5), start=1):
         record = a.thread_catalog.hold(content_of(size))
         b.transfers.fetch(Fetch(transfer, record, ("a",)))
@@ -238,7 +236,7 @@ def test_a_fetch_brings_large_and_small_artifacts(world: World, a: Node, b: Node
     assert a.port.accepted == 1
 
 
-def test_of_two_sources_the_lying_one_is_told_of_and_the_other_serves(
+def test_a_source_with_wrong_bytes_is_reported_and_the_other_source_is_used(
     world: World, a: Node, b: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("node.bulk.fetcher.RUN_CHUNKS", 4)
@@ -249,21 +247,21 @@ def test_of_two_sources_the_lying_one_is_told_of_and_the_other_serves(
     liar = c.thread_catalog.path(record)
     kept = liar.stat()
     with liar.open("r+b") as file:
-        for index in range(24):  # whichever run it gets
+        for index in range(24):  # corrupt every run that it might serve
             file.seek(index * MIB)
             file.write(bytes(64))
     os.utime(liar, ns=(kept.st_atime_ns, kept.st_mtime_ns))
     at_read(
         a.thread_catalog, 1, lambda: b.heard.until(lambda: b.heard.wrong)
-    )  # else the honest one may serve all of it first
+    )  # otherwise the honest source might serve everything first
     b.transfers.fetch(Fetch(1, record, ("c", "a")))
     assert b.heard.arrival().complete == (record,)
     assert b.thread_catalog.arrived_bytes(record) == content
-    # Once for each stream from it, and a slow answer makes it more than one stream.
+    # It is reported once per stream, and a slow response adds streams.
     assert {(peer, digest) for peer, digest, _ in b.heard.wrong} == {("c", record.digest)}
 
 
-def test_when_every_source_fails_the_reasons_are_told(world: World, a: Node, b: Node) -> None:
+def test_the_reasons_are_reported_when_every_source_fails(world: World, a: Node, b: Node) -> None:
     c = world.node("c")
     record = record_of(content_of(3 * MIB))
     b.addresses["nowhere"] = "127.0.0.1:1"
@@ -276,14 +274,14 @@ def test_when_every_source_fails_the_reasons_are_told(world: World, a: Node, b: 
     assert c.heard.reports == []
 
 
-def test_a_source_with_another_name_than_expected_is_not_asked(world: World, a: Node, b: Node) -> None:
+def test_a_source_with_an_unexpected_identity_is_not_used(world: World, a: Node, b: Node) -> None:
     record = a.thread_catalog.hold(b"secret")
     b.addresses["c"] = a.address
     b.transfers.fetch(Fetch(1, record, ("c",)))
     assert "the node expected at this address is 'c'" in fails(b.heard.arrival())[record.digest]
 
 
-def test_a_fetch_that_was_cut_goes_on_with_the_next_source_and_resends_nothing(
+def test_an_interrupted_fetch_resumes_from_the_next_source(
     world: World, a: Node, b: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("node.bulk.fetcher.RUN_CHUNKS", 4)
@@ -314,7 +312,7 @@ def test_a_fetch_that_was_cut_goes_on_with_the_next_source_and_resends_nothing(
     assert b.thread_catalog.arrived_bytes(record) == content
 
 
-def test_a_file_that_changes_while_it_is_served_ends_the_answer_early(world: World, a: Node, b: Node) -> None:
+def test_a_file_that_changes_while_it_is_served_truncates_the_response(world: World, a: Node, b: Node) -> None:
     c = world.node("c")
     content = content_of(8 * MIB)
     record = a.thread_catalog.hold(content)
@@ -332,7 +330,7 @@ def test_a_file_that_changes_while_it_is_served_ends_the_answer_early(world: Wor
     assert "blob_changed" in [report.event for report in a.heard.reports]
 
 
-def test_a_full_disk_ends_a_fetch_with_its_sentence_and_blames_nobody(world: World) -> None:
+def test_a_full_disk_fails_a_fetch_without_blaming_the_source(world: World) -> None:
     a, b = world.node("a"), world.node("b", files=FullDisk())
     record = a.thread_catalog.hold(content_of(4 * MIB))
     b.transfers.fetch(Fetch(1, record, ("a",)))
@@ -340,10 +338,10 @@ def test_a_full_disk_ends_a_fetch_with_its_sentence_and_blames_nobody(world: Wor
     assert b.heard.wrong == []
 
 
-# --- ends ---
+# --- cancellation and shutdown ---
 
 
-def test_a_cancelled_transfer_ends_at_once_and_is_answered_once(a: Node, b: Node) -> None:
+def test_a_cancelled_transfer_ends_at_once_and_reports_once(a: Node, b: Node) -> None:
     a.throttle.set_rate(4 * MIB)
     record = a.thread_catalog.hold(content_of(64 * MIB))
     push(a, b, 1, parcels([record]))
@@ -359,7 +357,7 @@ def test_a_cancelled_transfer_ends_at_once_and_is_answered_once(a: Node, b: Node
     assert own.failed == ((record, "nobody wants it any more"),)
 
 
-def test_a_stop_answers_everything_that_was_started_or_queued(a: Node, b: Node) -> None:
+def test_stopping_reports_every_running_and_queued_transfer(a: Node, b: Node) -> None:
     a.throttle.set_rate(RATE_BYTES_PER_SECOND_MIN)
     record = a.thread_catalog.hold(content_of(64 * MIB))
     for transfer in range(1, 9):
@@ -371,7 +369,7 @@ def test_a_stop_answers_everything_that_was_started_or_queued(a: Node, b: Node) 
     assert a.heard.upload_end(9).error == "the agent stops"
 
 
-def test_a_stopping_server_cuts_its_connections_and_every_upload_still_ends(a: Node, b: Node) -> None:
+def test_a_stopping_server_aborts_its_connections_and_reports_every_upload(a: Node, b: Node) -> None:
     records = [record_of(content_of(MIB, seed)) for seed in range(3)]
     pushers = []
     for transfer, record in enumerate(records):
@@ -384,7 +382,7 @@ def test_a_stopping_server_cuts_its_connections_and_every_upload_still_ends(a: N
         pusher.close()
 
 
-def test_progress_tells_how_far_it_is_and_what_it_waits_for(a: Node, b: Node) -> None:
+def test_progress_shows_the_bytes_done_and_the_bottleneck(a: Node, b: Node) -> None:
     a.throttle.set_rate(4 * MIB)
     record = a.thread_catalog.hold(content_of(64 * MIB))
     push(a, b, 1, parcels([record]))

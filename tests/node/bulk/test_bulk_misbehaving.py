@@ -1,4 +1,4 @@
-"""Peers that misbehave while they push: they lie, stop, crawl or vanish, and harm only what they sent."""
+"""A peer that sends wrong data, stalls, crawls or disconnects during an upload affects only that upload."""
 
 from __future__ import annotations
 
@@ -31,11 +31,11 @@ from tests.support.bulk_world import (
     record_of,
 )
 
-# A stall is longer than a busy machine may hold up the test itself, or it would be the one that stops.
+# The stall timeout must exceed any pause of the test process on a busy machine.
 HURRIED = Patience(stall_seconds=3.0, head_seconds=GENEROUS_SECONDS, answer_seconds=GENEROUS_SECONDS)
 
 
-def test_wrong_bytes_fail_their_artifact_alone_and_are_held_against_the_peer(a: Node, b: Node) -> None:
+def test_wrong_bytes_fail_only_their_artifact_and_are_reported(a: Node, b: Node) -> None:
     good, small, large = content_of(5000, 1), content_of(6000, 2), content_of(3 * MIB, 3)
     records = [record_of(good), record_of(small), record_of(large)]
     b.server.inbox.expect("a", 1, parcels(records))
@@ -94,7 +94,7 @@ def test_a_peer_that_keeps_sending_wrong_bytes_is_cut_off(a: Node, b: Node) -> N
 
 
 @pytest.mark.parametrize(("size", "said"), [(1000, 2000), (3 * MIB, 2 * MIB), (3 * MIB, 1 << 60)])
-def test_a_lie_about_the_size_fails_the_artifact_with_a_sentence(a: Node, b: Node, size: int, said: int) -> None:
+def test_a_wrong_size_fails_the_artifact_with_a_message(a: Node, b: Node, size: int, said: int) -> None:
     record, other = record_of(content_of(size)), record_of(b"honest")
     b.server.inbox.expect("a", 1, parcels([record, other]))
     pusher = Pusher(a, b, 1).begin()
@@ -171,7 +171,7 @@ def test_a_stream_that_breaks_the_framing_is_closed_and_ends_once(a: Node, b: No
     pusher.close()
 
 
-def test_a_peer_that_stops_in_the_middle_is_closed_and_what_it_sent_is_kept(world: World) -> None:
+def test_a_stalled_peer_is_disconnected_and_its_data_is_kept(world: World) -> None:
     a, b = world.node("a"), world.node("b", HURRIED)
     content = content_of(8 * MIB)
     record, whole = record_of(content), record_of(b"whole")
@@ -189,7 +189,7 @@ def test_a_peer_that_stops_in_the_middle_is_closed_and_what_it_sent_is_kept(worl
     pusher.close()
 
 
-def test_a_peer_that_crawls_is_closed(world: World) -> None:
+def test_a_very_slow_peer_is_disconnected(world: World) -> None:
     a, b = world.node("a"), world.node("b", HURRIED)
     record = record_of(content_of(MIB))
     b.server.inbox.expect("a", 1, parcels([record]))
@@ -226,7 +226,7 @@ def test_a_receiver_that_stops_reading_ends_the_upload(world: World) -> None:
 
 @settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(body=st.binary(max_size=300), chunked=st.booleans())
-def test_random_bytes_in_a_stream_end_it_and_nothing_else(a: Node, b: Node, body: bytes, chunked: bool) -> None:
+def test_random_bytes_end_only_their_stream(a: Node, b: Node, body: bytes, chunked: bool) -> None:
     record = record_of(b"the artifact")
     before = len(b.heard.arrived)
     b.server.inbox.expect("a", 1, parcels([record]))
@@ -239,9 +239,7 @@ def test_random_bytes_in_a_stream_end_it_and_nothing_else(a: Node, b: Node, body
 
 
 @pytest.mark.parametrize(("code", "says"), [(errno.ENOSPC, "full"), (errno.EIO, "input/output")])
-def test_a_disk_that_fails_at_the_receiver_fails_that_artifact_with_a_sentence(
-    world: World, code: int, says: str
-) -> None:
+def test_a_disk_error_at_the_receiver_fails_that_artifact_with_a_message(world: World, code: int, says: str) -> None:
     disk = FullDisk()
     disk.code = code
     a, b = world.node("a"), world.node("b", files=disk)
@@ -254,7 +252,7 @@ def test_a_disk_that_fails_at_the_receiver_fails_that_artifact_with_a_sentence(
     assert a.heard.upload_end().error == ""
 
 
-def test_a_failure_without_words_is_still_a_failure(a: Node, b: Node) -> None:
+def test_an_error_with_an_empty_message_is_still_a_failure(a: Node, b: Node) -> None:
     def wordless(*_: object) -> list[tuple[Record, str]]:
         raise OSError
 

@@ -1,4 +1,4 @@
-"""Requests on the bulk path: who gets in, which bytes are asked for, and how fast they may go."""
+"""Bulk requests: authentication, byte ranges and rate limits."""
 
 from __future__ import annotations
 
@@ -33,10 +33,10 @@ from tests.support.bulk_world import (
     leaves_of,
 )
 
-# --- who gets in ---
+# --- authentication ---
 
 
-def test_a_stranger_gets_nothing_and_is_logged(a: Node, b: Node, tmp_path: Path) -> None:
+def test_a_foreign_certificate_is_rejected_and_logged(a: Node, b: Node, tmp_path: Path) -> None:
     stranger = init_identity(tmp_path / "stranger", "fleet", "a", now=time.time())
     contexts = IdentityContexts(stranger, clock=time.time, revocations={})
     context = contexts.client(["spore-bulk"])
@@ -94,8 +94,8 @@ def test_blobs_and_chunk_lists_are_plain_http_to_any_client_with_a_certificate(a
     assert ask(a, b, "GET", listing)[2] == b"".join(leaves_of(content)[1:3])
 
 
-def test_a_request_that_is_taken_back_in_the_middle_is_no_event(a: Node, b: Node) -> None:
-    record, job = b.thread_catalog.hold(content_of(MIB) * 32), Job()  # more than the sockets hold
+def test_a_request_cancelled_midway_is_not_logged(a: Node, b: Node) -> None:
+    record, job = b.thread_catalog.hold(content_of(MIB) * 32), Job()  # more than the socket buffers hold
     connection = a.connections.take("b", job)
     assert connection.get(f"/v1/blob/{record.digest.hex()}", {}).status == 200
     job.cancel("another source was faster")
@@ -120,7 +120,7 @@ def test_a_request_that_is_taken_back_in_the_middle_is_no_event(a: Node, b: Node
         ("GET", "/", dict.fromkeys((f"x-{n}" for n in range(40)), "y"), 400),
     ],
 )
-def test_what_is_not_understood_or_not_here_is_answered_with_a_sentence(
+def test_invalid_and_unknown_requests_get_an_error_message(
     a: Node, b: Node, method: str, path: str, headers: dict[str, str], status: int
 ) -> None:
     seen, _, body = ask(a, b, method, path, headers)
@@ -128,19 +128,19 @@ def test_what_is_not_understood_or_not_here_is_answered_with_a_sentence(
     assert json.loads(body)["error"]
 
 
-# --- the small parts ---
+# --- helpers ---
 
 
 @pytest.mark.parametrize(
     ("header", "expected"),
     [(None, None), ("bytes=0-0", (0, 1)), ("bytes=5-", (5, 10)), ("bytes=-3", (7, 10)), ("bytes=2-99", (2, 10))],
 )
-def test_a_byte_range_is_cut_to_the_artifact(header: str | None, expected: tuple[int, int] | None) -> None:
+def test_a_byte_range_is_clamped_to_the_artifact(header: str | None, expected: tuple[int, int] | None) -> None:
     assert byte_range(header, 10) == expected
 
 
 @pytest.mark.parametrize("header", ["bytes=10-", "bytes=5-4", "bytes=-0", "bytes=-", "bytes=1-2,4-5", "lines=1-2", ""])
-def test_a_range_outside_or_several_are_unsatisfiable(header: str) -> None:
+def test_out_of_bounds_and_multiple_ranges_are_unsatisfiable(header: str) -> None:
     with pytest.raises(UnsatisfiableRangeError):
         byte_range(header, 10)
 
@@ -165,7 +165,7 @@ def test_the_throttle_never_lets_more_through_than_its_rate_and_burst() -> None:
 
 
 @pytest.mark.parametrize("freed", ["raised", "lifted", "closed"])
-def test_who_waits_for_the_throttle_is_woken_when_it_changes(freed: str) -> None:
+def test_changing_the_throttle_wakes_waiting_threads(freed: str) -> None:
     throttle = Throttle(RATE_BYTES_PER_SECOND_MIN)
     throttle.take(1 << 40)
     done = threading.Event()

@@ -1,7 +1,7 @@
-"""Any interleaving of sources, failures and restarts ends in the right bytes or in a clear failure.
+"""Any interleaving of sources, failures and restarts ends with the right bytes or a clear failure.
 
-The sources are scripts: what each connection to them does is drawn by hypothesis. Staging, chunk maps, comparison with
-an older version and publication are the real ones, on a real disk; a restart forgets everything that is not on it.
+hypothesis scripts each connection to the fake sources. Staging, chunk maps, deltas and publishing are real and use a
+real disk. A restart discards everything that is not on the disk.
 """
 
 from __future__ import annotations
@@ -43,20 +43,20 @@ RECORD = record_of(NEW, NAME, hlc=2)
 LEAVES = hashed(NEW)[2]
 DISKS_FULL = 28  # ENOSPC
 
-# What a connection does. The number is where, in bytes of what it sends.
+# The behaviours of a connection. The number is the byte offset at which the fault occurs.
 HONEST, DIES, LIES, REFUSES, UNREACHABLE, SHORT = "honest", "dies", "lies", "refuses", "unreachable", "short"
 
 
 @dataclass(frozen=True)
 class Deed:
-    """One connection's conduct."""
+    """The scripted behaviour of one connection."""
 
     what: str
     at: int = 0
 
 
 class FakeStream:
-    """The bytes of an answer, until the deed says otherwise."""
+    """Returns the bytes of a response until the scripted fault."""
 
     def __init__(self, peer: str, deed: Deed) -> None:
         self.peer, self.deed = peer, deed
@@ -92,7 +92,7 @@ class FakeStream:
 
 
 class FakeConnection:
-    """Answers what a holder of NEW would, over its stream."""
+    """Responds like a holder of NEW."""
 
     reused = False
 
@@ -119,7 +119,7 @@ class FakeConnection:
         return self._answers(206, body, f"bytes {first}-{last}/{NEW_BYTES}")
 
     def _difference(self, path: str) -> Head:
-        """One of the sources does not have the older version."""
+        """Serve an XOR delta. One of the sources lacks the base."""
         if self.peer == "x":
             return self._answers(404, b"{}")
         run = ChunkRange(*(int(part.partition("=")[2]) for part in path.partition("?")[2].split("&")[:2]))
@@ -151,7 +151,7 @@ class FakeConnection:
 
 @dataclass
 class FakeConnections:
-    """Every connection to a source is the next of its deeds; afterwards it cannot be reached."""
+    """Each connection to a source uses its next script. After the last, the source is unreachable."""
 
     deeds: dict[str, deque[Deed]]
     guards: CircuitBreakers
@@ -183,7 +183,7 @@ class FakeConnections:
 
 
 class FullDisk(FileLayer):
-    """Has room for so many writes at an offset."""
+    """Fails with ENOSPC after a given number of `pwrite` calls."""
 
     def __init__(self, writes: int) -> None:
         self.left = writes
@@ -212,7 +212,7 @@ lives = st.lists(
 
 
 class Life:
-    """The receiver, from one start to the end that takes everything which is not on its disk."""
+    """One run of the receiver. Only the files on its disk survive it."""
 
     def __init__(self, folder: Path, has_older: bool, files: FileLayer) -> None:
         self.bench = Bench(folder, files)
@@ -238,7 +238,7 @@ class Life:
 
 @given(lives, st.booleans())
 @settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.too_slow])
-def test_whatever_sources_disks_and_restarts_do_a_final_name_has_the_right_bytes(
+def test_published_bytes_are_correct_after_any_source_disk_and_restart_faults(
     story: list[tuple[dict[str, list[Deed]], int, int | None]], has_older: bool
 ) -> None:
     folder = Path(tempfile.mkdtemp(prefix="spore-fetch-"))
@@ -259,8 +259,8 @@ def test_whatever_sources_disks_and_restarts_do_a_final_name_has_the_right_bytes
                 return
             assert "unexpected" not in why
             liars = {peer for peer, known in sources.items() if any(deed.what in (LIES, SHORT) for deed in known)}
-            assert set(life.blamed) <= liars  # nobody is blamed for what another did, or for our own older version
-        # The last life has an honest source and room: whatever came before, it ends well.
+            assert set(life.blamed) <= liars  # no source is blamed for another's data or for the local base
+        # The last run has an honest source and enough space, so it must succeed.
         life = Life(folder, has_older, FileLayer())
         assert life.fetch({"w": [Deed(HONEST)] * 9}, 1) == ""
         assert life.bench.publish(RECORD, "step").failed == ()

@@ -1,4 +1,4 @@
-"""Of a folder that was changed only what changed travels, though the other files stand elsewhere in its archive."""
+"""Only the changed files of a directory artifact are sent, even if the others have moved within its archive."""
 
 import shutil
 from pathlib import Path
@@ -23,7 +23,7 @@ CHANGES = {
 
 
 @pytest.mark.parametrize("change", CHANGES)
-def test_files_that_only_moved_in_the_archive_do_not_travel(tmp_path: Path, change: str) -> None:
+def test_files_that_only_moved_in_the_archive_are_not_sent(tmp_path: Path, change: str) -> None:
     with world_in(tmp_path) as world:
         near, far = world.node("a"), world.node("b")
         receiver, origin = near.thread_catalog.bench, far.thread_catalog.bench
@@ -39,7 +39,7 @@ def test_files_that_only_moved_in_the_archive_do_not_travel(tmp_path: Path, chan
         receiver.blobstore.reserve(2, [OfferItem(new)])
         near.transfers.pulling.pull(Pull(1, 2, new, "b", ChunkRange(0, chunk_count(new.size))))
         assert near.heard.pull_end(1).error == ""
-        assert far.throttle.sent_bytes < new.size % MIB + 150_000  # the chunk with the listing comes whole
+        assert far.throttle.sent_bytes < new.size % MIB + 150_000  # the chunk with the listing is sent whole
         assert receiver.publish(new, PATH, old.digest).failed == ()
         assert read_folder(receiver.root / PATH) == CHANGES[change]
         assert receiver.read(old.digest) is not None

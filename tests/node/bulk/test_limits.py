@@ -1,4 +1,4 @@
-"""`spore limit`: what is said, what is then in force, and what is refused."""
+"""`spore limit`: its arguments, the resulting limits, and its errors."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def limits_of(env: dict[str, str] | None = None) -> Limits:
     return limits
 
 
-def test_without_a_rate_it_shows_every_budget_and_who_says_so() -> None:
+def test_without_a_rate_it_shows_every_limit_and_its_source() -> None:
     assert limits_of().asked("", "") == [
         {"egress": "all of a", "bytes_per_second": 50_000_000, "by": "hosts file"},
         {"egress": "to vast together", "bytes_per_second": 9_000_000, "by": "hosts file"},
@@ -52,7 +52,7 @@ def test_a_rate_limits_the_node_until_the_default_is_asked_for(rate: str, bytes_
     assert limits.asked("a", "default")[0] == {"egress": "all of a", "bytes_per_second": 7_000_000, "by": "environment"}
 
 
-def test_what_is_planned_and_promised_goes_by_the_limit_in_force() -> None:
+def test_planning_uses_the_current_limit() -> None:
     limits = limits_of({"SPORE_SYNC_BANDWIDTH_MBPS": "7"})
     for rate, planned in (("2", 2_000_000), ("none", None), ("default", 7_000_000)):
         limits.asked("", rate)
@@ -60,7 +60,7 @@ def test_what_is_planned_and_promised_goes_by_the_limit_in_force() -> None:
         assert (told.egress_bytes_per_second("a"), told.hash) == (planned, limits._context.fleet.hash)
 
 
-def test_the_core_is_told_of_the_limits_towards_single_peers() -> None:
+def test_the_core_receives_the_per_peer_limits() -> None:
     limits = limits_of()
     for rate, first in (("2", ("b", 2_000_000)), ("default", ("b*", 1_000_000))):
         limits.asked("b", rate)
@@ -68,7 +68,7 @@ def test_the_core_is_told_of_the_limits_towards_single_peers() -> None:
         assert (peer, limit.bytes_per_second) == first
 
 
-def test_a_rate_for_a_node_comes_before_the_patterns_of_the_hosts_file() -> None:
+def test_a_rate_for_a_node_overrides_the_patterns_of_the_hosts_file() -> None:
     limits = limits_of()
     limits.asked("b", "2")
     assert limits.budgets().of(Flow("b"))[-1] == ("peer b", 2_000_000)
@@ -86,13 +86,13 @@ def test_a_rate_for_a_node_comes_before_the_patterns_of_the_hosts_file() -> None
         ("", "5 bananas", "bananas"),
     ],
 )
-def test_what_cannot_be_a_rate_or_a_node_is_refused_with_a_sentence(node: str, rate: str, message: str) -> None:
+def test_an_invalid_rate_or_node_is_rejected_with_a_message(node: str, rate: str, message: str) -> None:
     with pytest.raises(ApiError, match=message) as refused:
         limits_of().asked(node, rate)
     assert (refused.value.exit_code, "\n" in str(refused.value)) == (2, False)
 
 
-def test_one_word_is_a_rate_and_two_are_a_node_and_a_rate() -> None:
+def test_one_argument_is_a_rate_and_two_are_a_node_and_a_rate() -> None:
     assert [_node_and_rate(words) for words in ((), ("5",), ("b", "5"))] == [("", ""), ("", "5"), ("b", "5")]
 
 
@@ -102,7 +102,7 @@ def test_a_peer_has_the_provider_and_the_priority_of_its_host() -> None:
     assert said == [Flow("b", "vast", "high", 3), Flow("b", "vast", "low", 3)]
 
 
-def test_what_a_user_wants_moved_now_has_its_priority_as_long_as_the_command_runs() -> None:
+def test_an_urgent_priority_applies_while_the_command_runs() -> None:
     throttle = limits_of().throttle()
     digest, other = bytes(32), bytes([1]) * 32
 

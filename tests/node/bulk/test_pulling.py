@@ -1,4 +1,4 @@
-"""Pulls over real TLS on loopback: one run at a time, from whole holders and from those who fetch it too."""
+"""Pulls of single runs over real TLS on loopback, from holders and from other downloaders."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def world(tmp_path: Path) -> Iterator[World]:
 
 
 class Story:
-    """a holds it; b and c have room for it."""
+    """Node a holds the artifact, and b and c have reserved space for it."""
 
     def __init__(self, world: World) -> None:
         self.content = content_of(CHUNKS * MIB - 100, 1)
@@ -53,29 +53,29 @@ def complete(node: Node, record: Record) -> bool:
     return node.thread_catalog.is_staged(record)
 
 
-def test_the_first_pull_brings_the_chunk_list_and_says_what_is_missing(story: Story) -> None:
+def test_the_first_pull_downloads_the_chunk_list_and_reports_the_missing_ranges(story: Story) -> None:
     first = story.pull(story.b, story.a, 2)
     assert (first.error, first.missing) == ("", (ChunkRange(0, 2), ChunkRange(3, 3)))
     assert story.pull(story.b, story.a, 3).missing is None
 
 
-def test_all_runs_together_are_the_artifact(story: Story) -> None:
+def test_pulling_all_runs_completes_the_artifact(story: Story) -> None:
     for first in (4, 0, 2):
         assert story.pull(story.b, story.a, first, 2).error == ""
     assert complete(story.b, story.record)
     assert story.b.thread_catalog.arrived_bytes(story.record) == story.content
 
 
-def test_who_fetches_it_too_serves_what_it_has_and_nothing_else(story: Story) -> None:
+def test_a_downloader_serves_only_the_chunks_that_it_has(story: Story) -> None:
     story.pull(story.b, story.a, 0, 2)
     assert story.pull(story.c, story.b, 0, 2).error == ""
     refused = story.pull(story.c, story.b, 1, 2)
     assert refused.error == "b: b does not have these bytes yet"
     assert not refused.lied
-    assert story.pull(story.c, story.b, 1, 1).error == ""  # the connection is as good as before
+    assert story.pull(story.c, story.b, 1, 1).error == ""  # the connection is still usable
 
 
-def test_pieces_from_several_sources_are_one_artifact(story: Story) -> None:
+def test_pieces_from_several_sources_form_one_artifact(story: Story) -> None:
     for first in range(CHUNKS):
         assert story.pull(story.b, story.a, first).error == ""
         assert story.pull(story.c, story.b, first).error == ""
@@ -83,7 +83,7 @@ def test_pieces_from_several_sources_are_one_artifact(story: Story) -> None:
     assert story.a.server.throttle.sent_bytes == len(story.content)
 
 
-def test_a_source_that_falls_silent_before_the_chunk_list_came_holds_up_no_other(tmp_path: Path) -> None:
+def test_a_source_that_stalls_on_the_chunk_list_does_not_block_the_others(tmp_path: Path) -> None:
     with world_in(tmp_path, Patience(stall_seconds=600.0)) as world:  # so long that waiting for it fails the test
         _pulled_beside_a_silent_source(Story(world))
 
@@ -102,11 +102,11 @@ def _pulled_beside_a_silent_source(story: Story) -> None:
     wire.close()
 
 
-def test_a_source_that_holds_nothing_of_it_says_so(story: Story) -> None:
+def test_a_source_without_the_artifact_reports_that(story: Story) -> None:
     assert "does not hold" in story.pull(story.b, story.c, 0).error or "no chunk list" in story.b.heard.pulled[-1].error
 
 
-def test_a_source_whose_file_changed_is_not_believed(story: Story) -> None:
+def test_data_from_a_modified_source_file_is_not_accepted(story: Story) -> None:
     path = story.a.thread_catalog.path(story.record)
     story.pull(story.b, story.a, 0)
     path.write_bytes(content_of(CHUNKS * MIB - 100, 2))
@@ -114,7 +114,7 @@ def test_a_source_whose_file_changed_is_not_believed(story: Story) -> None:
     assert story.b.thread_catalog.missing(story.record) == (ChunkRange(1, CHUNKS - 1),)
 
 
-def test_a_pull_that_is_cut_is_answered_no_more(story: Story) -> None:
+def test_a_cancelled_pull_is_not_reported(story: Story) -> None:
     story.a.throttle.set_rate(64 << 10)
     number = story.start(story.b, story.a, 0)
     story.b.transfers.pulling.cut(number)
@@ -123,7 +123,7 @@ def test_a_pull_that_is_cut_is_answered_no_more(story: Story) -> None:
     assert number not in [pulled.number for pulled in story.b.heard.pulled]
 
 
-def test_when_a_fetch_ends_what_it_kept_open_is_closed(story: Story) -> None:
+def test_ending_a_fetch_closes_its_files(story: Story) -> None:
     story.pull(story.b, story.a, 0)
     open_now = story.b.thread_catalog.blobstore.open_partial(story.record.digest)
     assert open_now is not None
@@ -135,7 +135,7 @@ def test_when_a_fetch_ends_what_it_kept_open_is_closed(story: Story) -> None:
     assert "does not hold" in story.pull(story.c, story.b, 0).error or "no chunk list" in story.c.heard.pulled[-1].error
 
 
-def test_a_source_that_cannot_be_dialled_is_a_failure_of_that_pull_alone(story: Story) -> None:
+def test_an_unreachable_source_fails_only_its_pull(story: Story) -> None:
     story.b.addresses["c"] = "127.0.0.1:1"
     assert "cannot be reached" in story.pull(story.b, story.c, 0).error
     assert story.pull(story.b, story.a, 0).error == ""

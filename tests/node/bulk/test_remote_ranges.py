@@ -1,4 +1,4 @@
-"""Parts of an artifact, read where it lies: over real TLS on loopback."""
+"""Reads of byte ranges from other nodes, over real TLS on loopback."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def world_fixture(tmp_path: Path) -> Iterator[World]:
 
 
 def lies(node: Node) -> None:
-    """It sends other bytes than it has said."""
+    """Make the node serve corrupt bytes."""
     opened = node.thread_catalog.open_blob
 
     def open_blob(digest: bytes) -> object:
@@ -43,15 +43,15 @@ def lies(node: Node) -> None:
 @pytest.mark.parametrize(
     ("size", "offset"), [(0, 5), (10, 0), (10, MIB - 5), (3 * MIB, MIB + 1), (100, 6 * MIB - 200), (9 * MIB, 0)]
 )
-def test_any_part_is_what_the_holder_has(world: World, size: int, offset: int) -> None:
+def test_any_range_matches_the_holders_content(world: World, size: int, offset: int) -> None:
     a, b = world.node("a"), world.node("b")
     record = a.thread_catalog.hold(CONTENT)
     elsewhere = b.transfers.elsewhere(record, ["a"])
     assert elsewhere.read(size, offset) == CONTENT[offset : offset + size]
-    assert elsewhere.read(size, offset) == CONTENT[offset : offset + size]  # over the kept connection
+    assert elsewhere.read(size, offset) == CONTENT[offset : offset + size]  # over the reused connection
 
 
-def test_who_has_nothing_lies_or_is_away_is_left_for_the_next(world: World) -> None:
+def test_empty_corrupt_and_unreachable_sources_are_skipped(world: World) -> None:
     a, b, c, d = (world.node(name) for name in "abcd")
     record = a.thread_catalog.hold(CONTENT)
     c.thread_catalog.hold(CONTENT)

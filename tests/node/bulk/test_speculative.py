@@ -1,4 +1,4 @@
-"""Guesses in the receiver's depot and in the core: what counts, what room they take, whom they go to."""
+"""Speculative uploads in the blob store and the core: verification, disk space and the choice of receivers."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def guess(bench: Bench, content: bytes = CONTENT, origin: str = ORIGIN, number: 
 
 
 def fetched(bench: Bench, content: bytes = CONTENT, record: Record = RECORD, early: tuple[int, ...] = ()) -> list[int]:
-    """Bring it as a fetch does, and publish it; the chunks that had to come once its list was known."""
+    """Fetch and publish the artifact. Return the chunks that had to be downloaded after its chunk list."""
     assert bench.blobstore.reserve(1, [OfferItem(record)]).refused == ("",)
     partial, chunks = bench.blobstore.partial(record), chunks_of(content)
     partial.set_leaves(hashed(content)[2])
@@ -58,7 +58,7 @@ def fetched(bench: Bench, content: bytes = CONTENT, record: Record = RECORD, ear
     return missing
 
 
-def test_only_the_end_and_what_was_patched_are_fetched(tmp_path: Path) -> None:
+def test_only_the_tail_and_rewritten_chunks_are_fetched(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     guess(bench, b"no header yet" + CONTENT[13:])
     assert fetched(bench) == [0, 6]
@@ -66,7 +66,7 @@ def test_only_the_end_and_what_was_patched_are_fetched(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_whatever_the_writer_did_afterwards_the_final_bytes_are_published(tmp_path: Path, seed: int) -> None:
+def test_the_final_bytes_are_published_after_any_later_writes(tmp_path: Path, seed: int) -> None:
     bench, random, final = Bench(tmp_path), Random(seed), bytearray(CONTENT)
     guess(bench)
     for _ in range(random.randrange(3)):
@@ -77,13 +77,13 @@ def test_whatever_the_writer_did_afterwards_the_final_bytes_are_published(tmp_pa
     fetched(bench, content, record_of(content), early=tuple(random.sample(range(4), random.randrange(3))))
 
 
-def test_what_came_before_the_guess_was_taken_is_kept(tmp_path: Path) -> None:
+def test_chunks_downloaded_before_the_speculative_data_is_adopted_are_kept(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     guess(bench)
     assert fetched(bench, early=(6,)) == []
 
 
-def test_a_guess_at_another_file_or_of_another_origin_is_left_alone(tmp_path: Path) -> None:
+def test_speculative_data_of_another_file_or_origin_is_not_used(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     guess(bench, CONTENT[:MIB] + some_bytes(4 * MIB, 2))
     guess(bench, origin="other")
@@ -92,7 +92,7 @@ def test_a_guess_at_another_file_or_of_another_origin_is_left_alone(tmp_path: Pa
 
 
 @pytest.mark.parametrize("call", ["fdatasync", "fsync", "rename", "ftruncate"])
-def test_a_guess_that_the_disk_fails_counts_for_nothing(tmp_path: Path, call: str) -> None:
+def test_speculative_data_is_ignored_after_a_disk_error(tmp_path: Path, call: str) -> None:
     files = FileLayer()
     bench, real = Bench(tmp_path, files), getattr(files, call)
     guess(bench)
@@ -107,7 +107,7 @@ def test_a_guess_that_the_disk_fails_counts_for_nothing(tmp_path: Path, call: st
     assert bench.staged() == []
 
 
-def test_a_guess_goes_when_its_origin_names_it_no_more_or_is_silent_and_at_a_start(tmp_path: Path) -> None:
+def test_speculative_data_is_dropped_when_unlisted_expired_or_at_startup(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     guesses = bench.blobstore.guesses
     for number in (1, 2):
@@ -124,7 +124,7 @@ def test_a_guess_goes_when_its_origin_names_it_no_more_or_is_silent_and_at_a_sta
     assert bench.staged() == []
 
 
-def test_only_so_many_origins_guess_at_once(tmp_path: Path) -> None:
+def test_the_number_of_speculating_origins_is_bounded(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     for number in range(ORIGINS_MAX + 3):
         bench.blobstore.guesses.begin(f"n{number}", 1)
@@ -132,7 +132,7 @@ def test_only_so_many_origins_guess_at_once(tmp_path: Path) -> None:
 
 
 def small_disk(tmp_path: Path, limits: DiskLimits, **more: Any) -> Bench:
-    """Of 100 MiB, on which only staging takes room."""
+    """Return a bench with a 100 MiB disk, on which only staging uses space."""
 
     def usage() -> DiskUsage:
         used_bytes = sum(path.stat().st_size for path in tmp_path.rglob("staging/*/*"))
@@ -150,7 +150,7 @@ TWENTY_MIB: list[tuple[DiskLimits, dict[str, Any]]] = [
 
 
 @pytest.mark.parametrize(("limits", "more"), TWENTY_MIB)
-def test_real_work_has_all_the_room_that_it_would_have_without_guesses(
+def test_speculative_data_never_takes_space_from_regular_transfers(
     tmp_path: Path, limits: DiskLimits, more: dict[str, Any]
 ) -> None:
     bench = small_disk(tmp_path, limits, **more)
@@ -161,7 +161,7 @@ def test_real_work_has_all_the_room_that_it_would_have_without_guesses(
 
 
 @pytest.mark.parametrize(("limits", "more"), TWENTY_MIB)
-def test_a_guess_that_would_leave_no_room_for_its_artifact_is_dropped(
+def test_speculative_data_is_dropped_if_its_artifact_would_not_fit(
     tmp_path: Path, limits: DiskLimits, more: dict[str, Any]
 ) -> None:
     bench = small_disk(tmp_path, limits, **more)
@@ -169,10 +169,10 @@ def test_a_guess_that_would_leave_no_room_for_its_artifact_is_dropped(
     assert bench.staged() == []
 
 
-def test_an_origin_whose_guesses_are_dropped_unused_is_refused_more_for_a_while(
+def test_an_origin_whose_speculative_data_goes_unused_is_rejected_for_a_while(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It cannot tell by itself: its file became an artifact, with just those chunks."""
+    """The origin cannot detect the waste, because its file became an artifact with exactly those chunks."""
     monkeypatch.setattr("protocol.replication.speculative.WASTE_BYTES_MAX", 5 * MIB)
     bench, now_seconds = small_disk(tmp_path, DiskLimits(min_free_bytes=0), staging_bytes_max=20 * MIB), 0.0
     guesses = bench.blobstore.guesses
@@ -180,7 +180,7 @@ def test_an_origin_whose_guesses_are_dropped_unused_is_refused_more_for_a_while(
     guess(bench)
     fetched(bench)
     guess(bench, number=2)
-    assert guesses.keep(ORIGIN, [2]) == [2]  # what was of use is no waste
+    assert guesses.keep(ORIGIN, [2]) == [2]  # used data does not count as waste
     guesses.drop_all()
     for origin in (ORIGIN, "other"):
         guesses.begin(origin, 3)
@@ -190,7 +190,7 @@ def test_an_origin_whose_guesses_are_dropped_unused_is_refused_more_for_a_while(
     assert guesses.keep(ORIGIN, [4]) == [4]
 
 
-def test_what_is_put_here_has_the_room_of_guesses(tmp_path: Path) -> None:
+def test_a_local_put_reclaims_the_space_of_speculative_data(tmp_path: Path) -> None:
     bench = small_disk(tmp_path, DiskLimits(min_free_bytes=10 * MIB))
     guess(bench)
     bench.space.require_local(88 * MIB)
@@ -210,7 +210,7 @@ def guessed_at(origin: cores.Bench, name: str) -> list[str]:
 
 
 @pytest.mark.parametrize("number", range(1, 5))
-def test_those_who_got_the_guess_are_offered_the_artifact_and_no_others_fetch_it_meanwhile(number: int) -> None:
+def test_speculative_receivers_are_offered_the_artifact_and_others_do_not_fetch_it(number: int) -> None:
     alpha, name = cores.Bench().boot().connect(*FIVE), f"npz/training/{number}.npz"
     guessed, meta = guessed_at(alpha, name), ((STAND_IN, stand_in(name)),)
     assert len(guessed) == 2
@@ -222,14 +222,14 @@ def test_those_who_got_the_guess_are_offered_the_artifact_and_no_others_fetch_it
         assert other.core.inbound.policy.places_here(record) is (node in guessed)
 
 
-def test_nobody_is_guessed_at_who_would_not_get_the_artifact_or_has_not_said_that_it_is_recent() -> None:
+def test_only_selected_nodes_of_a_recent_release_get_speculative_uploads() -> None:
     alpha = cores.Bench().boot().connect("beta").connect("gamma", excluded=True).connect("delta", accepting=False)
     alpha.connect("old", folders=False)
     assert guessed_at(alpha, "model/x") == ["beta", "old"]
     assert [alpha.core.capabilities.is_recent(node) for node in ("beta", "old", "stranger")] == [True, False, False]
 
 
-def test_waste_stops_guessing_until_it_is_forgiven() -> None:
+def test_waste_suspends_speculative_uploads_for_a_while() -> None:
     waste = Waste()
     waste.add(WASTE_BYTES_MAX - 1, 1e6)
     assert waste.allows_more(1e6)
@@ -237,7 +237,7 @@ def test_waste_stops_guessing_until_it_is_forgiven() -> None:
     assert [waste.allows_more(1e6 + hours * 3600) for hours in (0, 1.9, 2.1)] == [False, False, True]
 
 
-def test_a_file_that_is_begun_anew_again_and_again_is_guessed_at_only_so_often(tmp_path: Path) -> None:
+def test_speculative_uploads_of_a_repeatedly_rewritten_file_are_limited(tmp_path: Path) -> None:
     blobstore, fleet = Bench(tmp_path).blobstore, cores.fleet()
     context: Any = SimpleNamespace(env={}, node="alpha", fleet=fleet, blobstore=blobstore, store=blobstore.store)
     guessing, sent_chunks = SpeculativeUploader(context), 0
@@ -250,7 +250,7 @@ def test_a_file_that_is_begun_anew_again_and_again_is_guessed_at_only_so_often(t
     assert sent_chunks == 1200
 
 
-def test_a_save_that_is_much_like_the_one_before_it_is_not_guessed(tmp_path: Path) -> None:
+def test_a_save_similar_to_the_previous_one_is_not_sent_speculatively(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     context: Any = SimpleNamespace(
         env={}, node="alpha", fleet=cores.fleet(), blobstore=bench.blobstore, store=bench.store
@@ -265,11 +265,11 @@ def test_a_save_that_is_much_like_the_one_before_it_is_not_guessed(tmp_path: Pat
     assert [file.barred for file in guessing.files.values()] == [False, True, False]
     names = [file.name for file in guessing.files.values()]
     ranks = [guessing._finished(name, b"d" * 32, [b"1" * 32, b"2" * 32]) for name in names]
-    assert ranks == [(), ((STAND_IN, stand_in(names[1])),), ()]  # where the last save of its name was guessed
+    assert ranks == [(), ((STAND_IN, stand_in(names[1])),), ()]  # the receivers of the previous save of this name
 
 
 def looking(bench: Bench) -> tuple[SpeculativeUploader, Callable[..., list[Unfinished]]]:
-    """With a look at one file, or one folder; what is in sight after it."""
+    """Return an uploader, and a function that scans one path and returns the unfinished files."""
     manifest = SimpleNamespace(versions=lambda name: [])
     context: Any = SimpleNamespace(
         env={}, node="alpha", fleet=cores.fleet(), blobstore=bench.blobstore, store=bench.store, manifest=manifest
@@ -284,7 +284,7 @@ def looking(bench: Bench) -> tuple[SpeculativeUploader, Callable[..., list[Unfin
     return guessing, look
 
 
-def test_a_file_that_has_its_size_first_is_guessed_as_far_as_it_is_filled(tmp_path: Path) -> None:
+def test_a_preallocated_file_is_sent_as_far_as_it_is_filled(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     _, look = looking(bench)
     bench.write("models/x.pth", b"")
@@ -299,7 +299,7 @@ def test_a_file_that_has_its_size_first_is_guessed_as_far_as_it_is_filled(tmp_pa
             assert guessed.grown_seconds == guessed.seen_seconds
 
 
-def test_a_file_that_grows_is_guessed_whole_where_its_blocks_are_told_late(tmp_path: Path) -> None:
+def test_a_growing_file_is_sent_whole_if_its_block_count_lags(tmp_path: Path) -> None:
     guessing, _ = looking(Bench(tmp_path))
     for size_bytes in (20 * MIB, 30 * MIB, 40 * MIB, 40 * MIB):
         asyncio.run(guessing.heed([Sighting("x.pth", "x.pth", (1, 1), size_bytes, size_bytes)], {"x.pth": "model"}))
@@ -320,8 +320,8 @@ def test_shards_under_temporary_names_are_compared_with_their_last_save(tmp_path
     assert barred == [False, False, True, True]
 
 
-def test_a_file_that_has_come_to_be_of_another_kind_goes_no_more_to_those_who_receive_the_first(tmp_path: Path) -> None:
-    """By a rename; or it is a new file, to which ext4 has given the inode of the last one."""
+def test_a_file_that_changes_kind_is_no_longer_sent_to_the_old_receivers(tmp_path: Path) -> None:
+    """The kind changes by a rename, or when ext4 gives a new file the previous file's inode."""
     bench = Bench(tmp_path)
     _, look = looking(bench)
     look("models/x.pth")
@@ -338,7 +338,7 @@ def followed(root: Path, path: str, held: frozenset[bytes] = frozenset()) -> Unf
     return Unfinished(1, root, seen, path, Kind("model"), held, 0.0, 0.0)
 
 
-def test_zeros_and_chunks_that_lie_here_already_are_left_out(tmp_path: Path) -> None:
+def test_zero_chunks_and_chunks_already_stored_are_skipped(tmp_path: Path) -> None:
     (tmp_path / "x.pth").write_bytes(CONTENT[: 3 * MIB] + bytes(SIZE_BYTES_MIN))
     chunks, view = chunks_of(CONTENT), memoryview(bytearray(CHUNK_BYTES))
     file = followed(tmp_path, "x.pth", frozenset({chunk_digest(chunks[1])}))
@@ -354,7 +354,7 @@ def test_another_file_under_the_same_name_is_not_read(tmp_path: Path) -> None:
     assert not file.read(0, memoryview(bytearray(CHUNK_BYTES)))
 
 
-def test_no_link_log_or_database_is_guessed(tmp_path: Path) -> None:
+def test_links_logs_and_databases_are_not_sent_speculatively(tmp_path: Path) -> None:
     folder = tmp_path / "step-1"
     folder.mkdir()
     for name in ("../secret", "train.log", "weights.bin"):
@@ -370,9 +370,9 @@ def test_no_link_log_or_database_is_guessed(tmp_path: Path) -> None:
     assert between_commits.settled == 0
 
 
-def test_no_piece_of_a_guess_leaves_while_real_bytes_do() -> None:
+def test_speculative_uploads_pause_during_regular_traffic() -> None:
     class Busy(Throttle):
-        """Real bytes have left at each of the next looks."""
+        """Reports new regular traffic at each of the next checks."""
 
         looks = 0
 
@@ -389,7 +389,7 @@ def test_no_piece_of_a_guess_leaves_while_real_bytes_do() -> None:
     assert (throttle.looks, throttle.sent_bytes, throttle.real_bytes) == (0, 1000, 0)
 
 
-def test_a_request_ends_as_soon_as_its_receiver_is_no_longer_one(tmp_path: Path) -> None:
+def test_a_request_ends_as_soon_as_its_receiver_is_deselected(tmp_path: Path) -> None:
     (tmp_path / "x.pth").write_bytes(CONTENT * 3)
     lane, due = Lane("b", None, Throttle()), _Sent(followed(tmp_path, "x.pth"))  # type: ignore[arg-type]
     lane._wanted = (due.file,)
@@ -398,14 +398,14 @@ def test_a_request_ends_as_soon_as_its_receiver_is_no_longer_one(tmp_path: Path)
     assert due.chunks == 1
 
 
-def test_the_switch_is_read_as_people_write_it() -> None:
+def test_the_switch_accepts_common_spellings() -> None:
     said = ("", " ", "true", "False", " OFF", "0")
     assert [is_switched_on({"SPORE_GUESSES": each}) for each in said] == [True] * 3 + [False] * 3
     with pytest.raises(ConfigError, match="SPORE_GUESSES"):
         is_switched_on({"SPORE_GUESSES": "sometimes"})
 
 
-def test_nothing_is_looked_at_until_a_file_is_written_or_a_guess_comes(
+def test_nothing_is_polled_until_a_file_is_written_or_speculative_data_arrives(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("node.agent.speculative_upload.IDLE_SECONDS", 0)
@@ -436,7 +436,7 @@ def test_nothing_is_looked_at_until_a_file_is_written_or_a_guess_comes(
         ingestor.writing.set()
         assert [await counted(), await counted()] == [1, 0]
         guessing._take(ORIGIN, 1, "model")
-        assert await counted() > 1  # its lease is watched
+        assert await counted() > 1  # its lease is being checked
         blobstore.guesses.drop_all()
         assert [await counted() <= 1, await counted()] == [True, 0]
         task.cancel()

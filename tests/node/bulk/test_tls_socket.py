@@ -1,4 +1,4 @@
-"""TLS out of memory: what came before the end of a connection is read first, and who waits for much wakes rarely."""
+"""`TlsSocket` returns buffered data before EOF, and wakes a reader of many bytes rarely."""
 
 import os
 import socket
@@ -22,7 +22,7 @@ ANSWER = b"HTTP/1.1 403 it is not for you\r\n\r\n"
 
 
 def answer_and_close(context: CheckedContext, sock: socket.socket) -> None:
-    """A peer, as curl or another release would be, whose answer and whose goodbye leave together."""
+    """Act like curl or another release, which send the response and the TLS close together."""
     came, goes = ssl.MemoryBIO(), ssl.MemoryBIO()
     tls = context.wrap_bio(came, goes, server_side=True)
     while True:
@@ -44,7 +44,7 @@ def two_nodes(folder: Path) -> Iterator[IdentityContexts]:
         yield IdentityContexts(identity, clock=time.time, revocations={})
 
 
-def test_an_answer_is_read_whole_though_the_peer_closed_right_behind_it(tmp_path: Path) -> None:
+def test_a_response_is_read_completely_if_the_peer_closes_right_after_it(tmp_path: Path) -> None:
     here, there = two_nodes(tmp_path)
     ours, theirs = socket.socketpair()
     peer = threading.Thread(target=answer_and_close, args=(there.server(["x"]), theirs))
@@ -71,7 +71,7 @@ class Counting(TlsSocket):
 
 
 @pytest.mark.parametrize("size", [3 * RECORD_BYTES, 200_000, 600_001])
-def test_who_waits_for_many_bytes_is_not_woken_for_each_packet_nor_waits_for_more_than_come(
+def test_a_large_read_neither_wakes_per_packet_nor_waits_for_extra_bytes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, size: int
 ) -> None:
     monkeypatch.setattr(tls_socket, "_GATHER_MS", int(2_000 * GENEROUS_SECONDS))
@@ -92,4 +92,4 @@ def test_who_waits_for_many_bytes_is_not_woken_for_each_packet_nor_waits_for_mor
                 time.sleep(0.001)
             read.result(GENEROUS_SECONDS)
     assert came == content
-    assert ours.takes <= 10 + size // 50_000  # the last 32 KiB come as they come
+    assert ours.takes <= 10 + size // 50_000  # the last 32 KiB are read packet by packet

@@ -1,4 +1,4 @@
-"""The threads that do the blocking work of transfers."""
+"""The thread pool for transfers."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from node.bulk.workers import Workers
 GENEROUS_SECONDS = 60.0
 
 
-def test_there_are_as_many_threads_as_there_is_to_do_up_to_a_bound() -> None:
+def test_threads_are_started_on_demand_up_to_the_limit() -> None:
     go, entered, used = threading.Event(), threading.Semaphore(0), set[int]()
 
     def perform(_: int) -> None:
@@ -29,7 +29,7 @@ def test_there_are_as_many_threads_as_there_is_to_do_up_to_a_bound() -> None:
     assert len(used) == 3
 
 
-def test_what_was_added_before_the_end_is_still_done_and_nothing_after_it() -> None:
+def test_tasks_queued_before_close_run_and_later_ones_do_not() -> None:
     go, done = threading.Event(), list[int]()
 
     def perform(task: int) -> None:

@@ -1,4 +1,4 @@
-"""Weights that were saved anew travel as their difference from the version before, where both ends have that."""
+"""Updated weights are sent as an XOR delta if both sides have the previous version."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def world(tmp_path: Path) -> Iterator[World]:
 
 @pytest.fixture
 def pair(world: World) -> Pair:
-    """The receiver and the holder."""
+    """Return the receiver and the holder."""
     return world.node("a"), world.node("b")
 
 
@@ -65,7 +65,9 @@ def pull(near: Node, source: str, record: Record, run: ChunkRange | None = None)
     [("model/best.pth", "model/best.pth"), ("model/step-900.pt", "model/step-1000.pt")],
     ids=["same name", "series"],
 )
-def test_a_hundredth_of_the_elements_costs_three_hundredths_of_the_bytes(pair: Pair, before: str, name: str) -> None:
+def test_changing_one_percent_of_the_elements_sends_three_percent_of_the_bytes(
+    pair: Pair, before: str, name: str
+) -> None:
     both_hold(pair, name=before)
     came, payload = fetched(pair, NEW, name)
     assert came == NEW
@@ -73,7 +75,7 @@ def test_a_hundredth_of_the_elements_costs_three_hundredths_of_the_bytes(pair: P
 
 
 @pytest.mark.parametrize("size", [5 * MIB + 7, len(OLD) + 100, len(OLD) + 2 * MIB])
-def test_the_two_versions_need_not_have_one_size(pair: Pair, size: int) -> None:
+def test_the_two_versions_may_differ_in_size(pair: Pair, size: int) -> None:
     both_hold(pair)
     new = (NEW + content_of(2 * MIB))[:size]
     came, payload = fetched(pair, new)
@@ -81,9 +83,7 @@ def test_the_two_versions_need_not_have_one_size(pair: Pair, size: int) -> None:
     assert payload < SMALL + max(0, size - 8 * MIB)
 
 
-def test_weights_trained_anew_are_not_packed_and_cost_a_few_bytes_more(
-    pair: Pair, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_unrelated_weights_are_sent_whole_with_little_overhead(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
     both_hold(pair, OLD[: 8 * MIB])
     xor, xored = xor_delta._xor, []
     monkeypatch.setattr(xor_delta, "_xor", lambda target, other: (xored.append(len(target)), xor(target, other)))
@@ -94,7 +94,7 @@ def test_weights_trained_anew_are_not_packed_and_cost_a_few_bytes_more(
     assert sum(xored) == len(new) // 64  # the samples
 
 
-def test_each_chunk_is_judged_alone_as_an_optimizer_changes_wholly_and_the_model_behind_it_little(pair: Pair) -> None:
+def test_each_chunk_is_encoded_separately_so_optimizer_state_does_not_affect_the_model(pair: Pair) -> None:
     both_hold(pair, content_of(10 * MIB, seed=1) + OLD)
     new = content_of(10 * MIB, seed=2) + NEW
     came, payload = fetched(pair, new)
@@ -103,7 +103,7 @@ def test_each_chunk_is_judged_alone_as_an_optimizer_changes_wholly_and_the_model
 
 
 @pytest.mark.parametrize(("megabytes", "share", "packs"), [(25, 0.3, True), (400, 0.3, False), (400, 0.01, True)])
-def test_the_faster_the_link_the_more_must_be_gained(pair: Pair, megabytes: int, share: float, packs: bool) -> None:
+def test_a_faster_link_requires_larger_savings(pair: Pair, megabytes: int, share: float, packs: bool) -> None:
     both_hold(pair)
     pair[0].transfers.connections.speeds.seen("b", megabytes * 10**6, 1.0)
     new = trained(OLD, share=share)
@@ -112,17 +112,17 @@ def test_the_faster_the_link_the_more_must_be_gained(pair: Pair, megabytes: int,
     assert (payload < len(new) * 0.7) is packs
 
 
-def test_what_is_worth_it_falls_with_the_speed_of_the_link() -> None:
+def test_the_accepted_delta_size_falls_with_the_link_speed() -> None:
     assert percent_worth(None) == percent_worth(25e6) == PERCENT_MAX
     assert PERCENT_MAX > percent_worth(125e6) > percent_worth(500e6) > percent_worth(1250e6) == 0
 
 
-def test_a_holder_without_the_older_version_sends_all(pair: Pair) -> None:
+def test_a_holder_without_the_base_sends_whole_chunks(pair: Pair) -> None:
     holds_older(pair[0], OLD, "model/step-1.pt")
     assert fetched(pair, NEW, "model/step-2.pt") == (NEW, len(NEW))
 
 
-def test_a_crowded_holder_without_it_fails_no_pull_and_is_asked_once(
+def test_a_busy_holder_without_the_base_is_asked_once_and_fails_no_pull(
     pair: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     holds_older(pair[0], OLD, "model/step-1.pt")
@@ -132,11 +132,11 @@ def test_a_crowded_holder_without_it_fails_no_pull_and_is_asked_once(
     monkeypatch.setattr(pair[1].thread_catalog.predecessors, "beside", lambda *told: asked.append(told))
     assert [pull(pair[0], "b", record, ChunkRange(first, 3)) for first in (0, 3, 6)] == ["", "", ""]
     assert (len(asked), pair[0].thread_catalog.arrived_bytes(record)) == (1, NEW)
-    assert pair[1].port.accepted == 3  # no connection was lost to the refusal
+    assert pair[1].port.accepted == 3  # the rejection closed no connection
 
 
 @pytest.mark.parametrize("side", [0, 1], ids=["receiver", "holder"])
-def test_an_older_version_that_the_disk_damaged_costs_that_chunk_and_blames_nobody(pair: Pair, side: int) -> None:
+def test_a_corrupt_base_causes_a_refetch_and_blames_nobody(pair: Pair, side: int) -> None:
     path = pair[side].thread_catalog.path(both_hold(pair))
     status = path.stat()
     with path.open("r+b") as file:
@@ -149,7 +149,7 @@ def test_an_older_version_that_the_disk_damaged_costs_that_chunk_and_blames_nobo
 
 
 @pytest.mark.parametrize("side", [0, 1], ids=["receiver", "holder"])
-def test_an_older_version_that_is_cut_off_meanwhile_costs_a_plain_transfer(
+def test_a_base_truncated_during_the_transfer_falls_back_to_whole_chunks(
     pair: Pair, side: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path, send = pair[side].thread_catalog.path(both_hold(pair)), DifferenceWriter.send
@@ -161,7 +161,7 @@ def test_an_older_version_that_is_cut_off_meanwhile_costs_a_plain_transfer(
     assert [report for report in pair[1].heard.reports if report.event == "blob_changed"] == []
 
 
-def test_a_holder_whose_new_version_is_wrong_is_still_found_out(pair: Pair) -> None:
+def test_a_holder_with_a_corrupt_new_version_is_still_detected(pair: Pair) -> None:
     both_hold(pair)
     record = pair[1].thread_catalog.hold(NEW, "model/best.pth")
     path = pair[1].thread_catalog.path(record)
@@ -172,7 +172,7 @@ def test_a_holder_whose_new_version_is_wrong_is_still_found_out(pair: Pair) -> N
     assert [told[0] for told in pair[0].heard.wrong] == ["b"]
 
 
-def test_a_receiver_passes_differences_on_while_it_fetches(world: World, pair: Pair) -> None:
+def test_a_downloader_serves_deltas_while_it_fetches(world: World, pair: Pair) -> None:
     middle, last = pair[0], world.node("c")
     both_hold(pair)
     holds_older(last, OLD)
@@ -187,7 +187,7 @@ def test_a_receiver_passes_differences_on_while_it_fetches(world: World, pair: P
 
 
 def test_the_files_of_a_checkpoint_folder_are_compared_by_their_paths(world: World, pair: Pair) -> None:
-    """What a trainer writes before the weights has another size each time."""
+    """The files that a trainer writes before the weights differ in size each time."""
     origin, last = pair[1].thread_catalog.bench, world.node("c")
     names = [folder_name(f"checkpoint/checkpoints/checkpoint-{step}") for step in (500, 1000)]
     paths = [f"checkpoints/checkpoint-{step}/" for step in (500, 1000)]
@@ -204,7 +204,7 @@ def test_the_files_of_a_checkpoint_folder_are_compared_by_their_paths(world: Wor
     new = record_of_folder(accepted, names[1], hlc=2)
     for near, far in (pair, (last, pair[0])):
         assert pull(near, far.name, new) == ""
-        assert far.throttle.sent_bytes < MIB + SMALL  # the chunk with the listing comes whole
+        assert far.throttle.sent_bytes < MIB + SMALL  # the chunk with the listing is sent whole
     assert last.thread_catalog.bench.publish(new, paths[1]).failed == ()
     assert read_folder(last.thread_catalog.bench.root / paths[1]) == files
 
@@ -213,16 +213,14 @@ def test_the_files_of_a_checkpoint_folder_are_compared_by_their_paths(world: Wor
 
 
 @pytest.mark.parametrize(("first", "count", "status"), [(0, 0, 400), (9, 1, 400), (8, 2, 400), (0, 1, 404)])
-def test_chunks_or_older_versions_that_are_not_there_are_refused(
-    pair: Pair, first: int, count: int, status: int
-) -> None:
+def test_requests_for_missing_chunks_or_bases_are_rejected(pair: Pair, first: int, count: int, status: int) -> None:
     digest, older = pair[1].thread_catalog.hold(NEW).digest.hex(), record_of(OLD).digest.hex()
     path = f"/v1/difference/{digest}?from={first}&count={count}&older={older}&by=place&percent=70"
     assert ask(pair, "GET", path)[0] == status
 
 
 class Body:
-    """Stands for both the stream that is written to and the chunked body that is read."""
+    """A fake for both the writer's stream and the reader's chunked body."""
 
     def __init__(self, content: bytes = b"") -> None:
         self.content = content
@@ -244,7 +242,7 @@ def read(body: Body, older: bytes, length: int) -> bytes:
 
 @given(st.integers(1, 40_000), st.integers(0, 40_000), st.lists(st.integers(0, 40_000), max_size=50))
 @settings(max_examples=60, deadline=None, derandomize=True)
-def test_what_is_written_is_read(length: int, older_length: int, changed: list[int]) -> None:
+def test_encoded_chunks_decode_to_the_original(length: int, older_length: int, changed: list[int]) -> None:
     new, body = bytearray(OLD[:length]), Body()
     for at in changed:
         new[at % length] ^= 1
@@ -267,13 +265,13 @@ def test_a_damaged_frame_makes_a_chunk_of_its_length_or_ends_the_stream(at: int,
 
 
 @pytest.mark.parametrize(("packed", "length"), [(1, 1000), (1, 1 << 31), (1, 0), (0, 999), (0, 1001), (2, 10)])
-def test_a_frame_that_is_no_chunk_ends_the_stream_before_its_bytes_are_read(packed: int, length: int) -> None:
+def test_an_invalid_frame_header_ends_the_stream_before_its_payload_is_read(packed: int, length: int) -> None:
     with pytest.raises(StreamBrokenError, match="b announces"):
         read(Body(struct.pack("<BI", packed, length) + bytes(2000)), OLD, 1000)
 
 
 @pytest.mark.parametrize(("window_log", "unpacked"), [(20, True), (26, False)])
-def test_no_more_is_unpacked_than_a_chunk_whatever_a_frame_says(window_log: int, unpacked: bool) -> None:
+def test_decompression_is_limited_to_one_chunk_whatever_the_frame_declares(window_log: int, unpacked: bool) -> None:
     parameters = zstandard.ZstdCompressionParameters(compression_level=1, window_log=window_log)
     packed = zstandard.ZstdCompressor(compression_params=parameters).compress(b"x" * (64 * MIB))
     view = memoryview(bytearray(MIB))

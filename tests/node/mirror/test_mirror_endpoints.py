@@ -1,4 +1,4 @@
-"""A sender and a receiver on real folders: what arrives, what it costs, and whose work is never lost."""
+"""A sender and a receiver on real directories: results, transfer sizes, and the safety of edits at the destination."""
 
 import ast
 import errno
@@ -39,7 +39,7 @@ def there(here: Path) -> Path:
     return here.parent / "there"
 
 
-def test_names_modes_times_and_links_arrive_as_they_are(here: Path, there: Path) -> None:
+def test_names_modes_times_and_links_are_preserved(here: Path, there: Path) -> None:
     odd = {"with space:and\nline": b"", os.fsdecode(b"\xff\xfe"): b"x", "x" * 255: b"y", "-rf $(id)": b"z"}
     write(here, {**odd, "empty": None, "out": "/nowhere", "large": LARGE})
     (here / "a").chmod(0o4750)
@@ -74,7 +74,7 @@ def test_any_changes_at_the_source_arrive_without_a_conflict(here: Path, there: 
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_whatever_both_sides_do_nothing_written_at_the_destination_is_lost(here: Path, there: Path, seed: int) -> None:
+def test_no_edit_at_the_destination_is_lost_under_random_changes(here: Path, there: Path, seed: int) -> None:
     random, ours = Random(seed), {None, "nowhere", *read(here).values()}
     for _ in range(25):
         for root in (here, there, here):
@@ -88,9 +88,7 @@ def test_whatever_both_sides_do_nothing_written_at_the_destination_is_lost(here:
 
 
 @pytest.mark.parametrize("whole", [False, True])
-def test_a_file_changed_on_both_sides_is_kept_beside_even_with_its_old_size_and_time(
-    here: Path, there: Path, whole: bool
-) -> None:
+def test_a_conflict_copy_is_kept_even_if_size_and_mtime_are_unchanged(here: Path, there: Path, whole: bool) -> None:
     mirrored(write(here, {"a": b"new"}), there, whole=whole)
     before = (there / "a").stat()
     while (there / "a").stat().st_ctime_ns == before.st_ctime_ns:
@@ -100,14 +98,14 @@ def test_a_file_changed_on_both_sides_is_kept_beside_even_with_its_old_size_and_
     assert read(there) == {"a": b"near", kept["a"]: b"far", "lib/b": b"two"}
 
 
-def test_a_file_that_a_job_has_open_over_there_keeps_a_name(here: Path, there: Path) -> None:
+def test_a_file_open_at_the_destination_is_kept_as_a_conflict_copy(here: Path, there: Path) -> None:
     with (there / "a").open("ab") as log:
         kept = mirrored(write(here, {"a": b"near"}), there).outcome.kept
         log.write(b" more")
     assert read(there)[kept["a"]] == b"one more"
 
 
-def test_what_may_not_be_read_or_written_is_named_and_the_rest_arrives() -> None:
+def test_unreadable_and_unwritable_paths_are_reported_and_the_rest_is_synced() -> None:
     user = os.geteuid()
     os.seteuid(user or 54_321)
     try:
@@ -129,13 +127,13 @@ def test_what_may_not_be_read_or_written_is_named_and_the_rest_arrives() -> None
         os.seteuid(user)
 
 
-def test_a_file_changed_at_the_destination_only_stays_and_is_named(here: Path, there: Path) -> None:
+def test_a_file_changed_only_at_the_destination_is_kept_and_reported(here: Path, there: Path) -> None:
     facts = mirrored(here, write(there, {"a": b"results"})).facts()
     assert (facts["state"], facts["left_out"]) == ("behind", [{"path": "a", "why": CHANGED_THERE}])
     assert read(there)["a"] == b"results"
 
 
-def test_only_what_was_mirrored_and_is_unchanged_is_deleted(here: Path, there: Path) -> None:
+def test_only_unmodified_mirrored_files_are_deleted(here: Path, there: Path) -> None:
     mirrored(write(here, {"lib/c": b"three"}), there)
     write(there, {"lib/c": b"edited", "lib/output": b"result"})
     shutil.rmtree(here / "lib")
@@ -153,7 +151,7 @@ def test_neither_a_new_rule_nor_an_empty_source_deletes(here: Path, there: Path)
     assert read(there) == before
 
 
-def test_all_is_synced_then_new_files_come_then_changed_ones_and_deletions_last(
+def test_commit_order_is_fsync_new_files_changed_files_deletions(
     here: Path, there: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     write(here, {"a": b"changed", "z": b"new"}).joinpath("lib/b").unlink()
@@ -165,7 +163,7 @@ def test_all_is_synced_then_new_files_come_then_changed_ones_and_deletions_last(
     assert steps == ["sync", "sync", "z", "a", "b", "sync", "sync"]
 
 
-def test_of_a_changed_or_moved_file_only_what_differs_travels(here: Path, there: Path) -> None:
+def test_only_the_delta_of_a_changed_or_moved_file_is_sent(here: Path, there: Path) -> None:
     assert mirrored(write(here, {"lib/large": LARGE}), there).facts()["bytes"] < 1.01 * len(LARGE)
     write(here, {"lib/large": LARGE[:MIB] + b"other" + LARGE[MIB + 5 :] + b"more"})
     assert mirrored(here, there).facts()["bytes"] < 30_000
@@ -174,7 +172,7 @@ def test_of_a_changed_or_moved_file_only_what_differs_travels(here: Path, there:
     assert read(there) == read(here)
 
 
-def test_a_cut_transfer_shows_nothing_and_goes_on_where_it_was(here: Path, there: Path) -> None:
+def test_an_interrupted_transfer_exposes_nothing_and_resumes(here: Path, there: Path) -> None:
     sent = []
 
     def cutting(count: int) -> int:
@@ -192,7 +190,9 @@ def test_a_cut_transfer_shows_nothing_and_goes_on_where_it_was(here: Path, there
 
 
 @pytest.mark.parametrize("content", [b"small", LARGE], ids=["small", "large"])
-def test_wrong_bytes_get_no_name(here: Path, there: Path, content: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_corrupt_data_is_not_committed(
+    here: Path, there: Path, content: bytes, monkeypatch: pytest.MonkeyPatch
+) -> None:
     send = Channel.send
     monkeypatch.setattr(Channel, "send", lambda channel, head, body=b"": send(channel, head, body[::-1]))
     assert mirrored(write(here, {"a": content}), there).outcome.left == {"a": staging.DAMAGED}
@@ -211,7 +211,7 @@ def test_a_file_that_is_saved_while_it_is_read_arrives_as_one_version(here: Path
     assert (read(there), versions) == (read(here), [])
 
 
-def test_a_file_that_is_open_waits_in_a_mirror_and_goes_as_it_is_in_a_send(here: Path, there: Path) -> None:
+def test_an_open_file_is_skipped_by_a_mirror_and_copied_by_a_send(here: Path, there: Path) -> None:
     with (write(here, {"other": b"goes"}) / "a").open("wb", buffering=0) as file:
         file.write(b"ha")
         assert mirrored(here, there).outcome.left == {"a": BEING_WRITTEN}
@@ -220,7 +220,7 @@ def test_a_file_that_is_open_waits_in_a_mirror_and_goes_as_it_is_in_a_send(here:
         assert read(there)["a"] == b"ha"
 
 
-def test_a_database_in_use_goes_as_a_snapshot_and_replaces_none_in_use(here: Path, there: Path) -> None:
+def test_an_open_database_is_sent_as_a_snapshot_and_never_replaces_an_open_one(here: Path, there: Path) -> None:
     with closing(sqlite3.connect(here / "study.db", isolation_level=None)) as live:
         live.executescript("pragma journal_mode=wal; create table trials(n)")
         for number in (1, 2):
@@ -233,7 +233,7 @@ def test_a_database_in_use_goes_as_a_snapshot_and_replaces_none_in_use(here: Pat
             assert "in use" in mirrored(here, there).outcome.left["study.db"]
 
 
-def test_a_receiver_that_died_after_its_renames_knows_its_own_files(here: Path, there: Path) -> None:
+def test_a_receiver_that_crashed_after_its_renames_recognizes_its_files(here: Path, there: Path) -> None:
     mirrored(write(here, {"a": b"second"}), there)
     book = there / STATE / index.NAME
     book.write_bytes(book.read_bytes()[:-20])
@@ -241,7 +241,7 @@ def test_a_receiver_that_died_after_its_renames_knows_its_own_files(here: Path, 
     assert read(there) == read(here)
 
 
-def test_a_lost_ledger_costs_no_bytes_and_a_long_one_is_written_anew(
+def test_a_lost_index_resends_nothing_and_a_long_one_is_compacted(
     here: Path, there: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     mirrored(write(here, {"large": LARGE}), there)
@@ -255,7 +255,7 @@ def test_a_lost_ledger_costs_no_bytes_and_a_long_one_is_written_anew(
     assert read(there) == read(here)
 
 
-def test_a_long_burst_arrives_in_parts(here: Path, there: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_large_batch_is_committed_in_parts(here: Path, there: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sender, "STAGED_BYTES_MAX", 25)
     monkeypatch.setattr(sender, "OFFER_ENTRIES", 3)
     shutil.rmtree(here / "lib")
@@ -264,7 +264,7 @@ def test_a_long_burst_arrives_in_parts(here: Path, there: Path, monkeypatch: pyt
     assert read(there) == read(here)
 
 
-def test_a_dry_run_says_what_the_real_one_does_and_touches_nothing(here: Path, there: Path) -> None:
+def test_a_dry_run_predicts_the_real_run_and_changes_nothing(here: Path, there: Path) -> None:
     assert set(mirrored(here, there / "not/yet", dry=True).outcome.changes) == {"a", "lib", "lib/b"}
     assert not (there / "not").exists()
     write(here, {"a": b"ONE!", "both": b"near", "same": b"=", "new": b"n"}).joinpath("lib/b").unlink()
@@ -275,7 +275,7 @@ def test_a_dry_run_says_what_the_real_one_does_and_touches_nothing(here: Path, t
     assert mirrored(here, there).outcome.changes == foreseen
 
 
-def test_a_place_is_one_mirrors_until_another_takes_it_over(here: Path, there: Path) -> None:
+def test_a_destination_belongs_to_one_mirror_until_a_takeover(here: Path, there: Path) -> None:
     other = write(here.parent / "other", {"a": b"mine"})
     assert f"{here}; name another place, or say --take-over" in mirrored(other, there).why
     kept = mirrored(other, there, take_over=True).outcome.kept
@@ -287,7 +287,7 @@ def test_no_folder_is_mirrored_into_itself(here: Path) -> None:
     assert all("the source itself" in mirrored(here, place).why for place in (here, here / "lib/copy"))
 
 
-def test_what_another_sender_has_read_is_used_only_while_the_file_is_unchanged(here: Path) -> None:
+def test_the_read_cache_is_used_only_while_the_file_is_unchanged(here: Path) -> None:
     source, recent = tree.Tree(str(here)), tree.RecentChanges()
     source.look()
     recent.keep(source.entries["a"], "digest", b"one")
@@ -297,7 +297,7 @@ def test_what_another_sender_has_read_is_used_only_while_the_file_is_unchanged(h
         assert recent.find(folder, "a", source.entries["a"]) is None
 
 
-def test_one_file_goes_into_a_folder_or_under_a_name_and_no_folder_replaces_a_file(here: Path, tmp_path: Path) -> None:
+def test_a_single_file_is_copied_like_cp_and_a_directory_never_replaces_a_file(here: Path, tmp_path: Path) -> None:
     for place in ("out/named", "out/into/", "out"):
         mirrored(here / "a", f"{tmp_path}/{place}")
     assert "is a file" in mirrored(here, tmp_path / "out/named").why
@@ -305,7 +305,7 @@ def test_one_file_goes_into_a_folder_or_under_a_name_and_no_folder_replaces_a_fi
     assert read(tmp_path / "out") == {"named": b"one", "into/a": b"one", "a": b"one"}
 
 
-def test_what_has_no_room_is_left_out_and_the_rest_arrives(
+def test_a_file_that_does_not_fit_is_skipped_and_the_rest_is_synced(
     here: Path, there: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     write(here, {"a": LARGE, "small": b"fits"})
@@ -321,7 +321,7 @@ def test_what_has_no_room_is_left_out_and_the_rest_arrives(
     assert os.listdir(there / STATE / "staging") == []
 
 
-def test_a_whole_switch_leaves_a_running_job_its_files_and_its_results(here: Path, there: Path) -> None:
+def test_a_whole_swap_preserves_the_files_and_results_of_a_running_job(here: Path, there: Path) -> None:
     job = os.open(write(there, {"output": b"carried"}), os.O_RDONLY)
     mirrored(write(here, {"a": b"second"}), there, whole=True)
     earlier = Path(os.readlink(f"/proc/self/fd/{job}"))
@@ -335,7 +335,7 @@ def test_a_whole_switch_leaves_a_running_job_its_files_and_its_results(here: Pat
     assert len([each for each in earlier.parent.glob("earlier-*") if each.is_dir()]) == 4
 
 
-def test_a_result_with_two_names_in_an_earlier_folder_keeps_one(here: Path, there: Path) -> None:
+def test_pruning_keeps_one_hard_link_of_a_result(here: Path, there: Path) -> None:
     mirrored(write(here, {"a": b"second"}), there, whole=True)
     (earlier,) = (each for each in there.parent.glob(f".there{STATE}/earlier-*") if each.is_dir())
     os.link(write(earlier, {"epoch-9": b"result"}) / "epoch-9", earlier / "best")
@@ -344,7 +344,7 @@ def test_a_result_with_two_names_in_an_earlier_folder_keeps_one(here: Path, ther
     assert list(read(earlier).values()) == [b"result"]
 
 
-def test_two_mirrors_that_keep_one_file_at_once_do_not_replace_what_is_kept(
+def test_two_mirrors_saving_one_file_at_once_do_not_overwrite_the_saved_copy(
     here: Path, there: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     inner, link = write(here.parent / "inner", {"b": b"the inner one's"}), os.link
@@ -367,7 +367,7 @@ def test_two_mirrors_that_keep_one_file_at_once_do_not_replace_what_is_kept(
     ]
 
 
-def test_a_whole_switch_waits_for_every_file(here: Path, there: Path) -> None:
+def test_a_whole_swap_waits_for_every_file(here: Path, there: Path) -> None:
     with (write(here, {"a": b"second"}) / "open").open("wb"):
         assert mirrored(here, there, whole=True).outcome.left == {"open": BEING_WRITTEN, "a": sender.HELD_BACK}
     assert read(there)["a"] == b"one"
@@ -381,7 +381,7 @@ def test_too_many_files_and_another_version_are_refused(here: Path, monkeypatch:
         channel.open({"version": 2})
 
 
-def test_noise_is_no_message(tmp_path: Path) -> None:
+def test_random_bytes_are_rejected_as_a_message(tmp_path: Path) -> None:
     random = Random(3)
     for _ in range(300):
         head = random.choice([b"", b"{", b"x\x01", b'{"a":' * 2000]) + random.randbytes(random.randrange(9))
@@ -390,7 +390,7 @@ def test_noise_is_no_message(tmp_path: Path) -> None:
             Channel(file.fileno(), -1).receive()
 
 
-def test_what_is_sent_over_ssh_is_python_3_8_and_imports_only_what_came_before() -> None:
+def test_the_code_sent_over_ssh_is_python_3_8_and_imports_only_earlier_modules() -> None:
     folder = Path(endpoint.__file__).parent
     assert {file.stem for file in folder.glob("[!_]*.py")} == set(endpoint.MODULES)
     known = set(sys.stdlib_module_names)

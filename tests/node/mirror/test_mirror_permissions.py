@@ -1,4 +1,4 @@
-"""What a node lets the far end of a mirror touch."""
+"""The paths that a node lets a remote mirror endpoint access."""
 
 from hashlib import sha256
 from pathlib import Path
@@ -26,7 +26,7 @@ def allowing(machine: Path, paths: dict[str, bool], guest: bool = False) -> Acce
 
 
 def fetched(path: Path | str, into: Path, access: Access) -> dict[str, str]:
-    """What was left out."""
+    """Fetch a path and return the skipped files."""
     with far_end(access) as channel:
         shape = channel.open({"do": "send", "path": f"{path}/"})
         return Receiver(channel, Place(shape | {"path": str(into), "who": "far"}, of_this_login())).serve()["left"]
@@ -40,7 +40,7 @@ def test_the_longest_prefix_wins_and_the_workspace_is_always_open(tmp_path: Path
 
 
 @pytest.mark.parametrize("opened", ["", "node", "node/identity", "node/files", "node/files/.spore", "node/mirror"])
-def test_no_hosts_file_opens_a_nodes_own_files_or_lets_artifacts_be_written(tmp_path: Path, opened: str) -> None:
+def test_no_hosts_file_exposes_the_data_directory_or_makes_the_root_writable(tmp_path: Path, opened: str) -> None:
     access = allowing(tmp_path / "far", {opened: True})
     before = read(tmp_path / "far/node")
     source = write(tmp_path / "here", dict.fromkeys(["node/identity/key", "node/files/models/best", "key"], b"new"))
@@ -50,7 +50,7 @@ def test_no_hosts_file_opens_a_nodes_own_files_or_lets_artifacts_be_written(tmp_
     assert {access.right(str(tmp_path / "far" / path)) for path in NODE} == {NONE}
 
 
-def test_a_fetch_from_above_brings_nothing_of_spores_own(tmp_path: Path) -> None:
+def test_fetching_a_parent_directory_excludes_spores_own_files(tmp_path: Path) -> None:
     access = allowing(write(tmp_path / "far", {"mine": b"1", "old/.spore/key": b"2"}), {"": False})
     fetched(tmp_path / "far", tmp_path / "got", access)
     assert read(tmp_path / "got") == {"mine": b"1", "old": None}
@@ -58,13 +58,13 @@ def test_a_fetch_from_above_brings_nothing_of_spores_own(tmp_path: Path) -> None
         fetched(tmp_path / "far/old/.spore", tmp_path / "got", access)
 
 
-def test_a_nodes_folder_in_a_source_stays_at_home(tmp_path: Path) -> None:
+def test_a_data_directory_inside_a_source_is_not_sent(tmp_path: Path) -> None:
     lane = mirrored(write(tmp_path / "here", {**NODE, "a": b"1"}), tmp_path / "there")
     assert read(tmp_path / "there") == {"a": b"1"}
     assert "holds its key" in lane.facts()["why"]
 
 
-def test_links_do_not_lead_out(tmp_path: Path) -> None:
+def test_symlinks_cannot_escape_the_allowed_paths(tmp_path: Path) -> None:
     access, outside = allowing(tmp_path, {}), write(tmp_path / "outside", {"file": b"untouched"})
     write(
         Path(access.home), {"p/folder": str(outside), "p/file": str(outside / "file"), "q/.spore-mirror": str(outside)}
@@ -79,7 +79,7 @@ def test_links_do_not_lead_out(tmp_path: Path) -> None:
     assert read(outside) == {"file": b"untouched"}
 
 
-def test_a_sender_cannot_name_a_path_outside(tmp_path: Path) -> None:
+def test_a_sender_cannot_write_outside_the_destination(tmp_path: Path) -> None:
     access, outside = allowing(tmp_path, {}), write(tmp_path / "outside", {"file": b"untouched"})
     bad, file = ["../../../outside/file", str(outside / "file"), ".spore-mirror/owner", "a\0"], ["f", 0o644, 1, 0, ""]
     with far_end(access) as channel:
@@ -91,7 +91,7 @@ def test_a_sender_cannot_name_a_path_outside(tmp_path: Path) -> None:
     assert read(outside) == {"file": b"untouched"}
 
 
-def test_a_guest_reads_nothing_private_and_replaces_nothing_of_others(tmp_path: Path) -> None:
+def test_a_guest_cannot_read_private_files_or_replace_files_of_others(tmp_path: Path) -> None:
     owner, guest = allowing(tmp_path, {}), allowing(tmp_path, {}, guest=True)
     source = write(tmp_path / "here", {"open": b"1", "secret": b"2", "shut/inner/file": b"3"})
     for path, mode in {"": 0o755, "open": 0o644, "secret": 0o600, "shut": 0o700}.items():

@@ -1,4 +1,4 @@
-"""From what people type, and have lying around, to what a mirror does and when."""
+"""Mirror plans from arguments and from other tools' files, and debouncing."""
 
 import json
 import math
@@ -36,7 +36,7 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-def test_a_burst_is_due_after_a_quiet_moment_and_never_later_than_the_bound() -> None:
+def test_a_batch_is_due_after_a_quiet_period_and_never_after_the_maximum_delay() -> None:
     debounce, dues = Debounce(3, 7), []
     for now in (0, 2, 4, 6):
         debounce.on_change(str(now), now)
@@ -44,7 +44,7 @@ def test_a_burst_is_due_after_a_quiet_moment_and_never_later_than_the_bound() ->
     assert (dues, debounce.take(), debounce.due) == ([3, 5, 7, 7], set("0246"), math.inf)
 
 
-def test_any_path_stays_text_and_no_host_is_an_option() -> None:
+def test_paths_are_taken_literally_and_a_host_cannot_be_an_ssh_option() -> None:
     random = Random(1)
     for _ in range(2000):
         path = "".join(random.choices("a:@/ ~*$'\n-[]é", k=random.randrange(8))).replace("//", "/x")
@@ -90,7 +90,7 @@ def test_a_skypilot_task_gives_its_workdir_and_mounts_and_names_its_buckets(home
         (b"file_mounts: {/a: 'cos://eu/b'}", "/a is left out"),
     ],
 )
-def test_a_task_that_cannot_be_used_names_the_cause(home: Path, text: bytes, says: str) -> None:
+def test_an_invalid_task_gives_an_error_with_the_cause(home: Path, text: bytes, says: str) -> None:
     with pytest.raises(Refused, match=says):
         sky_pairs(write(home, {"task.yaml": text}) / "task.yaml", ["a"], lambda mount, place: None)
 
@@ -113,12 +113,12 @@ def test_osmos_settings_give_timing_and_the_lower_rate(home: Path) -> None:
         ("sync_routing: {allowed_paths: {d: {path: /x, writeable: true}}}", "writable"),
     ],
 )
-def test_a_mistake_in_the_hosts_file_is_named(more: str, says: str) -> None:
+def test_an_error_in_the_hosts_file_is_reported(more: str, says: str) -> None:
     found = inspect_fleet(f"cluster: c\nhosts: {{a: {{}}}}\n{more}")
     assert (found.fleet, says in found.report()) == (None, True)
 
 
-def test_a_host_may_open_other_paths_than_the_fleet() -> None:
+def test_a_host_may_override_the_allowed_paths() -> None:
     own = "hosts: {a: {allowed_paths: {d: {path: /own/, writable: true}}}}"
     fleet = parse_fleet(f"{own}\nsync_routing: {{allowed_paths: {{d: {{path: /all}}}}}}")
     assert [fleet.routing_for(node).allowed_paths for node in ("a", "spot")] == [(("/own/", True),), (("/all", False),)]

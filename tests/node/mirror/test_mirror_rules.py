@@ -1,4 +1,4 @@
-"""What a mirror leaves at home is what git ignores, whether git is installed or not."""
+"""A mirror skips the files that git ignores, whether or not git is installed."""
 
 import os
 import re
@@ -60,7 +60,7 @@ def random_lines(random: Random, names: list[str], count: int) -> bytes:
             for _ in range(random.choice([1, 1, 2, 3]))
         ]
         line = random.choice(["", "", "!", "/", "!/"]) + "/".join(parts) + random.choice(["", "", "/", "  ", "\r"])
-        if not re.match(r"[^*?\[\\]*[^*?\[\\/!]\*\*+(\\?/|\s*$)", line):  # of `a**/b` git 2.39 and its manual differ
+        if not re.match(r"[^*?\[\\]*[^*?\[\\/!]\*\*+(\\?/|\s*$)", line):  # git 2.39 and its manual disagree on `a**/b`
             lines.append(line)
     return "\n".join(lines).encode()
 
@@ -88,7 +88,7 @@ def test_ten_thousand_random_paths_are_ignored_as_git_says(
     assert set(paths) - travelling(tmp_path) == ignored
 
 
-def test_what_git_alone_knows_counts_where_there_is_git(tmp_path: Path) -> None:
+def test_git_config_and_tracked_files_apply_if_git_is_installed(tmp_path: Path) -> None:
     names = ["src/a.py", "src/a.LOG", "src/notes.private", "data/kept.csv", "data/raw.csv", "inner/own.log"]
     root = write(tmp_path / "repo", {**dict.fromkeys(names, b""), ".gitignore": b"*.log\ndata/\n"})
     git(root, "init")
@@ -101,13 +101,13 @@ def test_what_git_alone_knows_counts_where_there_is_git(tmp_path: Path) -> None:
     assert files(root / "data") == {"kept.csv", "raw.csv"}
 
 
-def test_a_skyignore_replaces_gits_rules_and_exclude_goes_before_both(tmp_path: Path) -> None:
+def test_a_skyignore_replaces_gits_rules_and_exclude_overrides_both(tmp_path: Path) -> None:
     write(tmp_path, {**dict.fromkeys("abcd", b""), ".gitignore": b"a", ".git/info/exclude": b"b"})
     assert files(tmp_path, "d", "!a") == {"a", "c"}
     assert files(write(tmp_path, {".skyignore": b"c"})) == {"a", "b", "d"}
 
 
-def test_git_travels_whole_but_for_its_locks_unless_it_is_named(tmp_path: Path) -> None:
+def test_the_git_directory_is_sent_without_locks_unless_it_is_excluded(tmp_path: Path) -> None:
     write(tmp_path, {".git/logs/HEAD": b"", ".git/index.lock": b"", ".gitignore": b".*\nHEAD", "uv.lock": b""})
     assert travelling(tmp_path, "logs") == {".git", ".git/logs", ".git/logs/HEAD", "uv.lock"}
     assert travelling(tmp_path, ".git/logs") == {".git", "uv.lock"}
@@ -115,7 +115,7 @@ def test_git_travels_whole_but_for_its_locks_unless_it_is_named(tmp_path: Path) 
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
-def test_an_ignore_file_means_the_same_however_it_was_saved(tmp_path: Path, encoding: str) -> None:
+def test_an_ignore_file_means_the_same_in_every_encoding(tmp_path: Path, encoding: str) -> None:
     write(tmp_path, {**dict.fromkeys("aéc", b""), ".gitignore": "a  \r\n\r\né\r\n".encode(encoding)})
     assert files(tmp_path) == {"c"}
 

@@ -1,4 +1,4 @@
-"""`spore send` and `send_to`: which files are a sweep's, and how they reach targets that come and go."""
+"""`spore send` and `send_to`: selecting a sweep's files, and delivering them to targets that may be down."""
 
 import getpass
 import json
@@ -55,7 +55,7 @@ def test_runs_that_wandb_made_offline_are_found_by_group_or_configuration(tmp_pa
     assert found == {"sweep_1": ["group"], "sweep_2": ["config"], "sweep_": []}
 
 
-def test_fields_are_read_from_any_message_and_noise_does_no_harm() -> None:
+def test_protobuf_fields_are_parsed_and_random_bytes_are_harmless() -> None:
     random = Random(1)
     for _ in range(500):
         texts = [random.randbytes(random.randrange(128, 400)) for _ in range(random.randrange(4))]
@@ -67,7 +67,7 @@ def test_fields_are_read_from_any_message_and_noise_does_no_harm() -> None:
         assert sum(map(len, fields(random.randbytes(50), *range(16)))) < 50
 
 
-def test_only_what_has_a_newer_one_of_its_series_is_outgrown() -> None:
+def test_only_names_with_a_newer_series_member_are_superseded() -> None:
     versions = {"m:v7", "a_v9.json", "b_version1", "c.v1.txt"}
     kept = ["m:latest", "a_v10.json", "a.json", "a_v1.csv", "b_version2", "c.v2.txt", "conv1.py", "conv2.py"]
     names = [*versions, *kept, "img_1.png", "img_2.png", "checkpoint-500", "checkpoint-1000", "step_2", "epoch_1"]
@@ -76,7 +76,7 @@ def test_only_what_has_a_newer_one_of_its_series_is_outgrown() -> None:
 
 
 @pytest.mark.processes
-def test_each_target_gets_what_it_lacks_whatever_the_others_do(project: Path) -> None:
+def test_each_target_gets_its_missing_files_independently(project: Path) -> None:
     targets = {"desk": {"node": "b", "path": "proj"}, "backup": {"node": "c", "paths": {"wandb": "runs"}}}
     with running(sections={"targets": targets}, only=("a", "b")) as fleet:
         words, desk = ("sweep_1", "--dir", fleet.nodes["a"].folder, "--to", "desk"), workspace(fleet, "b") / "proj"
@@ -96,7 +96,7 @@ def test_each_target_gets_what_it_lacks_whatever_the_others_do(project: Path) ->
         assert "known are backup, desk" in spore("send", *map(str, words), "--to", "dsek").stderr
 
 
-def test_the_file_of_hpc_sweep_manager_is_taken_as_it_is(project: Path) -> None:
+def test_the_config_of_hpc_sweep_manager_works_unchanged(project: Path) -> None:
     desk = project.parent / "desk"
     entry = f"{{host: 127.0.0.1, user: {getpass.getuser()}, paths: {{sweeps: {desk}/sweeps, wandb: {desk}/wandb}}}}"
     write(
@@ -108,7 +108,7 @@ def test_the_file_of_hpc_sweep_manager_is_taken_as_it_is(project: Path) -> None:
 
 
 @pytest.mark.processes
-def test_what_is_complete_goes_by_itself_even_after_its_machine_has(tmp_path: Path) -> None:
+def test_complete_artifacts_are_delivered_even_after_their_origin_is_gone(tmp_path: Path) -> None:
     hosts = {"keeper": {}, "spot": {}, "desk": {"address": None, "excluded": True}}
     both = {"send_to": ["desk", "backup"]}
     kinds = {

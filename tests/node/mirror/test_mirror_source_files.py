@@ -1,4 +1,4 @@
-"""Mirrors, sends and fetches where the file at the destination may be the only one."""
+"""Mirrors, sends and fetches in which the destination may have the only copy of a file."""
 
 import math
 import os
@@ -28,7 +28,7 @@ def kept(here: Path, there: Path, **manner: bool) -> dict[str, bytes]:
 
 
 @pytest.mark.parametrize("whole", [False, True])
-def test_results_that_were_fetched_into_the_source_outlive_its_cleaning(here: Path, there: Path, whole: bool) -> None:
+def test_results_fetched_into_the_source_survive_its_cleanup(here: Path, there: Path, whole: bool) -> None:
     results = {"out/best.pt": b"weights", "score": b"0.9"}
     mirrored(write(here, results), write(there, results), whole=whole)
     shutil.rmtree(here / "out")
@@ -38,13 +38,13 @@ def test_results_that_were_fetched_into_the_source_outlive_its_cleaning(here: Pa
     assert kept(write(here, {"score": b"1"}), there, whole=whole) == {}
 
 
-def test_a_source_that_is_another_folder_now_destroys_nothing(here: Path, there: Path) -> None:
+def test_replacing_the_source_directory_loses_nothing(here: Path, there: Path) -> None:
     before = read(here.rename(here.with_name("away")))
     assert kept(write(here, {"logs": None}), there) == before
 
 
 @pytest.mark.root
-def test_a_disk_that_is_unmounted_in_the_source_destroys_nothing(here: Path, there: Path) -> None:
+def test_unmounting_a_disk_inside_the_source_loses_nothing(here: Path, there: Path) -> None:
     with loop_disk(here, 4 * MIB) as disk:
         disk.image.unlink()
         write(disk.at, {"set.npz": b"samples"})
@@ -67,7 +67,7 @@ def test_a_send_keeps_the_result_that_it_replaces(here: Path, tmp_path: Path) ->
             who.resolve(f"backup/{STATE}/previous", right)
 
 
-def test_an_old_name_stays_until_the_new_one_has_arrived(here: Path, there: Path) -> None:
+def test_the_old_path_of_a_moved_file_is_kept_until_the_new_one_arrives(here: Path, there: Path) -> None:
     mirrored(write(here, {"old": b"a size of its own"}), there)
     with (here / "old").rename(here / "new").open("ab"):
         assert set(mirrored(here, there).outcome.left) == {"old", "new"}
@@ -76,7 +76,7 @@ def test_an_old_name_stays_until_the_new_one_has_arrived(here: Path, there: Path
     assert read(there) == read(here)
 
 
-def test_what_a_job_writes_during_a_switch_is_in_the_new_folder(here: Path, there: Path, monkeypatch) -> None:
+def test_files_written_during_a_swap_appear_in_the_new_directory(here: Path, there: Path, monkeypatch) -> None:
     write(there, {"last.ckpt": b"old"})
     exchange = generations.exchange
 
@@ -89,7 +89,7 @@ def test_what_a_job_writes_during_a_switch_is_in_the_new_folder(here: Path, ther
     assert read(there) == read(here) | {"out/1": b"result", "last.ckpt": b"new"}
 
 
-def test_an_earlier_folder_keeps_what_no_mirror_brought_and_safe_names_it(here: Path, tmp_path: Path) -> None:
+def test_an_earlier_generation_keeps_job_output_and_safe_reports_it(here: Path, tmp_path: Path) -> None:
     there = write(tmp_path / "workspace/p", {"best.pt": b"first job"})
     mirrored(here, there, whole=True)
     mirrored(here / "a", there.parent / "single")
@@ -101,8 +101,8 @@ def test_an_earlier_folder_keeps_what_no_mirror_brought_and_safe_names_it(here: 
     assert (group.files, (tmp_path / group.example).read_bytes()) == (1, b"first job")
 
 
-def test_a_database_is_not_opened_where_it_lies(here: Path, there: Path) -> None:
-    """Its program may run on another host. Whoever opens it makes or maps the `-shm`."""
+def test_sqlite_never_opens_the_source_database(here: Path, there: Path) -> None:
+    """Its program may run on another host. Opening it would create or map the `-shm` file."""
     script = "pragma journal_mode=wal; create table t(n collate own unique); insert into t values (1)"
     program = "import os, sqlite3; c = sqlite3.connect('g.db'); c.create_collation('own', min)"
     program += f"; c.executescript({script!r}); os._exit(0)"
@@ -126,7 +126,7 @@ def test_without_deletions_git_still_has_the_newest_commit(here: Path, there: Pa
     assert mirrored(here, there, delete=False).outcome.changes == {}
 
 
-def test_a_mode_that_was_changed_over_there_is_set_again(here: Path, there: Path) -> None:
+def test_a_mode_changed_at_the_destination_is_restored(here: Path, there: Path) -> None:
     mirrored(here, there)
     before = (there / "a").stat()
     while (there / "a").stat().st_ctime_ns == before.st_ctime_ns:
@@ -135,7 +135,7 @@ def test_a_mode_that_was_changed_over_there_is_set_again(here: Path, there: Path
     assert (there / "a").stat().st_mode == before.st_mode
 
 
-def test_neither_a_link_nor_an_empty_successor_keeps_the_weights_at_home(tmp_path: Path) -> None:
+def test_neither_a_symlink_nor_an_empty_successor_prevents_sending_the_weights(tmp_path: Path) -> None:
     older = {"m:v6": b"six", "checkpoint-50/w": b"weights"}
     write(
         tmp_path / "run",
@@ -148,7 +148,7 @@ def test_neither_a_link_nor_an_empty_successor_keeps_the_weights_at_home(tmp_pat
 
 
 @pytest.mark.parametrize(("words", "why"), [(["exp"], "a sweep and a path"), (["../1/run", "../2/run"], "one folder")])
-def test_what_could_mean_two_things_is_not_sent(tmp_path: Path, monkeypatch, words: list[str], why: str) -> None:
+def test_ambiguous_arguments_are_rejected(tmp_path: Path, monkeypatch, words: list[str], why: str) -> None:
     monkeypatch.chdir(write(tmp_path, dict.fromkeys(["p/exp", "p/outputs/exp", "1/run", "2/run"])) / "p")
     with pytest.raises(Refused, match=why):
         loads_of(words, Path(os.getcwd()))

@@ -1,4 +1,4 @@
-"""Versions in a bucket: the readable key has the newest, none is destroyed, and what is said to be there is."""
+"""Versions in a bucket: the readable key holds the newest, none is lost, and every reported object exists."""
 
 import json
 from collections.abc import Callable, Iterator
@@ -55,7 +55,7 @@ def version(content: bytes, second: int, name: str = PATH) -> Record:
     return Record(name, (1_800_000_000 + second) * 1000 << 16, "gpu-1", *digest_of(content), len(content))
 
 
-def test_in_whatever_order_versions_come_the_newest_has_the_name_and_all_stay(served: Store) -> None:
+def test_the_newest_version_gets_the_key_and_all_are_kept_in_any_upload_order(served: Store) -> None:
     for order in permutations((1, 2, 3)):
         place = Place(served)
         with place.copy.bucket:
@@ -68,7 +68,7 @@ def test_in_whatever_order_versions_come_the_newest_has_the_name_and_all_stay(se
 
 
 @pytest.mark.parametrize("size", [1, WHOLE_BYTES_MAX + 1])
-def test_a_newer_version_that_comes_in_the_last_moment_is_not_replaced(place: Place, size: int) -> None:
+def test_a_newer_version_that_wins_a_race_is_not_replaced(place: Place, size: int) -> None:
     def gives_the_name(asked: Asked) -> bool:
         return asked.key.endswith(f"fleet/{PATH}") and asked.method in ("PUT", "POST") and not in_parts & {*asked.query}
 
@@ -83,14 +83,14 @@ def test_a_newer_version_that_comes_in_the_last_moment_is_not_replaced(place: Pl
     assert place.holds(b"3", b"1", b"2" * size)
 
 
-def test_an_object_of_somebody_else_is_kept(place: Place) -> None:
+def test_a_foreign_object_is_kept(place: Place) -> None:
     place.store.write(f"{place.url}/{PATH}", b"theirs")
     assert place.copy.find(version(b"theirs", 1), PATH, True) is None
     place.put(b"ours", 1)
     assert place.holds(b"ours", b"theirs")
 
 
-def test_nothing_is_replaced_that_the_store_has_not_copied(place: Place) -> None:
+def test_an_object_is_not_replaced_unless_it_was_copied_first(place: Place) -> None:
     place.put(b"1", 1)
     said_so = Reply(200, {"x-ms-copy-status": "success"})
     place.store.gate.fail(9, said_so, lambda asked: any(name.endswith("copy-source") for name in asked.headers))
@@ -99,7 +99,7 @@ def test_nothing_is_replaced_that_the_store_has_not_copied(place: Place) -> None
     assert place.holds(b"1")
 
 
-def test_every_record_comes_back_whatever_its_length_and_a_delete_removes_nothing(place: Place) -> None:
+def test_records_of_any_length_are_restored_and_a_delete_removes_no_object(place: Place) -> None:
     long = replace(version(b"x", 1, "model/" + "/".join(["é" * 100] * 5)), meta=(("said", "y" * 900),))
     gone = Record(PATH, 9 << 60, "b", NO_DIGEST, NO_DIGEST, 0, state=State.DELETED)
     records = [long, version(b"x", 1), replace(gone, hlc=version(b"", 2).hlc)]
@@ -111,7 +111,7 @@ def test_every_record_comes_back_whatever_its_length_and_a_delete_removes_nothin
     assert place.store.contents(place.url)[PATH] == b"x"
 
 
-def test_a_store_that_ignores_conditions_is_found_out(place: Place) -> None:
+def test_a_store_that_ignores_conditions_is_detected(place: Place) -> None:
     def heedless(asked: Asked, store: Callable[[], Reply]) -> Reply:
         return Reply(200) if asked.method == "PUT" else store()
 
@@ -137,7 +137,7 @@ def test_keys_and_metadata_fit_every_name() -> None:
         assert record_in(dict.fromkeys(metadata, name)) is version_in(dict.fromkeys(metadata, name)) is None
 
 
-def test_bytes_that_have_rotted_are_not_given_out() -> None:
+def test_corrupt_bytes_are_not_uploaded() -> None:
     content, hasher = Random(2).randbytes(2 * CHUNK_BYTES + 5), Hasher()
     hasher.update(content)
     leaves, view = hasher.finish()[2], memoryview(bytearray(CHUNK_BYTES + 9))
@@ -147,7 +147,7 @@ def test_bytes_that_have_rotted_are_not_given_out() -> None:
         CheckedBytes(InlineBlob(content[:-1] + bytes([content[-1] ^ 1])), leaves).read_into(view, CHUNK_BYTES)
 
 
-def test_the_ledger_forgets_what_the_manifest_has_dropped_and_survives_its_file(tmp_path: Path) -> None:
+def test_the_verified_cache_prunes_dropped_versions_and_survives_a_bad_file(tmp_path: Path) -> None:
     one, two, three = (RecordKey(name, 1, "a") for name in "xyz")
     ledger = Ledger(tmp_path)
     for key in (one, two, three):

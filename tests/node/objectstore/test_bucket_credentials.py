@@ -1,4 +1,4 @@
-"""Each provider's ways to credentials, against an issuer of our own on loopback; and what S3 does with them."""
+"""Each provider's credential sources, tested against a mock issuer on loopback, and their use with S3."""
 
 import base64
 import json
@@ -27,7 +27,7 @@ EMPTY = b"<ListBucketResult/>"
 
 
 class Issuer:
-    """A metadata service, a token server and an empty store in one. It says yes only to what is asked rightly."""
+    """A mock metadata service, token server and empty store. It accepts only correct requests."""
 
     def __init__(self, home: Path) -> None:
         self.gate, self.token, self.lasts_seconds = Gate(0, "s3"), "first", 3600
@@ -154,7 +154,7 @@ def test_aws_credentials_are_found(issuer: Issuer, home: Path, more: dict[str, s
         ({"AWS_SHARED_CREDENTIALS_FILE": "HOME/word"}, "is not made of"),
     ],
 )
-def test_what_is_wrong_with_them_is_named_and_nobody_is_asked(
+def test_credential_errors_are_reported_without_any_request(
     issuer: Issuer, home: Path, more: dict[str, str], words: str
 ) -> None:
     given = {name: value.replace("HOME", str(home)) for name, value in more.items()}
@@ -163,8 +163,8 @@ def test_what_is_wrong_with_them_is_named_and_nobody_is_asked(
     assert issuer.gate.seen == []
 
 
-def test_the_server_follows_from_region_name_and_profile(home: Path) -> None:
-    """Requests are only made up here, and none is sent."""
+def test_the_endpoint_follows_from_region_bucket_name_and_profile(home: Path) -> None:
+    """The requests are built but not sent."""
 
     def place(url: str, **stated: str) -> str:
         env = {"HOME": str(home), "AZURE_STORAGE_ACCOUNT": "firm"}
@@ -179,20 +179,20 @@ def test_the_server_follows_from_region_name_and_profile(home: Path) -> None:
     assert place("https://other.blob.core.windows.net/plain/x") == "https://other.blob.core.windows.net/plain/a%20b"
 
 
-def test_credentials_that_expire_in_the_middle_are_renewed(issuer: Issuer, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_credentials_that_expire_during_use_are_renewed(issuer: Issuer, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(renewal, "REST_SECONDS", 0)
     with open_bucket(read_location("s3://bucket"), env=issuer.env) as bucket:
         for token, lasts_seconds in (("first", 3600), ("second", 60), ("third", 3600)):
             issuer.token, issuer.gate.token, issuer.lasts_seconds = token, token, lasts_seconds
             assert list(bucket.objects("")) == []
-        assert bucket.control.retries == 1  # the end of the second was seen coming
+        assert bucket.control.retries == 1  # the second credential was renewed before it expired
         issuer.gate.token = "one that the issuer does not have"
         with pytest.raises(BucketUnusableError, match="400 ExpiredToken"):
             list(bucket.objects(""))
 
 
 @pytest.mark.parametrize("seconds", [-7200, 7200])
-def test_a_wrong_clock_is_set_by_the_store(issuer: Issuer, seconds: int) -> None:
+def test_clock_skew_is_corrected_from_the_stores_date(issuer: Issuer, seconds: int) -> None:
     issuer.gate.clock_seconds = seconds
     with open_bucket(read_location("s3://bucket"), env=issuer.env) as bucket:
         assert [list(bucket.objects("")) for _ in range(3)] == [[], [], []]

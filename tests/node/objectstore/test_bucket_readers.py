@@ -1,4 +1,4 @@
-"""What the client reads of people and of servers, and what transfers reckon: addresses, answers, lists, shares."""
+"""Parsing of URLs, responses and listings, and the partitioning and reporting of transfers."""
 
 import io
 import random
@@ -27,7 +27,7 @@ from tests.support.transfers import MIB, fill
 TEAM = ["a", "b", "c", "d"]
 
 
-def test_an_address_is_taken_as_it_is_typed() -> None:
+def test_a_url_is_taken_literally() -> None:
     assert read_location("S3://b/a b+c%20?#/") == Location("s3", "b", "a b+c%20?#/")
     assert read_location("az://firm@box/x", "host:1/") == Location("az", "box", "x", "https://host:1", account="firm")
     assert [read_location("gs://b/a").holds(read_location(f"gs://b/{key}")) for key in ("a", "a/b", "ab", "")] == [
@@ -36,13 +36,13 @@ def test_an_address_is_taken_as_it_is_typed() -> None:
 
 
 @pytest.mark.parametrize("text", ["s3:/b", "s3://", "s3://key:secret@b", "s3://b/a/../c", "s3://a b", "http://b/a"])
-def test_what_is_no_address_is_refused_without_its_secret(text: str) -> None:
+def test_an_invalid_url_is_rejected_without_echoing_its_secret(text: str) -> None:
     with pytest.raises(ValueError, match=r"bucket|address") as refusal:
         read_location(text)
     assert "secret" not in str(refusal.value)
 
 
-def test_any_text_is_an_address_that_reads_back_or_is_refused() -> None:
+def test_any_text_round_trips_as_a_url_or_is_rejected() -> None:
     chance, read = random.Random(1), 0
     for _ in range(5_000):
         with suppress(ValueError):
@@ -53,7 +53,7 @@ def test_any_text_is_an_address_that_reads_back_or_is_refused() -> None:
     assert 1_000 < read < 4_000
 
 
-def test_answers_are_read_in_every_framing_and_none_that_is_cut_passes_as_whole() -> None:
+def test_responses_are_read_in_every_framing_and_truncation_is_detected() -> None:
     chance = random.Random(2)
     for _ in range(500):
         pieces = [chance.randbytes(chance.randint(1, 40)) for _ in range(chance.randint(1, 4))]
@@ -86,7 +86,7 @@ def gate() -> Iterator[Gate]:
 
 
 def count_listed(gate: Gate, pages: int) -> int:
-    """Of a bucket with so many pages of 1,000 names, each followed by an empty one."""
+    """Count the objects of a mock bucket with pages of 1,000 names, each followed by an empty page."""
 
     def page(asked: Asked, _: object) -> Reply:
         number = int(asked.query.get("continuation-token", 0))
@@ -105,11 +105,11 @@ def count_listed(gate: Gate, pages: int) -> int:
         return sum(info.key.endswith(" +") for info in bucket.objects(""))
 
 
-def test_a_list_goes_on_after_empty_pages_in_the_memory_of_one(gate: Gate) -> None:
+def test_a_listing_continues_after_empty_pages_with_one_page_in_memory(gate: Gate) -> None:
     tracemalloc.start()
     try:
         assert count_listed(gate, 20) == 20_000
-        assert tracemalloc.get_traced_memory()[1] < 3 * MIB  # all names would take 4
+        assert tracemalloc.get_traced_memory()[1] < 3 * MIB  # all names would take 4 MiB
     finally:
         tracemalloc.stop()
 
@@ -118,16 +118,14 @@ def test_a_list_goes_on_after_empty_pages_in_the_memory_of_one(gate: Gate) -> No
     "content",
     [b"<html>a login page</html>", b"", b"<ListBucketResult><IsTruncated>true</IsTruncated></ListBucketResult>"],
 )
-def test_what_is_no_whole_list_is_not_taken_for_an_empty_one(gate: Gate, content: bytes) -> None:
+def test_an_incomplete_listing_is_not_mistaken_for_an_empty_one(gate: Gate, content: bytes) -> None:
     gate.rule = lambda asked, _: Reply(200, {}, content)
     bucket = open_bucket(read_location("s3://b", gate.url), env={"HOME": "/nonexistent"}, anonymous=True)
     with bucket, pytest.raises(BucketError, match="does not answer as such a store"):
         list(bucket.objects(""))
 
 
-def test_a_folder_is_walked_in_the_order_of_a_bucket_however_large(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_directory_of_any_size_is_walked_in_bucket_order(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(upload_dir, "SORTED_MAX", 4)
     names = ["a/b", "a.txt", "a0", "a b", "B", "ä", "line\nend", "\U0001f600", "\uff5e", *map(str, range(15))]
     fill(tmp_path, dict.fromkeys([*names, ".spore/store", ".spore-part-1/x"], b""))
@@ -139,7 +137,7 @@ def owners(team: list[str], entries: list[Entry], **rates: int) -> list[str]:
     return [node for entry in entries for node in shares.owners(entry)]
 
 
-def test_shares_are_even_follow_the_limits_and_spread_what_the_dead_leave() -> None:
+def test_partitions_are_balanced_follow_the_limits_and_spread_a_dead_nodes_work() -> None:
     entries = [Entry("large", 8000 * MIB)]
     first = owners(TEAM, entries)
     assert Counter(first) == dict.fromkeys(TEAM, 250)
@@ -149,12 +147,12 @@ def test_shares_are_even_follow_the_limits_and_spread_what_the_dead_leave() -> N
         assert max(left.values()) < 1.15 * left.total() / len(living)
 
 
-def test_an_artifact_is_sent_by_those_who_hold_it() -> None:
+def test_an_artifact_is_assigned_to_its_holders() -> None:
     assert set(owners(TEAM, [Entry("a", 100 * MIB, holders=("b", "d", "other"))])) == {"b", "d"}
     assert len(owners(TEAM, [Entry("a", 100 * MIB, holders=("other",))])) == 1
 
 
-def test_progress_is_told_of_the_whole_and_of_each_node() -> None:
+def test_progress_shows_the_total_and_each_node() -> None:
     ours = State(phase="moving", view="v", size_bytes=100 * MIB, counted=True, done_bytes=30 * MIB, flying_bytes=MIB)
     ours.chunks, ours.trouble = [Chunk(0, 1, 9 * MIB, 3)], "s3://b is not available"
     states = {"a": ours, "dead": State(view="v", chunks=[Chunk(0, 1, 5 * MIB, 1)])}
@@ -165,7 +163,7 @@ def test_progress_is_told_of_the_whole_and_of_each_node() -> None:
     ]
 
 
-def test_the_rate_in_a_report_is_reckoned_as_in_osmos_example() -> None:
+def test_the_rate_in_a_report_is_computed_as_in_osmos_example() -> None:
     state = State(chunks=[Chunk(1741290915889, 1741290920902, 104857600, 100)])
     assert report_of(Order("a", "s3://b"), {"n": state}, [])["benchmark_results"][0]["average_mbps"] == 159
 
@@ -173,6 +171,6 @@ def test_the_rate_in_a_report_is_reckoned_as_in_osmos_example() -> None:
 @pytest.mark.parametrize(
     "said", [None, [], {"source": 1, "destination": ""}, {"source": "", "destination": "", "new": 1}]
 )
-def test_an_order_that_is_not_understood_is_not_carried_out(said: object) -> None:
+def test_an_invalid_job_is_rejected(said: object) -> None:
     with pytest.raises(ValueError, match=r"\w"):
         Order.read(said)

@@ -1,4 +1,4 @@
-"""One contract for S3, GCS and Azure, checked by each provider's own library; then what a bad day does to it."""
+"""The common contract of S3, GCS and Azure, checked with each provider's library, and behaviour under faults."""
 
 import random
 import re
@@ -70,7 +70,7 @@ def unanswered(asked: Asked, store: Callable[[], Reply]) -> Reply:
     return replace(store(), cut_at=-1)
 
 
-def test_names_and_metadata_arrive_as_they_are(store: Store, url: str, bucket: Bucket) -> None:
+def test_names_and_metadata_are_preserved(store: Store, url: str, bucket: Bucket) -> None:
     for name in NAMES:
         bucket.put(f"p/{name}", name.encode(), metadata={"name": f" {name}\n"})
     bucket.put("p2", b"")
@@ -85,7 +85,7 @@ def test_names_and_metadata_arrive_as_they_are(store: Store, url: str, bucket: B
     assert (bucket.stat("p2"), bucket.get("p2")) == (None, None)
 
 
-def test_a_write_replaces_only_what_it_was_told_to(store: Store, url: str, bucket: Bucket) -> None:
+def test_a_write_replaces_only_the_expected_object(store: Store, url: str, bucket: Bucket) -> None:
     first = bucket.put("a", b"first")
     with pytest.raises(Conflict, match=f"{url}/a was written by somebody else"):
         bucket.put("a", b"second")
@@ -99,7 +99,7 @@ def test_a_write_replaces_only_what_it_was_told_to(store: Store, url: str, bucke
     assert store.contents(url) == {"a": b"third"}
 
 
-def test_a_download_that_breaks_goes_on_where_it_was(store: Store, url: str, bucket: Bucket) -> None:
+def test_an_interrupted_download_resumes(store: Store, url: str, bucket: Bucket) -> None:
     store.write(f"{url}/a", LARGE[:300_000])
     info, got = described(bucket, "a"), bytearray()
     store.gate.fail(2, lambda asked, answer: replace(answer(), cut_at=70_000))
@@ -108,7 +108,7 @@ def test_a_download_that_breaks_goes_on_where_it_was(store: Store, url: str, buc
     assert (bucket.control.received_bytes, bucket.control.retries) == (len(got), 2)
 
 
-def test_a_full_disk_is_not_taken_for_a_broken_network(bucket: Bucket) -> None:
+def test_a_full_disk_is_not_mistaken_for_a_network_error(bucket: Bucket) -> None:
     def write(piece: memoryview) -> None:
         raise OSError(28, "No space left on device")
 
@@ -117,7 +117,7 @@ def test_a_full_disk_is_not_taken_for_a_broken_network(bucket: Bucket) -> None:
     assert bucket.control.retries == 0
 
 
-def test_an_upload_goes_on_with_the_parts_that_the_store_has(store: Store, url: str, bucket: Bucket) -> None:
+def test_an_upload_resumes_from_the_parts_in_the_store(store: Store, url: str, bucket: Bucket) -> None:
     store.gate.fail(1, error(400, "Broken"), lambda asked: is_part(asked) and asked.size < PART_BYTES)
     with pytest.raises(BucketError, match="cannot be written: 400 Broken"):
         upload(bucket, "a b+c", InMemory(LARGE), "v1", metadata={"kind": "models"})
@@ -146,7 +146,7 @@ def test_an_upload_is_found_where_encryption_hides_the_md5s(store: Store, bucket
     assert (same.lacking(), other.lacking()) == ([1, 2], [1, 2, 3])
 
 
-def test_parts_of_another_version_are_not_taken_and_do_not_stay(store: Store, url: str, bucket: Bucket) -> None:
+def test_parts_of_another_version_are_not_reused_and_are_cleaned_up(store: Store, url: str, bucket: Bucket) -> None:
     old = PartedUpload(bucket, "a", InMemory(LARGE), "v1")
     old.begin()
     old.send(3)
@@ -155,7 +155,7 @@ def test_parts_of_another_version_are_not_taken_and_do_not_stay(store: Store, ur
     assert store.unfinished(url) == []
 
 
-def test_several_build_one_object_which_does_not_replace_a_newcomer(store: Store, url: str, bucket: Bucket) -> None:
+def test_a_shared_upload_does_not_replace_an_object_written_meanwhile(store: Store, url: str, bucket: Bucket) -> None:
     one, two = (PartedUpload(bucket, "a", InMemory(LARGE), "v1") for _ in range(2))
     one.begin()
     one.send(1)
@@ -182,7 +182,7 @@ def test_a_copy_keeps_bytes_and_metadata_at_any_size(
     assert store.contents(f"{url}/old") == contents
 
 
-def test_writes_whose_answers_are_lost_succeed_once(store: Store, url: str, bucket: Bucket) -> None:
+def test_writes_whose_responses_are_lost_succeed_once(store: Store, url: str, bucket: Bucket) -> None:
     store.gate.fail(1, unanswered)
     assert bucket.put("small", b"small").size == 5
     store.gate.fail(1, unanswered, is_completion)
@@ -190,7 +190,7 @@ def test_writes_whose_answers_are_lost_succeed_once(store: Store, url: str, buck
     assert store.contents(url) == {"small": b"small", "large": LARGE}
 
 
-def test_a_part_that_is_damaged_on_its_way_is_sent_again(store: Store, url: str, bucket: Bucket) -> None:
+def test_a_part_corrupted_in_transit_is_resent(store: Store, url: str, bucket: Bucket) -> None:
     def damaged(asked: Asked, answer: Callable[[], Reply]) -> Reply:
         asked.body = b"!" + asked.body[1:]
         return answer()
@@ -213,7 +213,7 @@ def test_an_equal_size_does_not_make_an_object_the_same(store: Store, url: str, 
     assert is_same(bucket, large, InMemory(LARGE), "v1")
 
 
-def test_a_store_that_asks_for_patience_gets_it_for_a_while(store: Store, url: str) -> None:
+def test_a_throttling_store_is_retried_until_the_timeout(store: Store, url: str) -> None:
     with store.open(url) as bucket:
         for reply in (
             error(503, "SlowDown"),
@@ -228,7 +228,7 @@ def test_a_store_that_asks_for_patience_gets_it_for_a_while(store: Store, url: s
             bucket.stat("a")
 
 
-def test_a_bucket_that_is_not_there_is_named(store: Store) -> None:
+def test_a_missing_bucket_is_reported(store: Store) -> None:
     store.gate.reset()
     with (
         store.open(f"{store.scheme}://nothing") as bucket,
@@ -237,7 +237,7 @@ def test_a_bucket_that_is_not_there_is_named(store: Store) -> None:
         list(bucket.objects(""))
 
 
-def test_every_byte_is_paced_and_an_upload_can_be_stopped(store: Store, url: str) -> None:
+def test_every_byte_is_rate_limited_and_an_upload_can_be_aborted(store: Store, url: str) -> None:
     allowed: list[int] = []
 
     def pace(wanted: int) -> int:
@@ -266,7 +266,7 @@ class Huge:
         raise AssertionError
 
 
-def test_what_no_store_takes_is_refused_before_anything_is_sent(store: Store, bucket: Bucket) -> None:
+def test_objects_beyond_the_limits_are_rejected_before_anything_is_sent(store: Store, bucket: Bucket) -> None:
     with pytest.raises(BucketError, match="more than 5 TiB"):
         upload(bucket, "a", Huge((5 << 40) + 1), "v1")
     with pytest.raises(BucketError, match="more than 1024 bytes"):

@@ -1,4 +1,4 @@
-"""Stores as they really are reached: over TLS, with a certificate of the test's own, and through a proxy."""
+"""Object stores over TLS, with a test certificate, and through a proxy."""
 
 import socket
 import ssl
@@ -20,7 +20,7 @@ from tests.support.transfers import MIB, Command, contents_of, fill, some_files
 
 @pytest.fixture
 def certificate(tmp_path: Path) -> Path:
-    """With its key."""
+    """Return a file with a certificate and its key."""
     made = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -keyout - -subj /CN=store"
     path = tmp_path / "store.pem"
     path.write_bytes(subprocess.check_output([*made.split(), "-addext", "subjectAltName=IP:127.0.0.1"]))
@@ -29,13 +29,13 @@ def certificate(tmp_path: Path) -> Path:
 
 @contextmanager
 def serving(answer: Callable[[socket.socket], None], certificate: Path | None = None) -> Iterator[int]:
-    """Its port. Each connection has a thread."""
+    """Serve with one thread per connection, and yield the port."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     if certificate:
         context.load_cert_chain(certificate)
 
     def one(plain: socket.socket) -> None:
-        plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # closing drops what has not left
+        plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # closing discards unsent data
         with suppress(OSError), context.wrap_socket(plain, server_side=True) if certificate else plain as client:
             answer(client)
 
@@ -58,7 +58,7 @@ def relay(client: socket.socket, port: int) -> None:
             (behind if ready is client else client).sendall(piece)
 
 
-def test_files_go_over_tls_and_through_a_proxy_and_only_to_who_is_trusted(tmp_path: Path, certificate: Path) -> None:
+def test_transfers_work_over_tls_and_a_proxy_and_only_with_trusted_servers(tmp_path: Path, certificate: Path) -> None:
     def tunnel(client: socket.socket) -> None:
         head = b""
         while not head.endswith(b"\r\n\r\n") and (piece := client.recv(MIB)):
@@ -88,8 +88,8 @@ def test_files_go_over_tls_and_through_a_proxy_and_only_to_who_is_trusted(tmp_pa
     assert "Proxy-Authorization: Basic bWU6cEBzcw==" in heads[0]
 
 
-def test_a_refusal_before_the_end_of_a_body_is_heard(certificate: Path) -> None:
-    """Else a token that expires during a large upload looks like a broken network, and is never renewed."""
+def test_a_rejection_before_the_end_of_the_body_is_read(certificate: Path) -> None:
+    """Otherwise a token that expires during a large upload looks like a network error and is never renewed."""
 
     def refuse(client: socket.socket) -> None:
         client.recv(100)

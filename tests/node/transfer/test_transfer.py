@@ -1,4 +1,4 @@
-"""`spore transfer` in the user's own process: what arrives, what is said, and what a stranger's keys cannot do."""
+"""`spore transfer` in the user's own process: results, reports, and protection against malicious keys."""
 
 import json
 import os
@@ -44,7 +44,7 @@ def moved(store: Store, *arguments: object, code: int = 0) -> dict:
     return Command(store.env, *arguments, "--json").report(code)
 
 
-def test_a_folder_goes_up_and_comes_down_and_nothing_moves_twice(store: Store, url: str, tmp_path: Path) -> None:
+def test_a_directory_round_trips_and_nothing_is_copied_twice(store: Store, url: str, tmp_path: Path) -> None:
     source = fill(tmp_path / "source", FILES | LARGE | {"d0.txt": b"", ".hidden": b"h"})
     done = Command(store.env, source, url).ended()
     assert (done.returncode, done.stdout.partition(", in")[0]) == (0, "moved 43 files, 25.0 MiB")
@@ -57,7 +57,7 @@ def test_a_folder_goes_up_and_comes_down_and_nothing_moves_twice(store: Store, u
     assert {asked.method for asked in store.gate.seen if asked.key.count("/")} == {"HEAD"}
 
 
-def test_azure_does_the_same(tmp_path: Path) -> None:
+def test_a_directory_round_trips_through_azure(tmp_path: Path) -> None:
     with azure_store() as store:
         url, source = store.new_bucket(), fill(tmp_path / "source", FILES | LARGE)
         assert [moved(store, source, url)["moved_files"] for _ in range(2)] == [41, 0]
@@ -77,7 +77,7 @@ def test_a_change_that_keeps_size_and_mtime_is_sent(store: Store, url: str, tmp_
     assert store.contents(url) == contents_of(tmp_path)
 
 
-def test_who_may_only_write_can_upload(store: Store, url: str, tmp_path: Path) -> None:
+def test_write_only_credentials_can_upload(store: Store, url: str, tmp_path: Path) -> None:
     store.gate.fail(10**6, error(403, "AccessDenied"), lambda asked: asked.method in ("GET", "HEAD"))
     assert moved(store, fill(tmp_path, FILES | LARGE), url)["moved_files"] == 41
     assert store.contents(url) == FILES | LARGE
@@ -94,7 +94,9 @@ def test_one_file_has_the_name_that_cp_would_give_it(store: Store, url: str, tmp
 
 
 @pytest.mark.parametrize("down", [False, True])
-def test_a_killed_transfer_shows_no_half_file_and_goes_on(store: Store, url: str, tmp_path: Path, down: bool) -> None:
+def test_a_killed_transfer_exposes_no_partial_file_and_resumes(
+    store: Store, url: str, tmp_path: Path, down: bool
+) -> None:
     if down:
         store.write(f"{url}/large", LARGE["large"])
     places = (url, tmp_path) if down else (fill(tmp_path, LARGE), url)
@@ -145,7 +147,7 @@ def test_keys_stay_inside_the_folder(store: Store, url: str, tmp_path: Path, mon
     ]
 
 
-def test_what_a_download_replaces_is_kept_and_named(store: Store, url: str, tmp_path: Path) -> None:
+def test_a_file_replaced_by_a_download_is_kept_and_reported(store: Store, url: str, tmp_path: Path) -> None:
     store.write(f"{url}/a", b"theirs")
     done = Command(store.env, url, fill(tmp_path, {"a": b"my own"})).ended()
     (kept,) = tmp_path.glob("a~*")
@@ -159,7 +161,7 @@ def test_what_a_download_replaces_is_kept_and_named(store: Store, url: str, tmp_
     assert contents_of(tmp_path) == {"a": b"newest"}
 
 
-def test_bytes_that_arrive_damaged_get_no_name(store: Store, url: str, tmp_path: Path) -> None:
+def test_a_corrupt_download_is_not_renamed_into_place(store: Store, url: str, tmp_path: Path) -> None:
     def damaged(asked: Asked, answer: Callable[[], Reply]) -> Reply:
         reply = answer()
         reply.body = bytes([reply.body[0] ^ 1]) + reply.body[1:]
@@ -172,7 +174,7 @@ def test_bytes_that_arrive_damaged_get_no_name(store: Store, url: str, tmp_path:
     assert list((tmp_path / "copy").iterdir()) == []
 
 
-def test_what_a_bucket_cannot_hold_is_named_and_keeps_nothing_else_back(store: Store, url: str, tmp_path: Path) -> None:
+def test_unsupported_files_are_reported_and_do_not_block_the_others(store: Store, url: str, tmp_path: Path) -> None:
     fill(tmp_path, {"a": b"a", "sub/b": b"b", os.fsdecode(b"latin-\xe4"): b""})
     os.mkfifo(tmp_path / "pipe")
     for name, target in {"to-file": "a", "to-folder": "sub", "to-nothing": "nothing"}.items():
@@ -218,8 +220,8 @@ def test_the_report_has_real_values_and_its_failures_are_tried_again(
     assert "nothing has failed" in Command(store.env, "--retry", place).ended().stderr
 
 
-def test_an_object_of_ours_that_was_copied_in_other_parts_comes_down(store: Store, url: str, tmp_path: Path) -> None:
-    """Copies inside a store keep the metadata, and cut as they like."""
+def test_an_object_copied_with_other_part_sizes_can_be_downloaded(store: Store, url: str, tmp_path: Path) -> None:
+    """A server-side copy keeps the metadata but may choose other part sizes."""
     where = {"Bucket": read_location(url).bucket, "Key": "data/large"}
     where["UploadId"] = store.sdk.create_multipart_upload(**where, Metadata={"sporeversion": "1"})["UploadId"]
     tag = store.sdk.upload_part(**where, PartNumber=1, Body=LARGE["large"][: 6 * MIB])["ETag"]
@@ -227,7 +229,7 @@ def test_an_object_of_ours_that_was_copied_in_other_parts_comes_down(store: Stor
     parts = [{"PartNumber": number, "ETag": tag} for number, tag in enumerate(tags, 1)]
     store.sdk.complete_multipart_upload(**where, MultipartUpload={"Parts": parts})
     moved(store, url, tmp_path)
-    os.utime(tmp_path / "large", (0, 0))  # as where mtimes are whole seconds: nothing says that it is the same
+    os.utime(tmp_path / "large", (0, 0))  # as on a file system with whole-second mtimes, the stat cannot show equality
     assert moved(store, url, tmp_path)["kept"] == []
     assert contents_of(tmp_path) == LARGE
 
@@ -249,7 +251,7 @@ def test_a_database_in_use_is_not_replaced(store: Store, url: str, tmp_path: Pat
     assert [path.name for path in tmp_path.iterdir()] == ["games.db"]
 
 
-def test_the_retry_goes_to_the_same_server_and_says_what_has_gone(store: Store, url: str, tmp_path: Path) -> None:
+def test_a_retry_uses_the_same_server_and_reports_deleted_files(store: Store, url: str, tmp_path: Path) -> None:
     source, place = fill(tmp_path / "source", {"a": b"a", "b": b"b"}), tmp_path / "my report.json"
     env = store.env | {"AWS_ENDPOINT_URL_S3": f"{store.gate.url}/another"}
     store.gate.fail(2, error(400, "Broken"), lambda asked: asked.method == "PUT")
@@ -260,7 +262,7 @@ def test_the_retry_goes_to_the_same_server_and_says_what_has_gone(store: Store, 
     assert store.contents(url) == {"a": b"a"}
 
 
-def test_a_retry_fails_again_where_a_folder_above_cannot_be_read(
+def test_a_retry_fails_again_if_a_parent_directory_is_unreadable(
     store: Store, url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(upload_dir, "walk", lambda *_: iter([Entry("a/", 0, problem="a/ cannot be read")]))
@@ -269,7 +271,9 @@ def test_a_retry_fails_again_where_a_folder_above_cannot_be_read(
         assert [entry.name for entry in way.entries()] == ["a/"]
 
 
-def test_a_store_that_stays_away_ends_it_and_the_retry_does_all(store: Store, url: str, tmp_path: Path) -> None:
+def test_a_lasting_outage_aborts_the_transfer_and_the_retry_copies_everything(
+    store: Store, url: str, tmp_path: Path
+) -> None:
     source, place = fill(tmp_path / "source", FILES), tmp_path / "report.json"
     store.gate.fail(10**6, error(503, "SlowDown"), lambda asked: asked.method == "PUT")
     report = moved(store, source, url, "--patience", 0.3, "--report", place, code=1)
@@ -280,7 +284,7 @@ def test_a_store_that_stays_away_ends_it_and_the_retry_does_all(store: Store, ur
     assert store.contents(url) == FILES
 
 
-def test_a_report_goes_into_a_new_folder(store: Store, url: str, tmp_path: Path) -> None:
+def test_a_report_is_written_into_a_new_directory(store: Store, url: str, tmp_path: Path) -> None:
     report = moved(store, fill(tmp_path / "source", {"a": b"a"}), url, "--report", f"{tmp_path}/reports/")
     assert json.loads((tmp_path / "reports/result_all.json").read_bytes()) == report
 
@@ -328,7 +332,9 @@ def test_a_dry_run_counts_and_touches_nothing(store: Store, url: str, tmp_path: 
         (["--retry", "README.md"], "is no report"),
     ],
 )
-def test_a_mistake_is_one_sentence(store: Store, url: str, tmp_path: Path, arguments: list[str], words: str) -> None:
+def test_a_usage_error_is_one_sentence(
+    store: Store, url: str, tmp_path: Path, arguments: list[str], words: str
+) -> None:
     done = Command(store.env, *({"URL": url, "NEW": tmp_path / "new"}.get(each, each) for each in arguments)).ended()
     assert (done.returncode, words in one_sentence(done.stderr)) == (2, True), done.stderr
     assert not (tmp_path / "new").exists()

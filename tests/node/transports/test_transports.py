@@ -1,4 +1,4 @@
-"""Transports with their real programs: aria2, nodes that carry for others, and what holds for every way."""
+"""aria2 with the real program, relays, and the behaviour that all transports share."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def test_aria2_fetches_from_several_nodes_at_once(two_sources: tuple[Fetcher, Re
     assert not _below(os.getpid(), "aria2c")
 
 
-def test_aria2_goes_on_when_one_of_its_sources_dies(two_sources: tuple[Fetcher, Record, Node, Node]) -> None:
+def test_aria2_continues_when_one_of_its_sources_dies(two_sources: tuple[Fetcher, Record, Node, Node]) -> None:
     fetcher, record, a, c = two_sources
     a.throttle.set_rate(4.0 * MIB)
     c.throttle.set_rate(4.0 * MIB)
@@ -61,10 +61,10 @@ def test_aria2_goes_on_when_one_of_its_sources_dies(two_sources: tuple[Fetcher, 
     assert fetcher.has(record, CONTENT)
 
 
-def test_what_aria2_wrote_wrong_is_fetched_again_by_our_own_protocol(
+def test_chunks_that_aria2_got_wrong_are_refetched_over_the_bulk_protocol(
     two_sources: tuple[Fetcher, Record, Node, Node], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Both sources send a wrong byte to whoever does not verify; aria2 does not. Then they are honest."""
+    """aria2 does not verify chunks, so its output is corrupted here. The sources themselves are correct."""
     fetcher, record, _, _ = two_sources
     honest = aria2.absorb
 
@@ -83,14 +83,14 @@ def test_what_aria2_wrote_wrong_is_fetched_again_by_our_own_protocol(
 def test_a_full_disk_stops_aria2_before_it_starts(two_sources: tuple[Fetcher, Record, Node, Node]) -> None:
     fetcher, record, _, _ = two_sources
     fetcher.refusal = "less than min_free_bytes (1073741824) would stay free"
-    assert fetcher.fetch(record, "a", "c") == ""  # by our own protocol, which writes into staging alone
+    assert fetcher.fetch(record, "a", "c") == ""  # the bulk protocol needs no scratch space
     assert fetcher.by(record) == [("aria2", False), ("p2p_http", True)]
 
 
-def test_aria2_shows_the_certificate_of_this_node(two_sources: tuple[Fetcher, Record, Node, Node]) -> None:
+def test_aria2_presents_this_nodes_certificate(two_sources: tuple[Fetcher, Record, Node, Node]) -> None:
     fetcher, record, a, c = two_sources
     for node in (a, c):
-        node.revocations["b"] = 1 << 40  # whoever joined before then is out
+        node.revocations["b"] = 1 << 40  # revokes every certificate issued before that time
     fetcher.fetch(record, "a", "c")
     assert fetcher.by(record) == [("aria2", False), ("p2p_http", False)]
     assert any(reason == "revoked" or "revoked" in message for reason, _, message in a.heard.refused + c.heard.refused)
@@ -100,7 +100,7 @@ def test_aria2_shows_the_certificate_of_this_node(two_sources: tuple[Fetcher, Re
 
 
 class CarryingNode:
-    """Node c, which reaches both; it has what it is asked to carry when `come` is called."""
+    """Node c, a relay that reaches both sides. Its fetch completes when the test calls `come`."""
 
     def __init__(self, node: Node, most: int = 4) -> None:
         from concurrent.futures import Future
@@ -134,14 +134,14 @@ class CarryingNode:
 
 
 @pytest.mark.parametrize("size", [5, 9 * MIB + 5])
-def test_a_node_that_both_reach_carries_an_artifact_and_does_not_keep_it(world: World, size: int) -> None:
+def test_a_relay_forwards_an_artifact_and_does_not_keep_it(world: World, size: int) -> None:
     content = CONTENT[:size]
     b, c = world.node("b"), world.node("c")
     carrying = CarryingNode(c)
     fetcher = Fetcher(b, relays=("c",))
     record = record_of(content)
     timer = _when(lambda: record.digest in carrying.futures, lambda: carrying.come(record, content))
-    assert fetcher.fetch(record, "a") == ""  # nobody knows an address of a
+    assert fetcher.fetch(record, "a") == ""  # no address of a is known
     timer.join()
     assert fetcher.has(record, content)
     assert fetcher.by(record) == [("relay", True)]
@@ -154,7 +154,7 @@ def test_a_node_that_both_reach_carries_an_artifact_and_does_not_keep_it(world: 
     assert c.thread_catalog.blobstore.open_blob(record.digest) is None  # not a holder
 
 
-def test_a_carrier_serves_an_errand_only_to_whom_it_was_run_for(world: World) -> None:
+def test_a_relay_serves_an_artifact_only_to_its_requester(world: World) -> None:
     b, c = world.node("b"), world.node("c")
     carrying = CarryingNode(c)
     record = record_of(CONTENT)
@@ -167,9 +167,7 @@ def test_a_carrier_serves_an_errand_only_to_whom_it_was_run_for(world: World) ->
     assert Fetcher(b).fetch(record, "c") == ""
 
 
-def test_errands_are_bounded_and_one_that_nobody_asks_after_is_dropped(
-    world: World, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_relay_jobs_are_bounded_and_dropped_when_nobody_polls(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     c = world.node("c")
     relay_server = CarryingNode(c, most=2).relay_server
     digests = [bytes([number]) * 32 for number in range(3)]
@@ -181,7 +179,7 @@ def test_errands_are_bounded_and_one_that_nobody_asks_after_is_dropped(
     assert relay_server.ask("b", digests[2])[0] == 200
 
 
-def test_a_carrier_that_cannot_bring_it_says_why_and_the_next_one_is_asked(world: World) -> None:
+def test_the_next_relay_is_tried_when_one_fails(world: World) -> None:
     b, c, d = world.node("b"), world.node("c"), world.node("d")
     first, second = CarryingNode(c), CarryingNode(d)
     record = record_of(CONTENT)
@@ -197,7 +195,7 @@ def test_a_carrier_that_cannot_bring_it_says_why_and_the_next_one_is_asked(world
     assert fetcher.has(record, CONTENT)
 
 
-def test_why_a_carrier_does_not_bring_it_is_heard(world: World) -> None:
+def test_the_reason_for_a_relay_failure_is_reported(world: World) -> None:
     b = world.node("b")
     CarryingNode(world.node("c"), most=0)
     assert "c carries 0 artifacts for others and 0 is its most" in Fetcher(b, relays=("c",)).fetch(
@@ -205,24 +203,24 @@ def test_why_a_carrier_does_not_bring_it_is_heard(world: World) -> None:
     )
 
 
-def test_a_node_that_carries_for_nobody_says_so(world: World) -> None:
+def test_a_node_without_relaying_rejects_the_request(world: World) -> None:
     b, _ = world.node("b"), world.node("c")
     assert "carries nothing for others" in Fetcher(b, relays=("c",)).fetch(record_of(CONTENT), "a")
 
 
-# --- the outside ---
+# --- reporting and subprocesses ---
 
 
-def test_a_transport_that_fails_is_named_with_its_reason(only_ssh: tuple[Fetcher, Record]) -> None:
+def test_a_failed_transport_is_reported_with_its_reason(only_ssh: tuple[Fetcher, Record]) -> None:
     fetcher, record = only_ssh
     fetcher.fetch(record, "a")
     events = [report.event for report in fetcher.node.heard.reports]
-    assert events == ["transport", "transport_failed", "transport"]  # it arrived by the second way
+    assert events == ["transport", "transport_failed", "transport"]  # the second transport succeeded
     (chosen,) = [r.message for r in fetcher.node.heard.reports if " by rsync: " in r.message]
     assert chosen.startswith(f"{record.name} from a by rsync: a is reached by SSH")
 
 
-def test_what_the_last_life_left_is_swept(tmp_path: Path) -> None:
+def test_scratch_files_of_the_previous_run_are_deleted(tmp_path: Path) -> None:
     from node.transports.scratch import sweep
 
     (tmp_path / "t" / "x").mkdir(parents=True)
@@ -231,7 +229,7 @@ def test_what_the_last_life_left_is_swept(tmp_path: Path) -> None:
     sweep(tmp_path / "t")
 
 
-def test_a_program_gets_no_environment_of_ours(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_program_does_not_inherit_the_agents_environment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     from node.transports.subprocesses import Program
 
     monkeypatch.setenv("http_proxy", "http://elsewhere")
@@ -242,7 +240,7 @@ def test_a_program_gets_no_environment_of_ours(tmp_path: Path, monkeypatch: pyte
     assert "SSH" not in printed
 
 
-def test_a_program_that_says_nothing_for_too_long_is_ended_with_all_it_started(tmp_path: Path) -> None:
+def test_a_stalled_program_is_killed_with_its_children(tmp_path: Path) -> None:
     from node.transports.subprocesses import Program, ProgramFailedError
 
     script = "sleep 600 & echo $! > started; mv started child; wait"
@@ -255,12 +253,12 @@ def test_a_program_that_says_nothing_for_too_long_is_ended_with_all_it_started(t
     assert not child.exists() or child.read_text().split()[2] == "Z"
 
 
-def test_rsync_is_told_its_rate_in_kibibytes() -> None:
+def test_rsync_gets_its_rate_in_kibibytes() -> None:
     assert "--bwlimit=1024" in rsync._options({"bytes_per_second": MIB})
     assert not [word for word in rsync._options({"bytes_per_second": None}) if word.startswith("--bwlimit")]
 
 
-def test_what_was_pulled_piece_by_piece_is_told_as_the_other_ways_are(world: World) -> None:
+def test_a_swarm_download_is_reported_like_other_transports(world: World) -> None:
     fetcher, record = Fetcher(world.node("b")), record_of(CONTENT)
     fetcher.carrier.pulled(record, 1, ("a", "c"), False)
     fetcher.carrier.pulled(record, 1, ("a", "c"), True)

@@ -1,4 +1,4 @@
-"""rsync over real SSH: bytes arrive verified, whatever dies, lies or fills."""
+"""rsync over real SSH: downloads are verified despite dead sources, wrong data and full disks."""
 
 from __future__ import annotations
 
@@ -28,14 +28,14 @@ from tests.support.transports import (
 )
 
 
-def test_rsync_brings_what_no_port_does_and_leaves_nothing_behind(only_ssh: tuple[Fetcher, Record]) -> None:
+def test_rsync_downloads_from_an_ssh_only_node_and_cleans_up(only_ssh: tuple[Fetcher, Record]) -> None:
     fetcher, record = only_ssh
     assert fetcher.fetch(record, "a") == ""
     assert fetcher.has(record, CONTENT)
     assert fetcher.by(record) == [("p2p_http", False), ("rsync", True)]
 
 
-def test_a_small_artifact_comes_by_rsync_too(world: World, sshd: Sshd, tmp_path: Path) -> None:
+def test_rsync_downloads_a_small_artifact(world: World, sshd: Sshd, tmp_path: Path) -> None:
     b = world.node("b")
     content = b"small"
     (tmp_path / "held").write_bytes(content)
@@ -48,8 +48,8 @@ def test_a_small_artifact_comes_by_rsync_too(world: World, sshd: Sshd, tmp_path:
 
 
 @pytest.mark.skipif(shutil.which("rrsync") is None, reason="rrsync is not installed")
-def test_the_confined_login_of_the_manual_lends_and_does_nothing_else(world: World, sshd: Sshd, tmp_path: Path) -> None:
-    """`rrsync` refuses `-s`, and knows no quotes but backslashes."""
+def test_the_restricted_login_of_the_manual_allows_only_exports(world: World, sshd: Sshd, tmp_path: Path) -> None:
+    """`rrsync` rejects `-s`, and supports only backslash quoting."""
     lent = tmp_path / "files of a" / ".spore" / "lent"
     lent.mkdir(parents=True)
     (lent / "held").write_bytes(CONTENT)
@@ -75,8 +75,8 @@ def test_the_confined_login_of_the_manual_lends_and_does_nothing_else(world: Wor
         keys.write_text(before)
 
 
-def test_rsync_begins_with_what_staging_has_verified(only_ssh: tuple[Fetcher, Record]) -> None:
-    """Nine of ten chunks are there: what comes over SSH is one chunk, not the file."""
+def test_rsync_resumes_from_the_chunks_in_staging(only_ssh: tuple[Fetcher, Record]) -> None:
+    """Nine of ten chunks are in staging, so SSH carries one chunk instead of the file."""
     fetcher, record = only_ssh
     partial = fetcher.node.thread_catalog.partial(record)
     partial.set_leaves(leaves_of(CONTENT))
@@ -95,9 +95,7 @@ def test_rsync_begins_with_what_staging_has_verified(only_ssh: tuple[Fetcher, Re
     assert MIB < wire.came_bytes < 2 * MIB  # two chunks are missing, one of five bytes
 
 
-def test_wrong_bytes_over_ssh_are_dropped_chunk_by_chunk_and_told_of(
-    only_ssh: tuple[Fetcher, Record], tmp_path: Path
-) -> None:
+def test_wrong_chunks_over_ssh_are_dropped_and_reported(only_ssh: tuple[Fetcher, Record], tmp_path: Path) -> None:
     fetcher, record = only_ssh
     lie = bytearray(CONTENT)
     lie[3 * CHUNK_BYTES + 7] ^= 1
@@ -111,7 +109,9 @@ def test_wrong_bytes_over_ssh_are_dropped_chunk_by_chunk_and_told_of(
 
 
 @pytest.mark.parametrize("lie", ["size", "list"])
-def test_a_loan_that_is_not_what_was_asked_for_is_refused(world: World, sshd: Sshd, tmp_path: Path, lie: str) -> None:
+def test_an_export_that_does_not_match_the_request_is_rejected(
+    world: World, sshd: Sshd, tmp_path: Path, lie: str
+) -> None:
     (tmp_path / "held").write_bytes(CONTENT)
     other = CONTENT[:-1] + b"x"
     command = lender(
@@ -122,10 +122,10 @@ def test_a_loan_that_is_not_what_was_asked_for_is_refused(world: World, sshd: Ss
     assert ("lends another file" if lie == "size" else "chunk list that came over SSH is wrong") in fetcher.fetch(
         record, "a"
     )
-    assert len(fetcher.node.thread_catalog.missing(record)) == 0  # all of it, as before
+    assert len(fetcher.node.thread_catalog.missing(record)) == 0  # unchanged by the rejected download
 
 
-def test_a_changed_host_key_ends_it_before_a_byte(only_ssh: tuple[Fetcher, Record], tmp_path: Path) -> None:
+def test_a_changed_host_key_aborts_before_any_data(only_ssh: tuple[Fetcher, Record], tmp_path: Path) -> None:
     fetcher, record = only_ssh
     host = fetcher.fleet.host("a")
     assert host.ssh is not None
@@ -156,17 +156,17 @@ def test_a_missing_program_disables_its_transport_visibly(
     assert fetcher.by(record) == [("p2p_http", False)]
 
 
-def test_a_full_disk_is_said_and_nothing_is_left_or_reserved(only_ssh: tuple[Fetcher, Record]) -> None:
+def test_a_full_disk_is_reported_and_leaves_no_files_or_reservations(only_ssh: tuple[Fetcher, Record]) -> None:
     fetcher, record = only_ssh
     fetcher.refusal = "the disk is 71.0% used and its cap is 70%"
     assert fetcher.refusal in fetcher.fetch(record, "a")
     assert not any(fetcher.workshop.glob("*"))
 
 
-def test_a_source_that_dies_leaves_what_came_and_the_next_way_brings_the_rest(
+def test_the_next_transport_resumes_after_the_source_dies(
     world: World, sshd: Sshd, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """rsync is killed in the middle of a slow transfer; the port is back by then."""
+    """rsync is killed during a slow transfer, and by then the bulk port is reachable again."""
     a, b = world.node("a"), world.node("b")
     record = a.thread_catalog.hold(CONTENT)
     b.addresses["a"] = closed_port()
@@ -188,7 +188,7 @@ def test_a_source_that_dies_leaves_what_came_and_the_next_way_brings_the_rest(
     assert fetcher.has(record, CONTENT)
 
 
-def test_a_cancelled_order_ends_its_programs_at_once(world: World, sshd: Sshd, tmp_path: Path) -> None:
+def test_cancelling_a_fetch_kills_its_programs_at_once(world: World, sshd: Sshd, tmp_path: Path) -> None:
     (tmp_path / "held").write_bytes(CONTENT)
     command = lender(tmp_path / "loan", tmp_path / "held", CONTENT, rate=MIB // 128)  # it would take 19 minutes
     fetcher = Fetcher(world.node("b"), {"a": Host("a", ssh=sshd.entry(command))})
