@@ -139,9 +139,7 @@ class BucketCopy:
             copy(self.bucket, there, key, kept)
 
     def _by_temp_file(self, key: str, record: Record, source: Source, replaces: Info | None) -> None:
-        """Upload to a temporary key and copy it, because GCS supports conditions on copies but not on multipart
-        uploads.
-        """
+        """Upload to a temp key and copy it: GCS supports conditions on copies, but not on multipart uploads."""
         temp_file = self._upload(self.keys.temp_file(version_of(record)), record, source)
         try:
             copy(self.bucket, temp_file, key, replaces)

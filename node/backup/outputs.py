@@ -14,9 +14,7 @@ from protocol.fleet import ExternalStorage, Routing
 
 
 def prepare(storage: ExternalStorage, routing: Routing, directory: Path, root: Path) -> Reason:
-    """Create the directory and the link if missing, and return any failure. The link replaces only an empty
-    directory.
-    """
+    """Create the directory and the link, which may replace only an empty directory. Return any failure."""
     folder = os.path.abspath(root / storage.folder)
     link = Access(workspace_of(routing, directory), {}).spelled_out(storage.link).rstrip("/")
     try:

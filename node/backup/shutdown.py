@@ -1,8 +1,7 @@
 """The final bucket uploads during a graceful shutdown.
 
-Peers have priority, because a holder can upload a version after this node is gone. A version that no peer accepts is
-uploaded to every matching bucket, regardless of schedule. If the machine will be destroyed, so is all that a live
-bucket lacks.
+Peers have priority, because a holder can upload a version later. A version that no peer accepts is uploaded to every
+matching bucket, regardless of schedule. If the machine will be destroyed, the backlog of live buckets is uploaded too.
 """
 
 from __future__ import annotations
@@ -96,9 +95,7 @@ class LastUploads:
         return replace(result, unsafe=tuple(r for r in result.unsafe if r.key not in saved), farewell=None)
 
     def _ask_again(self) -> None:
-        """Recheck one version per bucket that is safe only by the verified cache. If it is gone, the cache is
-        cleared.
-        """
+        """Recheck one version per bucket that relies on the verified cache. A miss clears the cache."""
         for uploads in self._buckets.each.values():
             relied = (
                 pending.record for pending in self._context.core.backlog.own_open() if uploads.has(pending.record)

@@ -34,9 +34,7 @@ class Company:
         self._said.pop(record.name.removeprefix(self.prefix), None)
 
     def refresh(self, reaches: bool) -> bool:
-        """Recompute the uploaders, including this node if it `reaches` the bucket. Return whether another one was
-        lost.
-        """
+        """Recompute the uploaders, with this node if it `reaches` the bucket. Return whether a peer dropped out."""
         context, members = self._context, self._context.core.members
         self._said = {node: self._said[node] if node in self._said else self._read(node) for node in members.alive}
         self.attempts = {node: attempt for node, attempt in self._said.items() if attempt is not None}

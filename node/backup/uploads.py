@@ -117,9 +117,7 @@ class Uploads:
 
     @contextmanager
     def asking(self, records: Iterable[Record], urgent: bool = True) -> Iterator[list[Item]]:
-        """While the context is active, check these versions in the bucket, bypassing the cache, and upload missing
-        ones.
-        """
+        """While active, check these versions in the bucket, bypassing the cache, and upload the missing ones."""
         items = [self.backlog.add(record, path) for record in records if (path := self.path_of(record)) is not None]
         for item in items:
             item.waiters += urgent
@@ -368,9 +366,7 @@ class Uploads:
             self.company.tell(self.attempt())
 
     async def _survey(self) -> None:
-        """Scan the manifest for versions from before startup, that did not fit the backlog, or that others left
-        undone.
-        """
+        """Scan the manifest for versions that predate startup, overflowed the backlog, or others left undone."""
         await asyncio.sleep(START_SECONDS)
         while True:
             await self._usable.wait()

@@ -79,9 +79,7 @@ class Inbox:
         parcels: Sequence[OfferItem],
         missing: Sequence[tuple[ChunkRange, ...]] = (),
     ) -> None:
-        """Allow `peer` to push these items. `missing` (see `Reserved`) overrides the stripes of the item at its
-        index.
-        """
+        """Allow `peer` to push these items. `missing[i]` (see `Reserved`) overrides the stripes of item i."""
         items: dict[Digest, Item] = {}
         for index, parcel in enumerate(parcels):
             stripes = missing[index] if index < len(missing) and missing[index] else parcel.stripes

@@ -1,8 +1,7 @@
 """Receives one upload: reads frames, writes verified chunks to staging, and records each artifact's result.
 
 Small artifacts are written in batches, large ones chunk by chunk. The blob store verifies both. Wrong bytes fail one
-artifact. Bad framing, or more than `WASTED_BYTES_MAX` of unusable data, closes the stream. Verified data is always
-kept.
+artifact. Bad framing, or more than `WASTED_BYTES_MAX` of unusable data, closes the stream. Verified data is kept.
 """
 
 from __future__ import annotations

@@ -59,9 +59,7 @@ class SpeculativeReceiver:
         return {"kept": guesses.keep(origin, keep), "wait": self._blobstore.is_receiving()}
 
     def _receive(self, stream: Stream, number: int, name: str) -> bool:
-        """Store the chunks. Return whether they resemble a local older version, in which case a delta is far
-        cheaper.
-        """
+        """Store the chunks. Return whether they resemble a local older version, making a delta far cheaper."""
         frames, alike = FrameReader(ChunkedBody(stream), stream.peer), list[bool]()
         chunk = memoryview(b"")
         while not isinstance(frame := frames.next(), End):

@@ -1,7 +1,6 @@
 """The part of `BlobStore` that the bulk package uses.
 
-Every method blocks and must be thread-safe. Failures raise `StoreError` or `OSError`; the message may be sent to a
-peer.
+All methods block and are thread-safe. They raise `StoreError` or `OSError`, whose message may be sent to a peer.
 """
 
 from __future__ import annotations

@@ -93,9 +93,7 @@ class Stream:
         self._waited_seconds, self._came_bytes = 0.0, 0
 
     def expect_acknowledged(self, seconds: float) -> None:
-        """Require TCP acknowledgements within `seconds` (0 disables it). This detects a dead path before any
-        timeout.
-        """
+        """Require TCP acknowledgements within `seconds` (0 disables it), to detect a dead path early."""
         self._tls.expect_acknowledged(seconds)
 
     def keep_alive(self, seconds: int) -> None:

@@ -1,7 +1,6 @@
 """Enforces the egress rate limits of `protocol.links.egress` on every thread that sends payload.
 
-`allow` grants small pieces, so that low limits are met smoothly. One of the waiting threads acts as the timer and wakes
-the others in turn.
+`allow` grants small pieces, to meet low limits smoothly. One waiting thread acts as the timer and wakes the others.
 """
 
 from __future__ import annotations
@@ -56,8 +55,7 @@ class Throttle:
     ) -> Callable[[int], int]:
         """Return `allow` for one transfer to one peer.
 
-        The priority is the first of: an `urgent` one for a digest, `priority` unless it is "normal", and the peer's
-        own.
+        The priority is a digest's `urgent` one, else `priority` unless it is "normal", else the peer's own.
         """
         provider, usual = self._describe(peer)
         with self._lock:

@@ -47,9 +47,7 @@ def receipt_name(target: Target, record: Record) -> str:
 
 
 def is_complete(record: Record, now_ms: int) -> bool:
-    """Return whether an artifact is final. An open run counts as final once it is silent, because a killed run writes
-    no last version.
-    """
+    """Return whether an artifact is final. A silent open run counts too: a killed run writes no final version."""
     goes_on = OPEN_MARK in record.meta and now_ms - stamp_ms(record.hlc) < SILENT_SECONDS * 1000
     return not (goes_on or is_incomplete(record.name))
 

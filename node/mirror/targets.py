@@ -37,9 +37,7 @@ class Recipient(NamedTuple):
 
 
 def recipient_of(name: str, target: Target, directory: Path, command: tuple[str, ...] = ("ssh",)) -> Recipient:
-    """Resolve a target. With a pinned host key, only the hosts file applies; otherwise the user's SSH config does
-    too.
-    """
+    """Resolve a target. The user's own SSH configuration applies too, unless the hosts file pins a host key."""
     ssh = target.ssh
     if ssh is None:
         return Recipient(name, Address(target.node or "", target.path), target.paths)

@@ -80,9 +80,7 @@ class Bucket(ABC):
             marker = following
 
     def read(self, info: Info, write: Callable[[memoryview], object], first: int = 0, end: int | None = None) -> None:
-        """Pass a byte range to `write`, in order and exactly once. Raises ObjectConflictError if the object was
-        replaced.
-        """
+        """Pass a byte range to `write`, in order and once. Raises ObjectConflictError if the object changed."""
         at, last = first, (info.size if end is None else min(end, info.size)) - 1
         buffer = memoryview(bytearray(max(0, min(PIECE_BYTES, last + 1 - first))))
 

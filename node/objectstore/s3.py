@@ -160,9 +160,7 @@ class S3(Bucket):
                 self._ask("DELETE", key, {"uploadId": upload})
 
     def _labelled(self, key: str) -> Iterator[tuple[str, dict[int, Part]]]:
-        """Yield spore's unfinished uploads to this key with their parts, oldest first. Write-only credentials see
-        none.
-        """
+        """Yield spore's unfinished uploads to a key and their parts, oldest first. Needs the list permission."""
         with suppress(BucketDeniedError):
             # The key sorts before all longer keys with that prefix, so its uploads are on the first page.
             page = self._document(self._ask("GET", "", {"uploads": "", "prefix": key, **self.ENCODING}), "List")

@@ -122,9 +122,7 @@ class Answer:
 
     @property
     def is_good(self) -> bool:
-        """S3 may send status 200 with an error: CompleteMultipartUpload in botocore's
-        `s3/2006-03-01/service-2.json`.
-        """
+        """S3 may send status 200 with an error: see CompleteMultipartUpload in botocore's `service-2.json`."""
         return 200 <= self.status < 300 and not _ERROR.match(self.content)
 
 
@@ -245,9 +243,7 @@ class Session:
                 head, piece = b"", piece[count:]
 
     def _set_clock(self, answer: Answer, used_seconds: float) -> bool:
-        """Adopt the store's clock for signatures if a rejection's date is far from local time. Return whether it
-        was.
-        """
+        """If a rejection's date is far from local time, sign with the store's clock from now on and return True."""
         theirs = seconds_of(answer.headers.get("date", ""))
         if answer.status not in (400, 403) or not theirs or abs(theirs - time.time() - used_seconds) < SKEW_SECONDS:
             return False

@@ -142,9 +142,7 @@ class PartedUpload:
         return there
 
     def _require(self, replaces: Replaces) -> None:
-        """Check the write condition here, because GCS lacks it for this request and some S3-compatible stores ignore
-        it.
-        """
+        """Check the write condition here: GCS lacks it for this request, and some S3-compatible stores ignore it."""
         if replaces != ANYTHING:
             there = self._there()
             if (there and there.etag) != (replaces.etag if isinstance(replaces, Info) else None):
@@ -159,9 +157,7 @@ class PartedUpload:
         return there.size == self._source.size and self._metadata.items() <= there.metadata.items()
 
     def _there(self) -> Info | None:
-        """Stat the key. Without the list permission, S3 returns 403 for a missing object (HeadObject in its
-        reference).
-        """
+        """Stat the key. Without the list permission, S3 returns 403 for a missing object (see HeadObject)."""
         with suppress(BucketDeniedError):
             return self._bucket.stat(self._key)
         return None

@@ -128,9 +128,7 @@ class Spot:
         return True
 
     def _may_go(self, new: int, overwrite: bool) -> bool:
-        """Return whether the existing file may be discarded. Compares content, since some file systems round the
-        mtime.
-        """
+        """Return whether the existing file may be discarded. Compares content, as file systems may round mtimes."""
         with suppress(OSError), open(self.opened(), "rb") as old:
             if is_database_in_use(old.fileno(), self.path):
                 raise Refusal(f"{self.path} is a database in use; its log would damage the download", Code.FILE_IN_USE)

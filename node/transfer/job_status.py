@@ -94,9 +94,7 @@ class Standing:
         return found
 
     def failures(self) -> list[Failure]:
-        """Return the failures after all work has stopped. An absent node's share is done only if others see its
-        directory.
-        """
+        """Return the final failures. An absent node's share counts as done only if others see its directory."""
         last = {view: state for view in self.views() if (state := self.last_word(view))}
         found = [failure for state in last.values() for failure in state.failures]
         one_for_all = bool(last) and self.is_one_folder()

@@ -31,9 +31,7 @@ PROBLEMS = (BucketError, Refusal, Refused, Broken, OSError)
 
 
 class Pass:
-    """One pass, which reports progress in `state`. `may_begin(node)` says whether that node may still begin its
-    objects.
-    """
+    """One pass, which reports progress in `state`. `may_begin(node)` is whether a node may still begin objects."""
 
     def __init__(
         self, way: Way, shares: Shares, node: str, state: State, may_begin: Callable[[str], bool] = bool
@@ -201,9 +199,7 @@ class Pass:
         return True
 
     def _join(self, move: Move, first: str) -> bool:
-        """Find the multipart copy, or begin it as its first owner. Return False if it is complete or nobody will begin
-        it.
-        """
+        """Find the multipart copy, or begin it as first owner. Return False if it is done or nobody will begin it."""
         pause_seconds = LOOK_SECONDS_MIN
         while True:
             expected = self._may_begin(first)

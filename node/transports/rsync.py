@@ -1,8 +1,7 @@
 """Downloads with `rsync` over SSH, from a node whose bulk port is unreachable.
 
 First, `spore lend DIGEST` runs on the source. Its agent exports the file, reserves egress bandwidth, and prints the
-chunk list, which must hash to the digest. Then `rsync` copies the file at that rate, resuming from the chunks in
-staging.
+chunk list, which must hash to the digest. Then `rsync` copies the file at that rate, resuming from staging.
 """
 
 from __future__ import annotations

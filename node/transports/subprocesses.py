@@ -1,7 +1,6 @@
 """Runs an external program without a shell, with a stall timeout and guaranteed termination.
 
-The program runs in its own session, so that its children (ssh under rsync) are killed with it on cancellation, shutdown
-or a stall.
+The program has its own session, so that its children (ssh under rsync) are killed with it.
 """
 
 from __future__ import annotations

@@ -49,9 +49,7 @@ def _owner_in(state: str) -> str:
 
 
 class Place:
-    """The destination that a `receive` request names. `folder` and `state` are open from `enter` until its stack
-    closes.
-    """
+    """The destination of a `receive` request. `folder` and `state` are open from `enter` until its stack closes."""
 
     folder: Folder
     state: int
