@@ -20,7 +20,8 @@ from node.mirror.destination import PENDING_MAX, JsonObject, Lane
 from node.mirror.endpoint.access import is_ours
 from node.mirror.endpoint.channel import Refused
 from node.mirror.endpoint.sender import Manner, Outcome
-from node.mirror.endpoint.tree import SIDECARS, RecentChanges, Tree
+from node.mirror.endpoint.sqlite_files import SIDECARS
+from node.mirror.endpoint.tree import RecentChanges, Tree
 from node.mirror.errors import MirrorError, mirror_reason
 from node.mirror.ignore_rules import Rules, is_rule
 from node.mirror.inotify import Notifications

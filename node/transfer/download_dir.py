@@ -14,8 +14,8 @@ from contextlib import suppress
 from itertools import count
 
 from node.mirror.endpoint.access import WRITE, Access, is_ours
-from node.mirror.endpoint.disk import SQLITE_LOGS
 from node.mirror.endpoint.folder import LISTING, READING, descend
+from node.mirror.endpoint.sqlite_files import SQLITE_LOGS
 from node.objectstore.session import PIECE_BYTES
 from node.objectstore.values import Info
 from node.transfer.jobs import Refusal

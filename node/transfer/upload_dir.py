@@ -14,7 +14,8 @@ from pathlib import Path
 from tempfile import TemporaryFile
 
 from node.mirror.endpoint.access import READ, Access, is_ours
-from node.mirror.endpoint.disk import SQLITE_HEADER, SQLITE_LOGS, is_settled
+from node.mirror.endpoint.disk import is_settled
+from node.mirror.endpoint.sqlite_files import SQLITE_LOGS, SQLITE_MAGIC
 from node.transfer.jobs import SHARED, Refusal
 from node.transfer.partition import Entry
 from protocol.errors import Code, code_of
@@ -132,7 +133,7 @@ def opened(path: str, access: Access) -> FileSource:
 
 
 def is_database_in_use(descriptor: int, path: str) -> bool:
-    is_database = os.pread(descriptor, len(SQLITE_HEADER), 0) == SQLITE_HEADER
+    is_database = os.pread(descriptor, len(SQLITE_MAGIC), 0) == SQLITE_MAGIC
     return is_database and any(_has_bytes(path + log) for log in SQLITE_LOGS)
 
 

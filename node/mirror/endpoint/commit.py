@@ -13,10 +13,11 @@ from typing import Callable
 
 from node.mirror.endpoint.channel import reason
 from node.mirror.endpoint.destination import A_FOLDER, Place, shortened
-from node.mirror.endpoint.disk import SQLITE_HEADER, SQLITE_LOGS, digest_of, has_writer
+from node.mirror.endpoint.disk import digest_of, has_writer
 from node.mirror.endpoint.folder import Folder, descend, is_gits, joined
 from node.mirror.endpoint.index import Row
 from node.mirror.endpoint.sender import CHANGED, CONFLICT, DELETED, NEW, Outcome
+from node.mirror.endpoint.sqlite_files import SQLITE_LOGS, SQLITE_MAGIC
 from node.mirror.endpoint.staging import Staging, sync_folders
 from node.mirror.endpoint.tree import FILE, FOLDER, file_entry
 
@@ -77,7 +78,7 @@ class Publication:
             with suppress(OSError):
                 if path + ending not in self._staging.ready and os.lstat(name + ending, dir_fd=above).st_size:
                     with open(os.open(staged, os.O_RDONLY, dir_fd=self._staging.descriptor), "rb") as file:
-                        return file.read(len(SQLITE_HEADER)) == SQLITE_HEADER
+                        return file.read(len(SQLITE_MAGIC)) == SQLITE_MAGIC
         return False
 
     def _make_way(self, path: str, status: os.stat_result, coming: str) -> str:

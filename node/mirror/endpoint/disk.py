@@ -19,8 +19,6 @@ BLOCK_BYTES, HINT_BYTES = 4096, 8  # as in protocol/links/block_delta.py
 HINTED_BYTES = 64 * PIECE_BYTES  # the span of one request for block checksums, which returns 128 KiB
 SYNCED_AS_A_WHOLE = frozenset({0xEF53, 0x58465342, 0x9123683E, 0xF2F52010, 0x01021994})  # see storage/files.py
 ASKING_THEIR_SERVER = frozenset({0x6969, 0x517B, 0xFF534D42, 0xFE534D42})  # see storage/blobstore/leases.py
-SQLITE_HEADER = b"SQLite format 3\0"
-SQLITE_LOGS = ("-wal", "-journal")
 TICK_NS, COARSE_TICK_NS = 20_000_000, 2_000_000_000  # timestamp granularity: at least two jiffies; FAT and old NFS
 RENAME_EXCHANGE = 2  # linux/fs.h
 LINUX = sys.platform == "linux"

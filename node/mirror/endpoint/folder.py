@@ -7,7 +7,7 @@ import os
 import stat
 from contextlib import suppress
 
-from node.mirror.endpoint.disk import SQLITE_HEADER, SQLITE_LOGS
+from node.mirror.endpoint.sqlite_files import SQLITE_LOGS, SQLITE_MAGIC
 
 LISTING = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
 READING = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK  # opening a FIFO must not block
@@ -95,7 +95,7 @@ class Folder:
             status = self.status(path)
             if status and stat.S_ISREG(status.st_mode):
                 with open(self.open(path), "rb", buffering=0) as file:
-                    return file.read(len(SQLITE_HEADER)) == SQLITE_HEADER
+                    return file.read(len(SQLITE_MAGIC)) == SQLITE_MAGIC
         return False
 
     def has_log(self, path: str) -> bool:

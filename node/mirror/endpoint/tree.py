@@ -8,13 +8,12 @@ from typing import Callable, Iterable, NamedTuple
 
 from node.mirror.endpoint.access import is_ours
 from node.mirror.endpoint.channel import Refused, reason
-from node.mirror.endpoint.disk import SQLITE_LOGS
 from node.mirror.endpoint.folder import ABSENT, Folder, descend, joined
+from node.mirror.endpoint.sqlite_files import SIDECARS
 
 FILE, FOLDER, LINK = "f", "d", "l"
 ENTRIES_MAX = 1_000_000  # a receiver needs 1.5 KiB per entry
 RECENT_BYTES_MAX = 64 << 20  # enough for a working tree; a sender that lags further reads the files itself
-SIDECARS = (*SQLITE_LOGS, "-shm")
 _NODE_FOLDER = ("identity", "distributed_hosts.yaml")  # a directory that contains both is a node's data directory
 
 Skips = Callable[[str, os.stat_result], bool]  # may raise OSError to skip the path with that reason
