@@ -55,7 +55,7 @@ class CheckedBytes:
         chunk = memoryview(bytearray(chunk_length(self.size, index)))
         self._blob.read_into(chunk, index * CHUNK_BYTES)
         if chunk_digest(chunk) != self._leaves[index]:
-            raise BlobChangedError("its file here has other bytes by now")
+            raise BlobChangedError("its local file has changed")
         return chunk
 
 
@@ -102,7 +102,7 @@ class BucketCopy:
                 self._write(record, newest, is_newest, source)
             if url := self.find(record, path, is_newest):
                 return url
-        why = "somebody else keeps writing it, or the store does not copy what lies there"
+        why = "another writer keeps changing it, or the store cannot copy the existing object"
         raise BucketError(f"{self.bucket.named(newest)} cannot be written: {why}")
 
     def record_of(self, info: Info) -> Record | None:

@@ -50,9 +50,7 @@ class Buckets:
 
     def follow_fleet(self) -> None:
         context = self._context
-        listed = [
-            storage for storage in context.fleet.routing_for(context.node).allowed_external_storage if storage.url
-        ]
+        listed = self._configured()
         for storage in [storage for storage in self.each if storage not in listed]:
             gone = self.each.pop(storage)
             self._tasks.pop(storage).cancel()
@@ -68,12 +66,14 @@ class Buckets:
             context.spawn(_awaited(self._tasks[storage]), for_ever=f"copies to {storage.url}")
         context.spawn(self._prepare())
 
+    def _configured(self) -> list[ExternalStorage]:
+        storages = self._context.fleet.routing_for(self._context.node).allowed_external_storage
+        return [storage for storage in storages if storage.url]
+
     def verified(self, pending: Sequence[Entry]) -> tuple[BackupVerified, ...]:
         """Return, by bucket, the pending versions that are in the verified cache. The agent passes them to `Boot`."""
         context = self._context
-        buckets = [
-            key_of(each) for each in context.fleet.routing_for(context.node).allowed_external_storage if each.url
-        ]
+        buckets = [key_of(storage) for storage in self._configured()]
         if not (buckets and context.core.backlog.is_alone):
             return ()
         keys = [entry.record.key for entry in pending]
@@ -87,12 +87,11 @@ class Buckets:
     async def astray(self) -> dict[str, Reason]:
         """Create each bucket's directory and `link`. Return the links that failed, whose output is not backed up."""
         context, routing = self._context, self._context.fleet.routing_for(self._context.node)
-        with_folders = [storage for storage in self.each if storage.folder]
-        found = [
-            (s.link, await context.in_thread(prepare, s, routing, context.directory, context.store.root))
-            for s in with_folders
-        ]
-        return {link: why for link, why in found if why}
+        failed = {}
+        for storage in [storage for storage in self.each if storage.folder]:
+            if why := await context.in_thread(prepare, storage, routing, context.directory, context.store.root):
+                failed[storage.link] = why
+        return failed
 
     def on_committed(self, batches: Sequence[Batch]) -> None:
         """Schedule the handling of new records, so that no exception from it reaches the committer."""

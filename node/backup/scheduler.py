@@ -18,7 +18,7 @@ from node.bulk.client import Job
 from node.bulk.stream import StreamBrokenError, sentence_of
 from node.config.cron import last_due, next_due
 from node.ipc.interface import JsonObject
-from node.transports.ssh import Reach, reach
+from node.transports.ssh import reach
 from node.transports.subprocesses import ProgramFailedError, lacking
 from protocol import events as e
 from protocol.effects import Report
@@ -88,7 +88,7 @@ class External:
         return [attempt for record in newest if (attempt := attempt_of(record)) is not None]
 
     async def _run(self, storage: ExternalStorage, occurrence: int) -> None:
-        self.context.report(Report("info", "external_started", f"copies to {storage.name} begin"))
+        self.context.report(Report("info", "external_started", f"backup to {storage.name} started"))
         outcome, left = Outcome(), 0
         await self._tell(storage, Attempt(self.context.node, occurrence, RUNNING, int(time.time())))
         telling = asyncio.create_task(self._go_on_telling(storage, occurrence, outcome))
@@ -97,17 +97,13 @@ class External:
         finally:
             telling.cancel()
             if self.job is not None:
-                self.job.cancel("it has ended")  # stops a thread that is still running at shutdown
+                self.job.cancel("the backup has ended")  # stops a thread that is still running at shutdown
             self.job = None
         state = FAILED if why else DONE
-        ended = Attempt(
-            *(self.context.node, occurrence, state, int(time.time())), outcome.files, outcome.size_bytes, left, why
-        )
-        await self._tell(storage, ended)
-        said = f"copies to {storage.name}: {outcome.files} files sent and verified, {left} left"
-        self.context.report(
-            Report("error" if why else "info", f"external_{state}", f"{said}{'; ' if why else ''}{why}")
-        )
+        totals = outcome.files, outcome.size_bytes, left
+        await self._tell(storage, Attempt(self.context.node, occurrence, state, int(time.time()), *totals, why))
+        said = f"backup to {storage.name}: {outcome.files} files sent and verified, {left} left{'; ' * bool(why)}{why}"
+        self.context.report(Report("error" if why else "info", f"external_{state}", said))
 
     async def _copy_all(self, storage: ExternalStorage, outcome: Outcome) -> tuple[str, int]:
         """Run one backup. Return why it ended early (or ""), and the number of artifacts that were not sent."""
@@ -119,8 +115,8 @@ class External:
         self.job = job = Job()
         limit = self.context.core.ctx.egress_bytes_per_second
         try:
-            way = self._reach(storage)
-            copy = ExternalCopy(way, storage.path, job, limit // EGRESS_SHARE if limit else None)
+            ssh = reach(Host(storage.host, f"{storage.host}:22", ssh=storage.ssh), self.context.directory)
+            copy = ExternalCopy(ssh, storage.path, job, limit // EGRESS_SHARE if limit else None)
             notes = await asyncio.to_thread(copy.notes)
             records = await self._records()
             gone = notes.names.difference(record.name for record in records)
@@ -144,15 +140,12 @@ class External:
     async def _copy(self, copy: ExternalCopy, wanted: list[Record], outcome: Outcome) -> int:
         """Send local files in batches, then fetch, send and discard the others one by one. Return the failure count."""
         here = [Item(record, path) for record in wanted if (path := await self._path(record)) is not None]
-        sent = await asyncio.to_thread(copy.send, here, lambda so_far: _follow(outcome, so_far))
-        base = Outcome(outcome.files, outcome.size_bytes)
-        left = len(sent.failed)
+        left = len((await asyncio.to_thread(copy.send, here, lambda so_far: _follow(outcome, so_far))).failed)
         ours = {item.record.key for item in here}
         for record in wanted:
             if record.key not in ours:
                 one = await self._fetch_and_send(copy, record)
-                outcome.files, outcome.size_bytes = base.files + one.files, base.size_bytes + one.size_bytes
-                base = Outcome(outcome.files, outcome.size_bytes)
+                outcome.files, outcome.size_bytes = outcome.files + one.files, outcome.size_bytes + one.size_bytes
                 left += len(one.failed)
         return left
 
@@ -200,10 +193,6 @@ class External:
     async def _path(self, record: Record) -> Path | None:
         return await asyncio.to_thread(self.context.blobstore.path_of, record.digest)
 
-    def _reach(self, storage: ExternalStorage) -> Reach:
-        """Return the storage's SSH settings. Raises ValueError if they are unusable."""
-        return reach(Host(storage.host, f"{storage.host}:22", ssh=storage.ssh), self.context.directory)
-
     async def _go_on_telling(self, storage: ExternalStorage, occurrence: int, outcome: Outcome) -> None:
         while True:
             await asyncio.sleep(TELL_SECONDS)
@@ -217,26 +206,22 @@ class External:
 
     def facts(self) -> list[JsonObject]:
         """Return, for `spore status`, each storage's settings, last attempt and current runner."""
-        rows = []
-        for storage in self.storages:
-            uploads = self.buckets.each.get(storage)
-            now, live = time.time(), storage.schedule == LIVE
-            told = [uploads.standing()] if live and uploads else self.attempts(storage)
-            attempts = sorted(told, key=lambda attempt: attempt.at)
-            done = max((attempt.occurrence for attempt in attempts if attempt.state == DONE), default=0)
-            rows.append(
-                {
-                    "host": storage.host,
-                    "path": storage.path,
-                    "schedule": storage.schedule,
-                    "next_at": int(now) if live else next_due(storage.schedule, now),
-                    "runner": None if live else self.runner(storage, last_due(storage.schedule, now)),
-                    "done_for": done or None,
-                    "last": _attempt_facts(attempts[-1], storage) if attempts else None,
-                    **(uploads.facts() if uploads else {}),
-                }
-            )
-        return rows
+        return [self._status_of(storage) for storage in self.storages]
+
+    def _status_of(self, storage: ExternalStorage) -> JsonObject:
+        uploads, now, live = self.buckets.each.get(storage), time.time(), storage.schedule == LIVE
+        attempts = sorted([uploads.standing()] if live and uploads else self.attempts(storage), key=lambda a: a.at)
+        done = max((attempt.occurrence for attempt in attempts if attempt.state == DONE), default=0)
+        return {
+            "host": storage.host,
+            "path": storage.path,
+            "schedule": storage.schedule,
+            "next_at": int(now) if live else next_due(storage.schedule, now),
+            "runner": None if live else self.runner(storage, last_due(storage.schedule, now)),
+            "done_for": done or None,
+            "last": _attempt_facts(attempts[-1], storage) if attempts else None,
+            **(uploads.facts() if uploads else {}),
+        }
 
 
 def _attempt_facts(attempt: Attempt, storage: ExternalStorage) -> JsonObject:

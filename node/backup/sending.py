@@ -71,7 +71,7 @@ class Sending:
         answer = await context.ask(lambda number: e.Want(number, record))
         try:
             if answer.error or not (url := await self._in_thread(send)):
-                raise NoBytesError(answer.error or "its bytes came and went again")
+                raise NoBytesError(answer.error or "its content was evicted right after the fetch")
             return url
         finally:
             await self._in_thread(partial(context.blobstore.forget_staged, record))
@@ -121,5 +121,5 @@ class Sending:
                 hasher.update(chunk[: blob.read_into(chunk, offset)])
             leaves = tuple(hasher.finish()[2])
         if not list_matches(record.digest, blob.size, leaves):
-            raise BlobChangedError("its file here has other bytes by now")
+            raise BlobChangedError("its local file has changed")
         return leaves

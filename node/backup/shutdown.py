@@ -90,16 +90,14 @@ class LastUploads:
         saved = {record.key for record in result.unsafe if self._buckets.having(record)}
         if not saved:
             return result
-        said = f"{len(saved)} artifacts are not durable in the fleet, and verified in a bucket"
+        said = f"{len(saved)} artifacts are not durable in the cluster, but are verified in a bucket"
         self._context.report(Report("info", "external_saved", said))
         return replace(result, unsafe=tuple(r for r in result.unsafe if r.key not in saved), farewell=None)
 
     def _ask_again(self) -> None:
         """Recheck one version per bucket that relies on the verified cache. A miss clears the cache."""
         for uploads in self._buckets.each.values():
-            relied = (
-                pending.record for pending in self._context.core.backlog.own_open() if uploads.has(pending.record)
-            )
+            relied = filter(uploads.has, (pending.record for pending in self._context.core.backlog.own_open()))
             first = islice(filter(uploads.is_newest, relied), 1)
             self._samples += [(uploads, item) for item in self._stack.enter_context(uploads.asking(first))]
 
@@ -120,10 +118,8 @@ class LastUploads:
         for uploads in self._buckets.each.values():
             records = {r.key: r for r in at_risk if uploads.path_of(r) is not None and self._stands(uploads, r)}
             if all_live and uploads.live:
-                own = (
-                    item.record for item in uploads.backlog.items.values() if item.record.origin == self._context.node
-                )
-                records |= {record.key: record for record in own}
+                queued = (item.record for item in uploads.backlog.items.values())
+                records |= {record.key: record for record in queued if record.origin == self._context.node}
             unreplicated += [(uploads, record) for record in records.values()]
         return unreplicated
 
@@ -135,7 +131,7 @@ class LastUploads:
         holders = {holding.node for holding in self._context.manifest.holdings(record.digest)} - {self._context.node}
         others = [node for node in uploads.company.uploaders_of(record) if node != self._context.node]
         item: Item | None = uploads.backlog.items.get(record.key)
-        why = uploads.why_not(item) if item else uploads.trouble or "there was no time"
+        why = uploads.why_not(item) if item else uploads.trouble or "the shutdown ran out of time"
         then = f"; {others[0]} will upload it" if others and holders else ""
         said = f"{called(record.name)} ({record.size} bytes) is not in {uploads.storage.url}: {why}{then}"
         self._context.report(Report("warning" if then else "error", "not_outside", said))

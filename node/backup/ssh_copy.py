@@ -33,7 +33,7 @@ CHOOSE_HASH = (
     "if command -v b3sum; then sum() { b3sum; }; hash=blake3; "
     "elif command -v sha256sum; then sum() { sha256sum; }; hash=sha256; "
     "elif command -v shasum; then sum() { shasum -a 256; }; hash=sha256; "
-    "else echo 'nothing can be verified there: install b3sum, sha256sum or shasum'; exit 1; fi"
+    "else echo 'files cannot be verified: install b3sum, sha256sum or shasum'; exit 1; fi"
 )
 HASHED = re.compile(r"hashed (\d+) (blake3|sha256) ([0-9a-f]{64})")
 
@@ -106,8 +106,7 @@ class ExternalCopy:
                     raise
         equal = self._compare(batch)
         good = [item for item in batch if item.name in equal]
-        if good:
-            self._note([item.record for item in good])
+        self._note([item.record for item in good])
         outcome.files += len(good)
         outcome.size_bytes += sum(item.record.size for item in good)
         outcome.failed += [item.record.name for item in batch if item.name not in equal]

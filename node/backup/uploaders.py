@@ -67,9 +67,7 @@ class Company:
 
     def _read(self, node: NodeId) -> Attempt | None:
         """Return a node's status. Its record is ignored if the bucket is no longer in its hosts file."""
-        listed = any(
-            key_of(each) == self._key for each in self._context.fleet.routing_for(node).allowed_external_storage
-        )
+        listed = self._key in map(key_of, self._context.fleet.routing_for(node).allowed_external_storage)
         versions = self._context.manifest.versions(self.prefix + node) if listed else ()
         return attempt_of(versions[0]) if versions else None
 

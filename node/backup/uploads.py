@@ -72,9 +72,8 @@ class Uploads:
     async def run(self) -> None:
         try:
             async with asyncio.TaskGroup() as group:
-                workers = [
-                    self.context.persist(self._work, lane) for lane, count in WORKERS.items() for _ in range(count)
-                ]
+                lanes = [lane for lane, count in WORKERS.items() for _ in range(count)]
+                workers = [self.context.persist(self._work, lane) for lane in lanes]
                 watchers = (self._probe, self._survey, *[self._tick] * self.live)
                 for work in (*workers, *map(self.context.persist, watchers)):
                     group.create_task(work)
@@ -211,9 +210,8 @@ class Uploads:
     async def _attend(self, item: Item) -> float | None:
         """Take an item's next step. Return the delay until the following step, or None if the item is finished."""
         record = item.record
-        if self.context.manifest.record(record.key) is None or (
-            OPEN_MARK in record.meta and not self.is_newest(record)
-        ):
+        dropped = self.context.manifest.record(record.key) is None
+        if dropped or (OPEN_MARK in record.meta and not self.is_newest(record)):
             await self._pass_over(item)
             return None
         if OPEN_MARK in record.meta and record.origin == self.context.node:
@@ -247,7 +245,7 @@ class Uploads:
         record, item.replaced = item.record, True
         unreplicated = self.live and record.origin == self.context.node and record.state is State.LIVE
         if unreplicated and OPEN_MARK not in record.meta and not await self.sending.find(record, item.path, False):
-            said = f"the fleet dropped {called(record.name)} ({record.digest.hex()[:12]}) before it was in"
+            said = f"the cluster dropped {called(record.name)} ({record.digest.hex()[:12]}) before it was uploaded to"
             self.context.report(Report("warning", "external_passed_over", f"{said} {self.storage.url}"))
 
     def _step(self, item: Item) -> Step:
@@ -280,7 +278,7 @@ class Uploads:
             del self._under_way[item.path]
         self.files, self.size_bytes, self._sent_at = self.files + 1, self.size_bytes + record.size, time.monotonic()
         if is_newest and is_aside(url) and self.is_newest(record):
-            said = f"{called(record.name)} lies at {url}: what has its name there ranks above it"
+            said = f"{called(record.name)} is stored at {url}: the object at its key is a newer version"
             self.context.report(Report("warning", "external_older", said))
         # S3 gives equal content the same ETag, so the condition may have missed a newer version
         if is_newest and not self.is_newest(record):
@@ -315,7 +313,7 @@ class Uploads:
         self.distrusts += 1
         self.forget()
         self._unsurveyed.set()
-        said = f"{called(record.name)} was in {self.storage.url} and is there no more; all is looked for again"
+        said = f"{called(record.name)} has disappeared from {self.storage.url}; all versions are rechecked"
         self.context.report(Report("warning", "external_missing", said))
 
     async def _probe(self) -> None:
@@ -324,7 +322,7 @@ class Uploads:
         while True:
             try:
                 if not await self.sending.probe() and not warned:
-                    said = "ignores conditions: of two versions of one name that come at one moment, one may be lost"
+                    said = "ignores conditions on writes: if two versions of a name arrive at once, one may be lost"
                     self.context.report(Report("warning", "external_unconditional", f"{self.storage.url} {said}"))
                     warned = True
                 self._back()
@@ -340,7 +338,7 @@ class Uploads:
 
     def _away(self, problem: Exception) -> None:
         if not self.trouble:
-            self.context.report(Report("error", "external_failed", f"{problem}; it is tried again and again"))
+            self.context.report(Report("error", "external_failed", f"{problem}; spore keeps retrying"))
         self.trouble = reason_of(problem)
         self._usable.clear()
 
@@ -372,7 +370,7 @@ class Uploads:
             await self._usable.wait()
             self._unsurveyed.clear()
             async for page in self.pages():
-                while self.backlog.is_full:  # noqa: ASYNC110 - room is no event
+                while self.backlog.is_full:  # noqa: ASYNC110 - no event signals free space
                     await asyncio.sleep(TICK_SECONDS)
                 for record in filter(self._concerns, page if self.live else ()):
                     self.backlog.add(record, self.path_of(record) or "")

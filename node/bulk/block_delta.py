@@ -64,10 +64,10 @@ def read_runs(stream: Stream, length: int, size: int) -> list[BlockRun]:
     reached = 0
     for first, count in runs:
         if not count or first < reached:
-            raise BadHeadError("block runs come in order, without overlap, and none is empty")
+            raise BadHeadError("block runs must be ordered, disjoint and not empty")
         reached = first + count
     if reached > block_count(size):
-        raise BadHeadError("a block run lies outside the artifact")
+        raise BadHeadError("a block run is outside the artifact")
     return runs
 
 
@@ -164,5 +164,4 @@ class Delta:
         if head.status != 200:
             raise StreamBrokenError(self._connection.read_sentence(head))
         if head.length != self.asked_bytes:
-            message = f"{self._connection.peer} announces {head.length} bytes of blocks instead of {self.asked_bytes}"
-            raise StreamBrokenError(message)
+            raise StreamBrokenError(f"{self._connection.peer} announces {head.length} bytes, not {self.asked_bytes}")

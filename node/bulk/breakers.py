@@ -76,7 +76,7 @@ class CircuitBreakers:
     def _refusal(self, peer: NodeId, transport: str, now_ms: int) -> str:
         seconds = max(0, self._breakers.until_ms(peer, transport) - now_ms) / 1000
         why = self._breakers.why(peer, transport)
-        return f"{peer} is left alone over {transport} for {seconds:.0f} s after failures in a row: {why}"
+        return f"{peer} is not tried over {transport} for {seconds:.0f} s after repeated failures: {why}"
 
     def _now_ms(self) -> int:
         return int(self._clock_seconds() * 1000)

@@ -9,6 +9,7 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import Protocol
 
 from node.bulk.breakers import P2P_HTTP, CircuitBreakers
@@ -51,7 +52,6 @@ class Held(Protocol):
 
     def abort(self) -> None:
         """Abort it. Any thread may call this."""
-        ...
 
 
 class Job:
@@ -87,14 +87,14 @@ class Job:
             raise Cancelled(self.why)
 
 
+@dataclass(slots=True, eq=False)
 class Connection:
     """A bulk connection to an authenticated peer."""
 
-    def __init__(self, peer: NodeId, stream: Stream) -> None:
-        self.peer = peer
-        self.stream = stream
-        self.reused = False
-        self.idle_since = 0.0
+    peer: NodeId
+    stream: Stream
+    reused: bool = False
+    idle_since: float = 0.0
 
     def send_request(self, method: str, path: str, headers: dict[str, str]) -> None:
         self.stream.expect_acknowledged(CONNECT_SECONDS)  # detects an idle connection whose path has died
@@ -105,12 +105,12 @@ class Connection:
         try:
             head = read_head(self.stream)
             if head.status < 100:
-                raise BadHeadError("the answer has no valid status")
+                raise BadHeadError("the response has no valid status")
             self.stream.flow()
             self.stream.expect_acknowledged(0)  # a receiver with a busy disk may stall for longer
             return head
         except BadHeadError as error:
-            raise StreamBrokenError(f"{self.peer} answered in a way that is not understood: {error}") from error
+            raise StreamBrokenError(f"{self.peer} sent a malformed response: {error}") from error
 
     def get(self, path: str, headers: dict[str, str]) -> Head:
         self.send_request("GET", path, headers)
@@ -200,8 +200,11 @@ class Connections:
 
     def prune(self) -> None:
         """Close connections that have been idle too long. Every `take` also does this."""
+        oldest = time.monotonic() - max(0.0, self.patience.idle_seconds - KEPT_SECONDS_SPARE)
         with self._lock:
-            stale = self._stale()
+            stale = [each for idle in self._kept.values() for each in idle if each.idle_since < oldest]
+            fresh = {peer: [each for each in idle if each not in stale] for peer, idle in self._kept.items()}
+            self._kept = {peer: idle for peer, idle in fresh.items() if idle}
         for connection in stale:
             connection.stream.close()
 
@@ -218,16 +221,6 @@ class Connections:
         with self._lock:
             kept = self._kept.get(peer)
             return kept.pop() if kept else None
-
-    def _stale(self) -> list[Connection]:
-        oldest = time.monotonic() - max(0.0, self.patience.idle_seconds - KEPT_SECONDS_SPARE)
-        stale = []
-        for peer, kept in list(self._kept.items()):
-            stale += [connection for connection in kept if connection.idle_since < oldest]
-            self._kept[peer] = [connection for connection in kept if connection.idle_since >= oldest]
-            if not self._kept[peer]:
-                del self._kept[peer]
-        return stale
 
     def _dial(self, peer: NodeId, job: Job) -> Connection:
         address = self._address_of(peer)

@@ -7,30 +7,30 @@ used again for this artifact. The blob store verifies every chunk, so any source
 
 from __future__ import annotations
 
+import functools
 import threading
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
 
 from node.bulk.client import Avoided, Connection, Connections, Job
+from node.bulk.inbox import payload_bytes
 from node.bulk.progress import CONNECTING, DISK, NETWORK, Meter
 from node.bulk.range_reader import RUN_CHUNKS, BadDataError, RunReader, SourceFailed, get_leaves, require
+from node.bulk.receiver import WrongBytesHook
 from node.bulk.store import BulkBlobStore
 from node.bulk.stream import StreamBrokenError, sentence_of
 from protocol.chunks import (
-    CHUNK_BYTES,
     chunk_count,
     chunk_digest,
     list_matches,
     overlap,
 )
-from protocol.values import ChunkRange, Digest, NodeId, Record
+from protocol.values import ChunkRange, NodeId, Record
 from storage.blobstore.partials import Partial
 from storage.errors import StoreError, WrongBytesError
 
 STREAMS_MAX = 4  # connections per fetch: enough to bypass a slow source and to fill a long fat link
-
-OnWrongBytes = Callable[[str, Digest, str], None]
 
 
 class Fetcher:
@@ -44,17 +44,17 @@ class Fetcher:
         connections: Connections,
         meter: Meter,
         job: Job,
-        on_wrong_bytes: OnWrongBytes,
+        on_wrong_bytes: WrongBytesHook,
         headers: Mapping[str, str] | None = None,
     ) -> None:
-        """`headers` are added to every request for payload."""
+
         self._record = record
         self._blobstore = blobstore
         self._connections = connections
         self._meter = meter
         self._job = job
         self._on_wrong_bytes = on_wrong_bytes
-        self._headers = dict(headers or {})
+        self._headers = dict(headers or {})  # added to every request for payload
         self._lock = threading.Lock()
         self._sources = deque(dict.fromkeys(sources))
         self._slots: deque[NodeId] = deque()  # one source per additional stream
@@ -103,7 +103,7 @@ class Fetcher:
             self._meter.enter(DISK)
             partial.fill()
             self._runs.extend(split_runs(partial.missing()))
-            self._meter.bytes_done = self._record.size - missing_bytes(self._record.size, self._runs)
+            self._meter.bytes_done = self._record.size - payload_bytes(self._record.size, self._runs)
             while self._runs and self._sources and not self._disk_problem:
                 self._round(partial)
             return "" if partial.complete else self._disk_problem or self._why_not()
@@ -133,10 +133,8 @@ class Fetcher:
         for _ in range(self._connections.streams_to(self._sources[0])):
             self._slots.extend(self._sources)
         count = min(STREAMS_MAX, len(self._runs), len(self._slots))
-        others = [
-            threading.Thread(target=self._work, args=(partial,), name="bulk-fetch", daemon=True)
-            for _ in range(count - 1)
-        ]
+        work = functools.partial(self._work, partial)
+        others = [threading.Thread(target=work, name="bulk-fetch", daemon=True) for _ in range(count - 1)]
         for thread in others:
             thread.start()
         try:
@@ -220,7 +218,7 @@ class Fetcher:
 
     def _why_not(self) -> str:
         self._job.go_on()
-        return sentence_of("; ".join(self._reasons) or "no source is left to ask")
+        return sentence_of("; ".join(self._reasons) or "no source is left")
 
     def _next_source(self) -> NodeId | None:
         self._job.go_on()
@@ -250,7 +248,3 @@ def split_runs(missing: Sequence[ChunkRange]) -> list[ChunkRange]:
         for stripe in missing
         for first in range(stripe.first, stripe.first + stripe.count, RUN_CHUNKS)
     ]
-
-
-def missing_bytes(size: int, runs: Sequence[ChunkRange]) -> int:
-    return sum(min(size, (run.first + run.count) * CHUNK_BYTES) - run.first * CHUNK_BYTES for run in runs)

@@ -64,7 +64,7 @@ class Head:
     def status(self) -> int:
         match = _STATUS_LINE.fullmatch(self.line)
         if not match:
-            raise BadHeadError(f"the answer begins with {self.line[:40]!r}, which is not HTTP/1.1")
+            raise BadHeadError(f"the response begins with {self.line[:40]!r}, which is not HTTP/1.1")
         return int(match[1])
 
 

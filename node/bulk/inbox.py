@@ -7,7 +7,7 @@ The agent calls `expect` before it sends a Take, and `forget` when the core aban
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 
 from node.bulk.progress import Meter, Progress
@@ -142,7 +142,9 @@ def _item(record: Record, stripes: tuple[ChunkRange, ...]) -> Item:
 
 def asked_bytes(size: int, stripes: Sequence[ChunkRange]) -> int:
     """Return the payload size of these stripes of an artifact. No stripes means the whole artifact."""
-    if not stripes:
-        return size
+    return payload_bytes(size, stripes) if stripes else size
+
+
+def payload_bytes(size: int, stripes: Iterable[ChunkRange]) -> int:
     ends = ((s.first * CHUNK_BYTES, (s.first + s.count) * CHUNK_BYTES) for s in stripes)
     return sum(min(size, end) - min(size, first) for first, end in ends)

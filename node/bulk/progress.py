@@ -52,9 +52,8 @@ class Progress:
         """Return the log message for a finished transfer."""
         rate = self.bytes_done / max(self.running_seconds, 0.001) / 1e6
         moved = f"{self.bytes_done} bytes in {self.running_seconds:.1f} s, {rate:.0f} MB/s"
-        return (
-            f"{name} {'to' if self.direction == 'out' else 'from'} {self.peer}: {moved}; bottleneck: {self.waits_for}"
-        )
+        towards = "to" if self.direction == "out" else "from"
+        return f"{name} {towards} {self.peer}: {moved}; bottleneck: {self.waits_for}"
 
 
 class _Clock(NamedTuple):
@@ -103,8 +102,7 @@ class Meter:
     def read(self) -> Progress:
         now = time.monotonic()
         still_seconds = now - self._moved
-        spent = sorted(self._spent_seconds.items())
-        longest = max(spent, key=lambda item: item[1])[0]
+        longest = max(sorted(self._spent_seconds.items()), key=lambda item: item[1])[0]
         return Progress(
             transfer=self.transfer,
             peer=self.peer,

@@ -1,6 +1,8 @@
 """Executes the core's `Pull` effects in a thread pool. A pull copies one run of chunks from one source to staging.
 
 A fetch's staging file stays open from its first pull until the core releases its space. Other downloaders can be served
+from node.bulk.fetcher import overlap
+from node.bulk.receiver import WrongBytesHook
 from it meanwhile, and no piece needs an fsync. A thread reports each pull once with `Pulled`, unless it was cut.
 """
 
@@ -20,13 +22,12 @@ from node.bulk.workers import Workers
 from protocol.chunks import CHUNK_BYTES
 from protocol.effects import Pull, Report
 from protocol.events import Pulled
-from protocol.values import ChunkRange, Digest, NodeId, Record
+from protocol.values import ChunkRange, NodeId, Record
 from storage.blobstore.partials import Partial
 from storage.errors import StoreError, WrongBytesError
 
 THREADS = 24  # two swarms at full speed (ASKS_MAX in protocol/transfers/swarm.py); each thread holds 1 MiB
 HEADING_SECONDS = 5.0  # wait for another source to deliver the listing; without it, moved files are downloaded again
-OnWrongBytes = Callable[[str, Digest, str], None]
 
 
 @dataclass(slots=True, eq=False)
@@ -66,7 +67,7 @@ class Puller:
         blobstore: BulkBlobStore,
         connections: Connections,
         on_pulled: Callable[[Pulled], None],
-        on_wrong_bytes: OnWrongBytes,
+        on_wrong_bytes: WrongBytesHook,
         on_report: Callable[[Report], None],
     ) -> None:
         self._blobstore = blobstore
@@ -271,10 +272,5 @@ class Puller:
 
 def _without(missing: tuple[ChunkRange, ...], run: ChunkRange) -> tuple[ChunkRange, ...]:
     """Return the missing ranges minus this run."""
-    left: list[ChunkRange] = []
-    for stripe in missing:
-        end, run_end = stripe.first + stripe.count, run.first + run.count
-        before, after = min(end, run.first) - stripe.first, end - max(stripe.first, run_end)
-        left += [ChunkRange(stripe.first, before)] if before > 0 else []
-        left += [ChunkRange(max(stripe.first, run_end), after)] if after > 0 else []
-    return tuple(left) or (ChunkRange(0, 0),)
+    end, last = run.first + run.count, max(stripe.first + stripe.count for stripe in missing)
+    return overlap(missing, [ChunkRange(0, run.first), ChunkRange(end, max(0, last - end))]) or (ChunkRange(0, 0),)

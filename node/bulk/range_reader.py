@@ -117,11 +117,7 @@ class RunReader:
         self._shares = enough or self._compared_bytes < COMPARED_BYTES_MIN
 
     def _get_chunks(self, connection: Connection, run: ChunkRange) -> None:
-        size = self._record.size
-        first, end = run.first * CHUNK_BYTES, min((run.first + run.count) * CHUNK_BYTES, size)
-        headers = {"Range": f"bytes={first}-{end - 1}", **self._headers}
-        head = connection.get(f"/v1/blob/{self._record.digest.hex()}", headers)
-        require(connection, self._record, head, end - first, f"bytes {first}-{end - 1}/{size}")
+        request_run(connection, self._record, run, self._headers)
         self._take_run(connection.peer, run, lambda _, view: connection.stream.read_into(view))
 
     def _take_run(self, peer: NodeId, run: ChunkRange, fill: Fill) -> None:
@@ -298,6 +294,12 @@ def require(connection: Connection, record: Record, head: Head, length: int, con
         raise SourceFailed(f"{connection.peer}: {error}") from error
     if announced != length or (content_range and head.headers.get("content-range") != content_range):
         raise BadDataError(f"{connection.peer} announces {announced} bytes of {record.name} instead of {length}")
+
+
+def request_run(connection: Connection, record: Record, run: ChunkRange, headers: dict[str, str]) -> None:
+    first, end = run.first * CHUNK_BYTES, min((run.first + run.count) * CHUNK_BYTES, record.size)
+    head = connection.get(f"/v1/blob/{record.digest.hex()}", {"Range": f"bytes={first}-{end - 1}", **headers})
+    require(connection, record, head, end - first, f"bytes {first}-{end - 1}/{record.size}")
 
 
 def get_leaves(connection: Connection, record: Record) -> tuple[Digest, ...]:

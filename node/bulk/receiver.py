@@ -100,10 +100,7 @@ class Receiver:
     def _settle_staged(self, item: Item) -> None:
         self._seen.add(item.record.digest)
         opened = _Open(item)
-        try:
-            opened.partial = self._blobstore.partial(item.record)
-        except (StoreError, OSError) as error:
-            opened.error = sentence_of(error)
+        self._open_partial(opened)
         self._close_partial(opened, interrupted=False)
 
     def _small(self, frame: Small) -> None:
@@ -153,9 +150,12 @@ class Receiver:
         self._open = opened = _Open(item)
         if frame.size != item.record.size:
             opened.error = self._blame(frame.digest, _lie(self._peer, item.record, frame.size))
-            return
+        else:
+            self._open_partial(opened)
+
+    def _open_partial(self, opened: _Open) -> None:
         try:
-            opened.partial = self._blobstore.partial(item.record)
+            opened.partial = self._blobstore.partial(opened.record)
         except (StoreError, OSError) as error:
             opened.error = sentence_of(error)
 
@@ -193,11 +193,9 @@ class Receiver:
         self._expected.meter.enter(DISK)
         try:
             act(opened.partial)
-        except WrongBytesError as error:
-            opened.error = opened.error or self._blame(opened.record.digest, sentence_of(error))
-            self._waste(size)
-            return False
         except (StoreError, OSError) as error:
+            if not opened.error and isinstance(error, WrongBytesError):
+                self._blame(opened.record.digest, sentence_of(error))
             opened.error = opened.error or sentence_of(error)
             self._waste(size)
             return False
@@ -216,7 +214,7 @@ class Receiver:
         if complete:
             self._expected.settle(opened.item)
         elif opened.error or not interrupted:
-            self._expected.settle(opened.item, opened.error or "chunks of it are still missing")
+            self._expected.settle(opened.item, opened.error or "some of its chunks are still missing")
 
     def _gone(self, frame: Gone) -> None:
         opened = self._open
@@ -236,7 +234,7 @@ class Receiver:
         return item
 
     def _required_open(self) -> _Open:
-        self._require(self._open is not None, "sent chunks of no artifact")
+        self._require(self._open is not None, "sent chunks outside an artifact")
         assert self._open is not None
         return self._open
 
@@ -250,11 +248,11 @@ class Receiver:
 
     def _waste(self, count_bytes: int) -> None:
         self._wasted_bytes += count_bytes
-        self._require(self._wasted_bytes <= WASTED_BYTES_MAX, "sent too much that could not be used")
+        self._require(self._wasted_bytes <= WASTED_BYTES_MAX, "sent too much unusable data")
 
 
 def _lie(peer: str, record: Record, size: int) -> str:
-    return f"{peer} sends {size} bytes as {record.name}, whose record says {record.size}"
+    return f"{peer} sent {size} bytes for {record.name}, whose record says {record.size}"
 
 
 def _leaves_of(view: ChunkBytes) -> list[Digest]:

@@ -9,10 +9,10 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 
 from node.bulk.client import Avoided, Connection, Connections, Job
-from node.bulk.range_reader import RUN_CHUNKS, BadDataError, SourceFailed, get_leaves, require
+from node.bulk.range_reader import RUN_CHUNKS, BadDataError, SourceFailed, get_leaves, request_run
 from node.bulk.stream import StreamBrokenError, sentence_of
 from protocol.chunks import CHUNK_BYTES, chunk_digest, chunk_length, list_matches
-from protocol.values import Digest, NodeId, Record
+from protocol.values import ChunkRange, Digest, NodeId, Record
 from storage.errors import WrongBytesError
 
 
@@ -34,7 +34,7 @@ class Elsewhere:
         self._fresh = False  # the first source had closed the idle connection
         self._leaves: tuple[Digest, ...] = ()
         self._last = (-1, b"")  # cached, because a listing and the small files before it share a chunk
-        self._why = f"no node that holds {record.name} is there"
+        self._why = f"no node that holds {record.name} is online"
 
     def read(self, size: int, offset: int) -> bytes:
         return b"".join(self.blocks(size, offset))
@@ -77,9 +77,7 @@ class Elsewhere:
             if not list_matches(record.digest, record.size, leaves):
                 raise WrongBytesError(f"{connection.peer} sent a wrong chunk list for {record.name}")
             self._leaves = leaves
-        begin, end = first * CHUNK_BYTES, min((first + count) * CHUNK_BYTES, record.size)
-        head = connection.get(f"/v1/blob/{record.digest.hex()}", {"Range": f"bytes={begin}-{end - 1}"})
-        require(connection, record, head, end - begin, f"bytes {begin}-{end - 1}/{record.size}")
+        request_run(connection, record, ChunkRange(first, count), {})
         for index in range(first, first + count):
             chunk = bytearray(chunk_length(record.size, index))
             connection.stream.read_into(memoryview(chunk))

@@ -217,7 +217,7 @@ class _Connection:
         self._server.contexts.check(self._stream.certificate)
         request = _REQUEST.fullmatch(head.line)
         if not request:
-            raise BadHeadError(f"{head.line[:60]!r} is not a request this port answers")
+            raise BadHeadError(f"{head.line[:60]!r} is not a request that this port serves")
         method, path = request[1], request[2]
         keep = not head.closes and self._server.keeps()
         blocks = _BLOCKS.fullmatch(path)
@@ -243,10 +243,8 @@ class _Connection:
             digest = bytes.fromhex(asked["digest"])
             return self._with_blob(digest, keep, partial(self._send_difference, asked, head, keep), coming=True)
         if blocks:
-            first, count = int(blocks[2] or 0), int(blocks[3] or 0)
-            return self._with_blob(
-                bytes.fromhex(blocks[1]), keep, lambda blob: self._send_hints(blob, first, count, keep)
-            )
+            digest, first, count = bytes.fromhex(blocks[1]), int(blocks[2] or 0), int(blocks[3] or 0)
+            return self._with_blob(digest, keep, lambda blob: self._send_hints(blob, first, count, keep))
         if chunks := _CHUNKS.fullmatch(path):
             return self._chunks(bytes.fromhex(chunks[1]), int(chunks[2] or 0), int(chunks[3] or 0), keep)
         return self._refuse(404, "no such resource", keep=keep)
@@ -265,7 +263,7 @@ class _Connection:
             return answer(blob)
         except UnsatisfiableRangeError:
             return self._refuse(
-                416, "the range lies outside the artifact", keep, {"Content-Range": f"bytes */{blob.size}"}
+                416, "the range is outside the artifact", keep, {"Content-Range": f"bytes */{blob.size}"}
             )
         except (StoreError, OSError) as error:
             self._server.report("warning", "blob_changed", f"stopped serving {digest.hex()}: {error}")
@@ -352,7 +350,7 @@ class _Connection:
         if head.length or "transfer-encoding" in head.headers:
             raise BadHeadError("this request has no body")
         if relay_server is None:
-            return self._refuse(404, "this node carries nothing for others", keep=keep)
+            return self._refuse(404, "this node does not relay", keep=keep)
         status, answer = (relay_server.finish if done else relay_server.ask)(self._stream.peer, digest)
         if status != 200:
             return self._refuse(status, str(answer["error"]), keep=keep)
@@ -375,7 +373,7 @@ class _Connection:
         """Receive an upload, which always reports `Arrived` once. Return whether the stream was complete."""
         frames = FrameReader(ChunkedBody(self._stream), self._stream.peer)
         receiver = Receiver(expected, self._server.blobstore, frames, self._server.hooks.on_wrong_bytes)
-        why = "the upload broke off"
+        why = "the upload was interrupted"
         try:
             if waits:
                 self._stream.send(b"HTTP/1.1 100 Continue\r\n\r\n")
@@ -397,9 +395,9 @@ class _Connection:
         self, status: int, length: int | None, content_type: str, keep: bool, more: dict[str, str | int] | None = None
     ) -> None:
         """Send a response head. A length of None selects chunked coding."""
-        headers: dict[str, str | int] = (
-            {"Transfer-Encoding": "chunked"} if length is None else {"Content-Length": length}
-        )
+        headers: dict[str, str | int] = {"Content-Length": length or 0}
+        if length is None:
+            headers = {"Transfer-Encoding": "chunked"}
         headers |= {"Content-Type": content_type, **(more or {})}
         if not keep:
             headers["Connection"] = "close"

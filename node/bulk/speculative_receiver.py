@@ -64,7 +64,7 @@ class SpeculativeReceiver:
         chunk = memoryview(b"")
         while not isinstance(frame := frames.next(), End):
             if not isinstance(frame, Chunk) or frame.length != CHUNK_BYTES:
-                raise StreamBrokenError(f"{stream.peer} sent something other than whole chunks as a guess: closed")
+                raise StreamBrokenError(f"{stream.peer} sent a speculative upload that is not whole chunks: closed")
             chunk = chunk or chunk_buffer()
             frames.read_into(chunk)
             self._blobstore.guesses.write(stream.peer, number, frame.index, chunk)

@@ -70,7 +70,7 @@ class Lane:
         return self._thread is not None and self._thread.is_alive()
 
     def stop(self) -> None:
-        self._job.cancel("the agent stops")
+        self._job.cancel("the agent is stopping")
 
     def _run(self) -> None:
         said: list[int] = []
@@ -151,11 +151,8 @@ class Lane:
                 frames.keep(CHUNK_BYTES)
             else:
                 frames.drop_chunk()
-            if (
-                time.monotonic() > until
-                or self._throttle.real_bytes != self._real_bytes
-                or due.file not in self._wanted
-            ):
+            busy = self._throttle.real_bytes != self._real_bytes
+            if busy or time.monotonic() > until or due.file not in self._wanted:
                 return
 
     def _pace(self) -> Callable[[int], int]:
@@ -167,7 +164,7 @@ class Lane:
             began = time.monotonic()
             while wanted_bytes > FRAMING_BYTES and self._gave_way():
                 if time.monotonic() - began > left_seconds or self._job.cancelled:
-                    raise StreamBrokenError("real work goes first")
+                    raise StreamBrokenError("regular transfers have priority")
             left_seconds -= time.monotonic() - began
             return allow(wanted_bytes)
 
@@ -183,4 +180,4 @@ def _answer(connection: Connection) -> tuple[list[int], bool, bool]:
         answer = json.loads(connection.stream.read(head.length))
         return [int(number) for number in answer["kept"]], bool(answer["wait"]), not head.closes
     except (BadHeadError, ValueError, KeyError, TypeError) as error:
-        raise StreamBrokenError(f"{connection.peer} answered a guess in a way that is not understood") from error
+        raise StreamBrokenError(f"{connection.peer} sent a malformed response to a speculative upload") from error

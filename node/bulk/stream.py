@@ -175,7 +175,7 @@ class Stream:
             while not (count := self._tls.read_into(view)):
                 self._take(due_bytes)
         except TimeoutError:
-            raise StreamBrokenError(f"{self.peer} stopped sending: closed, what it sent is kept") from None
+            raise StreamBrokenError(f"{self.peer} stopped sending: closed; the received data is kept") from None
         except EOFError:
             raise StreamBrokenError(f"{self.peer} closed the connection") from None
         except (OSError, ValueError) as error:
@@ -197,10 +197,8 @@ class Stream:
         if self._came_bytes >= self.patience.stall_bytes:
             self._waited_seconds, self._came_bytes = 0.0, 0
         elif self._waited_seconds > self.patience.stall_seconds:
-            raise StreamBrokenError(
-                f"{self.peer} crawls ({self._came_bytes} bytes in {self._waited_seconds:.0f} s): "
-                "closed, what it sent is kept"
-            )
+            rate = f"{self._came_bytes} bytes in {self._waited_seconds:.0f} s"
+            raise StreamBrokenError(f"{self.peer} is too slow ({rate}): closed; the received data is kept")
 
     def send(self, payload: bytes | memoryview, pace: Callable[[int], int] | None = None) -> None:
         """Send the payload in pieces. `pace(n)` blocks before each piece and returns how many bytes may be sent."""

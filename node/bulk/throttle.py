@@ -12,10 +12,8 @@ from contextlib import contextmanager
 from functools import partial
 
 from protocol.fleet import Priority
-from protocol.links.egress import RATE_BYTES_PER_SECOND_MIN, WEIGHTS, Budgets, Egress, Flow
+from protocol.links.egress import WEIGHTS, Budgets, Egress, Flow
 from protocol.values import Digest, NodeId
-
-__all__ = ["GUESSING", "PRIORITY_HEADER", "RATE_BYTES_PER_SECOND_MIN", "Throttle"]
 
 ANY = Flow()
 GUESSING = -1  # the transfer number of all speculative uploads

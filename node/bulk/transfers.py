@@ -31,7 +31,7 @@ from protocol.events import Arrived, Pulled, Uploaded
 from protocol.values import Digest, NodeId, OfferItem, Record
 
 THREADS = 16  # four uploads to each of four peers; each thread holds 1.3 MiB while it sends
-STOPPED = "the agent stops"
+STOPPED = "the agent is stopping"
 
 
 class FetchTransport(Protocol):
@@ -205,19 +205,16 @@ class Transfers:
 
     def _push(self, task: _Task, effect: Upload) -> str:
         """Push over an idle connection, and retry on a new one if the peer had closed it."""
-        allow = self._throttle.pace(
-            effect.peer, effect.transfer, effect.priority, [parcel.record.digest for parcel in effect.parcels]
-        )
+        digests = [parcel.record.digest for parcel in effect.parcels]
+        allow = self._throttle.pace(effect.peer, effect.transfer, effect.priority, digests)
         for fresh in (False, True):
             connection = self._connections.take(effect.peer, task.job, fresh)
             welcome = keep = False
             try:
                 begin_push(connection, effect.transfer)
                 welcome = True
-                uploader = Uploader(
-                    self._blobstore, allow, connection, task.meter, task.job, partial(self._left_out, effect.peer)
-                )
-                uploader.send(effect.parcels)
+                on_left_out = partial(self._left_out, effect.peer)
+                Uploader(self._blobstore, allow, connection, task.meter, task.job, on_left_out).send(effect.parcels)
                 keep = end_push(connection)
                 return ""
             except Refused as refusal:
@@ -231,9 +228,8 @@ class Transfers:
         raise AssertionError("a fresh connection returns or raises")
 
     def _left_out(self, peer: NodeId, parcel: OfferItem, why: str) -> None:
-        self._hooks.on_report(
-            Report("warning", "parcel_left_out", f"{parcel.record.name} was not sent to {peer}: {why}")
-        )
+        message = f"{parcel.record.name} was not sent to {peer}: {why}"
+        self._hooks.on_report(Report("warning", "parcel_left_out", message))
 
 
 def _what(effect: Upload | Fetch) -> str:

@@ -23,7 +23,7 @@ from dataclasses import dataclass
 
 from node.bulk.http1 import ChunkedBody
 from node.bulk.stream import Stream, StreamBrokenError, sentence_of
-from protocol.chunks import CHUNK_BYTES, LIST_PAGE_CHUNKS
+from protocol.chunks import CHUNK_BYTES, LIST_PAGE_CHUNKS, split_leaves
 from protocol.values import DIGEST_BYTES, Digest
 
 _END, _SMALL, _LARGE, _LIST, _CHUNK, _CLOSE, _GONE = range(7)
@@ -121,8 +121,7 @@ class FrameReader:
             raise StreamBrokenError(f"{self._peer} sent a list page of {count} chunks: closed")
         packed = bytearray(count * DIGEST_BYTES)
         self._body.read_into(memoryview(packed))
-        steps = range(0, len(packed), DIGEST_BYTES)
-        return ListPage(tuple(bytes(packed[at : at + DIGEST_BYTES]) for at in steps))
+        return ListPage(split_leaves(bytes(packed)))
 
     def _gone(self, digest: Digest, length: int) -> Gone:
         if length > SENTENCE_BYTES_MAX:

@@ -6,6 +6,7 @@ An artifact that was deleted, or that changes while it is sent, is skipped with 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import closing
 
 from node.bulk.client import Connection, Job
 from node.bulk.progress import DISK, LIMIT, LINK, PEER, Meter
@@ -88,23 +89,17 @@ class Uploader:
         if not self._reading:
             self._meter.enter(DISK)
             self._reading = True
-        blob = None
         try:
             blob = self._blobstore.open_blob(parcel.record.digest)
             if blob is None:
                 raise StoreError("its bytes are no longer here")
-            if blob.size != parcel.record.size:
-                raise StoreError(f"its bytes are {blob.size} and its record says {parcel.record.size}")
-            if chunk_count(parcel.record.size) <= 1:
-                self._small(parcel, blob)
-            else:
-                self._large(parcel, blob)
+            with closing(blob):
+                if blob.size != parcel.record.size:
+                    raise StoreError(f"it has {blob.size} bytes but its record says {parcel.record.size}")
+                (self._small if chunk_count(blob.size) <= 1 else self._large)(parcel, blob)
         except (StoreError, OSError) as error:
             self._frames.gone(parcel.record.digest, sentence_of(error))
             self._on_left_out(parcel, sentence_of(error))
-        finally:
-            if blob is not None:
-                blob.close()
 
     def _small(self, parcel: OfferItem, blob: Blob) -> None:
         size = parcel.record.size

@@ -36,10 +36,10 @@ def unescaped(path: str) -> str:
 
 def read_address(text: str, ssh: tuple[str, ...] = ("ssh",)) -> Address:
     if re.match(r"\w+://", text):
-        raise MirrorError(f"{text} is a bucket or a URL; only nodes and machines with SSH can be reached")
+        raise MirrorError(f"{text} is a bucket or a URL; only nodes and SSH hosts are supported")
     if login := _LOGIN.fullmatch(text):
         host = login[2].strip("[]")
         return Address(f"{login[1]}@{host}" if login[1] else host, unescaped(login[3]), ssh)
     if nodes := _NODES.fullmatch(text):
         return Address(nodes[1].lower(), unescaped(nodes[2]))
-    raise MirrorError(f"{text} is no place on another machine; write NODE:PATH or USER@HOST:PATH")
+    raise MirrorError(f"{text} is not a remote address; write NODE:PATH or USER@HOST:PATH")

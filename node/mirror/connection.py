@@ -32,7 +32,7 @@ NOT_FOUND = 127  # a shell's exit status for an unknown command
 _BOOT = "import os,zlib;b=bytearray();[b.extend(os.read(0,{0}-len(b))) for i in range({0}) if len(b)<{0}];exec(zlib.decompress(b))"  # noqa: E501
 _LOADER = """import json, sys
 if sys.version_info < (3, 8):
-    sys.exit("Python 3.8 or later is needed there")
+    sys.exit("the remote host needs Python 3.8 or later")
 for name, source in json.loads({!r}):
     module = sys.modules[name] = type(sys)(name)
     exec(compile(source, name, "exec"), module.__dict__)

@@ -77,9 +77,8 @@ class Deliveries:
                 if away:
                     break
             if why and why != facts["why"]:
-                context.report(
-                    Report("warning", "not_sent", f"{facts['pending']} waiting for the target {name}: {why}")
-                )
+                message = f"{facts['pending']} waiting for the target {name}: {why}"
+                context.report(Report("warning", "not_sent", message))
             facts["why"], pause = why, min(2 * pause, AGAIN_SECONDS_MAX) if why else LOOK_SECONDS
             await asyncio.sleep(max(pause, seen * REST_SECONDS))
         del self.standing[name]
@@ -93,9 +92,8 @@ class Deliveries:
                 for record in (listed.record for listed in page if self._is_ours(listed.record)):
                     receipt = self._context.core.ctx.current(receipt_name(target, record))
                     sent = dict(receipt.meta).get("stamp", -1) if receipt else -1
-                    if is_complete(record, self._context.now_ms()) and not (
-                        isinstance(sent, int) and sent >= record.hlc
-                    ):
+                    delivered = isinstance(sent, int) and sent >= record.hlc
+                    if not delivered and is_complete(record, self._context.now_ms()):
                         due.append(record)
         return due, seen
 
@@ -150,10 +148,7 @@ class Deliveries:
     async def _sent(self, name: str, target: Target, record: Record, kept: int) -> None:
         await self._context.ask(lambda number: Declare(number, receipt_name(target, record), (("stamp", record.hlc),)))
         facts = self.standing[name]
-        facts.update(
-            pending=facts["pending"] - 1, pending_bytes=facts["pending_bytes"] - record.size, sent_at=time.time()
-        )
-        beside = f"; {kept} of its files had other versions there, which are kept beside them" * bool(kept)
-        self._context.report(
-            Report("warning" if kept else "info", "sent", f"{record.name} is verified at {name}{beside}")
-        )
+        pending, pending_bytes = facts["pending"] - 1, facts["pending_bytes"] - record.size
+        facts.update(pending=pending, pending_bytes=pending_bytes, sent_at=time.time())
+        message = f"{record.name} is verified at {name}" + f"; {kept} conflicting files there were kept" * bool(kept)
+        self._context.report(Report("warning" if kept else "info", "sent", message))

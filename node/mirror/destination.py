@@ -103,17 +103,13 @@ class Lane:
 
     def _connected(self, work: Callable[[Sender], None]) -> None:
         try:
-            request = {
-                "do": "receive",
-                "path": self.address.path,
-                "who": this_login(),
-                **shape_of(self.tree, self._typed),
-            }
+            shape = shape_of(self.tree, self._typed)
+            request = {"do": "receive", "path": self.address.path, "who": this_login(), **shape}
             with self._connect(self.address) as channel:
                 opened = channel.open(request | self._manner._asdict())
                 self.path = opened["path"]
                 if is_within(self.path, self.tree.path) and owner_of(self.path) == opened["owner"]:
-                    raise MirrorError(f"{self.path} over there is the source itself, or lies in it")
+                    raise MirrorError(f"the destination {self.path} is the source itself, or is inside it")
                 # otherwise two mirrors would keep taking over from each other
                 self._manner = self._manner._replace(take_over=False)
                 self.sender, self._everything, self.why = Sender(channel, self.tree, self._manner), True, NO_REASON
@@ -195,11 +191,9 @@ class Lane:
 
 def listed(outcome: Outcome, named_max: int | None = None) -> JsonObject:
     """Format an outcome for `--json`."""
-    skipped = islice(outcome.left.items(), named_max)
+    changes, skipped = sorted(outcome.changes.items()), islice(outcome.left.items(), named_max)
     return {
-        "changes": [
-            {"path": path, "change": how, "size": size} for path, (how, size) in sorted(outcome.changes.items())
-        ],
+        "changes": [{"path": path, "change": how, "size": size} for path, (how, size) in changes],
         "conflicts": [{"path": path, "kept": kept} for path, kept in islice(outcome.kept.items(), named_max)],
         "left_out": [{"path": path or ".", "why": skip_reason(text)} for path, text in skipped],
     }

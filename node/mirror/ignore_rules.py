@@ -140,9 +140,7 @@ def _tracked(top: str) -> frozenset[str]:
 def _git(top: str, *arguments: str) -> str:
     """Return git's output, or "" if git is missing or fails."""
     command = ["git", "-C", top, "-c", "core.fsmonitor=", *arguments]  # that setting would run a program
-    env = {
-        name: value for name, value in os.environ.items() if name not in ("GIT_DIR", "GIT_WORK_TREE", "GIT_INDEX_FILE")
-    }
+    env = {name: os.environ[name] for name in os.environ.keys() - {"GIT_DIR", "GIT_WORK_TREE", "GIT_INDEX_FILE"}}
     try:
         done = subprocess.run(command, input=b"", capture_output=True, env=env, check=True, timeout=GIT_SECONDS_MAX)
     except (OSError, subprocess.SubprocessError):

@@ -28,7 +28,7 @@ class Notifications:
         self._inotify: Inotify | None = None
         self._poll = select.poll()
         self._more = False
-        self.gap = "it lies on a network file system" if network_file_system(Path(root)) else ""
+        self.gap = "it is on a network file system" if network_file_system(Path(root)) else ""
         try:
             from asyncinotify import Inotify, Mask
 

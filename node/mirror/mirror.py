@@ -89,9 +89,8 @@ class Source:
                 self._look({""}, set(), 0 < reconcile_at <= now)
                 spent, now = time.thread_time() - spent, time.monotonic()
                 if now >= reconcile_at:
-                    reconcile_at = now + (
-                        self._plan.reconcile_seconds or max(RECONCILE_SECONDS, spent * RECONCILE_SHARE)
-                    )
+                    usual_seconds = max(RECONCILE_SECONDS, spent * RECONCILE_SHARE)
+                    reconcile_at = now + (self._plan.reconcile_seconds or usual_seconds)
                 deaf = notifications.gap or self.trouble or not self.tree.entries
                 look_at = min(reconcile_at, now + max(POLL_SECONDS, spent * POLL_SHARE) if deaf else math.inf)
             until = look_at if debounce.due == math.inf else debounce.due
@@ -191,7 +190,7 @@ class Mirror:
         yield from filter(None, (self._trouble, *(source.trouble for source in self.sources)))
         for source in self.sources:
             if source.notifications and source.notifications.gap:
-                yield f"{source.tree.path} is looked through again and again, since {source.notifications.gap}"
+                yield f"{source.tree.path} is polled for changes, because {source.notifications.gap}"
 
 
 def _is_expected(peer: JsonObject) -> bool:

@@ -37,8 +37,8 @@ def source_path(typed: str) -> str:
     """Return the absolute path of a source. Raises MirrorError if it is missing or unreadable."""
     path = local_path(typed)
     if not typed or not os.path.exists(path):
-        back = "; `spore fetch` brings files from another machine" * (":" in typed.replace("\\:", "").split("/")[0])
-        raise MirrorError(f"there is no folder or file {typed!r} here{back}", Code.FILE_MISSING)
+        back = "; `spore fetch` copies files from another machine" * (":" in typed.replace("\\:", "").split("/")[0])
+        raise MirrorError(f"there is no directory or file {typed!r} here{back}", Code.FILE_MISSING)
     if not os.access(path, os.R_OK):
         raise MirrorError(f"{path} cannot be read: Permission denied", Code.PERMISSION_DENIED)
     return path

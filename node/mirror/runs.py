@@ -48,20 +48,18 @@ def loads_of(words: Sequence[str], project: Path) -> dict[Load, set[str]]:
         found = [] if "/" in word or word in ("", ".", "..") else list(_sweep(word, project))
         path = Path(local_path(word))
         if found and path.exists() and path.resolve() != found[0][0].resolve():
-            raise MirrorError(
-                f"{word!r} is a sweep and a path here; write ./{word} for the path, or move it to send the sweep"
-            )
+            raise MirrorError(f"{word!r} is both a sweep and a path; write ./{word} for the path, or rename it")
         if not found and word and path.exists():
             inside = path.parent.is_relative_to(project) and path.parent != project
             there = path.parent.relative_to(project).as_posix() if inside else ""
             found = [(path, WANDB if RUN.fullmatch(path.resolve().name) else there, False)]
         if not found:
             raise MirrorError(
-                f"{word!r} is no path, no sweep in {project / SWEEPS}, and the group of no run in {project / WANDB}"
+                f"{word!r} is not a path, a sweep in {project / SWEEPS}, or a run group in {project / WANDB}"
             )
         for path, there, is_metadata in found:
             if (other := taken.setdefault((there, path.resolve().name), path.resolve())) != path.resolve():
-                raise MirrorError(f"{other} and {path} would be one folder over there; send them to different places")
+                raise MirrorError(f"{other} and {path} have the same destination; send them separately")
             loads.setdefault(Load(path.resolve().parent, there, is_metadata), set()).add(path.resolve().name)
     return loads
 
@@ -70,10 +68,7 @@ def _sweep(name: str, project: Path) -> Iterator[tuple[Path, str, bool]]:
     own = [folder for folder in (project / SWEEPS / name, project / "outputs" / name) if folder.is_dir()][:1]
     yield from ((folder, SWEEPS, True) for folder in own)
     shared = (project / WANDB, project / "outputs" / WANDB)
-    sorted_in = [
-        *(folder / name / WANDB for folder in shared),
-        *(each for folder in own for each in folder.rglob(WANDB)),
-    ]
+    sorted_in = [folder / name / WANDB for folder in shared] + [each for folder in own for each in folder.rglob(WANDB)]
     yield from ((run, WANDB, False) for run in _runs_in(sorted_in))
     yield from ((run, WANDB, False) for run in _runs_in(shared) if belongs(run, name))
 
@@ -93,10 +88,8 @@ def _descriptions(run: Path) -> Iterator[bytes]:
     """Yield the texts that may name a run's group. An offline run has its group and config only in its log."""
     yield from (_beginning(folder / name) for folder in (run / "files", run) for name in DESCRIPTIONS)
     for log in run.glob("run-*.wandb"):
-        records = (
-            found for record in log_records(_beginning(log), LOG_HEAD_BYTES) for found in fields(record, RUN_FIELD)
-        )
-        record = next(records, b"")
+        records = log_records(_beginning(log), LOG_HEAD_BYTES)
+        record = next((found for each in records for found in fields(each, RUN_FIELD)), b"")
         yield from (b"group=" + name for name in fields(record, *GROUP_FIELDS))
         for config in fields(record, CONFIG_FIELD):  # ConfigRecord.update; ConfigItem.key, nested_key, value_json
             yield from (b"=".join(fields(item, 1, 2, 16)) for item in fields(config, 1))
@@ -168,13 +161,10 @@ class Selection(Tree):
         if self._series and folder:
             here = self._load.folder / folder
             older = outgrown(os.listdir(here), self._series, lambda name: _size_of(here / name))
-            linked = (
-                {Path(os.path.realpath(each)).name for each in here.iterdir() if each.is_symlink()} if older else set()
-            )
+            linked = {Path(os.path.realpath(each)).name for each in here.iterdir() if older and each.is_symlink()}
             self._outgrown |= {joined(folder, name) for name in older - linked}
 
     def _leaves_out(self, path: str, status: os.stat_result) -> bool:
         deep = path.count("/") + stat.S_ISDIR(status.st_mode) > self._depth_max
-        return path in self._outgrown or (
-            self._load.is_metadata and (deep or path.endswith((f"/{WANDB}", ".ckpt", ".pth")))
-        )
+        bulky = path.endswith((f"/{WANDB}", ".ckpt", ".pth"))
+        return path in self._outgrown or (self._load.is_metadata and (deep or bulky))

@@ -68,14 +68,16 @@ def recipients(names: Sequence[str], directory: Path, project: Path, ssh: tuple[
         if ":" in typed:
             found.append(Recipient(typed, read_address(typed, ssh), {}))
             if found[-1].address.is_glob:
-                raise MirrorError(f"{typed} may be several nodes; name each with a --to of its own")
+                raise MirrorError(f"{typed} may match several nodes; pass --to once for each")
         elif file and name in own:
             found.append(_of_hsm(name, own[name], file, ssh))
         elif name in fleets:
             found.append(recipient_of(name, fleets[name], directory, ssh))
         else:
             known = ", ".join(sorted({*own, *fleets})) or "none; add `targets` to the hosts file"
-            raise MirrorError(f"{f'there is no target {typed}' if typed else 'say --to TARGET'}; known are {known}")
+            raise MirrorError(
+                f"{f'there is no target {typed}' if typed else 'pass --to TARGET'}; known targets: {known}"
+            )
     return found
 
 
@@ -87,8 +89,7 @@ def _of_hsm(name: str, content: object, file: Path, ssh: tuple[str, ...]) -> Rec
         raise MirrorError(f"{file}: the target {name} needs `host`, and `sweeps` and `wandb` under `paths`")
     root = paths.pop("project_root", os.path.dirname(paths["sweeps"].rstrip("/")))
     address = read_address(f"{str(entry.get('user') or '').strip()}@{str(entry['host']).strip()}:{root}", ssh)
-    metadata, runs, latest = (
-        flag(options, key, file) for key in ("sync_sweep_metadata", "sync_wandb_runs", "latest_only")
-    )
+    keys = ("sync_sweep_metadata", "sync_wandb_runs", "latest_only")
+    metadata, runs, latest = (flag(options, key, file) for key in keys)
     depth = number(options, "max_depth", file, default=0 if "max_depth" in options else 1)
     return Recipient(name, address, paths, metadata, runs, latest, int(depth))

@@ -40,14 +40,14 @@ def documents(file: Path) -> list[dict[str, Any]]:
 
 def section(content: object, where: str, lower: bool = True) -> dict[str, Any]:
     if not isinstance(content, dict | None):
-        raise MirrorError(f"{where}: `key: value` lines belong here")
+        raise MirrorError(f"{where}: expected `key: value` lines")
     return {str(key).strip().lower() if lower else str(key): value for key, value in (content or {}).items()}
 
 
 def number(settings: dict[str, Any], key: str, file: Path, default: float = 0) -> float:
     text = str(default if settings.get(key) is None else settings[key]).strip()
     if not re.fullmatch(r"\d{1,12}(\.\d+)?", text):
-        raise MirrorError(f"{file}: {key} must be a plain number, and is {text[:40]!r}")
+        raise MirrorError(f"{file}: {key} must be a plain number, not {text[:40]!r}")
     return float(text)
 
 
@@ -55,7 +55,7 @@ def flag(settings: dict[str, Any], key: str, file: Path) -> bool:
     """Read a boolean setting that defaults to true."""
     text = str(settings.get(key, True)).strip().lower()
     if text not in ("true", "yes", "on", "1", "false", "no", "off", "0"):
-        raise MirrorError(f"{file}: {key} must be true or false, and is {text[:40]!r}")
+        raise MirrorError(f"{file}: {key} must be true or false, not {text[:40]!r}")
     return text in ("true", "yes", "on", "1")
 
 
@@ -72,16 +72,16 @@ def sky_pairs(
         place = there if there.startswith(("/", "~")) else f"{SKY_WORKDIR}/{there}"
         try:
             if here is None:
-                raise UnsupportedMountError("its source is no path on this machine, and no bucket at S3, GCS or Azure")
+                raise UnsupportedMountError("its source is neither a local path nor a bucket on S3, GCS or Azure")
             path = here if isinstance(here, str) else from_bucket(here, place)
         except UnsupportedMountError as error:
-            left.append(f"{there} is left out: {error}")
+            left.append(f"{there} is skipped: {error}")
             continue
         if path is not None:
             source = source_path(path).rstrip("/")
             pairs.setdefault(source + "/" * os.path.isdir(source), []).extend(f"{host}:{place}" for host in hosts)
     if left and len(left) == len(mounts):
-        raise MirrorError(f"nothing of {file} can be mirrored; {left[0]}")
+        raise MirrorError(f"nothing in {file} can be mirrored; {left[0]}")
     return pairs, left
 
 
@@ -113,13 +113,13 @@ def with_osmo(plan: Plan, file: Path) -> tuple[Plan, list[str]]:
     if not settings.keys() & {"enabled", "allowed_paths", *OSMO_LIMITS, *OSMO_TIMES}:
         raise MirrorError(f"{file} has none of OSMO's rsync settings, such as daemon_debounce_delay")
     if not flag(settings, "enabled", file):
-        raise MirrorError(f"{file} says `enabled: false`; change that, or leave --osmo out")
+        raise MirrorError(f"{file} says `enabled: false`; change that, or omit --osmo")
     stated: dict[str, Any] = {ours: number(settings, key, file) for key, ours in OSMO_TIMES.items() if key in settings}
     limit = min(filter(None, (int(number(settings, key, file)) for key in OSMO_LIMITS)), default=None)
     pairs = {source: [OSMO_WORKSPACE.sub("~", text, 1) for text in texts] for source, texts in plan.pairs.items()}
-    notes = ["unlike with OSMO, deletions are carried, git's ignore rules hold, and constant edits postpone nothing"]
+    notes = ["unlike OSMO, spore mirrors deletions, follows git's ignore rules, and syncs during constant edits"]
     if settings.get("allowed_paths"):
-        notes.append("`allowed_paths` is for the receiving nodes to say: copy it as it is into the hosts file")
+        notes.append("`allowed_paths` is a setting of the receiving nodes: copy it unchanged into the hosts file")
     return plan._replace(pairs=pairs, bytes_per_second=limit, **stated), notes
 
 

@@ -56,8 +56,6 @@ class Tunnels:
         self._calls: dict[tuple[str, str], tuple[socket.socket, Future[None]]] = {}
         self._calling: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)  # one call at a time per node
 
-    # --- outgoing tunnels, for local users ---
-
     async def open(self, node: str, guest: bool, sock: socket.socket) -> None:
         """Connect a duplicate of `sock` to a new endpoint on `node`. Raises ApiError."""
         context, members = self._context, self._context.core.members
@@ -126,8 +124,6 @@ class Tunnels:
             if unanswered := self._calls.pop((node, word), None):
                 unanswered[0].close()
 
-    # --- incoming tunnels, for other nodes ---
-
     def serve(self, stream: Stream, head: Head) -> str:
         """Serve a tunnel until it ends and return "", or return at once with the reason for rejecting it."""
         if not self._served.acquire(blocking=False):
@@ -141,9 +137,9 @@ class Tunnels:
                     call[1].set_result(None)
                     self._carry(stream, sock)
             else:
-                return "nobody waits for this call any more"
+                return "this call has expired"
         except OSError as error:
-            return f"its end of a mirror cannot be started: {sentence_of(error)}"
+            return f"its mirror endpoint cannot be started: {sentence_of(error)}"
         finally:
             self._served.release()
         return ""
@@ -156,9 +152,8 @@ class Tunnels:
             for call in () if dialled else context.manifest.below(f"{CALLS}/{context.node}", CALLS_MAX):
                 if call.hlc > heard.get(call.name, 0) and context.core.members.is_alive(call.origin):
                     heard[call.name] = call.hlc
-                    _in_thread(
-                        self._call_back, call.origin, {key: quote(unquote(str(said))) for key, said in call.meta}
-                    )
+                    asker = {key: quote(unquote(str(said))) for key, said in call.meta}
+                    _in_thread(self._call_back, call.origin, asker)
 
     def _call_back(self, node: str, asker: dict[str, str]) -> None:
         if self._served.acquire(timeout=CALL_SECONDS):
@@ -186,9 +181,8 @@ class Tunnels:
         access = access_of(context.fleet.routing_for(context.node), context.directory, context.store.root, holds_copies)
         access = access._replace(who=f"{unquote(asker.get(USER, ''))[:64]}@{node}", guest=asker.get(GUEST) != "0")
         command = [*python_running("node.mirror.endpoint.service", "-S"), json.dumps(access._asdict())]
-        _in_thread(
-            self._report, subprocess.Popen(command, stdin=sock.fileno(), stdout=sock.fileno(), stderr=subprocess.PIPE)
-        )
+        process = subprocess.Popen(command, stdin=sock.fileno(), stdout=sock.fileno(), stderr=subprocess.PIPE)
+        _in_thread(self._report, process)
 
     def _report(self, end: subprocess.Popen[bytes]) -> None:
         written_at = -math.inf
@@ -210,10 +204,8 @@ class Tunnels:
         One thread serves both directions, because the endpoints never send much at the same time.
         """
         context, poll = self._context, select.poll()
-        pace, routing = (
-            context.throttle.pace(stream.peer, id(stream), PRIORITY),
-            context.fleet.routing_for(context.node),
-        )
+        pace = context.throttle.pace(stream.peer, id(stream), PRIORITY)
+        routing = context.fleet.routing_for(context.node)
         was_alive, checked = False, 0.0
         with suppress(StreamBrokenError, OSError):
             stream.keep_alive(SILENT_SECONDS)

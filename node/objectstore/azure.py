@@ -72,7 +72,7 @@ class Azure(Bucket):
             self.control.stopped.wait(COPY_LOOK_SECONDS)
             answer = self._ask("HEAD", key)
         if status != "success":
-            raise BucketError(f"{self.named(info.key)} was not copied: the store gave up")
+            raise BucketError(f"{self.named(info.key)} was not copied: the store aborted the copy")
 
     def find_upload(self, key: str, label: bytes) -> str | None:
         return label.hex()

@@ -76,7 +76,7 @@ class Bucket(ABC):
             if not following:
                 return
             if following == marker:
-                raise BucketError(f"{self.named(prefix)} cannot be listed: the store gives the same page for ever")
+                raise BucketError(f"{self.named(prefix)} cannot be listed: the store keeps returning the same page")
             marker = following
 
     def read(self, info: Info, write: Callable[[memoryview], object], first: int = 0, end: int | None = None) -> None:
@@ -90,13 +90,13 @@ class Bucket(ABC):
         def receive(response: Response) -> None:
             nonlocal at
             if response.headers.get("etag", info.etag).strip('"') != info.etag:
-                raise Conflict(f"{self.named(info.key)} was written by somebody else meanwhile")
+                raise Conflict(f"{self.named(info.key)} was changed by another writer")
             whole = response.status == 200 and (at, last + 1) == (0, info.size)
             if not whole and not response.headers.get("content-range", "").startswith(f"bytes {at}-{last}/"):
-                raise BucketError(f"{self.named(info.key)} cannot be read: the store sends other bytes than asked for")
+                raise BucketError(f"{self.named(info.key)} cannot be read: the store sent a different range")
             while at <= last:
                 if not (count := response.read_into(buffer[: last + 1 - at])):
-                    raise HTTPException("its answer is shorter than it should be")
+                    raise HTTPException("its response is truncated")
                 callers(write, buffer[:count])
                 self.control.count(received_bytes=count)
                 at += count
@@ -110,13 +110,13 @@ class Bucket(ABC):
         """Read a small object completely, or return None if it does not exist."""
         while (info := self.stat(key)) is not None:
             if info.size > SMALL_BYTES_MAX:
-                raise BucketError(f"{self.named(key)} has {info.size} bytes, more than is read at once")
+                raise BucketError(f"{self.named(key)} has {info.size} bytes, too many to read into memory")
             content = bytearray()
             with suppress(Conflict, Missing):
                 self.read(info, content.extend)
                 return info, bytes(content)
             if self.stat(key) == info:
-                raise BucketError(f"{self.named(key)} cannot be read: the store does not give what it describes")
+                raise BucketError(f"{self.named(key)} cannot be read: the store's data does not match its metadata")
         return None
 
     def put(
@@ -134,7 +134,7 @@ class Bucket(ABC):
             if there is not None and there.metadata == metadata:  # this request succeeded, but its response was lost
                 return there
             if isinstance(error, Missing) and isinstance(replaces, Info):
-                raise Conflict(f"{self.named(key)} was deleted by somebody else meanwhile") from None
+                raise Conflict(f"{self.named(key)} was deleted by another writer") from None
             raise
         etag, generation = answer.headers.get("etag", "").strip('"'), answer.headers.get("x-goog-generation", "")
         return Info(key, body.size, etag, int(time.time()), md5.hex(), generation, metadata)
@@ -213,10 +213,8 @@ class Bucket(ABC):
 
     def mend(self, answer: Answer) -> bool:
         """Renew the credentials after any rejection that may mean expiry, since a HEAD response has no error code."""
-        expired = (
-            answer.code in EXPIRY_CODES or answer.status in (401, 403) or (answer.status, answer.code) == (400, "")
-        )
-        return expired and self._credentials.renew()
+        ambiguous = answer.status in (401, 403) or (answer.status, answer.code) == (400, "")
+        return (ambiguous or answer.code in EXPIRY_CODES) and self._credentials.renew()
 
     def _ask(
         self,
@@ -235,11 +233,8 @@ class Bucket(ABC):
         return {self.META + name: quote(value, safe="/:,=@") for name, value in metadata.items()}
 
     def _described(self, key: str, headers: Mapping[str, str]) -> Info:
-        metadata = {
-            name.removeprefix(self.META): unquote(value)
-            for name, value in headers.items()
-            if name.startswith(self.META)
-        }
+        ours = (name for name in headers if name.startswith(self.META))
+        metadata = {name.removeprefix(self.META): unquote(headers[name]) for name in ours}
         return Info(
             key,
             self._count(headers.get("x-goog-stored-content-length") or headers.get("content-length", "0")),
@@ -270,7 +265,7 @@ class Bucket(ABC):
         return int(text or "")
 
     def _garbled(self) -> BucketError:
-        return BucketError(f"{self.named('')}: {self._base.netloc} does not answer as such a store does")
+        return BucketError(f"{self.named('')}: {self._base.netloc} does not respond like an object store")
 
 
 def check_key(key: str) -> None:

@@ -15,12 +15,12 @@ def copy(bucket: Bucket, source: Info, key: str, replaces: Replaces = None) -> I
     """
     now = bucket.stat(source.key)
     if now is None or now.etag != source.etag:
-        raise Conflict(f"{bucket.named(source.key)} was written by somebody else meanwhile")
+        raise Conflict(f"{bucket.named(source.key)} was changed by another writer")
     there = bucket.stat(key)
     if there and _is_copy(there, now) and (VERSION in now.metadata or (now.md5 and now.md5 == there.md5)):
         return there
     if replaces != ANYTHING and (there and there.etag) != (replaces.etag if isinstance(replaces, Info) else None):
-        raise Conflict(f"{bucket.named(key)} was written by somebody else meanwhile")
+        raise Conflict(f"{bucket.named(key)} was changed by another writer")
     try:
         bucket.copy(now, key, replaces)
     except Conflict:
@@ -29,9 +29,9 @@ def copy(bucket: Bucket, source: Info, key: str, replaces: Replaces = None) -> I
         if there is None or not _is_copy(there, now) or VERSION not in now.metadata:
             raise
     except Missing:
-        raise Conflict(f"{bucket.named(source.key)} was deleted by somebody else meanwhile") from None
+        raise Conflict(f"{bucket.named(source.key)} was deleted by another writer") from None
     if (there := bucket.stat(key)) is None or not _is_copy(there, now):
-        raise Conflict(f"{bucket.named(key)} is not what was copied just now")
+        raise Conflict(f"{bucket.named(key)} does not match the object that was just copied")
     return there
 
 

@@ -63,5 +63,5 @@ class Gcs(S3):
     def _generation_of(self, listed: Info) -> str:
         there = self.stat(listed.key)
         if there is None or there.etag != listed.etag:
-            raise Conflict(f"{self.named(listed.key)} was written by somebody else meanwhile")
+            raise Conflict(f"{self.named(listed.key)} was changed by another writer")
         return there.generation

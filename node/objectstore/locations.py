@@ -61,17 +61,19 @@ def read_location(text: str, endpoint: str = "", region: str = "", profile: str 
             raise ValueError("a SAS token does not belong in an address; put it into AZURE_STORAGE_SAS_TOKEN")
         return replace(read_location(f"az://{match[3]}", endpoint), account=host[1])
     if not match or match[1].lower() not in SCHEMES:
-        raise ValueError(f"{text} is no bucket; write s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX")
+        raise ValueError(
+            f"{text} is not a bucket; write s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX"
+        )
     scheme = SCHEMES[match[1].lower()]
     account, _, bucket = match[2].rpartition("@") if scheme == "az" else ("", "", match[2])
     if "@" in bucket or not _WORD.fullmatch(account):
         raise ValueError(f"credentials do not belong in an address of {scheme}://; they come from the environment")
     if not _BUCKET.fullmatch(bucket):
-        raise ValueError(f"{text} names no bucket: after // come letters, digits, dots and dashes")
+        raise ValueError(f"{text} has an invalid bucket name; use letters, digits, dots and dashes")
     if {".", ".."} & set(match[3].split("/")):
-        raise ValueError(f"{text} has . or .. in it, which mean nothing in a bucket")
+        raise ValueError(f"{text} contains . or .., which buckets do not resolve")
     if not _WORD.fullmatch(region):
-        raise ValueError(f"{region} is no region; one is written like eu-west-1")
+        raise ValueError(f"{region} is not a region such as eu-west-1")
     return Location(scheme, bucket, match[3], endpoint and read_endpoint(endpoint), region, profile, account)
 
 
@@ -84,5 +86,5 @@ def read_endpoint(text: str) -> str:
     except ValueError:
         good = False
     if not good or re.search(r"[^!-~]|[?#@]", url):
-        raise ValueError("the endpoint is no address of a server; one is written like https://minio.example.org:9000")
+        raise ValueError("the endpoint is not a server address such as https://minio.example.org:9000")
     return url.rstrip("/")

@@ -23,13 +23,13 @@ class Response:
         self.status, is_new = 100, False
         while self.status < 200:
             if not (first := _STATUS.match(self._line())):
-                raise HTTPException("its answer is not HTTP")
+                raise HTTPException("its response is not HTTP")
             is_new, self.status, self.headers = first[1] == b"1", int(first[2]), self._fields()
         empty = method == "HEAD" or self.status in (204, 304)
         length = "0" if empty else self.headers.get("content-length", "")
         self._chunked = not empty and "chunked" in self.headers.get("transfer-encoding", "").lower()
         if length and not (length.isascii() and length.isdigit() and len(length) < 19):
-            raise HTTPException("its answer has no proper length")
+            raise HTTPException("its response has no proper length")
         self._left = 0 if self._chunked else int(length or -1)  # in the body or chunk; -1 reads until close
         self._lasts = is_new and self._left >= 0 and self.headers.get("connection", "").lower() != "close"
 
@@ -46,10 +46,10 @@ class Response:
         count = self._incoming.readinto1(view if self._left < 0 else view[: self._left])
         if self._left > 0:
             if not count:
-                raise HTTPException("the connection ended in the middle of an answer")
+                raise HTTPException("the connection ended in the middle of a response")
             self._left -= count
             if self._chunked and not self._left and self._line() not in _ENDS:
-                raise HTTPException("a chunk of its answer is longer than it says")
+                raise HTTPException("a chunk of its response is longer than declared")
         return count
 
     def read(self, bytes_max: int) -> bytes:
@@ -63,7 +63,7 @@ class Response:
 
     def _next_chunk(self) -> None:
         if not (size := _CHUNK.match(self._line())):
-            raise HTTPException("a chunk of its answer has no size")
+            raise HTTPException("a chunk of its response has no size")
         self._left = int(size[1], 16)
         if not self._left:
             self._fields()
@@ -78,10 +78,10 @@ class Response:
             name, _colon, value = line.decode("latin-1").partition(":")
             name, value = name.lower(), value.strip()
             fields[name] = f"{fields[name]}, {value}" if fields.get(name, value) != value else value
-        raise HTTPException("its answer has too many headers")
+        raise HTTPException("its response has too many headers")
 
     def _line(self) -> bytes:
         line = self._incoming.readline(LINE_BYTES_MAX)
         if not line.endswith(b"\n"):
-            raise HTTPException("a line of its answer has no end" if line else "it closed the connection")
+            raise HTTPException("a line of its response has no end" if line else "it closed the connection")
         return line

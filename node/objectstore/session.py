@@ -83,7 +83,7 @@ class Body:
     def _filled(self, view: memoryview, at: int) -> memoryview:
         if self.source.read_into(view, self.first + at) < len(view):
             self.source.check()
-            raise BucketError("its source is shorter than it was")
+            raise BucketError("its source was truncated")
         return view
 
     def md5(self) -> bytes:
@@ -133,11 +133,9 @@ class Dialect(Protocol):
 
     def signed(self, request: Request, now: float) -> tuple[str, str, dict[str, str]]:
         """Return the origin (`https://host`), the request target, and all headers."""
-        ...
 
     def mend(self, answer: Answer) -> bool:
         """Correct the region or credentials after a rejection. Return whether a retry would differ."""
-        ...
 
 
 class _CallersFault(Exception):
@@ -227,7 +225,7 @@ class Session:
         if request.receive is not None and response.status in (200, 206):
             request.receive(response)
         if len(content := response.read(ANSWER_BYTES_MAX)) > ANSWER_BYTES_MAX:
-            raise BucketError(f"{self._dialect.named(request.key)}: the store's answer has no end")
+            raise BucketError(f"{self._dialect.named(request.key)}: the store's response is too long")
         answer = Answer(response.status, response.headers, content)
         return answer, response.leaves_connection_usable and (request.body is None or answer.is_good)
 
@@ -255,9 +253,9 @@ class Session:
         if answer.code in UNUSABLE_CODES or answer.status == 401:
             return BucketUnusableError(f"{self._dialect.named('')} cannot be used: {_said(answer)}")
         if answer.status == 404:
-            return Missing(_printable(f"{name} is not there: {_said(answer)}"))
+            return Missing(_printable(f"{name} does not exist: {_said(answer)}"))
         if answer.status == 412 or answer.code in ("BlobAlreadyExists", "PreconditionFailed"):
-            return Conflict(_printable(f"{name} was written by somebody else meanwhile"))
+            return Conflict(_printable(f"{name} was changed by another writer"))
         verb = {"GET": "read" if request.key else "listed", "HEAD": "read", "DELETE": "deleted"}.get(request.method)
         kind = BucketDeniedError if answer.status == 403 else BucketError
         return kind(_printable(f"{name} cannot be {verb or 'written'}: {_said(answer)}"))

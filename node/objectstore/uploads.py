@@ -87,7 +87,7 @@ class PartedUpload:
         self, bucket: Bucket, key: str, source: Source, version: str, metadata: Mapping[str, str] | None = None
     ) -> None:
         if source.size > OBJECT_BYTES_MAX:
-            raise BucketError(f"{bucket.named(key)} would have more than 5 TiB, which no object may")
+            raise BucketError(f"{bucket.named(key)} would exceed the object size limit of 5 TiB")
         self._bucket, self._key, self._source = bucket, key, source
         self._metadata = {**(metadata or {}), VERSION: version}
         self._ranges = ranges(source.size)
@@ -138,7 +138,7 @@ class PartedUpload:
         except BucketDeniedError:  # write-only credentials must rely on the store's confirmation
             return Info(self._key, self._source.size, "", metadata=self._metadata)
         if there is None or not self._is_ours(there):
-            raise BucketError(f"{self._bucket.named(self._key)} is not what was uploaded just now")
+            raise BucketError(f"{self._bucket.named(self._key)} does not match the data that was just uploaded")
         return there
 
     def _require(self, replaces: Replaces) -> None:
@@ -146,7 +146,7 @@ class PartedUpload:
         if replaces != ANYTHING:
             there = self._there()
             if (there and there.etag) != (replaces.etag if isinstance(replaces, Info) else None):
-                raise Conflict(f"{self._bucket.named(self._key)} was written by somebody else meanwhile")
+                raise Conflict(f"{self._bucket.named(self._key)} was changed by another writer")
 
     def finished(self) -> Info | None:
         """Return the object if it exists in this version."""

@@ -78,11 +78,9 @@ class Source(Protocol):
 
     def read_into(self, view: memoryview, offset: int) -> int:
         """Fill `view` from `offset`, and return the count, which is short only at the end."""
-        ...
 
     def check(self) -> None:
         """Raise if the bytes have changed. The exception reaches the caller unchanged."""
-        ...
 
 
 @dataclass(frozen=True, slots=True)

@@ -108,7 +108,7 @@ class FromArtifacts(Way):
         found, archives = False, set[str]()
         for name, size, digest, record, holders in self._line.artifacts(self.order.source):
             found = True
-            problem = f"a file and a folder would both become {name}; the second is left out" * (name in archives)
+            problem = f"a file and a directory both map to {name}; the second is skipped" * (name in archives)
             archives.update([name] * name.endswith(".tar"))
             yield Entry(name, size, problem=problem, digest=digest, record=record, holders=tuple(holders))
         if not found:
@@ -147,7 +147,7 @@ class ToFolder(Way):
         if next(self.bucket.objects(location.folder), None) is not None:
             return None
         if one is None:
-            hint = "; a * means nothing there: name the prefix, and choose with --match" * ("*" in location.prefix)
+            hint = "; buckets have no wildcards: name the prefix, and filter with --match" * ("*" in location.prefix)
             raise denied or Refusal(f"there is nothing at {location}{hint}", Code.NOT_FOUND)
         return one
 
@@ -163,7 +163,7 @@ class ToFolder(Way):
 
     def _problem(self, info: Info, name: str) -> str:
         problem = problem_of(name)
-        return problem and f"{self.bucket.named(info.key)} stays where it is: {problem}"
+        return problem and f"{self.bucket.named(info.key)} is not downloaded: {problem}"
 
     def open(self, entry: Entry) -> Move | None:
         assert entry.info is not None

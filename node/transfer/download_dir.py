@@ -29,9 +29,9 @@ def problem_of(name: str) -> str:
     """Return why a key cannot be a path under the directory, or "" if it can."""
     words = name.split("/")
     if {"", ".", ".."} & set(words) or "\0" in name:
-        return "its name is no path inside a folder"
+        return "its name is not a path inside a directory"
     if any(is_ours(word) or word.startswith(PARTIAL) for word in words):
-        return "its name is one of spore's own"
+        return "its name is reserved for spore"
     if any(len(os.fsencode(word)) > NAME_BYTES_MAX for word in words):
         return "its name is too long for a file"
     return ""
@@ -111,7 +111,7 @@ class Spot:
             return ""
         there = self.status()
         if there is not None and stat.S_ISDIR(there.st_mode):
-            raise Refusal(f"{self.path} cannot be written: it is a folder")
+            raise Refusal(f"{self.path} cannot be written: it is a directory")
         kept = "" if there is None or self._may_go(descriptor, overwrite) else self._set_aside()
         if not temp_file:
             os.link(source, temp_file := _unused(), src_dir_fd=folder, dst_dir_fd=folder)

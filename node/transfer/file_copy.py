@@ -9,6 +9,7 @@ import stat
 from contextlib import closing, suppress
 from typing import Protocol
 
+from node.mirror.endpoint.disk import write_at
 from node.mirror.endpoint.folder import LISTING
 from node.objectstore.bucket import Bucket
 from node.objectstore.comparison import has_md5, is_same, summed
@@ -38,25 +39,20 @@ class Move(Protocol):
 
     def is_there(self) -> bool:
         """Return whether the destination already has this content. Call it first."""
-        ...
 
     def whole(self) -> None:
         """Copy a small file in one request."""
-        ...
 
     def find(self) -> bool:
         """Return whether any node has begun the multipart copy."""
-        ...
 
     def has_ended(self) -> bool:
         """After `find` returned False, return whether another node has completed the copy."""
-        ...
 
     def begin(self) -> None: ...
 
     def look(self) -> None:
         """Refresh the list of finished parts. Raises ObjectMissingError if the copy was completed or aborted."""
-        ...
 
     def lacking(self) -> list[int]: ...
 
@@ -84,11 +80,8 @@ class Up:
             return True
         self.replaces = self._there is not None
         if self.replaces and not self._may_replace:
-            raise Refusal(
-                f"{self._bucket.named(self._key)} has other content, perhaps from another node; put {{node}} "
-                "into the destination, or pass --overwrite",
-                Code.CONFLICT,
-            )
+            advice = "perhaps from another node; put {node} into the destination, or pass --overwrite"
+            raise Refusal(f"{self._bucket.named(self._key)} has other content, {advice}", Code.CONFLICT)
         return False
 
     def whole(self) -> None:
@@ -195,7 +188,7 @@ class Down:
     def look(self) -> None:
         self._noted = set(os.listdir(self._folder))
         if self._id not in self._noted:
-            raise Missing(f"the unfinished {self._spot.path} is gone")
+            raise Missing(f"the partial download of {self._spot.path} is gone")
 
     def lacking(self) -> list[int]:
         done = self._md5s()
@@ -222,7 +215,7 @@ class Down:
                 self._verify(FileSource(descriptor, self._spot.path))
             self.kept = self._spot.publish(descriptor, self._folder, self._id, self._info, self._overwrite)
         except FileNotFoundError:
-            raise Missing(f"the unfinished {self._spot.path} is gone") from None
+            raise Missing(f"the partial download of {self._spot.path} is gone") from None
         finally:
             os.close(descriptor)
         self._drop()
@@ -238,9 +231,8 @@ class Down:
         def write(piece: memoryview) -> None:
             nonlocal at
             hasher.update(piece)
-            while piece:
-                count = os.pwrite(descriptor, piece, at)
-                at, piece = at + count, piece[count:]
+            write_at(descriptor, piece, at)
+            at += len(piece)
 
         self._bucket.read(self._info, write, first, first + size)
         return hasher.digest()
@@ -260,14 +252,14 @@ class Down:
     def _described(self) -> Info:
         there = self._bucket.stat(self._info.key)
         if there is None or there.etag != self._info.etag:
-            raise Conflict(f"{self._bucket.named(self._info.key)} was written by somebody else meanwhile")
+            raise Conflict(f"{self._bucket.named(self._info.key)} was changed by another writer")
         return there
 
     def _open_part_file(self) -> int:
         try:
             return os.open(self._id, os.O_RDWR | os.O_NOFOLLOW, dir_fd=self._folder)
         except FileNotFoundError:
-            raise Missing(f"the unfinished {self._spot.path} is gone") from None
+            raise Missing(f"the partial download of {self._spot.path} is gone") from None
 
     def _drop(self) -> None:
         shutil.rmtree(self._partial, ignore_errors=True, dir_fd=self._spot.folder)

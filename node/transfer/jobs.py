@@ -78,9 +78,8 @@ class Order:
         return self.destination if self.down else self.source
 
     def of_node(self, node: str) -> Order:
-        return replace(
-            self, source=self.source.replace(NODE_MARK, node), destination=self.destination.replace(NODE_MARK, node)
-        )
+        source, destination = self.source.replace(NODE_MARK, node), self.destination.replace(NODE_MARK, node)
+        return replace(self, source=source, destination=destination)
 
     def does_the_same(self, other: Order) -> bool:
         what = ("source", "destination", "artifacts", "match", "only", "dry", "overwrite", "shared")
@@ -99,7 +98,7 @@ class Order:
         except (TypeError, AttributeError) as error:
             raise ValueError(error) from None
         if not (_is_like(order, blank) and _are(str, order.nodes + order.only) and _are(int, order.rates)):
-            raise ValueError("a field has another type")
+            raise ValueError("a field has the wrong type")
         if not 1 <= order.streams <= STREAMS_MAX:
             raise ValueError("there are too many streams")
         return order
@@ -140,7 +139,7 @@ class State:
         except (TypeError, KeyError) as error:
             raise ValueError(error) from None
         if not (_is_like(state, cls()) and _are(str, state.team + state.kept)):
-            raise ValueError("a field has another type")
+            raise ValueError("a field has the wrong type")
         return state
 
 
@@ -154,4 +153,4 @@ def _are(kind: type, values: Iterable[object]) -> bool:
 
 
 def the_rest(count: int, node: str) -> Failure:
-    return Failure(EVERYTHING, f"{count:,} more have failed, too many to be named", node)
+    return Failure(EVERYTHING, f"{count:,} more files failed, too many to list", node)

@@ -72,5 +72,5 @@ def order_to_retry(content: bytes, origin: str) -> Order | None:
         places = {"source": report["source"], "destination": report["destination"]}
         order = Order.read({**report["order"], **places, "only": [] if EVERYTHING in names else names})
     except (ValueError, TypeError, KeyError, RecursionError):
-        raise Refusal(f"{origin} is no report of `spore transfer --report`") from None
+        raise Refusal(f"{origin} is not a report of `spore transfer --report`") from None
     return order if names else None

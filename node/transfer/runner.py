@@ -254,14 +254,8 @@ class Pass:
         state = self._state
         with self._lock:
             was, retries = state.chunks[-1], self._control.retries - self._retries
-            state.chunks[-1] = Chunk(
-                was.start_ms,
-                _now_ms(),
-                was.size_bytes + size_bytes,
-                was.files + files,
-                retries,
-                was.replaced + replaced,
-            )
+            totals = was.size_bytes + size_bytes, was.files + files, retries, was.replaced + replaced
+            state.chunks[-1] = Chunk(was.start_ms, _now_ms(), *totals)
             state.done_bytes += done_bytes
             if kept and len(state.kept) < KEPT_MAX:
                 state.kept.append(kept)

@@ -56,14 +56,15 @@ class JobSupervisor:
         own = self._own(place, order)
         if own.phase == FAILED or any((state.view, state.phase) == (own.view, OVER) for state in states.values()):
             return
-        context.report(
-            Report("info", "transfer_started", f"{order.who} transfers {order.source} to {order.destination}")
-        )
+        message = f"{order.who} transfers {order.source} to {order.destination}"
+        context.report(Report("info", "transfer_started", message))
         self._workers += 1
         try:
             await self._keep_working(place, order)
         except (Refusal, ValueError, OSError) as error:
-            context.report(Report("warning", "transfer_refused", f"the transfer of {order.who} ends here: {error}"))
+            context.report(
+                Report("warning", "transfer_refused", f"the transfer of {order.who} failed on this node: {error}")
+            )
             own = self._own(place, order)
             own.phase, own.trouble = FAILED, str(error)
             with suppress(ApiError):
@@ -103,9 +104,8 @@ class JobSupervisor:
         context = self._context
         routing = context.fleet.routing_for(context.node)
         location = allowed(routing, order.of_node(context.node).url, writes=not order.down)
-        access = access_of(
-            routing, context.directory, context.store.root, not context.fleet.host(context.node).excluded
-        )
+        holds_copies = not context.fleet.host(context.node).excluded
+        access = access_of(routing, context.directory, context.store.root, holds_copies)
         rights = access._replace(who=order.who or "somebody")._asdict()
         where = {"directory": str(context.directory.absolute()), "place": place, "run": order.run}
         return json.dumps({**where, "location": asdict(location), "access": rights})

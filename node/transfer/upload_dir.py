@@ -58,8 +58,8 @@ def entry_of(path: str, name: str) -> Entry | None:
         return Entry(name, 0, problem=f"{path} cannot be read: {problem.strerror}")
     if stat.S_ISREG(status.st_mode):
         return Entry(name, status.st_size)
-    what = "a link to a folder" if stat.S_ISDIR(status.st_mode) else "no file"
-    return Entry(name, 0, problem=f"{path} is {what}, which a bucket cannot hold")
+    what = "a link to a directory" if stat.S_ISDIR(status.st_mode) else "a special file"
+    return Entry(name, 0, problem=f"{path} is {what}, which a bucket cannot store")
 
 
 def _names(folder: str) -> Iterator[str]:

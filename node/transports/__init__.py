@@ -4,8 +4,7 @@ The receiver always pulls: it knows the missing chunks, has reserved the space, 
 The next transport therefore resumes an interrupted download. An external program's output is rehashed (`scratch`).
 
     selection   a pure function that lists the usable transports in order, with reasons
-    registry    the table of transports
-    failover    tries them in order, and reports to the log and `spore where NAME --transfers`
+    failover    has the table of transports, tries them in order, and reports each attempt
     p2p_http    spore's bulk protocol, from any node whose port is reachable
     aria2       `aria2c`, for large artifacts on several reachable nodes
     rsync       `rsync` over SSH, from a node whose port is unreachable

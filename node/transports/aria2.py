@@ -14,9 +14,8 @@ import secrets
 import socket
 import time
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
-from node.bulk.fetcher import Fetcher
 from node.bulk.progress import CONNECTING, NETWORK
 from node.bulk.stream import sentence_of
 from node.bulk.throttle import PRIORITY_HEADER
@@ -43,16 +42,12 @@ class Aria2:
 
     def fetch(self, order: Order, nodes: tuple[NodeId, ...]) -> str:
         order.meter.enter(CONNECTING)
-        kit = self._kit
-        why = Fetcher(
-            order.record, nodes, kit.blobstore, kit.connections, order.meter, order.job, kit.on_wrong_bytes
-        ).learn_list()
-        if why:
+        if why := self._kit.fetcher(order, nodes).learn_list():
             return why
         try:
-            with scratch_for(kit, order) as scratch:
+            with scratch_for(self._kit, order) as scratch:
                 self._download(order, nodes, scratch)
-                return absorb(kit, order, scratch)
+                return absorb(self._kit, order, scratch)
         except (ProgramFailedError, ScratchRejectedError, StoreError, OSError) as error:
             return sentence_of(error)
 
@@ -113,18 +108,17 @@ class Aria2:
             if told["status"] == "complete":
                 return
             if told["status"] in ("error", "removed"):
-                raise ProgramFailedError(f"aria2c gave up: {told.get('errorMessage') or program.last_words()}")
+                raise ProgramFailedError(f"aria2c failed: {told.get('errorMessage') or program.last_words()}")
             if time.monotonic() - moved_at > STALL_SECONDS:
-                raise ProgramFailedError(f"aria2c made no progress for {STALL_SECONDS:.0f} s and was ended")
+                raise ProgramFailedError(f"aria2c made no progress for {STALL_SECONDS:.0f} s and was killed")
             time.sleep(LOOK_SECONDS)
 
 
-class _Rpc:
+class _Rpc(NamedTuple):
     """aria2's JSON-RPC on loopback."""
 
-    def __init__(self, port: int, secret: str) -> None:
-        self.port = port
-        self.secret = secret
+    port: int
+    secret: str
 
     def call(self, method: str, *arguments: object) -> Any:
         """Call a method and return its result. Raises ProgramFailedError."""

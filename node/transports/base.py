@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Protocol
 
 from node.bulk.client import Connections, Job
+from node.bulk.fetcher import Fetcher
 from node.bulk.progress import Meter
 from node.bulk.store import BulkBlobStore
 from node.bulk.throttle import PRIORITY_HEADER
@@ -28,11 +29,6 @@ class Order:
     def record(self) -> Record:
         return self.fetch.record
 
-    @property
-    def headers(self) -> dict[str, str]:
-        """The headers of every request for payload."""
-        return {PRIORITY_HEADER: self.fetch.priority}
-
 
 @dataclass(frozen=True, slots=True)
 class TransportContext:
@@ -49,14 +45,16 @@ class TransportContext:
     address_of: Callable[[NodeId], str | None]
     on_wrong_bytes: Callable[[str, Digest, str], None]
 
+    def fetcher(self, order: Order, nodes: tuple[NodeId, ...]) -> Fetcher:
+        shared = (self.blobstore, self.connections, order.meter, order.job, self.on_wrong_bytes)
+        return Fetcher(order.record, nodes, *shared, {PRIORITY_HEADER: order.fetch.priority})
+
 
 class Transport(Protocol):
     """A download method. `fetch` blocks in a thread, and may raise StreamBrokenError when it is cancelled."""
 
     def missing(self) -> str:
         """Return why this transport is unusable on this machine, or "" if it is usable."""
-        ...
 
     def fetch(self, order: Order, nodes: tuple[NodeId, ...]) -> str:
         """Download the missing chunks to staging. Return "" if the artifact is complete, else the reason."""
-        ...

@@ -13,19 +13,29 @@ from contextlib import closing
 from dataclasses import dataclass, replace
 
 from node.bulk.client import Job
-from node.bulk.fetcher import missing_bytes
+from node.bulk.inbox import payload_bytes
 from node.bulk.progress import Meter
 from node.bulk.stream import sentence_of
 from node.transports import ssh
+from node.transports.aria2 import Aria2
 from node.transports.base import Order, Transport, TransportContext
-from node.transports.registry import TABLE
-from node.transports.selection import P2P_HTTP, Situation, Source, Way, ways
+from node.transports.p2p_http import P2pHttp
+from node.transports.relay import Relay
+from node.transports.rsync import Rsync
+from node.transports.selection import ARIA2, P2P_HTTP, RELAY, RSYNC, Situation, Source, Way, ways
 from protocol.chunks import chunk_count
 from protocol.effects import Fetch, Report
 from protocol.errors import Code, Reason
 from protocol.values import Digest, NodeId, Record
 from storage.errors import StoreError
 
+# A new transport needs a `Transport` class, an entry here, and a rule in `selection`.
+TABLE: dict[str, Callable[[TransportContext], Transport]] = {
+    P2P_HTTP: P2pHttp,
+    ARIA2: Aria2,
+    RSYNC: Rsync,
+    RELAY: Relay,
+}
 CHOICES_MAX = 1_000  # remembered for `spore where NAME --transfers`
 UNDER_WAY, ARRIVED = "under way", "arrived"
 
@@ -66,8 +76,7 @@ class Failover:
 
     def missing(self) -> dict[str, str]:
         """Return, for `status`, the transports that are unusable on this machine, with the reason."""
-        reasons = {name: transport.missing() for name, transport in self.transports.items()}
-        return {name: why for name, why in reasons.items() if why}
+        return {name: why for name, transport in self.transports.items() if (why := transport.missing())}
 
     def choices(self, digest: Digest) -> list[Choice]:
         """Return the recent attempts for an artifact, oldest first."""
@@ -77,7 +86,7 @@ class Failover:
     def pulled(self, record: Record, transfer: int, nodes: tuple[NodeId, ...], whole: bool) -> None:
         """Record the end of a swarm download, which always uses the bulk protocol."""
         why = Reason(Code.SELECTED, "large: pulled piece by piece from all reachable holders")
-        outcome = ARRIVED if whole else "it did not come whole; what came is kept"
+        outcome = ARRIVED if whole else "it is incomplete; the downloaded chunks are kept"
         with self._lock:
             self._choices.append(Choice(record.digest, transfer, P2P_HTTP, nodes, why, time.time(), outcome))
 
@@ -90,7 +99,7 @@ class Failover:
             if not why:
                 return ""
             reasons.append(why)
-        return sentence_of("; ".join(dict.fromkeys(reasons)) or "no way leads to a node that holds it")
+        return sentence_of("; ".join(dict.fromkeys(reasons)) or "no transport reaches a node that holds it")
 
     def _try(self, way: Way, order: Order, again: bool) -> str:
         choice = Choice(order.record.digest, order.fetch.transfer, way.transport, way.nodes, way.why, time.time())
@@ -98,7 +107,7 @@ class Failover:
             self._choices.append(choice)
         told = f"{order.record.name} from {', '.join(way.nodes)} by {way.transport}: {way.why}"
         self._report(Report("info" if again or way.transport != P2P_HTTP else "debug", "transport", told))
-        why = "it was broken off"
+        why = "it was interrupted"
         try:
             why = self.transports[way.transport].fetch(order, way.nodes)
             return why
@@ -142,4 +151,4 @@ class Failover:
         except (StoreError, OSError):
             return record.size
         with closing(partial):
-            return missing_bytes(record.size, partial.missing())
+            return payload_bytes(record.size, partial.missing())

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from node.bulk.fetcher import Fetcher
 from node.transports.base import Order, TransportContext
 from protocol.values import NodeId
 
@@ -15,6 +14,4 @@ class P2pHttp:
         return ""
 
     def fetch(self, order: Order, nodes: tuple[NodeId, ...]) -> str:
-        kit = self._kit
-        shared = (kit.blobstore, kit.connections, order.meter, order.job, kit.on_wrong_bytes)
-        return Fetcher(order.record, nodes, *shared, order.headers).run()
+        return self._kit.fetcher(order, nodes).run()

@@ -10,7 +10,6 @@ import json
 import time
 
 from node.bulk.client import Connection
-from node.bulk.fetcher import Fetcher
 from node.bulk.progress import CONNECTING
 from node.bulk.stream import StreamBrokenError, sentence_of
 from node.transports.base import Order, TransportContext
@@ -40,18 +39,15 @@ class Relay:
     def fetch(self, order: Order, nodes: tuple[NodeId, ...]) -> str:
         reasons = []
         for node in nodes:
-            why = self._by(order, node)
-            if not why:
+            if not (why := self._by(order, node)):
                 return ""
             reasons.append(why)
         return sentence_of("; ".join(reasons) or "no node reaches both sides")
 
     def _by(self, order: Order, node: NodeId) -> str:
-        kit = self._kit
         try:
             self._until_there(order, node)
-            shared = (kit.blobstore, kit.connections, order.meter, order.job, kit.on_wrong_bytes)
-            why = Fetcher(order.record, (node,), *shared, order.headers).run()
+            why = self._kit.fetcher(order, (node,)).run()
             if not why:
                 self._ask(order, node, done=True)
             return why
@@ -72,7 +68,7 @@ class Relay:
                 before, moved_at = done, time.monotonic()
                 order.meter.moved(0)  # progress at the relay prevents the stall timeout
             if time.monotonic() - moved_at > STALL_SECONDS:
-                raise RelayRejectedError(f"{node} was asked to carry it and got no further for {STALL_SECONDS:.0f} s")
+                raise RelayRejectedError(f"{node} made no progress relaying it for {STALL_SECONDS:.0f} s")
             time.sleep(ASK_SECONDS)
 
     def _ask(self, order: Order, node: NodeId, done: bool = False) -> dict[str, object]:
@@ -99,4 +95,4 @@ def _answer(connection: Connection, path: str) -> dict[str, object]:
     try:
         return dict(json.loads(connection.stream.read(head.length)))
     except (ValueError, TypeError) as error:
-        raise StreamBrokenError(f"{connection.peer} answered in a way that is not understood: {error}") from error
+        raise StreamBrokenError(f"{connection.peer} sent a malformed response: {error}") from error

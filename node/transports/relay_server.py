@@ -91,7 +91,7 @@ class RelayServer:
             case "coming":
                 return 200, {"here": False, "bytes_done": self._progress(digest)}
         self._drop(errand)
-        return 503, {"error": f"{self._node} could not bring it: {errand.why()}"}
+        return 503, {"error": f"{self._node} could not fetch it: {errand.why()}"}
 
     def finish(self, peer: NodeId, digest: Digest) -> tuple[int, dict[str, object]]:
         """Count a delivery, and drop the artifact unless other peers are waiting for it."""
@@ -104,7 +104,7 @@ class RelayServer:
             self.carried += 1
             self.carried_bytes += record.size
             wanted = bool(errand.asked_at)
-        self._report(Report("info", "relayed", f"{record.name} ({record.size} bytes) was carried to {peer}"))
+        self._report(Report("info", "relayed", f"{record.name} ({record.size} bytes) was relayed to {peer}"))
         if not wanted:
             self._drop(errand)
         return 200, {"here": True}
@@ -147,9 +147,7 @@ class RelayServer:
                 if len(self._errands) >= most:
                     return None, f"{self._node} already relays {len(self._errands)} artifacts; the limit is {most}"
                 errand = self._errands[digest] = Errand(digest, self._bring(digest))
-                self._report(
-                    Report("info", "relay", f"{digest.hex()[:12]} is brought for {peer}, which cannot reach it")
-                )
+                self._report(Report("info", "relay", f"{digest.hex()[:12]} is being relayed for {peer}"))
             errand.asked_at[peer] = time.monotonic()
             return errand, ""
 

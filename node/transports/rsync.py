@@ -42,13 +42,10 @@ class Rsync:
     def fetch(self, order: Order, nodes: tuple[NodeId, ...]) -> str:
         reasons = []
         for node in nodes:
-            why = self._guards.admits(node, RSYNC)
-            if not why:
-                why = self._from(order, node)
-                if not why:
-                    return ""
+            if not (why := self._guards.admits(node, RSYNC) or self._from(order, node)):
+                return ""
             reasons.append(why)
-        return sentence_of("; ".join(reasons) or "no host is reached by SSH")
+        return sentence_of("; ".join(reasons) or "no source is reachable by SSH")
 
     def _from(self, order: Order, node: NodeId) -> str:
         order.meter.enter(CONNECTING)
@@ -83,11 +80,11 @@ class Rsync:
             rows = [json.loads(line) for line in answer.splitlines() if line.startswith(b"{")]
             loan = {key: value for row in rows[:1] for key, value in row.items()}
             if loan["size"] != order.record.size or not str(loan["path"]).startswith("/"):
-                raise ValueError(f"{node} lends another file than the one asked for")
+                raise ValueError(f"{node} exported a different file than requested")
             self._learn_list(order, rows[1:])
             return loan
         except (KeyError, TypeError, json.JSONDecodeError) as error:
-            raise ProgramFailedError(f"{node} answered `lend` in a way that is not understood: {error!r}") from error
+            raise ProgramFailedError(f"{node} sent a malformed response to `lend`: {error!r}") from error
 
     def _learn_list(self, order: Order, rows: list[dict[str, Any]]) -> None:
         partial = self._kit.blobstore.partial(order.record)
@@ -95,7 +92,7 @@ class Rsync:
             if not partial.leaves_known and order.record.size > CHUNK_BYTES:
                 partial.set_leaves(split_leaves(b"".join(bytes.fromhex(row["leaves"]) for row in rows)))
         except WrongBytesError as error:
-            raise ProgramFailedError(f"the chunk list that came over SSH is wrong: {error}") from error
+            raise ProgramFailedError(f"the chunk list received over SSH is wrong: {error}") from error
         finally:
             partial.close()
 

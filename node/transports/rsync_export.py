@@ -49,7 +49,7 @@ class RsyncExporter:
             path, size = self._lent(digest)
             leaves = self._blobstore.leaves(digest) or ()
         except (StoreError, OSError) as error:
-            raise NothingToExportError(f"{digest.hex()} cannot be lent: {error}") from error
+            raise NothingToExportError(f"{digest.hex()} cannot be exported: {error}") from error
         rate = self._throttle.lend(SHARES[priority], size)
         yield {"path": str(path), "size": size, "bytes_per_second": None if rate is None else round(rate)}
         for first in range(0, len(leaves), LIST_PAGE_CHUNKS):
@@ -87,5 +87,5 @@ class RsyncExporter:
             os.link(original, link, follow_symlinks=False)
             return link
         if any(character in "*?[]\\\n" for character in str(original)):
-            raise StoreError(f"{original} cannot be lent: rsync would read its name as a pattern")
+            raise StoreError(f"{original} cannot be exported: rsync would read its name as a pattern")
         return original

@@ -79,11 +79,11 @@ def _owned(folder: Path) -> Iterator[Scratch]:
         folder.mkdir(parents=True, exist_ok=True, mode=0o700)
         lock = os.open(folder / "lock", os.O_RDWR | os.O_CREAT, 0o600)
     except OSError as error:
-        raise ScratchRejectedError(f"{folder} cannot be made: {error.strerror or error}") from error
+        raise ScratchRejectedError(f"{folder} cannot be created: {error.strerror or error}") from error
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
-        raise ScratchRejectedError("another transfer of these bytes is under way") from None
+        raise ScratchRejectedError("another transfer of this artifact is in progress") from None
     else:
         yield Scratch(folder)
     finally:
@@ -127,7 +127,7 @@ def _copy(source: StagedBytes, target: int, at: int, end: int) -> None:
         except OSError:
             count = files.pwrite(target, files.pread(fd, min(size, CHUNK_BYTES), there), at)
         if not count:
-            raise ScratchRejectedError("staging ends early; it is fetched whole")
+            raise ScratchRejectedError("the staging file is truncated; the artifact is fetched whole")
         at += count
 
 

@@ -38,8 +38,7 @@ def why_not(host: Host, folder: Path) -> str:
     """Return why SSH cannot be used for a host, or "" if it can."""
     if host.ssh is None:
         return "no SSH entry in the hosts file"
-    if host.ssh.host_key is None:
-        return "its SSH entry has no host_key to pin"
+
     try:
         reach(host, folder)
     except ValueError as error:
@@ -57,7 +56,7 @@ def reach(host: Host, folder: Path) -> Reach:
         raise ValueError("host_key is not a public key such as: ssh-ed25519 AAAA…")
     address = ssh.host or (split_address(host.dial_address)[0] if host.dial_address else "")
     if not address:
-        raise ValueError("no address is known for SSH; state ssh.host")
+        raise ValueError("no address is known for SSH; set ssh.host")
     if ssh.key is None:
         raise ValueError("its SSH entry names no key")
     key = folder / Path(ssh.key).expanduser()

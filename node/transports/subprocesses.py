@@ -83,19 +83,17 @@ class Program:
                     until = time.monotonic() + seconds
                 if time.monotonic() > until:
                     self.close()
-                    raise ProgramFailedError(
-                        f"{self.name} made no progress for {seconds:.0f} s and was ended"
-                    ) from None
+                    raise ProgramFailedError(f"{self.name} stalled for {seconds:.0f} s and was killed") from None
         self._reader.join(KILL_SECONDS)
         self._job.go_on()
         moved()
         if code:
-            raise ProgramFailedError(f"{self.name} ended with {code}: {self.last_words()}")
+            raise ProgramFailedError(f"{self.name} exited with {code}: {self.last_words()}")
         return bytes(self._output)
 
     def last_words(self) -> str:
         lines = [line.strip() for line in bytes(self._output[-4096:]).decode(errors="replace").splitlines()]
-        return sentence_of(" · ".join([line for line in lines if line][-3:]) or "it said nothing")
+        return sentence_of(" · ".join([line for line in lines if line][-3:]) or "no output")
 
     def abort(self) -> None:
         """Send SIGTERM. Any thread may call this."""

@@ -56,12 +56,12 @@ class Access(NamedTuple):
             raise Refused(f"{real} may only be read: it is not `writable` in `allowed_paths`, or holds artifacts")
         if self.right(real) < right:
             known = ", ".join(sorted(folder for folder, given in self.rights.items() if given >= right)) or "none"
-            raise Refused(f"{real} lies outside the workspace and the `allowed_paths` of the hosts file ({known})")
+            raise Refused(f"{real} is outside the workspace and the `allowed_paths` of the hosts file ({known})")
         below = real[len(self.opened_by(real)) :]
         if right == READ and not self.guest:
             below = _KEPT.sub("/", below)
         if self.who and any(map(is_ours, below.split("/"))):
-            raise Refused(f"{real} is spore's own")
+            raise Refused(f"{real} is reserved for spore")
         return real
 
     def folders_to(self, path: str) -> list[str]:

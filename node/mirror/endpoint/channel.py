@@ -69,7 +69,7 @@ class Channel:
         except (ValueError, zlib.error, RecursionError):
             head = None
         if not isinstance(head, dict):
-            raise Broken("the other end sent something that is no message")
+            raise Broken("the other end sent a malformed message")
         if "error" in head:
             raise (Broken if head.get("passing") else Refused)(str(head["error"]))
         return head, self._read(body_bytes)
@@ -84,7 +84,7 @@ class Channel:
         seen = bytearray(self._read(len(GREETING)))
         while not seen.endswith(GREETING):
             if len(seen) > CHATTER_BYTES_MAX:
-                raise Refused("the login over there prints without end; make it quiet for commands")
+                raise Refused("the remote login script prints too much; silence it for non-interactive shells")
             seen += self._read(1)
         return self.receive()[0]
 

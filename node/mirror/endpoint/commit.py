@@ -38,9 +38,8 @@ class Publication:
         ready, known = self._staging.ready, self._place.ledger.rows
         self._gone = sorted(gone)
         self._folder.forget()
-        for path in sorted(
-            ready, key=lambda path: (0 if ready[path].entry.kind == FOLDER else 1 + (path in known), path)
-        ):
+        ranks = {path: 0 if staged.entry.kind == FOLDER else 1 + (path in known) for path, staged in ready.items()}
+        for path in sorted(ready, key=lambda path: (ranks[path], path)):
             self._try(self._put, path)
         for path in reversed(self._gone):
             self._try(self._delete, path)
@@ -90,9 +89,8 @@ class Publication:
             return CHANGED
         if there == A_FOLDER:
             self._place.require_writable(path, with_all_below=True)
-            for below in reversed(
-                self._gone[bisect_left(self._gone, f"{path}/") : bisect_left(self._gone, f"{path}0")]
-            ):
+            first, end = bisect_left(self._gone, f"{path}/"), bisect_left(self._gone, f"{path}0")
+            for below in reversed(self._gone[first:end]):
                 self._try(self._delete, below)
             if self._remove(path, status):
                 return CHANGED

@@ -58,19 +58,18 @@ class Place:
         self.access, self.manner = access, manner_of(request)
         path, single = access.spelled_out(request["path"]), request["file"]
         if not single and os.path.isfile(access.resolve(path, WRITE)):
-            raise Refused(f"{path} is a file, and the source is a folder; name another place")
+            raise Refused(f"{path} is a file, but the source is a directory; choose another destination")
         if not single or path.endswith("/") or os.path.isdir(path):
             path = os.path.join(path, request["name"])
         self.path = access.resolve(path, WRITE)
         if os.path.lexists(self.path) and os.path.isdir(self.path) == single:
-            raise Refused(
-                f"{self.path} is a {'folder' if single else 'file'}, and the source is not; name another place"
-            )
+            kind = "directory" if single else "file"
+            raise Refused(f"{self.path} is a {kind}, but the source is not; choose another destination")
         self.root, self._only = os.path.split(self.path) if single else (self.path, "")
         self.whole = self.manner.whole and not single
         self._narrows = not single and access.narrows_below(self.path, WRITE)
         if (self.whole or single) and (self._narrows or access.right(os.path.dirname(self.path)) < WRITE):
-            raise Refused(f"{self.path} cannot be replaced as a whole; name a place inside it")
+            raise Refused(f"{self.path} cannot be replaced as a whole; choose a destination inside it")
         apart = single or self.whole or os.path.isdir(beside(self.path))
         self.state_path = beside(self.path) if apart else f"{self.path}/{STATE}"
         self.who = access.who or str(request["who"])
@@ -101,7 +100,7 @@ class Place:
             self.folder = stack.enter_context(Folder(descend(None, self.root), self._only))
         except FileNotFoundError:
             if not dry:
-                raise Broken(f"{self.path} was removed over there, and is made anew") from None
+                raise Broken(f"{self.path} was removed at the destination and will be recreated") from None
             self.exists = False
         if self.manner.mirror:
             self._claim(first)
@@ -131,7 +130,7 @@ class Place:
     def _claim(self, first: bool) -> None:
         owner = _owner_in(self.state_path)
         if owner not in ("", self.owner) and not (first and self.manner.take_over):
-            raise Refused(f"{self.path} is the mirror of {owner}; name another place, or say --take-over")
+            raise Refused(f"{self.path} is the mirror of {owner}; choose another destination, or pass --take-over")
         if owner != self.owner and not self.manner.dry:
             _write(self.state, OWNER, os.fsencode(self.owner))
 
@@ -153,7 +152,7 @@ class Place:
         if self._narrows and (
             self.access.right(full) < WRITE or (with_all_below and self.access.narrows_below(full, WRITE))
         ):
-            raise OSError(errno.EPERM, "the hosts file does not let it be written")
+            raise OSError(errno.EPERM, "the hosts file does not allow writing it")
         if self.access.guest:
             self._require_free(os.path.dirname(full))
 

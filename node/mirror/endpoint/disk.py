@@ -34,7 +34,7 @@ def pieces(descriptor: int, start: int, end: int) -> Iterator[bytes]:
         yield piece
 
 
-def write_at(descriptor: int, content: bytes | bytearray, at: int) -> None:
+def write_at(descriptor: int, content: bytes | bytearray | memoryview, at: int) -> None:
     done = 0
     while done < len(content):
         done += os.pwrite(descriptor, content[done:], at + done)
@@ -49,9 +49,8 @@ def digest_of(descriptor: int, size: int) -> str:
 
 def hints_of(piece: bytes) -> bytes:
     view = memoryview(piece)
-    return b"".join(
-        [sha256(view[at : at + BLOCK_BYTES]).digest()[:HINT_BYTES] for at in range(0, len(view), BLOCK_BYTES)]
-    )
+    blocks = (view[at : at + BLOCK_BYTES] for at in range(0, len(view), BLOCK_BYTES))
+    return b"".join([sha256(block).digest()[:HINT_BYTES] for block in blocks])
 
 
 def is_settled(status: os.stat_result) -> bool:

@@ -42,7 +42,7 @@ def twin(place: Place, staging: Staging) -> Iterator[Folder]:
             _carry_over(place.folder, dict(found), made)
             sync_folders(parent.descriptor, {""})
     except OSError as error:
-        raise Refused(f"{place.path} cannot be switched in one step ({reason(error)}); leave --whole out") from None
+        raise Refused(f"{place.path} cannot be swapped atomically ({reason(error)}); omit --whole") from None
     finally:
         _prune(place.state)
 

@@ -97,9 +97,8 @@ class Ledger:
     def _write_anew(self, state: int) -> None:
         first = json.dumps({"format": 1, "id": os.urandom(8).hex()}).encode() + b"\n"
         with open(os.open(f"{NAME}.new", _WRITING | os.O_TRUNC, 0o600, dir_fd=state), "wb") as file:
-            size = file.write(
-                first + json.dumps({"rows": self.rows, "disks": self.disks}, separators=(",", ":")).encode()
-            )
+            content = json.dumps({"rows": self.rows, "disks": self.disks}, separators=(",", ":"))
+            size = file.write(first + content.encode())
             file.flush()
             if self.rows:
                 os.fsync(file.fileno())

@@ -19,7 +19,7 @@ from node.mirror.endpoint.tree import ENTRIES_MAX, FILE, FOLDER, Entry
 
 SILENT_SECONDS_MAX = 120.0  # read timeout during a batch: a suspended laptop must not keep the destination locked
 CHANGED_THERE = "it was changed at the destination only; save it again at the source to replace it"
-MOVING = "it stays until it has arrived under its new name"
+MOVING = "it is kept until it has arrived under its new name"
 
 
 class Receiver:
@@ -76,7 +76,7 @@ class Receiver:
             self._published(outcome)
             send(outcome._asdict())
         else:
-            raise Refused(f"this end does not know {str(do)[:40]!r}; upgrade spore on its machine")
+            raise Refused(f"this endpoint does not support {str(do)[:40]!r}; upgrade spore on its machine")
         return do != "drifted" and not head.get("last")
 
 
@@ -123,18 +123,15 @@ class Burst:
                 self._absent.add(path)
             return self._want_new(path, entry)
         if place.access.guest and not row and not (entry.kind == FOLDER and stat.S_ISDIR(status.st_mode)):
-            raise OSError("somebody else's file has this name; only root and the agent's user may replace it")
+            raise OSError("another user's file has this name; only root and the agent's user may replace it")
         there = place.digest(place.folder, path, status)
         ours = place.is_replaceable(path, there)
         if row and row[2:4] == entry[2:4]:
             if not ours and row.mark in (entry.mark, "") and entry.kind == FILE:
                 raise OSError(CHANGED_THERE)
             dressed = status.st_mode & 0o777 == entry.mode or row.stamp == place.stamp(status)
-            if (
-                ours
-                and row.mark == entry.mark != ""
-                and (dressed if entry.kind == FILE else there == _stands_for(entry))
-            ):
+            same = dressed if entry.kind == FILE else there == _stands_for(entry)
+            if ours and same and row.mark == entry.mark != "":
                 if row.stamp != place.stamp(status) and is_settled(status):
                     self._rows[path] = row._replace(digest=there, stamp=place.stamp(status))
                 return None

@@ -20,7 +20,7 @@ STAGED_BYTES_MAX = 256 << 20  # larger batches commit in parts, which bounds sta
 SIGN_SECONDS = 10.0  # between keepalive messages while the sender only hashes
 NEW, CHANGED, CONFLICT, DELETED = "new", "changed", "conflict", "deleted"
 INLINE, SAME, PIECES = "inline", "same", "pieces"  # how the receiver gets a file's content
-HELD_BACK = "the folder is switched as a whole, and another file cannot be sent; close or --exclude that one"
+HELD_BACK = "--whole is waiting for another file that cannot be sent; close or --exclude that file"
 
 
 class Want(NamedTuple):
@@ -83,9 +83,8 @@ class Sender:
                 self._send_all(folder, entries, part, outcome)
                 files = {path for path in part if entries[path].kind != FOLDER}
                 in_the_way = [path for path in missing if not files.isdisjoint(_with_folders([path]))]
-                self._commit(
-                    {"gone": self._gone(folder, in_the_way, outcome), "last": False, "complete": True}, outcome
-                )
+                gone = self._gone(folder, in_the_way, outcome)
+                self._commit({"gone": gone, "last": False, "complete": True}, outcome)
             complete = self._send_all(folder, entries, last, outcome)
             self._commit({"gone": self._gone(folder, missing, outcome), "last": True, "complete": complete}, outcome)
         return outcome
@@ -101,7 +100,7 @@ class Sender:
     def _gone(self, folder: Folder, missing: list[str], outcome: Outcome) -> list[str]:
         """Return the paths that really do not exist now. Newly ignored and unreadable paths are not deleted."""
         if not self._tree.entries:
-            why = "the source is empty, as if its disk were away, so nothing is deleted"
+            why = "the source is empty, as if its disk were unmounted, so nothing is deleted"
             outcome.left.update(dict.fromkeys(missing, why))
             return []
         folder.forget()

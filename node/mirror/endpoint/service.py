@@ -38,7 +38,7 @@ def serve(channel: Channel, access: Access) -> None:
         channel.patience_seconds = None
         channel.write(GREETING)
         if request["version"] != VERSION:
-            raise Refused(f"this end speaks version {VERSION} of mirrors; upgrade spore on both machines")
+            raise Refused(f"this endpoint has version {VERSION} of the mirror protocol; upgrade spore on both machines")
         (_send if request["do"] == "send" else _receive)(channel, request, access)
     except (Broken, Refused) as error:
         if isinstance(error, Refused):
@@ -53,16 +53,12 @@ def serve(channel: Channel, access: Access) -> None:
 def shape_of(tree: Tree, typed: str) -> Head:
     """Describe a source to the receiver. As in rsync, a directory keeps its name unless the path ends in a slash."""
     name = os.path.basename(typed)
+    name = "" if name in (".", "..", "~") else name
     try:
         mode = os.stat(tree.path).st_mode & 0o777
     except OSError as error:
         raise Refused(f"{tree.path} cannot be read: {reason(error)}") from None
-    return {
-        "source": tree.path,
-        "name": "" if name in (".", "..", "~") else name,
-        "file": bool(tree.only),
-        "mode": mode,
-    }
+    return {"source": tree.path, "name": name, "file": bool(tree.only), "mode": mode}
 
 
 def _receive(channel: Channel, request: Head, access: Access) -> None:
@@ -98,7 +94,12 @@ def _tell_written(place: Place, outcome: Outcome) -> None:
         _tell(place.access, "info", "mirror_written", f"wrote in {place.root}: {_some(list(outcome.changes))}")
     if outcome.kept:
         kept = _some(list(outcome.kept.values()))
-        _tell(place.access, "warning", "mirror_conflict", f"met changes made in {place.root}; they are kept as {kept}")
+        _tell(
+            place.access,
+            "warning",
+            "mirror_conflict",
+            f"found conflicting edits in {place.root}; they are kept as {kept}",
+        )
 
 
 def _some(paths: list[str]) -> str:

@@ -45,7 +45,7 @@ class SpaceBudget:
     def take(self, size: int) -> None:
         floor = self._floor_of_large if size > SMALL_BYTES else self._floor
         if self._free - size < floor:
-            raise OSError(errno.ENOSPC, f"there is no room for it: {floor >> 20:,} MiB of that disk must stay free")
+            raise OSError(errno.ENOSPC, f"there is no space for it: {floor >> 20:,} MiB of that disk must stay free")
         self._free -= size + -size % BLOCK_BYTES
 
 

@@ -97,7 +97,7 @@ class Tree:
                     if error.errno not in ABSENT:
                         self.left[path] = f"it cannot be read: {reason(error)}"
                 if len(self.entries) > ENTRIES_MAX:
-                    raise Refused(f"{self.path} has more than {ENTRIES_MAX:,} files; exclude some, or take it in parts")
+                    raise Refused(f"{self.path} has more than {ENTRIES_MAX:,} files; exclude some, or split it")
         return changed
 
     def _list(self, folder: Folder, path: str) -> list[str]:
@@ -109,7 +109,7 @@ class Tree:
             self.disks.pop(path, None)
         names = set(self._chosen if self._chosen and not path else os.listdir(folder.inner(path)))
         if names.issuperset(_NODE_FOLDER):
-            raise OSError("it is the folder of a node, which holds its key")
+            raise OSError("it is a node's data directory, which contains its key")
         names |= self._names.setdefault(path, set())
         return [joined(path, name) for name in sorted(names, reverse=True)]
 

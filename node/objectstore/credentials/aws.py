@@ -43,7 +43,7 @@ class Settings:
     def region(self) -> str:
         named = self._env.get("AWS_REGION") or self._env.get("AWS_DEFAULT_REGION") or self._profile().get("region")
         if named and not re.fullmatch(r"[\w-]+", named, re.ASCII):
-            raise BucketUnusableError(f"{named!r} is no region; one is written like eu-west-1")
+            raise BucketUnusableError(f"{named!r} is not a region such as eu-west-1")
         return named or "us-east-1"
 
     def endpoint(self, service: str) -> str:
@@ -65,7 +65,7 @@ class Settings:
     def _of_environment(self) -> Credential | None:
         key, secret = self._env.get("AWS_ACCESS_KEY_ID", ""), self._env.get("AWS_SECRET_ACCESS_KEY", "")
         if bool(key) != bool(secret):
-            raise BucketUnusableError("of AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY only one is set")
+            raise BucketUnusableError("only one of AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY is set")
         return Credential(word(key), secret.strip(), word(self._env.get("AWS_SESSION_TOKEN", ""))) if key else None
 
     def _profile(self, name: str = "") -> dict[str, str]:
@@ -83,9 +83,7 @@ class Settings:
             parser.read(path, "utf-8-sig")
         # the original message would quote a line, which may contain a secret
         except (configparser.Error, UnicodeError):
-            raise BucketUnusableError(
-                f"{path} cannot be read: it is not made of [sections] and `name = value`"
-            ) from None
+            raise BucketUnusableError(f"{path} cannot be read: it is not a valid INI file") from None
         return dict(parser[name]) if parser.has_section(name) else {}
 
     def _of_profile(self, name: str, roles_left: int) -> Credential | None:
@@ -109,7 +107,7 @@ class Settings:
         else:
             who = self._of_machine() if "credential_source" in profile else None
         if who is None:
-            raise BucketUnusableError(f"the profile {name} names a role, and no credentials with which to take it")
+            raise BucketUnusableError(f"the profile {name} names a role, but no credentials to assume it")
         external = {"ExternalId": profile["external_id"]} if "external_id" in profile else {}
         return self._of_sts({"Action": "AssumeRole", "RoleArn": profile["role_arn"], **external}, who)
 
@@ -138,11 +136,8 @@ class Settings:
     def _of_machine(self) -> Credential:
         env = self._env
         relative = env.get("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI")
-        if (
-            url := f"http://{CONTAINER_HOSTS[0]}{relative}"
-            if relative
-            else env.get("AWS_CONTAINER_CREDENTIALS_FULL_URI")
-        ):
+        url = f"http://{CONTAINER_HOSTS[0]}{relative}" if relative else env.get("AWS_CONTAINER_CREDENTIALS_FULL_URI")
+        if url:
             return self._of_container(url)
         if env.get("AWS_EC2_METADATA_DISABLED", "").lower() == "true":
             raise BucketUnusableError(NONE)
@@ -160,7 +155,7 @@ class Settings:
 
     def _of_container(self, url: str) -> Credential:
         if urlsplit(url).scheme != "https" and urlsplit(url).hostname not in CONTAINER_HOSTS:
-            raise BucketUnusableError("AWS_CONTAINER_CREDENTIALS_FULL_URI is neither HTTPS nor of this machine")
+            raise BucketUnusableError("AWS_CONTAINER_CREDENTIALS_FULL_URI is neither HTTPS nor a local address")
         path = self._env.get("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE")
         token = text_of(path).strip() if path else self._env.get("AWS_CONTAINER_AUTHORIZATION_TOKEN")
         text = ask(self._env, "GET", url, {"authorization": token} if token else {})

@@ -67,7 +67,7 @@ def _assertion(account: Mapping[str, Any], url: str, path: str) -> str:
     try:
         return f"{text}.{_encoded(sign_rs256(account['private_key'].encode(), text.encode()))}"
     except ValueError:
-        raise BucketUnusableError(f"{path} has no credentials: its private_key is no RSA key") from None
+        raise BucketUnusableError(f"{path} has no credentials: its private_key is not an RSA key") from None
 
 
 def _encoded(content: bytes) -> str:

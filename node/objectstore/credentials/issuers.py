@@ -72,7 +72,7 @@ def fields_of(text: str, origin: str, *needed: str) -> dict[str, Any]:
     except ValueError:
         said = None
     if not isinstance(said, dict):
-        raise BucketUnusableError(f"{origin} has no credentials: it is no JSON object")
+        raise BucketUnusableError(f"{origin} has no credentials: it is not a JSON object")
     if lacking := [name for name in needed if not isinstance(said.get(name), str)]:
         raise BucketUnusableError(f"{origin} has no credentials: {lacking[0]} is missing")
     return said
@@ -81,7 +81,7 @@ def fields_of(text: str, origin: str, *needed: str) -> dict[str, Any]:
 def word(text: str) -> str:
     """Strip a key or token that was read from a file, and check that it is valid in a header."""
     if not re.fullmatch(r"[!-~]*", text := text.strip()):
-        raise BucketUnusableError("a key or token has spaces or other characters in it that none has")
+        raise BucketUnusableError("a key or token contains spaces or other invalid characters")
     return text
 
 
@@ -106,9 +106,8 @@ def output_of(env: Env, command: list[str]) -> str:
             command, env=env, stdin=subprocess.DEVNULL, capture_output=True, timeout=PROGRAM_SECONDS, check=False
         )
     except (OSError, subprocess.TimeoutExpired) as error:
-        raise BucketUnusableError(
-            f"{command[0]} gives no credentials: {getattr(error, 'strerror', 'it hangs')}"
-        ) from None
+        why = getattr(error, "strerror", "it timed out")
+        raise BucketUnusableError(f"{command[0]} gives no credentials: {why}") from None
     if ended.returncode:
         lines = ended.stderr.decode(errors="replace").strip().splitlines() or [f"exit code {ended.returncode}"]
         raise BucketUnusableError(f"{command[0]} gives no credentials: {lines[-1][:200]}")

@@ -50,9 +50,7 @@ class Settings:
 
     def _named_account(self) -> str:
         if not self._account.isalnum():
-            raise BucketUnusableError(
-                "no storage account is named: write az://ACCOUNT@CONTAINER, or set AZURE_STORAGE_ACCOUNT"
-            )
+            raise BucketUnusableError("no storage account: write az://ACCOUNT@CONTAINER or set AZURE_STORAGE_ACCOUNT")
         return self._account
 
     def credential(self) -> Credential:
@@ -61,9 +59,7 @@ class Settings:
             try:
                 base64.b64decode(key, validate=True)
             except (binascii.Error, ValueError):
-                raise BucketUnusableError(
-                    "the key of the storage account is not base64: was it copied whole?"
-                ) from None
+                raise BucketUnusableError("the storage account key is not base64; copy all of it") from None
             return Credential(self._named_account(), key)
         if signature := self._said.get("sharedaccesssignature"):
             return Credential(query=word(signature).lstrip("?"))

@@ -150,7 +150,7 @@ def test_an_open_breaker_reports_its_reason_and_remaining_time() -> None:
     for _ in range(3):
         guards.failed("b", P2P_HTTP, "b closed the connection")
     assert guards.admits("b", P2P_HTTP) == (
-        "b is left alone over p2p_http for 1 s after failures in a row: b closed the connection"
+        "b is not tried over p2p_http for 1 s after repeated failures: b closed the connection"
     )
     (fact,) = guards.facts()
     assert fact == {

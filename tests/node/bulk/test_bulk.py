@@ -11,9 +11,9 @@ import pytest
 
 from node.bulk.fetcher import missing_bytes
 from node.bulk.stream import Patience
-from node.bulk.throttle import RATE_BYTES_PER_SECOND_MIN
 from protocol.chunks import CHUNK_BYTES
 from protocol.effects import Fetch, Upload
+from protocol.links.egress import RATE_BYTES_PER_SECOND_MIN
 from protocol.values import Digest, OfferItem, Record
 from storage.blobstore.blobs import Blob
 from storage.blobstore.partials import Chunk
@@ -366,7 +366,7 @@ def test_stopping_reports_every_running_and_queued_transfer(a: Node, b: Node) ->
     assert a.transfers.stop(GENEROUS_SECONDS)
     assert sorted(x.transfer for x in a.heard.uploaded) == list(range(1, 9))
     a.transfers.upload(Upload(9, "b", parcels([record])))
-    assert a.heard.upload_end(9).error == "the agent stops"
+    assert a.heard.upload_end(9).error == "the agent is stopping"
 
 
 def test_a_stopping_server_aborts_its_connections_and_reports_every_upload(a: Node, b: Node) -> None:

@@ -88,7 +88,7 @@ def test_a_peer_that_keeps_sending_wrong_bytes_is_cut_off(a: Node, b: Node) -> N
     with pytest.raises(StreamBrokenError):
         insist()
     assert "not those of its digest" in fails(b.heard.arrival())[record.digest]
-    assert fails(b.heard.arrival())[waiting.digest] == "a sent too much that could not be used: closed"
+    assert fails(b.heard.arrival())[waiting.digest] == "a sent too much unusable data: closed"
     assert len(b.heard.wrong) == 1
     pusher.close()
 
@@ -184,7 +184,7 @@ def test_a_stalled_peer_is_disconnected_and_its_data_is_kept(world: World) -> No
     pusher.flush()
     arrived = b.heard.arrival()
     assert arrived.complete == (whole,)
-    assert fails(arrived) == {record.digest: "a stopped sending: closed, what it sent is kept"}
+    assert fails(arrived) == {record.digest: "a stopped sending: closed; the received data is kept"}
     assert b.thread_catalog.missing(record) == (ChunkRange(5, 3),)
     pusher.close()
 
@@ -203,7 +203,7 @@ def test_a_very_slow_peer_is_disconnected(world: World) -> None:
 
     with pytest.raises(StreamBrokenError):
         crawl()
-    assert "crawls" in fails(b.heard.arrival())[record.digest]
+    assert "is too slow" in fails(b.heard.arrival())[record.digest]
     pusher.close()
 
 

@@ -17,12 +17,13 @@ from node.bulk.client import Job
 from node.bulk.fetcher import split_runs
 from node.bulk.http1 import UnsatisfiableRangeError, byte_range
 from node.bulk.inbox import asked_bytes
-from node.bulk.throttle import RATE_BYTES_PER_SECOND_MIN, Throttle
+from node.bulk.throttle import Throttle
 from node.bulk.uploader import wanted_chunks
 from node.pki.identity import init_identity
 from node.pki.tls import CheckedContext, IdentityContexts
 from protocol.chunks import CHUNK_BYTES
 from protocol.effects import Fetch
+from protocol.links.egress import RATE_BYTES_PER_SECOND_MIN
 from protocol.values import ChunkRange, OfferItem, Record
 from tests.support.bulk_world import (
     GENEROUS_SECONDS,

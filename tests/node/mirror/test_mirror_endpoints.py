@@ -277,7 +277,7 @@ def test_a_dry_run_predicts_the_real_run_and_changes_nothing(here: Path, there: 
 
 def test_a_destination_belongs_to_one_mirror_until_a_takeover(here: Path, there: Path) -> None:
     other = write(here.parent / "other", {"a": b"mine"})
-    assert f"{here}; name another place, or say --take-over" in mirrored(other, there).why
+    assert f"{here}; choose another destination, or pass --take-over" in mirrored(other, there).why
     kept = mirrored(other, there, take_over=True).outcome.kept
     assert read(there) == {"a": b"mine", kept["a"]: b"one", "lib/b": b"two"}
     assert mirrored(here, there).state == "refused"
@@ -310,7 +310,7 @@ def test_a_file_that_does_not_fit_is_skipped_and_the_rest_is_synced(
 ) -> None:
     write(here, {"a": LARGE, "small": b"fits"})
     capped = of_this_login()._replace(capped_device=there.stat().st_dev, cap_percent=0)
-    assert "no room" in mirrored(here, there, capped).outcome.left["a"]
+    assert "no space" in mirrored(here, there, capped).outcome.left["a"]
 
     def full(*_: object) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")

@@ -54,14 +54,14 @@ def test_fetching_a_parent_directory_excludes_spores_own_files(tmp_path: Path) -
     access = allowing(write(tmp_path / "far", {"mine": b"1", "old/.spore/key": b"2"}), {"": False})
     fetched(tmp_path / "far", tmp_path / "got", access)
     assert read(tmp_path / "got") == {"mine": b"1", "old": None}
-    with pytest.raises(Refused, match="spore's own"):
+    with pytest.raises(Refused, match="reserved for spore"):
         fetched(tmp_path / "far/old/.spore", tmp_path / "got", access)
 
 
 def test_a_data_directory_inside_a_source_is_not_sent(tmp_path: Path) -> None:
     lane = mirrored(write(tmp_path / "here", {**NODE, "a": b"1"}), tmp_path / "there")
     assert read(tmp_path / "there") == {"a": b"1"}
-    assert "holds its key" in lane.facts()["why"]
+    assert "contains its key" in lane.facts()["why"]
 
 
 def test_symlinks_cannot_escape_the_allowed_paths(tmp_path: Path) -> None:
@@ -71,7 +71,7 @@ def test_symlinks_cannot_escape_the_allowed_paths(tmp_path: Path) -> None:
     )
     fetched("p", tmp_path / "got", access)
     assert read(tmp_path / "got") == {"folder": str(outside), "file": str(outside / "file")}
-    with pytest.raises(Refused, match="lies outside"):
+    with pytest.raises(Refused, match="is outside"):
         fetched("p/folder", tmp_path / "got", access)
     source = write(tmp_path / "here", {"folder/file": b"new", "file": b"new"})
     assert [mirrored(source, place, access).state for place in ("p/folder", "../../outside", "q")] == ["refused"] * 3

@@ -147,7 +147,9 @@ def test_neither_a_symlink_nor_an_empty_successor_prevents_sending_the_weights(t
     assert chosen.ignored == {"run/m:v6", "run/checkpoint-50"}
 
 
-@pytest.mark.parametrize(("words", "why"), [(["exp"], "a sweep and a path"), (["../1/run", "../2/run"], "one folder")])
+@pytest.mark.parametrize(
+    ("words", "why"), [(["exp"], "a sweep and a path"), (["../1/run", "../2/run"], "same destination")]
+)
 def test_ambiguous_arguments_are_rejected(tmp_path: Path, monkeypatch, words: list[str], why: str) -> None:
     monkeypatch.chdir(write(tmp_path, dict.fromkeys(["p/exp", "p/outputs/exp", "1/run", "2/run"])) / "p")
     with pytest.raises(Refused, match=why):

@@ -149,9 +149,9 @@ def test_aws_credentials_are_found(issuer: Issuer, home: Path, more: dict[str, s
     ("more", "words"),
     [
         (CLOSED, "there are no credentials for S3"),
-        ({"AWS_ACCESS_KEY_ID": KEY}, "only one is set"),
-        ({"AWS_PROFILE": "circle"}, "names a role, and no credentials"),
-        ({"AWS_SHARED_CREDENTIALS_FILE": "HOME/word"}, "is not made of"),
+        ({"AWS_ACCESS_KEY_ID": KEY}, "only one of"),
+        ({"AWS_PROFILE": "circle"}, "names a role, but no credentials"),
+        ({"AWS_SHARED_CREDENTIALS_FILE": "HOME/word"}, "not a valid INI file"),
     ],
 )
 def test_credential_errors_are_reported_without_any_request(
@@ -228,7 +228,7 @@ def test_googles_credentials_are_found(issuer: Issuer, tmp_path: Path) -> None:
     path.write_text(json.dumps({"type": "external_account"}))
     assert google.credential(env).token == "printed"
     path.write_text(json.dumps(account | {"private_key": "cut off"}))
-    with pytest.raises(BucketUnusableError, match="no RSA key"):
+    with pytest.raises(BucketUnusableError, match="not an RSA key"):
         google.credential(env)
 
 

@@ -121,7 +121,7 @@ def test_a_listing_continues_after_empty_pages_with_one_page_in_memory(gate: Gat
 def test_an_incomplete_listing_is_not_mistaken_for_an_empty_one(gate: Gate, content: bytes) -> None:
     gate.rule = lambda asked, _: Reply(200, {}, content)
     bucket = open_bucket(read_location("s3://b", gate.url), env={"HOME": "/nonexistent"}, anonymous=True)
-    with bucket, pytest.raises(BucketError, match="does not answer as such a store"):
+    with bucket, pytest.raises(BucketError, match="does not respond like an object store"):
         list(bucket.objects(""))
 
 

@@ -87,7 +87,7 @@ def test_names_and_metadata_are_preserved(store: Store, url: str, bucket: Bucket
 
 def test_a_write_replaces_only_the_expected_object(store: Store, url: str, bucket: Bucket) -> None:
     first = bucket.put("a", b"first")
-    with pytest.raises(Conflict, match=f"{url}/a was written by somebody else"):
+    with pytest.raises(Conflict, match=f"{url}/a was changed by another writer"):
         bucket.put("a", b"second")
     bucket.put("a", b"second", next(bucket.objects("a")))
     with pytest.raises(Conflict):
@@ -267,7 +267,7 @@ class Huge:
 
 
 def test_objects_beyond_the_limits_are_rejected_before_anything_is_sent(store: Store, bucket: Bucket) -> None:
-    with pytest.raises(BucketError, match="more than 5 TiB"):
+    with pytest.raises(BucketError, match="limit of 5 TiB"):
         upload(bucket, "a", Huge((5 << 40) + 1), "v1")
     with pytest.raises(BucketError, match="more than 1024 bytes"):
         bucket.put("ä" * 513, b"")

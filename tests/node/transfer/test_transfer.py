@@ -170,7 +170,7 @@ def test_a_corrupt_download_is_not_renamed_into_place(store: Store, url: str, tm
     moved(store, fill(tmp_path / "source", LARGE | {"small": b"small"}), url)
     store.gate.fail(2, damaged, lambda asked: asked.headers.get("range", "").startswith("bytes=0-"))
     report = moved(store, url, tmp_path / "copy", code=1)
-    assert ["other bytes than its MD5" in message for message in report["failed_messages"]] == [True, True]
+    assert ["does not match its MD5" in message for message in report["failed_messages"]] == [True, True]
     assert list((tmp_path / "copy").iterdir()) == []
 
 
@@ -320,7 +320,7 @@ def test_a_dry_run_counts_and_touches_nothing(store: Store, url: str, tmp_path: 
     [
         (["docs"], "one source and one destination"),
         (["docs", "tests"], "one side must be a bucket"),
-        (["docs", "ftp://a/b"], "is no bucket"),
+        (["docs", "ftp://a/b"], "is not a bucket"),
         (["nothing", "URL"], "there is no "),
         (["URL", "NEW"], "there is nothing at"),
         (["docs", "s3://no-such-bucket"], "NoSuchBucket"),
@@ -329,7 +329,7 @@ def test_a_dry_run_counts_and_touches_nothing(store: Store, url: str, tmp_path: 
         (["docs", "URL", "--report", "/nonexistent/r.json"], "no folder /nonexistent"),
         (["docs", "URL", "--profile", "nobody"], "no profile nobody"),
         (["docs", "URL", "--nodes", "a", "--endpoint", "http://127.0.0.1:1"], "their own agent"),
-        (["--retry", "README.md"], "is no report"),
+        (["--retry", "README.md"], "is not a report"),
     ],
 )
 def test_a_usage_error_is_one_sentence(

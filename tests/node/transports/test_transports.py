@@ -172,7 +172,7 @@ def test_relay_jobs_are_bounded_and_dropped_when_nobody_polls(world: World, monk
     relay_server = CarryingNode(c, most=2).relay_server
     digests = [bytes([number]) * 32 for number in range(3)]
     assert [relay_server.ask("b", digest)[0] for digest in digests] == [200, 200, 503]
-    assert "carries 2 artifacts for others and 2 is its most" in str(relay_server.ask("b", digests[2])[1]["error"])
+    assert "already relays 2 artifacts; the limit is 2" in str(relay_server.ask("b", digests[2])[1]["error"])
     monkeypatch.setattr("node.transports.relay_server.FORGOTTEN_SECONDS", -1.0)
     relay_server.tidy()
     assert relay_server.facts() == []
@@ -198,14 +198,12 @@ def test_the_next_relay_is_tried_when_one_fails(world: World) -> None:
 def test_the_reason_for_a_relay_failure_is_reported(world: World) -> None:
     b = world.node("b")
     CarryingNode(world.node("c"), most=0)
-    assert "c carries 0 artifacts for others and 0 is its most" in Fetcher(b, relays=("c",)).fetch(
-        record_of(CONTENT), "a"
-    )
+    assert "c already relays 0 artifacts; the limit is 0" in Fetcher(b, relays=("c",)).fetch(record_of(CONTENT), "a")
 
 
 def test_a_node_without_relaying_rejects_the_request(world: World) -> None:
     b, _ = world.node("b"), world.node("c")
-    assert "carries nothing for others" in Fetcher(b, relays=("c",)).fetch(record_of(CONTENT), "a")
+    assert "does not relay" in Fetcher(b, relays=("c",)).fetch(record_of(CONTENT), "a")
 
 
 # --- reporting and subprocesses ---
@@ -217,7 +215,7 @@ def test_a_failed_transport_is_reported_with_its_reason(only_ssh: tuple[Fetcher,
     events = [report.event for report in fetcher.node.heard.reports]
     assert events == ["transport", "transport_failed", "transport"]  # the second transport succeeded
     (chosen,) = [r.message for r in fetcher.node.heard.reports if " by rsync: " in r.message]
-    assert chosen.startswith(f"{record.name} from a by rsync: a is reached by SSH")
+    assert chosen.startswith(f"{record.name} from a by rsync: a is reachable by SSH")
 
 
 def test_scratch_files_of_the_previous_run_are_deleted(tmp_path: Path) -> None:
@@ -246,7 +244,7 @@ def test_a_stalled_program_is_killed_with_its_children(tmp_path: Path) -> None:
     script = "sleep 600 & echo $! > started; mv started child; wait"
     with Program(["sh", "-c", script], Job(), tmp_path) as program:
         _when((tmp_path / "child").exists, lambda: None).join()
-        with pytest.raises(ProgramFailedError, match="made no progress for 1 s and was ended"):
+        with pytest.raises(ProgramFailedError, match="stalled for 1 s and was killed"):
             program.wait(1.0)
     child = Path("/proc", (tmp_path / "child").read_text().strip(), "stat")
     _when(lambda: not child.exists() or child.read_text().split()[2] == "Z", lambda: None).join()

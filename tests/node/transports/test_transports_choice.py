@@ -7,7 +7,7 @@ import pytest
 from node.transports.selection import ARIA2_BYTES_MIN, Situation, Source, Way, ways
 
 SMALL, LARGE = 1_000, ARIA2_BYTES_MIN + 1
-SHUT = "b is left alone over p2p_http for 9 s after failures in a row: no route to host"
+SHUT = "b is not tried over p2p_http for 9 s after repeated failures: no route to host"
 
 
 def order(situation: Situation) -> list[tuple[str, tuple[str, ...]]]:
@@ -35,7 +35,7 @@ def test_ssh_is_tried_before_a_relay() -> None:
         ("p2p_http", ("b",)),
     ]
     assert [way.why for way in ways(Situation(SMALL, sources, relays=("c",)))] == [
-        f"b is reached by SSH ({SHUT})",
+        f"b is reachable by SSH ({SHUT})",
         "c may reach b",
         SHUT,
     ]

@@ -119,7 +119,7 @@ def test_an_export_that_does_not_match_the_request_is_rejected(
     )
     fetcher = Fetcher(world.node("b"), {"a": Host("a", ssh=sshd.entry(command))})
     record = record_of(CONTENT)
-    assert ("lends another file" if lie == "size" else "chunk list that came over SSH is wrong") in fetcher.fetch(
+    assert ("exported a different file" if lie == "size" else "chunk list received over SSH is wrong") in fetcher.fetch(
         record, "a"
     )
     assert len(fetcher.node.thread_catalog.missing(record)) == 0  # unchanged by the rejected download
