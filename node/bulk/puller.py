@@ -1,8 +1,6 @@
 """Executes the core's `Pull` effects in a thread pool. A pull copies one run of chunks from one source to staging.
 
 A fetch's staging file stays open from its first pull until the core releases its space. Other downloaders can be served
-from node.bulk.fetcher import overlap
-from node.bulk.receiver import WrongBytesHook
 from it meanwhile, and no piece needs an fsync. A thread reports each pull once with `Pulled`, unless it was cut.
 """
 
@@ -16,10 +14,11 @@ from dataclasses import dataclass, field, replace
 from node.bulk.client import Avoided, Connection, Connections, Job, UnreachableError
 from node.bulk.progress import DISK, LOGGED_BYTES_MIN, Meter, Progress
 from node.bulk.range_reader import RUN_CHUNKS, BadDataError, RunReader, SourceFailed, get_leaves
+from node.bulk.receiver import WrongBytesHook
 from node.bulk.store import BulkBlobStore
 from node.bulk.stream import StreamBrokenError, sentence_of
 from node.bulk.workers import Workers
-from protocol.chunks import CHUNK_BYTES
+from protocol.chunks import CHUNK_BYTES, overlap
 from protocol.effects import Pull, Report
 from protocol.events import Pulled
 from protocol.values import ChunkRange, NodeId, Record

@@ -107,7 +107,7 @@ def test_a_wrong_size_fails_the_artifact_with_a_message(a: Node, b: Node, size: 
     end_push(pusher.connection)
     arrived = b.heard.arrival()
     assert arrived.complete == (other,)
-    assert fails(arrived)[record.digest] == f"a sends {said} bytes as {record.name}, whose record says {size}"
+    assert fails(arrived)[record.digest] == f"a sent {said} bytes for {record.name}, whose record says {size}"
     pusher.close()
 
 
