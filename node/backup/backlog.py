@@ -14,7 +14,7 @@ LARGE_BYTES = 16 << 20  # larger uploads are announced to other nodes and use se
 ITEMS_MAX = 20_000  # about 20 MB; a later scan of the manifest finds the versions that did not fit
 
 QUEUED = Reason(Code.QUEUED, "it is queued for upload")
-Lane = tuple[bool, bool]  # (awaited by a user, large): separate queues, so that neither blocks the other
+QueueKey = tuple[bool, bool]  # (awaited by a user, large): separate queues, so that neither blocks the other
 
 
 @dataclass(slots=True, eq=False)
@@ -26,7 +26,7 @@ class Item:
     since: float = field(default_factory=time.monotonic)
     asked_at: float | None = None  # when an immediate upload was requested
     waiters: int = 0
-    looks: int = 0
+    checks: int = 0
     failures: int = 0
     why: Reason = NO_REASON  # why it is not in the bucket yet
     url: str = ""  # set once it is in the bucket
@@ -46,8 +46,8 @@ class Backlog:
     def __init__(self) -> None:
         self.items: dict[RecordKey, Item] = {}
         self._tickets = itertools.count(1)
-        self._lanes: dict[Lane, asyncio.Queue[tuple[int, Item]]] = {
-            lane: asyncio.Queue() for lane in ((False, False), (False, True), (True, False), (True, True))
+        self._queues: dict[QueueKey, asyncio.Queue[tuple[int, Item]]] = {
+            queue: asyncio.Queue() for queue in ((False, False), (False, True), (True, False), (True, True))
         }
 
     @property
@@ -62,29 +62,29 @@ class Backlog:
 
     def now(self, item: Item) -> None:
         if not item.running and self.items.get(item.record.key) is item:
-            self._call_off(item)
-            self._lanes[item.waiters > 0, item.is_large].put_nowait((item.ticket, item))
+            self._unschedule(item)
+            self._queues[item.waiters > 0, item.is_large].put_nowait((item.ticket, item))
 
     def wake(self) -> None:
         """Requeue all delayed items now, because circumstances have changed."""
         for item in self.items.values():
             if item.timer is not None:
-                item.looks = 0
+                item.checks = 0
                 self.now(item)
 
-    async def next(self, lane: Lane) -> Item:
+    async def next(self, queue: QueueKey) -> Item:
         while True:
-            ticket, item = await self._lanes[lane].get()
+            ticket, item = await self._queues[queue].get()
             if ticket == item.ticket:
                 item.running = True
                 return item
 
     def later(self, item: Item, seconds: float) -> None:
-        self._call_off(item)
+        self._unschedule(item)
         item.running, item.timer = False, asyncio.get_running_loop().call_later(seconds, self.now, item)
 
     def drop(self, item: Item) -> None:
-        self._call_off(item)
+        self._unschedule(item)
         if self.items.get(item.record.key) is item:
             del self.items[item.record.key]
 
@@ -92,7 +92,7 @@ class Backlog:
         for item in list(self.items.values()):
             self.drop(item)
 
-    def _call_off(self, item: Item) -> None:
+    def _unschedule(self, item: Item) -> None:
         if item.timer is not None:
             item.timer.cancel()
         item.ticket, item.timer = next(self._tickets), None

@@ -17,7 +17,7 @@ from node.backup.ssh_index import note, noted
 from node.objectstore.bucket import Bucket
 from node.objectstore.copies import copy
 from node.objectstore.uploads import WHOLE_BYTES_MAX, upload
-from node.objectstore.values import BucketError, Conflict, Info, InMemory, Missing, Source
+from node.objectstore.values import BucketError, Info, InMemory, ObjectConflictError, ObjectMissingError, Source
 from protocol.chunks import CHUNK_BYTES, chunk_digest, chunk_length
 from protocol.names import is_folder
 from protocol.values import Digest, Record, State
@@ -73,7 +73,7 @@ class BucketCopy:
         """Raise unless the bucket is readable and writable. Return False if it ignores write conditions."""
         self.bucket.stat(f"{self.keys.readme}.absent")  # S3 denies this without the list permission
         there = self.bucket.stat(self.keys.readme)
-        with suppress(Conflict):
+        with suppress(ObjectConflictError):
             self.bucket.put(self.keys.readme, README, metadata={"probe": secrets.token_hex(4)})
             return there is None
         return True
@@ -84,7 +84,7 @@ class BucketCopy:
         if record.state is not State.LIVE:
             return self._url(self.bucket.stat(self.keys.removed(newest, record)), record)
         there = self.bucket.stat(newest)
-        if (url := self._url(there, record)) or (is_newest and _yields(there, record)):
+        if (url := self._url(there, record)) or (is_newest and _may_overwrite(there, record)):
             return url
         if is_newest and there is not None and _is_like(there, record):
             return self.bucket.named(there.key)
@@ -98,7 +98,7 @@ class BucketCopy:
         if is_folder(record.name) and record.state is State.LIVE:
             self._create(self.keys.listing(newest, record), _listing(source))
         for _ in range(RACES_MAX):
-            with suppress(Conflict, Missing):
+            with suppress(ObjectConflictError, ObjectMissingError):
                 self._write(record, newest, is_newest, source)
             if url := self.find(record, path, is_newest):
                 return url
@@ -120,7 +120,7 @@ class BucketCopy:
         there = self.bucket.stat(newest)
         if self._url(there, record):
             return
-        if not (is_newest and _yields(there, record)):
+        if not (is_newest and _may_overwrite(there, record)):
             self._upload(self.keys.kept(newest, version_of(record)), record, source)
             return
         if there is not None:
@@ -152,7 +152,7 @@ class BucketCopy:
 
     def _create(self, key: str, content: bytes) -> None:
         """Write an object unless it exists. Its key determines its content."""
-        with suppress(Conflict):
+        with suppress(ObjectConflictError):
             self.bucket.put(key, content)
 
     def _url(self, there: Info | None, record: Record) -> str | None:
@@ -161,7 +161,7 @@ class BucketCopy:
         return self.bucket.named(there.key)
 
 
-def _yields(there: Info | None, record: Record) -> bool:
+def _may_overwrite(there: Info | None, record: Record) -> bool:
     """Return whether the readable key may be overwritten: it is absent, foreign, or not newer than this version."""
     version = version_in(there.metadata) if there else None
     return version is None or version <= version_of(record)

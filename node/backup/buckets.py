@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from node.backup.backlog import QUEUED, Item
 from node.backup.outputs import prepare
-from node.backup.verified_cache import Ledger
+from node.backup.verified_cache import VerifiedCache
 from protocol.effects import Entry, Report
 from protocol.errors import NO_REASON, Reason
 from protocol.events import BackupVerified
@@ -46,7 +46,7 @@ class Buckets:
         self._context = context
         self.each: dict[ExternalStorage, Uploads] = {}
         self._tasks: dict[ExternalStorage, asyncio.Task[None]] = {}
-        self._ledger: Ledger | None = None
+        self._cache: VerifiedCache | None = None
 
     def follow_fleet(self) -> None:
         context = self._context
@@ -59,9 +59,9 @@ class Buckets:
         for storage in [storage for storage in listed if storage not in self.each]:
             from node.backup.uploads import Uploads
 
-            if self._ledger is None:
-                self._ledger = Ledger(context.directory)
-            self.each[storage] = Uploads(context, storage, self._ledger)
+            if self._cache is None:
+                self._cache = VerifiedCache(context.directory)
+            self.each[storage] = Uploads(context, storage, self._cache)
             self._tasks[storage] = asyncio.create_task(self.each[storage].run())
             context.spawn(_awaited(self._tasks[storage]), for_ever=f"copies to {storage.url}")
         context.spawn(self._prepare())
@@ -77,8 +77,8 @@ class Buckets:
         if not (buckets and context.core.backlog.is_alone):
             return ()
         keys = [entry.record.key for entry in pending]
-        with closing(Ledger(context.directory)) as ledger:
-            return tuple(BackupVerified(each, tuple(key for key in keys if ledger.has(each, key))) for each in buckets)
+        with closing(VerifiedCache(context.directory)) as cache:
+            return tuple(BackupVerified(each, tuple(key for key in keys if cache.has(each, key))) for each in buckets)
 
     async def _prepare(self) -> None:
         for why in (await self.astray()).values():
@@ -96,14 +96,14 @@ class Buckets:
     def on_committed(self, batches: Sequence[Batch]) -> None:
         """Schedule the handling of new records, so that no exception from it reaches the committer."""
         if self.each:
-            self._context.loop.call_soon(self._hear, batches)
+            self._context.loop.call_soon(self._queue_records, batches)
 
     def on_many_records(self) -> None:
         """Rescan the manifest, because too many records were committed to report them individually."""
         for uploads in self.each.values():
-            uploads.survey_soon()
+            uploads.rescan_soon()
 
-    def _hear(self, batches: Sequence[Batch]) -> None:
+    def _queue_records(self, batches: Sequence[Batch]) -> None:
         """Queue new versions, and versions whose content has just arrived, since any holder may be the uploader."""
         context = self._context
         records = [record for batch in batches for record in batch.rows.records]
@@ -140,8 +140,8 @@ class Buckets:
         for record in newest:
             holders = [h.node for h in self._context.manifest.holdings(record.digest) if members.is_alive(h.node)]
             for uploads in self.taking(record):
-                for first in uploads.company.uploaders_of(record)[:1] if uploads.live else ():
-                    prices = {node: uploads.company.price(node) for node in (first, *holders)}
+                for first in uploads.uploader_set.uploaders_of(record)[:1] if uploads.live else ():
+                    prices = {node: uploads.uploader_set.price(node) for node in (first, *holders)}
                     found += upload(record, uploads.storage.url, first, prices, record.key in uploads.backlog.items)
         return found[:ROWS_MAX]
 
@@ -155,8 +155,8 @@ class Buckets:
             is_away = bool(uploads.trouble) and not uploads.refused
             return time.monotonic() >= until or uploads.refuses or (is_away and not patient)
 
-        fates = await asyncio.gather(*(bring(uploads, records, give_up) for uploads, records in wanted.items()))
-        return [fate for some in fates for fate in some]
+        results = await asyncio.gather(*(bring(uploads, records, give_up) for uploads, records in wanted.items()))
+        return [result for some in results for result in some]
 
 
 async def bring(
@@ -166,7 +166,7 @@ async def bring(
 
     Unless `urgent`, each is tried only once.
     """
-    left, fates = sorted(records, key=lambda record: record.size), list[Fate]()
+    left, results = sorted(records, key=lambda record: record.size), list[Fate]()
     seen = {record.key for record in left}
     while left:
         with uploads.asking(left[:AT_ONCE_MAX], urgent) as items:
@@ -177,15 +177,15 @@ async def bring(
                 await asyncio.sleep(POLL_SECONDS)
             for item in items:
                 if item.url or not item.replaced:
-                    fates.append(Fate(item.record, uploads.storage.url, item.url, uploads.why_not(item)))
+                    results.append(Fate(item.record, uploads.storage.url, item.url, uploads.why_not(item)))
                     continue
                 for newest in uploads.context.manifest.versions(item.record.name)[:1]:
                     left += [newest] * (newest.state is State.LIVE and newest.key not in seen)
                     seen.add(newest.key)
         if waiting:
             why = uploads.trouble or QUEUED
-            return fates + [Fate(record, uploads.storage.url, why=why) for record in left]
-    return fates
+            return results + [Fate(record, uploads.storage.url, why=why) for record in left]
+    return results
 
 
 def _is_open(uploads: Uploads, item: Item, urgent: bool) -> bool:

@@ -49,9 +49,9 @@ def version_in(metadata: Mapping[str, str]) -> Version | None:
 
 def metadata_of(record: Record) -> dict[str, str]:
     """Return the object metadata. A record that is too long is omitted, and stored at `Keys.record` instead."""
-    said = {_VERSION_KEY: "_".join(map(str, version_of(record))), "blake3": record.blake3.hex()}
+    text = {_VERSION_KEY: "_".join(map(str, version_of(record))), "blake3": record.blake3.hex()}
     encoded = base64.urlsafe_b64encode(note(record).encode()).decode()
-    return said | ({_RECORD_KEY: encoded} if len(encoded) <= RECORD_CHARACTERS_MAX else {})
+    return text | ({_RECORD_KEY: encoded} if len(encoded) <= RECORD_CHARACTERS_MAX else {})
 
 
 def has_record(metadata: Mapping[str, str]) -> bool:

@@ -16,7 +16,7 @@ from protocol.fleet import ExternalStorage, Routing
 def prepare(storage: ExternalStorage, routing: Routing, directory: Path, root: Path) -> Reason:
     """Create the directory and the link, which may replace only an empty directory. Return any failure."""
     folder = os.path.abspath(root / storage.folder)
-    link = Access(workspace_of(routing, directory), {}).spelled_out(storage.link).rstrip("/")
+    link = Access(workspace_of(routing, directory), {}).expand(storage.link).rstrip("/")
     try:
         if not os.path.isdir(folder):
             os.makedirs(folder)

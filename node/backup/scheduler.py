@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from node.backup.buckets import Buckets, bring
-from node.backup.ssh_copy import ExternalCopy, Item, Outcome
+from node.backup.ssh_copy import Item, Outcome, SshBackup
 from node.backup.uploaders import price_of
 from node.bulk.client import Job
 from node.bulk.stream import StreamBrokenError, sentence_of
@@ -33,9 +33,9 @@ if TYPE_CHECKING:
     from node.backup.uploads import Uploads
     from node.runtime.context import AgentContext
 
-LOOK_SECONDS = 5.0  # between checks for a due backup; schedules have a resolution of minutes
+POLL_SECONDS = 5.0  # between checks for a due backup; schedules have a resolution of minutes
 SETTLED_INTERVALS = 2  # gossip intervals after startup until the other nodes' attempts are known
-TELL_SECONDS = 60.0  # between progress records of a running attempt
+PUBLISH_SECONDS = 60.0  # between progress records of a running attempt
 PAGE = 1_000
 EGRESS_SHARE = 2  # a backup uses at most half of this node's egress limit
 
@@ -54,12 +54,12 @@ class External:
 
     async def copy_outside(self) -> None:
         while True:
-            await asyncio.sleep(LOOK_SECONDS)
+            await asyncio.sleep(POLL_SECONDS)
             for storage in self.storages:
                 if storage.schedule != LIVE:
-                    await self._look_at(storage)
+                    await self._run_if_due(storage)
 
-    async def _look_at(self, storage: ExternalStorage) -> None:
+    async def _run_if_due(self, storage: ExternalStorage) -> None:
         settled_seconds = SETTLED_INTERVALS * self.context.fleet.routing.gossip_interval_seconds
         if time.monotonic() - self.context.started < settled_seconds:
             return
@@ -90,20 +90,20 @@ class External:
     async def _run(self, storage: ExternalStorage, occurrence: int) -> None:
         self.context.report(Report("info", "external_started", f"backup to {storage.name} started"))
         outcome, left = Outcome(), 0
-        await self._tell(storage, Attempt(self.context.node, occurrence, RUNNING, int(time.time())))
-        telling = asyncio.create_task(self._go_on_telling(storage, occurrence, outcome))
+        await self._publish(storage, Attempt(self.context.node, occurrence, RUNNING, int(time.time())))
+        publisher = asyncio.create_task(self._publish_progress(storage, occurrence, outcome))
         try:
             why, left = await self._copy_all(storage, outcome)
         finally:
-            telling.cancel()
+            publisher.cancel()
             if self.job is not None:
                 self.job.cancel("the backup has ended")  # stops a thread that is still running at shutdown
             self.job = None
         state = FAILED if why else DONE
         totals = outcome.files, outcome.size_bytes, left
-        await self._tell(storage, Attempt(self.context.node, occurrence, state, int(time.time()), *totals, why))
-        said = f"backup to {storage.name}: {outcome.files} files sent and verified, {left} left{'; ' * bool(why)}{why}"
-        self.context.report(Report("error" if why else "info", f"external_{state}", said))
+        await self._publish(storage, Attempt(self.context.node, occurrence, state, int(time.time()), *totals, why))
+        text = f"backup to {storage.name}: {outcome.files} files sent and verified, {left} left{'; ' * bool(why)}{why}"
+        self.context.report(Report("error" if why else "info", f"external_{state}", text))
 
     async def _copy_all(self, storage: ExternalStorage, outcome: Outcome) -> tuple[str, int]:
         """Run one backup. Return why it ended early (or ""), and the number of artifacts that were not sent."""
@@ -116,7 +116,7 @@ class External:
         limit = self.context.core.ctx.egress_bytes_per_second
         try:
             ssh = reach(Host(storage.host, f"{storage.host}:22", ssh=storage.ssh), self.context.directory)
-            copy = ExternalCopy(ssh, storage.path, job, limit // EGRESS_SHARE if limit else None)
+            copy = SshBackup(ssh, storage.path, job, limit // EGRESS_SHARE if limit else None)
             notes = await asyncio.to_thread(copy.notes)
             records = await self._records()
             gone = notes.names.difference(record.name for record in records)
@@ -130,14 +130,14 @@ class External:
         """Upload the newest version or the tombstone of every name."""
         files, size_bytes, left = uploads.files, uploads.size_bytes, 0
         async for page in uploads.pages():
-            fates = await bring(uploads, [*filter(uploads.is_newest, page)], lambda _: bool(uploads.trouble), False)
+            results = await bring(uploads, [*filter(uploads.is_newest, page)], lambda _: bool(uploads.trouble), False)
             outcome.files, outcome.size_bytes = uploads.files - files, uploads.size_bytes - size_bytes
-            left += sum(not fate.url for fate in fates)
+            left += sum(not result.url for result in results)
             if uploads.trouble:
                 return uploads.trouble, left
         return "", left
 
-    async def _copy(self, copy: ExternalCopy, wanted: list[Record], outcome: Outcome) -> int:
+    async def _copy(self, copy: SshBackup, wanted: list[Record], outcome: Outcome) -> int:
         """Send local files in batches, then fetch, send and discard the others one by one. Return the failure count."""
         here = [Item(record, path) for record in wanted if (path := await self._path(record)) is not None]
         left = len((await asyncio.to_thread(copy.send, here, lambda so_far: _follow(outcome, so_far))).failed)
@@ -149,7 +149,7 @@ class External:
                 left += len(one.failed)
         return left
 
-    async def _fetch_and_send(self, copy: ExternalCopy, record: Record) -> Outcome:
+    async def _fetch_and_send(self, copy: SshBackup, record: Record) -> Outcome:
         """Send an artifact that has no local file: a remote one, or a directory artifact as its archive."""
         if is_folder(record.name):
             return await self._send_archive(copy, record)
@@ -162,7 +162,7 @@ class External:
         finally:
             await asyncio.to_thread(self.context.blobstore.forget_staged, record)
 
-    async def _send_archive(self, copy: ExternalCopy, record: Record) -> Outcome:
+    async def _send_archive(self, copy: SshBackup, record: Record) -> Outcome:
         archive = await asyncio.to_thread(self.context.blobstore.archive_file, record)
         if archive is None and not (await self.context.ask(lambda number: e.Want(number, record))).error:
             archive = await asyncio.to_thread(self.context.blobstore.archive_file, record)
@@ -193,14 +193,14 @@ class External:
     async def _path(self, record: Record) -> Path | None:
         return await asyncio.to_thread(self.context.blobstore.path_of, record.digest)
 
-    async def _go_on_telling(self, storage: ExternalStorage, occurrence: int, outcome: Outcome) -> None:
+    async def _publish_progress(self, storage: ExternalStorage, occurrence: int, outcome: Outcome) -> None:
         while True:
-            await asyncio.sleep(TELL_SECONDS)
+            await asyncio.sleep(PUBLISH_SECONDS)
             now = int(time.time())
             running = Attempt(self.context.node, occurrence, RUNNING, now, outcome.files, outcome.size_bytes)
-            await self._tell(storage, running)
+            await self._publish(storage, running)
 
-    async def _tell(self, storage: ExternalStorage, attempt: Attempt) -> None:
+    async def _publish(self, storage: ExternalStorage, attempt: Attempt) -> None:
         name = record_name(key_of(storage), attempt.node)
         await self.context.ask(lambda number: e.Declare(number, name, attempt.meta))
 

@@ -26,7 +26,7 @@ from storage.errors import BlobChangedError, StoreError
 if TYPE_CHECKING:
     from node.runtime.context import AgentContext
 
-PATIENCE_SECONDS = 5.0  # retrying an unresponsive store; then another node takes over, and uploaded parts are kept
+RETRY_SECONDS = 5.0  # retrying an unresponsive store; then another node takes over, and uploaded parts are kept
 THREADS_MAX = 32  # more than `node.backup.uploads` has workers; created on demand
 
 T = TypeVar("T")
@@ -38,13 +38,13 @@ class NoBytesError(StoreError):
     code = Code.UNAVAILABLE
 
 
-class Sending:
+class BucketIo:
     """Methods raise BucketError and StoreError. `is_awaited` returns whether a user is waiting for this bucket."""
 
     def __init__(self, context: AgentContext, storage: ExternalStorage, is_awaited: Callable[[], bool]) -> None:
         self._context, self._storage, self._is_awaited = context, storage, is_awaited
         self.site = bucket_site(storage.url, storage.endpoint, storage.region, storage.provider)
-        self.control = Control(self._pace, PATIENCE_SECONDS)
+        self.control = Control(self._pace, RETRY_SECONDS)
         self._threads = ThreadPoolExecutor(THREADS_MAX, thread_name_prefix="outside")
         self._copy: BucketCopy | None = None
 

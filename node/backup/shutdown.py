@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 # smaller versions are uploaded while they are sent to peers, since they cost little bandwidth
 BESIDE_BYTES_MAX = 1 << 20
-QUICK_SECONDS, LOOK_SHARE = 0.01, 5  # a scan of the backlog that takes longer is limited to a fifth of the time
+QUICK_SECONDS, SCAN_SHARE = 0.01, 5  # a scan of the backlog that takes longer is limited to a fifth of the time
 NAMED_MAX = 1_000  # missing versions that are logged by name
 
 
@@ -46,7 +46,7 @@ class LastUploads:
         if began >= fresh_until:
             known = [d.record for d in self._context.core.backlog.own_open() if not self._buckets.having(d.record)]
             spent = time.monotonic() - began
-            self._at_risk = began + spent * LOOK_SHARE * (spent > QUICK_SECONDS), known
+            self._at_risk = began + spent * SCAN_SHARE * (spent > QUICK_SECONDS), known
         return known
 
     @contextmanager
@@ -54,7 +54,7 @@ class LastUploads:
         """Upload under-replicated versions immediately while the context is active."""
         task = asyncio.create_task(self._hurry(machine_goes))
         with self._stack:
-            self._ask_again()
+            self._recheck_samples()
             try:
                 yield
             finally:
@@ -83,18 +83,18 @@ class LastUploads:
         self._at_risk = (0.0, [])
         for uploads, record in self._unreplicated(True)[:NAMED_MAX]:
             if uploads.live or record.key in backlog.open:
-                self._name(uploads, record)
+                self._log_missing(uploads, record)
 
     def counted_in(self, result: Exit) -> Exit:
         """Remove the versions that are in a bucket from the result's unsafe list."""
         saved = {record.key for record in result.unsafe if self._buckets.having(record)}
         if not saved:
             return result
-        said = f"{len(saved)} artifacts are not durable in the cluster, but are verified in a bucket"
-        self._context.report(Report("info", "external_saved", said))
+        text = f"{len(saved)} artifacts are not durable in the cluster, but are verified in a bucket"
+        self._context.report(Report("info", "external_saved", text))
         return replace(result, unsafe=tuple(r for r in result.unsafe if r.key not in saved), farewell=None)
 
-    def _ask_again(self) -> None:
+    def _recheck_samples(self) -> None:
         """Recheck one version per bucket that relies on the verified cache. A miss clears the cache."""
         for uploads in self._buckets.each.values():
             relied = filter(uploads.has, (pending.record for pending in self._context.core.backlog.own_open()))
@@ -116,22 +116,22 @@ class LastUploads:
     def _unreplicated(self, all_live: bool) -> list[tuple[Uploads, Record]]:
         at_risk, unreplicated = self.at_risk() if self._buckets.each else [], []
         for uploads in self._buckets.each.values():
-            records = {r.key: r for r in at_risk if uploads.path_of(r) is not None and self._stands(uploads, r)}
+            records = {r.key: r for r in at_risk if uploads.path_of(r) is not None and self._is_current(uploads, r)}
             if all_live and uploads.live:
                 queued = (item.record for item in uploads.backlog.items.values())
                 records |= {record.key: record for record in queued if record.origin == self._context.node}
             unreplicated += [(uploads, record) for record in records.values()]
         return unreplicated
 
-    def _stands(self, uploads: Uploads, record: Record) -> bool:
+    def _is_current(self, uploads: Uploads, record: Record) -> bool:
         """Return False for a version that was requested and has since left the backlog, for example when superseded."""
         return (uploads.key, record.key) not in self._asked or record.key in uploads.backlog.items
 
-    def _name(self, uploads: Uploads, record: Record) -> None:
+    def _log_missing(self, uploads: Uploads, record: Record) -> None:
         holders = {holding.node for holding in self._context.manifest.holdings(record.digest)} - {self._context.node}
-        others = [node for node in uploads.company.uploaders_of(record) if node != self._context.node]
+        others = [node for node in uploads.uploader_set.uploaders_of(record) if node != self._context.node]
         item: Item | None = uploads.backlog.items.get(record.key)
         why = uploads.why_not(item) if item else uploads.trouble or "the shutdown ran out of time"
         then = f"; {others[0]} will upload it" if others and holders else ""
-        said = f"{called(record.name)} ({record.size} bytes) is not in {uploads.storage.url}: {why}{then}"
-        self._context.report(Report("warning" if then else "error", "not_outside", said))
+        text = f"{called(record.name)} ({record.size} bytes) is not in {uploads.storage.url}: {why}{then}"
+        self._context.report(Report("warning" if then else "error", "not_outside", text))

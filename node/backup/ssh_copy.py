@@ -17,9 +17,9 @@ from pathlib import Path
 
 from blake3 import blake3
 
-from node.backup.ssh_index import FILE, Notes, note, remote_name, summed
+from node.backup.ssh_index import FILE, IndexSummary, note, remote_name, summed
 from node.bulk.client import Job
-from node.transports.ssh import ALIAS, CONFIG, RSYNC_ENVIRONMENT, Reach, configure, remote
+from node.transports.ssh import ALIAS, CONFIG, RSYNC_ENVIRONMENT, SshTarget, configure, remote
 from node.transports.subprocesses import Program, ProgramFailedError
 from protocol.values import Record
 
@@ -59,17 +59,17 @@ class Outcome:
     failed: list[str] = field(default_factory=list)
 
 
-class ExternalCopy:
+class SshBackup:
     """Sends to one storage. Raises ProgramFailedError, TransferCancelledError and OSError."""
 
-    def __init__(self, reach: Reach, path: str, job: Job, rate_bytes_per_second: int | None) -> None:
+    def __init__(self, reach: SshTarget, path: str, job: Job, rate_bytes_per_second: int | None) -> None:
         self._reach = reach
         # SSH starts in the home directory, and quoting would keep the remote shell from expanding `~`.
         self._path = f".{path[1:]}" if path.partition("/")[0] == "~" else path
         self._job = job
         self._rate = rate_bytes_per_second
 
-    def notes(self) -> Notes:
+    def notes(self) -> IndexSummary:
         """Download the backup index, creating the remote directory if necessary."""
         quoted = shlex.quote(self._path)
         ended = f'{{ [ -z "$(tail -c 1 {FILE})" ] || echo >> {FILE}; }}'  # the last line may be truncated
@@ -134,11 +134,11 @@ class ExternalCopy:
             f"cd {shlex.quote(self._path)} || exit; {CHOOSE_HASH}; n=0; "
             f'for name in {names}; do echo "hashed $n $hash $(sum < "$name")"; n=$((n + 1)); done 2>/dev/null'
         )
-        said = self._remote(command, HASH_SECONDS).decode(errors="replace")
+        text = self._remote(command, HASH_SECONDS).decode(errors="replace")
         items = {str(number): item for number, item in enumerate(batch)}
         return frozenset(
             items[number].name
-            for number, function, digest in HASHED.findall(said)
+            for number, function, digest in HASHED.findall(text)
             if number in items
             and digest == (items[number].record.blake3.hex() if function == "blake3" else _sha256(items[number]))
         )

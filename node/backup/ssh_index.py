@@ -29,23 +29,23 @@ def remote_name(record: Record) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class Notes:
+class IndexSummary:
     """The summary of an index that a backup run needs."""
 
     noted: frozenset[RecordKey] = frozenset()
     names: frozenset[str] = frozenset()  # the names that are not deleted
 
 
-def summed(lines: Iterable[str]) -> Notes:
+def summed(lines: Iterable[str]) -> IndexSummary:
     """Summarize an index, which may have a million lines."""
     keys: set[RecordKey] = set()
     newest: dict[str, tuple[tuple[int, str], bool]] = {}
     for record in map(noted, lines):
         if record is not None:
             keys.add(record.key)
-            said = (record.order, record.state is State.LIVE)
-            newest[record.name] = max(said, newest.get(record.name, said))
-    return Notes(frozenset(keys), frozenset(name for name, (_, lives) in newest.items() if lives))
+            text = (record.order, record.state is State.LIVE)
+            newest[record.name] = max(text, newest.get(record.name, text))
+    return IndexSummary(frozenset(keys), frozenset(name for name, (_, lives) in newest.items() if lives))
 
 
 def note(record: Record) -> str:

@@ -15,10 +15,10 @@ from protocol.values import NodeId, Record
 if TYPE_CHECKING:
     from node.runtime.context import AgentContext
 
-TELL_SECONDS = 60.0  # between records that only update counters, because each reaches every node
+PUBLISH_SECONDS = 60.0  # between records that only update counters, because each reaches every node
 
 
-class Company:
+class UploaderSet:
     """The uploaders of one live bucket. `attempts` and `uploaders` are as of the last `refresh`."""
 
     def __init__(self, context: AgentContext, storage: ExternalStorage, site: Site) -> None:
@@ -27,17 +27,19 @@ class Company:
         self.attempts: dict[NodeId, Attempt] = {}  # of the other live nodes
         self.uploaders = Uploaders(())
         self.able: list[Uploader] = []
-        self._said: dict[NodeId, Attempt | None] = {}  # cache, bounded by the members
-        self._told: Attempt | None = None
+        self._cached: dict[NodeId, Attempt | None] = {}  # cache, bounded by the members
+        self._published: Attempt | None = None
 
     def on_record(self, record: Record) -> None:
-        self._said.pop(record.name.removeprefix(self.prefix), None)
+        self._cached.pop(record.name.removeprefix(self.prefix), None)
 
     def refresh(self, reaches: bool) -> bool:
         """Recompute the uploaders, with this node if it `reaches` the bucket. Return whether a peer dropped out."""
         context, members = self._context, self._context.core.members
-        self._said = {node: self._said[node] if node in self._said else self._read(node) for node in members.alive}
-        self.attempts = {node: attempt for node, attempt in self._said.items() if attempt is not None}
+        self._cached = {
+            node: self._cached[node] if node in self._cached else self._read(node) for node in members.alive
+        }
+        self.attempts = {node: attempt for node, attempt in self._cached.items() if attempt is not None}
         rows = [members.alive[node] for node, attempt in self.attempts.items() if can_upload(attempt)]
         rows += [members.own] * reaches
         able = [Uploader(row.node, self.price(row.node), row.ephemeral or row.excluded) for row in rows]
@@ -54,15 +56,18 @@ class Company:
         holders = [holding.node for holding in self._context.manifest.holdings(record.digest)]
         return self.uploaders.of(record, holders or [record.origin])
 
-    def tell(self, attempt: Attempt) -> None:
+    def publish(self, attempt: Attempt) -> None:
         """Publish this node's status: at once if it affects the others' decisions, else at most every TELL_SECONDS."""
-        told = self._told
-        if told is not None and (can_upload(told), told.sending) == (can_upload(attempt), attempt.sending):
-            same = replace(told, at=attempt.at) == attempt and attempt.state != RUNNING
-            begins = attempt.state == RUNNING != told.state
-            if same or not (begins or abs(time.time() - told.at) >= TELL_SECONDS):
+        published = self._published
+        if published is not None and (can_upload(published), published.sending) == (
+            can_upload(attempt),
+            attempt.sending,
+        ):
+            same = replace(published, at=attempt.at) == attempt and attempt.state != RUNNING
+            begins = attempt.state == RUNNING != published.state
+            if same or not (begins or abs(time.time() - published.at) >= PUBLISH_SECONDS):
                 return
-        self._told = attempt
+        self._published = attempt
         self._context.post(e.Declare(0, self.prefix + attempt.node, attempt.meta))
 
     def _read(self, node: NodeId) -> Attempt | None:

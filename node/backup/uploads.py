@@ -13,11 +13,11 @@ from contextlib import contextmanager, suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from node.backup.backlog import QUEUED, Backlog, Item, Lane
+from node.backup.backlog import QUEUED, Backlog, Item, QueueKey
 from node.backup.objects import is_aside
-from node.backup.sending import NoBytesError, Sending
-from node.backup.uploaders import TELL_SECONDS, Company
-from node.backup.verified_cache import LAST, Ledger
+from node.backup.sending import BucketIo, NoBytesError
+from node.backup.uploaders import PUBLISH_SECONDS, UploaderSet
+from node.backup.verified_cache import LAST, VerifiedCache
 from node.ipc.interface import JsonObject
 from node.objectstore.values import BucketDeniedError, BucketError, BucketUnusableError, Unavailable
 from protocol.backoff import backoff
@@ -36,13 +36,13 @@ if TYPE_CHECKING:
     from node.runtime.context import AgentContext
 
 # Small uploads are bound by latency, large ones by bandwidth.
-WORKERS: dict[Lane, int] = {(False, False): 8, (False, True): 2, (True, False): 16, (True, True): 2}
+WORKERS: dict[QueueKey, int] = {(False, False): 8, (False, True): 2, (True, False): 16, (True, True): 2}
 TICK_SECONDS = 1.0
 SOON_SECONDS = 0.2  # between checks of an awaited version, and before the first check of a new one
 PAUSE_SECONDS_MAX, AWAITED_PAUSE_SECONDS_MAX = 300.0, 2.0  # backoff caps
 PROBE_SECONDS_MAX = 30.0  # backoff cap for an unreachable bucket
 FAILURES_MAX = 5  # for a version that no node can deliver; the next manifest scan retries it
-SURVEY_SECONDS, SURVEY_SECONDS_MIN = 3600.0, 60.0  # usual and minimum interval of manifest scans
+SCAN_SECONDS, SCAN_SECONDS_MIN = 3600.0, 60.0  # usual and minimum interval of manifest scans
 START_SECONDS = 5.0  # before the first scan, to learn which nodes are alive
 PAGE = 500
 NAMED_MAX = 10  # failing nodes that are listed; they usually share one cause
@@ -51,30 +51,30 @@ NAMED_MAX = 10  # failing nodes that are listed; they usually share one cause
 class Uploads:
     """The uploader of one bucket. `run` does all the work. `trouble` says why this node cannot use the bucket."""
 
-    def __init__(self, context: AgentContext, storage: ExternalStorage, ledger: Ledger) -> None:
-        self.context, self.storage, self.ledger = context, storage, ledger
+    def __init__(self, context: AgentContext, storage: ExternalStorage, cache: VerifiedCache) -> None:
+        self.context, self.storage, self.cache = context, storage, cache
         self.key, self.live = backup.key_of(storage), storage.schedule == LIVE
         self._aside_key = f"{self.key} aside"  # a second key in the verified cache
         self.backlog = Backlog()
-        self.sending = Sending(context, storage, lambda: self._awaited > 0)
-        self.company = Company(context, storage, self.sending.site)
+        self.sending = BucketIo(context, storage, lambda: self._awaited > 0)
+        self.uploader_set = UploaderSet(context, storage, self.sending.site)
         self.trouble = NO_REASON
         self.refuses = False  # the failure is permanent: the bucket is missing or access is denied
         self.refused = False  # the same as of the last probe; stays set while the next probe is pending
         self.files = self.size_bytes = 0  # uploaded since startup
         self.distrusts = 0  # how often the verified cache proved wrong
         self._awaited = 0
-        self._sent_at = -TELL_SECONDS
-        self._under_way: dict[str, Item] = {}  # by path; one version per path at a time
+        self._sent_at = -PUBLISH_SECONDS
+        self._in_flight: dict[str, Item] = {}  # by path; one version per path at a time
         self._behind: dict[str, float] = {}  # by path of a local open file: since when the bucket has lagged behind
-        self._usable, self._doubted, self._unsurveyed = asyncio.Event(), asyncio.Event(), asyncio.Event()
+        self._usable, self._probe_requested, self._rescan_requested = asyncio.Event(), asyncio.Event(), asyncio.Event()
 
     async def run(self) -> None:
         try:
             async with asyncio.TaskGroup() as group:
-                lanes = [lane for lane, count in WORKERS.items() for _ in range(count)]
-                workers = [self.context.persist(self._work, lane) for lane in lanes]
-                watchers = (self._probe, self._survey, *[self._tick] * self.live)
+                queues = [queue for queue, count in WORKERS.items() for _ in range(count)]
+                workers = [self.context.persist(self._work, queue) for queue in queues]
+                watchers = (self._probe, self._scan_manifest, *[self._tick] * self.live)
                 for work in (*workers, *map(self.context.persist, watchers)):
                     group.create_task(work)
         finally:
@@ -89,28 +89,28 @@ class Uploads:
 
     def has(self, record: Record) -> bool:
         """Return whether this node has verified the version in the bucket."""
-        return self.ledger.has(self.key, record.key)
+        return self.cache.has(self.key, record.key)
 
     def has_aside(self, record: Record) -> bool:
         """Return whether the version was stored under `versions/`, although the cluster knew no newer one."""
-        return self.ledger.has(self._aside_key, record.key)
+        return self.cache.has(self._aside_key, record.key)
 
     def forget(self) -> None:
         """Clear the verified cache of this bucket."""
-        self.ledger.forget_all(self.key)
-        self.ledger.forget_all(self._aside_key)
+        self.cache.forget_all(self.key)
+        self.cache.forget_all(self._aside_key)
         self.context.post(BackupLost(self.key))
 
-    def survey_soon(self) -> None:
-        self._unsurveyed.set()
+    def rescan_soon(self) -> None:
+        self._rescan_requested.set()
 
     def on_record(self, record: Record) -> None:
         """Handle a record that was committed here, or whose content has arrived."""
-        if record.name.startswith(self.company.prefix):
-            self.company.on_record(record)
+        if record.name.startswith(self.uploader_set.prefix):
+            self.uploader_set.on_record(record)
         elif self.live and (path := self.path_of(record)) is not None and not self.has(record):
             if self.backlog.is_full:
-                self._unsurveyed.set()
+                self._rescan_requested.set()
             else:
                 self.backlog.add(record, path)
 
@@ -120,11 +120,11 @@ class Uploads:
         items = [self.backlog.add(record, path) for record in records if (path := self.path_of(record)) is not None]
         for item in items:
             item.waiters += urgent
-            item.asked_at, item.looks, item.failures = item.asked_at or time.monotonic(), 0, 0
+            item.asked_at, item.checks, item.failures = item.asked_at or time.monotonic(), 0, 0
             self.backlog.now(item)
         if items and self.trouble:
             self.refuses = False  # the cause may have been fixed
-            self._doubted.set()
+            self._probe_requested.set()
         self._awaited += urgent * len(items)
         try:
             yield items
@@ -140,8 +140,8 @@ class Uploads:
         """Return why a version is not in the bucket yet."""
         if item.url:
             return NO_REASON
-        said = self.trouble or self.sending.control.trouble or item.why
-        return said or (Reason(Code.IN_PROGRESS, "it is being uploaded") if item.running else QUEUED)
+        text = self.trouble or self.sending.control.trouble or item.why
+        return text or (Reason(Code.IN_PROGRESS, "it is being uploaded") if item.running else QUEUED)
 
     async def pages(self) -> AsyncIterator[list[Record]]:
         """Yield pages of versions that the bucket may lack. Also removes dropped versions from the verified cache."""
@@ -151,8 +151,8 @@ class Uploads:
             page, last = await self.context.manifest.scan(after, PAGE)
             until = LAST if last else page[-1][0].key
             keys = {record.key for record, _ in page}
-            known = self.ledger.keep_only(self.key, after, until, keys)
-            self.ledger.keep_only(self._aside_key, after, until, keys)
+            known = self.cache.keep_only(self.key, after, until, keys)
+            self.cache.keep_only(self._aside_key, after, until, keys)
             self.context.post(BackupVerified(self.key, tuple(sorted(known))))
             rest_seconds, after = time.monotonic() - began, until
             yield [record for record, _ in page if record.key not in known and self.path_of(record) is not None]
@@ -164,40 +164,42 @@ class Uploads:
     def facts(self) -> JsonObject:
         """Return the bucket's fields for `spore status`."""
         waiting = [item.record.size for item in self.backlog.items.values()]
-        failing = {node: each.why for node, each in sorted(self.company.attempts.items()) if each.state == FAILED}
+        failing = {node: each.why for node, each in sorted(self.uploader_set.attempts.items()) if each.state == FAILED}
         return {
             "url": self.storage.url,
             "waiting": {"artifacts": len(waiting), "bytes": sum(waiting)},
             "sent": {"artifacts": self.files, "bytes": self.size_bytes},
             "sent_bytes": self.sending.control.sent_bytes,
             "why": self.trouble or next((i.why for i in self.backlog.items.values() if i.failures), ""),
-            "uploaders": len(self.company.able),
+            "uploaders": len(self.uploader_set.able),
             "failing": dict(list(failing.items())[:NAMED_MAX]),
         }
 
     def standing(self) -> Attempt:
         """Return the status to display. An unreachable bucket is a failure only if no other node reaches it."""
         items = self.backlog.items.values()
-        state = FAILED if self.trouble and not self.company.able else RUNNING if items and not self.trouble else DONE
+        state = (
+            FAILED if self.trouble and not self.uploader_set.able else RUNNING if items and not self.trouble else DONE
+        )
         left = sum(item.failures >= FAILURES_MAX for item in items)
         return replace(self.attempt(), state=state, left=left)
 
     def attempt(self) -> Attempt:
         """Return this node's upload status, as published to the others."""
-        working = self._under_way or time.monotonic() - self._sent_at < TELL_SECONDS
+        working = self._in_flight or time.monotonic() - self._sent_at < PUBLISH_SECONDS
         return Attempt(
             *(self.context.node, AT_ONCE, FAILED if self.trouble else RUNNING if working else DONE, int(time.time())),
             *(self.files, self.size_bytes, 0, self.trouble),
-            tuple(sorted(mark_of(item.record) for item in self._under_way.values() if item.is_large)),
+            tuple(sorted(mark_of(item.record) for item in self._in_flight.values() if item.is_large)),
         )
 
-    async def _work(self, lane: Lane) -> None:
+    async def _work(self, queue: QueueKey) -> None:
         while True:
-            item = await self.backlog.next(lane)
+            item = await self.backlog.next(queue)
             pause_seconds: float | None = TICK_SECONDS
             try:
                 await self._usable.wait()
-                pause_seconds = await self._attend(item)
+                pause_seconds = await self._advance(item)
             except (BucketError, StoreError, OSError) as error:
                 pause_seconds = self._failed(item, error)
             finally:
@@ -207,16 +209,16 @@ class Uploads:
                     self.backlog.later(item, pause_seconds)
             await asyncio.sleep(0)  # yield, because thousands of items may need no request
 
-    async def _attend(self, item: Item) -> float | None:
+    async def _advance(self, item: Item) -> float | None:
         """Take an item's next step. Return the delay until the following step, or None if the item is finished."""
         record = item.record
         dropped = self.context.manifest.record(record.key) is None
         if dropped or (OPEN_MARK in record.meta and not self.is_newest(record)):
-            await self._pass_over(item)
+            await self._skip_dropped(item)
             return None
         if OPEN_MARK in record.meta and record.origin == self.context.node:
             self._behind.setdefault(item.path, item.since)
-        if self._under_way.get(item.path, item) is not item:
+        if self._in_flight.get(item.path, item) is not item:
             return SOON_SECONDS
         step = self._step(item)
         if step is Step.FORGET or (item.asked_at is None and self.has(record)):
@@ -226,33 +228,33 @@ class Uploads:
         is_newest = self.is_newest(record)
         url = await self.sending.find(record, item.path, is_newest)
         if url is None and self.has(record):
-            self._distrust(record)
-        if url is None and self._step(item) is Step.UPLOAD and item.path not in self._under_way:
+            self._invalidate_cache(record)
+        if url is None and self._step(item) is Step.UPLOAD and item.path not in self._in_flight:
             url = await self._send(item, is_newest)
         if url is None:
-            item.looks += 1
-            return self._pause(item, item.looks)
+            item.checks += 1
+            return self._pause(item, item.checks)
         item.url = url
         self._behind.pop(item.path, None)
-        self.ledger.add(self.key, record.key)
+        self.cache.add(self.key, record.key)
         self.context.post(BackupVerified(self.key, (record.key,)))
         if is_newest and is_aside(url) and self.is_newest(record):
-            self.ledger.add(self._aside_key, record.key)
+            self.cache.add(self._aside_key, record.key)
         return None
 
-    async def _pass_over(self, item: Item) -> None:
+    async def _skip_dropped(self, item: Item) -> None:
         """Skip a dropped version. Retention does not wait for backups, so the origin warns if it was never uploaded."""
         record, item.replaced = item.record, True
         unreplicated = self.live and record.origin == self.context.node and record.state is State.LIVE
         if unreplicated and OPEN_MARK not in record.meta and not await self.sending.find(record, item.path, False):
-            said = f"the cluster dropped {called(record.name)} ({record.digest.hex()[:12]}) before it was uploaded to"
-            self.context.report(Report("warning", "external_passed_over", f"{said} {self.storage.url}"))
+            text = f"the cluster dropped {called(record.name)} ({record.digest.hex()[:12]}) before it was uploaded to"
+            self.context.report(Report("warning", "external_passed_over", f"{text} {self.storage.url}"))
 
     def _step(self, item: Item) -> Step:
         record, node, now = item.record, self.context.node, time.monotonic()
         if not self.live:
             return Step.FORGET if item.asked_at is None else Step.UPLOAD
-        backlog, uploaders = self.context.core.backlog, self.company.uploaders_of(record)
+        backlog, uploaders = self.context.core.backlog, self.uploader_set.uploaders_of(record)
         settled = record.state is not State.LIVE or backlog.enough(record, 0, 0) or not backlog.pool_of(record).enough
         due = Due(
             *(mark_of(record), uploaders, now - item.since, record.origin == node, settled),
@@ -260,9 +262,9 @@ class Uploads:
             asked_seconds=None if item.asked_at is None else now - item.asked_at,
             behind_seconds=now - self._behind.get(item.path, now),
         )
-        step = backup.step(node, due, self.company.attempts, int(time.time()))
+        step = backup.step(node, due, self.uploader_set.attempts, int(time.time()))
         if step is Step.LOOK:
-            sending = (each.node for each in self.company.attempts.values() if due.mark in each.sending)
+            sending = (each.node for each in self.uploader_set.attempts.values() if due.mark in each.sending)
             item.why = Reason(
                 Code.BACKUP_PENDING, f"{next(sending, uploaders[0] if uploaders else node)} will upload it"
             )
@@ -270,20 +272,20 @@ class Uploads:
 
     async def _send(self, item: Item, is_newest: bool) -> str:
         record = item.record
-        self._under_way[item.path], item.why = item, NO_REASON
+        self._in_flight[item.path], item.why = item, NO_REASON
         try:
-            self._tell()
+            self._publish()
             url = await self.sending.put(record, item.path, is_newest)
         finally:
-            del self._under_way[item.path]
+            del self._in_flight[item.path]
         self.files, self.size_bytes, self._sent_at = self.files + 1, self.size_bytes + record.size, time.monotonic()
         if is_newest and is_aside(url) and self.is_newest(record):
-            said = f"{called(record.name)} is stored at {url}: the object at its key is a newer version"
-            self.context.report(Report("warning", "external_older", said))
+            text = f"{called(record.name)} is stored at {url}: the object at its key is a newer version"
+            self.context.report(Report("warning", "external_older", text))
         # S3 gives equal content the same ETag, so the condition may have missed a newer version
         if is_newest and not self.is_newest(record):
             for newest in self.context.manifest.versions(record.name)[:1]:
-                self.ledger.forget(self.key, newest.key)
+                self.cache.forget(self.key, newest.key)
                 self.context.post(BackupLost(self.key, newest.key))
                 self.on_record(newest)
         return url
@@ -292,14 +294,14 @@ class Uploads:
         item.failures, item.why = item.failures + 1, reason_of(problem)
         name, url = called(item.record.name), self.storage.url
         if isinstance(problem, Unavailable | BucketUnusableError):
-            self._away(problem)
+            self._mark_unusable(problem)
         elif isinstance(problem, NoBytesError) and not self.is_newest(item.record):
             item.replaced = True
             return None
         elif item.failures == FAILURES_MAX:
             self.context.report(Report("error", "external_failed", f"{name} is not in {url}: {problem}"))
         if isinstance(problem, BucketError):
-            self._doubted.set()
+            self._probe_requested.set()
         given_up = isinstance(problem, NoBytesError) and item.failures >= FAILURES_MAX and not item.waiters
         return None if given_up else self._pause(item, item.failures + 1)
 
@@ -308,13 +310,13 @@ class Uploads:
         first = SOON_SECONDS if item.asked_at or item.record.origin == self.context.node else 2 * TICK_SECONDS
         return backoff(first, AWAITED_PAUSE_SECONDS_MAX if item.asked_at else PAUSE_SECONDS_MAX, count)
 
-    def _distrust(self, record: Record) -> None:
+    def _invalidate_cache(self, record: Record) -> None:
         """Clear the cache and rescan: a verified object is missing, so others may be too."""
         self.distrusts += 1
         self.forget()
-        self._unsurveyed.set()
-        said = f"{called(record.name)} has disappeared from {self.storage.url}; all versions are rechecked"
-        self.context.report(Report("warning", "external_missing", said))
+        self._rescan_requested.set()
+        text = f"{called(record.name)} has disappeared from {self.storage.url}; all versions are rechecked"
+        self.context.report(Report("warning", "external_missing", text))
 
     async def _probe(self) -> None:
         """Probe the bucket after each failed request, to distinguish an outage from a problem with one version."""
@@ -322,63 +324,63 @@ class Uploads:
         while True:
             try:
                 if not await self.sending.probe() and not warned:
-                    said = "ignores conditions on writes: if two versions of a name arrive at once, one may be lost"
-                    self.context.report(Report("warning", "external_unconditional", f"{self.storage.url} {said}"))
+                    text = "ignores conditions on writes: if two versions of a name arrive at once, one may be lost"
+                    self.context.report(Report("warning", "external_unconditional", f"{self.storage.url} {text}"))
                     warned = True
-                self._back()
+                self._mark_usable()
                 pause_seconds = TICK_SECONDS
             except BucketError as error:
-                self._away(error)
+                self._mark_unusable(error)
                 self.refuses = self.refused = isinstance(error, BucketDeniedError | BucketUnusableError)
                 cap_seconds = AWAITED_PAUSE_SECONDS_MAX if self._awaited else PROBE_SECONDS_MAX
                 pause_seconds = min(2 * pause_seconds, cap_seconds)
-            self._doubted.clear()
+            self._probe_requested.clear()
             await asyncio.sleep(TICK_SECONDS)
-            await _within(self._doubted, None if self._usable.is_set() else pause_seconds)
+            await _within(self._probe_requested, None if self._usable.is_set() else pause_seconds)
 
-    def _away(self, problem: Exception) -> None:
+    def _mark_unusable(self, problem: Exception) -> None:
         if not self.trouble:
             self.context.report(Report("error", "external_failed", f"{problem}; spore keeps retrying"))
         self.trouble = reason_of(problem)
         self._usable.clear()
 
-    def _back(self) -> None:
+    def _mark_usable(self) -> None:
         if self.trouble:
             self.context.report(Report("info", "external_back", f"{self.storage.url} can be used again"))
             self.trouble, self.refuses, self.refused = NO_REASON, False, False
             self.backlog.wake()
-            self._unsurveyed.set()
+            self._rescan_requested.set()
         self._usable.set()
-        self.company.refresh(reaches=True)
+        self.uploader_set.refresh(reaches=True)
 
     async def _tick(self) -> None:
         while True:
-            if self.company.refresh(self._usable.is_set()):
+            if self.uploader_set.refresh(self._usable.is_set()):
                 self.backlog.wake()
-                self._unsurveyed.set()
-            self._tell()
+                self._rescan_requested.set()
+            self._publish()
             await asyncio.sleep(TICK_SECONDS)
 
-    def _tell(self) -> None:
+    def _publish(self) -> None:
         if self.live and (self.trouble or self._usable.is_set()):
-            self.company.tell(self.attempt())
+            self.uploader_set.publish(self.attempt())
 
-    async def _survey(self) -> None:
+    async def _scan_manifest(self) -> None:
         """Scan the manifest for versions that predate startup, overflowed the backlog, or others left undone."""
         await asyncio.sleep(START_SECONDS)
         while True:
             await self._usable.wait()
-            self._unsurveyed.clear()
+            self._rescan_requested.clear()
             async for page in self.pages():
                 while self.backlog.is_full:  # noqa: ASYNC110 - no event signals free space
                     await asyncio.sleep(TICK_SECONDS)
                 for record in filter(self._concerns, page if self.live else ()):
                     self.backlog.add(record, self.path_of(record) or "")
-            await asyncio.sleep(SURVEY_SECONDS_MIN)
-            await _within(self._unsurveyed, SURVEY_SECONDS)
+            await asyncio.sleep(SCAN_SECONDS_MIN)
+            await _within(self._rescan_requested, SCAN_SECONDS)
 
     def _concerns(self, record: Record) -> bool:
-        return record.origin == self.context.node or self.context.node in self.company.uploaders_of(record)
+        return record.origin == self.context.node or self.context.node in self.uploader_set.uploaders_of(record)
 
 
 async def _within(event: asyncio.Event, seconds: float | None) -> None:

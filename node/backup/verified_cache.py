@@ -26,7 +26,7 @@ _ONE = "place = ? AND name = ? AND hlc = ? AND origin = ?"
 _BETWEEN = "place = ? AND (name, hlc, origin) > (?, ?, ?) AND (name, hlc, origin) <= (?, ?, ?)"
 
 
-class Ledger:
+class VerifiedCache:
     """Used on the event loop, since each call touches only a few pages. `place` is a storage's key."""
 
     def __init__(self, directory: Path) -> None:
@@ -35,7 +35,7 @@ class Ledger:
             self._path.touch(0o600)  # private, because it contains artifact names
             self._connection = _opened(self._path)
         except (sqlite3.Error, OSError):
-            self._connection = self._anew()
+            self._connection = self._reset()
 
     def has(self, place: str, key: RecordKey) -> bool:
         return bool(self._run(f"SELECT 1 FROM verified WHERE {_ONE}", place, *key))  # noqa: S608
@@ -66,10 +66,10 @@ class Ledger:
             return self._connection.execute(statement, values).fetchall()
         except sqlite3.Error:
             self.close()
-            self._connection = self._anew()
+            self._connection = self._reset()
             return self._connection.execute(statement, values).fetchall()
 
-    def _anew(self) -> sqlite3.Connection:
+    def _reset(self) -> sqlite3.Connection:
         """Delete the file, and use an in-memory database until the agent restarts."""
         for ending in ("", "-wal", "-shm"):
             with suppress(OSError):

@@ -143,7 +143,7 @@ class Delta:
         length = hints_length(self._size, run.first, run.count)
         head = self._connection.get(f"{self._path}?from={run.first}&count={run.count}", {})
         if head.status != 200:
-            raise NoDeltaError(self._connection.read_sentence(head))
+            raise NoDeltaError(self._connection.read_error(head))
         if head.length != length:
             raise StreamBrokenError(f"{self._connection.peer} announces {head.length} bytes of hints, not {length}")
         return self._connection.stream.read(length)
@@ -160,8 +160,8 @@ class Delta:
         body = b"".join(_RUN.pack(first, count) for first, count in wanted)
         self._connection.send_request("POST", self._path, {"Content-Length": str(len(body)), **headers})
         self._connection.stream.send(body)
-        head = self._connection.read_answer(self._connection.stream.patience.stall_seconds)
+        head = self._connection.read_response(self._connection.stream.timeouts.stall_seconds)
         if head.status != 200:
-            raise StreamBrokenError(self._connection.read_sentence(head))
+            raise StreamBrokenError(self._connection.read_error(head))
         if head.length != self.asked_bytes:
             raise StreamBrokenError(f"{self._connection.peer} announces {head.length} bytes, not {self.asked_bytes}")

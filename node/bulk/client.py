@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from node.bulk.breakers import P2P_HTTP, CircuitBreakers
-from node.bulk.http1 import BULK_ALPN, SENTENCE_BYTES_MAX, BadHeadError, Head, read_head, request_head
+from node.bulk.http1 import BULK_ALPN, MESSAGE_BYTES_MAX, BadHeadError, Head, read_head, request_head
 from node.bulk.speeds import SPEEDS_MAX, Speeds
 from node.bulk.stream import Patience, Stream, StreamBrokenError, sentence_of
 from node.bulk.tls_socket import TlsSocket
@@ -31,7 +31,7 @@ KEPT_SECONDS_SPARE = 5.0  # an idle connection is not reused this close to the p
 _ADDRESS = re.compile(r"\[?([^\[\]]+)\]?:(\d{1,5})")
 
 
-class Cancelled(StreamBrokenError):
+class TransferCancelledError(StreamBrokenError):
     """The transfer was cancelled locally."""
 
     code = Code.CANCELLED
@@ -43,11 +43,11 @@ class UnreachableError(StreamBrokenError):
     code = Code.PEER_UNREACHABLE
 
 
-class Avoided(UnreachableError):
+class CircuitOpenError(UnreachableError):
     """The peer's circuit breaker is open, so no connection was attempted."""
 
 
-class Held(Protocol):
+class Abortable(Protocol):
     """A connection or subprocess that a job can abort."""
 
     def abort(self) -> None:
@@ -59,7 +59,7 @@ class Job:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._streams: set[Held] = set()
+        self._streams: set[Abortable] = set()
         self.why = ""  # set once, by `cancel`
 
     @property
@@ -72,19 +72,19 @@ class Job:
             for stream in self._streams:
                 stream.abort()
 
-    def adopt(self, stream: Held) -> None:
+    def adopt(self, stream: Abortable) -> None:
         with self._lock:
             self._streams.add(stream)
         self.go_on()
 
-    def release(self, stream: Held) -> None:
+    def release(self, stream: Abortable) -> None:
         with self._lock:
             self._streams.discard(stream)
 
     def go_on(self) -> None:
         """Raise TransferCancelledError if the job was cancelled."""
         if self.why:
-            raise Cancelled(self.why)
+            raise TransferCancelledError(self.why)
 
 
 @dataclass(slots=True, eq=False)
@@ -100,7 +100,7 @@ class Connection:
         self.stream.expect_acknowledged(CONNECT_SECONDS)  # detects an idle connection whose path has died
         self.stream.send(request_head(method, path, {"Host": self.peer, **headers}))
 
-    def read_answer(self, within_seconds: float) -> Head:
+    def read_response(self, within_seconds: float) -> Head:
         self.stream.expect_within(within_seconds)
         try:
             head = read_head(self.stream)
@@ -114,13 +114,13 @@ class Connection:
 
     def get(self, path: str, headers: dict[str, str]) -> Head:
         self.send_request("GET", path, headers)
-        return self.read_answer(self.stream.patience.stall_seconds)
+        return self.read_response(self.stream.timeouts.stall_seconds)
 
-    def read_sentence(self, head: Head) -> str:
+    def read_error(self, head: Head) -> str:
         """Return the error message in a response body."""
         try:
             length = head.length
-            if length > SENTENCE_BYTES_MAX:
+            if length > MESSAGE_BYTES_MAX:
                 raise StreamBrokenError(f"{self.peer} answered {head.status} with {length} bytes")
             return f"{self.peer}: {sentence_of(json.loads(self.stream.read(length))['error'])}"
         except (BadHeadError, ValueError, KeyError, TypeError):
@@ -134,10 +134,10 @@ class Connections:
         self,
         contexts: IdentityContexts,
         address_of: Callable[[NodeId], str | None],
-        patience: Patience,
+        timeouts: Patience,
         guards: CircuitBreakers | None = None,
     ) -> None:
-        self.patience = patience
+        self.timeouts = timeouts
         self.guards = guards or CircuitBreakers()
         self._contexts = contexts
         # created here, because worker threads must not create TLS contexts
@@ -156,13 +156,13 @@ class Connections:
         """
         job.go_on()
         if not fresh and (why := self.guards.admits(peer, P2P_HTTP)):
-            raise Avoided(why)
+            raise CircuitOpenError(why)
         connection = None if fresh else self._take_kept(peer)
         if connection is None:
             connection = self._dial(peer, job)
         try:
             job.adopt(connection.stream)
-        except Cancelled:
+        except TransferCancelledError:
             self.drop(connection, job)
             raise
         return connection
@@ -200,7 +200,7 @@ class Connections:
 
     def prune(self) -> None:
         """Close connections that have been idle too long. Every `take` also does this."""
-        oldest = time.monotonic() - max(0.0, self.patience.idle_seconds - KEPT_SECONDS_SPARE)
+        oldest = time.monotonic() - max(0.0, self.timeouts.idle_seconds - KEPT_SECONDS_SPARE)
         with self._lock:
             stale = [each for idle in self._kept.values() for each in idle if each.idle_since < oldest]
             fresh = {peer: [each for each in idle if each not in stale] for peer, idle in self._kept.items()}
@@ -234,10 +234,10 @@ class Connections:
             sock = socket.create_connection((match[1], int(match[2])), CONNECT_SECONDS)
         except (OSError, OverflowError) as error:
             raise UnreachableError(f"{peer} cannot be reached at {address}: {error}") from error
-        self._heard_after(peer, time.monotonic() - began)
+        self._record_rtt(peer, time.monotonic() - began)
         return Connection(peer, self._secured(sock, peer, address, job))
 
-    def _heard_after(self, peer: NodeId, seconds: float) -> None:
+    def _record_rtt(self, peer: NodeId, seconds: float) -> None:
         with self._lock:
             self._rtt_seconds.pop(peer, None)
             self._rtt_seconds[peer] = seconds
@@ -252,7 +252,7 @@ class Connections:
             with suppress(OSError):
                 sock.close()
             raise StreamBrokenError(f"{peer} at {address} closed the connection at once: {error}") from error
-        stream = Stream(tls, peer, self.patience)
+        stream = Stream(tls, peer, self.timeouts)
         try:
             job.adopt(stream)
             stream.handshake()
@@ -261,7 +261,7 @@ class Connections:
         except OSError as error:
             stream.close()
             raise StreamBrokenError(f"{peer} at {address}: {explain_handshake_error(error).message}") from error
-        except Cancelled:
+        except TransferCancelledError:
             stream.close()
             raise
         finally:

@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
 
-from node.bulk.client import Avoided, Connection, Connections, Job
+from node.bulk.client import CircuitOpenError, Connection, Connections, Job
 from node.bulk.inbox import payload_bytes
 from node.bulk.progress import CONNECTING, DISK, NETWORK, Meter
 from node.bulk.range_reader import RUN_CHUNKS, BadDataError, RunReader, SourceFailed, get_leaves, require
@@ -60,7 +60,7 @@ class Fetcher:
         self._slots: deque[NodeId] = deque()  # one source per additional stream
         self._runs: deque[ChunkRange] = deque()
         self._reasons: list[str] = []
-        self._disk_problem = ""
+        self._disk_error = ""
 
     def run(self) -> str:
         """Fetch the artifact. Return "" if all of it is verified in staging, else the reason."""
@@ -104,9 +104,9 @@ class Fetcher:
             partial.fill()
             self._runs.extend(split_runs(partial.missing()))
             self._meter.bytes_done = self._record.size - payload_bytes(self._record.size, self._runs)
-            while self._runs and self._sources and not self._disk_problem:
+            while self._runs and self._sources and not self._disk_error:
                 self._round(partial)
-            return "" if partial.complete else self._disk_problem or self._why_not()
+            return "" if partial.complete else self._disk_error or self._why_not()
 
     def learn_list(self) -> str:
         """Fetch only the chunk list, for another transport's download. Return "" on success, else the reason."""
@@ -150,20 +150,20 @@ class Fetcher:
             self._record, partial, self._blobstore, self._meter, self._job, self._connections.speeds, self._headers
         )
         try:
-            while self._runs and not self._disk_problem and (source := self._next_slot()):
+            while self._runs and not self._disk_error and (source := self._next_slot()):
                 if self._ask(source, lambda connection: self._get_runs(connection, partial, reader)):
                     return
                 with self._lock:
                     self._sources = deque(other for other in self._sources if other != source)
         except (StoreError, OSError) as error:
-            self._disk_problem = sentence_of(error)
+            self._disk_error = sentence_of(error)
         except StreamBrokenError:
             return  # cancelled; `_round` raises it
         finally:
             reader.close()
 
     def _get_runs(self, connection: Connection, partial: Partial, reader: RunReader) -> None:
-        while not self._disk_problem and (run := self._next_run()):
+        while not self._disk_error and (run := self._next_run()):
             try:
                 reader.get(connection, run)
             except BaseException:
@@ -188,10 +188,10 @@ class Fetcher:
                 self._connections.succeeded(source)
                 return True
             except (WrongBytesError, BadDataError) as error:
-                self._blame(source, sentence_of(error))
+                self._report_wrong_bytes(source, sentence_of(error))
                 self._connections.failed(source, error)
                 return False
-            except (SourceFailed, Avoided) as error:
+            except (SourceFailed, CircuitOpenError) as error:
                 self._note(sentence_of(error))
                 if connection is not None:
                     self._connections.succeeded(source)
@@ -207,7 +207,7 @@ class Fetcher:
                     (self._connections.give_back if kept else self._connections.drop)(connection, self._job)
         return False
 
-    def _blame(self, source: NodeId, message: str) -> None:
+    def _report_wrong_bytes(self, source: NodeId, message: str) -> None:
         self._on_wrong_bytes(source, self._record.digest, message)
         self._note(message)
 

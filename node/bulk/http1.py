@@ -17,7 +17,7 @@ BULK_ALPN = "spore-bulk"
 MIRROR_PATH = "/v1/mirror"
 LINE_BYTES_MAX = 4096  # spore's longest line is a blob path of 90 bytes; other tools add a few headers
 HEADERS_MAX = 32
-SENTENCE_BYTES_MAX = 16 << 10  # the JSON body of an error
+MESSAGE_BYTES_MAX = 16 << 10  # the JSON body of an error
 _BODY_CHUNK_BYTES_MAX = 8 << 20  # spore writes at most 1 MiB plus a frame header at once
 
 _STATUS_LINE = re.compile(r"HTTP/1\.1 ([1-5][0-9]{2})(?: .*)?")
@@ -82,7 +82,7 @@ def read_head(stream: Stream) -> Head:
         headers[name] = value.strip()
 
 
-def answer_head(status: int, headers: dict[str, str | int]) -> bytes:
+def response_head(status: int, headers: dict[str, str | int]) -> bytes:
     return _head(f"HTTP/1.1 {status} {HTTPStatus(status).phrase}", headers)
 
 

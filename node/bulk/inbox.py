@@ -81,20 +81,20 @@ class Inbox:
     ) -> None:
         """Allow `peer` to push these items. `missing[i]` (see `Reserved`) overrides the stripes of item i."""
         items: dict[Digest, Item] = {}
-        for index, parcel in enumerate(parcels):
-            stripes = missing[index] if index < len(missing) and missing[index] else parcel.stripes
-            item = items.get(parcel.record.digest)
+        for index, offered in enumerate(parcels):
+            stripes = missing[index] if index < len(missing) and missing[index] else offered.stripes
+            item = items.get(offered.record.digest)
             if item is None:
-                items[parcel.record.digest] = _item(parcel.record, stripes)
+                items[offered.record.digest] = _item(offered.record, stripes)
             else:
-                item.records.append(parcel.record)
+                item.records.append(offered.record)
         meter = Meter(transfer, peer, "in", sum(item.size_bytes for item in items.values()))
         with self._lock:
             evicted = self._waiting.pop(next(iter(self._waiting))) if len(self._waiting) >= EXPECTED_MAX else None
             self._waiting[peer, transfer] = Expected(peer, transfer, items, meter)
         if evicted is not None:
             evicted.settle_rest("too many transfers were expected at once")
-            self._tell(evicted)
+            self._report(evicted)
 
     def forget(self, peer: NodeId, transfer: int) -> None:
         """Stop expecting a transfer. A stream in progress is aborted and ends with `Arrived`."""
@@ -124,14 +124,14 @@ class Inbox:
         expected.settle_rest(why)
         with self._lock:
             self._running.pop((expected.peer, expected.transfer), None)
-        self._tell(expected)
+        self._report(expected)
 
     def snapshot(self) -> tuple[Progress, ...]:
         with self._lock:
             running = list(self._running.values())
         return tuple(expected.meter.read() for expected in running)
 
-    def _tell(self, expected: Expected) -> None:
+    def _report(self, expected: Expected) -> None:
         self._on_arrived(Arrived(expected.peer, expected.transfer, tuple(expected.complete), tuple(expected.failed)))
 
 

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from contextlib import closing, suppress
 from dataclasses import dataclass, field, replace
 
-from node.bulk.client import Avoided, Connection, Connections, Job, UnreachableError
+from node.bulk.client import CircuitOpenError, Connection, Connections, Job, UnreachableError
 from node.bulk.progress import DISK, LOGGED_BYTES_MIN, Meter, Progress
 from node.bulk.range_reader import RUN_CHUNKS, BadDataError, RunReader, SourceFailed, get_leaves
 from node.bulk.receiver import WrongBytesHook
@@ -113,19 +113,19 @@ class Puller:
         for task in tasks:
             self.cut(task.effect.number)
         if target is not None:
-            self._tell_end(target)
+            self._report_end(target)
             if target.partial is not None:
                 # The event loop calls this. Closing blocks on a stalled mount, and while a large archive is freed.
                 threading.Thread(target=self._close_unused, args=(target,), name="discard", daemon=True).start()
 
-    def _tell_end(self, target: _Target) -> None:
+    def _report_end(self, target: _Target) -> None:
         """Report the result to `on_ended`, and log it if the fetch was large and is complete."""
         progress = target.meter.read()
         whole = progress.bytes_done >= progress.bytes_total
         self.on_ended(target.record, progress.transfer, tuple(sorted(target.sources)), whole)
         if progress.bytes_done == progress.bytes_total >= LOGGED_BYTES_MIN:
-            told = replace(progress, peer=", ".join(sorted(target.sources)))
-            self._on_report(Report("info", "transferred", told.message(target.record.name)))
+            result = replace(progress, peer=", ".join(sorted(target.sources)))
+            self._on_report(Report("info", "transferred", result.message(target.record.name)))
 
     def snapshot(self) -> tuple[Progress, ...]:
         """Return the progress of each fetch, with its current sources."""
@@ -196,7 +196,7 @@ class Puller:
                 kept = True
                 self._connections.succeeded(source)
                 return Pulled(number, sentence_of(error))
-            except Avoided as error:
+            except CircuitOpenError as error:
                 return Pulled(number, sentence_of(error), unreached=True)
             except StreamBrokenError as error:
                 if fresh or connection is None or not connection.reused or task.job.cancelled:

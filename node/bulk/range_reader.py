@@ -20,7 +20,7 @@ from node.bulk.http1 import BadHeadError, Head
 from node.bulk.progress import DISK, NETWORK, Meter
 from node.bulk.speeds import Speeds
 from node.bulk.store import BulkBlobStore
-from node.bulk.xor_delta import DifferenceReader, ask_difference
+from node.bulk.xor_delta import DifferenceReader, request_xor_delta
 from protocol.chunks import CHUNK_BYTES, LIST_PAGE_CHUNKS, chunk_count, chunk_length, split_leaves
 from protocol.errors import Code, SporeError
 from protocol.links.block_delta import COMPARED_BYTES_MIN, HINTS_CHUNKS_MAX, SAVED_SHARE_MIN, worth_comparing
@@ -72,8 +72,8 @@ class RunReader:
         self._older: Blob | None = blobstore.older(partial)
         self._shares = True  # the blocks compared so far had enough in common
         self._compared_bytes = self._saved_bytes = 0
-        self._predecessor = blobstore.predecessors.of(partial)
-        self._differences = DifferenceReader(self._predecessor.blob) if self._predecessor else None
+        self._base = blobstore.predecessors.of(partial)
+        self._xor_delta = DifferenceReader(self._base.blob) if self._base else None
         self._writer = _Writer(partial, meter)
 
     def get(self, connection: Connection, run: ChunkRange) -> None:
@@ -84,7 +84,7 @@ class RunReader:
         self._writer.take_wrong()  # left by an interrupted run; they are requested like any missing chunk
         self._writer.overlaps = run.count > 1
         try:
-            if self._get_differences(connection, run):
+            if self._get_xor_delta(connection, run):
                 return
             if not (self._compares(connection.peer, run) and self._get_blocks(connection, run)):
                 self._get_chunks(connection, run)
@@ -97,9 +97,9 @@ class RunReader:
         if self._older is not None:
             self._older.close()
             self._older = None
-        if self._predecessor is not None:
-            self._predecessor.blob.close()
-            self._predecessor = None
+        if self._base is not None:
+            self._base.blob.close()
+            self._base = None
 
     def _compares(self, peer: NodeId, run: ChunkRange) -> bool:
         """Return whether to use a block delta. Chunks beyond the end of the base cannot use one."""
@@ -152,22 +152,22 @@ class RunReader:
             self._get_chunks(connection, ChunkRange(index, 1))
         return bool(wrong)
 
-    def _get_differences(self, connection: Connection, run: ChunkRange) -> bool:
+    def _get_xor_delta(self, connection: Connection, run: ChunkRange) -> bool:
         """Try to download the run as an XOR delta. Return whether that was done."""
-        older, reader, peer = self._predecessor, self._differences, connection.peer
+        older, reader, peer = self._base, self._xor_delta, connection.peer
         percent = percent_worth(self._speeds.of(peer))
         if older is None or reader is None or not percent or run.first * CHUNK_BYTES >= older.blob.size:
             return False
-        if not self._speeds.has_differences(peer, self._record.digest):
+        if not self._speeds.may_have_xor_delta(peer, self._record.digest):
             return False
-        body = ask_difference(connection, self._record.digest, older, run, percent, self._headers)
+        body = request_xor_delta(connection, self._record.digest, older, run, percent, self._headers)
         if body is None:
-            self._speeds.without_differences(peer, self._record.digest)
+            self._speeds.disable_xor_delta(peer, self._record.digest)
             return False
         self._take_run(peer, run, lambda index, view: reader.read_chunk(body, peer, index, view))
         body.finish()
         if self._get_wrong(connection):
-            self._speeds.without_differences(peer, self._record.digest)
+            self._speeds.disable_xor_delta(peer, self._record.digest)
         return True
 
     def _get_blocks(self, connection: Connection, run: ChunkRange) -> bool:
@@ -199,9 +199,9 @@ class _Writer:
         self._free: queue.SimpleQueue[memoryview] = queue.SimpleQueue()
         self._full: queue.SimpleQueue[tuple[int, memoryview, int, bool] | None] = queue.SimpleQueue()
         self._made = 0
-        self._under_way = 0
+        self._queued = 0
         self._idle = threading.Condition()
-        self._problem: BaseException | None = None
+        self._error: BaseException | None = None
         self._wrong: list[int] = []
         self._thread: threading.Thread | None = None
         self.overlaps = True  # if false, the caller's thread writes
@@ -209,7 +209,7 @@ class _Writer:
 
     def buffer(self) -> memoryview:
         """Wait for a free chunk buffer. Re-raises an error of the writer thread."""
-        self._go_on()
+        self._raise_writer_error()
         if self._made < BUFFERS and self._free.empty():
             self._made += 1
             return chunk_buffer()
@@ -233,17 +233,17 @@ class _Writer:
             self._thread = threading.Thread(target=self._run, name="bulk-write", daemon=True)
             self._thread.start()
         with self._idle:
-            self._under_way += 1
+            self._queued += 1
         self._full.put((index, buffer, length, blocks))
 
     def settle(self) -> None:
         """Wait until all queued chunks are written. Re-raises an error of the writer thread, once."""
         with self._idle:
-            self._idle.wait_for(lambda: not self._under_way)
-        self._go_on()
+            self._idle.wait_for(lambda: not self._queued)
+        self._raise_writer_error()
 
-    def _go_on(self) -> None:
-        problem, self._problem = self._problem, None
+    def _raise_writer_error(self) -> None:
+        problem, self._error = self._error, None
         if problem is not None:
             raise problem
 
@@ -262,13 +262,13 @@ class _Writer:
         while (work := self._full.get()) is not None:
             index, buffer, length, blocks = work
             try:
-                if self._problem is None:
+                if self._error is None:
                     self._write(index, buffer[:length], blocks)
             except BaseException as error:  # re-raised in the reading thread, which ends the transfer
-                self._problem = error
+                self._error = error
             self._free.put(buffer)
             with self._idle:
-                self._under_way -= 1
+                self._queued -= 1
                 self._idle.notify_all()
 
     def _write(self, index: int, view: memoryview, blocks: bool) -> None:
@@ -287,7 +287,7 @@ class _Writer:
 def require(connection: Connection, record: Record, head: Head, length: int, content_range: str | None) -> None:
     """Check that a response has exactly the requested range. Raises SourceFailedError and BadDataError."""
     if head.status not in (200, 206):
-        raise SourceFailed(connection.read_sentence(head))
+        raise SourceFailed(connection.read_error(head))
     try:
         announced = head.length
     except BadHeadError as error:

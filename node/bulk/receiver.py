@@ -109,7 +109,9 @@ class Receiver:
         view = self._space(frame.size)
         self._frames.read_into(view)
         if frame.size != item.record.size:
-            self._expected.settle(item, self._blame(frame.digest, _lie(self._peer, item.record, frame.size)))
+            self._expected.settle(
+                item, self._report_wrong_bytes(frame.digest, _size_mismatch(self._peer, item.record, frame.size))
+            )
             self._waste(frame.size)
             return
         self._arena_end += frame.size
@@ -139,7 +141,7 @@ class Receiver:
         for record, view in batch:
             why = failed.get(record.digest, "")
             if why and not list_matches(record.digest, record.size, _leaves_of(view)):
-                self._blame(record.digest, why)
+                self._report_wrong_bytes(record.digest, why)
                 wrong_bytes += len(view)
             self._expected.settle(self._expected.items[record.digest], why)
         self._expected.meter.enter(NETWORK)
@@ -149,7 +151,7 @@ class Receiver:
         item = self._begin(frame.digest)
         self._open = opened = _Open(item)
         if frame.size != item.record.size:
-            opened.error = self._blame(frame.digest, _lie(self._peer, item.record, frame.size))
+            opened.error = self._report_wrong_bytes(frame.digest, _size_mismatch(self._peer, item.record, frame.size))
         else:
             self._open_partial(opened)
 
@@ -195,7 +197,7 @@ class Receiver:
             act(opened.partial)
         except (StoreError, OSError) as error:
             if not opened.error and isinstance(error, WrongBytesError):
-                self._blame(opened.record.digest, sentence_of(error))
+                self._report_wrong_bytes(opened.record.digest, sentence_of(error))
             opened.error = opened.error or sentence_of(error)
             self._waste(size)
             return False
@@ -242,7 +244,7 @@ class Receiver:
         if not kept:
             raise StreamBrokenError(f"{self._peer} {did}: closed")
 
-    def _blame(self, digest: Digest, message: str) -> str:
+    def _report_wrong_bytes(self, digest: Digest, message: str) -> str:
         self._on_wrong_bytes(self._peer, digest, message)
         return message
 
@@ -251,7 +253,7 @@ class Receiver:
         self._require(self._wasted_bytes <= WASTED_BYTES_MAX, "sent too much unusable data")
 
 
-def _lie(peer: str, record: Record, size: int) -> str:
+def _size_mismatch(peer: str, record: Record, size: int) -> str:
     return f"{peer} sent {size} bytes for {record.name}, whose record says {record.size}"
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 
-from node.bulk.client import Avoided, Connection, Connections, Job
+from node.bulk.client import CircuitOpenError, Connection, Connections, Job
 from node.bulk.range_reader import RUN_CHUNKS, BadDataError, SourceFailed, get_leaves, request_run
 from node.bulk.stream import StreamBrokenError, sentence_of
 from protocol.chunks import CHUNK_BYTES, chunk_digest, chunk_length, list_matches
@@ -95,7 +95,7 @@ class Elsewhere:
             self._on_wrong_bytes(source, self._record.digest, self._why)
         if isinstance(problem, SourceFailed) and not isinstance(problem, BadDataError):
             self._connections.succeeded(source)
-        elif not isinstance(problem, Avoided):
+        elif not isinstance(problem, CircuitOpenError):
             self._connections.failed(source, problem)
         self._sources.popleft()
         self._fresh = False

@@ -34,9 +34,9 @@ from node.bulk.http1 import (
     ChunkedBody,
     Head,
     UnsatisfiableRangeError,
-    answer_head,
     byte_range,
     read_head,
+    response_head,
 )
 from node.bulk.inbox import Expected, Inbox
 from node.bulk.progress import Progress
@@ -47,7 +47,7 @@ from node.bulk.stream import ConnectionClosedError, Patience, Stream, StreamBrok
 from node.bulk.throttle import PRIORITY_HEADER, Throttle
 from node.bulk.tls_socket import TlsSocket
 from node.bulk.upload_frames import FrameReader
-from node.bulk.xor_delta import DifferenceWriter
+from node.bulk.xor_delta import XorDeltaWriter
 from node.pki.admission import PeerRejectedError, explain_handshake_error
 from node.pki.tls import IdentityContexts
 from protocol.chunks import CHUNK_BYTES, LIST_PAGE_CHUNKS, chunk_count
@@ -59,7 +59,7 @@ from storage.errors import StoreError
 
 CONNECTIONS_MAX = 128  # each has a thread and a 1 MiB send buffer; the core admits 64 uploads at once
 KEPT_MAX = 32  # above this (half the listener's limit), each connection closes after its request
-FAILED_TOLD_MAX = 1_000  # failures listed in a response: the number of items in one offer
+FAILURES_LISTED_MAX = 1_000  # failures listed in a response: the number of items in one offer
 
 _BLOB = re.compile(r"/v1/blob/([0-9a-f]{64})")
 _CHUNKS = re.compile(r"/v1/chunks/([0-9a-f]{64})(?:\?from=(\d{1,10})&count=(\d{1,10}))?")
@@ -104,7 +104,7 @@ class BulkServer:
         blobstore: BulkBlobStore,
         throttle: Throttle,
         hooks: Hooks,
-        patience: Patience | None = None,
+        timeouts: Patience | None = None,
     ) -> None:
         self.contexts = contexts
         self.blobstore = blobstore
@@ -115,7 +115,7 @@ class BulkServer:
         # blocks until the tunnel ends, or returns why it is rejected
         self.tunnel: Callable[[Stream, Head], str] | None = None
         self.guesses: Callable[[Stream, Head], dict[str, object]] | None = None  # None disables speculative uploads
-        self.patience = patience or Patience()
+        self.timeouts = timeouts or Patience()
         # created here, because worker threads must not create TLS contexts
         self._context = contexts.server([BULK_ALPN])
         self._changed = threading.Condition()
@@ -131,7 +131,7 @@ class BulkServer:
         except (OSError, ValueError):
             sock.close()  # the peer has already reset it
             return
-        stream = Stream(tls, address, self.patience)
+        stream = Stream(tls, address, self.timeouts)
         if not self._enter(stream):
             stream.close()
             return
@@ -200,11 +200,11 @@ class _Connection:
         self._server = server
         self._stream = stream
         self._buffer = memoryview(b"")
-        self._differences: DifferenceWriter | None = None
+        self._xor_delta: XorDeltaWriter | None = None
 
     def run(self) -> None:
-        while self._stream.await_byte(self._stream.patience.idle_seconds):
-            self._stream.expect_within(self._stream.patience.head_seconds)
+        while self._stream.await_byte(self._stream.timeouts.idle_seconds):
+            self._stream.expect_within(self._stream.timeouts.head_seconds)
             try:
                 keep = self._answer(read_head(self._stream))
             except BadHeadError as error:
@@ -241,7 +241,7 @@ class _Connection:
             return self._with_blob(digest, keep, lambda blob: self._send_blob(digest, blob, head, keep), coming=True)
         if asked := _DIFFERENCE.fullmatch(path):
             digest = bytes.fromhex(asked["digest"])
-            return self._with_blob(digest, keep, partial(self._send_difference, asked, head, keep), coming=True)
+            return self._with_blob(digest, keep, partial(self._send_xor_delta, asked, head, keep), coming=True)
         if blocks:
             digest, first, count = bytes.fromhex(blocks[1]), int(blocks[2] or 0), int(blocks[3] or 0)
             return self._with_blob(digest, keep, lambda blob: self._send_hints(blob, first, count, keep))
@@ -252,7 +252,7 @@ class _Connection:
     def _with_blob(self, digest: Digest, keep: bool, answer: Callable[[Blob], bool], coming: bool = False) -> bool:
         """Respond from a stored blob or, with `coming`, also from a download in progress."""
         try:
-            blob = self._server.blobstore.open_blob(digest) or self._carried(digest)
+            blob = self._server.blobstore.open_blob(digest) or self._relayed_blob(digest)
             if blob is None and coming:
                 blob = self._server.blobstore.open_partial(digest)
         except (StoreError, OSError) as error:
@@ -289,7 +289,7 @@ class _Connection:
             first += len(view)
         return keep
 
-    def _send_difference(self, asked: re.Match[str], head: Head, keep: bool, blob: Blob) -> bool:
+    def _send_xor_delta(self, asked: re.Match[str], head: Head, keep: bool, blob: Blob) -> bool:
         run, node = ChunkRange(int(asked["first"]), int(asked["count"])), self._server.contexts.identity.node
         first, end = run.first * CHUNK_BYTES, min(blob.size, (run.first + run.count) * CHUNK_BYTES)
         if not run.count or run.first + run.count > chunk_count(blob.size):
@@ -300,10 +300,10 @@ class _Connection:
         if older is None:  # keep the connection regardless of load: a request for whole chunks follows at once
             return self._refuse(404, f"{node} does not hold {asked['older']}", keep=not head.closes)
         with closing(older):
-            self._differences = self._differences or DifferenceWriter(self._stream)
+            self._xor_delta = self._xor_delta or XorDeltaWriter(self._stream)
             self._head(200, None, "application/octet-stream", keep)
             allow = self._pace(head, bytes.fromhex(asked["digest"]))
-            self._differences.send(blob, older, run, int(asked["percent"]), allow)
+            self._xor_delta.send(blob, older, run, int(asked["percent"]), allow)
         return keep
 
     def _send_hints(self, blob: Blob, first: int, count: int, keep: bool) -> bool:
@@ -340,7 +340,7 @@ class _Connection:
         self._stream.send(page)
         return keep
 
-    def _carried(self, digest: Digest) -> Blob | None:
+    def _relayed_blob(self, digest: Digest) -> Blob | None:
         relay_server = self._server.relay_server
         return relay_server.open_blob(self._stream.peer, digest) if relay_server is not None else None
 
@@ -366,7 +366,7 @@ class _Connection:
             return self._refuse(409, message, keep=keep and waits)
         if not self._receive(expected, waits):
             return False
-        failed = [(record.digest.hex(), why) for record, why in expected.failed[:FAILED_TOLD_MAX]]
+        failed = [(record.digest.hex(), why) for record, why in expected.failed[:FAILURES_LISTED_MAX]]
         return self._json(200, {"complete": len(expected.complete), "failed": failed}, keep)
 
     def _receive(self, expected: Expected, waits: bool) -> bool:
@@ -401,7 +401,7 @@ class _Connection:
         headers |= {"Content-Type": content_type, **(more or {})}
         if not keep:
             headers["Connection"] = "close"
-        self._stream.send(answer_head(status, headers))
+        self._stream.send(response_head(status, headers))
 
     def _refuse(self, status: int, message: str, keep: bool, more: dict[str, str | int] | None = None) -> bool:
         return self._json(status, {"error": message}, keep, more)

@@ -85,7 +85,7 @@ class SpeculativeReceiver:
 
 
 def _numbers(head: Head, header: str) -> list[int]:
-    said = head.headers.get(header, "")
-    if not _NUMBERS.fullmatch(said):
+    listed = head.headers.get(header, "")
+    if not _NUMBERS.fullmatch(listed):
         raise BadHeadError(f"{header} is not a list of numbers")
-    return [int(number) for number in said.split(",") if number]
+    return [int(number) for number in listed.split(",") if number]

@@ -14,10 +14,10 @@ from dataclasses import dataclass
 from urllib.parse import quote
 
 from node.bulk.client import Connection, Connections, Job
-from node.bulk.http1 import SENTENCE_BYTES_MAX, BadHeadError
+from node.bulk.http1 import MESSAGE_BYTES_MAX, BadHeadError
 from node.bulk.speculative_receiver import GUESS, GUESS_PATH, KEEP, NAME, PROBED_CHUNKS
 from node.bulk.stream import StreamBrokenError
-from node.bulk.throttle import GUESSING, Throttle
+from node.bulk.throttle import SPECULATIVE, Throttle
 from node.bulk.upload_frames import FrameWriter
 from node.ingest.open_files import Unfinished
 from protocol.chunks import CHUNK_BYTES
@@ -55,7 +55,7 @@ class Lane:
         self._wanted: tuple[Unfinished, ...] = ()
         self._sent: dict[int, _Sent] = {}  # used only by the sender thread
         self._job = Job()
-        self._real_bytes = throttle.real_bytes
+        self._regular_bytes = throttle.regular_bytes
         self._thread: threading.Thread | None = None
 
     def want(self, files: tuple[Unfinished, ...]) -> None:
@@ -73,25 +73,25 @@ class Lane:
         self._job.cancel("the agent is stopping")
 
     def _run(self) -> None:
-        said: list[int] = []
-        said_seconds, failures, wait = 0.0, 0, False
-        while (self._wanted or said) and not self._job.cancelled:
+        listed: list[int] = []
+        listed_seconds, failures, wait = 0.0, 0, False
+        while (self._wanted or listed) and not self._job.cancelled:
             live = self._follow()
             numbers = [sent.file.number for sent in live]
             due = next((sent for sent in live if not sent.begun or sent.next_index < sent.file.settled), None)
-            if self._gave_way() or wait:
+            if self._yielded() or wait:
                 due = None
-            renew = bool(numbers) and (wait or time.monotonic() - said_seconds > RENEW_SECONDS)
-            if due is None and not renew and set(said) <= set(numbers):
+            renew = bool(numbers) and (wait or time.monotonic() - listed_seconds > RENEW_SECONDS)
+            if due is None and not renew and set(listed) <= set(numbers):
                 time.sleep(PAUSE_SECONDS)
                 continue
             try:
-                said, wait = self._request(live, due)
-                said_seconds, failures = time.monotonic(), 0
+                listed, wait = self._request(live, due)
+                listed_seconds, failures = time.monotonic(), 0
             except StreamBrokenError:
                 failures += 1
             if failures >= FAILURES_MAX:
-                said, failures = [], 0
+                listed, failures = [], 0
                 for sent in live:
                     sent.over = True
             time.sleep(BUSY_SECONDS if wait or failures else 0)
@@ -105,12 +105,12 @@ class Lane:
         self._sent = {number: sent for number, sent in self._sent.items() if number in wanted and not sent.over}
         return list(self._sent.values())
 
-    def _gave_way(self) -> bool:
+    def _yielded(self) -> bool:
         """Pause and return True if regular traffic was sent since the last call."""
-        before, self._real_bytes = self._real_bytes, self._throttle.real_bytes
-        if self._real_bytes != before:
-            time.sleep(BUSY_SECONDS if self._real_bytes - before >= BUSY_BYTES else PAUSE_SECONDS)
-        return self._real_bytes != before
+        before, self._regular_bytes = self._regular_bytes, self._throttle.regular_bytes
+        if self._regular_bytes != before:
+            time.sleep(BUSY_SECONDS if self._regular_bytes - before >= BUSY_BYTES else PAUSE_SECONDS)
+        return self._regular_bytes != before
 
     def _request(self, live: list[_Sent], due: _Sent | None) -> tuple[list[int], bool]:
         """Return the uploads that the receiver keeps, and whether it asks to wait. Raises StreamBrokenError."""
@@ -151,18 +151,18 @@ class Lane:
                 frames.keep(CHUNK_BYTES)
             else:
                 frames.drop_chunk()
-            busy = self._throttle.real_bytes != self._real_bytes
+            busy = self._throttle.regular_bytes != self._regular_bytes
             if busy or time.monotonic() > until or due.file not in self._wanted:
                 return
 
     def _pace(self) -> Callable[[int], int]:
-        allow = self._throttle.pace(self._peer, GUESSING, "low")
+        allow = self._throttle.pace(self._peer, SPECULATIVE, "low")
         left_seconds = YIELD_SECONDS_MAX
 
         def pace(wanted_bytes: int) -> int:
             nonlocal left_seconds
             began = time.monotonic()
-            while wanted_bytes > FRAMING_BYTES and self._gave_way():
+            while wanted_bytes > FRAMING_BYTES and self._yielded():
                 if time.monotonic() - began > left_seconds or self._job.cancelled:
                     raise StreamBrokenError("regular transfers have priority")
             left_seconds -= time.monotonic() - began
@@ -173,9 +173,9 @@ class Lane:
 
 def _answer(connection: Connection) -> tuple[list[int], bool, bool]:
     """Return `kept`, `wait`, and whether the connection is reusable. A peer without this feature keeps nothing."""
-    head = connection.read_answer(connection.stream.patience.answer_seconds)
+    head = connection.read_response(connection.stream.timeouts.answer_seconds)
     try:
-        if head.status != 200 or head.length > SENTENCE_BYTES_MAX:
+        if head.status != 200 or head.length > MESSAGE_BYTES_MAX:
             return [], False, False
         answer = json.loads(connection.stream.read(head.length))
         return [int(number) for number in answer["kept"]], bool(answer["wait"]), not head.closes

@@ -32,7 +32,7 @@ class Speeds:
         with self._lock:
             return self._known.get(peer)
 
-    def without_differences(self, peer: NodeId, digest: Digest) -> None:
+    def disable_xor_delta(self, peer: NodeId, digest: Digest) -> None:
         """Stop requesting XOR deltas of this artifact from this peer, which lacks the base or sent wrong chunks.
 
         This applies to all streams, because a busy source of an older release closes the connection at each rejection.
@@ -42,6 +42,6 @@ class Speeds:
             if len(self._refusals) > REFUSALS_MAX:
                 del self._refusals[next(iter(self._refusals))]
 
-    def has_differences(self, peer: NodeId, digest: Digest) -> bool:
+    def may_have_xor_delta(self, peer: NodeId, digest: Digest) -> bool:
         with self._lock:
             return (peer, digest) not in self._refusals

@@ -21,13 +21,13 @@ from protocol.errors import Code, Reason, SporeError, code_of
 PIECE_BYTES = 256 << 10  # sent at once, unless a rate limit allows less
 _BUFFER_BYTES = 64 << 10  # four TLS records, for heads and small artifacts; longer reads bypass it
 
-SENTENCE_CHARACTERS_MAX = 400  # reasons are forwarded in receipts, which limit them (SENTENCE_CHARS_MAX of the codec)
+MESSAGE_CHARACTERS_MAX = 400  # reasons are forwarded in receipts, which limit them (SENTENCE_CHARS_MAX of the codec)
 
 
 def sentence_of(problem: object) -> str:
     """Format an error as one bounded, printable line. It is never empty, because "" means success."""
     text = str(problem) or repr(problem)
-    return "".join(c if c.isprintable() else " " for c in text[:SENTENCE_CHARACTERS_MAX])
+    return "".join(c if c.isprintable() else " " for c in text[:MESSAGE_CHARACTERS_MAX])
 
 
 def reason_for(problem: Exception | str) -> Reason:
@@ -60,9 +60,9 @@ class Patience:
 class Stream:
     """Reads and writes one TLS connection. Reads have a deadline until `flow` is called."""
 
-    def __init__(self, tls: TlsSocket, peer: str, patience: Patience) -> None:
+    def __init__(self, tls: TlsSocket, peer: str, timeouts: Patience) -> None:
         self.peer = peer
-        self.patience = patience
+        self.timeouts = timeouts
         self.received_bytes = 0
         self.sent_bytes = 0
         self._tls = tls
@@ -72,8 +72,8 @@ class Stream:
         self._start = self._end = 0
         self._armed_seconds: float | None = -1.0
         self._deadline: float | None = None
-        self._waited_seconds, self._came_bytes = 0.0, 0
-        self.expect_within(patience.head_seconds)
+        self._waited_seconds, self._window_bytes = 0.0, 0
+        self.expect_within(timeouts.head_seconds)
 
     @property
     def certificate(self) -> bytes | None:
@@ -81,7 +81,7 @@ class Stream:
 
     def handshake(self) -> None:
         """Complete the TLS handshake within `head_seconds`. Raises OSError, including PeerRejectedError."""
-        self._tls.handshake(self.patience.head_seconds)
+        self._tls.handshake(self.timeouts.head_seconds)
 
     def expect_within(self, seconds: float) -> None:
         """Set a deadline for all following reads."""
@@ -90,7 +90,7 @@ class Stream:
     def flow(self) -> None:
         """Remove the deadline. From now on, only a stall ends the connection."""
         self._deadline = None
-        self._waited_seconds, self._came_bytes = 0.0, 0
+        self._waited_seconds, self._window_bytes = 0.0, 0
 
     def expect_acknowledged(self, seconds: float) -> None:
         """Require TCP acknowledgements within `seconds` (0 disables it), to detect a dead path early."""
@@ -185,19 +185,19 @@ class Stream:
 
     def _take(self, due_bytes: int) -> None:
         began = time.monotonic()
-        self._arm(self.patience.stall_seconds if self._deadline is None else self._deadline - began)
+        self._arm(self.timeouts.stall_seconds if self._deadline is None else self._deadline - began)
         count_bytes = self._tls.take(due_bytes)
         if self._deadline is None:
             self._watch(count_bytes, time.monotonic() - began)
 
     def _watch(self, count_bytes: int, waited_seconds: float) -> None:
         """Raise if the peer is too slow. Only time spent waiting for the peer counts, not local disk time."""
-        self._came_bytes += count_bytes
+        self._window_bytes += count_bytes
         self._waited_seconds += waited_seconds
-        if self._came_bytes >= self.patience.stall_bytes:
-            self._waited_seconds, self._came_bytes = 0.0, 0
-        elif self._waited_seconds > self.patience.stall_seconds:
-            rate = f"{self._came_bytes} bytes in {self._waited_seconds:.0f} s"
+        if self._window_bytes >= self.timeouts.stall_bytes:
+            self._waited_seconds, self._window_bytes = 0.0, 0
+        elif self._waited_seconds > self.timeouts.stall_seconds:
+            rate = f"{self._window_bytes} bytes in {self._waited_seconds:.0f} s"
             raise StreamBrokenError(f"{self.peer} is too slow ({rate}): closed; the received data is kept")
 
     def send(self, payload: bytes | memoryview, pace: Callable[[int], int] | None = None) -> None:
@@ -207,7 +207,7 @@ class Stream:
             piece_bytes = min(len(view), PIECE_BYTES)
             if pace is not None:
                 piece_bytes = pace(piece_bytes)
-            self._arm(self.patience.stall_seconds)
+            self._arm(self.timeouts.stall_seconds)
             try:
                 self._tls.send(view[:piece_bytes])
             except TimeoutError:

@@ -16,7 +16,7 @@ from protocol.links.egress import WEIGHTS, Budgets, Egress, Flow
 from protocol.values import Digest, NodeId
 
 ANY = Flow()
-GUESSING = -1  # the transfer number of all speculative uploads
+SPECULATIVE = -1  # the transfer number of all speculative uploads
 PRIORITY_HEADER = "spore-priority"  # the downloader's priority, in a GET
 Describe = Callable[[NodeId], tuple[str, Priority]]
 
@@ -36,7 +36,7 @@ class Throttle:
         self._closed = False
         self.delayed_at: dict[NodeId, float] = {}  # by peer: when a rate limit last made a sender wait
         self.sent_bytes = 0  # payload since startup
-        self.real_bytes = 0  # the part of it that was not speculative
+        self.regular_bytes = 0  # the part of it that was not speculative
 
     @property
     def budgets(self) -> Budgets:
@@ -86,7 +86,7 @@ class Throttle:
         """Block until `count_bytes` of payload may be sent."""
         with self._lock:
             self.sent_bytes += count_bytes
-            self.real_bytes += count_bytes if flow.transfer != GUESSING else 0
+            self.regular_bytes += count_bytes if flow.transfer != SPECULATIVE else 0
             if self._closed or not self._egress.budgets.of(flow):
                 return
             ticket = self._egress.ask(flow, count_bytes)

@@ -34,8 +34,8 @@ class TlsSocket:
 
     def __init__(self, context: CheckedContext, sock: socket.socket, server_side: bool) -> None:
         self._sock = sock
-        self._came, self._goes = ssl.MemoryBIO(), ssl.MemoryBIO()
-        self._tls = context.wrap_bio(self._came, self._goes, server_side)
+        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side)
         self._taken = memoryview(bytearray(_TAKEN_BYTES))
 
     @property
@@ -99,14 +99,14 @@ class TlsSocket:
 
     def take(self, due_bytes: int = 0) -> int:
         """Wait for data, buffer all that has arrived, and return its size. `due_bytes` is how much the caller needs."""
-        if self._goes.pending:
+        if self._outgoing.pending:
             self._send_records()
         if due_bytes > 2 * _BEGUN_BYTES:
             self._gather(min(due_bytes - _BEGUN_BYTES, _TAKEN_BYTES))
         count = self._sock.recv_into(self._taken)
         if not count:
             raise EOFError
-        self._came.write(self._taken[:count])
+        self._incoming.write(self._taken[:count])
         return count
 
     def _gather(self, count_bytes: int) -> None:
@@ -129,7 +129,7 @@ class TlsSocket:
 
     def _send_records(self) -> None:
         """Send the pending records. Usually the first `send` takes them all."""
-        records = memoryview(self._goes.read())
+        records = memoryview(self._outgoing.read())
         while records:
             records = records[self._sock.send(records) :]
             if records:
@@ -153,8 +153,8 @@ def is_held_up(sock: socket.socket) -> bool:
     Uses struct tcp_info of linux/tcp.h, and returns False if that is unavailable.
     """
     try:
-        told = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO_BYTES)
-        busy, window_shut = struct.unpack_from("=QQ", told, _BUSY_AT)
+        result = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO_BYTES)
+        busy, window_shut = struct.unpack_from("=QQ", result, _BUSY_AT)
         return bool(window_shut * 2 > busy > 0)
     except (OSError, struct.error, AttributeError):
         return False

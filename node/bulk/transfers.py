@@ -14,7 +14,7 @@ from functools import partial
 from typing import Protocol
 
 from node.bulk.breakers import CircuitBreakers
-from node.bulk.client import Avoided, Connections, Job, UnreachableError
+from node.bulk.client import CircuitOpenError, Connections, Job, UnreachableError
 from node.bulk.fetcher import Fetcher
 from node.bulk.inbox import asked_bytes
 from node.bulk.progress import LOGGED_BYTES_MIN, Meter, Progress
@@ -23,7 +23,7 @@ from node.bulk.remote_ranges import Elsewhere
 from node.bulk.store import BulkBlobStore
 from node.bulk.stream import Patience, StreamBrokenError, sentence_of
 from node.bulk.throttle import PRIORITY_HEADER, Throttle
-from node.bulk.uploader import Refused, Uploader, begin_push, end_push
+from node.bulk.uploader import Uploader, UploadRejectedError, begin_push, end_push
 from node.bulk.workers import Workers
 from node.pki.tls import IdentityContexts
 from protocol.effects import Fetch, Report, Upload
@@ -68,7 +68,7 @@ class Transfers:
         throttle: Throttle,
         address_of: Callable[[NodeId], str | None],
         hooks: TransferHooks,
-        patience: Patience | None = None,
+        timeouts: Patience | None = None,
         threads: int = THREADS,
         guards: CircuitBreakers | None = None,
     ) -> None:
@@ -76,7 +76,7 @@ class Transfers:
         self._blobstore = blobstore
         self._throttle = throttle
         self._hooks = hooks
-        self.connections = self._connections = Connections(contexts, address_of, patience or Patience(), guards)
+        self.connections = self._connections = Connections(contexts, address_of, timeouts or Patience(), guards)
         self.carrier: FetchTransport | None = None  # None uses only the bulk protocol
         self.pulling = Puller(blobstore, self._connections, hooks.on_pulled, hooks.on_wrong_bytes, hooks.on_report)
         self._lock = threading.Lock()
@@ -85,7 +85,7 @@ class Transfers:
 
     def upload(self, effect: Upload) -> None:
         """Start an upload and return at once."""
-        total = sum(asked_bytes(parcel.record.size, parcel.stripes) for parcel in effect.parcels)
+        total = sum(asked_bytes(item.record.size, item.stripes) for item in effect.parcels)
         self._start(_Task(effect, Meter(effect.transfer, effect.peer, "out", total), Job()))
 
     def fetch(self, effect: Fetch) -> None:
@@ -122,7 +122,7 @@ class Transfers:
         """Return the peers to which an artifact is being uploaded."""
         with self._lock:
             uploads = [task.effect for task in self._tasks if isinstance(task.effect, Upload)]
-        return sorted(u.peer for u in uploads if any(parcel.record.digest == digest for parcel in u.parcels))
+        return sorted(u.peer for u in uploads if any(item.record.digest == digest for item in u.parcels))
 
     def watch(self) -> None:
         """Cancel stalled and overdue transfers. Call it about once a second."""
@@ -196,7 +196,7 @@ class Transfers:
             refusal = self._push(task, effect)
             self._connections.succeeded(effect.peer)
             return refusal
-        except Avoided:
+        except CircuitOpenError:
             raise
         except StreamBrokenError as error:
             if not task.job.cancelled:
@@ -205,7 +205,7 @@ class Transfers:
 
     def _push(self, task: _Task, effect: Upload) -> str:
         """Push over an idle connection, and retry on a new one if the peer had closed it."""
-        digests = [parcel.record.digest for parcel in effect.parcels]
+        digests = [item.record.digest for item in effect.parcels]
         allow = self._throttle.pace(effect.peer, effect.transfer, effect.priority, digests)
         for fresh in (False, True):
             connection = self._connections.take(effect.peer, task.job, fresh)
@@ -217,7 +217,7 @@ class Transfers:
                 Uploader(self._blobstore, allow, connection, task.meter, task.job, on_left_out).send(effect.parcels)
                 keep = end_push(connection)
                 return ""
-            except Refused as refusal:
+            except UploadRejectedError as refusal:
                 keep = True
                 return str(refusal)
             except StreamBrokenError:
@@ -227,8 +227,8 @@ class Transfers:
                 (self._connections.give_back if keep else self._connections.drop)(connection, task.job)
         raise AssertionError("a fresh connection returns or raises")
 
-    def _left_out(self, peer: NodeId, parcel: OfferItem, why: str) -> None:
-        message = f"{parcel.record.name} was not sent to {peer}: {why}"
+    def _left_out(self, peer: NodeId, item: OfferItem, why: str) -> None:
+        message = f"{item.record.name} was not sent to {peer}: {why}"
         self._hooks.on_report(Report("warning", "parcel_left_out", message))
 
 

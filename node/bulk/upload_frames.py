@@ -32,7 +32,7 @@ _LARGE_HEAD = struct.Struct("<32sQ")
 _LIST_HEAD = struct.Struct("<I")
 _CHUNK_HEAD = struct.Struct("<QI")
 _GONE_HEAD = struct.Struct("<32sH")
-SENTENCE_BYTES_MAX = 500  # the same limit as for messages in the control protocol
+MESSAGE_BYTES_MAX = 500  # the same limit as for messages in the control protocol
 _GATHER_BYTES = 256 << 10  # small artifacts are buffered up to this size and sent together
 
 
@@ -124,7 +124,7 @@ class FrameReader:
         return ListPage(split_leaves(bytes(packed)))
 
     def _gone(self, digest: Digest, length: int) -> Gone:
-        if length > SENTENCE_BYTES_MAX:
+        if length > MESSAGE_BYTES_MAX:
             raise StreamBrokenError(f"{self._peer} sent a reason of {length} bytes: closed")
         why = bytearray(length)
         self._body.read_into(memoryview(why))
@@ -183,7 +183,7 @@ class FrameWriter:
         self._put(bytes([_CLOSE]))
 
     def gone(self, digest: Digest, why: str) -> None:
-        sentence = why.encode()[:SENTENCE_BYTES_MAX]
+        sentence = why.encode()[:MESSAGE_BYTES_MAX]
         self._put(bytes([_GONE]) + _GONE_HEAD.pack(digest, len(sentence)) + sentence)
         self._flush_from(_GATHER_BYTES)
 

@@ -22,7 +22,7 @@ from storage.errors import StoreError
 _ANSWER_BYTES_MAX = 1 << 20  # the receiver's list of failures: 1,000 messages
 
 
-class Refused(StreamBrokenError):
+class UploadRejectedError(StreamBrokenError):
     """The receiver rejected this upload. The connection is still usable."""
 
     code = Code.PEER_REJECTED
@@ -32,17 +32,17 @@ def begin_push(connection: Connection, transfer: int) -> None:
     """Ask the receiver to accept the upload before sending it. Raises UploadRejectedError and StreamBrokenError."""
     headers = {"Transfer-Encoding": "chunked", "Expect": "100-continue", "Content-Type": "application/x-spore-parcels"}
     connection.send_request("POST", f"/v1/push/{transfer}", headers)
-    head = connection.read_answer(connection.stream.patience.stall_seconds)
+    head = connection.read_response(connection.stream.timeouts.stall_seconds)
     if head.status != 100:
-        message = connection.read_sentence(head)
-        raise StreamBrokenError(message) if head.closes else Refused(message)
+        message = connection.read_error(head)
+        raise StreamBrokenError(message) if head.closes else UploadRejectedError(message)
 
 
 def end_push(connection: Connection) -> bool:
     """Read the response and return whether the connection is reusable. Failures are reported in the receipt."""
-    head = connection.read_answer(connection.stream.patience.answer_seconds)
+    head = connection.read_response(connection.stream.timeouts.answer_seconds)
     if head.status != 200:
-        raise StreamBrokenError(connection.read_sentence(head))
+        raise StreamBrokenError(connection.read_error(head))
     if head.length > _ANSWER_BYTES_MAX:
         raise StreamBrokenError(f"{connection.peer} answered with {head.length} bytes")
     connection.stream.read(head.length)
@@ -75,35 +75,35 @@ class Uploader:
         """Send all items, each digest once. Call it only once. Raises StreamBrokenError."""
         sent: set[Digest] = set()
         try:
-            for parcel in parcels:
-                if parcel.record.digest not in sent and not has_nothing_missing(parcel):
-                    sent.add(parcel.record.digest)
+            for item in parcels:
+                if item.record.digest not in sent and not has_nothing_missing(item):
+                    sent.add(item.record.digest)
                     self._job.go_on()
-                    self._send_one(parcel)
+                    self._send_one(item)
             self._meter.enter(self._network)
             self._frames.end()
         finally:
             self._frames.free()
 
-    def _send_one(self, parcel: OfferItem) -> None:
+    def _send_one(self, item: OfferItem) -> None:
         if not self._reading:
             self._meter.enter(DISK)
             self._reading = True
         try:
-            blob = self._blobstore.open_blob(parcel.record.digest)
+            blob = self._blobstore.open_blob(item.record.digest)
             if blob is None:
                 raise StoreError("its bytes are no longer here")
             with closing(blob):
-                if blob.size != parcel.record.size:
-                    raise StoreError(f"it has {blob.size} bytes but its record says {parcel.record.size}")
-                (self._small if chunk_count(blob.size) <= 1 else self._large)(parcel, blob)
+                if blob.size != item.record.size:
+                    raise StoreError(f"it has {blob.size} bytes but its record says {item.record.size}")
+                (self._small if chunk_count(blob.size) <= 1 else self._large)(item, blob)
         except (StoreError, OSError) as error:
-            self._frames.gone(parcel.record.digest, sentence_of(error))
-            self._on_left_out(parcel, sentence_of(error))
+            self._frames.gone(item.record.digest, sentence_of(error))
+            self._on_left_out(item, sentence_of(error))
 
-    def _small(self, parcel: OfferItem, blob: Blob) -> None:
-        size = parcel.record.size
-        view = self._frames.small(parcel.record.digest, size)
+    def _small(self, item: OfferItem, blob: Blob) -> None:
+        size = item.record.size
+        view = self._frames.small(item.record.digest, size)
         try:
             read_checked(blob, view, 0)
         except (StoreError, OSError):
@@ -111,16 +111,16 @@ class Uploader:
             raise
         self._frames.keep(size)
 
-    def _large(self, parcel: OfferItem, blob: Blob) -> None:
-        leaves = self._blobstore.leaves(parcel.record.digest)
+    def _large(self, item: OfferItem, blob: Blob) -> None:
+        leaves = self._blobstore.leaves(item.record.digest)
         if leaves is None:
             raise StoreError("its chunk list is not here")
         self._meter.enter(self._network)
-        self._frames.large(parcel.record.digest, parcel.record.size, leaves)
-        for index in wanted_chunks(parcel):
+        self._frames.large(item.record.digest, item.record.size, leaves)
+        for index in wanted_chunks(item):
             self._job.go_on()
             self._meter.enter(DISK)
-            length = chunk_length(parcel.record.size, index)
+            length = chunk_length(item.record.size, index)
             view = self._frames.chunk(index, length)
             try:
                 read_checked(blob, view, index * CHUNK_BYTES)
@@ -141,15 +141,15 @@ class Uploader:
         return piece_bytes
 
 
-def has_nothing_missing(parcel: OfferItem) -> bool:
+def has_nothing_missing(item: OfferItem) -> bool:
     """Return whether the receiver has every chunk. It says so with empty stripes, since no stripes would mean all."""
-    return bool(parcel.stripes) and not any(stripe.count for stripe in parcel.stripes)
+    return bool(item.stripes) and not any(stripe.count for stripe in item.stripes)
 
 
-def wanted_chunks(parcel: OfferItem) -> Iterable[int]:
+def wanted_chunks(item: OfferItem) -> Iterable[int]:
     """Yield the valid chunk indices that an item requests, each once."""
-    total = chunk_count(parcel.record.size)
+    total = chunk_count(item.record.size)
     reached = 0
-    for stripe in sorted(parcel.stripes or (ChunkRange(0, total),), key=lambda s: s.first):
+    for stripe in sorted(item.stripes or (ChunkRange(0, total),), key=lambda s: s.first):
         yield from range(max(stripe.first, reached), min(stripe.first + stripe.count, total))
         reached = max(reached, stripe.first + stripe.count)

@@ -29,7 +29,7 @@ _SIZE_LINE_BYTES = 10  # of an HTTP chunk: eight hexadecimal digits and CRLF
 _FRONT_BYTES = _SIZE_LINE_BYTES + _HEAD.size
 
 
-class DifferenceWriter:
+class XorDeltaWriter:
     """Encodes the responses of one connection, using 3 MiB of buffers."""
 
     def __init__(self, stream: Stream) -> None:
@@ -54,7 +54,7 @@ class DifferenceWriter:
 
     def _packed(self, chunk: memoryview, older: Blob, offset: int, percent: int) -> bytes:
         """Return the compressed delta, or b"" if it is not worth computing or no shorter than the chunk."""
-        if offset >= older.size or not self._promises(chunk, older, offset, percent):
+        if offset >= older.size or not self._samples_compress(chunk, older, offset, percent):
             return b""
         difference = self._spare[: len(chunk)]
         _read_older(older, difference, offset)
@@ -62,7 +62,7 @@ class DifferenceWriter:
         packed = self._pack(difference)
         return packed if len(packed) < len(chunk) else b""
 
-    def _promises(self, chunk: memoryview, older: Blob, offset: int, percent: int) -> bool:
+    def _samples_compress(self, chunk: memoryview, older: Blob, offset: int, percent: int) -> bool:
         filled = 0
         for span in sample_spans(len(chunk)):
             sample = self._spare[filled : filled + span.stop - span.start]
@@ -78,14 +78,14 @@ class DifferenceWriter:
         self._stream.send(self._frame[: end + 2], allow)
 
 
-def ask_difference(
+def request_xor_delta(
     connection: Connection, digest: Digest, older: Predecessor, run: ChunkRange, percent: int, headers: dict[str, str]
 ) -> ChunkedBody | None:
     """Request these chunks and return the body, or None if the peer lacks the base or does not support deltas."""
     query = f"from={run.first}&count={run.count}&older={older.digest.hex()}&by={'path' if older.by_path else 'place'}"
     head = connection.get(f"/v1/difference/{digest.hex()}?{query}&percent={percent}", headers)
     if head.status != 200:
-        connection.read_sentence(head)
+        connection.read_error(head)
         return None
     return ChunkedBody(connection.stream)
 

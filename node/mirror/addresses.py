@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from node.mirror.errors import MirrorError
 
 if TYPE_CHECKING:
-    from node.transports.ssh import Reach
+    from node.transports.ssh import SshTarget
 
 _LOGIN = re.compile(r"(\w[\w.@-]*)?@(\w[\w.-]*|\[[\w:.%]+\]):(.*)", re.DOTALL)
 _NODES = re.compile(r"([A-Za-z0-9*?\[][A-Za-z0-9._*?!\[\]-]*):(.*)", re.DOTALL)
@@ -20,7 +20,7 @@ class Address(NamedTuple):
     host: str
     path: str
     ssh: tuple[str, ...] = ()  # the ssh command line, without the host
-    pinned: Reach | None = None  # SSH settings from the hosts file, used instead of the user's own
+    pinned: SshTarget | None = None  # SSH settings from the hosts file, used instead of the user's own
 
     def __str__(self) -> str:
         return f"{self.host}:{self.path}"

@@ -53,7 +53,7 @@ def paced(bytes_per_second: int | None) -> Pace:
 
 
 def connect(address: Address, directory: Path, pace: Pace = int) -> AbstractContextManager[Channel]:
-    """Connect to an address. `directory` is the local node's data directory. Raises Broken and EndpointError."""
+    """Connect to an address. `directory` is the local node's data directory. Raises ChannelBrokenError and EndpointError."""
     return _over_ssh(address, pace) if address.ssh else _through_agent(address.host, directory, pace)
 
 
@@ -82,11 +82,11 @@ def _program() -> bytes:
 @contextmanager
 def _over_ssh(address: Address, pace: Pace) -> Iterator[Channel]:
     near, far = socket.socketpair()
-    with near, far, TemporaryDirectory(prefix="spore-ssh-") as scratch, open(f"{scratch}/said", "w+b") as said:
+    with near, far, TemporaryDirectory(prefix="spore-ssh-") as scratch, open(f"{scratch}/said", "w+b") as stderr:
         command = [*_login(address, Path(scratch)), f"python3 -I -S -c {shlex.quote(_BOOT.format(len(_program())))}"]
         try:
             where = scratch if address.pinned else None
-            process = subprocess.Popen(command, stdin=far.fileno(), stdout=far.fileno(), stderr=said, cwd=where)
+            process = subprocess.Popen(command, stdin=far.fileno(), stdout=far.fileno(), stderr=stderr, cwd=where)
         except OSError as error:
             raise MirrorError(f"{command[0]} cannot be run: {reason(error)}", Code.PROGRAM_FAILED) from None
         far.close()
@@ -106,8 +106,8 @@ def _over_ssh(address: Address, pace: Pace) -> Iterator[Channel]:
                 raise MirrorError(
                     f"{address.host} has no python3; install Python 3.8 or later there", Code.PROGRAM_FAILED
                 ) from None
-            said.seek(0)
-            if process.returncode > 0 and (lines := said.read().decode(errors="replace").strip().splitlines()):
+            stderr.seek(0)
+            if process.returncode > 0 and (lines := stderr.read().decode(errors="replace").strip().splitlines()):
                 raise Broken(lines[-1][:400]) from None
             raise
 

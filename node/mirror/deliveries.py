@@ -28,9 +28,9 @@ from protocol.values import OPEN_MARK, Record
 if TYPE_CHECKING:
     from node.runtime.context import AgentContext
 
-LOOK_SECONDS = 2.0  # between scans for undelivered artifacts
+POLL_SECONDS = 2.0  # between scans for undelivered artifacts
 REST_SECONDS = 0.01  # minimum pause per scanned artifact, many times the cost of scanning it
-AGAIN_SECONDS_MAX = 60.0  # cap of the backoff after failures
+RETRY_SECONDS_MAX = 60.0  # cap of the backoff after failures
 SETTLED_INTERVALS = 2  # gossip intervals after startup until membership and delivery records are current
 BATCH = 200  # artifacts per worker process
 PAGE = 100  # records read per turn of the event loop
@@ -65,7 +65,7 @@ class Deliveries:
             self._context.spawn(self._context.persist(self.deliver, name))
 
     async def deliver(self, name: str) -> None:
-        context, facts, pause = self._context, self.standing[name], LOOK_SECONDS
+        context, facts, pause = self._context, self.standing[name], POLL_SECONDS
         while kinds := [kind.name for kind in context.fleet.kinds if name in kind.send_to]:
             target = context.fleet.targets[name]
             due, seen = await self._due(target, kinds)
@@ -79,7 +79,7 @@ class Deliveries:
             if why and why != facts["why"]:
                 message = f"{facts['pending']} waiting for the target {name}: {why}"
                 context.report(Report("warning", "not_sent", message))
-            facts["why"], pause = why, min(2 * pause, AGAIN_SECONDS_MAX) if why else LOOK_SECONDS
+            facts["why"], pause = why, min(2 * pause, RETRY_SECONDS_MAX) if why else POLL_SECONDS
             await asyncio.sleep(max(pause, seen * REST_SECONDS))
         del self.standing[name]
 
@@ -122,15 +122,15 @@ class Deliveries:
             "free_bytes_min": 2 * context.fleet.routing_for(context.node).min_free_bytes,
             "bytes_per_second": egress // EGRESS_SHARE if egress and target.ssh else None,
         }
-        courier = await asyncio.create_subprocess_exec(
+        worker = await asyncio.create_subprocess_exec(
             *python_running("node.workflows.delivery_worker"), stdin=pipe, stdout=pipe
         )
-        assert courier.stdin and courier.stdout  # noqa: PT018 - for the type checker
+        assert worker.stdin and worker.stdout  # noqa: PT018 - for the type checker
         why = NO_REASON
         try:
-            courier.stdin.write(json.dumps(order).encode())
-            courier.stdin.close()
-            async for line in courier.stdout:
+            worker.stdin.write(json.dumps(order).encode())
+            worker.stdin.close()
+            async for line in worker.stdout:
                 number, refusal, kept = json.loads(line)
                 if refusal:
                     why = Reason(
@@ -138,12 +138,12 @@ class Deliveries:
                     )
                 else:
                     await self._sent(name, target, records[number], kept)
-            failed = bool(await courier.wait())
+            failed = bool(await worker.wait())
             return why or (WORKER_FAILED if failed else NO_REASON), failed
         finally:
             with suppress(ProcessLookupError):
-                courier.kill()
-            await courier.wait()
+                worker.kill()
+            await worker.wait()
 
     async def _sent(self, name: str, target: Target, record: Record, kept: int) -> None:
         await self._context.ask(lambda number: Declare(number, receipt_name(target, record), (("stamp", record.hlc),)))

@@ -15,16 +15,16 @@ from node.mirror.endpoint.access import is_within
 from node.mirror.endpoint.channel import Broken, Channel, Refused
 from node.mirror.endpoint.destination import owner_of
 from node.mirror.endpoint.sender import Manner, Outcome, Sender
-from node.mirror.endpoint.service import shape_of
+from node.mirror.endpoint.service import describe_source
 from node.mirror.endpoint.source_file import BEING_WRITTEN
 from node.mirror.endpoint.staging import DAMAGED
 from node.mirror.endpoint.tree import Tree
 from node.mirror.errors import MirrorError, mirror_reason, skip_reason
 from protocol.errors import NO_REASON, Code, Reason
 
-AGAIN_SECONDS = 0.25  # first delay after a failure; doubles with each further failure
-AGAIN_SECONDS_MAX = 5.0  # backoff cap for an unreachable node
-AGAIN_SECONDS_RARE = 60.0  # backoff cap after a rejection, and over SSH, where many failed logins get a host banned
+RETRY_SECONDS = 0.25  # first delay after a failure; doubles with each further failure
+RETRY_SECONDS_MAX = 5.0  # backoff cap for an unreachable node
+RETRY_SECONDS_SLOW = 60.0  # backoff cap after a rejection, and over SSH, where many failed logins get a host banned
 CHECK_SECONDS = 1.0  # between checks that an idle connection is still open
 WRITTEN_TRIES = 3  # how often `once` retries a file that is being written
 NAMED_MAX = 100  # paths listed in a status
@@ -40,9 +40,9 @@ class Lane:
     `once` and `keep` run in this object's own thread. The other methods are thread-safe.
     """
 
-    def __init__(self, tree: Tree, typed: str, address: Address, manner: Manner, connect: Connect) -> None:
+    def __init__(self, tree: Tree, typed: str, address: Address, options: Manner, connect: Connect) -> None:
         self.tree, self.address = tree, address
-        self._typed, self._manner, self._connect = typed, manner, connect
+        self._typed, self._options, self._connect = typed, options, connect
         self.path = address.path  # replaced by the real path once the remote endpoint has resolved it
         self.state, self.why = "connecting", NO_REASON
         self.outcome = Outcome({}, {}, {})  # accumulated over all batches; a live mirror keeps no `changes`
@@ -78,41 +78,41 @@ class Lane:
 
     def once(self) -> None:
         def work(sender: Sender) -> None:
-            self.outcome.changes.update(self._burst(sender, None).changes)
-            for _ in range(0 if self._manner.dry else WRITTEN_TRIES):
+            self.outcome.changes.update(self._sync_batch(sender, None).changes)
+            for _ in range(0 if self._options.dry else WRITTEN_TRIES):
                 if not {BEING_WRITTEN, DAMAGED}.isdisjoint(self.outcome.left.values()):
-                    time.sleep(AGAIN_SECONDS)
-                    self.outcome.changes.update(self._burst(sender, set(self.outcome.left)).changes)
+                    time.sleep(RETRY_SECONDS)
+                    self.outcome.changes.update(self._sync_batch(sender, set(self.outcome.left)).changes)
 
         self._connected(work)
 
-    def keep(self, tell: Callable[[Lane, Outcome | None], None]) -> None:
+    def keep(self, on_result: Callable[[Lane, Outcome | None], None]) -> None:
         """Sync until `stop`. Calls back with each batch that changed something, and with None after a new error."""
-        seconds, told = AGAIN_SECONDS, ""
+        seconds, reported = RETRY_SECONDS, ""
         while not self._stopped:
             before = self.outcome
-            self._connected(lambda sender: self._follow(sender, tell))
+            self._connected(lambda sender: self._follow(sender, on_result))
             if self.outcome is not before and self.state == "away":  # the connection worked before it failed
-                seconds, told = AGAIN_SECONDS, ""
-            if self.why not in (told, ""):
-                told = self.why
-                tell(self, None)
+                seconds, reported = RETRY_SECONDS, ""
+            if self.why not in (reported, ""):
+                reported = self.why
+                on_result(self, None)
             time.sleep(seconds)
             rare = self.address.ssh or self.state == "refused"
-            seconds = min(2 * seconds, AGAIN_SECONDS_RARE if rare else AGAIN_SECONDS_MAX)
+            seconds = min(2 * seconds, RETRY_SECONDS_SLOW if rare else RETRY_SECONDS_MAX)
 
     def _connected(self, work: Callable[[Sender], None]) -> None:
         try:
-            shape = shape_of(self.tree, self._typed)
+            shape = describe_source(self.tree, self._typed)
             request = {"do": "receive", "path": self.address.path, "who": this_login(), **shape}
             with self._connect(self.address) as channel:
-                opened = channel.open(request | self._manner._asdict())
+                opened = channel.open(request | self._options._asdict())
                 self.path = opened["path"]
                 if is_within(self.path, self.tree.path) and owner_of(self.path) == opened["owner"]:
                     raise MirrorError(f"the destination {self.path} is the source itself, or is inside it")
                 # otherwise two mirrors would keep taking over from each other
-                self._manner = self._manner._replace(take_over=False)
-                self.sender, self._everything, self.why = Sender(channel, self.tree, self._manner), True, NO_REASON
+                self._options = self._options._replace(take_over=False)
+                self.sender, self._everything, self.why = Sender(channel, self.tree, self._options), True, NO_REASON
                 self.state = "connecting"
                 self.looked.wait()
                 work(self.sender)
@@ -122,7 +122,7 @@ class Lane:
             self.state, self.why = "refused", Reason(Code.INTERNAL_ERROR, f"this failed unexpectedly ({error!r})")
         self.sender, self._past_bytes = None, self._moved_bytes()
 
-    def _follow(self, sender: Sender, tell: Callable[[Lane, Outcome | None], None]) -> None:
+    def _follow(self, sender: Sender, on_result: Callable[[Lane, Outcome | None], None]) -> None:
         idle = 0
         while not self._stopped:
             with self._changed:
@@ -135,24 +135,24 @@ class Lane:
             idle, left = 0 if paths else idle + 1, self.outcome.left
             if reconciling:
                 paths.update(sender.drifted())
-            if reconciling or (paths and self._manner.whole) or (idle in (1, 4, 16) and not self._paused):
+            if reconciling or (paths and self._options.whole) or (idle in (1, 4, 16) and not self._paused):
                 paths.update(left)
             if paths or everything:
-                outcome = self._burst(sender, None if everything else paths)
+                outcome = self._sync_batch(sender, None if everything else paths)
                 news = {path: why for path, why in outcome.left.items() if why not in (left.get(path), BEING_WRITTEN)}
                 if everything or outcome.changes or news:
-                    tell(self, outcome._replace(left={**self.tree.left, **outcome.left} if everything else news))
+                    on_result(self, outcome._replace(left={**self.tree.left, **outcome.left} if everything else news))
 
     def _is_due(self) -> bool:
         return not self._paused and bool(self._pending or self._everything or self._reconciling)
 
-    def _burst(self, sender: Sender, paths: set[str] | None) -> Outcome:
+    def _sync_batch(self, sender: Sender, paths: set[str] | None) -> Outcome:
         self.state, self._sending = "sending", len(self.tree.entries if paths is None else paths)
         self._began = time.monotonic(), self._moved_bytes()
         outcome = sender.burst(paths)
         left = {path: why for path, why in self.outcome.left.items() if paths is not None and path not in paths}
         self.outcome = Outcome(self.outcome.changes, self.outcome.kept | outcome.kept, left | outcome.left)
-        if outcome.changes and not self._manner.dry:
+        if outcome.changes and not self._options.dry:
             self._changed_at, self._rate = time.time(), self._rate_now()
         self.state, self._sending = "equal", 0
         return outcome

@@ -117,8 +117,8 @@ def _inside(scope: Scope, folder: str) -> Scope:
 
 
 def _repository(top: str) -> Scope:
-    said = _git(top, "config", "-z", "--get-regexp", r"^core\.(excludesfile|ignorecase)$").split("\0")
-    settings = dict(line.partition("\n")[::2] for line in said)
+    text = _git(top, "config", "-z", "--get-regexp", r"^core\.(excludesfile|ignorecase)$").split("\0")
+    settings = dict(line.partition("\n")[::2] for line in text)
     usual = f"{os.environ.get('XDG_CONFIG_HOME') or '~/.config'}/git/ignore"
     own = ".git" if os.path.isdir(f"{top}/.git") else _git(top, "rev-parse", "--git-common-dir").rstrip("\n") or ".git"
     scope = Scope((), _tracked(top), settings.get("core.ignorecase", "no").lower() in ("", "true", "yes", "on", "1"))

@@ -31,7 +31,7 @@ from protocol.errors import NO_REASON, Code
 RECONCILE_SECONDS = 60.0
 RECONCILE_SHARE = 400  # the interval is at least this multiple of a scan's CPU time, so a large idle mirror is cheap
 POLL_SECONDS, POLL_SHARE = 1.0, 20  # the same for polling, when inotify misses changes
-LANES_MAX = 200  # each needs a thread and four of the usual 1,024 descriptors
+DESTINATIONS_MAX = 200  # each needs a thread and four of the usual 1,024 descriptors
 
 
 class Debounce:
@@ -77,23 +77,23 @@ class Source:
         """Watch the source until the process exits."""
         notifications = self.notifications = Notifications(self.tree.root)
         debounce = Debounce(self._plan.debounce_seconds, self._plan.debounce_seconds_max)
-        look_at = reconcile_at = 0.0
+        scan_at = reconcile_at = 0.0
         while True:
             now = time.monotonic()
             if now >= debounce.due:
                 paths = debounce.take()
-                self._look({""} if self.tree.only else set(map(self._rules.concerns, paths)), paths)
-                look_at = now if self.trouble or "" in paths else look_at
-            if now >= look_at and debounce.due == math.inf:
+                self._scan({""} if self.tree.only else set(map(self._rules.concerns, paths)), paths)
+                scan_at = now if self.trouble or "" in paths else scan_at
+            if now >= scan_at and debounce.due == math.inf:
                 spent = time.thread_time()
-                self._look({""}, set(), 0 < reconcile_at <= now)
+                self._scan({""}, set(), 0 < reconcile_at <= now)
                 spent, now = time.thread_time() - spent, time.monotonic()
                 if now >= reconcile_at:
                     usual_seconds = max(RECONCILE_SECONDS, spent * RECONCILE_SHARE)
                     reconcile_at = now + (self._plan.reconcile_seconds or usual_seconds)
-                deaf = notifications.gap or self.trouble or not self.tree.entries
-                look_at = min(reconcile_at, now + max(POLL_SECONDS, spent * POLL_SHARE) if deaf else math.inf)
-            until = look_at if debounce.due == math.inf else debounce.due
+                polling = notifications.gap or self.trouble or not self.tree.entries
+                scan_at = min(reconcile_at, now + max(POLL_SECONDS, spent * POLL_SHARE) if polling else math.inf)
+            until = scan_at if debounce.due == math.inf else debounce.due
             for path, is_folder in notifications.wait(min(until - time.monotonic(), RECONCILE_SECONDS)):
                 if self._matters(path, is_folder):
                     debounce.on_change(path, time.monotonic())
@@ -106,7 +106,7 @@ class Source:
         name = path.rpartition("/")[2]
         return is_rule(name) or not (is_ours(name) or self._rules.ignores(path, is_folder))
 
-    def _look(self, paths: set[str], heard: set[str], reconcile: bool = False) -> None:
+    def _scan(self, paths: set[str], heard: set[str], reconcile: bool = False) -> None:
         """Scan `paths` and offer the changes. `heard` paths are always offered: a close may not change the stat."""
         try:
             if "" in paths and (now := os.path.realpath(self.typed)) != self.tree.path:
@@ -128,7 +128,7 @@ class Mirror:
         self.sources = [Source(typed, plan) for typed in plan.pairs]
         self.addresses = [address for source in self.sources for address in source.addresses]
         self._directory = Path(plan.directory)
-        self._manner = Manner(True, plan.delete, plan.whole, dry, take_over)
+        self._options = Manner(True, plan.delete, plan.whole, dry, take_over)
         self._connect = partial(connect, directory=self._directory, pace=paced(plan.bytes_per_second))
         self._nodes: list[str] = []
         self._trouble = ""
@@ -145,9 +145,9 @@ class Mirror:
         wanted = [
             dict.fromkeys(one for each in source.addresses for one in self._matching(each)) for source in self.sources
         ]
-        if sum(map(len, wanted)) > LANES_MAX:
+        if sum(map(len, wanted)) > DESTINATIONS_MAX:
             raise MirrorError(
-                f"a mirror has {LANES_MAX} destinations at most; use `spore broadcast`", Code.LIMIT_EXCEEDED
+                f"a mirror has {DESTINATIONS_MAX} destinations at most; use `spore broadcast`", Code.LIMIT_EXCEEDED
             )
         made = []
         for source, addresses in zip(self.sources, wanted, strict=True):
@@ -156,7 +156,7 @@ class Mirror:
                 source.lanes.pop(address).stop()
             for address in addresses:
                 if address not in source.lanes:
-                    made.append(Lane(source.tree, source.typed, address, self._manner, self._connect))
+                    made.append(Lane(source.tree, source.typed, address, self._options, self._connect))
                     made[-1].looked, source.lanes[address] = source.looked, made[-1]
         return made
 
@@ -168,14 +168,14 @@ class Mirror:
     def unmatched(self) -> list[str]:
         return sorted({address.host for address in self.addresses if not self._matching(address)})
 
-    def follow_nodes(self, tell: Callable[[Lane, Outcome | None], None], paused: bool) -> None:
+    def follow_nodes(self, on_result: Callable[[Lane, Outcome | None], None], paused: bool) -> None:
         try:
             made, self._trouble = self.new_lanes(), ""
         except Refused as error:
             made, self._trouble = [], str(error)
         for lane in made:
             lane.pause(paused)
-            threading.Thread(target=lane.keep, args=(tell,), daemon=True).start()
+            threading.Thread(target=lane.keep, args=(on_result,), daemon=True).start()
 
     def facts(self) -> list[JsonObject]:
         return [

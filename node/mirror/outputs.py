@@ -14,13 +14,13 @@ from node.mirror.endpoint.commit import FOUND
 from node.mirror.endpoint.destination import beside
 from node.mirror.endpoint.folder import Folder, descend
 from node.mirror.endpoint.generations import EARLIER, identity
-from node.mirror.endpoint.index import Ledger
+from node.mirror.endpoint.index import SyncIndex
 from protocol.errors import Code, Reason
 
 WHY = Reason(
     Code.NO_MATCHING_KIND, "no mirror sent it; move it under the root, or fetch it and pass --ignore 'workspace/*'"
 )
-MADE_AGAIN = ("/__pycache__", "/.git/index")
+REGENERATED = ("/__pycache__", "/.git/index")
 
 WasSent = Callable[[str, os.stat_result], bool]
 
@@ -42,17 +42,17 @@ def _unsent(workspace: str, but: Collection[str], until_seconds: float) -> Itera
     while waiting:
         if time.monotonic() > until_seconds:
             raise TimeoutError
-        path, witnesses = waiting.pop()
-        if path in but or path.endswith(MADE_AGAIN):
+        path, sent_checks = waiting.pop()
+        if path in but or path.endswith(REGENERATED):
             continue
         try:
             status = os.lstat(path)
             if os.path.islink(path):
                 continue
             if os.path.isdir(path):
-                waiting += _inside(path, witnesses)
-            elif os.path.isfile(path) and not any(sent(path, status) for sent in witnesses):
-                single = _ledger(beside(path)).rows.values()
+                waiting += _inside(path, sent_checks)
+            elif os.path.isfile(path) and not any(sent(path, status) for sent in sent_checks):
+                single = _read_index(beside(path)).rows.values()
                 if identity(status) not in named and not any(row.fits(status) for row in single):
                     named.add(identity(status))
                     yield path, status.st_size
@@ -62,23 +62,23 @@ def _unsent(workspace: str, but: Collection[str], until_seconds: float) -> Itera
             yield path, 0
 
 
-def _inside(folder: str, witnesses: list[WasSent]) -> list[tuple[str, list[WasSent]]]:
+def _inside(folder: str, sent_checks: list[WasSent]) -> list[tuple[str, list[WasSent]]]:
     names = sorted(os.listdir(folder), key=lambda name: not name.endswith(STATE))  # the last name is visited first
     if folder.endswith(STATE):  # earlier generations, in which jobs may have kept writing, and saved files
         kept = (f"{folder}/{name}" for name in names if name.startswith((EARLIER, FOUND)) and "." not in name)
         return [(each, [_of_earlier(each)]) for each in kept]
-    if rows := _ledger(f"{folder}/{STATE}" if STATE in names else beside(folder)).rows:
+    if rows := _read_index(f"{folder}/{STATE}" if STATE in names else beside(folder)).rows:
         cut = len(folder) + 1
-        witnesses = [*witnesses, lambda path, status: path[cut:] in rows and rows[path[cut:]].fits(status)]
-    return [(f"{folder}/{name}", witnesses) for name in names]
+        sent_checks = [*sent_checks, lambda path, status: path[cut:] in rows and rows[path[cut:]].fits(status)]
+    return [(f"{folder}/{name}", sent_checks) for name in names]
 
 
-def _ledger(state: str) -> Ledger:
-    ledger = Ledger()
+def _read_index(state: str) -> SyncIndex:
+    index = SyncIndex()
     if os.path.isdir(state):
         with Folder(descend(None, state)) as folder:
-            ledger.catch_up(folder.descriptor)
-    return ledger
+            index.catch_up(folder.descriptor)
+    return index
 
 
 def _of_earlier(folder: str) -> WasSent:

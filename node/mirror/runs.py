@@ -32,7 +32,7 @@ VERSIONS = re.compile(r"(?:(?<=[:_.])v|(?<=_)version)(\d+)(?=\.\D|$)|(?<=:)lates
 SERIES = re.compile(rf"{VERSIONS.pattern}|(?<![a-z])(checkpoint|ckpt|step|epoch|iter)[-_=]?(\d+)(?=\.\D|$)")
 
 
-class Load(NamedTuple):
+class SendGroup(NamedTuple):
     """A local directory whose selected entries are sent to the project directory `there` at the target."""
 
     folder: Path
@@ -40,9 +40,9 @@ class Load(NamedTuple):
     is_metadata: bool
 
 
-def loads_of(words: Sequence[str], project: Path) -> dict[Load, set[str]]:
+def loads_of(words: Sequence[str], project: Path) -> dict[SendGroup, set[str]]:
     """Resolve the arguments of `spore send`. Raises MirrorError for one that is neither a sweep nor a path."""
-    loads: dict[Load, set[str]] = {}
+    loads: dict[SendGroup, set[str]] = {}
     taken: dict[tuple[str, str], Path] = {}
     for word in words:
         found = [] if "/" in word or word in ("", ".", "..") else list(_sweep(word, project))
@@ -60,7 +60,7 @@ def loads_of(words: Sequence[str], project: Path) -> dict[Load, set[str]]:
         for path, there, is_metadata in found:
             if (other := taken.setdefault((there, path.resolve().name), path.resolve())) != path.resolve():
                 raise MirrorError(f"{other} and {path} have the same destination; send them separately")
-            loads.setdefault(Load(path.resolve().parent, there, is_metadata), set()).add(path.resolve().name)
+            loads.setdefault(SendGroup(path.resolve().parent, there, is_metadata), set()).add(path.resolve().name)
     return loads
 
 
@@ -122,7 +122,9 @@ def fields(message: bytes, *numbers: int) -> Iterator[bytes]:
         at += length
 
 
-def outgrown(names: Iterable[str], series: re.Pattern[str], size_of: Callable[[str], int] = lambda name: 0) -> set[str]:
+def superseded(
+    names: Iterable[str], series: re.Pattern[str], size_of: Callable[[str], int] = lambda name: 0
+) -> set[str]:
     """Return the names in one directory that a newer member of their series supersedes.
 
     A name without a number is in no series. A member of less than half the size is truncated and supersedes nothing.
@@ -151,20 +153,20 @@ def _size_of(path: Path) -> int:
 class Selection(Tree):
     """The tree of one `SendGroup`. With `series`, it includes only the newest member of each series."""
 
-    def __init__(self, load: Load, names: set[str], series: re.Pattern[str] | None, depth_max: int) -> None:
-        super().__init__(str(load.folder), self._leaves_out, names)
+    def __init__(self, load: SendGroup, names: set[str], series: re.Pattern[str] | None, depth_max: int) -> None:
+        super().__init__(str(load.folder), self._skips_path, names)
         self._load, self._series, self._depth_max = load, series, depth_max or math.inf
-        self._outgrown: set[str] = set()
+        self._superseded: set[str] = set()
         self.entering = self._enter
 
     def _enter(self, folder: str) -> None:
         if self._series and folder:
             here = self._load.folder / folder
-            older = outgrown(os.listdir(here), self._series, lambda name: _size_of(here / name))
+            older = superseded(os.listdir(here), self._series, lambda name: _size_of(here / name))
             linked = {Path(os.path.realpath(each)).name for each in here.iterdir() if older and each.is_symlink()}
-            self._outgrown |= {joined(folder, name) for name in older - linked}
+            self._superseded |= {joined(folder, name) for name in older - linked}
 
-    def _leaves_out(self, path: str, status: os.stat_result) -> bool:
+    def _skips_path(self, path: str, status: os.stat_result) -> bool:
         deep = path.count("/") + stat.S_ISDIR(status.st_mode) > self._depth_max
         bulky = path.endswith((f"/{WANDB}", ".ckpt", ".pth"))
-        return path in self._outgrown or (self._load.is_metadata and (deep or bulky))
+        return path in self._superseded or (self._load.is_metadata and (deep or bulky))

@@ -137,9 +137,9 @@ class BucketMount(NamedTuple):
     exists: bool = True
 
 
-def read_mount(said: object, filled: Callable[[str], str], where: str) -> str | BucketMount | None:
+def read_mount(mount: object, filled: Callable[[str], str], where: str) -> str | BucketMount | None:
     """Parse a mount into a local path or a bucket, or None for a volume or an unknown store. Raises MirrorError."""
-    entry = said if isinstance(said, dict) else {"source": said, "mode": COPY}
+    entry = mount if isinstance(mount, dict) else {"source": mount, "mode": COPY}
     source, name, store, mode = (filled(str(entry.get(key) or "")) for key in ("source", "name", "store", "mode"))
     if isinstance(entry.get("source"), list) or (store and store.lower() not in SCHEME_OF_STORE):
         return None

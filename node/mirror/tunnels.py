@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING
 from urllib.parse import quote, unquote
 
 from node.bulk.client import Job
-from node.bulk.http1 import MIRROR_PATH, Head, answer_head
+from node.bulk.http1 import MIRROR_PATH, Head, response_head
 from node.bulk.stream import PIECE_BYTES, Stream, StreamBrokenError, reason_for, sentence_of
 from node.ipc.address import peer_user, user_name
 from node.ipc.errors import EXIT_USAGE, ApiError
@@ -39,7 +39,7 @@ SERVED_MAX = 24  # of the listener's 64 bulk connections (32 per address); the r
 OPENED_MAX = 256  # by local users; each needs one of the 512 threads that the systemd unit allows
 CALLS = f"{RESERVED_KIND}/calls"
 CALLS_MAX = 10_000  # one record per node that has ever called
-CALL_SECONDS, CALL_LOOK_SECONDS = 20.0, 0.5  # timeout for a call-back; interval of polling for calls
+CALL_SECONDS, CALL_POLL_SECONDS = 20.0, 0.5  # timeout for a call-back; interval of polling for calls
 CHECK_SECONDS = 2.0  # between checks that an idle tunnel is still permitted
 SILENT_SECONDS = 45  # timeout for a TCP acknowledgement from the peer
 WRITTEN_SECONDS = 60.0  # minimum interval of one mirror's write events, so that saves do not flood `events`
@@ -59,7 +59,7 @@ class Tunnels:
     async def open(self, node: str, guest: bool, sock: socket.socket) -> None:
         """Connect a duplicate of `sock` to a new endpoint on `node`. Raises ApiError."""
         context, members = self._context, self._context.core.members
-        asker = {USER: quote(user_name(peer_user(sock))), GUEST: str(int(guest))}
+        requester = {USER: quote(user_name(peer_user(sock))), GUEST: str(int(guest))}
         if node not in (context.node, *context.fleet.hosts, *members.peers):
             message = f"no node {node} is known here (see `spore peers`); for SSH, write USER@{node}"
             raise ApiError(message, EXIT_USAGE, code=Code.UNKNOWN_NODE)
@@ -67,25 +67,25 @@ class Tunnels:
             raise ApiError(f"the files of {node} are on this machine; copy them with your own rights", EXIT_USAGE)
         if node != context.node and not context.address_of(node):
             async with self._calling[node]:
-                await self._call(node, asker, sock)
+                await self._call(node, requester, sock)
             return
         if not self._opened.acquire(blocking=False):
             raise ApiError(f"this node already has {OPENED_MAX} mirror tunnels open", code=Code.LIMIT_EXCEEDED)
         standing: Future[None] = Future()
         standing.set_running_or_notify_cancel()
-        _in_thread(self._lead, node, asker, sock.dup(), standing)
+        _in_thread(self._run_outgoing, node, requester, sock.dup(), standing)
         await asyncio.wrap_future(standing)
 
-    def _lead(self, node: str, asker: dict[str, str], sock: socket.socket, standing: Future[None]) -> None:
+    def _run_outgoing(self, node: str, requester: dict[str, str], sock: socket.socket, standing: Future[None]) -> None:
         try:
             with sock:
                 if node == self._context.node:
-                    self._start_end(node, asker, sock)
+                    self._start_endpoint(node, requester, sock)
                     standing.set_result(None)
                     return
-                with closing(self._dial(node, asker)) as stream:
+                with closing(self._dial(node, requester)) as stream:
                     standing.set_result(None)
-                    self._carry(stream, sock)
+                    self._forward(stream, sock)
         except (ApiError, StreamBrokenError, OSError) as error:
             standing.set_exception(error if isinstance(error, ApiError) else ApiError(reason_for(error)))
         finally:
@@ -95,17 +95,17 @@ class Tunnels:
         connection = self._context.transfers.connections.take(node, Job(), fresh=True)
         try:
             connection.send_request("POST", MIRROR_PATH, headers)
-            head = connection.read_answer(connection.stream.patience.stall_seconds)
+            head = connection.read_response(connection.stream.timeouts.stall_seconds)
             if head.status == 404:
                 raise ApiError(f"{node} runs a release without mirrors; upgrade it", EXIT_USAGE, code=Code.PEER_TOO_OLD)
             if head.status != 200:
-                raise ApiError(connection.read_sentence(head), code=Code.PEER_REJECTED)
+                raise ApiError(connection.read_error(head), code=Code.PEER_REJECTED)
         except BaseException:
             connection.stream.close()
             raise
         return connection.stream
 
-    async def _call(self, node: str, asker: dict[str, str], sock: socket.socket) -> None:
+    async def _call(self, node: str, requester: dict[str, str], sock: socket.socket) -> None:
         context = self._context
         if not context.core.members.is_alive(node):
             raise ApiError(f"{node} is down", code=Code.PEER_UNREACHABLE)
@@ -114,7 +114,7 @@ class Tunnels:
         word, answered = os.urandom(8).hex(), Future[None]()
         answered.set_running_or_notify_cancel()
         self._calls[node, word] = sock.dup(), answered
-        context.post(Declare(0, f"{CALLS}/{node}/{context.node}", (*asker.items(), (CALL, word))))
+        context.post(Declare(0, f"{CALLS}/{node}/{context.node}", (*requester.items(), (CALL, word))))
         try:
             await asyncio.wait_for(asyncio.wrap_future(answered), CALL_SECONDS)
         except TimeoutError:
@@ -130,12 +130,12 @@ class Tunnels:
             return f"it serves {SERVED_MAX} mirrors already"
         try:
             if CALL not in head.headers:
-                self._carry_to_end(stream, head.headers, answer_head(200, {}))
+                self._forward_to_endpoint(stream, head.headers, response_head(200, {}))
             elif call := self._calls.pop((stream.peer, head.headers[CALL]), None):
                 with call[0] as sock:
-                    stream.send(answer_head(200, {}))
+                    stream.send(response_head(200, {}))
                     call[1].set_result(None)
-                    self._carry(stream, sock)
+                    self._forward(stream, sock)
             else:
                 return "this call has expired"
         except OSError as error:
@@ -148,38 +148,40 @@ class Tunnels:
         context, heard = self._context, dict[str, int]()
         while True:
             dialled = context.core.members.own.address
-            await asyncio.sleep(CALL_SECONDS if dialled else CALL_LOOK_SECONDS)
+            await asyncio.sleep(CALL_SECONDS if dialled else CALL_POLL_SECONDS)
             for call in () if dialled else context.manifest.below(f"{CALLS}/{context.node}", CALLS_MAX):
                 if call.hlc > heard.get(call.name, 0) and context.core.members.is_alive(call.origin):
                     heard[call.name] = call.hlc
-                    asker = {key: quote(unquote(str(said))) for key, said in call.meta}
-                    _in_thread(self._call_back, call.origin, asker)
+                    requester = {key: quote(unquote(str(text))) for key, text in call.meta}
+                    _in_thread(self._call_back, call.origin, requester)
 
-    def _call_back(self, node: str, asker: dict[str, str]) -> None:
+    def _call_back(self, node: str, requester: dict[str, str]) -> None:
         if self._served.acquire(timeout=CALL_SECONDS):
             with (
                 suppress(ApiError, StreamBrokenError, OSError),
-                closing(self._dial(node, {CALL: asker.get(CALL, "")})) as stream,
+                closing(self._dial(node, {CALL: requester.get(CALL, "")})) as stream,
             ):
-                self._carry_to_end(stream, asker)
+                self._forward_to_endpoint(stream, requester)
             self._served.release()
 
-    def _carry_to_end(self, stream: Stream, asker: dict[str, str], answer: bytes = b"") -> None:
+    def _forward_to_endpoint(self, stream: Stream, requester: dict[str, str], answer: bytes = b"") -> None:
         near, far = socket.socketpair()
         with near, far:
-            self._start_end(stream.peer, asker, far)
+            self._start_endpoint(stream.peer, requester, far)
             far.close()
             stream.send(answer)
-            self._carry(stream, near)
+            self._forward(stream, near)
 
-    def _start_end(self, node: str, asker: dict[str, str], sock: socket.socket) -> None:
+    def _start_endpoint(self, node: str, requester: dict[str, str], sock: socket.socket) -> None:
         from node.host.interpreter import python_running
         from node.mirror.permissions import access_of
 
         context = self._context
         holds_copies = not context.fleet.host(context.node).excluded
         access = access_of(context.fleet.routing_for(context.node), context.directory, context.store.root, holds_copies)
-        access = access._replace(who=f"{unquote(asker.get(USER, ''))[:64]}@{node}", guest=asker.get(GUEST) != "0")
+        access = access._replace(
+            who=f"{unquote(requester.get(USER, ''))[:64]}@{node}", guest=requester.get(GUEST) != "0"
+        )
         command = [*python_running("node.mirror.endpoint.service", "-S"), json.dumps(access._asdict())]
         process = subprocess.Popen(command, stdin=sock.fileno(), stdout=sock.fileno(), stderr=subprocess.PIPE)
         _in_thread(self._report, process)
@@ -198,7 +200,7 @@ class Tunnels:
                     written_at = time.monotonic()
                 self._context.report_from_thread(Report(level, event, sentence_of(message)))
 
-    def _carry(self, stream: Stream, sock: socket.socket) -> None:
+    def _forward(self, stream: Stream, sock: socket.socket) -> None:
         """Forward bytes until either side closes, the peer dies or is revoked, or the routing settings change.
 
         One thread serves both directions, because the endpoints never send much at the same time.

@@ -14,28 +14,28 @@ from email.utils import formatdate
 from urllib.parse import quote, unquote
 from xml.etree.ElementTree import Element
 
-from node.objectstore.bucket import LABEL_BYTES, MD5, Bucket, Part, document_of, hex_of, vouched
+from node.objectstore.bucket import LABEL_BYTES, MD5, Bucket, Part, document_of, hex_of, md5_header
 from node.objectstore.comparison import summed
 from node.objectstore.session import Body, Request, seconds_of
 from node.objectstore.signatures import sign_shared_key
-from node.objectstore.values import BucketDeniedError, BucketError, Info, Missing, Replaces
+from node.objectstore.values import BucketDeniedError, BucketError, Info, ObjectMissingError, Replaces
 
 VERSION = "2021-08-06"  # early versions cannot list names with control characters
 NUMBER_BYTES = 2
-COPY_LOOK_SECONDS = 1.0
+COPY_POLL_SECONDS = 1.0
 
 
 class Azure(Bucket):
     META = "x-ms-meta-"
 
     def _sign(self, request: Request, path: str, headers: dict[str, str], now: float) -> str:
-        who = self._credentials.current()
+        credential = self._credentials.current()
         headers["x-ms-version"], headers["x-ms-date"] = VERSION, formatdate(now, usegmt=True)
-        if who.key:
-            sign_shared_key(request.method, path, request.query, headers, who)
-        elif who.token:
-            headers["authorization"] = f"Bearer {who.token}"
-        return "&".join(filter(None, (request.query_text, who.query)))
+        if credential.key:
+            sign_shared_key(request.method, path, request.query, headers, credential)
+        elif credential.token:
+            headers["authorization"] = f"Bearer {credential.token}"
+        return "&".join(filter(None, (request.query_text, credential.query)))
 
     def _md5(self, headers: Mapping[str, str]) -> str:
         return hex_of(headers.get("content-md5"))
@@ -50,16 +50,16 @@ class Azure(Bucket):
         return [self._listed(row) for row in page.iterfind("Blobs/Blob")], page.findtext("NextMarker", "")
 
     def _listed(self, row: Element) -> Info:
-        name, said = row.find("Name"), row.find("Properties")
-        if name is None or said is None:
-            raise self._garbled()
+        name, values = row.find("Name"), row.find("Properties")
+        if name is None or values is None:
+            raise self._malformed()
         key = unquote(name.text or "") if name.get("Encoded") == "true" else name.text or ""
         return Info(
-            key + "/" * (said.findtext("ResourceType") == "directory"),  # in a hierarchical namespace
-            self._count(said.findtext("Content-Length")),
-            said.findtext("Etag", "").strip('"'),
-            seconds_of(said.findtext("Last-Modified", "")),
-            hex_of(said.findtext("Content-MD5")),
+            key + "/" * (values.findtext("ResourceType") == "directory"),  # in a hierarchical namespace
+            self._count(values.findtext("Content-Length")),
+            values.findtext("Etag", "").strip('"'),
+            seconds_of(values.findtext("Last-Modified", "")),
+            hex_of(values.findtext("Content-MD5")),
         )
 
     def copy(self, info: Info, key: str, replaces: Replaces) -> None:
@@ -69,7 +69,7 @@ class Azure(Bucket):
         headers = {"x-ms-copy-source": source, "x-ms-source-if-match": f'"{info.etag}"'}
         answer = self._ask("PUT", key, headers=headers | self._condition(replaces))
         while (status := answer.headers.get("x-ms-copy-status")) == "pending":
-            self.control.stopped.wait(COPY_LOOK_SECONDS)
+            self.control.stopped.wait(COPY_POLL_SECONDS)
             answer = self._ask("HEAD", key)
         if status != "success":
             raise BucketError(f"{self.named(info.key)} was not copied: the store aborted the copy")
@@ -83,7 +83,7 @@ class Azure(Bucket):
     def parts(self, key: str, upload: str) -> dict[int, Part]:
         try:
             answer = self._ask("GET", key, {"comp": "blocklist", "blocklisttype": "uncommitted"})
-        except (Missing, BucketDeniedError):
+        except (ObjectMissingError, BucketDeniedError):
             return {}
         found = {}
         for row in self._document(answer, "BlockList").iterfind("UncommittedBlocks/Block"):
@@ -96,7 +96,7 @@ class Azure(Bucket):
     def put_part(self, key: str, upload: str, number: int, body: Body) -> Part:
         md5 = body.md5()
         tag = base64.b64encode(bytes.fromhex(upload) + number.to_bytes(NUMBER_BYTES) + md5).decode()
-        self._ask("PUT", key, {"comp": "block", "blockid": tag}, vouched(md5), body)
+        self._ask("PUT", key, {"comp": "block", "blockid": tag}, md5_header(md5), body)
         return Part(body.size, tag)
 
     def complete(

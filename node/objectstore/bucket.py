@@ -17,8 +17,26 @@ from xml.etree.ElementTree import Element, ParseError, fromstring
 from node.objectstore.credentials.renewal import Credentials
 from node.objectstore.locations import KEY_BYTES_MAX, Location
 from node.objectstore.responses import Response
-from node.objectstore.session import EXPIRY_CODES, PIECE_BYTES, Answer, Body, Request, Session, callers, seconds_of
-from node.objectstore.values import ANYTHING, BucketError, Conflict, Control, Info, InMemory, Missing, Replaces
+from node.objectstore.session import (
+    EXPIRY_CODES,
+    PIECE_BYTES,
+    Body,
+    Request,
+    Session,
+    StoreResponse,
+    call_unretried,
+    seconds_of,
+)
+from node.objectstore.values import (
+    ANYTHING,
+    BucketError,
+    Control,
+    Info,
+    InMemory,
+    ObjectConflictError,
+    ObjectMissingError,
+    Replaces,
+)
 
 MD5 = "sporemd5"  # a metadata key, for stores and encryption modes whose ETag is not an MD5
 LABEL_BYTES = 12  # the label identifies the content of a multipart upload
@@ -64,7 +82,7 @@ class Bucket(ABC):
         """Return an object's attributes, or None if it does not exist. S3 also gives None for a missing bucket."""
         try:
             return self._described(key, self._ask("HEAD", key, headers=self._raw()).headers)
-        except Missing:
+        except ObjectMissingError:
             return None
 
     def objects(self, prefix: str) -> Iterator[Info]:
@@ -90,14 +108,14 @@ class Bucket(ABC):
         def receive(response: Response) -> None:
             nonlocal at
             if response.headers.get("etag", info.etag).strip('"') != info.etag:
-                raise Conflict(f"{self.named(info.key)} was changed by another writer")
+                raise ObjectConflictError(f"{self.named(info.key)} was changed by another writer")
             whole = response.status == 200 and (at, last + 1) == (0, info.size)
             if not whole and not response.headers.get("content-range", "").startswith(f"bytes {at}-{last}/"):
                 raise BucketError(f"{self.named(info.key)} cannot be read: the store sent a different range")
             while at <= last:
                 if not (count := response.read_into(buffer[: last + 1 - at])):
                     raise HTTPException("its response is truncated")
-                callers(write, buffer[:count])
+                call_unretried(write, buffer[:count])
                 self.control.count(received_bytes=count)
                 at += count
                 request.headers = headers()
@@ -112,7 +130,7 @@ class Bucket(ABC):
             if info.size > SMALL_BYTES_MAX:
                 raise BucketError(f"{self.named(key)} has {info.size} bytes, too many to read into memory")
             content = bytearray()
-            with suppress(Conflict, Missing):
+            with suppress(ObjectConflictError, ObjectMissingError):
                 self.read(info, content.extend)
                 return info, bytes(content)
             if self.stat(key) == info:
@@ -126,21 +144,21 @@ class Bucket(ABC):
         body = content if isinstance(content, Body) else Body(InMemory(content), 0, len(content))
         md5 = body.md5()
         metadata = {**(metadata or {}), MD5: md5.hex()}
-        headers = {**self._writing(), **self._metadata(metadata), **self._condition(replaces), **vouched(md5)}
+        headers = {**self._writing(), **self._metadata(metadata), **self._condition(replaces), **md5_header(md5)}
         try:
             answer = self._ask("PUT", key, headers=headers, body=body)
-        except (Conflict, Missing) as error:
+        except (ObjectConflictError, ObjectMissingError) as error:
             there = self.stat(key)
             if there is not None and there.metadata == metadata:  # this request succeeded, but its response was lost
                 return there
-            if isinstance(error, Missing) and isinstance(replaces, Info):
-                raise Conflict(f"{self.named(key)} was deleted by another writer") from None
+            if isinstance(error, ObjectMissingError) and isinstance(replaces, Info):
+                raise ObjectConflictError(f"{self.named(key)} was deleted by another writer") from None
             raise
         etag, generation = answer.headers.get("etag", "").strip('"'), answer.headers.get("x-goog-generation", "")
         return Info(key, body.size, etag, int(time.time()), md5.hex(), generation, metadata)
 
     def delete(self, key: str) -> None:
-        with suppress(Missing):
+        with suppress(ObjectMissingError):
             self._ask("DELETE", key)
 
     @abstractmethod
@@ -211,7 +229,7 @@ class Bucket(ABC):
         query = self._sign(request, path, headers, now)
         return f"{base.scheme}://{base.netloc}", f"{path}?{query}" if query else path, headers
 
-    def mend(self, answer: Answer) -> bool:
+    def recover(self, answer: StoreResponse) -> bool:
         """Renew the credentials after any rejection that may mean expiry, since a HEAD response has no error code."""
         ambiguous = answer.status in (401, 403) or (answer.status, answer.code) == (400, "")
         return (ambiguous or answer.code in EXPIRY_CODES) and self._credentials.renew()
@@ -223,7 +241,7 @@ class Bucket(ABC):
         query: Mapping[str, str] | None = None,
         headers: Mapping[str, str] | None = None,
         body: Body | None = None,
-    ) -> Answer:
+    ) -> StoreResponse:
         if not key.isascii() or len(key) > KEY_BYTES_MAX:
             check_key(key)
         return self._session.ask(Request(method, key, query or {}, headers or {}, body))
@@ -245,7 +263,7 @@ class Bucket(ABC):
             metadata,
         )
 
-    def _document(self, answer: Answer, root: str) -> Element:
+    def _document(self, answer: StoreResponse, root: str) -> Element:
         """Parse an XML response and strip the namespaces from its tags."""
         try:
             if b"<!DOCTYPE" in answer.content:  # no store defines entities, and their expansion is unbounded
@@ -257,14 +275,14 @@ class Bucket(ABC):
                 return document
         except (ParseError, LookupError, ValueError):
             pass
-        raise self._garbled()
+        raise self._malformed()
 
     def _count(self, text: str | None) -> int:
         if not re.fullmatch(r"[0-9]{1,18}", text or ""):
-            raise self._garbled()
+            raise self._malformed()
         return int(text or "")
 
-    def _garbled(self) -> BucketError:
+    def _malformed(self) -> BucketError:
         return BucketError(f"{self.named('')}: {self._base.netloc} does not respond like an object store")
 
 
@@ -277,7 +295,7 @@ def check_key(key: str) -> None:
         raise BucketError(f"{key[:60]!r}… cannot be the name of an object: it has more than {KEY_BYTES_MAX} bytes")
 
 
-def vouched(md5: bytes) -> dict[str, str]:
+def md5_header(md5: bytes) -> dict[str, str]:
     return {"content-md5": base64.b64encode(md5).decode()}
 
 

@@ -14,9 +14,9 @@ from urllib.parse import quote
 
 from node.objectstore.bucket import Bucket, Part, hex_of
 from node.objectstore.s3 import S3
-from node.objectstore.session import Answer, Request
+from node.objectstore.session import Request, StoreResponse
 from node.objectstore.signatures import sign_v4
-from node.objectstore.values import ANYTHING, Conflict, Info, Replaces
+from node.objectstore.values import ANYTHING, Info, ObjectConflictError, Replaces
 
 ENDPOINT = "https://storage.googleapis.com"
 
@@ -26,15 +26,17 @@ class Gcs(S3):
     ENCODING: ClassVar[dict[str, str]] = {}  # list keys unencoded, which avoids ambiguity about the encoding
 
     def _sign(self, request: Request, path: str, headers: dict[str, str], now: float) -> str:
-        who = self._credentials.current()
-        if who.key:
-            sign_v4(request.method, path, request.query_text, headers, who, ("auto", "storage"), now, dialect="goog")
-        elif who.token:
-            headers["authorization"] = f"Bearer {who.token}"
+        credential = self._credentials.current()
+        if credential.key:
+            sign_v4(
+                request.method, path, request.query_text, headers, credential, ("auto", "storage"), now, dialect="goog"
+            )
+        elif credential.token:
+            headers["authorization"] = f"Bearer {credential.token}"
         return request.query_text
 
-    def mend(self, answer: Answer) -> bool:
-        return Bucket.mend(self, answer)
+    def recover(self, answer: StoreResponse) -> bool:
+        return Bucket.recover(self, answer)
 
     def _md5(self, headers: Mapping[str, str]) -> str:
         found = re.search(r"md5=([^,\s]+)", headers.get("x-goog-hash", ""))
@@ -63,5 +65,5 @@ class Gcs(S3):
     def _generation_of(self, listed: Info) -> str:
         there = self.stat(listed.key)
         if there is None or there.etag != listed.etag:
-            raise Conflict(f"{self.named(listed.key)} was changed by another writer")
+            raise ObjectConflictError(f"{self.named(listed.key)} was changed by another writer")
         return there.generation

@@ -19,10 +19,10 @@ from typing import ClassVar
 from urllib.parse import quote, unquote_plus, urlsplit
 from xml.etree.ElementTree import Element
 
-from node.objectstore.bucket import LABEL_BYTES, Bucket, Part, document_of, vouched
-from node.objectstore.session import Answer, Body, Request
+from node.objectstore.bucket import LABEL_BYTES, Bucket, Part, document_of, md5_header
+from node.objectstore.session import Body, Request, StoreResponse
 from node.objectstore.signatures import sign_v4
-from node.objectstore.values import BucketDeniedError, Info, InMemory, Missing, Replaces, Unavailable
+from node.objectstore.values import BucketDeniedError, Info, InMemory, ObjectMissingError, Replaces, Unavailable
 
 LABEL_PARTS = (10_000, 9_999, 9_998, 9_997)
 PADDING_BYTES_MAX = 4096  # per label part, whose size encodes 12 bits
@@ -45,20 +45,20 @@ class S3(Bucket):
 
     def _sign(self, request: Request, path: str, headers: dict[str, str], now: float) -> str:
         query = request.query_text
-        if (who := self._credentials.current()).key:
-            sign_v4(request.method, path, query, headers, who, (self.region, "s3"), now)
+        if (credential := self._credentials.current()).key:
+            sign_v4(request.method, path, query, headers, credential, (self.region, "s3"), now)
         return query
 
-    def mend(self, answer: Answer) -> bool:
+    def recover(self, answer: StoreResponse) -> bool:
         """Follow a redirect to the bucket's region, like `S3RegionRedirectorv2` in `botocore/utils.py`."""
         named = re.search(rb"<Region>([a-z0-9-]+)</Region>", answer.content)
         region = answer.headers.get("x-amz-bucket-region") or (named[1].decode() if named else "")
         if answer.status not in (301, 307, 400) or not _REGION.fullmatch(region):
-            return super().mend(answer)
+            return super().recover(answer)
         if self._base.geturl() == url_at_aws(self.location.bucket, self.region):
             self._base = urlsplit(url_at_aws(self.location.bucket, region))
         self.region = region
-        super().mend(answer)
+        super().recover(answer)
         return True
 
     def _md5(self, headers: Mapping[str, str]) -> str:
@@ -70,9 +70,9 @@ class S3(Bucket):
     def _page(self, prefix: str, marker: str) -> tuple[list[Info], str]:
         query = {"list-type": "2", "prefix": prefix, **self.ENCODING}
         page = self._document(self._ask("GET", "", query | ({"continuation-token": marker} if marker else {})), "List")
-        following = page.findtext("NextContinuationToken", "") if _goes_on(page) else ""
-        if _goes_on(page) and not following:
-            raise self._garbled()
+        following = page.findtext("NextContinuationToken", "") if _is_truncated(page) else ""
+        if _is_truncated(page) and not following:
+            raise self._malformed()
         decoded = unquote_plus if page.findtext("EncodingType") == "url" else str
         return [self._listed(decoded(row.findtext("Key", "")), row) for row in page.iterfind("Contents")], following
 
@@ -81,7 +81,7 @@ class S3(Bucket):
         try:
             modified = int(datetime.fromisoformat(row.findtext("LastModified", "")).timestamp())
         except (ValueError, OverflowError):
-            raise self._garbled() from None
+            raise self._malformed() from None
         md5 = etag if _MD5.fullmatch(etag) else ""
         return Info(key, self._count(row.findtext("Size")), etag, modified, md5, row.findtext("Generation", ""))
 
@@ -113,7 +113,7 @@ class S3(Bucket):
     def begin_upload(self, key: str, label: bytes, metadata: Mapping[str, str]) -> str:
         answer = self._ask("POST", key, {"uploads": ""}, self._writing() | self._metadata(metadata))
         if not (upload := self._document(answer, "Initiate").findtext("UploadId")):
-            raise self._garbled()
+            raise self._malformed()
         for number, content in zip(LABEL_PARTS, _label_parts(label), strict=True):
             part = self.put_part(key, upload, number, Body(InMemory(content), 0, len(content), paced=False))
             if _is_md5_of(part, content):
@@ -128,14 +128,14 @@ class S3(Bucket):
             for row in page.iterfind("Part"):
                 part = Part(self._count(row.findtext("Size")), row.findtext("ETag", "").strip('"'))
                 found[self._count(row.findtext("PartNumber"))] = part
-            if not _goes_on(page):
+            if not _is_truncated(page):
                 return found
             if (following := self._count(page.findtext("NextPartNumberMarker"))) <= after:
-                raise self._garbled()
+                raise self._malformed()
             after = following
 
     def put_part(self, key: str, upload: str, number: int, body: Body) -> Part:
-        answer = self._ask("PUT", key, {"partNumber": str(number), "uploadId": upload}, vouched(body.md5()), body)
+        answer = self._ask("PUT", key, {"partNumber": str(number), "uploadId": upload}, md5_header(body.md5()), body)
         return Part(body.size, answer.headers.get("etag", "").strip('"'))
 
     def complete(
@@ -156,7 +156,7 @@ class S3(Bucket):
 
     def drop_uploads(self, key: str) -> None:
         for upload, _ in self._labelled(key):
-            with suppress(Missing, BucketDeniedError):
+            with suppress(ObjectMissingError, BucketDeniedError):
                 self._ask("DELETE", key, {"uploadId": upload})
 
     def _labelled(self, key: str) -> Iterator[tuple[str, dict[int, Part]]]:
@@ -165,15 +165,17 @@ class S3(Bucket):
             # The key sorts before all longer keys with that prefix, so its uploads are on the first page.
             page = self._document(self._ask("GET", "", {"uploads": "", "prefix": key, **self.ENCODING}), "List")
             decoded = unquote_plus if page.findtext("EncodingType") == "url" else str
-            rows = [row for row in page.iterfind("Upload") if key in (said := row.findtext("Key", ""), decoded(said))]
+            rows = [
+                row for row in page.iterfind("Upload") if key in (values := row.findtext("Key", ""), decoded(values))
+            ]
             for _, upload in sorted((row.findtext("Initiated", ""), row.findtext("UploadId", "")) for row in rows):
-                with suppress(Missing):
+                with suppress(ObjectMissingError):
                     found = self.parts(key, upload)
                     if LABEL_PARTS[0] in found and found[LABEL_PARTS[0]].size <= PADDING_BYTES_MAX + LABEL_BYTES:
                         yield upload, found
 
 
-def _goes_on(page: Element) -> bool:
+def _is_truncated(page: Element) -> bool:
     return page.findtext("IsTruncated", "").lower() == "true"
 
 

@@ -27,9 +27,9 @@ from node.objectstore.values import (
     BucketDeniedError,
     BucketError,
     BucketUnusableError,
-    Conflict,
     Control,
-    Missing,
+    ObjectConflictError,
+    ObjectMissingError,
     Source,
     Unavailable,
 )
@@ -40,11 +40,11 @@ PIECE_BYTES = 1 << 20  # read, hashed and sent at once, so that it stays in the 
 ANSWER_BYTES_MAX = 32 << 20  # a listing of 5,000 escaped names of 1 KiB, with their properties
 PAUSE_SECONDS_MIN, PAUSE_SECONDS_MAX = 0.05, 10.0
 SKEW_SECONDS = 120  # stores tolerate 15 minutes, so a smaller clock skew cannot explain a rejection
-MENDINGS_MAX = 3  # corrections per request: the clock, the region and the credentials
+CORRECTIONS_MAX = 3  # corrections per request: the clock, the region and the credentials
 DAMAGES_MAX = 3  # this many checksum errors are not transient
 
-PASSING_STATUSES = {408, 429, 500, 502, 503, 504}
-PASSING_CODES = {"SlowDown", "RequestTimeout", "InternalError", "ConditionalRequestConflict", "OperationAborted"}
+TRANSIENT_STATUSES = {408, 429, 500, 502, 503, 504}
+TRANSIENT_CODES = {"SlowDown", "RequestTimeout", "InternalError", "ConditionalRequestConflict", "OperationAborted"}
 DAMAGE_CODES = {"BadDigest", "Md5Mismatch", "IncompleteBody"}
 EXPIRY_CODES = {"ExpiredToken", "TokenRefreshRequired", "InvalidToken"}
 UNUSABLE_CODES = {
@@ -110,7 +110,7 @@ class Request:
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
+class StoreResponse:
     status: int
     headers: Mapping[str, str]  # lower-case names
     content: bytes
@@ -134,11 +134,11 @@ class Dialect(Protocol):
     def signed(self, request: Request, now: float) -> tuple[str, str, dict[str, str]]:
         """Return the origin (`https://host`), the request target, and all headers."""
 
-    def mend(self, answer: Answer) -> bool:
+    def recover(self, answer: StoreResponse) -> bool:
         """Correct the region or credentials after a rejection. Return whether a retry would differ."""
 
 
-class _CallersFault(Exception):
+class _CallerError(Exception):
     """Wraps the caller's disk error, so that the handler for network errors does not catch it."""
 
 
@@ -151,15 +151,15 @@ class Session:
         self._skew_seconds = 0.0  # the store's clock minus the local clock
         self.connections = Connections(env)
 
-    def ask(self, request: Request) -> Answer:
+    def ask(self, request: Request) -> StoreResponse:
         """Return a successful response. Raises BucketError, and errors from the request's source or `receive`."""
-        control, failing_since, failures, mendings, damages = self._control, 0.0, 0, 0, 0
+        control, failing_since, failures, corrections, damages = self._control, 0.0, 0, 0, 0
         bucket = self._dialect.named("")
         while True:
             skew_seconds, asked_seconds, headers, store_code = self._skew_seconds, 0.0, request.headers, ""
             try:
                 answer = self._attempt(request)
-            except _CallersFault as fault:
+            except _CallerError as fault:
                 raise fault.args[0] from None
             except ssl.SSLCertVerificationError as error:
                 raise BucketUnusableError(f"{bucket}: its server is not trusted: {error.verify_message}") from None
@@ -169,15 +169,17 @@ class Session:
                 if answer.is_good:
                     control.trouble = NO_REASON
                     return answer
-                if mendings < MENDINGS_MAX and (self._set_clock(answer, skew_seconds) or self._dialect.mend(answer)):
-                    mendings += 1
+                if corrections < CORRECTIONS_MAX and (
+                    self._set_clock(answer, skew_seconds) or self._dialect.recover(answer)
+                ):
+                    corrections += 1
                     control.count(retries=1)
                     continue
                 damages += answer.code in DAMAGE_CODES
-                if not _passes(answer) or damages >= DAMAGES_MAX:
-                    raise self._refusal(request, answer)
+                if not _is_transient(answer) or damages >= DAMAGES_MAX:
+                    raise self._error_for(request, answer)
                 why, store_code, asked_seconds = (
-                    _said(answer),
+                    _error_text(answer),
                     answer.code,
                     _number(answer.headers.get("retry-after", "")),
                 )
@@ -195,7 +197,7 @@ class Session:
             pause_seconds = backoff(PAUSE_SECONDS_MIN, PAUSE_SECONDS_MAX, failures) * random.uniform(0.5, 1)
             control.stopped.wait(min(left_seconds, max(asked_seconds, pause_seconds)))
 
-    def _attempt(self, request: Request) -> Answer:
+    def _attempt(self, request: Request) -> StoreResponse:
         origin, target, headers = self._dialect.signed(request, time.time() + self._skew_seconds)
         lines = [f"{request.method} {target} HTTP/1.1", *(f"{name}: {value}" for name, value in headers.items())]
         if not "".join(lines).isprintable():
@@ -212,7 +214,7 @@ class Session:
             else:
                 connection.close()
 
-    def _exchange(self, connection: Connection, request: Request, head: bytes) -> tuple[Answer, bool]:
+    def _exchange(self, connection: Connection, request: Request, head: bytes) -> tuple[StoreResponse, bool]:
         """Send a request. Return the response, and whether the connection is reusable."""
         sock, incoming = connection.opened()
         # the store may reject it before the body ends
@@ -226,13 +228,13 @@ class Session:
             request.receive(response)
         if len(content := response.read(ANSWER_BYTES_MAX)) > ANSWER_BYTES_MAX:
             raise BucketError(f"{self._dialect.named(request.key)}: the store's response is too long")
-        answer = Answer(response.status, response.headers, content)
+        answer = StoreResponse(response.status, response.headers, content)
         return answer, response.leaves_connection_usable and (request.body is None or answer.is_good)
 
     def _send(self, sock: socket.socket, head: bytes, body: Body) -> None:
         """Send the head together with the first bytes, so that a small object takes one write."""
         pieces, control = body.pieces(), self._control
-        while (piece := callers(lambda: next(pieces, None))) is not None:
+        while (piece := call_unretried(lambda: next(pieces, None))) is not None:
             while piece:
                 count = control.pace(len(piece)) if body.paced else len(piece)
                 control.check()
@@ -240,7 +242,7 @@ class Session:
                 control.count(sent_bytes=count * body.paced)
                 head, piece = b"", piece[count:]
 
-    def _set_clock(self, answer: Answer, used_seconds: float) -> bool:
+    def _set_clock(self, answer: StoreResponse, used_seconds: float) -> bool:
         """If a rejection's date is far from local time, sign with the store's clock from now on and return True."""
         theirs = seconds_of(answer.headers.get("date", ""))
         if answer.status not in (400, 403) or not theirs or abs(theirs - time.time() - used_seconds) < SKEW_SECONDS:
@@ -248,25 +250,25 @@ class Session:
         self._skew_seconds = theirs - time.time()
         return True
 
-    def _refusal(self, request: Request, answer: Answer) -> BucketError:
+    def _error_for(self, request: Request, answer: StoreResponse) -> BucketError:
         name = self._dialect.named(request.key)
         if answer.code in UNUSABLE_CODES or answer.status == 401:
-            return BucketUnusableError(f"{self._dialect.named('')} cannot be used: {_said(answer)}")
+            return BucketUnusableError(f"{self._dialect.named('')} cannot be used: {_error_text(answer)}")
         if answer.status == 404:
-            return Missing(_printable(f"{name} does not exist: {_said(answer)}"))
+            return ObjectMissingError(_printable(f"{name} does not exist: {_error_text(answer)}"))
         if answer.status == 412 or answer.code in ("BlobAlreadyExists", "PreconditionFailed"):
-            return Conflict(_printable(f"{name} was changed by another writer"))
+            return ObjectConflictError(_printable(f"{name} was changed by another writer"))
         verb = {"GET": "read" if request.key else "listed", "HEAD": "read", "DELETE": "deleted"}.get(request.method)
         kind = BucketDeniedError if answer.status == 403 else BucketError
-        return kind(_printable(f"{name} cannot be {verb or 'written'}: {_said(answer)}"))
+        return kind(_printable(f"{name} cannot be {verb or 'written'}: {_error_text(answer)}"))
 
 
-def callers(work: Callable[..., Result], *arguments: object) -> Result:
+def call_unretried(work: Callable[..., Result], *arguments: object) -> Result:
     """Run the caller's code during a request. Its OSError, such as a full disk, is raised instead of retried."""
     try:
         return work(*arguments)
     except OSError as error:
-        raise _CallersFault(error) from None
+        raise _CallerError(error) from None
 
 
 def seconds_of(date: str) -> int:
@@ -277,11 +279,11 @@ def seconds_of(date: str) -> int:
         return 0
 
 
-def _passes(answer: Answer) -> bool:
-    return answer.status in PASSING_STATUSES or answer.code in PASSING_CODES or answer.code in DAMAGE_CODES
+def _is_transient(answer: StoreResponse) -> bool:
+    return answer.status in TRANSIENT_STATUSES or answer.code in TRANSIENT_CODES or answer.code in DAMAGE_CODES
 
 
-def _said(answer: Answer) -> str:
+def _error_text(answer: StoreResponse) -> str:
     found = _MESSAGE.search(answer.content)
     message = f": {found[1].decode(errors='replace').strip().rstrip('.')}" if found else ""
     return _printable(f"{answer.status} {answer.code}".strip() + message)

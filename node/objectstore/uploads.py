@@ -18,12 +18,12 @@ from node.objectstore.values import (
     ANYTHING,
     BucketDeniedError,
     BucketError,
-    Conflict,
     Info,
-    Missing,
+    ObjectConflictError,
+    ObjectMissingError,
     Replaces,
+    RequestAbortedError,
     Source,
-    Stopped,
     Unavailable,
 )
 
@@ -64,23 +64,23 @@ def upload(
     """
     if source.size <= WHOLE_BYTES_MAX:
         return bucket.put(key, Body(source, 0, source.size), replaces, {**(metadata or {}), VERSION: version})
-    parted = PartedUpload(bucket, key, source, version, metadata)
+    parted = MultipartUpload(bucket, key, source, version, metadata)
     if (there := parted.finished()) is not None:
         return there
     try:
         if not parted.find():
             parted.begin()
         with ThreadPoolExecutor(streams, "bucket") as threads:
-            for _ in threads.map(parted.send, parted.lacking()):  # an error cancels the remaining parts
+            for _ in threads.map(parted.send, parted.missing_parts()):  # an error cancels the remaining parts
                 pass
-    except Missing:
+    except ObjectMissingError:
         if (there := parted.finished()) is None:
             raise
         return there
     return parted.complete(replaces)
 
 
-class PartedUpload:
+class MultipartUpload:
     """A multipart upload that nodes can share: one begins it, all send parts, and any completes it."""
 
     def __init__(
@@ -100,17 +100,17 @@ class PartedUpload:
         """Look for an existing upload and load its parts. Return whether there is one."""
         self._id, self._parts = self._bucket.find_upload(self._key, self._label) or "", {}
         if self._id:
-            self.look()
+            self.refresh_parts()
         return bool(self._id)
 
     def begin(self) -> None:
         self._id, self._parts = self._bucket.begin_upload(self._key, self._label, self._metadata), {}
 
-    def look(self) -> None:
+    def refresh_parts(self) -> None:
         """Refresh the list of uploaded parts. Raises ObjectMissingError if the upload has ended."""
         self._parts.update(self._bucket.parts(self._key, self._id))
 
-    def lacking(self) -> list[int]:
+    def missing_parts(self) -> list[int]:
         """Return the numbers of the missing parts, counted from 1."""
         sizes = {number: part.size for number, part in list(self._parts.items())}
         return [number for number, (_, size) in enumerate(self._ranges, 1) if sizes.get(number) != size]
@@ -126,7 +126,7 @@ class PartedUpload:
         try:
             self._require(replaces)
             self._bucket.complete(self._key, self._id, parts, replaces, self._metadata)
-        except (Stopped, Unavailable):
+        except (RequestAbortedError, Unavailable):
             raise
         except BucketError:
             if self.finished() is None:  # otherwise another node completed it, or the response was lost
@@ -146,7 +146,7 @@ class PartedUpload:
         if replaces != ANYTHING:
             there = self._there()
             if (there and there.etag) != (replaces.etag if isinstance(replaces, Info) else None):
-                raise Conflict(f"{self._bucket.named(self._key)} was changed by another writer")
+                raise ObjectConflictError(f"{self._bucket.named(self._key)} was changed by another writer")
 
     def finished(self) -> Info | None:
         """Return the object if it exists in this version."""

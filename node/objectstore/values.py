@@ -9,7 +9,7 @@ from typing import Final, Literal, Protocol
 
 from protocol.errors import NO_REASON, Code, SporeError
 
-PATIENCE_SECONDS = 60.0  # of failing retries: outlasts a store's restart, yet reports a wrong endpoint soon
+RETRY_SECONDS = 60.0  # of failing retries: outlasts a store's restart, yet reports a wrong endpoint soon
 ANYTHING: Final = "anything"
 
 
@@ -19,13 +19,13 @@ class BucketError(SporeError):
     code = Code.BUCKET_ERROR
 
 
-class Missing(BucketError):
+class ObjectMissingError(BucketError):
     """The object or unfinished upload does not exist."""
 
     code = Code.NOT_FOUND
 
 
-class Conflict(BucketError):
+class ObjectConflictError(BucketError):
     """Another writer has changed the object."""
 
     code = Code.CONFLICT
@@ -48,7 +48,7 @@ class Unavailable(BucketError):
     store_code = ""  # the error code in the last response, such as `SlowDown`
 
 
-class Stopped(BucketError):
+class RequestAbortedError(BucketError):
     """The caller aborted the request."""
 
     code = Code.CANCELLED
@@ -108,7 +108,7 @@ class Control:
     `pace(n)` blocks before a send and returns how many bytes may be sent, like `Throttle.allow`.
     """
 
-    def __init__(self, pace: Callable[[int], int] = int, patience_seconds: float = PATIENCE_SECONDS) -> None:
+    def __init__(self, pace: Callable[[int], int] = int, patience_seconds: float = RETRY_SECONDS) -> None:
         self.pace = pace
         self.patience_seconds = patience_seconds
         self.sent_bytes = self.received_bytes = self.retries = 0  # object content, including retransmissions
@@ -132,7 +132,7 @@ class Control:
 
     def check(self) -> None:
         if self.stopped.is_set():
-            raise Stopped("it was stopped")
+            raise RequestAbortedError("it was stopped")
 
     def hold(self, cut: Callable[[], None]) -> None:
         """Register a function that `abort` calls, until `release`."""

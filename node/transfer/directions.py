@@ -15,7 +15,7 @@ from node.objectstore.bucket import Bucket
 from node.objectstore.values import BucketDeniedError, Info
 from node.transfer import upload_dir
 from node.transfer.download_dir import Spot, problem_of
-from node.transfer.file_copy import Down, Move, Up
+from node.transfer.file_copy import Download, FileCopy, Upload
 from node.transfer.jobs import NODE_MARK, SHARED, Order, Refusal
 from node.transfer.partition import Entry
 from node.transfer.rpc_client import ArtifactSource, Line
@@ -24,7 +24,7 @@ from protocol.errors import Code, code_of
 ASKED_MAX = 32  # up to this many files are checked one by one, because their prefix may list millions
 
 
-class Way(ABC):
+class Direction(ABC):
     """A source and a destination. Raises TransferError and BucketError if nothing at all can be copied."""
 
     view = ""  # equal on nodes that share the work
@@ -53,14 +53,14 @@ class Way(ABC):
     def _all(self) -> Iterator[Entry]: ...
 
     @abstractmethod
-    def open(self, entry: Entry) -> Move | None:
+    def open(self, entry: Entry) -> FileCopy | None:
         """Open the copy of one entry. Returns None in a dry run if the destination's directory does not exist."""
 
     def settle(self) -> None:  # noqa: B027 - only downloads have anything to do
         """Make the copied files durable."""
 
 
-class FromFolder(Way):
+class FromFolder(Direction):
     def __init__(self, order: Order, bucket: Bucket, access: Access) -> None:
         super().__init__(order, bucket)
         self._access, self._path = access, access.resolve(order.path, READ)
@@ -90,23 +90,25 @@ class FromFolder(Way):
                     there, listed = None, False
             yield entry._replace(info=there if there and there.key == key else None, listed=listed)
 
-    def open(self, entry: Entry) -> Move:
+    def open(self, entry: Entry) -> FileCopy:
         location = self.bucket.location
         exact = self._single and location.prefix != location.folder
         source = upload_dir.opened(self._path if self._single else f"{self._path}/{entry.name}", self._access)
-        return Up(self.bucket, location.prefix if exact else location.key(entry.name), source, entry, self.may_replace)
+        return Upload(
+            self.bucket, location.prefix if exact else location.key(entry.name), source, entry, self.may_replace
+        )
 
 
-class FromArtifacts(Way):
+class FromArtifacts(Direction):
     view = f"{SHARED} artifacts"
 
-    def __init__(self, order: Order, bucket: Bucket, line: Line) -> None:
+    def __init__(self, order: Order, bucket: Bucket, rpc: Line) -> None:
         super().__init__(order, bucket)
-        self._line = line
+        self._rpc = rpc
 
     def _all(self) -> Iterator[Entry]:
         found, archives = False, set[str]()
-        for name, size, digest, record, holders in self._line.artifacts(self.order.source):
+        for name, size, digest, record, holders in self._rpc.artifacts(self.order.source):
             found = True
             problem = f"a file and a directory both map to {name}; the second is skipped" * (name in archives)
             archives.update([name] * name.endswith(".tar"))
@@ -114,12 +116,12 @@ class FromArtifacts(Way):
         if not found:
             raise Refusal(f"no artifact matches {self.order.source}; `spore ls` lists them", Code.NOT_FOUND)
 
-    def open(self, entry: Entry) -> Move:
-        source = ArtifactSource(self._line.directory, entry.record, entry.digest, entry.size)
-        return Up(self.bucket, self.bucket.location.key(entry.name), source, entry, may_replace=True)
+    def open(self, entry: Entry) -> FileCopy:
+        source = ArtifactSource(self._rpc.directory, entry.record, entry.digest, entry.size)
+        return Upload(self.bucket, self.bucket.location.key(entry.name), source, entry, may_replace=True)
 
 
-class ToFolder(Way):
+class ToFolder(Direction):
     def __init__(self, order: Order, bucket: Bucket, access: Access) -> None:
         super().__init__(order, bucket)
         self._access, self._root = access, access.resolve(order.path, WRITE)
@@ -165,15 +167,15 @@ class ToFolder(Way):
         problem = problem_of(name)
         return problem and f"{self.bucket.named(info.key)} is not downloaded: {problem}"
 
-    def open(self, entry: Entry) -> Move | None:
+    def open(self, entry: Entry) -> FileCopy | None:
         assert entry.info is not None
         try:
-            spot = Spot(self._root, entry.name, self._access, make=not self.order.dry)
+            target = Spot(self._root, entry.name, self._access, make=not self.order.dry)
         except FileNotFoundError:
             if self.order.dry:
                 return None
             raise
-        return Down(self.bucket, entry.info, spot, self.order.overwrite)
+        return Download(self.bucket, entry.info, target, self.order.overwrite)
 
     def settle(self) -> None:
         if not self.order.dry:
@@ -184,15 +186,15 @@ class ToFolder(Way):
                 os.close(descriptor)
 
 
-def way_of(order: Order, node: str, bucket: Bucket, access: Access, line: Line | None) -> Way:
+def direction_of(order: Order, node: str, bucket: Bucket, access: Access, rpc: Line | None) -> Direction:
     own = order.of_node(node)
     if order.artifacts:
-        assert line is not None
-        way: Way = FromArtifacts(own, bucket, line)
+        assert rpc is not None
+        direction: Direction = FromArtifacts(own, bucket, rpc)
     else:
-        way = (ToFolder if order.down else FromFolder)(own, bucket, access)
+        direction = (ToFolder if order.down else FromFolder)(own, bucket, access)
     if NODE_MARK in order.source + order.destination:
-        way.view = f"of {node}"
+        direction.view = f"of {node}"
     elif order.shared:
-        way.view = SHARED
-    return way
+        direction.view = SHARED
+    return direction

@@ -112,7 +112,7 @@ class Spot:
         there = self.status()
         if there is not None and stat.S_ISDIR(there.st_mode):
             raise Refusal(f"{self.path} cannot be written: it is a directory")
-        kept = "" if there is None or self._may_go(descriptor, overwrite) else self._set_aside()
+        kept = "" if there is None or self._may_discard(descriptor, overwrite) else self._keep_replaced()
         if not temp_file:
             os.link(source, temp_file := _unused(), src_dir_fd=folder, dst_dir_fd=folder)
         os.rename(temp_file, self.name, src_dir_fd=folder, dst_dir_fd=self.folder)
@@ -127,7 +127,7 @@ class Spot:
                     return False
         return True
 
-    def _may_go(self, new: int, overwrite: bool) -> bool:
+    def _may_discard(self, new: int, overwrite: bool) -> bool:
         """Return whether the existing file may be discarded. Compares content, as file systems may round mtimes."""
         with suppress(OSError), open(self.opened(), "rb") as old:
             if is_database_in_use(old.fileno(), self.path):
@@ -139,7 +139,7 @@ class Spot:
                 )
         return overwrite
 
-    def _set_aside(self) -> str:
+    def _keep_replaced(self) -> str:
         here = {"src_dir_fd": self.folder, "dst_dir_fd": self.folder}
         stem = os.fsencode(self.name)[: NAME_BYTES_MAX - 24].decode(errors="ignore") + time.strftime("~%Y%m%d-%H%M%S")
         for number in count(1):

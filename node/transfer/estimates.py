@@ -8,7 +8,7 @@ from typing import Any
 from node.mirror.endpoint.access import is_within
 from node.mirror.endpoint.channel import Head
 from node.transfer.jobs import Order, State
-from node.transfer.runner import FILES_A_STREAM
+from node.transfer.runner import FILES_PER_STREAM
 from protocol.placement.prices import cost
 
 ASSUMED_RATE = 125_000_000  # 1 Gbit/s, for a node without a rate limit
@@ -22,7 +22,9 @@ def estimate(order: Order, states: Mapping[str, State], facts: Head) -> dict[str
         known = facts.get("nodes", {}).get(node, {})
         size_bytes, files = sum(each.size_bytes for each in state.chunks), sum(each.files for each in state.chunks)
         limit = min(filter(None, (known.get("rate"), 0 if order.down else order.limit)), default=None)
-        seconds = max(size_bytes / (limit or ASSUMED_RATE), files * REQUEST_SECONDS / (order.streams * FILES_A_STREAM))
+        seconds = max(
+            size_bytes / (limit or ASSUMED_RATE), files * REQUEST_SECONDS / (order.streams * FILES_PER_STREAM)
+        )
         row = {"node": node, "files": files, "bytes": size_bytes, "limit": limit, "seconds": round(seconds, 1)}
         rows.append({**row, "cost": cost(size_bytes, known.get("price"))})
     size_bytes, costs = sum(row["bytes"] for row in rows), [row["cost"] for row in rows if row["bytes"]]

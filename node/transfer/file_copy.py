@@ -14,8 +14,8 @@ from node.mirror.endpoint.folder import LISTING
 from node.objectstore.bucket import Bucket
 from node.objectstore.comparison import has_md5, is_same, summed
 from node.objectstore.session import PIECE_BYTES
-from node.objectstore.uploads import VERSION, PartedUpload, ranges, upload
-from node.objectstore.values import BucketDeniedError, Conflict, Info, Missing, Source
+from node.objectstore.uploads import VERSION, MultipartUpload, ranges, upload
+from node.objectstore.values import BucketDeniedError, Info, ObjectConflictError, ObjectMissingError, Source
 from node.transfer.download_dir import Spot, stamp_ns
 from node.transfer.jobs import Refusal
 from node.transfer.partition import Entry
@@ -30,7 +30,7 @@ class Opened(Source, Protocol):
     def close(self) -> None: ...
 
 
-class Move(Protocol):
+class FileCopy(Protocol):
     """The copy of one file. `send` is thread-safe. Methods raise BucketError, TransferError and OSError."""
 
     size: int
@@ -51,10 +51,10 @@ class Move(Protocol):
 
     def begin(self) -> None: ...
 
-    def look(self) -> None:
+    def refresh_parts(self) -> None:
         """Refresh the list of finished parts. Raises ObjectMissingError if the copy was completed or aborted."""
 
-    def lacking(self) -> list[int]: ...
+    def missing_parts(self) -> list[int]: ...
 
     def send(self, number: int) -> None: ...
 
@@ -63,7 +63,7 @@ class Move(Protocol):
     def close(self) -> None: ...
 
 
-class Up:
+class Upload:
     kept = ""
 
     def __init__(self, bucket: Bucket, key: str, source: Opened, entry: Entry, may_replace: bool) -> None:
@@ -87,12 +87,12 @@ class Up:
     def whole(self) -> None:
         try:
             upload(self._bucket, self._key, self._source, self._source.version, self._there)
-        except Conflict:
+        except ObjectConflictError:
             if not self.is_there():  # otherwise a node with the same file uploaded it after the listing
                 raise
 
     def find(self) -> bool:
-        self._parted = PartedUpload(self._bucket, self._key, self._source, self._source.version)
+        self._parted = MultipartUpload(self._bucket, self._key, self._source, self._source.version)
         return self._parted.find()
 
     def has_ended(self) -> bool:
@@ -101,11 +101,11 @@ class Up:
     def begin(self) -> None:
         self._parted.begin()
 
-    def look(self) -> None:
-        self._parted.look()
+    def refresh_parts(self) -> None:
+        self._parted.refresh_parts()
 
-    def lacking(self) -> list[int]:
-        return self._parted.lacking()
+    def missing_parts(self) -> list[int]:
+        return self._parted.missing_parts()
 
     def send(self, number: int) -> None:
         self._parted.send(number)
@@ -117,47 +117,47 @@ class Up:
         self._source.close()
 
 
-class Down:
+class Download:
     """Downloads one object. The parts of a large one are written to a single file in a temporary directory.
 
     That file's name is a hash of the object's size and ETag plus a random suffix, and acts as the upload ID. Each
     synced part has an empty marker file, whose name contains the part's MD5.
     """
 
-    def __init__(self, bucket: Bucket, info: Info, spot: Spot, overwrite: bool) -> None:
-        self._bucket, self._info, self._spot, self._overwrite = bucket, info, spot, overwrite
+    def __init__(self, bucket: Bucket, info: Info, target: Spot, overwrite: bool) -> None:
+        self._bucket, self._info, self._target, self._overwrite = bucket, info, target, overwrite
         self.size, self.replaces, self.kept = info.size, False, ""
         self._ranges = ranges(info.size)
-        self._partial = PARTIAL + _short(os.fsencode(spot.name))
+        self._partial = PARTIAL + _short(os.fsencode(target.name))
         self._label = _short(f"{info.size} {info.etag}".encode())
         self._folder, self._id = -1, ""
         self._noted: set[str] = set()
 
     def is_there(self) -> bool:
-        status = self._spot.status()
+        status = self._target.status()
         self.replaces = status is not None
         if status is None or not stat.S_ISREG(status.st_mode) or status.st_size != self.size:
             return False
         stamped = status.st_mtime_ns == stamp_ns(self._info)
         if stamped and self.size > PIECE_BYTES:
             return True
-        with closing(FileSource(self._spot.opened(), self._spot.path)) as file:
+        with closing(FileSource(self._target.opened(), self._target.path)) as file:
             if has_md5(file, self._info.md5):
                 return True
             md5 = self._described().md5
             return has_md5(file, md5) if md5 else stamped
 
     def whole(self) -> None:
-        self._spot.require_space(self.size)
-        descriptor, temp_file = self._spot.temp_file()
+        self._target.require_space(self.size)
+        descriptor, temp_file = self._target.temp_file()
         try:
             md5 = self._fetch(descriptor, 0, self.size)
             if md5.hex() != self._info.md5:
-                self._verify(FileSource(descriptor, self._spot.path))
-            self.kept = self._spot.publish(descriptor, self._spot.folder, temp_file, self._info, self._overwrite)
+                self._verify(FileSource(descriptor, self._target.path))
+            self.kept = self._target.publish(descriptor, self._target.folder, temp_file, self._info, self._overwrite)
         except BaseException:
             with suppress(OSError):
-                os.unlink(temp_file, dir_fd=self._spot.folder)
+                os.unlink(temp_file, dir_fd=self._target.folder)
             raise
         finally:
             os.close(descriptor)
@@ -165,7 +165,7 @@ class Down:
     def find(self) -> bool:
         self._leave()
         try:
-            self._folder = os.open(self._partial, LISTING, dir_fd=self._spot.folder)
+            self._folder = os.open(self._partial, LISTING, dir_fd=self._target.folder)
         except FileNotFoundError:
             return False
         self._noted = set(os.listdir(self._folder))
@@ -173,24 +173,24 @@ class Down:
         return bool(self._id)
 
     def has_ended(self) -> bool:
-        status = self._spot.status()
+        status = self._target.status()
         return status is not None and (status.st_size, status.st_mtime_ns) == (self.size, stamp_ns(self._info))
 
     def begin(self) -> None:
         self._drop()  # discard the parts of an earlier object
-        self._spot.require_space(self.size)
+        self._target.require_space(self.size)
         with suppress(FileExistsError):
-            os.mkdir(self._partial, dir_fd=self._spot.folder)
+            os.mkdir(self._partial, dir_fd=self._target.folder)
         self.find()
         self._id = f"{self._label}-{os.urandom(6).hex()}"
         os.close(os.open(self._id, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o666, dir_fd=self._folder))
 
-    def look(self) -> None:
+    def refresh_parts(self) -> None:
         self._noted = set(os.listdir(self._folder))
         if self._id not in self._noted:
-            raise Missing(f"the partial download of {self._spot.path} is gone")
+            raise ObjectMissingError(f"the partial download of {self._target.path} is gone")
 
-    def lacking(self) -> list[int]:
+    def missing_parts(self) -> list[int]:
         done = self._md5s()
         return [number for number in range(1, len(self._ranges) + 1) if number not in done]
 
@@ -200,7 +200,7 @@ class Down:
 
     def send(self, number: int) -> None:
         first, size = self._ranges[number - 1]
-        self._spot.require_space(size)
+        self._target.require_space(size)
         with closing(open(self._open_part_file(), "r+b", buffering=0)) as file:
             md5 = self._fetch(file.fileno(), first, size)
             os.fsync(file.fileno())
@@ -212,17 +212,17 @@ class Down:
         descriptor = self._open_part_file()
         try:
             if summed([md5 for _, md5 in sorted(self._md5s().items())]) != self._info.md5:
-                self._verify(FileSource(descriptor, self._spot.path))
-            self.kept = self._spot.publish(descriptor, self._folder, self._id, self._info, self._overwrite)
+                self._verify(FileSource(descriptor, self._target.path))
+            self.kept = self._target.publish(descriptor, self._folder, self._id, self._info, self._overwrite)
         except FileNotFoundError:
-            raise Missing(f"the partial download of {self._spot.path} is gone") from None
+            raise ObjectMissingError(f"the partial download of {self._target.path} is gone") from None
         finally:
             os.close(descriptor)
         self._drop()
 
     def close(self) -> None:
         self._leave()
-        self._spot.close()
+        self._target.close()
 
     def _fetch(self, descriptor: int, first: int, size: int) -> bytes:
         """Download a byte range and return its MD5."""
@@ -252,17 +252,17 @@ class Down:
     def _described(self) -> Info:
         there = self._bucket.stat(self._info.key)
         if there is None or there.etag != self._info.etag:
-            raise Conflict(f"{self._bucket.named(self._info.key)} was changed by another writer")
+            raise ObjectConflictError(f"{self._bucket.named(self._info.key)} was changed by another writer")
         return there
 
     def _open_part_file(self) -> int:
         try:
             return os.open(self._id, os.O_RDWR | os.O_NOFOLLOW, dir_fd=self._folder)
         except FileNotFoundError:
-            raise Missing(f"the partial download of {self._spot.path} is gone") from None
+            raise ObjectMissingError(f"the partial download of {self._target.path} is gone") from None
 
     def _drop(self) -> None:
-        shutil.rmtree(self._partial, ignore_errors=True, dir_fd=self._spot.folder)
+        shutil.rmtree(self._partial, ignore_errors=True, dir_fd=self._target.folder)
 
     def _leave(self) -> None:
         if self._folder >= 0:

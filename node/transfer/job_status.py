@@ -25,9 +25,9 @@ class Standing:
     alive: Collection[str]
 
     @classmethod
-    def read(cls, said: Head) -> Standing:
-        states = {node: State.read(state) for node, state in said["states"].items()}
-        return cls(Order.read(said["order"]), states, frozenset(said["alive"]))
+    def read(cls, content: Head) -> Standing:
+        states = {node: State.read(state) for node, state in content["states"].items()}
+        return cls(Order.read(content["order"]), states, frozenset(content["alive"]))
 
     def silent(self) -> list[str]:
         return [node for node in self.order.nodes if node in self.alive and node not in self.states]
@@ -54,7 +54,7 @@ class Standing:
         states = [self.states.get(node, State()) for node in own.team]
         return all((state.team, state.by_name) == (own.team, own.by_name) and state.phase in phases for state in states)
 
-    def last_word(self, view: str) -> State | None:
+    def final_state(self, view: str) -> State | None:
         """Return the state of a node that saw its whole group finish. It has the group's failures."""
         ended = (state for _, state in sorted(self.states.items()) if (state.view, state.phase) == (view, OVER))
         return next(ended, None)
@@ -66,7 +66,7 @@ class Standing:
         return sorted({failure.name or failure: failure for failure in found}.values())
 
     def is_at_work(self) -> bool:
-        return any(self.team(view) for view in self.views() if self.last_word(view) is None)
+        return any(self.team(view) for view in self.views() if self.final_state(view) is None)
 
     def is_untold(self) -> bool:
         """Return whether some node's final figures have not arrived yet."""
@@ -74,7 +74,7 @@ class Standing:
 
     def is_awaited(self) -> bool:
         """Return whether a directory is unfinished and its nodes have not failed, so they may return."""
-        unfinished = {view for view in self.views() if self.last_word(view) is None}
+        unfinished = {view for view in self.views() if self.final_state(view) is None}
         return any(state.view in unfinished and state.phase != FAILED for state in self.states.values())
 
     def absent(self) -> dict[str, Reason]:
@@ -82,7 +82,7 @@ class Standing:
         found = {}
         for node in self.order.nodes:
             state = self.states.get(node)
-            last = state and self.last_word(state.view)
+            last = state and self.final_state(state.view)
             if state is not None and state.phase == FAILED:
                 found[node] = Reason(Code.TRANSFER_FAILED, state.trouble)
             elif node not in self.alive and not (last and node in last.team):
@@ -95,7 +95,7 @@ class Standing:
 
     def failures(self) -> list[Failure]:
         """Return the final failures. An absent node's share counts as done only if others see its directory."""
-        last = {view: state for view in self.views() if (state := self.last_word(view))}
+        last = {view: state for view in self.views() if (state := self.final_state(view))}
         found = [failure for state in last.values() for failure in state.failures]
         one_for_all = bool(last) and self.is_one_folder()
         for node, why in self.absent().items():

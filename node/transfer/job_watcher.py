@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from node.runtime.context import AgentContext
     from node.transfer.supervisor import JobSupervisor
 
-LOOK_SECONDS = 0.5  # between checks for new commits; jobs are read only after a commit
+POLL_SECONDS = 0.5  # between checks for new commits; jobs are read only after a commit
 
 
 class JobWatcher:
@@ -20,10 +20,10 @@ class JobWatcher:
 
     def __init__(self, context: AgentContext) -> None:
         self._context = context
-        self._heard: dict[str, int] = {}  # the newest timestamp seen of each job record
+        self._seen: dict[str, int] = {}  # the newest timestamp seen of each job record
 
     @cached_property
-    def _shifts(self) -> JobSupervisor:
+    def _supervisor(self) -> JobSupervisor:
         from node.transfer.supervisor import JobSupervisor
 
         return JobSupervisor(self._context)
@@ -31,11 +31,11 @@ class JobWatcher:
     async def follow_orders(self) -> None:
         context, groups = self._context, -1
         while True:
-            await asyncio.sleep(LOOK_SECONDS)
+            await asyncio.sleep(POLL_SECONDS)
             if groups == context.committer.groups:
                 continue
             groups = context.committer.groups
             for record in context.manifest.below(job_records.ORDERS, job_records.ORDERS_MAX):
-                if record.hlc > self._heard.get(record.name, 0) and (said := job_records.read(context, record.name)):
-                    self._heard[record.name] = record.hlc
-                    self._shifts.hear(record.name.removeprefix(f"{job_records.ORDERS}/"), said)
+                if record.hlc > self._seen.get(record.name, 0) and (content := job_records.read(context, record.name)):
+                    self._seen[record.name] = record.hlc
+                    self._supervisor.on_job(record.name.removeprefix(f"{job_records.ORDERS}/"), content)

@@ -89,11 +89,11 @@ class Order:
         return asdict(self)
 
     @classmethod
-    def read(cls, said: Any) -> Self:
+    def read(cls, content: Any) -> Self:
         """Parse a job. Raises ValueError, also for an unknown field: ignoring it could change what the job does."""
         blank = cls("", "")
         try:
-            given: Any = {name: tuple(value) if isinstance(value, list) else value for name, value in said.items()}
+            given: Any = {name: tuple(value) if isinstance(value, list) else value for name, value in content.items()}
             order = cls(**given)
         except (TypeError, AttributeError) as error:
             raise ValueError(error) from None
@@ -130,10 +130,10 @@ class State:
         return {each.name: getattr(self, each.name) for each in fields(self)}
 
     @classmethod
-    def read(cls, said: Any) -> Self:
+    def read(cls, content: Any) -> Self:
         """Parse a state, ignoring unknown fields. Raises ValueError."""
         try:
-            state = cls(**{each.name: said[each.name] for each in fields(cls) if each.name in said})
+            state = cls(**{each.name: content[each.name] for each in fields(cls) if each.name in content})
             state.chunks = [Chunk(*map(int, chunk[: len(Chunk._fields)])) for chunk in state.chunks]
             state.failures = [Failure(*map(str, failure[: len(Failure._fields)])) for failure in state.failures]
         except (TypeError, KeyError) as error:
@@ -152,5 +152,5 @@ def _are(kind: type, values: Iterable[object]) -> bool:
     return all(isinstance(value, kind) for value in values)
 
 
-def the_rest(count: int, node: str) -> Failure:
+def failure_summary(count: int, node: str) -> Failure:
     return Failure(EVERYTHING, f"{count:,} more files failed, too many to list", node)

@@ -13,17 +13,17 @@ from node.mirror.endpoint.channel import reason
 from node.objectstore.locations import Location
 from node.objectstore.opening import open_bucket
 from node.objectstore.values import Control
-from node.transfer.directions import Way, way_of
+from node.transfer.directions import Direction, direction_of
 from node.transfer.jobs import EVERYTHING, MOVING, Failure, Order, State
-from node.transfer.partition import Shares
-from node.transfer.rpc_client import Line, Pace
-from node.transfer.runner import PROBLEMS, Pass
+from node.transfer.partition import Partition
+from node.transfer.rpc_client import AgentRateLimiter, Line
+from node.transfer.runner import PROBLEMS, TransferPass
 
 
 @contextmanager
 def prepared(
-    order: Order, node: str, location: Location, access: Access, line: Line | None, anonymous: bool = False
-) -> Iterator[Way]:
+    order: Order, node: str, location: Location, access: Access, rpc: Line | None, anonymous: bool = False
+) -> Iterator[Direction]:
     """Open the bucket and yield the direction. With an RPC client, the agent's rate limits apply. Raises `PROBLEMS`."""
     with ExitStack() as stack:
         paces: list[Callable[[int], int]] = []
@@ -31,12 +31,12 @@ def prepared(
             from node.bulk.throttle import Throttle
 
             paces.append(Throttle(order.limit).allow)
-        if line is not None:
-            paces.append(stack.enter_context(closing(Pace(line.directory, str(location)))))
+        if rpc is not None:
+            paces.append(stack.enter_context(closing(AgentRateLimiter(rpc.directory, str(location)))))
         control = Control(partial(_through_all, paces), order.patience_seconds)
         bucket = stack.enter_context(open_bucket(location, control, anonymous=anonymous))
         stack.callback(control.abort)
-        yield way_of(order, node, bucket, access, line)
+        yield direction_of(order, node, bucket, access, rpc)
 
 
 def _through_all(paces: list[Callable[[int], int]], size: int) -> int:
@@ -49,10 +49,10 @@ def _through_all(paces: list[Callable[[int], int]], size: int) -> int:
     return size
 
 
-def run(way: Way, node: str, state: State) -> Exception | None:
+def run(direction: Direction, node: str, state: State) -> Exception | None:
     """Run one pass, recording progress and failures in `state`. Return the error that aborted it, if any."""
-    state.view, state.team, state.phase = way.view, [node], MOVING
-    work = Pass(way, Shares([node], {}, by_name=False), node, state)
+    state.view, state.team, state.phase = direction.view, [node], MOVING
+    work = TransferPass(direction, Partition([node], {}, by_name=False), node, state)
     try:
         work.send()
         state.failures = work.close()
@@ -68,8 +68,8 @@ def download(location: Location, folder: Path, overwrite: bool = False) -> list[
     """Download a URL into a directory, skipping files that are already there. Return the failures."""
     order, state = Order(str(location), os.path.join(folder.absolute(), ""), overwrite=overwrite), State()
     try:
-        with prepared(order, "", location, of_this_login(), None) as way:
-            run(way, "", state)
+        with prepared(order, "", location, of_this_login(), None) as direction:
+            run(direction, "", state)
     except PROBLEMS as error:
         return [Failure(EVERYTHING, reason(error))]
     return state.failures

@@ -34,7 +34,7 @@ class Entry(NamedTuple):
     holders: tuple[str, ...] = ()
 
 
-class Shares:
+class Partition:
     """The partition of one pass. Call `owners` for every entry, in listing order."""
 
     def __init__(self, team: Sequence[str], rates: Mapping[str, int], by_name: bool) -> None:

@@ -15,7 +15,7 @@ from node.ipc.errors import CommandError
 from node.mirror.endpoint.channel import Broken, Channel, Head
 
 UNLIMITED_SECONDS = 1.0  # how long "no limit" is cached, so that `spore limit` takes effect soon
-AGAIN_SECONDS = 0.5  # between attempts to reconnect to the agent
+RECONNECT_SECONDS = 0.5  # between attempts to reconnect to the agent
 
 
 class Line:
@@ -42,24 +42,24 @@ class Line:
 
     def artifacts(self, glob: str) -> Iterator[list[Any]]:
         """Yield the object name, size, digest, record name and holders of each matching artifact."""
-        with closing(another(self.directory)) as line:
-            while page := line.ask("artifacts", glob=glob)["page"]:
+        with closing(connect_agent(self.directory)) as rpc:
+            while page := rpc.ask("artifacts", glob=glob)["page"]:
                 yield from page
 
 
-def another(directory: Path) -> Line:
+def connect_agent(directory: Path) -> Line:
     try:
         return Line(directory)
     except CommandError as error:
         raise Broken(error.message) from None
 
 
-class Pace:
+class AgentRateLimiter:
     """Applies the node's egress limit to a `RequestControl`. While the agent is down, the last known rate applies."""
 
     def __init__(self, directory: Path, url: str) -> None:
         self._directory, self._url = directory, url
-        self._line: Line | None = None
+        self._rpc: Line | None = None
         self._lock = threading.Lock()
         self._free_until = self._lost_at = -math.inf
         self._rate = 0
@@ -77,11 +77,11 @@ class Pace:
             return allowed or wanted_bytes
 
     def _asked(self, wanted_bytes: int) -> int:
-        if self._line is None and time.monotonic() - self._lost_at < AGAIN_SECONDS:
+        if self._rpc is None and time.monotonic() - self._lost_at < RECONNECT_SECONDS:
             return 0
         try:
-            self._line = self._line or another(self._directory)
-            answer = self._line.ask("allow", size=wanted_bytes, url=self._url)
+            self._rpc = self._rpc or connect_agent(self._directory)
+            answer = self._rpc.ask("allow", size=wanted_bytes, url=self._url)
         except Broken:
             self.close()
             return 0
@@ -89,9 +89,9 @@ class Pace:
         return int(answer["size"])
 
     def close(self) -> None:
-        if self._line is not None:
-            self._line.close()
-        self._line, self._lost_at = None, time.monotonic()
+        if self._rpc is not None:
+            self._rpc.close()
+        self._rpc, self._lost_at = None, time.monotonic()
 
 
 class ArtifactSource:
@@ -100,16 +100,16 @@ class ArtifactSource:
     def __init__(self, directory: Path, record: str, digest: str, size: int) -> None:
         self._directory, self._record = directory, record
         self.size, self.version = size, digest
-        self._line: Line | None = None
+        self._rpc: Line | None = None
         self._lock = threading.Lock()
 
     def read_into(self, view: memoryview, offset: int) -> int:
         filled, wanted = 0, min(len(view), self.size - offset)
         with self._lock:
-            self._line = line = self._line or another(self._directory)
+            self._rpc = rpc = self._rpc or connect_agent(self._directory)
         while filled < wanted:
             where = {"offset": offset + filled, "size": wanted - filled}
-            piece = line.fetch("read", record=self._record, digest=self.version, **where)[1]
+            piece = rpc.fetch("read", record=self._record, digest=self.version, **where)[1]
             view[filled : filled + len(piece)] = piece
             filled += len(piece)
         return filled
@@ -118,5 +118,5 @@ class ArtifactSource:
         """Do nothing: the agent has verified each piece."""
 
     def close(self) -> None:
-        if self._line is not None:
-            self._line.close()
+        if self._rpc is not None:
+            self._rpc.close()

@@ -15,39 +15,57 @@ from functools import partial
 
 from node.mirror.endpoint.channel import Broken, Refused, reason
 from node.objectstore.uploads import PART_BYTES, WHOLE_BYTES_MAX, ranges
-from node.objectstore.values import BucketDeniedError, BucketError, BucketUnusableError, Missing, Stopped, Unavailable
-from node.transfer.directions import Way
-from node.transfer.file_copy import Move
-from node.transfer.jobs import FAILURES_MAX, Chunk, Failure, Refusal, State, the_rest
-from node.transfer.partition import Entry, Shares
+from node.objectstore.values import (
+    BucketDeniedError,
+    BucketError,
+    BucketUnusableError,
+    ObjectMissingError,
+    RequestAbortedError,
+    Unavailable,
+)
+from node.transfer.directions import Direction
+from node.transfer.file_copy import FileCopy
+from node.transfer.jobs import FAILURES_MAX, Chunk, Failure, Refusal, State, failure_summary
+from node.transfer.partition import Entry, Partition
 
-FILES_A_STREAM = 4  # small files are bound by latency, not bandwidth
+FILES_PER_STREAM = 4  # small files are bound by latency, not bandwidth
 SILENCES_MAX, DENIALS_MAX = 3, 200  # consecutive errors after which the whole pass is aborted
 KEPT_MAX = 10  # kept files that are reported by name
 COUNT_SECONDS = 2.0  # a longer pass gets a total, at the cost of a second listing
-LOOK_SECONDS_MIN, LOOK_SECONDS_MAX = 0.05, 2.0  # polling for another node to begin an object
+POLL_SECONDS_MIN, POLL_SECONDS_MAX = 0.05, 2.0  # polling for another node to begin an object
 WATCH_SECONDS = 0.2
 PROBLEMS = (BucketError, Refusal, Refused, Broken, OSError)
 
 
-class Pass:
+class TransferPass:
     """One pass, which reports progress in `state`. `may_begin(node)` is whether a node may still begin objects."""
 
     def __init__(
-        self, way: Way, shares: Shares, node: str, state: State, may_begin: Callable[[str], bool] = bool
+        self,
+        direction: Direction,
+        partition: Partition,
+        node: str,
+        state: State,
+        may_begin: Callable[[str], bool] = bool,
     ) -> None:
-        self._way, self._shares, self._node, self._state, self._may_begin = way, shares, node, state, may_begin
-        self._control, self._streams = way.bucket.control, way.order.streams
+        self._direction, self._partition, self._node, self._state, self._may_begin = (
+            direction,
+            partition,
+            node,
+            state,
+            may_begin,
+        )
+        self._control, self._streams = direction.bucket.control, direction.order.streams
         self.interrupted = threading.Event()  # finishes the requests in flight and starts no more
         self._lock = threading.Condition()
-        self._flying_bytes = self._silences = self._denials = self._successes = 0
+        self._in_flight_bytes = self._silences = self._denials = self._successes = 0
         self._fatal: BaseException | None = None
         self._open: dict[str, Entry] = {}  # shared files that this node began: at most one per 64 MiB
         self._failures: list[Failure] = []
         self._retries, self._earlier_bytes = self._control.retries, self._wire_bytes()
         self._parts = ThreadPoolExecutor(self._streams, "part")
         state.done_bytes = state.failed = 0
-        state.chunks = [*(() if way.order.dry else state.chunks), Chunk(_now_ms(), _now_ms())]
+        state.chunks = [*(() if direction.order.dry else state.chunks), Chunk(_now_ms(), _now_ms())]
 
     def send(self) -> None:
         """Copy this node's share. Raises any error that aborts the whole pass."""
@@ -57,17 +75,17 @@ class Pass:
 
     def sweep(self) -> None:
         """Copy the other nodes' shares too, because their listings may lack files that this node sees."""
-        others = (entry for entry in self._way.paired() if self._node not in self._shares.owners(entry))
+        others = (entry for entry in self._direction.paired() if self._node not in self._partition.owners(entry))
         self._perform((entry, partial(self._move, entry, [self._node])) for entry in others)
 
     def close(self) -> list[Failure]:
         self._perform((entry, partial(self._move, entry, [self._node], True)) for entry in list(self._open.values()))
-        self._way.settle()
+        self._direction.settle()
         return self.failures()
 
     def failures(self) -> list[Failure]:
         unnamed = self._state.failed - len(self._failures)
-        return sorted(self._failures) + [the_rest(unnamed, self._node)] * (unnamed > 0)
+        return sorted(self._failures) + [failure_summary(unnamed, self._node)] * (unnamed > 0)
 
     def end(self) -> None:
         self.interrupted.set()
@@ -75,24 +93,24 @@ class Pass:
 
     def _jobs(self) -> Iterator[tuple[Entry, Callable[[], None]]]:
         state, files, size_bytes, holders = self._state, 0, 0, None
-        for entry in self._way.paired():
+        for entry in self._direction.paired():
             if self.interrupted.is_set():
                 return
             files, size_bytes = files + 1, size_bytes + entry.size
             if entry.digest:
                 holders = set(entry.holders) if holders is None else holders.intersection(entry.holders)
-            if self._node in (owners := self._shares.owners(entry)):
+            if self._node in (owners := self._partition.owners(entry)):
                 yield entry, partial(self._move, entry, owners)
         with self._lock:
             state.files, state.size_bytes, state.counted = files, size_bytes, True
-        state.listing, state.holders = self._shares.listing, None if holders is None else sorted(holders)
+        state.listing, state.holders = self._partition.listing, None if holders is None else sorted(holders)
 
     def _count(self) -> None:
         state, files, size_bytes = self._state, 0, 0
         if self.interrupted.wait(COUNT_SECONDS):
             return
         with suppress(*PROBLEMS):  # the pass itself reports these errors
-            for entry in self._way.entries():
+            for entry in self._direction.entries():
                 if state.counted or self.interrupted.is_set():
                     return
                 files, size_bytes = files + 1, size_bytes + entry.size
@@ -118,9 +136,9 @@ class Pass:
                         if is_large:
                             large.release()
             except BaseException as error:
-                self._give_up(error)
+                self._abort(error)
 
-        count = self._streams * FILES_A_STREAM
+        count = self._streams * FILES_PER_STREAM
         threads = [threading.Thread(target=work, name="file", daemon=True) for _ in range(count)]
         for thread in threads:
             thread.start()
@@ -137,34 +155,34 @@ class Pass:
         sizes = dict(enumerate((size for _, size in ranges(entry.size)), 1))
         ours = {number: size for number, size in sizes.items() if owners[(number - 1) % len(owners)] == self._node}
         left = {} if closes else dict(ours)  # parts not yet counted as progress
-        if first and len(ours) < len(sizes) and not self._way.order.dry:
+        if first and len(ours) < len(sizes) and not self._direction.order.dry:
             self._open[entry.name] = entry._replace(listed=False)
         try:
             if entry.problem:
                 raise Refusal(entry.problem)
-            if (move := self._way.open(entry)) is None:
+            if (move := self._direction.open(entry)) is None:
                 self._note(size_bytes=sum(ours.values()), files=first)
             else:
                 with closing(move):
-                    self._carry(entry, move, owners, left, closes)
+                    self._copy(entry, move, owners, left, closes)
             self._silences, self._denials, self._successes = 0, 0, self._successes + 1
         except PROBLEMS as problem:
             # For a shared file, the first owner retries the rest in `close` and reports the failure then.
             self._fail(entry, problem, listed=closes or (first and entry.name not in self._open))
         self._note(done_bytes=0 if self.interrupted.is_set() else sum(left.values()))
 
-    def _carry(self, entry: Entry, move: Move, owners: list[str], left: dict[int, int], closes: bool) -> None:
+    def _copy(self, entry: Entry, move: FileCopy, owners: list[str], left: dict[int, int], closes: bool) -> None:
         first, shared = owners[0] == self._node, len(set(owners)) > 1
         if shared and move.size != entry.size:
             raise Refusal("its size has changed")
         if move.is_there():
             self._open.pop(entry.name, None)
-            self._note(files=closes, replaced=closes and entry.info is not None and not self._way.order.down)
+            self._note(files=closes, replaced=closes and entry.info is not None and not self._direction.order.down)
             return
-        if self._way.order.dry:
+        if self._direction.order.dry:
             self._note(size_bytes=sum(left.values()))
         elif move.size <= WHOLE_BYTES_MAX:
-            with self._flying(move.size):
+            with self._in_flight(move.size):
                 move.whole()
             self._note(size_bytes=move.size)
         elif not self._in_parts(move, owners if shared else [self._node], left):
@@ -172,35 +190,35 @@ class Pass:
         self._open.pop(entry.name, None)
         self._note(files=first, replaced=first and move.replaces, kept=move.kept)
 
-    def _in_parts(self, move: Move, owners: list[str], left: dict[int, int]) -> bool:
+    def _in_parts(self, move: FileCopy, owners: list[str], left: dict[int, int]) -> bool:
         """Copy this node's parts. Return whether the file is now complete."""
         if not self._join(move, owners[0]):
             return move.has_ended()
         sizes = ranges(move.size)
 
         def send(number: int) -> None:
-            with self._flying(min(PART_BYTES, size := sizes[number - 1][1])):
+            with self._in_flight(min(PART_BYTES, size := sizes[number - 1][1])):
                 if not self.interrupted.is_set():
                     move.send(number)
                     self._note(size_bytes=size, done_bytes=left.pop(number, 0))
 
         try:
-            ours = [number for number in move.lacking() if owners[(number - 1) % len(owners)] == self._node]
+            ours = [number for number in move.missing_parts() if owners[(number - 1) % len(owners)] == self._node]
             self._note(done_bytes=sum(left.pop(number) for number in left.keys() - ours))
             self._all_of([partial(send, number) for number in ours])
-            if move.lacking():
-                move.look()
-            if move.lacking():
+            if move.missing_parts():
+                move.refresh_parts()
+            if move.missing_parts():
                 return False
             move.complete()
-        except Missing:  # another node has completed or aborted it
+        except ObjectMissingError:  # another node has completed or aborted it
             if not move.is_there():
                 raise
         return True
 
-    def _join(self, move: Move, first: str) -> bool:
+    def _join(self, move: FileCopy, first: str) -> bool:
         """Find the multipart copy, or begin it as first owner. Return False if it is done or nobody will begin it."""
-        pause_seconds = LOOK_SECONDS_MIN
+        pause_seconds = POLL_SECONDS_MIN
         while True:
             expected = self._may_begin(first)
             if move.find():
@@ -212,7 +230,7 @@ class Pass:
                 return True
             if not expected or self.interrupted.wait(pause_seconds):
                 return False
-            pause_seconds = min(LOOK_SECONDS_MAX, pause_seconds * 1.5)
+            pause_seconds = min(POLL_SECONDS_MAX, pause_seconds * 1.5)
 
     def _all_of(self, works: list[Callable[[], None]]) -> None:
         """Run the functions concurrently. Never returns or raises while one runs, because their file is closed next."""
@@ -225,24 +243,24 @@ class Pass:
                 future.exception()
 
     @contextmanager
-    def _flying(self, size: int) -> Iterator[None]:
+    def _in_flight(self, size: int) -> Iterator[None]:
         """Limit the bytes in flight to one part per stream, which bounds what a crash sends twice."""
         with self._lock:
-            while self._flying_bytes and self._flying_bytes + size > self._streams * PART_BYTES:
+            while self._in_flight_bytes and self._in_flight_bytes + size > self._streams * PART_BYTES:
                 self._lock.wait()
-            self._flying_bytes += size
+            self._in_flight_bytes += size
         try:
             yield
         finally:
             with self._lock:
-                self._flying_bytes -= size
+                self._in_flight_bytes -= size
                 self._lock.notify_all()
 
     def _watch(self) -> None:
         """Update the progress during requests, because a part can take minutes on a slow link."""
         self._note()
         unfinished = self._wire_bytes() - self._earlier_bytes - self._state.chunks[-1].size_bytes
-        self._state.flying_bytes = max(0, min(unfinished, self._flying_bytes))
+        self._state.flying_bytes = max(0, min(unfinished, self._in_flight_bytes))
         self._state.trouble = self._control.trouble
 
     def _wire_bytes(self) -> int:
@@ -265,15 +283,15 @@ class Pass:
             self._silences += isinstance(problem, Unavailable)
             self._denials += isinstance(problem, BucketDeniedError) and not self._successes
             hopeless = self._silences >= SILENCES_MAX or self._denials >= DENIALS_MAX
-            if hopeless or isinstance(problem, BucketUnusableError | Stopped | Broken):
-                self._give_up(problem)
+            if hopeless or isinstance(problem, BucketUnusableError | RequestAbortedError | Broken):
+                self._abort(problem)
             elif listed:
                 self._state.failed += 1
                 if len(self._failures) < FAILURES_MAX:
-                    said = f"{entry.name}: {reason(problem)}" if isinstance(problem, OSError) else str(problem)
-                    self._failures.append(Failure(entry.name, said, self._node))
+                    message = f"{entry.name}: {reason(problem)}" if isinstance(problem, OSError) else str(problem)
+                    self._failures.append(Failure(entry.name, message, self._node))
 
-    def _give_up(self, problem: BaseException) -> None:
+    def _abort(self, problem: BaseException) -> None:
         with self._lock:
             self._fatal = self._fatal or problem
         self.interrupted.set()

@@ -7,7 +7,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from node.transfer import job_records
-from node.transfer.jobs import EVERYTHING, Order, State, the_rest
+from node.transfer.jobs import EVERYTHING, Order, State, failure_summary
 
 if TYPE_CHECKING:
     from node.runtime.context import AgentContext
@@ -29,5 +29,5 @@ async def tell(context: AgentContext, place: str, state: State) -> None:
     count = len(failures)
     while len(pages := await asyncio.to_thread(job_records.pages_of, state.plain())) > job_records.PAGES_MAX and count:
         count = min(count - 1, count * job_records.PAGES_MAX * 9 // (10 * len(pages)))
-        state.failures = [*failures[:count], the_rest(len(failures) - count, context.node)]
+        state.failures = [*failures[:count], failure_summary(len(failures) - count, context.node)]
     await job_records.write(context, f"{job_records.STATES}/{place}/{context.node}", pages)

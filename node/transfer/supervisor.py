@@ -25,10 +25,10 @@ from protocol.errors import Code
 if TYPE_CHECKING:
     from node.runtime.context import AgentContext
 
-LOOK_SECONDS = 0.25  # between checks that the worker is alive and its permissions are unchanged
+POLL_SECONDS = 0.25  # between checks that the worker is alive and its permissions are unchanged
 SETTLE_SECONDS = 5.0  # after startup, to learn which nodes are alive and which jobs have ended
 ORDER_SECONDS_MAX = 30 * 86_400  # a returning node does not resume older jobs
-LIVES_MAX = 3  # consecutive worker crashes without progress
+CRASHES_MAX = 3  # consecutive worker crashes without progress
 WORKERS_MAX = 8  # each has 43 threads by default; the systemd unit allows 512
 
 
@@ -40,9 +40,9 @@ class JobSupervisor:
         self._runs: dict[str, str] = {}  # by job slot
         self._workers = 0
 
-    def hear(self, place: str, said: Any) -> None:
+    def on_job(self, place: str, content: Any) -> None:
         with suppress(ValueError):  # a job from a later release: the requester sees that this node does not answer
-            order = Order.read(said)
+            order = Order.read(content)
             is_due = not order.ended and time.time() - order.at < ORDER_SECONDS_MAX
             if is_due and order.run != self._runs.get(place) and self._context.node in order.nodes:
                 self._runs[place] = order.run
@@ -79,27 +79,27 @@ class JobSupervisor:
         if self._workers > WORKERS_MAX:
             raise Refusal(f"the node already runs {WORKERS_MAX} transfers", Code.LIMIT_EXCEEDED)
         deaths = moved = 0
-        while not await self._one_life(place, order):
+        while not await self._run_worker(place, order):
             earlier, moved = moved, sum(chunk.size_bytes for chunk in self._own(place, order).chunks)
-            if (deaths := 0 if moved > earlier else deaths + 1) >= LIVES_MAX:
-                raise Refusal(f"its worker has died {LIVES_MAX} times; see the agent's log", Code.PROGRAM_FAILED)
+            if (deaths := 0 if moved > earlier else deaths + 1) >= CRASHES_MAX:
+                raise Refusal(f"its worker has died {CRASHES_MAX} times; see the agent's log", Code.PROGRAM_FAILED)
 
-    async def _one_life(self, place: str, order: Order) -> bool:
+    async def _run_worker(self, place: str, order: Order) -> bool:
         """Run the worker once and return whether it exited normally. Kills it if its permissions change."""
-        context, given = self._context, await asyncio.to_thread(self._given, place, order)
+        context, given = self._context, await asyncio.to_thread(self._worker_argument, place, order)
         command, fleet = [*python_running("node.transfer.worker"), given], context.fleet
         with subprocess.Popen(command, stdin=subprocess.PIPE, env=context.env) as worker:  # noqa: ASYNC220
             try:
                 while worker.poll() is None:
                     before, fleet = fleet, context.fleet
-                    if before is not fleet and given != await asyncio.to_thread(self._given, place, order):
+                    if before is not fleet and given != await asyncio.to_thread(self._worker_argument, place, order):
                         break
-                    await asyncio.sleep(LOOK_SECONDS)
+                    await asyncio.sleep(POLL_SECONDS)
             finally:
                 worker.kill()
         return worker.returncode == 0
 
-    def _given(self, place: str, order: Order) -> str:
+    def _worker_argument(self, place: str, order: Order) -> str:
         """Return the worker's JSON argument. Raises TransferError and ValueError."""
         context = self._context
         routing = context.fleet.routing_for(context.node)

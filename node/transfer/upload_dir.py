@@ -23,7 +23,7 @@ from storage.mounts import MOUNTS_FILE, network_file_system
 
 PARTIAL = ".spore-part-"  # prefix of the names of unfinished downloads
 SORTED_MAX = 200_000  # names of one directory sorted in memory (20 MB); more are merge-sorted on disk
-SETTLE_SECONDS, SETTLE_LOOKS = 0.02, 110  # waiting for the file system's clock to tick, at worst 2 s
+SETTLE_SECONDS, SETTLE_POLLS = 0.02, 110  # waiting for the file system's clock to tick, at worst 2 s
 
 
 def walk(root: str, access: Access) -> Iterator[Entry]:
@@ -122,7 +122,7 @@ def opened(path: str, access: Access) -> FileSource:
             raise Refusal(f"{path} is not a regular file, so a bucket cannot store it", Code.UNSUPPORTED_FILE)
         if is_database_in_use(descriptor, path):
             raise Refusal(f"{path} is a database in use; `spore put` takes a consistent snapshot", Code.FILE_IN_USE)
-        for _ in range(SETTLE_LOOKS):
+        for _ in range(SETTLE_POLLS):
             if is_settled(source.status):
                 break
             time.sleep(SETTLE_SECONDS)

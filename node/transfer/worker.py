@@ -19,16 +19,16 @@ from pathlib import Path
 from node.mirror.endpoint.access import Access
 from node.mirror.endpoint.channel import Broken, Refused, reason
 from node.objectstore.locations import Location
-from node.transfer.directions import Way
+from node.transfer.directions import Direction
 from node.transfer.job_status import ANSWER_SECONDS, Standing
 from node.transfer.jobs import CLOSED, FAILED, MOVING, OVER, READY, SENT, State
 from node.transfer.local import prepared
-from node.transfer.partition import Shares
+from node.transfer.partition import Partition
 from node.transfer.rpc_client import Line
-from node.transfer.runner import PROBLEMS, Pass
+from node.transfer.runner import PROBLEMS, TransferPass
 
-WAIT_SECONDS, LOOK_SECONDS = 0.05, 0.25  # polling of the others' states: while waiting, and while copying
-TELL_SECONDS = 1.0  # between progress updates, per ten nodes, because each update reaches every node
+WAIT_SECONDS, POLL_SECONDS = 0.05, 0.25  # polling of the others' states: while waiting, and while copying
+PUBLISH_SECONDS = 1.0  # between progress updates, per ten nodes, because each update reaches every node
 AGREE_SECONDS = 10.0  # for all to agree on the members; then work proceeds and may be duplicated
 STILL_SECONDS = 120.0  # stop waiting for a stalled node to begin an object: it may be waiting for this one
 
@@ -38,60 +38,60 @@ class _Ended(Exception):
 
 
 class Worker:
-    def __init__(self, line: Line, place: str, run: str) -> None:
-        self._line, self._place, self._node = line, place, line.node
+    def __init__(self, rpc: Line, place: str, run: str) -> None:
+        self._rpc, self._place, self._node = rpc, place, rpc.node
         self.state = State(run)
-        self._told: tuple[str, float] = ("", 0.0)
+        self._published: tuple[str, float] = ("", 0.0)
         self._progress: dict[str, tuple[int, float]] = {}  # by node: its done bytes, and when they last changed
-        self._standing = self._look()
-        if earlier := self._standing.states.get(self._node):  # from before a restart of the worker
+        self._status = self._poll()
+        if earlier := self._status.states.get(self._node):  # from before a restart of the worker
             self.state.chunks, self.state.kept = earlier.chunks, earlier.kept
 
     def work(self, location: Location, access: Access) -> None:
         try:
-            with prepared(self._standing.order, self._node, location, access, self._line) as way:
-                self.state.view = way.view
-                self._tell()
+            with prepared(self._status.order, self._node, location, access, self._rpc) as direction:
+                self.state.view = direction.view
+                self._publish()
                 until = time.monotonic() + ANSWER_SECONDS
-                self._wait(lambda: self._node in self._standing.states and not self._standing.silent(), until)
-                while not self._round(way):
+                self._wait(lambda: self._node in self._status.states and not self._status.silent(), until)
+                while not self._round(direction):
                     pass
         except PROBLEMS as error:
             self.state.phase, self.state.trouble = FAILED, reason(error)
-        self._tell()
+        self._publish()
 
-    def _round(self, way: Way) -> bool:
+    def _round(self, direction: Direction) -> bool:
         """Run one pass under one plan. Return whether the whole group completed it."""
-        state, order = self.state, self._standing.order
+        state, order = self.state, self._status.order
         state.team, state.by_name = self._plan()
         state.listing, state.failures = "", []
         if not self._agree():
             return False
-        way.may_replace = order.overwrite or self._standing.is_one_folder() or way.order.url != order.url
-        shares = Shares(state.team, dict(zip(order.nodes, order.rates, strict=False)), state.by_name)
-        work = Pass(way, shares, self._node, state, self._may_begin)
+        direction.may_replace = order.overwrite or self._status.is_one_folder() or direction.order.url != order.url
+        partition = Partition(state.team, dict(zip(order.nodes, order.rates, strict=False)), state.by_name)
+        work = TransferPass(direction, partition, self._node, state, self._may_begin)
         try:
             state.phase = MOVING
-            self._beside(work, work.send)
-            if work.interrupted.is_set() or not self._meet(SENT, CLOSED):
+            self._run_and_poll(work, work.send)
+            if work.interrupted.is_set() or not self._barrier(SENT, CLOSED):
                 return False
-            if len({self._standing.states[node].listing for node in state.team}) > 1:
+            if len({self._status.states[node].listing for node in state.team}) > 1:
                 if not state.by_name:
                     state.by_name = True
                     return False
                 if not order.dry:
-                    self._beside(work, work.sweep)
-            self._beside(work, lambda: setattr(state, "failures", work.close()))
-            if work.interrupted.is_set() or not self._meet(CLOSED):
+                    self._run_and_poll(work, work.sweep)
+            self._run_and_poll(work, lambda: setattr(state, "failures", work.close()))
+            if work.interrupted.is_set() or not self._barrier(CLOSED):
                 return False
         finally:
             work.end()
-        state.phase, state.failures = OVER, self._standing.failures_of(state)
+        state.phase, state.failures = OVER, self._status.failures_of(state)
         return True
 
     def _plan(self) -> tuple[list[str], bool]:
         view = self.state.view
-        return sorted({self._node, *self._standing.team(view)}), self.state.by_name or self._standing.by_name(view)
+        return sorted({self._node, *self._status.team(view)}), self.state.by_name or self._status.by_name(view)
 
     def _is_outdated(self) -> bool:
         return self._plan() != (self.state.team, self.state.by_name)
@@ -103,30 +103,30 @@ class Worker:
 
         def is_settled() -> bool:
             nonlocal until
-            if any(self._standing.states[node].phase == MOVING for node in self._plan()[0] if node != self._node):
+            if any(self._status.states[node].phase == MOVING for node in self._plan()[0] if node != self._node):
                 until = time.monotonic() + AGREE_SECONDS
-            agreed = self._standing.all_have(state, READY, MOVING, SENT, CLOSED)
+            agreed = self._status.all_have(state, READY, MOVING, SENT, CLOSED)
             return agreed or self._is_outdated() or time.monotonic() > until
 
         self._wait(is_settled)
         return not self._is_outdated()
 
-    def _meet(self, *phases: str) -> bool:
+    def _barrier(self, *phases: str) -> bool:
         """Enter the first of these phases and wait for the group. Return False if the plan changes first."""
         self.state.phase = phases[0]
-        self._wait(lambda: self._standing.all_have(self.state, *phases) or self._is_outdated())
-        return self._standing.all_have(self.state, *phases)
+        self._wait(lambda: self._status.all_have(self.state, *phases) or self._is_outdated())
+        return self._status.all_have(self.state, *phases)
 
     def _may_begin(self, node: str) -> bool:
-        standing, now = self._standing, time.monotonic()
-        other = standing.states.get(node, State())
+        status, now = self._status, time.monotonic()
+        other = status.states.get(node, State())
         done_bytes, since = self._progress.get(node, (-1, now))
         if done_bytes != other.done_bytes:
             self._progress[node] = _, since = other.done_bytes, now
-        is_with_us = node in standing.alive and other.phase in (READY, MOVING) and other.team == self.state.team
+        is_with_us = node in status.alive and other.phase in (READY, MOVING) and other.team == self.state.team
         return is_with_us and now - since < STILL_SECONDS
 
-    def _beside(self, work: Pass, step: Callable[[], None]) -> None:
+    def _run_and_poll(self, work: TransferPass, step: Callable[[], None]) -> None:
         """Run a step in a thread, while polling the others and publishing progress."""
         problems: list[BaseException] = []
 
@@ -139,9 +139,9 @@ class Worker:
         thread = threading.Thread(target=guarded, name="pass", daemon=True)
         thread.start()
         while thread.is_alive():
-            self._tell()
-            thread.join(LOOK_SECONDS)
-            self._standing = self._look()
+            self._publish()
+            thread.join(POLL_SECONDS)
+            self._status = self._poll()
             team, by_name = self._plan()
             if set(team) - set(self.state.team) or by_name != self.state.by_name:
                 work.interrupted.set()
@@ -149,31 +149,31 @@ class Worker:
             raise problems[0]
 
     def _wait(self, condition: Callable[[], bool], until: float = float("inf")) -> None:
-        self._tell()
+        self._publish()
         began = time.monotonic()
         while True:
-            self._standing = self._look()
+            self._status = self._poll()
             if condition() or time.monotonic() > until:
                 return
-            time.sleep(WAIT_SECONDS if time.monotonic() - began < AGREE_SECONDS else LOOK_SECONDS)
+            time.sleep(WAIT_SECONDS if time.monotonic() - began < AGREE_SECONDS else POLL_SECONDS)
 
-    def _look(self) -> Standing:
-        standing = Standing.read(self._line.ask("look", place=self._place))
-        if standing.order.ended or standing.order.run != self.state.run or standing.last_word(self.state.view):
+    def _poll(self) -> Standing:
+        status = Standing.read(self._rpc.ask("look", place=self._place))
+        if status.order.ended or status.order.run != self.state.run or status.final_state(self.state.view):
             raise _Ended
-        return standing
+        return status
 
-    def _tell(self) -> None:
-        state, (phase, at) = self.state, self._told
-        pause_seconds = TELL_SECONDS * max(1, len(self._standing.order.nodes) / 10)
+    def _publish(self) -> None:
+        state, (phase, at) = self.state, self._published
+        pause_seconds = PUBLISH_SECONDS * max(1, len(self._status.order.nodes) / 10)
         if state.phase not in (MOVING, SENT) or state.phase != phase or time.monotonic() - at >= pause_seconds:
-            self._line.ask("tell", place=self._place, state=state.plain())
-            self._told = state.phase, time.monotonic()
+            self._rpc.ask("tell", place=self._place, state=state.plain())
+            self._published = state.phase, time.monotonic()
 
     def part(self) -> None:
         """Publish the final figures after another node has ended the transfer."""
-        if self.state.chunks and self._standing.last_word(self.state.view) is None:
-            self._line.ask("tell", place=self._place, state=self.state.plain())
+        if self.state.chunks and self._status.final_state(self.state.view) is None:
+            self._rpc.ask("tell", place=self._place, state=self.state.plain())
 
 
 def main() -> None:

@@ -20,9 +20,9 @@ from node.bulk.progress import CONNECTING, NETWORK
 from node.bulk.stream import sentence_of
 from node.bulk.throttle import PRIORITY_HEADER
 from node.host.http_request import http_request
-from node.transports.base import Order, TransportContext
+from node.transports.base import FetchRequest, TransportContext
 from node.transports.scratch import FILE, Scratch, ScratchRejectedError, absorb, scratch_for
-from node.transports.subprocesses import LOOK_SECONDS, Program, ProgramFailedError, lacking
+from node.transports.subprocesses import POLL_SECONDS, Program, ProgramFailedError, lacking
 from protocol.values import NodeId
 from storage.errors import StoreError
 
@@ -34,38 +34,38 @@ _JSON = {"Content-Type": "application/json"}
 
 
 class Aria2:
-    def __init__(self, kit: TransportContext) -> None:
-        self._kit = kit
+    def __init__(self, context: TransportContext) -> None:
+        self._context = context
 
     def missing(self) -> str:
         return lacking("aria2c")
 
-    def fetch(self, order: Order, nodes: tuple[NodeId, ...]) -> str:
-        order.meter.enter(CONNECTING)
-        if why := self._kit.fetcher(order, nodes).learn_list():
+    def fetch(self, request: FetchRequest, nodes: tuple[NodeId, ...]) -> str:
+        request.meter.enter(CONNECTING)
+        if why := self._context.fetcher(request, nodes).learn_list():
             return why
         try:
-            with scratch_for(self._kit, order) as scratch:
-                self._download(order, nodes, scratch)
-                return absorb(self._kit, order, scratch)
+            with scratch_for(self._context, request) as scratch:
+                self._download(request, nodes, scratch)
+                return absorb(self._context, request, scratch)
         except (ProgramFailedError, ScratchRejectedError, StoreError, OSError) as error:
             return sentence_of(error)
 
-    def _download(self, order: Order, nodes: tuple[NodeId, ...], scratch: Scratch) -> None:
+    def _download(self, request: FetchRequest, nodes: tuple[NodeId, ...], scratch: Scratch) -> None:
         """Download the file. Raises ProgramFailedError."""
-        addresses = [address for node in nodes[:SOURCES_MAX] if (address := self._kit.address_of(node))]
-        urls = [f"https://{address}/v1/blob/{order.record.digest.hex()}" for address in addresses]
+        addresses = [address for node in nodes[:SOURCES_MAX] if (address := self._context.address_of(node))]
+        urls = [f"https://{address}/v1/blob/{request.record.digest.hex()}" for address in addresses]
         rpc = _Rpc(_free_port(), secrets.token_urlsafe(24))
-        self._configure(order, scratch.folder, rpc, len(urls))
-        with Program(["aria2c", f"--conf-path={CONFIG}"], order.job, scratch.folder) as program:
-            rpc.until_up(program, order)
+        self._configure(request, scratch.folder, rpc, len(urls))
+        with Program(["aria2c", f"--conf-path={CONFIG}"], request.job, scratch.folder) as program:
+            rpc.until_up(program, request)
             number = rpc.call("addUri", urls, {"out": FILE})
-            order.meter.enter(NETWORK)
-            self._follow(order, rpc, number, program)
+            request.meter.enter(NETWORK)
+            self._follow(request, rpc, number, program)
 
-    def _configure(self, order: Order, folder: Path, rpc: _Rpc, count: int) -> None:
+    def _configure(self, request: FetchRequest, folder: Path, rpc: _Rpc, count: int) -> None:
         """Write aria2's options to a private file, because they include the RPC secret."""
-        identity = self._kit.identity
+        identity = self._context.identity
         options: dict[str, object] = {
             "dir": folder,
             "enable-rpc": "true",
@@ -76,7 +76,7 @@ class Aria2:
             "certificate": identity / "node.pem",
             "private-key": identity / "node.key",
             "check-certificate": "false",
-            "header": f"{PRIORITY_HEADER}: {order.fetch.priority}",
+            "header": f"{PRIORITY_HEADER}: {request.fetch.priority}",
             "split": count,
             "max-connection-per-server": 1,
             "min-split-size": "4M",
@@ -95,23 +95,23 @@ class Aria2:
         path.touch(mode=0o600)
         path.write_text("".join(f"{name}={value}\n" for name, value in options.items()))
 
-    def _follow(self, order: Order, rpc: _Rpc, number: str, program: Program) -> None:
+    def _follow(self, request: FetchRequest, rpc: _Rpc, number: str, program: Program) -> None:
         """Wait until the download is complete. Raises ProgramFailedError and TransferCancelledError."""
         before, moved_at = 0, time.monotonic()
         while True:
-            order.job.go_on()
-            told = rpc.call("tellStatus", number, ["status", "completedLength", "errorMessage"])
-            done = int(told["completedLength"])
+            request.job.go_on()
+            result = rpc.call("tellStatus", number, ["status", "completedLength", "errorMessage"])
+            done = int(result["completedLength"])
             if done > before:
-                order.meter.moved(done - before)
+                request.meter.moved(done - before)
                 before, moved_at = done, time.monotonic()
-            if told["status"] == "complete":
+            if result["status"] == "complete":
                 return
-            if told["status"] in ("error", "removed"):
-                raise ProgramFailedError(f"aria2c failed: {told.get('errorMessage') or program.last_words()}")
+            if result["status"] in ("error", "removed"):
+                raise ProgramFailedError(f"aria2c failed: {result.get('errorMessage') or program.output_tail()}")
             if time.monotonic() - moved_at > STALL_SECONDS:
                 raise ProgramFailedError(f"aria2c made no progress for {STALL_SECONDS:.0f} s and was killed")
-            time.sleep(LOOK_SECONDS)
+            time.sleep(POLL_SECONDS)
 
 
 class _Rpc(NamedTuple):
@@ -133,17 +133,17 @@ class _Rpc(NamedTuple):
         except (KeyError, TypeError):
             raise ProgramFailedError(f"aria2c refused {method}: {sentence_of(answer)}") from None
 
-    def until_up(self, program: Program, order: Order) -> None:
+    def until_up(self, program: Program, request: FetchRequest) -> None:
         until = time.monotonic() + START_SECONDS
         while True:
-            order.job.go_on()
+            request.job.go_on()
             try:
                 self.call("getVersion")
                 return
             except ProgramFailedError:
                 if program.process.poll() is not None or time.monotonic() > until:
-                    raise ProgramFailedError(f"aria2c did not start: {program.last_words()}") from None
-            time.sleep(LOOK_SECONDS / 4)
+                    raise ProgramFailedError(f"aria2c did not start: {program.output_tail()}") from None
+            time.sleep(POLL_SECONDS / 4)
 
 
 def _free_port() -> int:

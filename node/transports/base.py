@@ -18,7 +18,7 @@ from protocol.values import Digest, NodeId, Record
 
 
 @dataclass(frozen=True, slots=True)
-class Order:
+class FetchRequest:
     """One artifact to download, with its progress meter and cancellation handle."""
 
     fetch: Fetch
@@ -37,7 +37,7 @@ class TransportContext:
     node: NodeId
     blobstore: BulkBlobStore
     connections: Connections
-    workshop: Path  # scratch directory for external programs, on the same file system as staging
+    scratch_root: Path  # scratch directory for external programs, on the same file system as staging
     reserve: Callable[[Digest, int], str]  # reserves scratch space under a key; returns "" or why it cannot
     release: Callable[[Digest], None]
     identity: Path  # the directory of ca.pem, node.pem and node.key
@@ -45,9 +45,9 @@ class TransportContext:
     address_of: Callable[[NodeId], str | None]
     on_wrong_bytes: Callable[[str, Digest, str], None]
 
-    def fetcher(self, order: Order, nodes: tuple[NodeId, ...]) -> Fetcher:
-        shared = (self.blobstore, self.connections, order.meter, order.job, self.on_wrong_bytes)
-        return Fetcher(order.record, nodes, *shared, {PRIORITY_HEADER: order.fetch.priority})
+    def fetcher(self, request: FetchRequest, nodes: tuple[NodeId, ...]) -> Fetcher:
+        shared = (self.blobstore, self.connections, request.meter, request.job, self.on_wrong_bytes)
+        return Fetcher(request.record, nodes, *shared, {PRIORITY_HEADER: request.fetch.priority})
 
 
 class Transport(Protocol):
@@ -56,5 +56,5 @@ class Transport(Protocol):
     def missing(self) -> str:
         """Return why this transport is unusable on this machine, or "" if it is usable."""
 
-    def fetch(self, order: Order, nodes: tuple[NodeId, ...]) -> str:
+    def fetch(self, request: FetchRequest, nodes: tuple[NodeId, ...]) -> str:
         """Download the missing chunks to staging. Return "" if the artifact is complete, else the reason."""

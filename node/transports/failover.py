@@ -18,11 +18,11 @@ from node.bulk.progress import Meter
 from node.bulk.stream import sentence_of
 from node.transports import ssh
 from node.transports.aria2 import Aria2
-from node.transports.base import Order, Transport, TransportContext
+from node.transports.base import FetchRequest, Transport, TransportContext
 from node.transports.p2p_http import P2pHttp
 from node.transports.relay import Relay
 from node.transports.rsync import Rsync
-from node.transports.selection import ARIA2, P2P_HTTP, RELAY, RSYNC, Situation, Source, Way, ways
+from node.transports.selection import ARIA2, P2P_HTTP, RELAY, RSYNC, Route, Situation, Source, routes
 from protocol.chunks import chunk_count
 from protocol.effects import Fetch, Report
 from protocol.errors import Code, Reason
@@ -37,7 +37,7 @@ TABLE: dict[str, Callable[[TransportContext], Transport]] = {
     RELAY: Relay,
 }
 CHOICES_MAX = 1_000  # remembered for `spore where NAME --transfers`
-UNDER_WAY, ARRIVED = "under way", "arrived"
+IN_PROGRESS, ARRIVED = "under way", "arrived"
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +50,7 @@ class Choice:
     nodes: tuple[NodeId, ...]
     why: Reason
     at_seconds: float
-    outcome: str = UNDER_WAY  # or "arrived", or why it failed
+    outcome: str = IN_PROGRESS  # or "arrived", or why it failed
 
 
 class Failover:
@@ -61,16 +61,16 @@ class Failover:
 
     def __init__(
         self,
-        kit: TransportContext,
+        context: TransportContext,
         relays: Callable[[], tuple[NodeId, ...]],
         refused: Callable[[NodeId], str],
         report: Callable[[Report], None],
     ) -> None:
-        self._kit = kit
+        self._context = context
         self._relays = relays
         self._refused = refused
         self._report = report
-        self.transports: dict[str, Transport] = {name: make(kit) for name, make in TABLE.items()}
+        self.transports: dict[str, Transport] = {name: make(context) for name, make in TABLE.items()}
         self._lock = threading.Lock()
         self._choices: deque[Choice] = deque(maxlen=CHOICES_MAX)
 
@@ -93,23 +93,25 @@ class Failover:
     def fetch(self, effect: Fetch, meter: Meter, job: Job) -> str:
         """Download to staging. Return "" on success, else the reason. Raises StreamBrokenError when cancelled."""
         reasons: list[str] = []
-        for way in ways(self._situation(effect)):
-            why = self._try(way, Order(effect, meter, job), bool(reasons))
+        for route in routes(self._situation(effect)):
+            why = self._try(route, FetchRequest(effect, meter, job), bool(reasons))
             job.go_on()
             if not why:
                 return ""
             reasons.append(why)
         return sentence_of("; ".join(dict.fromkeys(reasons)) or "no transport reaches a node that holds it")
 
-    def _try(self, way: Way, order: Order, again: bool) -> str:
-        choice = Choice(order.record.digest, order.fetch.transfer, way.transport, way.nodes, way.why, time.time())
+    def _try(self, route: Route, request: FetchRequest, again: bool) -> str:
+        choice = Choice(
+            request.record.digest, request.fetch.transfer, route.transport, route.nodes, route.why, time.time()
+        )
         with self._lock:
             self._choices.append(choice)
-        told = f"{order.record.name} from {', '.join(way.nodes)} by {way.transport}: {way.why}"
-        self._report(Report("info" if again or way.transport != P2P_HTTP else "debug", "transport", told))
+        message = f"{request.record.name} from {', '.join(route.nodes)} by {route.transport}: {route.why}"
+        self._report(Report("info" if again or route.transport != P2P_HTTP else "debug", "transport", message))
         why = "it was interrupted"
         try:
-            why = self.transports[way.transport].fetch(order, way.nodes)
+            why = self.transports[route.transport].fetch(request, route.nodes)
             return why
         finally:
             self._end(choice, why)
@@ -119,17 +121,17 @@ class Failover:
             if choice in self._choices:
                 self._choices[self._choices.index(choice)] = replace(choice, outcome=why or ARRIVED)
         if why:
-            told = f"{', '.join(choice.nodes)} by {choice.transport}: {why}"
-            self._report(Report("info", "transport_failed", sentence_of(told)))
+            message = f"{', '.join(choice.nodes)} by {choice.transport}: {why}"
+            self._report(Report("info", "transport_failed", sentence_of(message)))
 
     def _situation(self, effect: Fetch) -> Situation:
-        fleet = self._kit.fleet()
-        own = fleet.host(self._kit.node).provider
+        fleet = self._context.fleet()
+        own = fleet.host(self._context.node).provider
         sources = tuple(
             Source(
                 node,
                 self._port(node),
-                ssh.why_not(fleet.host(node), self._kit.identity.parent),
+                ssh.why_not(fleet.host(node), self._context.identity.parent),
                 near=own is not None and fleet.host(node).provider == own,
             )
             for node in effect.sources
@@ -138,7 +140,7 @@ class Failover:
         return Situation(self._wanted_bytes(effect), sources, relays, self.missing())
 
     def _port(self, node: NodeId) -> str:
-        if not self._kit.address_of(node):
+        if not self._context.address_of(node):
             return f"no address is known for {node}"
         return self._refused(node)
 
@@ -147,7 +149,7 @@ class Failover:
         if chunk_count(record.size) <= 1:
             return record.size
         try:
-            partial = self._kit.blobstore.partial(record)
+            partial = self._context.blobstore.partial(record)
         except (StoreError, OSError):
             return record.size
         with closing(partial):

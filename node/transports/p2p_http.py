@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from node.transports.base import Order, TransportContext
+from node.transports.base import FetchRequest, TransportContext
 from protocol.values import NodeId
 
 
 class P2pHttp:
-    def __init__(self, kit: TransportContext) -> None:
-        self._kit = kit
+    def __init__(self, context: TransportContext) -> None:
+        self._context = context
 
     def missing(self) -> str:
         return ""
 
-    def fetch(self, order: Order, nodes: tuple[NodeId, ...]) -> str:
-        return self._kit.fetcher(order, nodes).run()
+    def fetch(self, request: FetchRequest, nodes: tuple[NodeId, ...]) -> str:
+        return self._context.fetcher(request, nodes).run()

@@ -12,7 +12,7 @@ import time
 from node.bulk.client import Connection
 from node.bulk.progress import CONNECTING
 from node.bulk.stream import StreamBrokenError, sentence_of
-from node.transports.base import Order, TransportContext
+from node.transports.base import FetchRequest, TransportContext
 from protocol.errors import Code, SporeError
 from protocol.values import NodeId
 
@@ -30,66 +30,66 @@ class RelayRejectedError(SporeError):
 class Relay:
     """Tries the relay nodes in order."""
 
-    def __init__(self, kit: TransportContext) -> None:
-        self._kit = kit
+    def __init__(self, context: TransportContext) -> None:
+        self._context = context
 
     def missing(self) -> str:
         return ""
 
-    def fetch(self, order: Order, nodes: tuple[NodeId, ...]) -> str:
+    def fetch(self, request: FetchRequest, nodes: tuple[NodeId, ...]) -> str:
         reasons = []
         for node in nodes:
-            if not (why := self._by(order, node)):
+            if not (why := self._by(request, node)):
                 return ""
             reasons.append(why)
         return sentence_of("; ".join(reasons) or "no node reaches both sides")
 
-    def _by(self, order: Order, node: NodeId) -> str:
+    def _by(self, request: FetchRequest, node: NodeId) -> str:
         try:
-            self._until_there(order, node)
-            why = self._kit.fetcher(order, (node,)).run()
+            self._wait_until_fetched(request, node)
+            why = self._context.fetcher(request, (node,)).run()
             if not why:
-                self._ask(order, node, done=True)
+                self._ask(request, node, done=True)
             return why
         except (StreamBrokenError, RelayRejectedError) as error:
-            order.job.go_on()
+            request.job.go_on()
             return sentence_of(error)
 
-    def _until_there(self, order: Order, node: NodeId) -> None:
+    def _wait_until_fetched(self, request: FetchRequest, node: NodeId) -> None:
         """Wait until the relay has the artifact. Raises RelayRejectedError and StreamBrokenError."""
         before, moved_at = -1, time.monotonic()
         while True:
-            order.meter.enter(CONNECTING)
-            told = self._ask(order, node)
-            if told.get("here"):
+            request.meter.enter(CONNECTING)
+            result = self._ask(request, node)
+            if result.get("here"):
                 return
-            done = told.get("bytes_done")
+            done = result.get("bytes_done")
             if isinstance(done, int) and done > before:
                 before, moved_at = done, time.monotonic()
-                order.meter.moved(0)  # progress at the relay prevents the stall timeout
+                request.meter.moved(0)  # progress at the relay prevents the stall timeout
             if time.monotonic() - moved_at > STALL_SECONDS:
                 raise RelayRejectedError(f"{node} made no progress relaying it for {STALL_SECONDS:.0f} s")
             time.sleep(ASK_SECONDS)
 
-    def _ask(self, order: Order, node: NodeId, done: bool = False) -> dict[str, object]:
-        connection = self._kit.connections.take(node, order.job)
+    def _ask(self, request: FetchRequest, node: NodeId, done: bool = False) -> dict[str, object]:
+        connection = self._context.connections.take(node, request.job)
         kept = False
         try:
-            told = _answer(connection, f"/v1/relay/{order.record.digest.hex()}{'/done' if done else ''}")
+            result = _answer(connection, f"/v1/relay/{request.record.digest.hex()}{'/done' if done else ''}")
             kept = True
-            return told
+            return result
         except RelayRejectedError:
             kept = True
             raise
         finally:
-            (self._kit.connections.give_back if kept else self._kit.connections.drop)(connection, order.job)
+            (self._context.connections.give_back if kept else self._context.connections.drop)(connection, request.job)
 
 
 def _answer(connection: Connection, path: str) -> dict[str, object]:
     connection.send_request("POST", path, {"Content-Length": "0"})
-    head = connection.read_answer(connection.stream.patience.stall_seconds)
+    head = connection.read_response(connection.stream.timeouts.stall_seconds)
     if head.status != 200:
-        raise RelayRejectedError(connection.read_sentence(head))
+        raise RelayRejectedError(connection.read_error(head))
     if head.length > _ANSWER_BYTES_MAX:
         raise StreamBrokenError(f"{connection.peer} answered with {head.length} bytes")
     try:

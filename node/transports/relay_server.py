@@ -35,7 +35,7 @@ class StagingBlobStore(Protocol):
 
 
 @dataclass(slots=True, eq=False)
-class Errand:
+class RelayJob:
     """One artifact that is being relayed."""
 
     digest: Digest
@@ -66,47 +66,47 @@ class RelayServer:
         blobstore: StagingBlobStore,
         bring: Callable[[Digest], Future[Record]],
         progress: Callable[[Digest], int],
-        errands_max: Callable[[], int],
+        jobs_max: Callable[[], int],
         report: Callable[[Report], None],
     ) -> None:
         self._node = node
         self._blobstore = blobstore
         self._bring = bring
         self._progress = progress
-        self._errands_max = errands_max
+        self._jobs_max = jobs_max
         self._report = report
         self._lock = threading.Lock()
-        self._errands: dict[Digest, Errand] = {}
+        self._jobs: dict[Digest, RelayJob] = {}
         self.carried = 0  # artifacts delivered since startup
         self.carried_bytes = 0
 
     def ask(self, peer: NodeId, digest: Digest) -> tuple[int, dict[str, object]]:
         """Start or poll a relay job for a peer. Return the status and body of the response."""
-        errand, why = self._errand(peer, digest)
-        if errand is None:
+        job, why = self._job_for(peer, digest)
+        if job is None:
             return 503, {"error": why}
-        match errand.state:
+        match job.state:
             case "here":
                 return 200, {"here": True}
             case "coming":
                 return 200, {"here": False, "bytes_done": self._progress(digest)}
-        self._drop(errand)
-        return 503, {"error": f"{self._node} could not fetch it: {errand.why()}"}
+        self._drop(job)
+        return 503, {"error": f"{self._node} could not fetch it: {job.why()}"}
 
     def finish(self, peer: NodeId, digest: Digest) -> tuple[int, dict[str, object]]:
         """Count a delivery, and drop the artifact unless other peers are waiting for it."""
         with self._lock:
-            errand = self._errands.get(digest)
-            record = errand.record() if errand else None
-            if errand is None or record is None or errand.asked_at.pop(peer, None) is None:
+            job = self._jobs.get(digest)
+            record = job.record() if job else None
+            if job is None or record is None or job.asked_at.pop(peer, None) is None:
                 return 200, {"here": False}
-            errand.done = True
+            job.done = True
             self.carried += 1
             self.carried_bytes += record.size
-            wanted = bool(errand.asked_at)
+            wanted = bool(job.asked_at)
         self._report(Report("info", "relayed", f"{record.name} ({record.size} bytes) was relayed to {peer}"))
         if not wanted:
-            self._drop(errand)
+            self._drop(job)
         return 200, {"here": True}
 
     def open_blob(self, peer: NodeId, digest: Digest) -> Blob | None:
@@ -125,45 +125,43 @@ class RelayServer:
         """Drop the jobs that nobody polls any more. Call it periodically."""
         oldest = time.monotonic() - FORGOTTEN_SECONDS
         with self._lock:
-            for errand in self._errands.values():
-                errand.asked_at = {peer: at for peer, at in errand.asked_at.items() if at > oldest}
-            idle = [errand for errand in self._errands.values() if not errand.asked_at]
-        for errand in idle:
-            self._drop(errand)
+            for job in self._jobs.values():
+                job.asked_at = {peer: at for peer, at in job.asked_at.items() if at > oldest}
+            idle = [job for job in self._jobs.values() if not job.asked_at]
+        for job in idle:
+            self._drop(job)
 
     def facts(self) -> list[dict[str, object]]:
         """Return the running jobs, for `status`."""
         with self._lock:
-            errands = list(self._errands.values())
-        return [
-            {"digest": errand.digest.hex(), "for": sorted(errand.asked_at), "state": errand.state} for errand in errands
-        ]
+            jobs = list(self._jobs.values())
+        return [{"digest": job.digest.hex(), "for": sorted(job.asked_at), "state": job.state} for job in jobs]
 
-    def _errand(self, peer: NodeId, digest: Digest) -> tuple[Errand | None, str]:
+    def _job_for(self, peer: NodeId, digest: Digest) -> tuple[RelayJob | None, str]:
         with self._lock:
-            errand = self._errands.get(digest)
-            if errand is None:
-                most = self._errands_max()
-                if len(self._errands) >= most:
-                    return None, f"{self._node} already relays {len(self._errands)} artifacts; the limit is {most}"
-                errand = self._errands[digest] = Errand(digest, self._bring(digest))
+            job = self._jobs.get(digest)
+            if job is None:
+                most = self._jobs_max()
+                if len(self._jobs) >= most:
+                    return None, f"{self._node} already relays {len(self._jobs)} artifacts; the limit is {most}"
+                job = self._jobs[digest] = RelayJob(digest, self._bring(digest))
                 self._report(Report("info", "relay", f"{digest.hex()[:12]} is being relayed for {peer}"))
-            errand.asked_at[peer] = time.monotonic()
-            return errand, ""
+            job.asked_at[peer] = time.monotonic()
+            return job, ""
 
     def _for(self, peer: NodeId, digest: Digest) -> Record | None:
         with self._lock:
-            errand = self._errands.get(digest)
-            if errand is None or peer not in errand.asked_at:
+            job = self._jobs.get(digest)
+            if job is None or peer not in job.asked_at:
                 return None
-            errand.asked_at[peer] = time.monotonic()
-            return errand.record()
+            job.asked_at[peer] = time.monotonic()
+            return job.record()
 
-    def _drop(self, errand: Errand) -> None:
+    def _drop(self, job: RelayJob) -> None:
         with self._lock:
-            if self._errands.get(errand.digest) is errand:
-                del self._errands[errand.digest]
-        errand.future.cancel()
-        record = errand.record()
+            if self._jobs.get(job.digest) is job:
+                del self._jobs[job.digest]
+        job.future.cancel()
+        record = job.record()
         if record is not None:
             self._blobstore.forget_staged(record)

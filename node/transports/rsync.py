@@ -14,7 +14,7 @@ from typing import Any
 from node.bulk.breakers import CircuitBreakers
 from node.bulk.progress import CONNECTING, NETWORK
 from node.bulk.stream import sentence_of
-from node.transports.base import Order, TransportContext
+from node.transports.base import FetchRequest, TransportContext
 from node.transports.scratch import Scratch, ScratchRejectedError, absorb, prepare, scratch_for
 from node.transports.selection import RSYNC
 from node.transports.ssh import ALIAS, CONFIG, RSYNC_ENVIRONMENT, configure, reach, remote
@@ -32,92 +32,92 @@ PARTIAL = "partial"  # rsync's --partial-dir, inside the scratch directory
 class Rsync:
     """Pulls over SSH, one source at a time."""
 
-    def __init__(self, kit: TransportContext, guards: CircuitBreakers | None = None) -> None:
-        self._kit = kit
-        self._guards = guards or CircuitBreakers()
+    def __init__(self, context: TransportContext, guards: CircuitBreakers | None = None) -> None:
+        self._context = context
+        self._circuit_breakers = guards or CircuitBreakers()
 
     def missing(self) -> str:
         return lacking("rsync", "ssh")
 
-    def fetch(self, order: Order, nodes: tuple[NodeId, ...]) -> str:
+    def fetch(self, request: FetchRequest, nodes: tuple[NodeId, ...]) -> str:
         reasons = []
         for node in nodes:
-            if not (why := self._guards.admits(node, RSYNC) or self._from(order, node)):
+            if not (why := self._circuit_breakers.admits(node, RSYNC) or self._from(request, node)):
                 return ""
             reasons.append(why)
         return sentence_of("; ".join(reasons) or "no source is reachable by SSH")
 
-    def _from(self, order: Order, node: NodeId) -> str:
-        order.meter.enter(CONNECTING)
+    def _from(self, request: FetchRequest, node: NodeId) -> str:
+        request.meter.enter(CONNECTING)
         try:
-            with scratch_for(self._kit, order) as scratch:
-                configure(reach(self._kit.fleet().host(node), self._kit.identity.parent), scratch.folder)
-                loan = self._borrow(order, node, scratch)
-                self._pull(order, loan, scratch)
-                self._guards.succeeded(node, RSYNC)
-                return self._judged(order, node, absorb(self._kit, order, scratch))
+            with scratch_for(self._context, request) as scratch:
+                configure(reach(self._context.fleet().host(node), self._context.identity.parent), scratch.folder)
+                export = self._request_export(request, node, scratch)
+                self._pull(request, export, scratch)
+                self._circuit_breakers.succeeded(node, RSYNC)
+                return self._report_if_corrupt(request, node, absorb(self._context, request, scratch))
         except (ProgramFailedError, ValueError) as error:
-            self._guards.failed(node, RSYNC, error if isinstance(error, ProgramFailedError) else str(error))
+            self._circuit_breakers.failed(node, RSYNC, error if isinstance(error, ProgramFailedError) else str(error))
             return f"{node} over rsync: {error}"
         except (ScratchRejectedError, StoreError, OSError) as error:
             return sentence_of(error)
 
-    def _judged(self, order: Order, node: NodeId, why: Reason) -> str:
+    def _report_if_corrupt(self, request: FetchRequest, node: NodeId, why: Reason) -> str:
         """Report the source if the download failed verification."""
         if why.code is Code.CHECKSUM_MISMATCH:
-            self._kit.on_wrong_bytes(node, order.record.digest, f"{node} sent wrong bytes over rsync: {why}")
+            self._context.on_wrong_bytes(node, request.record.digest, f"{node} sent wrong bytes over rsync: {why}")
         return why
 
-    def _borrow(self, order: Order, node: NodeId, scratch: Scratch) -> dict[str, Any]:
+    def _request_export(self, request: FetchRequest, node: NodeId, scratch: Scratch) -> dict[str, Any]:
         """Run `spore lend` on the source and return the export. Raises ProgramFailedError and ValueError."""
-        ssh = reach(self._kit.fleet().host(node), self._kit.identity.parent).ssh
-        words = [*shlex.split(ssh.command), "lend", order.record.digest.hex(), "--to", self._kit.node, "--json"]
-        words += ["--priority", order.fetch.priority, *(["--dir", ssh.dir] if ssh.dir else [])]
+        ssh = reach(self._context.fleet().host(node), self._context.identity.parent).ssh
+        words = [*shlex.split(ssh.command), "lend", request.record.digest.hex(), "--to", self._context.node, "--json"]
+        words += ["--priority", request.fetch.priority, *(["--dir", ssh.dir] if ssh.dir else [])]
         arguments = ["ssh", "-F", CONFIG, ALIAS, "--", shlex.join(words)]  # quoted, because sshd passes it to a shell
-        with Program(arguments, order.job, scratch.folder) as program:
+        with Program(arguments, request.job, scratch.folder) as program:
             answer = program.wait(LEND_SECONDS)
         try:
             rows = [json.loads(line) for line in answer.splitlines() if line.startswith(b"{")]
-            loan = {key: value for row in rows[:1] for key, value in row.items()}
-            if loan["size"] != order.record.size or not str(loan["path"]).startswith("/"):
+            export = {key: value for row in rows[:1] for key, value in row.items()}
+            if export["size"] != request.record.size or not str(export["path"]).startswith("/"):
                 raise ValueError(f"{node} exported a different file than requested")
-            self._learn_list(order, rows[1:])
-            return loan
+            self._learn_list(request, rows[1:])
+            return export
         except (KeyError, TypeError, json.JSONDecodeError) as error:
             raise ProgramFailedError(f"{node} sent a malformed response to `lend`: {error!r}") from error
 
-    def _learn_list(self, order: Order, rows: list[dict[str, Any]]) -> None:
-        partial = self._kit.blobstore.partial(order.record)
+    def _learn_list(self, request: FetchRequest, rows: list[dict[str, Any]]) -> None:
+        partial = self._context.blobstore.partial(request.record)
         try:
-            if not partial.leaves_known and order.record.size > CHUNK_BYTES:
+            if not partial.leaves_known and request.record.size > CHUNK_BYTES:
                 partial.set_leaves(split_leaves(b"".join(bytes.fromhex(row["leaves"]) for row in rows)))
         except WrongBytesError as error:
             raise ProgramFailedError(f"the chunk list received over SSH is wrong: {error}") from error
         finally:
             partial.close()
 
-    def _pull(self, order: Order, loan: dict[str, Any], scratch: Scratch) -> None:
-        prepare(self._kit, order, scratch.folder / PARTIAL / scratch.file.name)
-        order.meter.enter(NETWORK)
-        arguments = ["rsync", *_options(loan), "--", remote(str(loan["path"])), scratch.file.name]
-        got = _growth(order, scratch)
-        with Program(arguments, order.job, scratch.folder, RSYNC_ENVIRONMENT) as program:
+    def _pull(self, request: FetchRequest, export: dict[str, Any], scratch: Scratch) -> None:
+        prepare(self._context, request, scratch.folder / PARTIAL / scratch.file.name)
+        request.meter.enter(NETWORK)
+        arguments = ["rsync", *_options(export), "--", remote(str(export["path"])), scratch.file.name]
+        got = _growth(request, scratch)
+        with Program(arguments, request.job, scratch.folder, RSYNC_ENVIRONMENT) as program:
             try:
                 program.wait(STALL_SECONDS, lambda: next(got))
             except ProgramFailedError:
-                self._keep_partial(order, scratch)
+                self._keep_partial(request, scratch)
                 raise
 
-    def _keep_partial(self, order: Order, scratch: Scratch) -> None:
+    def _keep_partial(self, request: FetchRequest, scratch: Scratch) -> None:
         """After an interrupted download, move the chunks that pass verification to staging."""
         found = scratch.folder / PARTIAL / scratch.file.name
         if found.is_file() and not scratch.file.exists():
             found.rename(scratch.file)
-            absorb(self._kit, order, scratch)
+            absorb(self._context, request, scratch)
 
 
-def _options(loan: dict[str, Any]) -> list[str]:
-    rate = loan.get("bytes_per_second")
+def _options(export: dict[str, Any]) -> list[str]:
+    rate = export.get("bytes_per_second")
     limit = [f"--bwlimit={max(1, int(rate) // 1024)}"] if rate else []  # KiB/s; 0 would mean unlimited
     return [
         "--rsh", f"ssh -F {CONFIG}",
@@ -126,13 +126,13 @@ def _options(loan: dict[str, Any]) -> list[str]:
     ]  # fmt: skip
 
 
-def _growth(order: Order, scratch: Scratch) -> Iterator[bool]:
+def _growth(request: FetchRequest, scratch: Scratch) -> Iterator[bool]:
     """Yield, at each poll, whether more was written. Also updates the meter."""
     seen = scratch.size()
     while True:
         now = scratch.size()
         grown = max(0, now - seen)
         if grown:
-            order.meter.moved(grown)
+            request.meter.moved(grown)
         seen = max(seen, now)
         yield bool(grown)

@@ -23,7 +23,7 @@ from storage.blobstore.blobstore import BlobStore
 from storage.blobstore.folder_blob import FolderBlob
 from storage.errors import StoreError
 
-LENT_SECONDS = 86_400.0  # lifetime of an export: a large file takes hours on a slow link
+EXPORT_SECONDS = 86_400.0  # lifetime of an export: a large file takes hours on a slow link
 # of the unreserved bandwidth
 SHARES: dict[Priority, float] = {"low": 0.1, "normal": 0.25, "high": 0.5, "critical": 0.8}
 
@@ -46,7 +46,7 @@ class RsyncExporter:
         """Yield the export's path, size and rate, then the pages of the chunk list. Raises NothingToExportError."""
         self.tidy()
         try:
-            path, size = self._lent(digest)
+            path, size = self._export(digest)
             leaves = self._blobstore.leaves(digest) or ()
         except (StoreError, OSError) as error:
             raise NothingToExportError(f"{digest.hex()} cannot be exported: {error}") from error
@@ -57,13 +57,13 @@ class RsyncExporter:
 
     def tidy(self) -> None:
         """Delete expired exports."""
-        oldest = time.time() - LENT_SECONDS
+        oldest = time.time() - EXPORT_SECONDS
         with suppress(OSError):
             for path in sorted(self._folder.iterdir()):
                 if path.lstat().st_ctime < oldest:  # creating or linking a file sets its ctime
                     path.unlink()
 
-    def _lent(self, digest: Digest) -> tuple[Path, int]:
+    def _export(self, digest: Digest) -> tuple[Path, int]:
         blob = self._blobstore.open_blob(digest)
         if blob is None:
             raise NothingToExportError(f"{digest.hex()} is not held here")

@@ -18,7 +18,7 @@ from pathlib import Path
 
 from node.bulk.progress import DISK
 from node.bulk.stream import reason_for
-from node.transports.base import Order, TransportContext
+from node.transports.base import FetchRequest, TransportContext
 from protocol.chunks import CHUNK_BYTES, chunk_count, chunk_digest, chunk_length, list_matches
 from protocol.errors import NO_REASON, Code, Reason, SporeError
 from protocol.values import ChunkRange, Digest
@@ -57,19 +57,19 @@ class Scratch:
 
 
 @contextlib.contextmanager
-def scratch_for(kit: TransportContext, order: Order) -> Iterator[Scratch]:
+def scratch_for(context: TransportContext, request: FetchRequest) -> Iterator[Scratch]:
     """Yield a directory with space for the artifact, and remove it afterwards. Raises ScratchRejectedError."""
-    record = order.record
+    record = request.record
     key = scratch_key(record.digest)
-    folder = kit.workshop / record.digest.hex()
+    folder = context.scratch_root / record.digest.hex()
     with _owned(folder) as made:
         try:
-            refusal = kit.reserve(key, record.size)
+            refusal = context.reserve(key, record.size)
             if refusal:
                 raise ScratchRejectedError(refusal)
             yield made
         finally:
-            kit.release(key)
+            context.release(key)
             shutil.rmtree(folder, ignore_errors=True)
 
 
@@ -90,10 +90,10 @@ def _owned(folder: Path) -> Iterator[Scratch]:
         os.close(lock)
 
 
-def prepare(kit: TransportContext, order: Order, path: Path) -> None:
+def prepare(context: TransportContext, request: FetchRequest, path: Path) -> None:
     """Create a full-size file with the chunks already verified in staging, from which a program can resume."""
-    record = order.record
-    with contextlib.closing(kit.blobstore.partial(record)) as partial:
+    record = request.record
+    with contextlib.closing(context.blobstore.partial(record)) as partial:
         if not isinstance(partial, ChunkedPartial) or not partial.leaves_known:
             return
         if partial.missing() == (ChunkRange(0, chunk_count(record.size)),):
@@ -131,9 +131,9 @@ def _copy(source: StagedBytes, target: int, at: int, end: int) -> None:
         at += count
 
 
-def sweep(workshop: Path) -> None:
+def sweep(scratch_root: Path) -> None:
     """Delete the scratch directories of the agent's previous run."""
-    shutil.rmtree(workshop, ignore_errors=True)
+    shutil.rmtree(scratch_root, ignore_errors=True)
 
 
 def scratch_key(digest: Digest) -> Digest:
@@ -141,11 +141,11 @@ def scratch_key(digest: Digest) -> Digest:
     return blake2b(digest, digest_size=32, person=b"spore.scratch").digest()
 
 
-def absorb(kit: TransportContext, order: Order, scratch: Scratch) -> Reason:
+def absorb(context: TransportContext, request: FetchRequest, scratch: Scratch) -> Reason:
     """Verify a program's output and copy it to staging. Return an empty reason if the artifact is now complete."""
     try:
         with _opened(scratch.file) as source:
-            return (_absorb_small if order.record.size <= CHUNK_BYTES else _absorb)(kit, order, source)
+            return (_absorb_small if request.record.size <= CHUNK_BYTES else _absorb)(context, request, source)
     except (StoreError, OSError) as error:
         return reason_for(error)
 
@@ -161,35 +161,39 @@ def _opened(path: Path) -> Iterator[int]:
         os.close(source)
 
 
-def _absorb_small(kit: TransportContext, order: Order, source: int) -> Reason:
-    record = order.record
+def _absorb_small(context: TransportContext, request: FetchRequest, source: int) -> Reason:
+    record = request.record
     content = os.pread(source, record.size + 1, 0)
     if len(content) != record.size:
         return reason_for(f"the download of {record.name} has {len(content)} bytes instead of {record.size}")
-    for _, why in kit.blobstore.arrive_small([(record, content)]):
+    for _, why in context.blobstore.arrive_small([(record, content)]):
         intact = list_matches(record.digest, record.size, [chunk_digest(content)] if content else [])
         return Reason(Code.IO_ERROR if intact else Code.CHECKSUM_MISMATCH, why)
     return NO_REASON
 
 
-def _absorb(kit: TransportContext, order: Order, source: int) -> Reason:
-    with contextlib.closing(kit.blobstore.partial(order.record)) as partial:
+def _absorb(context: TransportContext, request: FetchRequest, source: int) -> Reason:
+    with contextlib.closing(context.blobstore.partial(request.record)) as partial:
         if not partial.leaves_known:
-            return reason_for(f"the chunk list of {order.record.name} is not known, so the download cannot be verified")
-        wrong = sum(_wrong_chunks(order, partial, source))
-        order.meter.enter(DISK)
+            return reason_for(
+                f"the chunk list of {request.record.name} is not known, so the download cannot be verified"
+            )
+        wrong = sum(_wrong_chunks(request, partial, source))
+        request.meter.enter(DISK)
         if partial.complete:
             return NO_REASON
-        return Reason(Code.CHECKSUM_MISMATCH, f"{wrong} chunks of {order.record.name} are missing or have wrong bytes")
+        return Reason(
+            Code.CHECKSUM_MISMATCH, f"{wrong} chunks of {request.record.name} are missing or have wrong bytes"
+        )
 
 
-def _wrong_chunks(order: Order, partial: Partial, source: int) -> Iterator[bool]:
+def _wrong_chunks(request: FetchRequest, partial: Partial, source: int) -> Iterator[bool]:
     """Import each missing chunk, and yield whether it is still missing."""
     leaves = partial.leaves() or ()
     for stripe in partial.missing():
         for index in range(stripe.first, stripe.first + stripe.count):
-            order.job.go_on()
-            chunk = os.pread(source, chunk_length(order.record.size, index), index * CHUNK_BYTES)
+            request.job.go_on()
+            chunk = os.pread(source, chunk_length(request.record.size, index), index * CHUNK_BYTES)
             wrong = chunk_digest(chunk) != leaves[index] if chunk else True
             if not wrong:
                 partial.write_chunk(index, chunk)

@@ -38,7 +38,7 @@ class Situation:
 
 
 @dataclass(frozen=True, slots=True)
-class Way:
+class Route:
     """A transport, the nodes that it should try in order, and the reason for choosing it."""
 
     transport: str
@@ -46,12 +46,12 @@ class Way:
     why: Reason
 
 
-def ways(situation: Situation) -> tuple[Way, ...]:
+def routes(situation: Situation) -> tuple[Route, ...]:
     """Return the routes in order. An unreachable source gets one too, so that a fetch always tries and reports why."""
     missing = situation.missing or {}
     sources = sorted(situation.sources, key=lambda source: not source.near)  # stable sort, near sources first
     reached = tuple(source.node for source in sources if not source.port)
-    found: list[Way] = []
+    found: list[Route] = []
     if situation.wanted_bytes > ARIA2_BYTES_MIN and len(reached) >= ARIA2_SOURCES_MIN and ARIA2 not in missing:
         found.append(_selected(ARIA2, reached, f"{situation.wanted_bytes} bytes are on {len(reached)} reachable nodes"))
     if reached:
@@ -59,14 +59,14 @@ def ways(situation: Situation) -> tuple[Way, ...]:
     if RSYNC not in missing:
         found += [_selected(RSYNC, (s.node,), _by_ssh(s)) for s in sources if not s.ssh]
     if situation.relays and RELAY not in missing:
-        carriers = tuple(node for node in situation.relays if node not in {s.node for s in sources})[:RELAYS_MAX]
-        if carriers:
+        relays = tuple(node for node in situation.relays if node not in {s.node for s in sources})[:RELAYS_MAX]
+        if relays:
             holders = ", ".join(source.node for source in sources)
-            found.append(_selected(RELAY, carriers, f"{', '.join(carriers)} may reach {holders}"))
+            found.append(_selected(RELAY, relays, f"{', '.join(relays)} may reach {holders}"))
     unreached = tuple(source.node for source in sources if source.port)
     if unreached:  # tried last in case the port is back; cheap while the breaker is open
         why = Reason(Code.PEER_UNREACHABLE, "; ".join(source.port for source in sources if source.port))
-        found.append(Way(P2P_HTTP, unreached, why))
+        found.append(Route(P2P_HTTP, unreached, why))
     return tuple(found)
 
 
@@ -74,5 +74,5 @@ def _by_ssh(source: Source) -> str:
     return f"{source.node} is reachable by SSH" + (f" ({source.port})" if source.port else ", in case its port fails")
 
 
-def _selected(transport: str, nodes: tuple[NodeId, ...], why: str) -> Way:
-    return Way(transport, nodes, Reason(Code.SELECTED, why))
+def _selected(transport: str, nodes: tuple[NodeId, ...], why: str) -> Route:
+    return Route(transport, nodes, Reason(Code.SELECTED, why))

@@ -23,7 +23,7 @@ _KEY = re.compile(r"(ssh-ed25519|ecdsa-sha2-nistp(?:256|384|521)|ssh-rsa) [A-Za-
 
 
 @dataclass(frozen=True, slots=True)
-class Reach:
+class SshTarget:
     """The SSH connection settings of a host."""
 
     user: str | None
@@ -46,7 +46,7 @@ def why_not(host: Host, folder: Path) -> str:
     return ""
 
 
-def reach(host: Host, folder: Path) -> Reach:
+def reach(host: Host, folder: Path) -> SshTarget:
     """Return a host's SSH settings. Relative key paths start at the data directory. Raises ValueError."""
     ssh = host.ssh
     if ssh is None or ssh.host_key is None:
@@ -62,7 +62,7 @@ def reach(host: Host, folder: Path) -> Reach:
     key = folder / Path(ssh.key).expanduser()
     if not key.is_file() or '"' in str(key):
         raise ValueError(f"there is no usable key file {key}")
-    return Reach(ssh.user, address, ssh.port, key, pinned[0], ssh)
+    return SshTarget(ssh.user, address, ssh.port, key, pinned[0], ssh)
 
 
 def remote(path: str) -> str:
@@ -70,7 +70,7 @@ def remote(path: str) -> str:
     return f"{ALIAS}:" + re.sub(r"[^\w/.,:=@%+-]", r"\\\g<0>", path)
 
 
-def configure(target: Reach, folder: Path) -> None:
+def configure(target: SshTarget, folder: Path) -> None:
     """Write the configuration and known-hosts files to `folder`. Run ssh there with `-F ssh_config`."""
     (folder / KNOWN_HOSTS).write_text(f"{ALIAS} {target.host_key}\n")
     user = [f"User {target.user}"] if target.user else []

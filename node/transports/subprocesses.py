@@ -21,7 +21,7 @@ from protocol.errors import Code, Reason, SporeError
 
 OUTPUT_BYTES_MAX = 8 << 20  # the chunk list of 100 GB is 3.2 MB, or 6.4 MB in hexadecimal
 KILL_SECONDS = 2.0  # between SIGTERM and SIGKILL
-LOOK_SECONDS = 0.2  # between progress checks
+POLL_SECONDS = 0.2  # between progress checks
 
 
 class ProgramFailedError(SporeError):
@@ -75,7 +75,7 @@ class Program:
         until = time.monotonic() + seconds
         while True:
             try:
-                code = self.process.wait(LOOK_SECONDS)
+                code = self.process.wait(POLL_SECONDS)
                 break
             except subprocess.TimeoutExpired:
                 self._job.go_on()
@@ -88,10 +88,10 @@ class Program:
         self._job.go_on()
         moved()
         if code:
-            raise ProgramFailedError(f"{self.name} exited with {code}: {self.last_words()}")
+            raise ProgramFailedError(f"{self.name} exited with {code}: {self.output_tail()}")
         return bytes(self._output)
 
-    def last_words(self) -> str:
+    def output_tail(self) -> str:
         lines = [line.strip() for line in bytes(self._output[-4096:]).decode(errors="replace").splitlines()]
         return sentence_of(" · ".join([line for line in lines if line][-3:]) or "no output")
 

@@ -159,7 +159,7 @@ class Heard:
 class Node:
     """A node with an identity, a blob store, a bulk server on a real port, and transfers."""
 
-    def __init__(self, identity: Identity, folder: Path, patience: Patience, files: FileLayer | None = None) -> None:
+    def __init__(self, identity: Identity, folder: Path, timeouts: Patience, files: FileLayer | None = None) -> None:
         self.name = identity.node
         self.identity = identity
         self.revocations: dict[str, int] = {}
@@ -180,7 +180,7 @@ class Node:
                 lambda report: heard.add(heard.reports, report),
                 lambda *told: heard.add(heard.refused, told),
             ),
-            patience,
+            timeouts,
         )
         self.transfers = Transfers(
             self.contexts,
@@ -194,11 +194,11 @@ class Node:
                 lambda report: heard.add(heard.reports, report),
                 lambda pulled: heard.add(heard.pulled, pulled),
             ),
-            patience,
+            timeouts,
             threads=4,
             guards=self.guards,
         )
-        self.connections = Connections(self.contexts, self.addresses.get, patience)
+        self.connections = Connections(self.contexts, self.addresses.get, timeouts)
         self.port = Port(self.server.serve)
         self.address = self.port.address
 
@@ -280,20 +280,20 @@ class Wire:
 class World:
     """A cluster in one directory."""
 
-    def __init__(self, folder: Path, patience: Patience | None = None) -> None:
+    def __init__(self, folder: Path, timeouts: Patience | None = None) -> None:
         self.folder = folder
-        self.patience = patience or Patience()
+        self.timeouts = timeouts or Patience()
         self.nodes: dict[str, Node] = {}
         self._issuer = init_identity(folder / "issuer", "fleet", "issuer", now=time.time())
         self._wires: list[Wire] = []
 
-    def node(self, name: str, patience: Patience | None = None, files: FileLayer | None = None) -> Node:
+    def node(self, name: str, timeouts: Patience | None = None, files: FileLayer | None = None) -> Node:
         directory = self.folder / name
         certificate = self._issuer.issue(begin_join(directory, name), name, ephemeral=False, now=time.time())
         identity = install_identity(
             directory, self._issuer.ca_pem, certificate, node=name, pin=self._issuer.ca_pin, now=time.time()
         )
-        made = Node(identity, directory / "files", patience or self.patience, files)
+        made = Node(identity, directory / "files", timeouts or self.timeouts, files)
         for other in self.nodes.values():
             other.addresses[name] = made.address
             made.addresses[other.name] = other.address
@@ -354,8 +354,8 @@ def parcels(records: Sequence[Record]) -> tuple[OfferItem, ...]:
 
 
 @contextlib.contextmanager
-def world_in(folder: Path, patience: Patience | None = None) -> Iterator[World]:
-    world = World(folder, patience)
+def world_in(folder: Path, timeouts: Patience | None = None) -> Iterator[World]:
+    world = World(folder, timeouts)
     try:
         yield world
     finally:

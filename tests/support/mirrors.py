@@ -69,12 +69,12 @@ def far_end(access: Access | None = None, pace: Callable[[int], int] = int) -> I
 
 
 def mirrored(
-    source: Path | Tree, to: Path | str, access: Access | None = None, pace: Callable[[int], int] = int, **manner: bool
+    source: Path | Tree, to: Path | str, access: Access | None = None, pace: Callable[[int], int] = int, **options: bool
 ) -> Lane:
     """Sync the source once."""
     tree = source if isinstance(source, Tree) else Tree(str(source))
     tree.look()
-    how = Manner(**{"mirror": True, "delete": True, **manner})
+    how = Manner(**{"mirror": True, "delete": True, **options})
     lane = Lane(tree, tree.only, Address("far", str(to)), how, lambda _: far_end(access, pace))
     lane.looked.set()
     lane.once()

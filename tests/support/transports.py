@@ -44,12 +44,12 @@ class Fetcher:
         self.fleet = Fleet("fleet", hosts=hosts or {})
         self.reserved: dict[bytes, int] = {}
         self.refusal = ""
-        self.workshop = node.thread_catalog.bench.store.own / "transports"
-        self.kit = TransportContext(
+        self.scratch_root = node.thread_catalog.bench.store.own / "transports"
+        self.context = TransportContext(
             node.name,
             node.thread_catalog,
             node.transfers.connections,
-            self.workshop,
+            self.scratch_root,
             self._reserve,
             self.reserved.pop,
             node.identity.folder,
@@ -58,7 +58,7 @@ class Fetcher:
             lambda *told: node.heard.add(node.heard.wrong, told),
         )
         self.carrier = Failover(
-            self.kit,
+            self.context,
             lambda: relays,
             lambda peer: node.guards.shut(peer, "p2p_http"),
             lambda report: node.heard.add(node.heard.reports, report),
@@ -77,7 +77,7 @@ class Fetcher:
         return [(c.transport, c.outcome == "arrived") for c in self.carrier.choices(record.digest)]
 
     def has(self, record: Record, content: bytes) -> bool:
-        left = list(self.workshop.glob("*")) if self.workshop.exists() else []
+        left = list(self.scratch_root.glob("*")) if self.scratch_root.exists() else []
         return self.node.thread_catalog.arrived_bytes(record) == content and not left and not self.reserved
 
 
@@ -114,9 +114,9 @@ def _when(true: object, then: object) -> threading.Thread:
     return thread
 
 
-def _written(workshop: Path) -> int:
+def _written(scratch_root: Path) -> int:
     total = 0
-    for path in workshop.rglob("*"):
+    for path in scratch_root.rglob("*"):
         try:
             total += path.lstat().st_size if path.is_file() else 0
         except OSError:

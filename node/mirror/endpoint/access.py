@@ -46,12 +46,12 @@ class Access(NamedTuple):
         """Return whether any path under `folder` has a lower permission than `right`."""
         return any(given < right and is_within(path, folder) for path, given in self.rights.items())
 
-    def spelled_out(self, path: str) -> str:
+    def expand(self, path: str) -> str:
         return os.path.join(self.home, path[1:].lstrip("/") if is_within(path, "~") else path)
 
     def resolve(self, path: str, right: int) -> str:
         """Return the real path, with all symlinks resolved. Raises EndpointError unless it has this permission."""
-        real = os.path.realpath(self.spelled_out(path))
+        real = os.path.realpath(self.expand(path))
         if self.right(real) == READ < right:
             raise Refused(f"{real} may only be read: it is not `writable` in `allowed_paths`, or holds artifacts")
         if self.right(real) < right:

@@ -11,7 +11,7 @@ from typing import Any, Callable, Dict
 
 VERSION = 1
 GREETING = b"\nspore-mirror\n"  # precedes the first response, to skip the output of login scripts
-CHATTER_BYTES_MAX = 64 << 10  # limit on that output
+LOGIN_OUTPUT_BYTES_MAX = 64 << 10  # limit on that output
 HEAD_BYTES_MAX = 256 << 20  # enough for the paths of a million files
 BODY_BYTES_MAX = 4 << 20
 PLAIN_BYTES_MAX = 2048  # longer headers are path lists, which zlib compresses to a fifth
@@ -39,7 +39,7 @@ class Channel:
         self._incoming, self._outgoing, self._pace = incoming, outgoing, pace
         self._poll = select.poll()
         self._poll.register(incoming, select.POLLIN)
-        self.patience_seconds: float | None = None  # read timeout; None waits while the connection is open
+        self.timeout_seconds: float | None = None  # read timeout; None waits while the connection is open
         self.moved_bytes = 0
 
     def send(self, head: Head, body: bytes = b"") -> None:
@@ -83,7 +83,7 @@ class Channel:
         self.send({"version": VERSION, **request})
         seen = bytearray(self._read(len(GREETING)))
         while not seen.endswith(GREETING):
-            if len(seen) > CHATTER_BYTES_MAX:
+            if len(seen) > LOGIN_OUTPUT_BYTES_MAX:
                 raise Refused("the remote login script prints too much; silence it for non-interactive shells")
             seen += self._read(1)
         return self.receive()[0]
@@ -96,8 +96,8 @@ class Channel:
     def _read(self, count: int) -> bytes:
         parts = []
         while count:
-            if self.patience_seconds and not self._poll.poll(self.patience_seconds * 1000):
-                raise Broken(f"the other end was silent for {self.patience_seconds:g} s")
+            if self.timeout_seconds and not self._poll.poll(self.timeout_seconds * 1000):
+                raise Broken(f"the other end was silent for {self.timeout_seconds:g} s")
             try:
                 part = os.read(self._incoming, min(count, 1 << 20))
             except OSError:

@@ -14,7 +14,7 @@ from typing import Callable
 from node.mirror.endpoint.channel import reason
 from node.mirror.endpoint.destination import A_FOLDER, Place, shortened
 from node.mirror.endpoint.disk import digest_of, has_writer
-from node.mirror.endpoint.folder import Folder, descend, is_gits, joined
+from node.mirror.endpoint.folder import Folder, descend, is_git_metadata, joined
 from node.mirror.endpoint.index import Row
 from node.mirror.endpoint.sender import CHANGED, CONFLICT, DELETED, NEW, Outcome
 from node.mirror.endpoint.sqlite_files import SQLITE_LOGS, SQLITE_MAGIC
@@ -25,7 +25,7 @@ FOUND, PREVIOUS = "found-", "previous"  # subdirectories of the state directory
 DATABASE_IN_USE = "the database of this name is in use at the destination"
 
 
-class Publication:
+class Commit:
     """Renames staged files into `folder`, and collects in `rows` the updates for the sync index."""
 
     def __init__(self, place: Place, folder: Folder, staging: Staging, rows: dict[str, Row | None], outcome: Outcome):
@@ -35,7 +35,7 @@ class Publication:
         self._spellings = {path.lower(): path for path in (*rows, *staging.ready)}
 
     def run(self, gone: list[str]) -> None:
-        ready, known = self._staging.ready, self._place.ledger.rows
+        ready, known = self._staging.ready, self._place.index.rows
         self._gone = sorted(gone)
         self._folder.forget()
         ranks = {path: 0 if staged.entry.kind == FOLDER else 1 + (path in known) for path, staged in ready.items()}
@@ -54,9 +54,9 @@ class Publication:
     def _put(self, path: str) -> None:
         entry, digest, staged = self._staging.ready[path]
         status = self._folder.status(path)
-        if entry.kind == FILE and self._would_meet_log(path, staged):
+        if entry.kind == FILE and self._has_leftover_log(path, staged):
             raise OSError(DATABASE_IN_USE)
-        change = self._make_way(path, status, digest) if status else NEW
+        change = self._preserve_existing(path, status, digest) if status else NEW
         above, name = self._folder.at(path)
         if entry.kind == FOLDER:
             with suppress(FileExistsError):
@@ -70,7 +70,7 @@ class Publication:
         self._rows[path] = Row(self._place.writer, digest, *entry[2:], self._place.stamp(status) * untouched)
         self._outcome.changes[path] = change, entry.size
 
-    def _would_meet_log(self, path: str, staged: str) -> bool:
+    def _has_leftover_log(self, path: str, staged: str) -> bool:
         """Return whether a staged file is a database to which SQLite would apply a leftover log at its path."""
         above, name = self._folder.at(path)
         for ending in SQLITE_LOGS:
@@ -80,7 +80,7 @@ class Publication:
                         return file.read(len(SQLITE_MAGIC)) == SQLITE_MAGIC
         return False
 
-    def _make_way(self, path: str, status: os.stat_result, coming: str) -> str:
+    def _preserve_existing(self, path: str, status: os.stat_result, coming: str) -> str:
         """Move or save the existing file, so that a rename to `path` loses nothing. Return the kind of change."""
         there = self._place.digest(self._folder, path, status)
         if self._folder.has_log(path):
@@ -99,7 +99,7 @@ class Publication:
             if coming == A_FOLDER:
                 self._remove(path, status)
             return CHANGED
-        self._keep_beside(path, linked=A_FOLDER not in (there, coming))
+        self._keep_conflict_copy(path, linked=A_FOLDER not in (there, coming))
         return CONFLICT
 
     def _is_expendable(self, path: str, status: os.stat_result, digest: str) -> bool:
@@ -115,26 +115,26 @@ class Publication:
 
     def _save(self, path: str, status: os.stat_result) -> None:
         """Save a file that may be the only copy of its content: a pre-existing file, or an earlier result."""
-        place, row = self._place, self._place.ledger.rows[path]
-        if not stat.S_ISREG(status.st_mode) or is_gits(path) or (place.manner.mirror and not row.found):
+        place, row = self._place, self._place.index.rows[path]
+        if not stat.S_ISREG(status.st_mode) or is_git_metadata(path) or (place.options.mirror and not row.found):
             return
         kept = f"{self._found if row.found else PREVIOUS}/{path}"
         above, name = self._folder.at(path)
         with Folder(descend(place.state, kept.partition("/")[0], make=True)) as top:
             os.fchmod(top.descriptor, 0o700)  # the file's original directories may have been private
-            _clear_way(top, os.path.join(os.path.dirname(path), name))
+            _free_path(top, os.path.join(os.path.dirname(path), name))
         with Folder(descend(place.state, os.path.dirname(kept), make=True)) as into:
-            _name_again(above, name, into.descriptor, name, linked=True)
+            _link_or_rename(above, name, into.descriptor, name, linked=True)
             sync_folders(into.descriptor, {""})
         if row.found:
             self._outcome.kept[path] = os.path.relpath(f"{place.state_path}/{os.path.dirname(kept)}/{name}", place.root)
 
-    def _keep_beside(self, path: str, linked: bool) -> None:
+    def _keep_conflict_copy(self, path: str, linked: bool) -> None:
         above, name = self._folder.at(path)
         label = f"{shortened(name)}.conflict-{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}"
         names = (f"{label}-{number}" if number > 1 else label for number in count(1))
         beside = next(each for each in names if not os.access(each, os.F_OK, dir_fd=above, follow_symlinks=False))
-        _name_again(above, name, above, beside, linked)
+        _link_or_rename(above, name, above, beside, linked)
         self._outcome.kept[path] = os.path.join(os.path.dirname(path), beside)
 
     def _delete(self, path: str) -> None:
@@ -142,7 +142,7 @@ class Publication:
             return
         self._place.require_writable(path)
         status = self._folder.status(path)
-        if status and not self._was_respelled(path, status):
+        if status and not self._is_case_rename(path, status):
             there = self._place.digest(self._folder, path, status)
             if not self._is_expendable(path, status, there) or self._folder.has_log(path):
                 self._outcome.changes[path], self._outcome.kept[path] = (CONFLICT, 0), path
@@ -152,7 +152,7 @@ class Publication:
                     self._outcome.changes[path] = DELETED, 0
         self._rows[path] = None
 
-    def _was_respelled(self, path: str, status: os.stat_result) -> bool:
+    def _is_case_rename(self, path: str, status: os.stat_result) -> bool:
         """Detect a rename such as `readme` to `README`: on a case-insensitive file system both name the new file."""
         other = self._spellings.get(path.lower())
         now = self._folder.status(other) if other else None
@@ -172,7 +172,7 @@ class Publication:
         return True
 
 
-def _clear_way(top: Folder, path: str) -> None:
+def _free_path(top: Folder, path: str) -> None:
     """Free a path: delete the file there, and rename a directory there or a file in place of a parent directory."""
     for each in accumulate(path.split("/"), joined):
         status = top.status(each)
@@ -185,7 +185,7 @@ def _clear_way(top: Folder, path: str) -> None:
             os.unlink(name, dir_fd=above)
 
 
-def _name_again(above: int, name: str, into: int, other: str, linked: bool) -> None:
+def _link_or_rename(above: int, name: str, into: int, other: str, linked: bool) -> None:
     """Rename a file. With `linked`, try a hard link first, so that the original name is never missing."""
     if linked:
         try:

@@ -14,7 +14,7 @@ from node.mirror.endpoint.access import STATE, WRITE, Access
 from node.mirror.endpoint.channel import Broken, Head, Refused
 from node.mirror.endpoint.disk import digest_of
 from node.mirror.endpoint.folder import READING, Folder, descend
-from node.mirror.endpoint.index import Ledger, Row
+from node.mirror.endpoint.index import Row, SyncIndex
 from node.mirror.endpoint.sender import Manner
 
 A_FOLDER, A_LINK = "folder", "link:"  # stored instead of a digest
@@ -22,7 +22,7 @@ OWNER = "owner"
 _FORBIDDEN = re.compile(rf"\0|/(?:\.?\.?|\.spore)/|{re.escape(STATE)}/", re.IGNORECASE)
 
 
-def manner_of(request: Head) -> Manner:
+def options_of(request: Head) -> Manner:
     return Manner(*(bool(request.get(name)) for name in Manner._fields))
 
 
@@ -55,8 +55,8 @@ class Place:
     state: int
 
     def __init__(self, request: Head, access: Access) -> None:
-        self.access, self.manner = access, manner_of(request)
-        path, single = access.spelled_out(request["path"]), request["file"]
+        self.access, self.options = access, options_of(request)
+        path, single = access.expand(request["path"]), request["file"]
         if not single and os.path.isfile(access.resolve(path, WRITE)):
             raise Refused(f"{path} is a file, but the source is a directory; choose another destination")
         if not single or path.endswith("/") or os.path.isdir(path):
@@ -66,7 +66,7 @@ class Place:
             kind = "directory" if single else "file"
             raise Refused(f"{self.path} is a {kind}, but the source is not; choose another destination")
         self.root, self._only = os.path.split(self.path) if single else (self.path, "")
-        self.whole = self.manner.whole and not single
+        self.whole = self.options.whole and not single
         self._narrows = not single and access.narrows_below(self.path, WRITE)
         if (self.whole or single) and (self._narrows or access.right(os.path.dirname(self.path)) < WRITE):
             raise Refused(f"{self.path} cannot be replaced as a whole; choose a destination inside it")
@@ -79,12 +79,12 @@ class Place:
         self._mode = request["mode"] & 0o777 | 0o700
         self._entered = False
         self._free: set[str] = set()  # directories known not to be inside another user's mirror
-        self.ledger = Ledger()
+        self.index = SyncIndex()
         self.exists = True
 
     def enter(self, stack: ExitStack) -> None:
         """Lock the destination for one batch, waiting if it is locked. A dry run creates and locks nothing."""
-        dry, first = self.manner.dry, not self._entered
+        dry, first = self.options.dry, not self._entered
         self._entered = True
         if first and self.access.guest:
             self._require_free(self.root)
@@ -96,15 +96,15 @@ class Place:
                 stack.callback(os.close, self.state)
                 if not dry:
                     self._lock(stack)
-                self.ledger.catch_up(self.state)
+                self.index.catch_up(self.state)
             self.folder = stack.enter_context(Folder(descend(None, self.root), self._only))
         except FileNotFoundError:
             if not dry:
                 raise Broken(f"{self.path} was removed at the destination and will be recreated") from None
             self.exists = False
-        if self.manner.mirror:
+        if self.options.mirror:
             self._claim(first)
-        if self.ledger.coming and not dry:
+        if self.index.coming and not dry:
             self._recover()
 
     def _make(self) -> None:
@@ -129,20 +129,20 @@ class Place:
 
     def _claim(self, first: bool) -> None:
         owner = _owner_in(self.state_path)
-        if owner not in ("", self.owner) and not (first and self.manner.take_over):
+        if owner not in ("", self.owner) and not (first and self.options.take_over):
             raise Refused(f"{self.path} is the mirror of {owner}; choose another destination, or pass --take-over")
-        if owner != self.owner and not self.manner.dry:
+        if owner != self.owner and not self.options.dry:
             _write(self.state, OWNER, os.fsencode(self.owner))
 
     def _recover(self) -> None:
         """After a crash during a commit, find out by digest which files were renamed into place."""
         rows = {}
-        for path, (writer, digest) in self.ledger.coming.items():
+        for path, (writer, digest) in self.index.coming.items():
             with suppress(OSError):
                 status = self.folder.status(path)
                 if status and self.digest(self.folder, path, status) == digest:
                     rows[path] = Row(writer, digest)
-        self.ledger.note(self.state, rows)
+        self.index.note(self.state, rows)
 
     def require_writable(self, path: str, with_all_below: bool = False) -> None:
         """Raise OSError unless the sender may write this path."""
@@ -165,7 +165,7 @@ class Place:
             self._free.add(folder)
 
     def own_row(self, path: str) -> Row | None:
-        row = self.ledger.rows.get(path)
+        row = self.index.rows.get(path)
         return row if row and row.writer == self.writer else None
 
     def stamp(self, status: os.stat_result) -> str:
@@ -176,7 +176,7 @@ class Place:
 
     def digest(self, folder: Folder, path: str, status: os.stat_result) -> str:
         """Return the digest of the current file, or "" if it is unreadable, which matches no digest."""
-        row = self.ledger.rows.get(path)
+        row = self.index.rows.get(path)
         if row and row.stamp == self.stamp(status):
             return row.digest
         if stat.S_ISDIR(status.st_mode):

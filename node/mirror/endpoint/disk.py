@@ -17,8 +17,8 @@ PIECE_BYTES = 1 << 20
 SMALL_BYTES = 256 << 10  # smaller files are sent whole, many per message: a delta would cost a round trip
 BLOCK_BYTES, HINT_BYTES = 4096, 8  # as in protocol/links/block_delta.py
 HINTED_BYTES = 64 * PIECE_BYTES  # the span of one request for block checksums, which returns 128 KiB
-SYNCED_AS_A_WHOLE = frozenset({0xEF53, 0x58465342, 0x9123683E, 0xF2F52010, 0x01021994})  # see storage/files.py
-ASKING_THEIR_SERVER = frozenset({0x6969, 0x517B, 0xFF534D42, 0xFE534D42})  # see storage/blobstore/leases.py
+SYNCFS_FILE_SYSTEMS = frozenset({0xEF53, 0x58465342, 0x9123683E, 0xF2F52010, 0x01021994})  # see storage/files.py
+NETWORK_FILE_SYSTEMS = frozenset({0x6969, 0x517B, 0xFF534D42, 0xFE534D42})  # see storage/blobstore/leases.py
 TICK_NS, COARSE_TICK_NS = 20_000_000, 2_000_000_000  # timestamp granularity: at least two jiffies; FAT and old NFS
 RENAME_EXCHANGE = 2  # linux/fs.h
 LINUX = sys.platform == "linux"
@@ -47,7 +47,7 @@ def digest_of(descriptor: int, size: int) -> str:
     return digest.hexdigest()
 
 
-def hints_of(piece: bytes) -> bytes:
+def block_checksums(piece: bytes) -> bytes:
     view = memoryview(piece)
     blocks = (view[at : at + BLOCK_BYTES] for at in range(0, len(view), BLOCK_BYTES))
     return b"".join([sha256(block).digest()[:HINT_BYTES] for block in blocks])
@@ -66,7 +66,7 @@ def has_writer(descriptor: int) -> bool:
         fcntl.fcntl(descriptor, fcntl.F_SETSIG, signal.SIGURG)  # the default signal of a lease would kill this process
         fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_RDLCK)
     except OSError as error:
-        return error.errno == errno.EAGAIN and _file_system(descriptor) not in ASKING_THEIR_SERVER
+        return error.errno == errno.EAGAIN and _file_system(descriptor) not in NETWORK_FILE_SYSTEMS
     fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_UNLCK)
     return False
 
@@ -74,7 +74,7 @@ def has_writer(descriptor: int) -> bool:
 def sync_all(descriptor: int) -> bool:
     """Sync the whole file system if `syncfs` is reliable for it. Return whether it was synced."""
     release = [int(number) for number in re.findall(r"\d+", os.uname().release)[:2]]
-    if not LINUX or release < [5, 8] or _file_system(descriptor) not in SYNCED_AS_A_WHOLE:
+    if not LINUX or release < [5, 8] or _file_system(descriptor) not in SYNCFS_FILE_SYSTEMS:
         return False
     _checked(_LIBC.syncfs(descriptor))
     return True

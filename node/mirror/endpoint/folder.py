@@ -19,7 +19,7 @@ def joined(folder: str, name: str) -> str:
     return f"{folder}/{name}" if folder else name
 
 
-def is_gits(path: str) -> bool:
+def is_git_metadata(path: str) -> bool:
     """Return whether a path is git metadata, as opposed to objects of git, LFS or annex."""
     return "/.git/" in f"/{path}" and "/objects/" not in path
 

@@ -24,7 +24,7 @@ EARLIER_KEPT = 3  # generations kept, besides those that a process uses as its w
 
 
 @contextmanager
-def twin(place: Place, staging: Staging) -> Iterator[Folder]:
+def clone_and_swap(place: Place, staging: Staging) -> Iterator[Folder]:
     """Yield a clone of the destination, and swap it in when the block ends."""
     name = f"{EARLIER}{time.time_ns()}"
     found = list(_walk(place.folder))
@@ -92,7 +92,7 @@ def identity(status: os.stat_result) -> str:
 
 def _prune(state: int) -> None:
     names = sorted(name[:-5] for name in os.listdir(state) if name.startswith(EARLIER) and name.endswith(".json"))
-    in_use = _names_stood_in() if len(names) > EARLIER_KEPT else set()
+    in_use = _working_directory_names() if len(names) > EARLIER_KEPT else set()
     for name in set(names[:-EARLIER_KEPT]) - in_use:
         with suppress(OSError, ValueError), open(os.open(f"{name}.json", READING, dir_fd=state)) as file:
             _remove_known(state, name, set(json.load(file)))
@@ -112,7 +112,7 @@ def _remove_known(state: int, name: str, known: set[str]) -> None:
     os.rmdir(name, dir_fd=state)
 
 
-def _names_stood_in() -> set[str]:
+def _working_directory_names() -> set[str]:
     names: set[str] = set()
     for process in filter(str.isdigit, os.listdir("/proc") if os.path.isdir("/proc") else ()):
         with suppress(OSError):

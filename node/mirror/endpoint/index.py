@@ -33,7 +33,7 @@ class Row(NamedTuple):
         return (self.size, self.mtime_ns) == (status.st_size, status.st_mtime_ns)
 
 
-class Ledger:
+class SyncIndex:
     """A JSON-lines file in the state directory. Writers must hold the destination's lock."""
 
     def __init__(self) -> None:
@@ -55,7 +55,7 @@ class Ledger:
             for line in file:
                 with suppress(ValueError, TypeError, AttributeError):  # a line truncated by a crash
                     self._apply(json.loads(line))
-            self._read_bytes = file.tell()
+            self._read_bytes = file.on_result()
 
     def announce(self, state: int, coming: Mapping[str, list[str]]) -> None:
         if coming:
@@ -66,7 +66,7 @@ class Ledger:
         if rows or self.coming:
             self._append(state, {"rows": rows})
         if self._written_rows > 2 * len(self.rows) + SPARE_ROWS:
-            self._write_anew(state)
+            self._compact(state)
 
     def follow_disks(self, state: int, disks: dict[str, int]) -> None:
         """Mark the files of an unmounted disk or a replaced source as `found`: they may be the only copies."""
@@ -88,13 +88,13 @@ class Ledger:
 
     def _append(self, state: int, line: Mapping[str, Any]) -> None:
         if not self._first:
-            self._write_anew(state)
+            self._compact(state)
         with open(os.open(NAME, _WRITING | os.O_APPEND, 0o600, dir_fd=state), "ab") as file:
             file.write(b"\n" + json.dumps(line, separators=(",", ":")).encode())
-            self._read_bytes = file.tell()
+            self._read_bytes = file.on_result()
         self._apply(line)
 
-    def _write_anew(self, state: int) -> None:
+    def _compact(self, state: int) -> None:
         first = json.dumps({"format": 1, "id": os.urandom(8).hex()}).encode() + b"\n"
         with open(os.open(f"{NAME}.new", _WRITING | os.O_TRUNC, 0o600, dir_fd=state), "wb") as file:
             content = json.dumps({"rows": self.rows, "disks": self.disks}, separators=(",", ":"))

@@ -8,13 +8,13 @@ from contextlib import ExitStack, nullcontext, suppress
 from typing import Callable
 
 from node.mirror.endpoint.channel import Channel, Head, Refused, reason
-from node.mirror.endpoint.commit import DATABASE_IN_USE, Publication
+from node.mirror.endpoint.commit import DATABASE_IN_USE, Commit
 from node.mirror.endpoint.destination import A_FOLDER, A_LINK, Place
 from node.mirror.endpoint.disk import PIECE_BYTES, SMALL_BYTES, is_settled
-from node.mirror.endpoint.generations import twin
+from node.mirror.endpoint.generations import clone_and_swap
 from node.mirror.endpoint.index import Row
 from node.mirror.endpoint.sender import CHANGED, CONFLICT, DELETED, HELD_BACK, INLINE, NEW, SAME, Outcome, Want
-from node.mirror.endpoint.staging import DAMAGED, Assembly, SpaceBudget, Staged, Staging, dress
+from node.mirror.endpoint.staging import DAMAGED, Assembly, SpaceBudget, Staged, Staging, set_mode_and_mtime
 from node.mirror.endpoint.tree import ENTRIES_MAX, FILE, FOLDER, Entry
 
 SILENT_SECONDS_MAX = 120.0  # read timeout during a batch: a suspended laptop must not keep the destination locked
@@ -27,35 +27,35 @@ class Receiver:
 
     def __init__(self, channel: Channel, place: Place, published: Callable[[Outcome], None] = lambda _: None) -> None:
         self._channel, self._place, self._published = channel, place, published
-        self.burst: Burst | None = None
+        self.burst: Batch | None = None
         try:
             with ExitStack() as stack:
                 place.enter(stack)
         except OSError as error:
-            raise self._refusal(error) from None
+            raise self._rejection(error) from None
 
-    def _refusal(self, problem: OSError) -> Refused:
+    def _rejection(self, problem: OSError) -> Refused:
         return Refused(f"{self._place.path} cannot be written: {reason(problem)}")
 
     def serve(self) -> Head:
         """Serve until the sender's `end` message, and return it. Raises ChannelBrokenError and EndpointError."""
         while True:
-            self._channel.patience_seconds = None
+            self._channel.timeout_seconds = None
             head, body = self._channel.receive()
             if head["do"] == "end":
                 return head
-            self._channel.patience_seconds = SILENT_SECONDS_MAX
+            self._channel.timeout_seconds = SILENT_SECONDS_MAX
             try:
                 with ExitStack() as stack:
                     self._place.enter(stack)
-                    self.burst = Burst(self._place, stack)
+                    self.burst = Batch(self._place, stack)
                     while self._answer(self.burst, head, body):
                         head, body = self._channel.receive()
             except OSError as error:
-                raise self._refusal(error) from None
+                raise self._rejection(error) from None
             self.burst = None
 
-    def _answer(self, burst: Burst, head: Head, body: bytes) -> bool:
+    def _answer(self, burst: Batch, head: Head, body: bytes) -> bool:
         """Handle one message. Return whether the batch continues."""
         do, send = head["do"], self._channel.send
         if do == "offer":
@@ -69,8 +69,8 @@ class Receiver:
         elif do in ("unoffered", "drifted"):
             send({"paths": burst.unoffered() if do == "unoffered" else burst.drifted()})
         elif do == "commit":
-            if self._place.manner.mirror and not self._place.manner.dry:
-                self._place.ledger.follow_disks(self._place.state, head.get("disks", {}))
+            if self._place.options.mirror and not self._place.options.dry:
+                self._place.index.follow_disks(self._place.state, head.get("disks", {}))
             gone = burst.without_moving(head["gone"]) if head.get("last") else head["gone"]
             outcome = burst.commit(gone, head["complete"])
             self._published(outcome)
@@ -80,11 +80,11 @@ class Receiver:
         return do != "drifted" and not head.get("last")
 
 
-class Burst:
+class Batch:
     """The receiver's state from the first offer to the last commit, while the destination is locked."""
 
     def __init__(self, place: Place, stack: ExitStack) -> None:
-        self._place, self._dry = place, place.manner.dry
+        self._place, self._dry = place, place.options.dry
         self._space = SpaceBudget(place)
         if not self._dry:
             self._staging = Staging(place, stack)
@@ -129,13 +129,13 @@ class Burst:
         if row and row[2:4] == entry[2:4]:
             if not ours and row.mark in (entry.mark, "") and entry.kind == FILE:
                 raise OSError(CHANGED_THERE)
-            dressed = status.st_mode & 0o777 == entry.mode or row.stamp == place.stamp(status)
-            same = dressed if entry.kind == FILE else there == _stands_for(entry)
+            mode_matches = status.st_mode & 0o777 == entry.mode or row.stamp == place.stamp(status)
+            same = mode_matches if entry.kind == FILE else there == _digest_substitute(entry)
             if ours and same and row.mark == entry.mark != "":
                 if row.stamp != place.stamp(status) and is_settled(status):
                     self._rows[path] = row._replace(digest=there, stamp=place.stamp(status))
                 return None
-        if entry.kind != FILE and there == _stands_for(entry) and not (row and entry.kind == FOLDER):
+        if entry.kind != FILE and there == _digest_substitute(entry) and not (row and entry.kind == FOLDER):
             if not place.access.guest:
                 self._rows[path] = Row(place.writer, there, *entry[2:], place.stamp(status))
             return None
@@ -145,7 +145,7 @@ class Burst:
 
     def _want_new(self, path: str, entry: Entry) -> Want:
         place = self._place
-        before = place.ledger.by_stat.get((entry.size, entry.mtime_ns), "") if entry.size and place.exists else ""
+        before = place.index.by_stat.get((entry.size, entry.mtime_ns), "") if entry.size and place.exists else ""
         status = place.folder.status(before) if place.own_row(before) else None
         if status:
             self._moves[before] = path
@@ -156,7 +156,7 @@ class Burst:
             if not self._dry and entry.kind == FOLDER:
                 self._staging.ready[path] = Staged(entry, A_FOLDER)
             elif not self._dry:
-                self._staging.add_link(path, entry, _stands_for(entry))
+                self._staging.add_link(path, entry, _digest_substitute(entry))
             return Want(change)
         partial_bytes = self._staging.partial_bytes(path) if entry.size > SMALL_BYTES and not self._dry else 0
         want, like, stamp = Want(change, "", partial_bytes), "", ""
@@ -173,11 +173,11 @@ class Burst:
         return want
 
     def unoffered(self) -> list[str]:
-        return [path for path in self._place.ledger.rows if path not in self._offered and self._place.own_row(path)]
+        return [path for path in self._place.index.rows if path not in self._offered and self._place.own_row(path)]
 
     def drifted(self) -> list[str]:
         place, found = self._place, []
-        for path, row in sorted(place.ledger.rows.items()):
+        for path, row in sorted(place.index.rows.items()):
             with suppress(OSError):
                 status = place.folder.status(path)
                 if row.writer == place.writer and not (status and row.mark and row.stamp == place.stamp(status)):
@@ -224,7 +224,7 @@ class Burst:
                 raise OSError(DAMAGED)
             if (status.st_mode & 0o777, status.st_mtime_ns) != (entry.mode, entry.mtime_ns):
                 with suppress(PermissionError):  # another user's file with the same content
-                    dress(file.fileno(), entry)
+                    set_mode_and_mtime(file.fileno(), entry)
                 stamp = self._place.stamp(os.fstat(file.fileno()))
         row = self._place.own_row(path)
         found = row is None or row.found or row.digest != digest
@@ -276,24 +276,24 @@ class Burst:
         self._outcome, self._rows = Outcome({}, {}, {}), {}
         ours = [path for path in gone if place.own_row(path)]
         if self._dry:
-            self._foresee(ours, outcome)
+            self._predict(ours, outcome)
             return outcome
         staging = self._staging
         if place.whole and not (complete and self._complete):
             outcome.left.update(dict.fromkeys((*staging.ready, *ours), HELD_BACK))
         elif staging.ready or ours:
             coming = {path: [place.writer, staged.digest] for path, staged in staging.ready.items()}
-            place.ledger.announce(place.state, coming)
+            place.index.announce(place.state, coming)
             staging.sync()
-            with twin(place, staging) if place.whole else nullcontext(place.folder) as folder:
-                Publication(place, folder, staging, rows, outcome).run(ours)
+            with clone_and_swap(place, staging) if place.whole else nullcontext(place.folder) as folder:
+                Commit(place, folder, staging, rows, outcome).run(ours)
         staging.ready.clear()
         for path in gone:
             staging.drop_partial(path)
-        place.ledger.note(place.state, rows)
+        place.index.note(place.state, rows)
         return outcome
 
-    def _foresee(self, gone: list[str], outcome: Outcome) -> None:
+    def _predict(self, gone: list[str], outcome: Outcome) -> None:
         place = self._place
         for path in gone if place.exists else ():
             status = place.folder.status(path)
@@ -302,6 +302,6 @@ class Burst:
                 outcome.changes[path] = DELETED if ours else CONFLICT, 0
 
 
-def _stands_for(entry: Entry) -> str:
+def _digest_substitute(entry: Entry) -> str:
     """Return the digest substitute of a directory or a symlink."""
     return A_FOLDER if entry.kind == FOLDER else A_LINK + entry.mark

@@ -9,15 +9,23 @@ from hashlib import sha256
 from typing import Any, Iterable, Iterator, NamedTuple
 
 from node.mirror.endpoint.channel import Channel, reason
-from node.mirror.endpoint.disk import BLOCK_BYTES, HINT_BYTES, HINTED_BYTES, PIECE_BYTES, SMALL_BYTES, hints_of, pieces
-from node.mirror.endpoint.folder import ABSENT, Folder, is_gits
-from node.mirror.endpoint.source_file import BEING_WRITTEN, Original
+from node.mirror.endpoint.disk import (
+    BLOCK_BYTES,
+    HINT_BYTES,
+    HINTED_BYTES,
+    PIECE_BYTES,
+    SMALL_BYTES,
+    block_checksums,
+    pieces,
+)
+from node.mirror.endpoint.folder import ABSENT, Folder, is_git_metadata
+from node.mirror.endpoint.source_file import BEING_WRITTEN, SourceFile
 from node.mirror.endpoint.tree import FILE, FOLDER, Entry, Tree
 
 OFFER_ENTRIES = 10_000  # per message: about 1 MB before compression
-PARCEL_FILES = 256  # per message, so that the receiver writes while the sender reads
+MESSAGE_FILES = 256  # per message, so that the receiver writes while the sender reads
 STAGED_BYTES_MAX = 256 << 20  # larger batches commit in parts, which bounds staging space and the loss on a disconnect
-SIGN_SECONDS = 10.0  # between keepalive messages while the sender only hashes
+KEEPALIVE_SECONDS = 10.0  # between keepalive messages while the sender only hashes
 NEW, CHANGED, CONFLICT, DELETED = "new", "changed", "conflict", "deleted"
 INLINE, SAME, PIECES = "inline", "same", "pieces"  # how the receiver gets a file's content
 HELD_BACK = "--whole is waiting for another file that cannot be sent; close or --exclude that file"
@@ -52,12 +60,12 @@ class Manner(NamedTuple):
 class Sender:
     """Sends over an open channel. It is unusable after it raises ChannelBrokenError or EndpointError."""
 
-    def __init__(self, channel: Channel, tree: Tree, manner: Manner) -> None:
-        self.channel, self._tree, self._manner = channel, tree, manner
+    def __init__(self, channel: Channel, tree: Tree, options: Manner) -> None:
+        self.channel, self._tree, self._options = channel, tree, options
         self.done_bytes = self.total_bytes = 0  # of the current batch
         self._files: list[Any] = []
         self._contents = bytearray()
-        self._signed = time.monotonic()
+        self._keepalive_at = time.monotonic()
 
     def drifted(self) -> list[str]:
         """Return the paths that were changed or deleted at the destination."""
@@ -71,14 +79,14 @@ class Sender:
         outcome = Outcome({}, {}, {})
         wants = self._offer(entries, outcome)
         missing = [path for path in found if path not in entries]
-        if paths is None and self._manner.mirror:
+        if paths is None and self._options.mirror:
             missing = self.channel.ask({"do": "unoffered"})["paths"]
         # still delete git metadata: a ref file that `git gc` packed would hide the newer ref
-        if not self._manner.delete:
-            missing = [path for path in missing if self._manner.mirror and _is_state_of_git(path, known)]
+        if not self._options.delete:
+            missing = [path for path in missing if self._options.mirror and _is_live_git_metadata(path, known)]
         self.done_bytes, self.total_bytes = 0, sum(entries[path].size for path in wants)
         with self._tree.open() as folder:
-            *earlier, last = _parts(entries, wants, math.inf if self._manner.whole else STAGED_BYTES_MAX)
+            *earlier, last = _parts(entries, wants, math.inf if self._options.whole else STAGED_BYTES_MAX)
             for part in earlier:
                 self._send_all(folder, entries, part, outcome)
                 files = {path for path in part if entries[path].kind != FOLDER}
@@ -124,46 +132,46 @@ class Sender:
         for path, want in wants.items():
             entry, before = entries[path], self.done_bytes
             try:
-                if self._manner.dry:
-                    self._foresee(folder, path, entry, want, outcome)
+                if self._options.dry:
+                    self._predict(folder, path, entry, want, outcome)
                 elif recent and not want.digest and (found := recent.find(folder, path, entry)):
                     self._add(path, entry, INLINE, *found)
                 elif entry.kind == FILE:
-                    with Original(folder, path, not self._manner.mirror) as original:
-                        self._send(path, original, want)
+                    with SourceFile(folder, path, not self._options.mirror) as source:
+                        self._send(path, source, want)
             except OSError as error:
                 if error.errno not in ABSENT:  # otherwise it was deleted since the scan, as temp files are
                     outcome.left[path], complete = reason(error), False
             self.done_bytes = before + entry.size
         return complete
 
-    def _foresee(self, folder: Folder, path: str, entry: Entry, want: Want, outcome: Outcome) -> None:
+    def _predict(self, folder: Folder, path: str, entry: Entry, want: Want, outcome: Outcome) -> None:
         if entry.kind == FILE:
-            with Original(folder, path, not self._manner.mirror) as original:
-                if want.change != NEW and want.digest and self._digest(original) == want.digest:
+            with SourceFile(folder, path, not self._options.mirror) as source:
+                if want.change != NEW and want.digest and self._digest(source) == want.digest:
                     return
         outcome.changes[path] = want.change, entry.size
 
-    def _send(self, path: str, original: Original, want: Want) -> None:
+    def _send(self, path: str, source: SourceFile, want: Want) -> None:
         content = b""
-        if want.digest and self._digest(original) == want.digest:
+        if want.digest and self._digest(source) == want.digest:
             how, digest = SAME, want.digest
-        elif original.entry.size <= SMALL_BYTES:
-            content = b"".join(pieces(original.descriptor, 0, original.entry.size))
+        elif source.entry.size <= SMALL_BYTES:
+            content = b"".join(pieces(source.descriptor, 0, source.entry.size))
             how, digest = INLINE, sha256(content).hexdigest()
-            if len(content) != original.entry.size:
+            if len(content) != source.entry.size:
                 raise OSError(BEING_WRITTEN)
         else:
-            how, digest = PIECES, self._send_pieces(path, original, want.basis_bytes)
-        original.confirm(digest)
+            how, digest = PIECES, self._send_pieces(path, source, want.basis_bytes)
+        source.confirm(digest)
         if how == INLINE and (recent := self._tree.recent):
-            recent.keep(original.entry, digest, content)
-        self._add(path, original.entry, how, digest, content)
+            recent.keep(source.entry, digest, content)
+        self._add(path, source.entry, how, digest, content)
 
     def _add(self, path: str, entry: Entry, how: str, digest: str, content: bytes) -> None:
         self._files.append((path, entry, digest, how))
         self._contents += content
-        if how == PIECES or len(self._contents) >= PIECE_BYTES or len(self._files) >= PARCEL_FILES:
+        if how == PIECES or len(self._contents) >= PIECE_BYTES or len(self._files) >= MESSAGE_FILES:
             self._flush()
         # wait for the receiver, which reads nothing while it copies the file
         if how == SAME and entry.size > HINTED_BYTES:
@@ -175,19 +183,19 @@ class Sender:
             self.channel.send({"do": "files", "files": self._files}, bytes(self._contents))
         self._files, self._contents = [], bytearray()
 
-    def _digest(self, original: Original) -> str:
+    def _digest(self, source: SourceFile) -> str:
         digest = sha256()
-        for piece in pieces(original.descriptor, 0, original.entry.size):
+        for piece in pieces(source.descriptor, 0, source.entry.size):
             digest.update(piece)
-            if time.monotonic() - self._signed > SIGN_SECONDS:
+            if time.monotonic() - self._keepalive_at > KEEPALIVE_SECONDS:
                 self.channel.send({"do": "files", "files": []})
-                self._signed = time.monotonic()
+                self._keepalive_at = time.monotonic()
         return digest.hexdigest()
 
-    def _send_pieces(self, path: str, original: Original, basis_bytes: int) -> str:
+    def _send_pieces(self, path: str, source: SourceFile, basis_bytes: int) -> str:
         self._flush()
         digest, theirs, at = sha256(), b"", 0
-        for piece in pieces(original.descriptor, 0, original.entry.size):
+        for piece in pieces(source.descriptor, 0, source.entry.size):
             if at % HINTED_BYTES == 0 and at < basis_bytes:
                 self.channel.send({"do": "hints", "path": path, "at": at})
                 theirs = self.channel.receive()[1]
@@ -201,10 +209,10 @@ class Sender:
         return digest.hexdigest()
 
 
-def _is_state_of_git(path: str, known: dict[str, Entry]) -> bool:
+def _is_live_git_metadata(path: str, known: dict[str, Entry]) -> bool:
     """Return whether a path is git metadata of a repository that still exists."""
     top = f"/{path}".partition("/.git/")[0]
-    return is_gits(path) and f"{top}/.git/HEAD"[1:] in known
+    return is_git_metadata(path) and f"{top}/.git/HEAD"[1:] in known
 
 
 def _parts(entries: dict[str, Entry], wants: dict[str, Want], bytes_max: float) -> Iterator[dict[str, Want]]:
@@ -233,7 +241,7 @@ def _with_folders(paths: Iterable[str]) -> set[str]:
 
 def _differing(piece: bytes, theirs: bytes) -> Iterator[tuple[int, int]]:
     """Yield the start and end of each run of blocks whose checksums differ from the receiver's."""
-    ours, start = hints_of(piece), None
+    ours, start = block_checksums(piece), None
     for at in range(0, len(ours), HINT_BYTES):
         same, offset = ours[at : at + HINT_BYTES] == theirs[at : at + HINT_BYTES], at // HINT_BYTES * BLOCK_BYTES
         if same and start is not None:

@@ -14,7 +14,7 @@ from functools import partial
 
 from node.mirror.endpoint.access import CLOSED, READ, Access, of_this_login
 from node.mirror.endpoint.channel import GREETING, VERSION, Broken, Channel, Head, Refused, reason
-from node.mirror.endpoint.destination import Place, manner_of
+from node.mirror.endpoint.destination import Place, options_of
 from node.mirror.endpoint.receiver import SILENT_SECONDS_MAX, Receiver
 from node.mirror.endpoint.sender import Outcome, Sender
 from node.mirror.endpoint.tree import Tree
@@ -33,16 +33,16 @@ def main() -> None:
 
 def serve(channel: Channel, access: Access) -> None:
     try:
-        channel.patience_seconds = SILENT_SECONDS_MAX
+        channel.timeout_seconds = SILENT_SECONDS_MAX
         request = channel.receive()[0]
-        channel.patience_seconds = None
+        channel.timeout_seconds = None
         channel.write(GREETING)
         if request["version"] != VERSION:
             raise Refused(f"this endpoint has version {VERSION} of the mirror protocol; upgrade spore on both machines")
         (_send if request["do"] == "send" else _receive)(channel, request, access)
     except (Broken, Refused) as error:
         if isinstance(error, Refused):
-            _tell(access, "warning", "mirror_refused", f"was refused: {error}")
+            _log_event(access, "warning", "mirror_refused", f"was refused: {error}")
         with suppress(Broken):
             channel.send({"error": str(error), "passing": isinstance(error, Broken)})
     except (KeyError, TypeError, ValueError, AttributeError, OverflowError) as error:
@@ -50,7 +50,7 @@ def serve(channel: Channel, access: Access) -> None:
             channel.send({"error": f"a message was not understood ({error!r})"})
 
 
-def shape_of(tree: Tree, typed: str) -> Head:
+def describe_source(tree: Tree, typed: str) -> Head:
     """Describe a source to the receiver. As in rsync, a directory keeps its name unless the path ends in a slash."""
     name = os.path.basename(typed)
     name = "" if name in (".", "..", "~") else name
@@ -63,7 +63,7 @@ def shape_of(tree: Tree, typed: str) -> Head:
 
 def _receive(channel: Channel, request: Head, access: Access) -> None:
     place = Place(request, access)
-    receiver = Receiver(channel, place, partial(_tell_written, place))
+    receiver = Receiver(channel, place, partial(_log_commit, place))
     channel.send({"path": place.path, "owner": place.owner})
     receiver.serve()
 
@@ -78,23 +78,23 @@ def _send(channel: Channel, request: Head, access: Access) -> None:
         return narrows and access.right(os.path.join(path, below)) < READ
 
     tree = Tree(path, skips)
-    shape = shape_of(tree, request["path"])
+    shape = describe_source(tree, request["path"])
     if access.guest and not all(os.stat(each).st_mode & CLOSED for each in access.folders_to(path)):
         raise Refused(f"{path}: {PRIVATE}")
     channel.send(shape)
     tree.look()
-    _tell(access, "info", "mirror_read", f"fetches {path}")
-    outcome = Sender(channel, tree, manner_of({"dry": request.get("dry")})).burst()
+    _log_event(access, "info", "mirror_read", f"fetches {path}")
+    outcome = Sender(channel, tree, options_of({"dry": request.get("dry")})).burst()
     outcome.left.update(tree.left)
     channel.send({"do": "end", "files": len(tree.entries), "ignored": len(tree.ignored), **outcome._asdict()})
 
 
-def _tell_written(place: Place, outcome: Outcome) -> None:
-    if outcome.changes and not place.manner.dry:
-        _tell(place.access, "info", "mirror_written", f"wrote in {place.root}: {_some(list(outcome.changes))}")
+def _log_commit(place: Place, outcome: Outcome) -> None:
+    if outcome.changes and not place.options.dry:
+        _log_event(place.access, "info", "mirror_written", f"wrote in {place.root}: {_some(list(outcome.changes))}")
     if outcome.kept:
         kept = _some(list(outcome.kept.values()))
-        _tell(
+        _log_event(
             place.access,
             "warning",
             "mirror_conflict",
@@ -106,7 +106,7 @@ def _some(paths: list[str]) -> str:
     return ", ".join(paths[:NAMED_MAX]) + f" and {len(paths) - NAMED_MAX:,} more" * (len(paths) > NAMED_MAX)
 
 
-def _tell(access: Access, level: str, event: str, message: str) -> None:
+def _log_event(access: Access, level: str, event: str, message: str) -> None:
     if access.who:
         with suppress(OSError):
             os.write(2, json.dumps([level, event, f"{access.who} {message}"]).encode() + b"\n")

@@ -18,7 +18,7 @@ COPY_TRIES = 5
 SNAPSHOT_SECONDS_MAX = 60  # half of the receiver's timeout for a silent sender
 
 
-class Original:
+class SourceFile:
     """An open source file. With `growing`, a file that has a writer is sent up to its current size. Raises OSError."""
 
     def __init__(self, folder: Folder, path: str, growing: bool) -> None:
@@ -40,7 +40,7 @@ class Original:
             os.close(self.descriptor)
             raise
 
-    def __enter__(self) -> Original:
+    def __enter__(self) -> SourceFile:
         return self
 
     def __exit__(self, *_: object) -> None:

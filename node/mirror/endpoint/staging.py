@@ -10,7 +10,15 @@ from hashlib import sha256
 from typing import NamedTuple
 
 from node.mirror.endpoint.destination import Place
-from node.mirror.endpoint.disk import BLOCK_BYTES, HINTED_BYTES, PIECE_BYTES, SMALL_BYTES, hints_of, sync_all, write_at
+from node.mirror.endpoint.disk import (
+    BLOCK_BYTES,
+    HINTED_BYTES,
+    PIECE_BYTES,
+    SMALL_BYTES,
+    block_checksums,
+    sync_all,
+    write_at,
+)
 from node.mirror.endpoint.folder import LISTING, READING, descend
 from node.mirror.endpoint.tree import Entry
 
@@ -94,7 +102,7 @@ class Staging:
         descriptor = os.open(name, _MAKING | os.O_EXCL, 0o600, dir_fd=self.descriptor)
         try:
             write_at(descriptor, content, 0)
-            dress(descriptor, entry)
+            set_mode_and_mtime(descriptor, entry)
         finally:
             os.close(descriptor)
         self.ready[path] = Staged(entry, digest, name)
@@ -131,8 +139,8 @@ class Assembly:
         return b"" if descriptor is None else os.pread(descriptor, PIECE_BYTES, at)
 
     def hints(self, start: int) -> bytes:
-        width = len(hints_of(b"x")) * PIECE_BYTES // BLOCK_BYTES
-        each = [hints_of(self._known(at)) for at in range(start, start + HINTED_BYTES, PIECE_BYTES)]
+        width = len(block_checksums(b"x")) * PIECE_BYTES // BLOCK_BYTES
+        each = [block_checksums(self._known(at)) for at in range(start, start + HINTED_BYTES, PIECE_BYTES)]
         while each and not each[-1]:
             each.pop()
         return b"".join(hints.ljust(width, b"\0") for hints in each)
@@ -153,7 +161,7 @@ class Assembly:
         if self._digest.hexdigest() != digest or self.size != entry.size:
             raise OSError(DAMAGED)
         os.ftruncate(self._descriptor, entry.size)
-        dress(self._descriptor, entry)
+        set_mode_and_mtime(self._descriptor, entry)
         self._staging.ready[self.path] = Staged(entry, digest, partial_name(self.path))
 
 
@@ -161,7 +169,7 @@ def partial_name(path: str) -> str:
     return PARTIAL + sha256(os.fsencode(path)).hexdigest()[:32]
 
 
-def dress(descriptor: int, entry: Entry) -> None:
+def set_mode_and_mtime(descriptor: int, entry: Entry) -> None:
     """Give a file the mode and mtime of its source."""
     os.fchmod(descriptor, entry.mode & 0o777 | 0o400)
     os.utime(descriptor, ns=(entry.mtime_ns, entry.mtime_ns))

@@ -101,15 +101,15 @@ class Settings:
     def _of_role(self, name: str, profile: Mapping[str, str], roles_left: int) -> Credential:
         source = profile.get("source_profile")
         if source and roles_left:
-            who = _keys_of(profile) if source == name else self._of_profile(source, roles_left - 1)
+            credential = _keys_of(profile) if source == name else self._of_profile(source, roles_left - 1)
         elif profile.get("credential_source") == "Environment":
-            who = self._of_environment()
+            credential = self._of_environment()
         else:
-            who = self._of_machine() if "credential_source" in profile else None
-        if who is None:
+            credential = self._of_machine() if "credential_source" in profile else None
+        if credential is None:
             raise BucketUnusableError(f"the profile {name} names a role, but no credentials to assume it")
         external = {"ExternalId": profile["external_id"]} if "external_id" in profile else {}
-        return self._of_sts({"Action": "AssumeRole", "RoleArn": profile["role_arn"], **external}, who)
+        return self._of_sts({"Action": "AssumeRole", "RoleArn": profile["role_arn"], **external}, credential)
 
     def _of_program(self, command: list[str]) -> Credential:
         return _credential_of(fields_of(issuers.output_of(self._env, command), command[0], *FIELDS))
@@ -118,20 +118,20 @@ class Settings:
         form = {"Action": "AssumeRoleWithWebIdentity", "RoleArn": role, "WebIdentityToken": text_of(path).strip()}
         return self._of_sts(form, None)
 
-    def _of_sts(self, form: Mapping[str, str], who: Credential | None) -> Credential:
+    def _of_sts(self, form: Mapping[str, str], credential: Credential | None) -> Credential:
         region = self.region
         usual = f"https://sts.{region}.amazonaws.com{'.cn' if region.startswith('cn-') else ''}"
         url = urlsplit(read_endpoint(self.endpoint("sts") or usual))
         session = self._env.get("AWS_ROLE_SESSION_NAME") or "spore"
         body = urlencode({**form, "Version": "2011-06-15", "RoleSessionName": session})
         headers = {"host": url.netloc, **FORM}
-        if who is not None:
+        if credential is not None:
             payload = hashlib.sha256(body.encode()).hexdigest()
-            sign_v4("POST", url.path or "/", "", headers, who, (region, "sts"), time.time(), payload)
-        said = dict(re.findall(r"<(\w+)>([^<]+)</\1>", ask(self._env, "POST", url.geturl(), headers, body)))
-        if not said.keys() >= set(FIELDS):
+            sign_v4("POST", url.path or "/", "", headers, credential, (region, "sts"), time.time(), payload)
+        values = dict(re.findall(r"<(\w+)>([^<]+)</\1>", ask(self._env, "POST", url.geturl(), headers, body)))
+        if not values.keys() >= set(FIELDS):
             raise BucketUnusableError(f"{url.netloc} gives no credentials for {form['RoleArn']}")
-        return _credential_of(said)
+        return _credential_of(values)
 
     def _of_machine(self) -> Credential:
         env = self._env
@@ -167,10 +167,10 @@ def _keys_of(profile: Mapping[str, str]) -> Credential | None:
     return Credential(word(key), secret, word(profile.get("aws_session_token", ""))) if key and secret else None
 
 
-def _credential_of(said: Mapping[str, Any]) -> Credential:
+def _credential_of(values: Mapping[str, Any]) -> Credential:
     try:
-        expires = datetime.fromisoformat(str(said.get("Expiration"))).timestamp()
+        expires = datetime.fromisoformat(str(values.get("Expiration"))).timestamp()
     except ValueError:
         expires = math.inf
-    token = word(str(said.get("SessionToken") or said.get("Token") or ""))
-    return Credential(word(said["AccessKeyId"]), said["SecretAccessKey"], token, expires=expires)
+    token = word(str(values.get("SessionToken") or values.get("Token") or ""))
+    return Credential(word(values["AccessKeyId"]), values["SecretAccessKey"], token, expires=expires)

@@ -46,15 +46,15 @@ def credential(env: Env) -> Credential:
 
 def _of_file(env: Env, path: str) -> Credential:
     text = text_of(path)
-    said = fields_of(text, path, "type")
-    url = str(said.get("token_uri") or TOKEN_URL)
-    if said["type"] == "service_account":
+    values = fields_of(text, path, "type")
+    url = str(values.get("token_uri") or TOKEN_URL)
+    if values["type"] == "service_account":
         assertion = _assertion(fields_of(text, path, "client_email", "private_key"), url, path)
         return bearer(env, url, {"grant_type": "urn:ietf:params:oauth:grant-type:jwt-bearer", "assertion": assertion})
-    if said["type"] == "authorized_user":
+    if values["type"] == "authorized_user":
         names = ("client_id", "client_secret", "refresh_token")
         fields_of(text, path, *names)
-        return bearer(env, url, {"grant_type": "refresh_token", **{name: said[name] for name in names}})
+        return bearer(env, url, {"grant_type": "refresh_token", **{name: values[name] for name in names}})
     return _of_gcloud(env, "application-default")  # federated and impersonated accounts
 
 

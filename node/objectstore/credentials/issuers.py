@@ -49,9 +49,9 @@ def ask(
         raise Unavailable(f"{parts.netloc} gives no credentials: {type(error).__name__}") from None
     text = content.decode(errors="replace")
     if status != 200:
-        said = re.search(r'(?:<Code>|"error" *: *")([\w .-]{1,80})', text)
+        values = re.search(r'(?:<Code>|"error" *: *")([\w .-]{1,80})', text)
         kind = Unavailable if status >= 500 or status == 429 else BucketUnusableError
-        raise kind(f"{parts.netloc} gives no credentials: {status} {said[1] if said else ''}".strip())
+        raise kind(f"{parts.netloc} gives no credentials: {status} {values[1] if values else ''}".strip())
     return text
 
 
@@ -61,21 +61,23 @@ def bearer(env: Env, url: str, form: Mapping[str, str]) -> Credential:
 
 
 def token_of(text: str, origin: str) -> Credential:
-    said = fields_of(text, origin, "access_token")
-    lasts = str(said.get("expires_in", ""))
-    return Credential(token=word(said["access_token"]), expires=time.time() + (int(lasts) if lasts.isdigit() else 600))
+    values = fields_of(text, origin, "access_token")
+    lasts = str(values.get("expires_in", ""))
+    return Credential(
+        token=word(values["access_token"]), expires=time.time() + (int(lasts) if lasts.isdigit() else 600)
+    )
 
 
 def fields_of(text: str, origin: str, *needed: str) -> dict[str, Any]:
     try:
-        said = json.loads(text)
+        values = json.loads(text)
     except ValueError:
-        said = None
-    if not isinstance(said, dict):
+        values = None
+    if not isinstance(values, dict):
         raise BucketUnusableError(f"{origin} has no credentials: it is not a JSON object")
-    if lacking := [name for name in needed if not isinstance(said.get(name), str)]:
+    if lacking := [name for name in needed if not isinstance(values.get(name), str)]:
         raise BucketUnusableError(f"{origin} has no credentials: {lacking[0]} is missing")
-    return said
+    return values
 
 
 def word(text: str) -> str:

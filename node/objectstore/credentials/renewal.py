@@ -42,7 +42,7 @@ class Credentials:
         with self._lock:
             if self._current is None:
                 self._current = self._found()
-            elif self._current.expires - time.time() < EARLY_SECONDS and _rested(self._searched_at):
+            elif self._current.expires - time.time() < EARLY_SECONDS and _may_search(self._searched_at):
                 self._search_again()
             self._used.credential = self._current
             return self._current
@@ -51,7 +51,7 @@ class Credentials:
         """After a rejection, return whether a credential is available that differs from the one this thread used."""
         with self._lock:
             used = getattr(self._used, "credential", None)
-            if self._current == used and _rested(self._refused_at):
+            if self._current == used and _may_search(self._refused_at):
                 self._refused_at = time.monotonic()
                 self._search_again()
             return self._current != used
@@ -71,5 +71,5 @@ class Credentials:
             self._searched_at = time.monotonic()
 
 
-def _rested(since: float) -> bool:
+def _may_search(since: float) -> bool:
     return time.monotonic() - since >= REST_SECONDS

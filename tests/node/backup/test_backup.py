@@ -12,8 +12,8 @@ from blake3 import blake3
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from node.backup.ssh_copy import ExternalCopy, Item, Outcome
-from node.backup.ssh_index import FILE, Notes, note, noted, remote_name, summed
+from node.backup.ssh_copy import Item, Outcome, SshBackup
+from node.backup.ssh_index import FILE, IndexSummary, note, noted, remote_name, summed
 from node.bulk.client import Job
 from node.config import inspect_fleet
 from node.config.cron import last_due, next_due
@@ -137,18 +137,18 @@ def item(folder: Path, name: str, content: bytes) -> Item:
     return Item(Record(name, 5, "a", digest, plain, len(content)), path)
 
 
-def copier(sshd: Sshd, there: Path) -> ExternalCopy:
-    return ExternalCopy(reach(Host("outside", ssh=sshd.entry()), there), str(there), Job(), None)
+def copier(sshd: Sshd, there: Path) -> SshBackup:
+    return SshBackup(reach(Host("outside", ssh=sshd.entry()), there), str(there), Job(), None)
 
 
-def sent(copy: ExternalCopy, *items: Item) -> Outcome:
+def sent(copy: SshBackup, *items: Item) -> Outcome:
     return copy.send(items, lambda outcome: None)
 
 
 def test_a_copy_is_verified_and_indexed_and_keeps_the_older_version(sshd: Sshd, tmp_path: Path) -> None:
     there = tmp_path / "there it's"
     copy = copier(sshd, there)
-    assert copy.notes() == Notes()
+    assert copy.notes() == IndexSummary()
     one, two = item(tmp_path, "model/models/best.pth", b"one" * 1000), item(tmp_path, "model/models/best.pth", b"two")
     assert sent(copy, one) == Outcome(1, 3000)
     assert sent(copy, two, item(tmp_path, "game/n1/x y'z.db", b"game")) == Outcome(2, 7)
@@ -174,7 +174,7 @@ def test_a_file_that_does_not_match_its_record_is_not_indexed(sshd: Sshd, tmp_pa
     copy.notes()
     made.path.write_bytes(b"changed meanwhile")
     assert sent(copy, made) == Outcome(0, 0, ["npz/a"])
-    assert copy.notes() == Notes()
+    assert copy.notes() == IndexSummary()
 
 
 def test_sha256_is_used_if_the_host_lacks_b3sum(sshd: Sshd, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -214,7 +214,7 @@ def test_a_name_with_a_backslash_is_verified_too(
     assert copy.notes().noted >= {made.record.key}
 
 
-def before_every_command(copy: ExternalCopy, words: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def before_every_command(copy: SshBackup, words: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Prepend a command to every remote command, like a login script."""
     remote = copy._remote
     monkeypatch.setattr(copy, "_remote", lambda command, seconds: remote(f"{words}; {command}", seconds))

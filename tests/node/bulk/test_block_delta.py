@@ -223,7 +223,7 @@ def ask(pair: tuple[Node, Node], method: str, path: str, body: bytes = b"") -> t
         headers = {"Content-Length": str(len(body))} if method == "POST" else {}
         connection.send_request(method, path, headers)
         connection.stream.send(body)
-        head = connection.read_answer(30)
+        head = connection.read_response(30)
         answer = bytearray(head.length)
         connection.stream.read_into(memoryview(answer))
         return head.status, bytes(answer)

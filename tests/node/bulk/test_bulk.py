@@ -210,7 +210,7 @@ def test_an_idle_connection_that_the_peer_closed_is_replaced_silently(
 
     def then_hurry(items: list[tuple[Record, Chunk]]) -> list[tuple[Record, str]]:
         for stream in b.server._streams:  # shorten the idle timeout only after the first request
-            stream.patience = Patience(idle_seconds=0.05)
+            stream.timeouts = Patience(idle_seconds=0.05)
         return arrive_small(items)
 
     monkeypatch.setattr(b.thread_catalog, "arrive_small", then_hurry)

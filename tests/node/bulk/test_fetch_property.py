@@ -21,13 +21,13 @@ from hypothesis import strategies as st
 
 from node.bulk.block_delta import _RUN, hints_length, runs_length
 from node.bulk.breakers import CircuitBreakers
-from node.bulk.client import Avoided, Job
+from node.bulk.client import CircuitOpenError, Job
 from node.bulk.fetcher import Fetcher
 from node.bulk.http1 import Head
 from node.bulk.progress import Meter
 from node.bulk.speeds import Speeds
 from node.bulk.stream import Patience, StreamBrokenError
-from node.bulk.xor_delta import DifferenceWriter
+from node.bulk.xor_delta import XorDeltaWriter
 from protocol.chunks import CHUNK_BYTES, chunk_count, chunk_length
 from protocol.links.block_delta import BLOCK_BYTES, block_hints
 from protocol.values import ChunkRange, Digest, OfferItem
@@ -60,7 +60,7 @@ class FakeStream:
 
     def __init__(self, peer: str, deed: Deed) -> None:
         self.peer, self.deed = peer, deed
-        self.patience = Patience()
+        self.timeouts = Patience()
         self.answer = memoryview(b"")
         self.sent = 0
         self.asked = b""
@@ -125,19 +125,19 @@ class FakeConnection:
         run = ChunkRange(*(int(part.partition("=")[2]) for part in path.partition("?")[2].split("&")[:2]))
         body = bytearray()
         stream: Any = SimpleNamespace(send=lambda payload, pace=None: body.extend(payload))
-        DifferenceWriter(stream).send(InlineBlob(NEW), InlineBlob(OLD), run, 70, int)
+        XorDeltaWriter(stream).send(InlineBlob(NEW), InlineBlob(OLD), run, 70, int)
         return self._answers(200, bytes(body))
 
     def send_request(self, method: str, path: str, headers: dict[str, str]) -> None:
         assert method == "POST"
 
-    def read_answer(self, within_seconds: float) -> Head:
+    def read_response(self, within_seconds: float) -> Head:
         runs = list(_RUN.iter_unpack(self.stream.asked))
         body = b"".join(NEW[first * BLOCK_BYTES : (first + count) * BLOCK_BYTES] for first, count in runs)
         assert len(body) == runs_length(NEW_BYTES, runs)
         return self._answers(200, body)
 
-    def read_sentence(self, head: Head) -> str:
+    def read_error(self, head: Head) -> str:
         return f"{self.peer} answered {head.status}"
 
     def _answers(self, status: int, body: bytes, content_range: str = "") -> Head:
@@ -161,7 +161,7 @@ class FakeConnections:
     def take(self, peer: str, job: Job, fresh: bool = False) -> Any:
         job.go_on()
         if not fresh and (why := self.guards.admits(peer, "p2p_http")):
-            raise Avoided(why)
+            raise CircuitOpenError(why)
         deeds = self.deeds[peer]
         deed = deeds.popleft() if deeds else Deed(UNREACHABLE)
         if deed.what == UNREACHABLE:

@@ -386,7 +386,7 @@ def test_speculative_uploads_pause_during_regular_traffic() -> None:
     pace = Lane("b", None, throttle)._pace()  # type: ignore[arg-type]
     throttle.looks = 3
     assert pace(1000) == 1000
-    assert (throttle.looks, throttle.sent_bytes, throttle.real_bytes) == (0, 1000, 0)
+    assert (throttle.looks, throttle.sent_bytes, throttle.regular_bytes) == (0, 1000, 0)
 
 
 def test_a_request_ends_as_soon_as_its_receiver_is_deselected(tmp_path: Path) -> None:

@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 
 from node.bulk import xor_delta
 from node.bulk.stream import StreamBrokenError
-from node.bulk.xor_delta import DifferenceReader, DifferenceWriter, unpack_into
+from node.bulk.xor_delta import DifferenceReader, XorDeltaWriter, unpack_into
 from protocol.chunks import chunk_count
 from protocol.effects import Pull
 from protocol.links.xor_delta import PERCENT_MAX, percent_worth, sample_spans
@@ -152,8 +152,8 @@ def test_a_corrupt_base_causes_a_refetch_and_blames_nobody(pair: Pair, side: int
 def test_a_base_truncated_during_the_transfer_falls_back_to_whole_chunks(
     pair: Pair, side: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    path, send = pair[side].thread_catalog.path(both_hold(pair)), DifferenceWriter.send
-    monkeypatch.setattr(DifferenceWriter, "send", lambda *told: (path.write_bytes(b"other"), send(*told)))
+    path, send = pair[side].thread_catalog.path(both_hold(pair)), XorDeltaWriter.send
+    monkeypatch.setattr(XorDeltaWriter, "send", lambda *told: (path.write_bytes(b"other"), send(*told)))
     came, payload = fetched(pair, NEW)
     assert came == NEW
     assert len(NEW) <= payload < len(NEW) + SMALL
@@ -247,7 +247,7 @@ def test_encoded_chunks_decode_to_the_original(length: int, older_length: int, c
     for at in changed:
         new[at % length] ^= 1
     older = OLD[:older_length]
-    DifferenceWriter(body).send(InlineBlob(bytes(new)), InlineBlob(older), ChunkRange(0, 1), 70, int)  # type: ignore[arg-type]
+    XorDeltaWriter(body).send(InlineBlob(bytes(new)), InlineBlob(older), ChunkRange(0, 1), 70, int)  # type: ignore[arg-type]
     assert len(body.content) <= length + 5
     assert (read(body, older, length), body.content) == (new, b"")
     assert all(0 <= span.start < span.stop <= length for span in sample_spans(length))

@@ -29,7 +29,7 @@ LARGE = Random(1).randbytes(6 * MIB + 17)
 
 @pytest.fixture
 def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    monkeypatch.setattr(destination, "AGAIN_SECONDS", 0)
+    monkeypatch.setattr(destination, "RETRY_SECONDS", 0)
     return write(tmp_path / "here", {"a": b"one", "lib/b": b"two"})
 
 

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from node.mirror.runs import SERIES, VERSIONS, belongs, fields, outgrown
+from node.mirror.runs import SERIES, VERSIONS, belongs, fields, superseded
 from tests.support.agents import GENEROUS_SECONDS, durable, lines, logged, running, started
 from tests.support.checkpoints import EXIT, wandb_log
 from tests.support.command_line import spore
@@ -71,8 +71,8 @@ def test_only_names_with_a_newer_series_member_are_superseded() -> None:
     versions = {"m:v7", "a_v9.json", "b_version1", "c.v1.txt"}
     kept = ["m:latest", "a_v10.json", "a.json", "a_v1.csv", "b_version2", "c.v2.txt", "conv1.py", "conv2.py"]
     names = [*versions, *kept, "img_1.png", "img_2.png", "checkpoint-500", "checkpoint-1000", "step_2", "epoch_1"]
-    assert outgrown(names, VERSIONS) == versions
-    assert outgrown(names, SERIES) == versions | {"checkpoint-500"}
+    assert superseded(names, VERSIONS) == versions
+    assert superseded(names, SERIES) == versions | {"checkpoint-500"}
 
 
 @pytest.mark.processes

@@ -15,7 +15,7 @@ from node.mirror.endpoint import generations
 from node.mirror.endpoint.access import READ, STATE, WRITE, Access
 from node.mirror.endpoint.channel import Refused
 from node.mirror.outputs import outputs
-from node.mirror.runs import SERIES, Load, Selection, loads_of
+from node.mirror.runs import SERIES, Selection, SendGroup, loads_of
 from tests.node.mirror import test_mirror_endpoints
 from tests.support.loop_disks import MIB, loop_disk
 from tests.support.mirrors import git, mirrored, read, write
@@ -23,8 +23,8 @@ from tests.support.mirrors import git, mirrored, read, write
 here, there = test_mirror_endpoints.here, test_mirror_endpoints.there
 
 
-def kept(here: Path, there: Path, **manner: bool) -> dict[str, bytes]:
-    return {path: (there / name).read_bytes() for path, name in mirrored(here, there, **manner).outcome.kept.items()}
+def kept(here: Path, there: Path, **options: bool) -> dict[str, bytes]:
+    return {path: (there / name).read_bytes() for path, name in mirrored(here, there, **options).outcome.kept.items()}
 
 
 @pytest.mark.parametrize("whole", [False, True])
@@ -142,7 +142,7 @@ def test_neither_a_symlink_nor_an_empty_successor_prevents_sending_the_weights(t
         older | {"m:v7": b"7th", "m:latest": "m:v7", "checkpoint-100/w": b"weights", "checkpoint-200": None},
     )
     write(tmp_path / "run", {"loop": "loop"})
-    chosen = Selection(Load(tmp_path, "", False), {"run"}, SERIES, 0)
+    chosen = Selection(SendGroup(tmp_path, "", False), {"run"}, SERIES, 0)
     chosen.look()
     assert chosen.ignored == {"run/m:v6", "run/checkpoint-50"}
 

@@ -11,7 +11,7 @@ import pytest
 
 from node.backup.bucket_copy import BucketCopy, CheckedBytes
 from node.backup.objects import Keys, metadata_of, record_in, version_in, version_of
-from node.backup.verified_cache import FILE, LAST, Ledger
+from node.backup.verified_cache import FILE, LAST, VerifiedCache
 from node.objectstore.uploads import WHOLE_BYTES_MAX
 from node.objectstore.values import BucketError, InMemory
 from protocol.chunks import CHUNK_BYTES, Hasher, digest_of
@@ -149,17 +149,17 @@ def test_corrupt_bytes_are_not_uploaded() -> None:
 
 def test_the_verified_cache_prunes_dropped_versions_and_survives_a_bad_file(tmp_path: Path) -> None:
     one, two, three = (RecordKey(name, 1, "a") for name in "xyz")
-    ledger = Ledger(tmp_path)
+    cache = VerifiedCache(tmp_path)
     for key in (one, two, three):
-        ledger.add("here", key)
-    assert ledger.keep_only("here", one, LAST, {three}) == {three}
-    ledger.close()
-    ledger = Ledger(tmp_path)
-    assert [ledger.has("here", key) for key in (one, two, three)] == [True, False, True]
-    assert not ledger.has("there", one)
-    ledger.close()
+        cache.add("here", key)
+    assert cache.keep_only("here", one, LAST, {three}) == {three}
+    cache.close()
+    cache = VerifiedCache(tmp_path)
+    assert [cache.has("here", key) for key in (one, two, three)] == [True, False, True]
+    assert not cache.has("there", one)
+    cache.close()
     (tmp_path / FILE).write_bytes(b"no database" * 999)
-    ledger = Ledger(tmp_path)
-    ledger.add("here", two)
-    assert [ledger.has("here", key) for key in (one, two)] == [False, True]
-    ledger.close()
+    cache = VerifiedCache(tmp_path)
+    cache.add("here", two)
+    assert [cache.has("here", key) for key in (one, two)] == [False, True]
+    cache.close()

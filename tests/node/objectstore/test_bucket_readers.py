@@ -19,7 +19,7 @@ from node.objectstore.responses import Response
 from node.objectstore.values import BucketError
 from node.transfer import upload_dir
 from node.transfer.jobs import Chunk, Order, State
-from node.transfer.partition import Entry, Shares
+from node.transfer.partition import Entry, Partition
 from node.transfer.reports import report_of
 from tests.support.gates import Asked, Gate, Reply
 from tests.support.transfers import MIB, fill
@@ -133,8 +133,8 @@ def test_a_directory_of_any_size_is_walked_in_bucket_order(tmp_path: Path, monke
 
 
 def owners(team: list[str], entries: list[Entry], **rates: int) -> list[str]:
-    shares = Shares(team, rates, by_name=False)
-    return [node for entry in entries for node in shares.owners(entry)]
+    partition = Partition(team, rates, by_name=False)
+    return [node for entry in entries for node in partition.owners(entry)]
 
 
 def test_partitions_are_balanced_follow_the_limits_and_spread_a_dead_nodes_work() -> None:

@@ -12,16 +12,16 @@ from node.objectstore import s3, uploads
 from node.objectstore.bucket import Bucket
 from node.objectstore.comparison import is_same
 from node.objectstore.copies import copy
-from node.objectstore.uploads import PART_BYTES, PartedUpload, upload
+from node.objectstore.uploads import PART_BYTES, MultipartUpload, upload
 from node.objectstore.values import (
     ANYTHING,
     BucketError,
     BucketUnusableError,
-    Conflict,
     Control,
     Info,
     InMemory,
-    Stopped,
+    ObjectConflictError,
+    RequestAbortedError,
     Unavailable,
 )
 from tests.support.buckets import STORES, Store
@@ -87,12 +87,12 @@ def test_names_and_metadata_are_preserved(store: Store, url: str, bucket: Bucket
 
 def test_a_write_replaces_only_the_expected_object(store: Store, url: str, bucket: Bucket) -> None:
     first = bucket.put("a", b"first")
-    with pytest.raises(Conflict, match=f"{url}/a was changed by another writer"):
+    with pytest.raises(ObjectConflictError, match=f"{url}/a was changed by another writer"):
         bucket.put("a", b"second")
     bucket.put("a", b"second", next(bucket.objects("a")))
-    with pytest.raises(Conflict):
+    with pytest.raises(ObjectConflictError):
         bucket.put("a", b"third", first)
-    with pytest.raises(Conflict):
+    with pytest.raises(ObjectConflictError):
         bucket.read(first, bytes)
     assert store.contents(url) == {"a": b"second"}
     bucket.put("a", b"third", ANYTHING)
@@ -138,16 +138,16 @@ def test_an_upload_is_found_where_encryption_hides_the_md5s(store: Store, bucket
         return replace(reply, body=re.sub(rb"<ETag>[^<]+", b"<ETag>" + b"0" * 32, reply.body))
 
     store.gate.rule = encrypted
-    first, same, other = (PartedUpload(bucket, "a", InMemory(LARGE), version) for version in ("v1", "v1", "v2"))
+    first, same, other = (MultipartUpload(bucket, "a", InMemory(LARGE), version) for version in ("v1", "v1", "v2"))
     first.begin()
     first.send(3)
     same.find()
     other.find()
-    assert (same.lacking(), other.lacking()) == ([1, 2], [1, 2, 3])
+    assert (same.missing_parts(), other.missing_parts()) == ([1, 2], [1, 2, 3])
 
 
 def test_parts_of_another_version_are_not_reused_and_are_cleaned_up(store: Store, url: str, bucket: Bucket) -> None:
-    old = PartedUpload(bucket, "a", InMemory(LARGE), "v1")
+    old = MultipartUpload(bucket, "a", InMemory(LARGE), "v1")
     old.begin()
     old.send(3)
     upload(bucket, "a", InMemory(OTHER), "v2")
@@ -156,15 +156,15 @@ def test_parts_of_another_version_are_not_reused_and_are_cleaned_up(store: Store
 
 
 def test_a_shared_upload_does_not_replace_an_object_written_meanwhile(store: Store, url: str, bucket: Bucket) -> None:
-    one, two = (PartedUpload(bucket, "a", InMemory(LARGE), "v1") for _ in range(2))
+    one, two = (MultipartUpload(bucket, "a", InMemory(LARGE), "v1") for _ in range(2))
     one.begin()
     one.send(1)
-    assert (two.find(), two.lacking()) == (True, [2, 3])
+    assert (two.find(), two.missing_parts()) == (True, [2, 3])
     two.send(2)
     one.send(3)
-    two.look()
+    two.refresh_parts()
     store.write(f"{url}/a", b"somebody else's")
-    with pytest.raises(Conflict):
+    with pytest.raises(ObjectConflictError):
         two.complete(None)
     assert store.contents(url) == {"a": b"somebody else's"}
 
@@ -177,7 +177,7 @@ def test_a_copy_keeps_bytes_and_metadata_at_any_size(
     for key, content in contents.items():
         source = upload(bucket, key, InMemory(content), "v1", metadata={"kind": "models"})
         assert copy(bucket, source, f"old/{key}").metadata["kind"] == "models"
-    with pytest.raises(Conflict):
+    with pytest.raises(ObjectConflictError):
         copy(bucket, source, "old/a +ä")
     assert store.contents(f"{url}/old") == contents
 
@@ -250,7 +250,7 @@ def test_every_byte_is_rate_limited_and_an_upload_can_be_aborted(store: Store, u
     with store.open(url, control := Control(pace)) as bucket:
         bucket.put("a", bytes(20_500))
         assert sum(allowed) == 20_500
-        with pytest.raises(Stopped):
+        with pytest.raises(RequestAbortedError):
             upload(bucket, "b", InMemory(LARGE), "v1")
     assert list(store.contents(url)) == ["a"]
 

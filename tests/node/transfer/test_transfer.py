@@ -267,8 +267,8 @@ def test_a_retry_fails_again_if_a_parent_directory_is_unreadable(
 ) -> None:
     monkeypatch.setattr(upload_dir, "walk", lambda *_: iter([Entry("a/", 0, problem="a/ cannot be read")]))
     with store.open(url) as bucket:
-        way = FromFolder(Order(str(tmp_path), url, only=("a/b",)), bucket, of_this_login())
-        assert [entry.name for entry in way.entries()] == ["a/"]
+        direction = FromFolder(Order(str(tmp_path), url, only=("a/b",)), bucket, of_this_login())
+        assert [entry.name for entry in direction.entries()] == ["a/"]
 
 
 def test_a_lasting_outage_aborts_the_transfer_and_the_retry_copies_everything(

@@ -55,7 +55,7 @@ def test_aria2_continues_when_one_of_its_sources_dies(two_sources: tuple[Fetcher
         assert c.server.stop(GENEROUS_SECONDS)
         a.throttle.set_rate(None)
 
-    timer = _when(lambda: _written(fetcher.workshop) > MIB, die)
+    timer = _when(lambda: _written(fetcher.scratch_root) > MIB, die)
     assert fetcher.fetch(record, "a", "c") == ""
     timer.join()
     assert fetcher.has(record, CONTENT)
@@ -68,11 +68,11 @@ def test_chunks_that_aria2_got_wrong_are_refetched_over_the_bulk_protocol(
     fetcher, record, _, _ = two_sources
     honest = aria2.absorb
 
-    def spoiled(kit: object, order: object, scratch: object) -> str:
+    def spoiled(context: object, request: object, scratch: object) -> str:
         with scratch.file.open("r+b") as file:  # type: ignore[attr-defined]
             file.seek(5 * CHUNK_BYTES)
             file.write(b"HTTP/1.1 502 Bad Gateway")
-        return honest(kit, order, scratch)  # type: ignore[arg-type]
+        return honest(context, request, scratch)  # type: ignore[arg-type]
 
     monkeypatch.setattr(aria2, "absorb", spoiled)
     assert fetcher.fetch(record, "a", "c") == ""

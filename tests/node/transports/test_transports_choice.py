@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from node.transports.selection import ARIA2_BYTES_MIN, Situation, Source, Way, ways
+from node.transports.selection import ARIA2_BYTES_MIN, Route, Situation, Source, routes
 
 SMALL, LARGE = 1_000, ARIA2_BYTES_MIN + 1
 SHUT = "b is not tried over p2p_http for 9 s after repeated failures: no route to host"
 
 
 def order(situation: Situation) -> list[tuple[str, tuple[str, ...]]]:
-    return [(way.transport, way.nodes) for way in ways(situation)]
+    return [(route.transport, route.nodes) for route in routes(situation)]
 
 
 def test_reachable_ports_use_the_bulk_protocol_with_near_nodes_first() -> None:
@@ -34,7 +34,7 @@ def test_ssh_is_tried_before_a_relay() -> None:
         ("relay", ("c", "d")),
         ("p2p_http", ("b",)),
     ]
-    assert [way.why for way in ways(Situation(SMALL, sources, relays=("c",)))] == [
+    assert [route.why for route in routes(Situation(SMALL, sources, relays=("c",)))] == [
         f"b is reachable by SSH ({SHUT})",
         "c may reach b",
         SHUT,
@@ -58,11 +58,11 @@ def test_at_most_three_relays_are_tried_and_never_the_holder() -> None:
 @pytest.mark.parametrize("missing", ["rsync", "relay", "aria2"])
 def test_unusable_transports_are_skipped(missing: str) -> None:
     sources = (Source("b", ssh=""), Source("c", ssh=""))
-    found = ways(Situation(LARGE, sources, ("d",), {missing: "not installed"}))
-    assert missing not in {way.transport for way in found}
-    assert len({way.transport for way in found}) == 3
+    found = routes(Situation(LARGE, sources, ("d",), {missing: "not installed"}))
+    assert missing not in {route.transport for route in found}
+    assert len({route.transport for route in found}) == 3
 
 
 def test_the_last_route_explains_why_the_port_is_unreachable() -> None:
-    assert ways(Situation(SMALL, (Source("b", port=SHUT),))) == (Way("p2p_http", ("b",), SHUT),)
-    assert ways(Situation(SMALL, ())) == ()
+    assert routes(Situation(SMALL, (Source("b", port=SHUT),))) == (Route("p2p_http", ("b",), SHUT),)
+    assert routes(Situation(SMALL, ())) == ()

@@ -160,7 +160,7 @@ def test_a_full_disk_is_reported_and_leaves_no_files_or_reservations(only_ssh: t
     fetcher, record = only_ssh
     fetcher.refusal = "the disk is 71.0% used and its cap is 70%"
     assert fetcher.refusal in fetcher.fetch(record, "a")
-    assert not any(fetcher.workshop.glob("*"))
+    assert not any(fetcher.scratch_root.glob("*"))
 
 
 def test_the_next_transport_resumes_after_the_source_dies(
@@ -178,7 +178,7 @@ def test_the_next_transport_resumes_after_the_source_dies(
         b.addresses["a"] = a.address
         _kill_below(os.getpid(), "rsync")
 
-    timer = _when(lambda: _written(fetcher.workshop) > 2 * MIB, kill)
+    timer = _when(lambda: _written(fetcher.scratch_root) > 2 * MIB, kill)
     why = fetcher.fetch(record, "a")
     timer.join()
     assert "rsync ended" in why or why == ""
@@ -193,12 +193,12 @@ def test_cancelling_a_fetch_kills_its_programs_at_once(world: World, sshd: Sshd,
     command = lender(tmp_path / "loan", tmp_path / "held", CONTENT, rate=MIB // 128)  # it would take 19 minutes
     fetcher = Fetcher(world.node("b"), {"a": Host("a", ssh=sshd.entry(command))})
     job = Job()
-    timer = _when(lambda: _written(fetcher.workshop) > 1000, lambda: job.cancel("nobody wants it any more"))
+    timer = _when(lambda: _written(fetcher.scratch_root) > 1000, lambda: job.cancel("nobody wants it any more"))
     with pytest.raises(Exception, match="nobody wants it any more"):
         fetcher.fetch(record_of(CONTENT), "a", job=job)
     timer.join()
     assert not _below(os.getpid(), "rsync")
-    assert not any(fetcher.workshop.glob("*"))
+    assert not any(fetcher.scratch_root.glob("*"))
 
 
 def _kill_below(process: int, name: str) -> None:
