@@ -71,8 +71,6 @@ def is_aside(url: str) -> bool:
 
 
 class Keys:
-    """Builds the keys under one prefix."""
-
     def __init__(self, prefix: str) -> None:
         self.prefix = f"{prefix}/" if prefix else ""
 

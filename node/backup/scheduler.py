@@ -8,21 +8,20 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Iterable
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 from node.backup.buckets import Buckets, bring
 from node.backup.ssh_copy import Item, Outcome, SshBackup
 from node.backup.uploaders import price_of
 from node.bulk.client import Job
-from node.bulk.stream import StreamBrokenError, sentence_of
+from node.bulk.stream import StreamBrokenError, reason_for
 from node.config.cron import last_due, next_due
 from node.ipc.interface import JsonObject
 from node.transports.ssh import reach
 from node.transports.subprocesses import ProgramFailedError, lacking
 from protocol import events as e
 from protocol.effects import Report
-from protocol.errors import Code, Reason
+from protocol.errors import NO_REASON, Code, Reason
 from protocol.fleet import LIVE, RESERVED_KIND, ExternalStorage, Host
 from protocol.names import is_folder
 from protocol.placement.backup import DONE, FAILED, RUNNING, Attempt, attempt_of, key_of, record_name, runner
@@ -37,12 +36,11 @@ POLL_SECONDS = 5.0  # between checks for a due backup; schedules have a resoluti
 SETTLED_INTERVALS = 2  # gossip intervals after startup until the other nodes' attempts are known
 PUBLISH_SECONDS = 60.0  # between progress records of a running attempt
 PAGE = 1_000
+CONFIG_CHANGED = Reason(Code.CANCELLED, "the hosts file has changed")
 EGRESS_SHARE = 2  # a backup uses at most half of this node's egress limit
 
 
 class External:
-    """The scheduled backups of one agent."""
-
     def __init__(self, context: AgentContext) -> None:
         self.context = context
         self.job: Job | None = None
@@ -105,11 +103,11 @@ class External:
         text = f"backup to {storage.name}: {outcome.files} files sent and verified, {left} left{'; ' * bool(why)}{why}"
         self.context.report(Report("error" if why else "info", f"external_{state}", text))
 
-    async def _copy_all(self, storage: ExternalStorage, outcome: Outcome) -> tuple[str, int]:
+    async def _copy_all(self, storage: ExternalStorage, outcome: Outcome) -> tuple[Reason, int]:
         """Run one backup. Return why it ended early (or ""), and the number of artifacts that were not sent."""
         if storage.url:
             uploads = self.buckets.each.get(storage)
-            return await self._copy_to_bucket(uploads, outcome) if uploads else ("the hosts file has changed", 0)
+            return await self._copy_to_bucket(uploads, outcome) if uploads else (CONFIG_CHANGED, 0)
         if why := lacking("rsync", "ssh"):
             return why, 0
         self.job = job = Job()
@@ -122,11 +120,11 @@ class External:
             gone = notes.names.difference(record.name for record in records)
             await asyncio.to_thread(copy.note_removed, await self._removed(gone))
             wanted = [record for record in records if record.key not in notes.noted]
-            return "", await self._copy(copy, wanted, outcome)
+            return NO_REASON, await self._copy(copy, wanted, outcome)
         except (ProgramFailedError, StreamBrokenError, StoreError, OSError, ValueError) as error:
-            return sentence_of(error), 0
+            return reason_for(error), 0
 
-    async def _copy_to_bucket(self, uploads: Uploads, outcome: Outcome) -> tuple[str, int]:
+    async def _copy_to_bucket(self, uploads: Uploads, outcome: Outcome) -> tuple[Reason, int]:
         """Upload the newest version or the tombstone of every name."""
         files, size_bytes, left = uploads.files, uploads.size_bytes, 0
         async for page in uploads.pages():
@@ -135,11 +133,12 @@ class External:
             left += sum(not result.url for result in results)
             if uploads.trouble:
                 return uploads.trouble, left
-        return "", left
+        return NO_REASON, left
 
     async def _copy(self, copy: SshBackup, wanted: list[Record], outcome: Outcome) -> int:
         """Send local files in batches, then fetch, send and discard the others one by one. Return the failure count."""
-        here = [Item(record, path) for record in wanted if (path := await self._path(record)) is not None]
+        path_of = self.context.blobstore.path_of
+        here = [Item(each, path) for each in wanted if (path := await asyncio.to_thread(path_of, each.digest))]
         left = len((await asyncio.to_thread(copy.send, here, lambda so_far: _follow(outcome, so_far))).failed)
         ours = {item.record.key for item in here}
         for record in wanted:
@@ -190,9 +189,6 @@ class External:
             found += [version for version in versions[:1] if version.state is not State.LIVE]
         return found
 
-    async def _path(self, record: Record) -> Path | None:
-        return await asyncio.to_thread(self.context.blobstore.path_of, record.digest)
-
     async def _publish_progress(self, storage: ExternalStorage, occurrence: int, outcome: Outcome) -> None:
         while True:
             await asyncio.sleep(PUBLISH_SECONDS)
@@ -219,13 +215,12 @@ class External:
             "next_at": int(now) if live else next_due(storage.schedule, now),
             "runner": None if live else self.runner(storage, last_due(storage.schedule, now)),
             "done_for": done or None,
-            "last": _attempt_facts(attempts[-1], storage) if attempts else None,
+            "last": _attempt_facts(attempts[-1]) if attempts else None,
             **(uploads.facts() if uploads else {}),
         }
 
 
-def _attempt_facts(attempt: Attempt, storage: ExternalStorage) -> JsonObject:
-    usual = Code.BUCKET_ERROR if storage.url else Code.TRANSFER_FAILED  # another node's record has only the text
+def _attempt_facts(attempt: Attempt) -> JsonObject:
     return {
         "node": attempt.node,
         "for": attempt.occurrence,
@@ -234,7 +229,7 @@ def _attempt_facts(attempt: Attempt, storage: ExternalStorage) -> JsonObject:
         "files": attempt.files,
         "bytes": attempt.size_bytes,
         "left": attempt.left,
-        "why": Reason(getattr(attempt.why, "code", usual), attempt.why),
+        "why": attempt.why,
     }
 
 

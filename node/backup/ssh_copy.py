@@ -40,10 +40,8 @@ HASHED = re.compile(r"hashed (\d+) (blake3|sha256) ([0-9a-f]{64})")
 
 @dataclass(frozen=True, slots=True)
 class Item:
-    """An artifact to copy, and its local file."""
-
     record: Record
-    path: Path
+    path: Path  # the local file
 
     @property
     def name(self) -> str:
@@ -52,8 +50,6 @@ class Item:
 
 @dataclass(slots=True)
 class Outcome:
-    """The totals of a backup run so far."""
-
     files: int = 0
     size_bytes: int = 0
     failed: list[str] = field(default_factory=list)

@@ -36,9 +36,8 @@ class UploaderSet:
     def refresh(self, reaches: bool) -> bool:
         """Recompute the uploaders, with this node if it `reaches` the bucket. Return whether a peer dropped out."""
         context, members = self._context, self._context.core.members
-        self._cached = {
-            node: self._cached[node] if node in self._cached else self._read(node) for node in members.alive
-        }
+        cached = self._cached
+        self._cached = {node: cached[node] if node in cached else self._read(node) for node in members.alive}
         self.attempts = {node: attempt for node, attempt in self._cached.items() if attempt is not None}
         rows = [members.alive[node] for node, attempt in self.attempts.items() if can_upload(attempt)]
         rows += [members.own] * reaches
@@ -58,14 +57,11 @@ class UploaderSet:
 
     def publish(self, attempt: Attempt) -> None:
         """Publish this node's status: at once if it affects the others' decisions, else at most every TELL_SECONDS."""
-        published = self._published
-        if published is not None and (can_upload(published), published.sending) == (
-            can_upload(attempt),
-            attempt.sending,
-        ):
-            same = replace(published, at=attempt.at) == attempt and attempt.state != RUNNING
-            begins = attempt.state == RUNNING != published.state
-            if same or not (begins or abs(time.time() - published.at) >= PUBLISH_SECONDS):
+        last = self._published
+        if last is not None and (can_upload(last), last.sending) == (can_upload(attempt), attempt.sending):
+            same = replace(last, at=attempt.at) == attempt and attempt.state != RUNNING
+            begins = attempt.state == RUNNING != last.state
+            if same or not (begins or abs(time.time() - last.at) >= PUBLISH_SECONDS):
                 return
         self._published = attempt
         self._context.post(e.Declare(0, self.prefix + attempt.node, attempt.meta))

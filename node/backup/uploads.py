@@ -178,20 +178,18 @@ class Uploads:
     def standing(self) -> Attempt:
         """Return the status to display. An unreachable bucket is a failure only if no other node reaches it."""
         items = self.backlog.items.values()
-        state = (
-            FAILED if self.trouble and not self.uploader_set.able else RUNNING if items and not self.trouble else DONE
-        )
+        failed = self.trouble and not self.uploader_set.able
+        state = FAILED if failed else RUNNING if items and not self.trouble else DONE
         left = sum(item.failures >= FAILURES_MAX for item in items)
         return replace(self.attempt(), state=state, left=left)
 
     def attempt(self) -> Attempt:
         """Return this node's upload status, as published to the others."""
         working = self._in_flight or time.monotonic() - self._sent_at < PUBLISH_SECONDS
-        return Attempt(
-            *(self.context.node, AT_ONCE, FAILED if self.trouble else RUNNING if working else DONE, int(time.time())),
-            *(self.files, self.size_bytes, 0, self.trouble),
-            tuple(sorted(mark_of(item.record) for item in self._in_flight.values() if item.is_large)),
-        )
+        state = FAILED if self.trouble else RUNNING if working else DONE
+        sending = tuple(sorted(mark_of(item.record) for item in self._in_flight.values() if item.is_large))
+        totals = self.files, self.size_bytes, 0
+        return Attempt(self.context.node, AT_ONCE, state, int(time.time()), *totals, self.trouble, sending)
 
     async def _work(self, queue: QueueKey) -> None:
         while True:

@@ -20,12 +20,7 @@ from node.bulk.range_reader import RUN_CHUNKS, BadDataError, RunReader, SourceFa
 from node.bulk.receiver import WrongBytesHook
 from node.bulk.store import BulkBlobStore
 from node.bulk.stream import StreamBrokenError, sentence_of
-from protocol.chunks import (
-    chunk_count,
-    chunk_digest,
-    list_matches,
-    overlap,
-)
+from protocol.chunks import chunk_count, chunk_digest, list_matches, overlap
 from protocol.values import ChunkRange, NodeId, Record
 from storage.blobstore.partials import Partial
 from storage.errors import StoreError, WrongBytesError

@@ -73,11 +73,7 @@ class Inbox:
         self._running: dict[tuple[NodeId, int], Expected] = {}
 
     def expect(
-        self,
-        peer: NodeId,
-        transfer: int,
-        parcels: Sequence[OfferItem],
-        missing: Sequence[tuple[ChunkRange, ...]] = (),
+        self, peer: NodeId, transfer: int, parcels: Sequence[OfferItem], missing: Sequence[tuple[ChunkRange, ...]] = ()
     ) -> None:
         """Allow `peer` to push these items. `missing[i]` (see `Reserved`) overrides the stripes of item i."""
         items: dict[Digest, Item] = {}

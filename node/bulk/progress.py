@@ -39,14 +39,12 @@ class Progress:
     def overdue(self) -> str:
         """Return why the transfer should be cancelled now, or "" if it may continue."""
         if self.left_seconds < 0:
-            return Reason(
-                Code.TIMEOUT, f"not done within the {self.running_seconds:.0f} s limit for {self.bytes_total} bytes"
-            )
-        if self.waits_for in (CONNECTING, NETWORK, LINK, PEER) and self.still_seconds > STALLED_SECONDS:
-            return Reason(
-                Code.TIMEOUT, f"stalled: no byte for {self.still_seconds:.0f} s, waiting for {self.waits_for}"
-            )
-        return ""
+            why = f"not done within the {self.running_seconds:.0f} s limit for {self.bytes_total} bytes"
+        elif self.waits_for in (CONNECTING, NETWORK, LINK, PEER) and self.still_seconds > STALLED_SECONDS:
+            why = f"stalled: no byte for {self.still_seconds:.0f} s, waiting for {self.waits_for}"
+        else:
+            return ""
+        return Reason(Code.TIMEOUT, why)
 
     def message(self, name: str) -> str:
         """Return the log message for a finished transfer."""

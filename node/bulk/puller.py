@@ -31,7 +31,7 @@ HEADING_SECONDS = 5.0  # wait for another source to deliver the listing; without
 
 @dataclass(slots=True, eq=False)
 class _Target:
-    """The open state of one fetch."""
+    """The state that stays open during one fetch."""
 
     record: Record
     meter: Meter

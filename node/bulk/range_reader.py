@@ -33,7 +33,7 @@ from storage.errors import StoreError, WrongBytesError
 
 WAITED_SHARE_MAX = 0.2  # a run that waited longer for the disk is no valid sample of the link's speed
 RUN_CHUNKS = HINTS_CHUNKS_MAX  # per request: one round trip per 64 MiB costs little
-BUFFERS = 2  # of 1 MiB: one is filled while the other is written. A dozen readers may run at once
+BUFFERS = 2  # 1 MiB each: one is filled while the other is written. A dozen readers may run at once
 
 Fill = Callable[[int, memoryview], bool | None]  # reads a chunk into a view; returns true if it used a delta
 

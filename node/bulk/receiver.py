@@ -109,9 +109,7 @@ class Receiver:
         view = self._space(frame.size)
         self._frames.read_into(view)
         if frame.size != item.record.size:
-            self._expected.settle(
-                item, self._report_wrong_bytes(frame.digest, _size_mismatch(self._peer, item.record, frame.size))
-            )
+            self._expected.settle(item, self._report_wrong_size(item.record, frame.size))
             self._waste(frame.size)
             return
         self._arena_end += frame.size
@@ -140,8 +138,8 @@ class Receiver:
         wrong_bytes = 0
         for record, view in batch:
             why = failed.get(record.digest, "")
-            if why and not list_matches(record.digest, record.size, _leaves_of(view)):
-                self._report_wrong_bytes(record.digest, why)
+            if why and not list_matches(record.digest, record.size, [chunk_digest(view)] if view else []):
+                self._on_wrong_bytes(self._peer, record.digest, why)
                 wrong_bytes += len(view)
             self._expected.settle(self._expected.items[record.digest], why)
         self._expected.meter.enter(NETWORK)
@@ -151,7 +149,7 @@ class Receiver:
         item = self._begin(frame.digest)
         self._open = opened = _Open(item)
         if frame.size != item.record.size:
-            opened.error = self._report_wrong_bytes(frame.digest, _size_mismatch(self._peer, item.record, frame.size))
+            opened.error = self._report_wrong_size(item.record, frame.size)
         else:
             self._open_partial(opened)
 
@@ -197,7 +195,7 @@ class Receiver:
             act(opened.partial)
         except (StoreError, OSError) as error:
             if not opened.error and isinstance(error, WrongBytesError):
-                self._report_wrong_bytes(opened.record.digest, sentence_of(error))
+                self._on_wrong_bytes(self._peer, opened.record.digest, sentence_of(error))
             opened.error = opened.error or sentence_of(error)
             self._waste(size)
             return False
@@ -244,18 +242,11 @@ class Receiver:
         if not kept:
             raise StreamBrokenError(f"{self._peer} {did}: closed")
 
-    def _report_wrong_bytes(self, digest: Digest, message: str) -> str:
-        self._on_wrong_bytes(self._peer, digest, message)
+    def _report_wrong_size(self, record: Record, size: int) -> str:
+        message = f"{self._peer} sent {size} bytes for {record.name}, whose record says {record.size}"
+        self._on_wrong_bytes(self._peer, record.digest, message)
         return message
 
     def _waste(self, count_bytes: int) -> None:
         self._wasted_bytes += count_bytes
         self._require(self._wasted_bytes <= WASTED_BYTES_MAX, "sent too much unusable data")
-
-
-def _size_mismatch(peer: str, record: Record, size: int) -> str:
-    return f"{peer} sent {size} bytes for {record.name}, whose record says {record.size}"
-
-
-def _leaves_of(view: ChunkBytes) -> list[Digest]:
-    return [chunk_digest(view)] if len(view) else []

@@ -262,9 +262,7 @@ class _Connection:
         try:
             return answer(blob)
         except UnsatisfiableRangeError:
-            return self._refuse(
-                416, "the range is outside the artifact", keep, {"Content-Range": f"bytes */{blob.size}"}
-            )
+            return self._refuse(416, "the range is out of bounds", keep, {"Content-Range": f"bytes */{blob.size}"})
         except (StoreError, OSError) as error:
             self._server.report("warning", "blob_changed", f"stopped serving {digest.hex()}: {error}")
             return False  # the truncated body signals the failure to the peer

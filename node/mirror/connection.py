@@ -53,7 +53,7 @@ def paced(bytes_per_second: int | None) -> Pace:
 
 
 def connect(address: Address, directory: Path, pace: Pace = int) -> AbstractContextManager[Channel]:
-    """Connect to an address. `directory` is the local node's data directory. Raises ChannelBrokenError and EndpointError."""
+    """Open a channel. `directory` is the local node's data directory. Raises ChannelBrokenError, EndpointError."""
     return _over_ssh(address, pace) if address.ssh else _through_agent(address.host, directory, pace)
 
 
@@ -103,9 +103,8 @@ def _over_ssh(address: Address, pace: Pace) -> Iterator[Channel]:
                 process.wait()
         except Broken:
             if process.returncode == NOT_FOUND:
-                raise MirrorError(
-                    f"{address.host} has no python3; install Python 3.8 or later there", Code.PROGRAM_FAILED
-                ) from None
+                message = f"{address.host} has no python3; install Python 3.8 or later there"
+                raise MirrorError(message, Code.PROGRAM_FAILED) from None
             stderr.seek(0)
             if process.returncode > 0 and (lines := stderr.read().decode(errors="replace").strip().splitlines()):
                 raise Broken(lines[-1][:400]) from None

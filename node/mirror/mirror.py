@@ -146,9 +146,8 @@ class Mirror:
             dict.fromkeys(one for each in source.addresses for one in self._matching(each)) for source in self.sources
         ]
         if sum(map(len, wanted)) > DESTINATIONS_MAX:
-            raise MirrorError(
-                f"a mirror has {DESTINATIONS_MAX} destinations at most; use `spore broadcast`", Code.LIMIT_EXCEEDED
-            )
+            message = f"a mirror has {DESTINATIONS_MAX} destinations at most; use `spore broadcast`"
+            raise MirrorError(message, Code.LIMIT_EXCEEDED)
         made = []
         for source, addresses in zip(self.sources, wanted, strict=True):
             source.tree.recent = (source.tree.recent or RecentChanges()) if len(addresses) > 1 else None

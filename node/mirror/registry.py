@@ -47,9 +47,7 @@ class Registered:
             stored = json.loads(self.file.read_bytes())
             return Plan(**{key: value for key, value in stored.items() if key in Plan._fields})
         except (OSError, ValueError, TypeError, AttributeError):
-            raise MirrorError(
-                f"{self.file} cannot be read; run `spore mirrors stop {self.name}` and start it again"
-            ) from None
+            raise MirrorError(f"{self.file} cannot be read; run `spore mirrors stop {self.name}`") from None
 
     def lock(self, tries: int = LOCK_TRIES) -> IO[bytes] | None:
         """Take the lock, or return None if it is held. It stays held while any process has the file open."""
@@ -104,9 +102,7 @@ def register(plan: Plan) -> tuple[Registered, IO[bytes]]:
     for other in registered(*folders):
         if other.plan().pairs == plan.pairs:
             if other.is_running():
-                raise MirrorError(
-                    f"this mirror is already running; `spore mirrors stop {other.name}` ends it", Code.CONFLICT
-                )
+                raise MirrorError(f"this mirror runs already; see `spore mirrors stop {other.name}`", Code.CONFLICT)
             other.remove()
     word = re.sub(r"[^\w-]+", "-", Path(next(iter(plan.pairs))).name)[:40].strip("-") or "mirror"
     taken, numbers = {other.name for other in registered(*folders)}, count(2)

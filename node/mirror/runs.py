@@ -54,9 +54,7 @@ def loads_of(words: Sequence[str], project: Path) -> dict[SendGroup, set[str]]:
             there = path.parent.relative_to(project).as_posix() if inside else ""
             found = [(path, WANDB if RUN.fullmatch(path.resolve().name) else there, False)]
         if not found:
-            raise MirrorError(
-                f"{word!r} is not a path, a sweep in {project / SWEEPS}, or a run group in {project / WANDB}"
-            )
+            raise MirrorError(f"{word!r} is not a path, a sweep in {project / SWEEPS}, or a wandb run group")
         for path, there, is_metadata in found:
             if (other := taken.setdefault((there, path.resolve().name), path.resolve())) != path.resolve():
                 raise MirrorError(f"{other} and {path} have the same destination; send them separately")
@@ -122,9 +120,7 @@ def fields(message: bytes, *numbers: int) -> Iterator[bytes]:
         at += length
 
 
-def superseded(
-    names: Iterable[str], series: re.Pattern[str], size_of: Callable[[str], int] = lambda name: 0
-) -> set[str]:
+def superseded(names: Iterable[str], series: re.Pattern[str], size_of: Callable[[str], int] = lambda _: 0) -> set[str]:
     """Return the names in one directory that a newer member of their series supersedes.
 
     A name without a number is in no series. A member of less than half the size is truncated and supersedes nothing.

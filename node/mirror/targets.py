@@ -75,9 +75,8 @@ def recipients(names: Sequence[str], directory: Path, project: Path, ssh: tuple[
             found.append(recipient_of(name, fleets[name], directory, ssh))
         else:
             known = ", ".join(sorted({*own, *fleets})) or "none; add `targets` to the hosts file"
-            raise MirrorError(
-                f"{f'there is no target {typed}' if typed else 'pass --to TARGET'}; known targets: {known}"
-            )
+            problem = f"there is no target {typed}" if typed else "pass --to TARGET"
+            raise MirrorError(f"{problem}; known targets: {known}")
     return found
 
 

@@ -93,9 +93,7 @@ def _mounts(file: Path) -> dict[str, str | BucketMount | None]:
         for there, here in (stated | section(task.get("file_mounts"), f"{file}, file_mounts", lower=False)).items():
             source = read_mount(here, partial(_filled, task=task), f"{file}, {there}")
             if mounts.setdefault(_filled(there, task), source) != source:
-                raise MirrorError(
-                    f"{file} has tasks with different sources for {there}; put one into a file of its own"
-                )
+                raise MirrorError(f"{file} has tasks with different sources for {there}; use one file per task")
     return mounts
 
 

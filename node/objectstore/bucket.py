@@ -17,16 +17,7 @@ from xml.etree.ElementTree import Element, ParseError, fromstring
 from node.objectstore.credentials.renewal import Credentials
 from node.objectstore.locations import KEY_BYTES_MAX, Location
 from node.objectstore.responses import Response
-from node.objectstore.session import (
-    EXPIRY_CODES,
-    PIECE_BYTES,
-    Body,
-    Request,
-    Session,
-    StoreResponse,
-    call_unretried,
-    seconds_of,
-)
+from node.objectstore.session import EXPIRY_CODES, PIECE_BYTES, Body, Reply, Request, Session, seconds_of, unretried
 from node.objectstore.values import (
     ANYTHING,
     BucketError,
@@ -115,7 +106,7 @@ class Bucket(ABC):
             while at <= last:
                 if not (count := response.read_into(buffer[: last + 1 - at])):
                     raise HTTPException("its response is truncated")
-                call_unretried(write, buffer[:count])
+                unretried(write, buffer[:count])
                 self.control.count(received_bytes=count)
                 at += count
                 request.headers = headers()
@@ -229,7 +220,7 @@ class Bucket(ABC):
         query = self._sign(request, path, headers, now)
         return f"{base.scheme}://{base.netloc}", f"{path}?{query}" if query else path, headers
 
-    def recover(self, answer: StoreResponse) -> bool:
+    def recover(self, answer: Reply) -> bool:
         """Renew the credentials after any rejection that may mean expiry, since a HEAD response has no error code."""
         ambiguous = answer.status in (401, 403) or (answer.status, answer.code) == (400, "")
         return (ambiguous or answer.code in EXPIRY_CODES) and self._credentials.renew()
@@ -241,7 +232,7 @@ class Bucket(ABC):
         query: Mapping[str, str] | None = None,
         headers: Mapping[str, str] | None = None,
         body: Body | None = None,
-    ) -> StoreResponse:
+    ) -> Reply:
         if not key.isascii() or len(key) > KEY_BYTES_MAX:
             check_key(key)
         return self._session.ask(Request(method, key, query or {}, headers or {}, body))
@@ -263,7 +254,7 @@ class Bucket(ABC):
             metadata,
         )
 
-    def _document(self, answer: StoreResponse, root: str) -> Element:
+    def _document(self, answer: Reply, root: str) -> Element:
         """Parse an XML response and strip the namespaces from its tags."""
         try:
             if b"<!DOCTYPE" in answer.content:  # no store defines entities, and their expansion is unbounded

@@ -14,7 +14,7 @@ from urllib.parse import quote
 
 from node.objectstore.bucket import Bucket, Part, hex_of
 from node.objectstore.s3 import S3
-from node.objectstore.session import Request, StoreResponse
+from node.objectstore.session import Reply, Request
 from node.objectstore.signatures import sign_v4
 from node.objectstore.values import ANYTHING, Info, ObjectConflictError, Replaces
 
@@ -26,16 +26,16 @@ class Gcs(S3):
     ENCODING: ClassVar[dict[str, str]] = {}  # list keys unencoded, which avoids ambiguity about the encoding
 
     def _sign(self, request: Request, path: str, headers: dict[str, str], now: float) -> str:
-        credential = self._credentials.current()
-        if credential.key:
+        identity = self._credentials.current()
+        if identity.key:
             sign_v4(
-                request.method, path, request.query_text, headers, credential, ("auto", "storage"), now, dialect="goog"
+                request.method, path, request.query_text, headers, identity, ("auto", "storage"), now, dialect="goog"
             )
-        elif credential.token:
-            headers["authorization"] = f"Bearer {credential.token}"
+        elif identity.token:
+            headers["authorization"] = f"Bearer {identity.token}"
         return request.query_text
 
-    def recover(self, answer: StoreResponse) -> bool:
+    def recover(self, answer: Reply) -> bool:
         return Bucket.recover(self, answer)
 
     def _md5(self, headers: Mapping[str, str]) -> str:

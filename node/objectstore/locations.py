@@ -61,9 +61,7 @@ def read_location(text: str, endpoint: str = "", region: str = "", profile: str 
             raise ValueError("a SAS token does not belong in an address; put it into AZURE_STORAGE_SAS_TOKEN")
         return replace(read_location(f"az://{match[3]}", endpoint), account=host[1])
     if not match or match[1].lower() not in SCHEMES:
-        raise ValueError(
-            f"{text} is not a bucket; write s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX"
-        )
+        raise ValueError(f"{text} is not a bucket; write s3://BUCKET/PREFIX, gs://… or az://CONTAINER/PREFIX")
     scheme = SCHEMES[match[1].lower()]
     account, _, bucket = match[2].rpartition("@") if scheme == "az" else ("", "", match[2])
     if "@" in bucket or not _WORD.fullmatch(account):

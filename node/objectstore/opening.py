@@ -26,35 +26,26 @@ def open_bucket(
         raise BucketUnusableError(f"{location} cannot be used: {error}") from None
 
 
-def _s3(
-    location: Location, control: Control, env: Mapping[str, str], anonymous_credentials: Credentials | None
-) -> Bucket:
+def _s3(location: Location, control: Control, env: Mapping[str, str], override: Credentials | None) -> Bucket:
     settings = aws.Settings(env, location.profile)
     region, endpoint = location.region or settings.region, location.endpoint or settings.endpoint("s3")
     base = f"{read_endpoint(endpoint)}/{location.bucket}" if endpoint else url_at_aws(location.bucket, region)
-    bucket = S3(location, base, anonymous_credentials or Credentials(settings.credential), control, env)
+    bucket = S3(location, base, override or Credentials(settings.credential), control, env)
     bucket.region = region
     return bucket
 
 
-def _gcs(
-    location: Location, control: Control, env: Mapping[str, str], anonymous_credentials: Credentials | None
-) -> Bucket:
+def _gcs(location: Location, control: Control, env: Mapping[str, str], override: Credentials | None) -> Bucket:
     emulator = env.get("STORAGE_EMULATOR_HOST", "")
     if emulator and not location.endpoint:  # like Google's own libraries, send no credentials to an emulator
-        endpoint, anonymous_credentials = (
-            emulator if "://" in emulator else f"http://{emulator}",
-            Credentials(Credential),
-        )
+        endpoint, override = emulator if "://" in emulator else f"http://{emulator}", Credentials(Credential)
     else:
         endpoint = location.endpoint or ENDPOINT
-    credentials = anonymous_credentials or Credentials(lambda: google.credential(env))
+    credentials = override or Credentials(lambda: google.credential(env))
     return Gcs(location, f"{read_endpoint(endpoint)}/{location.bucket}", credentials, control, env)
 
 
-def _azure(
-    location: Location, control: Control, env: Mapping[str, str], anonymous_credentials: Credentials | None
-) -> Bucket:
+def _azure(location: Location, control: Control, env: Mapping[str, str], override: Credentials | None) -> Bucket:
     settings = microsoft.Settings(env, location.account)
     base = f"{read_endpoint(location.endpoint or settings.endpoint)}/{location.bucket}"
-    return Azure(location, base, anonymous_credentials or Credentials(settings.credential), control, env)
+    return Azure(location, base, override or Credentials(settings.credential), control, env)

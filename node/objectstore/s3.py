@@ -20,7 +20,7 @@ from urllib.parse import quote, unquote_plus, urlsplit
 from xml.etree.ElementTree import Element
 
 from node.objectstore.bucket import LABEL_BYTES, Bucket, Part, document_of, md5_header
-from node.objectstore.session import Body, Request, StoreResponse
+from node.objectstore.session import Body, Reply, Request
 from node.objectstore.signatures import sign_v4
 from node.objectstore.values import BucketDeniedError, Info, InMemory, ObjectMissingError, Replaces, Unavailable
 
@@ -49,7 +49,7 @@ class S3(Bucket):
             sign_v4(request.method, path, query, headers, credential, (self.region, "s3"), now)
         return query
 
-    def recover(self, answer: StoreResponse) -> bool:
+    def recover(self, answer: Reply) -> bool:
         """Follow a redirect to the bucket's region, like `S3RegionRedirectorv2` in `botocore/utils.py`."""
         named = re.search(rb"<Region>([a-z0-9-]+)</Region>", answer.content)
         region = answer.headers.get("x-amz-bucket-region") or (named[1].decode() if named else "")
@@ -165,9 +165,7 @@ class S3(Bucket):
             # The key sorts before all longer keys with that prefix, so its uploads are on the first page.
             page = self._document(self._ask("GET", "", {"uploads": "", "prefix": key, **self.ENCODING}), "List")
             decoded = unquote_plus if page.findtext("EncodingType") == "url" else str
-            rows = [
-                row for row in page.iterfind("Upload") if key in (values := row.findtext("Key", ""), decoded(values))
-            ]
+            rows = [row for row in page.iterfind("Upload") if key in (raw := row.findtext("Key", ""), decoded(raw))]
             for _, upload in sorted((row.findtext("Initiated", ""), row.findtext("UploadId", "")) for row in rows):
                 with suppress(ObjectMissingError):
                     found = self.parts(key, upload)

@@ -110,7 +110,7 @@ class Request:
 
 
 @dataclass(frozen=True, slots=True)
-class StoreResponse:
+class Reply:
     status: int
     headers: Mapping[str, str]  # lower-case names
     content: bytes
@@ -134,7 +134,7 @@ class Dialect(Protocol):
     def signed(self, request: Request, now: float) -> tuple[str, str, dict[str, str]]:
         """Return the origin (`https://host`), the request target, and all headers."""
 
-    def recover(self, answer: StoreResponse) -> bool:
+    def recover(self, answer: Reply) -> bool:
         """Correct the region or credentials after a rejection. Return whether a retry would differ."""
 
 
@@ -143,15 +143,13 @@ class _CallerError(Exception):
 
 
 class Session:
-    """Sends the requests of one bucket."""
-
     def __init__(self, dialect: Dialect, control: Control, env: Mapping[str, str]) -> None:
         self._dialect = dialect
         self._control = control
         self._skew_seconds = 0.0  # the store's clock minus the local clock
         self.connections = Connections(env)
 
-    def ask(self, request: Request) -> StoreResponse:
+    def ask(self, request: Request) -> Reply:
         """Return a successful response. Raises BucketError, and errors from the request's source or `receive`."""
         control, failing_since, failures, corrections, damages = self._control, 0.0, 0, 0, 0
         bucket = self._dialect.named("")
@@ -197,7 +195,7 @@ class Session:
             pause_seconds = backoff(PAUSE_SECONDS_MIN, PAUSE_SECONDS_MAX, failures) * random.uniform(0.5, 1)
             control.stopped.wait(min(left_seconds, max(asked_seconds, pause_seconds)))
 
-    def _attempt(self, request: Request) -> StoreResponse:
+    def _attempt(self, request: Request) -> Reply:
         origin, target, headers = self._dialect.signed(request, time.time() + self._skew_seconds)
         lines = [f"{request.method} {target} HTTP/1.1", *(f"{name}: {value}" for name, value in headers.items())]
         if not "".join(lines).isprintable():
@@ -214,7 +212,7 @@ class Session:
             else:
                 connection.close()
 
-    def _exchange(self, connection: Connection, request: Request, head: bytes) -> tuple[StoreResponse, bool]:
+    def _exchange(self, connection: Connection, request: Request, head: bytes) -> tuple[Reply, bool]:
         """Send a request. Return the response, and whether the connection is reusable."""
         sock, incoming = connection.opened()
         # the store may reject it before the body ends
@@ -228,13 +226,13 @@ class Session:
             request.receive(response)
         if len(content := response.read(ANSWER_BYTES_MAX)) > ANSWER_BYTES_MAX:
             raise BucketError(f"{self._dialect.named(request.key)}: the store's response is too long")
-        answer = StoreResponse(response.status, response.headers, content)
+        answer = Reply(response.status, response.headers, content)
         return answer, response.leaves_connection_usable and (request.body is None or answer.is_good)
 
     def _send(self, sock: socket.socket, head: bytes, body: Body) -> None:
         """Send the head together with the first bytes, so that a small object takes one write."""
         pieces, control = body.pieces(), self._control
-        while (piece := call_unretried(lambda: next(pieces, None))) is not None:
+        while (piece := unretried(lambda: next(pieces, None))) is not None:
             while piece:
                 count = control.pace(len(piece)) if body.paced else len(piece)
                 control.check()
@@ -242,7 +240,7 @@ class Session:
                 control.count(sent_bytes=count * body.paced)
                 head, piece = b"", piece[count:]
 
-    def _set_clock(self, answer: StoreResponse, used_seconds: float) -> bool:
+    def _set_clock(self, answer: Reply, used_seconds: float) -> bool:
         """If a rejection's date is far from local time, sign with the store's clock from now on and return True."""
         theirs = seconds_of(answer.headers.get("date", ""))
         if answer.status not in (400, 403) or not theirs or abs(theirs - time.time() - used_seconds) < SKEW_SECONDS:
@@ -250,7 +248,7 @@ class Session:
         self._skew_seconds = theirs - time.time()
         return True
 
-    def _error_for(self, request: Request, answer: StoreResponse) -> BucketError:
+    def _error_for(self, request: Request, answer: Reply) -> BucketError:
         name = self._dialect.named(request.key)
         if answer.code in UNUSABLE_CODES or answer.status == 401:
             return BucketUnusableError(f"{self._dialect.named('')} cannot be used: {_error_text(answer)}")
@@ -263,7 +261,7 @@ class Session:
         return kind(_printable(f"{name} cannot be {verb or 'written'}: {_error_text(answer)}"))
 
 
-def call_unretried(work: Callable[..., Result], *arguments: object) -> Result:
+def unretried(work: Callable[..., Result], *arguments: object) -> Result:
     """Run the caller's code during a request. Its OSError, such as a full disk, is raised instead of retried."""
     try:
         return work(*arguments)
@@ -279,11 +277,11 @@ def seconds_of(date: str) -> int:
         return 0
 
 
-def _is_transient(answer: StoreResponse) -> bool:
+def _is_transient(answer: Reply) -> bool:
     return answer.status in TRANSIENT_STATUSES or answer.code in TRANSIENT_CODES or answer.code in DAMAGE_CODES
 
 
-def _error_text(answer: StoreResponse) -> str:
+def _error_text(answer: Reply) -> str:
     found = _MESSAGE.search(answer.content)
     message = f": {found[1].decode(errors='replace').strip().rstrip('.')}" if found else ""
     return _printable(f"{answer.status} {answer.code}".strip() + message)

@@ -27,7 +27,7 @@ def sign_v4(
     path: str,
     query: str,
     headers: dict[str, str],
-    credential: Credential,
+    identity: Credential,
     scope: tuple[str, str],
     now: float,
     payload: str = UNSIGNED,
@@ -37,20 +37,18 @@ def sign_v4(
     moment = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(now))
     version = "AWS4" if dialect == "amz" else "GOOG4"
     headers[f"x-{dialect}-date"], headers[f"x-{dialect}-content-sha256"] = moment, payload
-    if credential.token:
-        headers["x-amz-security-token"] = credential.token
+    if identity.token:
+        headers["x-amz-security-token"] = identity.token
     names = sorted(headers.keys() - {"user-agent", "accept-encoding"})  # proxies modify these
     listed = ";".join(names)
     lines = "".join(f"{name}:{headers[name]}\n" for name in names)
     request = hashlib.sha256(f"{method}\n{path}\n{query}\n{lines}\n{listed}\n{payload}".encode()).hexdigest()
     valid, scheme = f"{moment[:8]}/{scope[0]}/{scope[1]}/{version.lower()}_request", f"{version}-HMAC-SHA256"
     text = f"{scheme}\n{moment}\n{valid}\n{request}"
-    signer = _signer(version + credential.secret, valid).copy()
+    signer = _signer(version + identity.secret, valid).copy()
     signer.update(text.encode())
     proof = signer.hexdigest()
-    headers["authorization"] = (
-        f"{scheme} Credential={credential.key}/{valid}, SignedHeaders={listed}, Signature={proof}"
-    )
+    headers["authorization"] = f"{scheme} Credential={identity.key}/{valid}, SignedHeaders={listed}, Signature={proof}"
 
 
 @lru_cache(maxsize=16)
@@ -62,12 +60,12 @@ def _signer(secret: str, valid: str) -> hmac.HMAC:
 
 
 def sign_shared_key(
-    method: str, path: str, query: Mapping[str, str], headers: dict[str, str], credential: Credential
+    method: str, path: str, query: Mapping[str, str], headers: dict[str, str], identity: Credential
 ) -> None:
     """Add the signature to the headers. The credential's `key` is the account name."""
     usual = ["" if (value := headers.get(name, "")) == "0" else value for name in _AZURE_HEADERS]
     own = [f"{name}:{headers[name]}" for name in sorted(headers) if name.startswith("x-ms-")]
     asked = [f"{name}:{value}" for name, value in sorted(query.items())]
-    text = "\n".join([method, *usual, *own, f"/{credential.key}{path}", *asked])
-    proof = hmac.digest(base64.b64decode(credential.secret), text.encode(), "sha256")
-    headers["authorization"] = f"SharedKey {credential.key}:{base64.b64encode(proof).decode()}"
+    text = "\n".join([method, *usual, *own, f"/{identity.key}{path}", *asked])
+    proof = hmac.digest(base64.b64decode(identity.secret), text.encode(), "sha256")
+    headers["authorization"] = f"SharedKey {identity.key}:{base64.b64encode(proof).decode()}"

@@ -9,7 +9,7 @@ from typing import Final, Literal, Protocol
 
 from protocol.errors import NO_REASON, Code, SporeError
 
-RETRY_SECONDS = 60.0  # of failing retries: outlasts a store's restart, yet reports a wrong endpoint soon
+RETRY_SECONDS = 60.0  # retry period: outlasts a store's restart, yet reports a wrong endpoint soon
 ANYTHING: Final = "anything"
 
 
@@ -56,8 +56,6 @@ class RequestAbortedError(BucketError):
 
 @dataclass(frozen=True, slots=True)
 class Info:
-    """The attributes of an object."""
-
     key: str
     size: int
     etag: str  # without quotes
@@ -85,8 +83,6 @@ class Source(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class InMemory:
-    """A small in-memory source."""
-
     content: bytes
 
     @property

@@ -94,9 +94,8 @@ class FromFolder(Direction):
         location = self.bucket.location
         exact = self._single and location.prefix != location.folder
         source = upload_dir.opened(self._path if self._single else f"{self._path}/{entry.name}", self._access)
-        return Upload(
-            self.bucket, location.prefix if exact else location.key(entry.name), source, entry, self.may_replace
-        )
+        key = location.prefix if exact else location.key(entry.name)
+        return Upload(self.bucket, key, source, entry, self.may_replace)
 
 
 class FromArtifacts(Direction):

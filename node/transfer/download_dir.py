@@ -5,7 +5,6 @@ A file is renamed into place once it is complete, verified and synced. A replace
 
 from __future__ import annotations
 
-import errno
 import os
 import stat
 import time
@@ -14,9 +13,9 @@ from contextlib import suppress
 from itertools import count
 
 from node.mirror.endpoint.access import WRITE, Access, is_ours
-from node.mirror.endpoint.folder import LISTING, READING, descend
+from node.mirror.endpoint.disk import pieces
+from node.mirror.endpoint.folder import LISTING, READING, Folder, descend, link_or_rename
 from node.mirror.endpoint.sqlite_files import SQLITE_LOGS
-from node.objectstore.session import PIECE_BYTES
 from node.objectstore.values import Info
 from node.transfer.jobs import Refusal
 from node.transfer.upload_dir import PARTIAL, is_database_in_use
@@ -52,17 +51,13 @@ class Spot:
         self.path = f"{root}/{name}"
         self._access = access
         if access.who and access.right(self.path) < WRITE:
-            raise Refusal(
-                f"{self.path} may not be written: see `allowed_paths` in the hosts file", Code.PERMISSION_DENIED
-            )
+            raise Refusal(f"{self.path} may not be written: see `allowed_paths`", Code.PERMISSION_DENIED)
         above, _, self.name = name.rpartition("/")
         top = os.open(root, LISTING)
         try:
             self.folder = descend(top, above, make)
         except NotADirectoryError as error:
-            raise Refusal(
-                f"{self.path} cannot be written: {error.filename} is a file or a link, not a directory"
-            ) from None
+            raise Refusal(f"{self.path} cannot be written: {error.filename} is a file or a link") from None
         finally:
             os.close(top)
 
@@ -70,10 +65,7 @@ class Spot:
         os.close(self.folder)
 
     def status(self) -> os.stat_result | None:
-        try:
-            return os.lstat(self.name, dir_fd=self.folder)
-        except FileNotFoundError:
-            return None
+        return Folder(self.folder).status(self.name)
 
     def opened(self) -> int:
         """Open the existing file at this path for reading."""
@@ -134,23 +126,17 @@ class Spot:
                 raise Refusal(f"{self.path} is a database in use; its log would damage the download", Code.FILE_IN_USE)
             size = os.fstat(new).st_size
             if not overwrite and os.fstat(old.fileno()).st_size == size:
-                return all(
-                    old.read(PIECE_BYTES) == os.pread(new, PIECE_BYTES, at) for at in range(0, size, PIECE_BYTES)
-                )
+                return all(piece == old.read(len(piece)) for piece in pieces(new, 0, size))
         return overwrite
 
     def _keep_replaced(self) -> str:
-        here = {"src_dir_fd": self.folder, "dst_dir_fd": self.folder}
+
         stem = os.fsencode(self.name)[: NAME_BYTES_MAX - 24].decode(errors="ignore") + time.strftime("~%Y%m%d-%H%M%S")
         for number in count(1):
             name = stem if number == 1 else f"{stem}-{number}"
-            try:
-                os.link(self.name, name, follow_symlinks=False, **here)
-            except OSError as error:
-                if error.errno == errno.EEXIST:
-                    continue
-                os.rename(self.name, name, **here)
-            break
+            with suppress(FileExistsError):
+                link_or_rename(self.folder, self.name, self.folder, name, linked=True)
+                break
         return f"{os.path.dirname(self.path)}/{name}"
 
 

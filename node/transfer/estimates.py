@@ -22,9 +22,8 @@ def estimate(order: Order, states: Mapping[str, State], facts: Head) -> dict[str
         known = facts.get("nodes", {}).get(node, {})
         size_bytes, files = sum(each.size_bytes for each in state.chunks), sum(each.files for each in state.chunks)
         limit = min(filter(None, (known.get("rate"), 0 if order.down else order.limit)), default=None)
-        seconds = max(
-            size_bytes / (limit or ASSUMED_RATE), files * REQUEST_SECONDS / (order.streams * FILES_PER_STREAM)
-        )
+        latency_seconds = files * REQUEST_SECONDS / (order.streams * FILES_PER_STREAM)
+        seconds = max(size_bytes / (limit or ASSUMED_RATE), latency_seconds)
         row = {"node": node, "files": files, "bytes": size_bytes, "limit": limit, "seconds": round(seconds, 1)}
         rows.append({**row, "cost": cost(size_bytes, known.get("price"))})
     size_bytes, costs = sum(row["bytes"] for row in rows), [row["cost"] for row in rows if row["bytes"]]

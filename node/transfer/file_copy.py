@@ -245,9 +245,7 @@ class Download:
         telling = there.md5 and ("-" not in there.md5 or cut_by_us)
         if file.size != self.size or (telling and not has_md5(file, there.md5)):
             self._drop()
-            raise Refusal(
-                f"{self._bucket.named(there.key)} does not match its MD5 after the download", Code.CHECKSUM_MISMATCH
-            )
+            raise Refusal(f"{self._bucket.named(there.key)} does not match its MD5", Code.CHECKSUM_MISMATCH)
 
     def _described(self) -> Info:
         there = self._bucket.stat(self._info.key)

@@ -1,4 +1,4 @@
-"""Derives a job's status from all worker states: who shares the work, which phase is reached, and the result.
+"""Derives a job's status from all worker states: the worker groups, their phase, and the result.
 
 These are pure functions. Workers and the command each apply them to their own agent's records and membership.
 """

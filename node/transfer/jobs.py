@@ -117,7 +117,7 @@ class State:
     files: int = 0  # in the whole source, once counted
     size_bytes: int = 0
     counted: bool = False
-    done_bytes: int = 0  # of its share in this group: copied, already present, or failed
+    done_bytes: int = 0  # in its share for this group: copied, already present, or failed
     flying_bytes: int = 0  # transferred by unfinished requests
     chunks: list[Chunk] = field(default_factory=list)  # in a dry run, what would be copied
     failed: int = 0

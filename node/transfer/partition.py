@@ -22,8 +22,6 @@ TURN_ROUNDS = 8  # rounds until the tie-break rotates, which spreads a dead node
 
 
 class Entry(NamedTuple):
-    """One file of the source."""
-
     name: str
     size: int
     info: Info | None = None  # the source object of a download, or the listed destination object of an upload

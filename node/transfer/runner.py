@@ -28,6 +28,7 @@ from node.transfer.file_copy import FileCopy
 from node.transfer.jobs import FAILURES_MAX, Chunk, Failure, Refusal, State, failure_summary
 from node.transfer.partition import Entry, Partition
 
+NodeCheck = Callable[[str], bool]
 FILES_PER_STREAM = 4  # small files are bound by latency, not bandwidth
 SILENCES_MAX, DENIALS_MAX = 3, 200  # consecutive errors after which the whole pass is aborted
 KEPT_MAX = 10  # kept files that are reported by name
@@ -41,20 +42,10 @@ class TransferPass:
     """One pass, which reports progress in `state`. `may_begin(node)` is whether a node may still begin objects."""
 
     def __init__(
-        self,
-        direction: Direction,
-        partition: Partition,
-        node: str,
-        state: State,
-        may_begin: Callable[[str], bool] = bool,
+        self, direction: Direction, partition: Partition, node: str, state: State, may_begin: NodeCheck = bool
     ) -> None:
-        self._direction, self._partition, self._node, self._state, self._may_begin = (
-            direction,
-            partition,
-            node,
-            state,
-            may_begin,
-        )
+        self._direction, self._partition = direction, partition
+        self._node, self._state, self._may_begin = node, state, may_begin
         self._control, self._streams = direction.bucket.control, direction.order.streams
         self.interrupted = threading.Event()  # finishes the requests in flight and starts no more
         self._lock = threading.Condition()

@@ -102,9 +102,8 @@ class Failover:
         return sentence_of("; ".join(dict.fromkeys(reasons)) or "no transport reaches a node that holds it")
 
     def _try(self, route: Route, request: FetchRequest, again: bool) -> str:
-        choice = Choice(
-            request.record.digest, request.fetch.transfer, route.transport, route.nodes, route.why, time.time()
-        )
+        digest, transfer = request.record.digest, request.fetch.transfer
+        choice = Choice(digest, transfer, route.transport, route.nodes, route.why, time.time())
         with self._lock:
             self._choices.append(choice)
         message = f"{request.record.name} from {', '.join(route.nodes)} by {route.transport}: {route.why}"

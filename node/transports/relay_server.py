@@ -36,8 +36,6 @@ class StagingBlobStore(Protocol):
 
 @dataclass(slots=True, eq=False)
 class RelayJob:
-    """One artifact that is being relayed."""
-
     digest: Digest
     future: Future[Record]
     asked_at: dict[NodeId, float] = field(default_factory=dict)

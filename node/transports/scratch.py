@@ -38,8 +38,6 @@ class ScratchRejectedError(SporeError):
 
 @dataclass(frozen=True, slots=True)
 class Scratch:
-    """The scratch directory of one download."""
-
     folder: Path
 
     @property
@@ -155,7 +153,7 @@ def _opened(path: Path) -> Iterator[int]:
     source = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
     try:
         if not stat.S_ISREG(os.fstat(source).st_mode):
-            raise StoreError("the download is no regular file; it was dropped")
+            raise StoreError("the download is not a regular file; it was dropped")
         yield source
     finally:
         os.close(source)
@@ -175,16 +173,13 @@ def _absorb_small(context: TransportContext, request: FetchRequest, source: int)
 def _absorb(context: TransportContext, request: FetchRequest, source: int) -> Reason:
     with contextlib.closing(context.blobstore.partial(request.record)) as partial:
         if not partial.leaves_known:
-            return reason_for(
-                f"the chunk list of {request.record.name} is not known, so the download cannot be verified"
-            )
+            return reason_for(f"the chunk list of {request.record.name} is not known, so nothing can be verified")
         wrong = sum(_wrong_chunks(request, partial, source))
         request.meter.enter(DISK)
         if partial.complete:
             return NO_REASON
-        return Reason(
-            Code.CHECKSUM_MISMATCH, f"{wrong} chunks of {request.record.name} are missing or have wrong bytes"
-        )
+        why = f"{wrong} chunks of {request.record.name} are missing or have wrong bytes"
+        return Reason(Code.CHECKSUM_MISMATCH, why)
 
 
 def _wrong_chunks(request: FetchRequest, partial: Partial, source: int) -> Iterator[bool]:

@@ -24,8 +24,6 @@ _KEY = re.compile(r"(ssh-ed25519|ecdsa-sha2-nistp(?:256|384|521)|ssh-rsa) [A-Za-
 
 @dataclass(frozen=True, slots=True)
 class SshTarget:
-    """The SSH connection settings of a host."""
-
     user: str | None
     host: str
     port: int

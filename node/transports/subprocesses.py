@@ -17,7 +17,7 @@ from pathlib import Path
 
 from node.bulk.client import Job
 from node.bulk.stream import sentence_of
-from protocol.errors import Code, Reason, SporeError
+from protocol.errors import NO_REASON, Code, Reason, SporeError
 
 OUTPUT_BYTES_MAX = 8 << 20  # the chunk list of 100 GB is 3.2 MB, or 6.4 MB in hexadecimal
 KILL_SECONDS = 2.0  # between SIGTERM and SIGKILL
@@ -120,7 +120,7 @@ class Program:
                     self._output += block
 
 
-def lacking(*names: str) -> str:
+def lacking(*names: str) -> Reason:
     """Return a message that names the programs that are not installed, or "" if all are."""
     absent = [name for name in names if shutil.which(name) is None]
-    return Reason(Code.PROGRAM_FAILED, f"{' and '.join(absent)} not installed") if absent else ""
+    return Reason(Code.PROGRAM_FAILED, f"{' and '.join(absent)} not installed") if absent else NO_REASON

@@ -14,7 +14,7 @@ from typing import Callable
 from node.mirror.endpoint.channel import reason
 from node.mirror.endpoint.destination import A_FOLDER, Place, shortened
 from node.mirror.endpoint.disk import digest_of, has_writer
-from node.mirror.endpoint.folder import Folder, descend, is_git_metadata, joined
+from node.mirror.endpoint.folder import Folder, descend, is_git_metadata, joined, link_or_rename
 from node.mirror.endpoint.index import Row
 from node.mirror.endpoint.sender import CHANGED, CONFLICT, DELETED, NEW, Outcome
 from node.mirror.endpoint.sqlite_files import SQLITE_LOGS, SQLITE_MAGIC
@@ -124,7 +124,7 @@ class Commit:
             os.fchmod(top.descriptor, 0o700)  # the file's original directories may have been private
             _free_path(top, os.path.join(os.path.dirname(path), name))
         with Folder(descend(place.state, os.path.dirname(kept), make=True)) as into:
-            _link_or_rename(above, name, into.descriptor, name, linked=True)
+            link_or_rename(above, name, into.descriptor, name, linked=True)
             sync_folders(into.descriptor, {""})
         if row.found:
             self._outcome.kept[path] = os.path.relpath(f"{place.state_path}/{os.path.dirname(kept)}/{name}", place.root)
@@ -134,7 +134,7 @@ class Commit:
         label = f"{shortened(name)}.conflict-{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}"
         names = (f"{label}-{number}" if number > 1 else label for number in count(1))
         beside = next(each for each in names if not os.access(each, os.F_OK, dir_fd=above, follow_symlinks=False))
-        _link_or_rename(above, name, above, beside, linked)
+        link_or_rename(above, name, above, beside, linked)
         self._outcome.kept[path] = os.path.join(os.path.dirname(path), beside)
 
     def _delete(self, path: str) -> None:
@@ -183,16 +183,3 @@ def _free_path(top: Folder, path: str) -> None:
             os.rename(name, f"{shortened(name)}.{time.time_ns()}", src_dir_fd=above, dst_dir_fd=above)
         elif each == path:
             os.unlink(name, dir_fd=above)
-
-
-def _link_or_rename(above: int, name: str, into: int, other: str, linked: bool) -> None:
-    """Rename a file. With `linked`, try a hard link first, so that the original name is never missing."""
-    if linked:
-        try:
-            os.link(name, other, src_dir_fd=above, dst_dir_fd=into, follow_symlinks=False)
-            return
-        except FileExistsError:  # a nested or enclosing mirror has just saved a file there
-            raise
-        except OSError:
-            pass  # another user's file, or a file system without hard links
-    os.rename(name, other, src_dir_fd=above, dst_dir_fd=into)

@@ -47,7 +47,7 @@ def digest_of(descriptor: int, size: int) -> str:
     return digest.hexdigest()
 
 
-def block_checksums(piece: bytes) -> bytes:
+def hints_of(piece: bytes) -> bytes:
     view = memoryview(piece)
     blocks = (view[at : at + BLOCK_BYTES] for at in range(0, len(view), BLOCK_BYTES))
     return b"".join([sha256(block).digest()[:HINT_BYTES] for block in blocks])

@@ -39,6 +39,19 @@ def descend(start: int | None, path: str, make: bool = False) -> int:
         os.close(at)
 
 
+def link_or_rename(above: int, name: str, into: int, other: str, linked: bool) -> None:
+    """Rename a file. With `linked`, try a hard link first, so that the original name is never missing."""
+    if linked:
+        try:
+            os.link(name, other, src_dir_fd=above, dst_dir_fd=into, follow_symlinks=False)
+            return
+        except FileExistsError:  # another process has just saved a file there
+            raise
+        except OSError:
+            pass  # another user's file, or a file system without hard links
+    os.rename(name, other, src_dir_fd=above, dst_dir_fd=into)
+
+
 class Folder:
     """Owns a directory descriptor, for one thread. With `only`, every path refers to the file of that name."""
 

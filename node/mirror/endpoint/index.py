@@ -55,7 +55,7 @@ class SyncIndex:
             for line in file:
                 with suppress(ValueError, TypeError, AttributeError):  # a line truncated by a crash
                     self._apply(json.loads(line))
-            self._read_bytes = file.on_result()
+            self._read_bytes = file.tell()
 
     def announce(self, state: int, coming: Mapping[str, list[str]]) -> None:
         if coming:
@@ -91,7 +91,7 @@ class SyncIndex:
             self._compact(state)
         with open(os.open(NAME, _WRITING | os.O_APPEND, 0o600, dir_fd=state), "ab") as file:
             file.write(b"\n" + json.dumps(line, separators=(",", ":")).encode())
-            self._read_bytes = file.on_result()
+            self._read_bytes = file.tell()
         self._apply(line)
 
     def _compact(self, state: int) -> None:

@@ -9,15 +9,7 @@ from hashlib import sha256
 from typing import Any, Iterable, Iterator, NamedTuple
 
 from node.mirror.endpoint.channel import Channel, reason
-from node.mirror.endpoint.disk import (
-    BLOCK_BYTES,
-    HINT_BYTES,
-    HINTED_BYTES,
-    PIECE_BYTES,
-    SMALL_BYTES,
-    block_checksums,
-    pieces,
-)
+from node.mirror.endpoint.disk import BLOCK_BYTES, HINT_BYTES, HINTED_BYTES, PIECE_BYTES, SMALL_BYTES, hints_of, pieces
 from node.mirror.endpoint.folder import ABSENT, Folder, is_git_metadata
 from node.mirror.endpoint.source_file import BEING_WRITTEN, SourceFile
 from node.mirror.endpoint.tree import FILE, FOLDER, Entry, Tree
@@ -35,7 +27,7 @@ class Want(NamedTuple):
     """The receiver's request for an offered entry."""
 
     change: str  # NEW, CHANGED or CONFLICT, if the content differs
-    digest: str = ""  # of the receiver's file of the same size, at this path or the path before a move
+    digest: str = ""  # identifies the receiver's file of the same size, at this path or the path before a move
     basis_bytes: int = 0  # size of the receiver's delta base
 
 
@@ -241,7 +233,7 @@ def _with_folders(paths: Iterable[str]) -> set[str]:
 
 def _differing(piece: bytes, theirs: bytes) -> Iterator[tuple[int, int]]:
     """Yield the start and end of each run of blocks whose checksums differ from the receiver's."""
-    ours, start = block_checksums(piece), None
+    ours, start = hints_of(piece), None
     for at in range(0, len(ours), HINT_BYTES):
         same, offset = ours[at : at + HINT_BYTES] == theirs[at : at + HINT_BYTES], at // HINT_BYTES * BLOCK_BYTES
         if same and start is not None:

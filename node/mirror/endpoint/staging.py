@@ -10,15 +10,7 @@ from hashlib import sha256
 from typing import NamedTuple
 
 from node.mirror.endpoint.destination import Place
-from node.mirror.endpoint.disk import (
-    BLOCK_BYTES,
-    HINTED_BYTES,
-    PIECE_BYTES,
-    SMALL_BYTES,
-    block_checksums,
-    sync_all,
-    write_at,
-)
+from node.mirror.endpoint.disk import BLOCK_BYTES, HINTED_BYTES, PIECE_BYTES, SMALL_BYTES, hints_of, sync_all, write_at
 from node.mirror.endpoint.folder import LISTING, READING, descend
 from node.mirror.endpoint.tree import Entry
 
@@ -139,8 +131,8 @@ class Assembly:
         return b"" if descriptor is None else os.pread(descriptor, PIECE_BYTES, at)
 
     def hints(self, start: int) -> bytes:
-        width = len(block_checksums(b"x")) * PIECE_BYTES // BLOCK_BYTES
-        each = [block_checksums(self._known(at)) for at in range(start, start + HINTED_BYTES, PIECE_BYTES)]
+        width = len(hints_of(b"x")) * PIECE_BYTES // BLOCK_BYTES
+        each = [hints_of(self._known(at)) for at in range(start, start + HINTED_BYTES, PIECE_BYTES)]
         while each and not each[-1]:
             each.pop()
         return b"".join(hints.ljust(width, b"\0") for hints in each)

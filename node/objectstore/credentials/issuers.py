@@ -63,9 +63,8 @@ def bearer(env: Env, url: str, form: Mapping[str, str]) -> Credential:
 def token_of(text: str, origin: str) -> Credential:
     values = fields_of(text, origin, "access_token")
     lasts = str(values.get("expires_in", ""))
-    return Credential(
-        token=word(values["access_token"]), expires=time.time() + (int(lasts) if lasts.isdigit() else 600)
-    )
+    expires = time.time() + (int(lasts) if lasts.isdigit() else 600)
+    return Credential(token=word(values["access_token"]), expires=expires)
 
 
 def fields_of(text: str, origin: str, *needed: str) -> dict[str, Any]:

@@ -9,7 +9,7 @@ from collections.abc import Callable
 
 import pytest
 
-from node.bulk.fetcher import missing_bytes
+from node.bulk.inbox import payload_bytes
 from node.bulk.stream import Patience
 from protocol.chunks import CHUNK_BYTES
 from protocol.effects import Fetch, Upload
@@ -74,13 +74,13 @@ def test_only_the_missing_chunks_are_resent_after_a_disconnect(world: World, a: 
     assert a.heard.upload_end().error != ""
     assert record.digest in fails(b.heard.arrival())
     missing = b.thread_catalog.missing(record)
-    assert 0 < missing_bytes(record.size, missing) < 20 * MIB
+    assert 0 < payload_bytes(record.size, missing) < 20 * MIB
     again = world.wire(a, b)
     push(a, b, 2, (OfferItem(record, missing),))
     assert a.heard.upload_end(2).error == ""
     assert b.heard.arrival(2).complete == (record,)
     assert b.thread_catalog.arrived_bytes(record) == content
-    assert again.sent_bytes <= 1.05 * missing_bytes(record.size, missing)
+    assert again.sent_bytes <= 1.05 * payload_bytes(record.size, missing)
     assert wire.port.accepted == 1
 
 

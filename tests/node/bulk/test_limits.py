@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from node.agent.rate_limits import Limits
-from node.cli.cmd.sync import _node_and_rate
+from node.cli.cmd.limit import _node_and_rate
 from node.ipc.errors import ApiError
 from protocol.fleet import Bandwidth, Fleet, Host, Routing
 from protocol.links.egress import Flow

@@ -203,7 +203,7 @@ def test_a_local_put_reclaims_the_space_of_speculative_data(tmp_path: Path) -> N
 FIVE = ("beta", "gamma", "delta", "epsilon", "zeta")
 
 
-def guessed_at(origin: cores.Bench, name: str) -> list[str]:
+def receivers_of(origin: cores.Bench, name: str) -> list[str]:
     kind = origin.core.ctx.kind(name)
     assert kind is not None
     return sorted(receivers(origin.core.ctx, origin.core.members, kind, name))
@@ -212,7 +212,7 @@ def guessed_at(origin: cores.Bench, name: str) -> list[str]:
 @pytest.mark.parametrize("number", range(1, 5))
 def test_speculative_receivers_are_offered_the_artifact_and_others_do_not_fetch_it(number: int) -> None:
     alpha, name = cores.Bench().boot().connect(*FIVE), f"npz/training/{number}.npz"
-    guessed, meta = guessed_at(alpha, name), ((STAND_IN, stand_in(name)),)
+    guessed, meta = receivers_of(alpha, name), ((STAND_IN, stand_in(name)),)
     assert len(guessed) == 2
     effects = alpha.done(alpha.put(name, number, meta=meta))
     assert sorted(peer for peer, _ in cores.offers(effects)) == guessed
@@ -225,7 +225,7 @@ def test_speculative_receivers_are_offered_the_artifact_and_others_do_not_fetch_
 def test_only_selected_nodes_of_a_recent_release_get_speculative_uploads() -> None:
     alpha = cores.Bench().boot().connect("beta").connect("gamma", excluded=True).connect("delta", accepting=False)
     alpha.connect("old", folders=False)
-    assert guessed_at(alpha, "model/x") == ["beta", "old"]
+    assert receivers_of(alpha, "model/x") == ["beta", "old"]
     assert [alpha.core.capabilities.is_recent(node) for node in ("beta", "old", "stranger")] == [True, False, False]
 
 

@@ -107,9 +107,9 @@ def test_osmos_settings_give_timing_and_the_lower_rate(home: Path) -> None:
 @pytest.mark.parametrize(
     ("more", "says"),
     [
-        ("targets: {desk: {path: /x}}", "on a node or behind SSH"),
-        ("targets: {desk: {node: a}}\nkinds: {model: {send_to: [dsek]}}", "there is no target dsek"),
-        ("targets: {desk: {ssh: {host: h}}}\nkinds: {model: {send_to: [desk]}}", "key and host_key"),
+        ("targets: {laptop: {path: /x}}", "on a node or behind SSH"),
+        ("targets: {laptop: {node: a}}\nkinds: {model: {send_to: [lpatop]}}", "there is no target lpatop"),
+        ("targets: {laptop: {ssh: {host: h}}}\nkinds: {model: {send_to: [laptop]}}", "key and host_key"),
         ("sync_routing: {allowed_paths: {d: {path: /x, writeable: true}}}", "writable"),
     ],
 )

@@ -77,40 +77,41 @@ def test_only_names_with_a_newer_series_member_are_superseded() -> None:
 
 @pytest.mark.processes
 def test_each_target_gets_its_missing_files_independently(project: Path) -> None:
-    targets = {"desk": {"node": "b", "path": "proj"}, "backup": {"node": "c", "paths": {"wandb": "runs"}}}
+    targets = {"laptop": {"node": "b", "path": "proj"}, "backup": {"node": "c", "paths": {"wandb": "runs"}}}
     with running(sections={"targets": targets}, only=("a", "b")) as fleet:
-        words, desk = ("sweep_1", "--dir", fleet.nodes["a"].folder, "--to", "desk"), workspace(fleet, "b") / "proj"
-        assert (sent(*words, "--dry-run")[0], desk.exists()) == (0, False)
-        assert (sent(*words, "--runs-only", "--newest-only")[0], read(desk)) == (0, NEWEST)
-        assert (sent(*words, "--metadata-only")[0], read(desk)) == (0, NEWEST | METADATA)
+        words, laptop = ("sweep_1", "--dir", fleet.nodes["a"].folder, "--to", "laptop"), workspace(fleet, "b") / "proj"
+        assert (sent(*words, "--dry-run")[0], laptop.exists()) == (0, False)
+        assert (sent(*words, "--runs-only", "--newest-only")[0], read(laptop)) == (0, NEWEST)
+        assert (sent(*words, "--metadata-only")[0], read(laptop)) == (0, NEWEST | METADATA)
         code, rows = sent(*words, "--to", "backup")
-        assert (code, {(row["target"], row["state"]) for row in rows}) == (1, {("desk", "equal"), ("backup", "away")})
-        assert read(desk) == NEWEST | METADATA | OLDER
+        assert (code, {(row["target"], row["state"]) for row in rows}) == (1, {("laptop", "equal"), ("backup", "away")})
+        assert read(laptop) == NEWEST | METADATA | OLDER
         fleet.start("c")
-        (desk / RUN / "files/a.json").unlink()
+        (laptop / RUN / "files/a.json").unlink()
         code, rows = sent(*words, "--to", "backup")
-        assert (code, sum(len(row["changes"]) for row in rows if row["target"] == "desk")) == (0, 1)
-        assert read(workspace(fleet, "c") / "runs") == read(desk / "wandb")
+        assert (code, sum(len(row["changes"]) for row in rows if row["target"] == "laptop")) == (0, 1)
+        assert read(workspace(fleet, "c") / "runs") == read(laptop / "wandb")
         assert sent(OTHER, f"{SWEEP}/last.ckpt", *words[1:])[0] == 0
-        assert read(desk) == read(project)
-        assert "known are backup, desk" in spore("send", *map(str, words), "--to", "dsek").stderr
+        assert read(laptop) == read(project)
+        assert "known targets: backup, laptop" in spore("send", *map(str, words), "--to", "lpatop").stderr
 
 
 def test_the_config_of_hpc_sweep_manager_works_unchanged(project: Path) -> None:
-    desk = project.parent / "desk"
-    entry = f"{{host: 127.0.0.1, user: {getpass.getuser()}, paths: {{sweeps: {desk}/sweeps, wandb: {desk}/wandb}}}}"
+    laptop = project.parent / "laptop"
+    entry = f"{{host: 127.0.0.1, user: {getpass.getuser()}, paths: {{sweeps: {laptop}/sweeps, wandb: {laptop}/wandb}}}}"
     write(
-        project, {".hsm/sync_config.yaml": f"default_target: Desk\r\nsync_targets:\r\n  Desk: {entry}".encode("utf-16")}
+        project,
+        {".hsm/sync_config.yaml": f"default_target: Laptop\r\nsync_targets:\r\n  Laptop: {entry}".encode("utf-16")},
     )
     with sshd_in(project.parent / "sshd") as sshd:
         assert sent("sweep_1", "--ssh", ssh_command(sshd), "--dir", project / "no-node")[0] == 0
-    assert set(read(desk)) == {*NEWEST, f"{SWEEP}/sweep_config.yaml"}
+    assert set(read(laptop)) == {*NEWEST, f"{SWEEP}/sweep_config.yaml"}
 
 
 @pytest.mark.processes
 def test_complete_artifacts_are_delivered_even_after_their_origin_is_gone(tmp_path: Path) -> None:
-    hosts = {"keeper": {}, "spot": {}, "desk": {"address": None, "excluded": True}}
-    both = {"send_to": ["desk", "backup"]}
+    hosts = {"keeper": {}, "spot": {}, "laptop": {"address": None, "excluded": True}}
+    both = {"send_to": ["laptop", "backup"]}
     kinds = {
         "run": {"folders": ["wandb/*run-*/"], **both},
         "sweep": {"folders": ["sweeps/outputs/*/"], "complete": "DONE", **both},
@@ -118,7 +119,7 @@ def test_complete_artifacts_are_delivered_even_after_their_origin_is_gone(tmp_pa
     complete = {f"{RUN}/run-aaa.wandb": wandb_log(b"\x08\x01", EXIT), **METADATA, f"{SWEEP}/DONE": b""}
     unfinished = {"sweeps/outputs/running/config": b"not yet", f"{OTHER}/run-bbb.wandb": wandb_log(b"\x08\x01")}
     with sshd_in(tmp_path / "sshd") as sshd:
-        targets = {"desk": {"node": "desk"}, "backup": {"ssh": sshd.section(), "path": str(tmp_path / "backup")}}
+        targets = {"laptop": {"node": "laptop"}, "backup": {"ssh": sshd.section(), "path": str(tmp_path / "backup")}}
         with running(hosts, {"targets": targets, "kinds": kinds}, ("keeper", "spot"), min_copies=1) as fleet:
             write(fleet.nodes["spot"].root, unfinished | complete)
             for name in (f"run/{RUN}", f"sweep/{SWEEP}"):
@@ -131,9 +132,9 @@ def test_complete_artifacts_are_delivered_even_after_their_origin_is_gone(tmp_pa
             logged(fleet, "spot", f"run/{OTHER} is verified at backup")
             assert read(tmp_path / "backup") == complete
             durable(fleet, "spot", f"run/{OTHER}")
-            logged(fleet, "spot", "waiting for the target desk: desk is away")
-            assert "desk is away" in fleet.spore("spot", "mirrors").stdout
+            logged(fleet, "spot", "waiting for the target laptop: laptop is down")
+            assert "laptop is down" in fleet.spore("spot", "mirrors").stdout
             fleet.terminate("spot")
-            started(fleet, "desk")
-            fleet.until(lambda: read(workspace(fleet, "desk")) == complete, "the desk has it", GENEROUS_SECONDS)
+            started(fleet, "laptop")
+            fleet.until(lambda: read(workspace(fleet, "laptop")) == complete, "the laptop has it", GENEROUS_SECONDS)
             assert not [line for line in lines(fleet, "keeper") if "at backup" in line]

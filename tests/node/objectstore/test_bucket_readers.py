@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from node.cli.views.transfer import progress_lines
+from node.workflows.transfer_progress import progress_lines
 from node.mirror.endpoint.access import of_this_login
 from node.objectstore.locations import Location, read_location
 from node.objectstore.opening import open_bucket

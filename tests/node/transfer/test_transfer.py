@@ -308,7 +308,7 @@ def test_a_dry_run_counts_and_touches_nothing(store: Store, url: str, tmp_path: 
     store.write(f"{url}/c.pt", b"old")
     said = Command(store.env, tmp_path, url, "--match", r"\.pt$", "--dry-run", "--limit", "1").ended().stdout
     assert said.splitlines()[:2] == [
-        "would move 2 files, 1.9 MiB; 1 would replace what has their names; 1 there already",
+        "would move 2 files, 1.9 MiB; 1 would replace existing files; 1 there already",
         "it would take about 2.0 s, at the egress limit",
     ]
     assert moved(store, url, tmp_path / "new/deeper", "--dry-run")["bytes"] == 4
@@ -326,7 +326,7 @@ def test_a_dry_run_counts_and_touches_nothing(store: Store, url: str, tmp_path: 
         (["docs", "s3://no-such-bucket"], "NoSuchBucket"),
         (["docs", "URL", "--match", "*.pt"], "regular expression"),
         (["docs", "URL", "--limit", "fast"], "--limit"),
-        (["docs", "URL", "--report", "/nonexistent/r.json"], "no folder /nonexistent"),
+        (["docs", "URL", "--report", "/nonexistent/r.json"], "no directory /nonexistent"),
         (["docs", "URL", "--profile", "nobody"], "no profile nobody"),
         (["docs", "URL", "--nodes", "a", "--endpoint", "http://127.0.0.1:1"], "their own agent"),
         (["--retry", "README.md"], "is not a report"),
