@@ -77,7 +77,7 @@ def test_a_rate_for_a_node_overrides_the_patterns_of_the_hosts_file() -> None:
 
 
 @pytest.mark.parametrize(
-    ("node", "rate", "sentence"),
+    ("node", "rate", "message"),
     [
         ("", "fast", "write 50, 400 Mbit/s, none or default"),
         ("", "0", "rate"),
