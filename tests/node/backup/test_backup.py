@@ -307,7 +307,7 @@ def test_remote_files_are_never_deleted(sshd: Sshd, tmp_path: Path) -> None:
 
 def test_an_unwritable_destination_gives_a_readable_error(sshd: Sshd, tmp_path: Path) -> None:
     (tmp_path / "file").write_bytes(b"")
-    with pytest.raises(ProgramFailedError, match=r"ssh ended with"):
+    with pytest.raises(ProgramFailedError, match=r"ssh exited with"):
         copier(sshd, tmp_path / "file" / "below").notes()
 
 

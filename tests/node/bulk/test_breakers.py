@@ -197,7 +197,7 @@ def test_the_fourth_upload_to_an_unreachable_peer_is_not_attempted(world: World)
         near.transfers.upload(Upload(number, "b", (OfferItem(record),)))
         assert "cannot be reached" in near.heard.upload_end(number + 1).error
     near.transfers.upload(Upload(3, "b", (OfferItem(record),)))
-    assert "left alone over p2p_http" in near.heard.upload_end(4).error
+    assert "not tried over p2p_http" in near.heard.upload_end(4).error
     near.addresses["b"] = far.address
     near.guards.on_sign_of_life("b")
     far.thread_catalog.blobstore.reserve(4, [OfferItem(record)])
@@ -230,7 +230,7 @@ def test_a_peer_that_sends_wrong_bytes_three_times_is_not_asked_again(world: Wor
         near.heard.arrival(number + 1)
     assert len(near.heard.wrong) == 3
     ((_, why),) = near.heard.arrival(4).failed
-    assert "left alone over p2p_http" in why
+    assert "not tried over p2p_http" in why
 
 
 def test_a_transfer_past_its_deadline_is_reported_as_overdue() -> None:

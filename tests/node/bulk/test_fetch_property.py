@@ -76,6 +76,11 @@ class FakeStream:
                 piece[self.deed.at - first] ^= 0xFF
         view[: len(piece)] = piece
 
+    def read(self, count: int) -> bytes:
+        content = bytearray(count)
+        self.read_into(memoryview(content))
+        return bytes(content)
+
     def readline(self, bytes_max: int) -> bytes:
         line = bytearray(bytes(self.answer[: bytes_max + 2]).find(b"\n") + 1)
         self.read_into(memoryview(line))

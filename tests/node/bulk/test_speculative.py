@@ -377,7 +377,7 @@ def test_speculative_uploads_pause_during_regular_traffic() -> None:
         looks = 0
 
         def __getattribute__(self, name: str) -> Any:
-            if name == "real_bytes" and self.looks:
+            if name == "regular_bytes" and self.looks:
                 self.looks -= 1
                 return self.looks + 1
             return super().__getattribute__(name)

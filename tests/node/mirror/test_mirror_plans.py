@@ -87,7 +87,7 @@ def test_a_skypilot_task_gives_its_workdir_and_mounts_and_names_its_buckets(home
         (b"workdir: caf\xe9", "UTF-8"),
         (b"file_mounts: [a]", "key: value"),
         (b"file_mounts: {/a: {name: b, mode: FUSE}}", "the mode is one of"),
-        (b"file_mounts: {/a: 'cos://eu/b'}", "/a is left out"),
+        (b"file_mounts: {/a: 'cos://eu/b'}", "/a is skipped"),
     ],
 )
 def test_an_invalid_task_gives_an_error_with_the_cause(home: Path, text: bytes, says: str) -> None:
