@@ -71,6 +71,7 @@ class Hello:
     instance: int
     folders: bool = False
     tables: bool = False
+    release: str = ""  # the sender's version, for display only; releases before 0.2.0 omit it
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,6 +11,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from node.host.release import release_name
 from protocol.effects import ServeTable, TakeRows
 from protocol.events import RowsTaken
 from protocol.gossip.rumors import pages
@@ -42,8 +43,8 @@ class SnapshotSyncDriver:
         self._gathered = asyncio.Event()
 
     def hello(self) -> Hello:
-        """Add the snapshot sync capability to the core's hello, because the agent and not the core serves the pages."""
-        return replace(self.context.core.hello(), tables=True)
+        """Complete the core's hello with two facts that only the agent knows: it serves pages, and its version."""
+        return replace(self.context.core.hello(), tables=True, release=release_name())
 
     def serve(self, effect: ServeTable) -> None:
         if effect.peer not in self._wanted:

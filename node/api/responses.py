@@ -374,6 +374,7 @@ class Peer(TypedDict):
     unreachable: str
     authorities: str
     policy: str
+    release: str
 
 
 class Status(Totals):

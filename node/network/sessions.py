@@ -56,6 +56,8 @@ from protocol.values import NodeId
 from protocol.wire import codec as wire
 from protocol.wire.fields import UnknownMessageError, WireError
 
+RELEASES_MAX = 10_000  # the largest cluster; ephemeral nodes would otherwise accumulate
+
 
 class _TurnedDown(Exception):
     """A session that is not opened; the message goes to the peer and the log."""
@@ -99,6 +101,7 @@ class Sessions:
         self._report = report
         self._refusals = refusals
         self.unreached = Unreached(report)
+        self.releases: dict[NodeId, str] = {}  # the version that each peer reported in its last session
         self._limits = limits or SessionLimits()
         self._client: aiohttp.ClientSession | None = None
         self._beating: asyncio.Task[None] | None = None
@@ -369,6 +372,9 @@ class Sessions:
         self._sessions[session.peer] = session
         self.unreached.reached(session.peer)
         self._living.add(session)
+        if len(self.releases) >= RELEASES_MAX:
+            del self.releases[next(iter(self.releases))]
+        self.releases[session.peer] = session.hello.release
         session.ping()
         try:
             self._on_event(SessionUp(session.peer, session.hello))

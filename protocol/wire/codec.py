@@ -117,8 +117,13 @@ def _unpack_rows(f: Packed) -> m.RowsMessage:
     )
 
 
+RELEASE_CHARACTERS_MAX = 64  # a version and a build hash
+
+
 def _pack_hello(x: m.Hello) -> Packed:
     fields = [x.cluster, pack_member(x.member), x.boot, _pack_fold(x.fold), x.incarnation, x.instance]
+    if x.release:
+        return [*fields, x.folders, x.tables, x.release]
     return [*fields, *([x.folders, True] if x.tables else [True] if x.folders else [])]
 
 
@@ -132,6 +137,7 @@ def _unpack_hello(f: Packed) -> m.Hello:
         instance=as_int(f[5], SEQ_MAX, "instance"),
         folders=len(f) > 6 and f[6] is True,  # older releases omit it
         tables=len(f) > 7 and f[7] is True,
+        release=f[8][:RELEASE_CHARACTERS_MAX] if len(f) > 8 and isinstance(f[8], str) else "",
     )
 
 

@@ -3,6 +3,7 @@
 import os
 import subprocess
 import sys
+import tomllib
 from pathlib import Path
 
 import pytest
@@ -11,6 +12,7 @@ from node.config.local_host import root_of
 from protocol.fleet import Host
 from tests.support.agents import running
 from tests.support.folders import write_folder
+from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.processes
 
@@ -44,3 +46,11 @@ def test_characters_that_the_locale_cannot_print_are_escaped(tmp_path: Path) -> 
 def test_rotate_warns_of_a_second_issuer() -> None:
     with running({"a": {}, "b": {"issuer": True}}) as fleet:
         assert "b would keep signing with the old key" in fleet.spore("a", "rotate", "begin").stderr
+
+
+def test_status_and_peers_show_the_version():
+    release = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
+    with running() as fleet:
+        fleet.until(lambda: {peer["release"] for peer in fleet.rows("a", "peers")} == {release}, "a knows all versions")
+        assert f"version  {release}" in fleet.spore("a", "status").stdout
+        assert fleet.spore("a", "peers", "--wide").stdout.count(release) == 2

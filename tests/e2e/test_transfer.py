@@ -230,9 +230,7 @@ def test_nodes_access_only_the_locations_that_their_hosts_file_allows(world: Wor
     assert "not among the `allowed_paths`" in refusal(f"{world.closed}/reading", world.folder)
     assert "may only be read" in refusal(world.folder, f"{world.closed}/read")
     assert "is outside the workspace" in refusal(tmp_path, world.url)
-    assert "is outside the workspace" in refusal(
-        f"{world.closed}/read", world.fleet.nodes["gpu-1"].folder / "identity"
-    )
+    assert "is outside the workspace" in refusal(f"{world.closed}/read", world.fleet.nodes["gpu-1"].folder / "identity")
     assert (world.store.contents(world.url), world.store.contents(f"{world.closed}/read")) == ({}, {"a": b"a"})
     (world.folder / "link").symlink_to(tmp_path / "private")
     assert "leads out of the workspace" in refusal(world.folder, world.url)

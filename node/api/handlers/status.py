@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import sys
 import time
 from collections.abc import AsyncIterator, Callable
 from dataclasses import asdict, dataclass
-from importlib.metadata import version
-from pathlib import Path
 
 from node.agent.admission_status import rejection_reason
 from node.agent.agent import Agent
@@ -19,6 +16,7 @@ from node.api.handlers.progress import transfer_row
 from node.api.handlers.transport import TransportHandler
 from node.api.handlers.unprotected import NOT_SCANNED, UnprotectedHandler
 from node.config import few_issuers
+from node.host.release import release_name
 from node.ipc.errors import EXIT_USAGE, ApiError
 from node.ipc.interface import JsonObject
 from node.pki.rotation import renewed_name
@@ -187,6 +185,7 @@ class StatusHandler:
                     "capacity_bytes": member.capacity_bytes if member else 0,
                     "unreachable": agent.sessions.unreached.why.get(node) or ways.get(node, ""),
                     "authorities": self._authorities_of(node),
+                    "release": agent.sessions.releases.get(node, ""),
                     "policy": "same" if member and member.policy_hash == members.own.policy_hash else "differs",
                 }
             )
@@ -222,12 +221,6 @@ class StatusHandler:
                     damaged.append({"path": place.path, "digest": place.digest.hex(), "problem": problem})
             yield {"done": done, "total": total, "bytes": done_bytes, "bytes_total": total_bytes}
         yield {"result": True, "checked": done, "bytes": done_bytes, "damaged": damaged}
-
-
-def release_name() -> str:
-    """Return the name of the deployment directory, `<version>-<hash>`, or just the version for other installations."""
-    folder = Path(sys.prefix)
-    return folder.name if folder.parent.name == "releases" else version("spore-agent")
 
 
 def _state(members: Membership, node: str) -> str:
