@@ -51,6 +51,6 @@ def test_rotate_warns_of_a_second_issuer() -> None:
 def test_status_and_peers_show_the_version():
     release = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
     with running() as fleet:
-        fleet.until(lambda: {peer["release"] for peer in fleet.rows("a", "peers")} == {release}, "a knows all versions")
+        fleet.until(lambda: {peer["release"] for peer in fleet.ask("a", "peers")} == {release}, "a knows all versions")
         assert f"version  {release}" in fleet.spore("a", "status").stdout
         assert fleet.spore("a", "peers", "--wide").stdout.count(release) == 2
