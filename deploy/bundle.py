@@ -1,12 +1,12 @@
-"""Build the bundle that hosts without internet are installed from: our wheel, every dependency, and their hashes.
+"""Build the bundle for offline installation: the agent's wheel, all dependencies and their hashes.
 
     python deploy/bundle.py [--python 3.11 …] [--platform manylinux_2_28_x86_64 …] [--wheels FOLDER]
 
-The result is `dist/spore-<version>-<hash>.tar.gz` with `wheels/`, among them the pip that installs the others, and a
-`requirements.txt` that it checks with `--require-hashes`; `dist/spore-bundle.tar.gz` leads to the newest. The hash is
-over all wheels: the same contents have the same name. Without options it is for machines like this one.
+The result is `dist/spore-<version>-<hash>.tar.gz`. It contains `wheels/`, including pip itself, and a
+`requirements.txt` for `--require-hashes`. `dist/spore-bundle.tar.gz` links to the newest bundle. The hash covers the
+wheels, so equal contents get the same name. Without options, the bundle targets this machine's Python and platform.
 
-`client/` has the wheel of the Python client, for training environments; the agent's own does not get it.
+`client/` contains the Python client's wheel for training environments. It is not installed with the agent.
 """
 
 from __future__ import annotations
@@ -27,16 +27,16 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 NEWEST = "spore-bundle.tar.gz"
-OLDEST_GLIBC_MINOR = 17  # what `manylinux2014` stands for; wheels for older ones have no Python that we run on
+OLDEST_GLIBC_MINOR = 17  # `manylinux2014`; older wheels do not exist for the supported Python versions
 PACKAGES = ("protocol", "storage", "node", "simulations")
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description="build the bundle for hosts without internet")
-    parser.add_argument("--python", action="append", default=[], help="a Python of the hosts, such as 3.11")
-    parser.add_argument("--platform", action="append", default=[], help="a platform of the hosts, as pip names them")
+    parser.add_argument("--python", action="append", default=[], help="a target Python version, such as 3.11")
+    parser.add_argument("--platform", action="append", default=[], help="a target platform, as a pip platform tag")
     parser.add_argument("--out", type=Path, default=ROOT / "dist")
-    parser.add_argument("--wheels", type=Path, help="take dependencies from this folder, not from an index")
+    parser.add_argument("--wheels", type=Path, help="take dependencies from this directory, not from an index")
     parser.add_argument("--source", type=Path, default=ROOT, help="the project to build")
     options = parser.parse_args()
     print(build(options.source, options.out, options.python, options.platform, options.wheels))
@@ -45,14 +45,14 @@ def main() -> None:
 def build(
     source: Path, out: Path, pythons: Sequence[str] = (), platforms: Sequence[str] = (), links: Path | None = None
 ) -> Path:
-    """The path of the bundle, made anew."""
+    """Build the bundle and return its path."""
     out.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=out) as folder:
         wheels = Path(folder) / "wheels"
         ours = _our_wheel(source, Path(folder) / "ours")
         for python, platform in product(pythons or [""], platforms or [""]):
             _download(ours, wheels, python, platform, links)
-        shutil.copy(ours, wheels)  # pip leaves a copy when it resolves; this one is the one we built
+        shutil.copy(ours, wheels)  # replaces the copy that pip made while resolving
         hashes = _hashes(sorted(wheels.iterdir()))
         _pip("download", "--only-binary=:all:", "--no-deps", "--dest", str(wheels), *_from(links), "pip")
         clients = _client_wheels(source, Path(folder))
@@ -67,7 +67,7 @@ def build(
 
 
 def _our_wheel(source: Path, folder: Path) -> Path:
-    """Built from a copy: what an earlier build left beside the source would get into the wheel."""
+    """Build the agent's wheel from a copy of the source, so that leftovers of earlier builds stay out of it."""
     copy = folder / "source"
     for package in PACKAGES:
         shutil.copytree(source / package, copy / package, ignore=shutil.ignore_patterns("__pycache__"))
@@ -79,7 +79,7 @@ def _our_wheel(source: Path, folder: Path) -> Path:
 
 
 def _client_wheels(source: Path, folder: Path) -> list[Path]:
-    """Also from a copy, in which its links to the agent's files are files. The first release has no client."""
+    """Build the client's wheel from a copy in which symlinks are resolved. The first release has no client."""
     if (source / "client").is_dir():
         copy = folder / "ours" / "client"
         shutil.copytree(source / "client", copy, ignore=shutil.ignore_patterns("__pycache__", "build", "*.egg-info"))
@@ -93,9 +93,9 @@ def _hashes(wheels: Sequence[Path]) -> dict[str, str]:
 
 
 def _download(ours: Path, wheels: Path, python: str, platform: str, links: Path | None) -> None:
-    """What our wheel needs, for one Python and one platform: pip takes one wheel of each package.
+    """Download the agent's dependencies for one Python and one platform.
 
-    All hosts get the same versions: those that were found for the first.
+    The versions resolved for the first target constrain the later ones, so that all hosts get the same versions.
     """
     target = ["--python-version", python, "--implementation", "cp"] if python else []
     target += [word for fitting in compatible(platform) for word in ("--platform", fitting)]
@@ -108,7 +108,9 @@ def _download(ours: Path, wheels: Path, python: str, platform: str, links: Path 
 
 
 def compatible(platform: str) -> list[str]:
-    """The platforms whose wheels run on this one, as pip only compares names: those with an older C library too."""
+    """List the platform tags that run on `platform`, including older glibc versions, because pip only compares
+    names.
+    """
     named = re.fullmatch(r"manylinux_2_(\d+)_(\w+)", platform)
     if named is None:
         return [platform] if platform else []
@@ -123,7 +125,7 @@ def _from(links: Path | None) -> list[str]:
 
 def _pip(*arguments: str) -> None:
     command = [sys.executable, "-m", "pip", "--quiet", "--disable-pip-version-check", *arguments]
-    # The same sources make the same wheel: its entries bear one time, the earliest that a zip file can hold.
+    # For reproducible wheels, give every entry the earliest timestamp that a zip file can hold.
     env = {**os.environ, "SOURCE_DATE_EPOCH": "315532800"}
     done = subprocess.run(command, capture_output=True, text=True, check=False, env=env)
     if done.returncode != 0:
@@ -131,7 +133,7 @@ def _pip(*arguments: str) -> None:
 
 
 def requirements(hashes: dict[str, str]) -> str:
-    """A line for each distribution: its version, and the hash of every wheel of it (for each Python and platform)."""
+    """Return `requirements.txt`: one line per distribution, with its version and the hashes of all its wheels."""
     found: dict[str, list[str]] = {}
     for name, digest in sorted(hashes.items()):
         distribution, version = name.split("-")[:2]
@@ -141,12 +143,12 @@ def requirements(hashes: dict[str, str]) -> str:
 
 
 def _hash(hashes: dict[str, str]) -> str:
-    """Of what the wheels hold: ten digits tell the few releases of a fleet apart."""
+    """Hash the contents of the wheels. Ten digits are enough to tell a cluster's few releases apart."""
     return sha256(requirements(hashes).encode()).hexdigest()[:10]
 
 
 def _pack(folder: Path, bundle: Path) -> None:
-    """One archive, the same for the same wheels: no owners, no times. Wheels are compressed already."""
+    """Write a reproducible archive without owners or times. It is not compressed, because wheels already are."""
     making = bundle.with_suffix(".making")
     with (
         making.open("wb") as raw,

@@ -1,5 +1,5 @@
 ---
-# Makes hosts safe to stop, one after the other, and stops them where -e stop=true says so:
+# Drains hosts one at a time, so that they are safe to stop. With -e stop=true it also stops them:
 #   ansible-playbook -i distributed_hosts.yaml drain.yml --limit NODE [-e stop=true]
 # site.yml (or `systemctl start spore`) brings them back.
 - name: Drain
@@ -8,13 +8,13 @@
   become: true
   serial: 1
   tasks:
-    - name: See that hosts were named
+    - name: Check that --limit names the hosts
       ansible.builtin.assert:
         that: ansible_limit is defined
         fail_msg: "name the hosts to drain: --limit NODE"
         quiet: true
 
-    - name: Look at the host
+    - name: Inspect the host
       ansible.builtin.include_role:
         name: spore_agent
         tasks_from: look
@@ -30,6 +30,6 @@
         tasks_from: stop
       when: stop | default(false) | bool
 
-    - name: Say so
+    - name: Report the result
       ansible.builtin.debug:
         msg: "nothing depends on {{ inventory_hostname }} any more; it may be stopped"

@@ -1,26 +1,26 @@
 ---
-# A node is to go for good:  ansible-playbook -i distributed_hosts.yaml remove.yml -e node=NODE
-# It is drained and stopped first. When the machine is gone already, say -e lost=true.
-# Afterwards take it out of distributed_hosts.yaml and run site.yml, so that every node hears that it is not expected.
-- name: Say what is to be done
+# Removes a node permanently:  ansible-playbook -i distributed_hosts.yaml remove.yml -e node=NODE
+# The node is drained and stopped first. If the machine is already lost, add -e lost=true. Afterwards delete the node
+# from distributed_hosts.yaml and run site.yml, so that the other nodes stop expecting it.
+- name: Validate the request
   hosts: spore
   gather_facts: false
   tasks:
-    - name: See that a node was named
+    - name: Check that a known node was named
       ansible.builtin.assert:
         that: node is defined and node in groups['all']
-        fail_msg: "say which node: -e node=NODE, as the hosts file has it"
+        fail_msg: "name the node with -e node=NODE, spelled as in the hosts file"
         quiet: true
       run_once: true
 
-    - name: See that an issuer is left
+    - name: Check that another issuer remains
       ansible.builtin.assert:
         that: groups['issuers'] | difference([node]) | length > 0 or lost | default(false) | bool
         fail_msg: "{{ node }} is the only issuer: mark another host `issuer: true`, run site.yml, and then remove it"
         quiet: true
       run_once: true
 
-- name: Drain and stop it
+- name: Drain and stop the node
   hosts: spore
   gather_facts: false
   become: true
@@ -28,7 +28,7 @@
     - name: Drain and stop
       when: inventory_hostname == node and not lost | default(false) | bool
       block:
-        - name: Look at the host
+        - name: Inspect the host
           ansible.builtin.include_role:
             name: spore_agent
             tasks_from: look
@@ -43,23 +43,23 @@
             name: spore_agent
             tasks_from: stop
 
-        # Whoever gets the machine next is nobody here; and if it comes back, it joins like a new one.
-        - name: Take its identity
+        # The machine's next owner must not be able to connect. If the machine returns, it joins as a new node.
+        - name: Delete the node's identity
           ansible.builtin.include_role:
             name: spore_agent
             tasks_from: retire
           vars:
             spore_agent_taken: [identity]
 
-- name: Declare it gone
+- name: Remove the node from the cluster
   hosts: spore
   gather_facts: false
   become: true
   tasks:
-    - name: Tell one, which tells the others
+    - name: Announce the removal on one node, which gossips it to the others
       when: inventory_hostname == groups['spore'] | difference([node]) | first
       block:
-        - name: Tell it
+        - name: Run spore remove
           ansible.builtin.command:
             argv:
               - "{{ spore_agent_prefix | default('/opt/spore') }}/current/bin/spore"
@@ -74,7 +74,7 @@
           delay: 2
 
       rescue:
-        - name: Say why it was not removed
+        - name: Report why the removal failed
           ansible.builtin.fail:
             msg: >-
               {{ inventory_hostname }}:

@@ -1,17 +1,17 @@
 ---
-# Back to the release before, in the same careful way as forward. After an upgrade that stopped half-way it is the one
-# that the other hosts still run. `previous` then leads to the one that was left.
-- name: Find the release before
+# Rolls back to the previous release in batches, like upgrade.yml. After an interrupted upgrade, the target is the
+# release that the remaining hosts still run. Afterwards `previous` points to the release that was rolled back.
+- name: Find the previous release
   hosts: spore
   gather_facts: false
   become: true
   tasks:
-    - name: Look at the host
+    - name: Inspect the host
       ansible.builtin.include_role:
         name: spore_agent
         tasks_from: look
 
-    - name: Name the one that all have and not all run
+    - name: Choose the release that all hosts have but not all run
       ansible.builtin.set_fact:
         spore_agent_release: >-
           {%- set all = namespace(have=spore_agent_found.in_use) -%}
@@ -23,10 +23,10 @@
         spore_used: "{{ ansible_play_hosts | map('extract', hostvars, ['spore_agent_found', 'in_use', 0]) | unique }}"
         spore_common: "{{ spore_used[0] if spore_used | length == 1 else '' }}"
 
-    - name: See that there is one
+    - name: Check that such a release exists
       ansible.builtin.assert:
         that: spore_agent_release != ''
-        fail_msg: "not every host has a release before the one in use; upgrade.yml with an older bundle brings one"
+        fail_msg: "not every host has a previous release; run upgrade.yml with an older bundle instead"
         quiet: true
       run_once: true
 

@@ -1,30 +1,30 @@
 ---
-# New certificates for all nodes, with -e authority=true a new authority too: two are trusted until every node has a
-# certificate of the new one, and nothing stops. A step waits for every host, so all must be reachable. Hosts that only
-# dial out are to run `spore renew` by themselves after each step: pause there with --step.
-- name: See that issuers, and nobody else, have the authority's key
+# Renews the certificates of all nodes. With -e authority=true it also replaces the CA, without downtime: nodes trust
+# both CAs until each has a certificate from the new one. Every step waits for all hosts, so all must be reachable. On
+# hosts that only dial out, run `spore renew` after each step; --step pauses for that.
+- name: Check that exactly the issuers have the CA key
   hosts: spore
   gather_facts: false
   become: true
   tasks:
-    - name: Look for the authority's key
+    - name: Look for the CA key
       ansible.builtin.stat:
         path: "{{ spore_agent_dir | default('/var/lib/spore') }}/identity/ca.key"
       register: spore_key
 
-    - name: See that every issuer has it
+    - name: Check that every issuer has the key
       ansible.builtin.assert:
         that: spore_key.stat.exists or 'issuers' not in group_names
         fail_msg: "{{ inventory_hostname }} is marked as an issuer and has no key yet: run site.yml first"
         quiet: true
 
-    - name: Take it from who is no issuer any more
+    - name: Delete the key from former issuers
       ansible.builtin.include_role:
         name: spore_agent
         tasks_from: retire
       when: spore_key.stat.exists and 'issuers' not in group_names
 
-- name: Make and trust a second authority
+- name: Create and trust a second CA
   hosts: issuers
   gather_facts: false
   become: true
@@ -43,7 +43,7 @@
     - name: Renew
       ansible.builtin.include_tasks: tasks/renew.yml
 
-- name: Sign with the new authority
+- name: Sign with the new CA
   hosts: issuers
   gather_facts: false
   become: true
@@ -54,7 +54,7 @@
         step: switch
       when: authority | default(false) | bool
 
-- name: Renew with the new authority
+- name: Renew with the new CA
   hosts: spore
   gather_facts: false
   become: true
@@ -63,7 +63,7 @@
       ansible.builtin.include_tasks: tasks/renew.yml
       when: authority | default(false) | bool
 
-- name: Trust the new authority alone
+- name: Trust only the new CA
   hosts: issuers
   gather_facts: false
   become: true
@@ -74,7 +74,7 @@
         step: end
       when: authority | default(false) | bool
 
-- name: Forget the old authority
+- name: Drop the old CA on all nodes
   hosts: spore
   gather_facts: false
   become: true
@@ -83,12 +83,12 @@
       ansible.builtin.include_tasks: tasks/renew.yml
       when: authority | default(false) | bool
 
-    - name: See that one authority is left, and all have it
+    - name: Check that every node uses only the new CA
       ansible.builtin.assert:
         that:
           - spore_now.authorities | length == 1
           - spore_now.certificate == spore_first.signing
-        fail_msg: "{{ inventory_hostname }} still has a certificate of the old authority; run `spore renew` on it"
+        fail_msg: "{{ inventory_hostname }} still has a certificate from the old CA; run `spore renew` on it"
         quiet: true
       vars:
         spore_now: "{{ spore_renewed.stdout | from_json }}"

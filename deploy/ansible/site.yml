@@ -1,6 +1,6 @@
 ---
-# From nothing to a running, verified cluster; run again, it changes nothing. A release that runs is left as it is:
-# upgrade.yml changes it, a few hosts at a time.
+# Installs, starts and verifies the cluster. It is idempotent. It does not change the running release; upgrade.yml does
+# that, a few hosts at a time.
 - name: Check the hosts
   hosts: spore
   gather_facts: false
@@ -20,8 +20,8 @@
         tasks_from: understood
       tags: [configure]
 
-    # Only where somebody is to join must one be there before the others.
-    - name: Part who admits from who joins
+    # An issuer has to start before the other hosts only if one of them needs to join.
+    - name: Group the hosts into admitting and joining
       ansible.builtin.group_by:
         key: "{{ 'admitting' if inventory_hostname == spore_agent_issuer and spore_agent_somebody_joins else 'joining' }}"
       changed_when: false
@@ -67,7 +67,7 @@
   become: true
   tasks: *start
 
-- name: Take the authority's key from who is no issuer any more
+- name: Delete the CA key from former issuers
   hosts: spore
   gather_facts: false
   become: true

@@ -1,19 +1,19 @@
 ---
-# How the fleet is, host by host; changes nothing. It fails when something is wrong.
-- name: Ask every host
+# Prints each host's status and changes nothing. It fails if an agent is unhealthy or does not respond.
+- name: Query every host
   hosts: spore
   gather_facts: false
   become: true
   any_errors_fatal: false
   tasks:
-    - name: Ask the agent
+    - name: Query the agent
       ansible.builtin.command:
         argv: ["{{ spore_agent_prefix | default('/opt/spore') }}/current/bin/spore", status, --json, "--dir={{ spore_agent_dir | default('/var/lib/spore') }}"]
       register: spore_status
       changed_when: false
       failed_when: false
 
-    - name: Say how it is
+    - name: Print the status
       ansible.builtin.debug:
         msg: >-
           {% if spore_status.rc == 0 %}{% set s = spore_status.stdout | from_json -%}

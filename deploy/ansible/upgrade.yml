@@ -1,7 +1,7 @@
 ---
-# A new release, a few hosts at a time: drained, switched, well again, and only then the next. Hosts that stop together
-# lie in one failure domain, so that nobody stops both copies of something; the first batch is one host. A batch that
-# does not become well goes back to the release before, and the play ends there.
+# Rolling upgrade: each batch is drained, switched and health-checked before the next one begins. A batch stays within
+# one failure domain, so that two copies of an artifact are never offline together. The first batch is one host. A batch
+# that does not become healthy reverts to its previous release, and the play stops.
 - name: Check the hosts
   hosts: spore
   gather_facts: false
@@ -12,13 +12,13 @@
         name: spore_agent
         tasks_from: preflight
 
-    # Beside the running one; nothing is switched yet.
+    # Installs next to the running release without switching to it.
     - name: Unpack the release
       ansible.builtin.include_role:
         name: spore_agent
         tasks_from: install
 
-    - name: See which releases there are
+    - name: List the installed releases
       ansible.builtin.include_role:
         name: spore_agent
         tasks_from: look
@@ -32,12 +32,12 @@
        | map(attribute='value') | map('length') or [1]) }}
   max_fail_percentage: 0
   tasks:
-    - name: See that this batch may stop together
+    - name: Check that the batch is within one failure domain
       ansible.builtin.assert:
         that: ansible_play_batch | map('extract', hostvars, 'spore_domain') | unique | length == 1
         fail_msg: >-
-          {{ ansible_play_batch | join(', ') }} lie in different failure domains and must not stop together;
-          with --limit say -e spore_serial=1
+          {{ ansible_play_batch | join(', ') }} are in different failure domains and must not stop together;
+          with --limit, add -e spore_serial=1
         quiet: true
       run_once: true
 
@@ -54,7 +54,7 @@
         name: spore_agent
         tasks_from: postflight
 
-    - name: Keep this release and the one before
+    - name: Remove all but the current and the previous release
       ansible.builtin.include_role:
         name: spore_agent
         tasks_from: prune

@@ -1,11 +1,11 @@
-"""What Prometheus needs to watch a fleet, generated from its hosts file.
+"""Generate the Prometheus configuration for a cluster from its hosts file.
 
     python deploy/monitoring/generate.py distributed_hosts.yaml OUT --identity DIR/identity
 
-writes `OUT/spore-scrape.yml` (for `scrape_config_files`), `OUT/targets/NODE.json` (service discovery: a node that moves
-is found without a restart) and `OUT/spore-alerts.yml` (for `rule_files`). The folder may be moved as a whole. Metrics
-are read over mutual TLS: `--identity` is the folder of a node's certificate on the machine that Prometheus runs on.
-Every node has a scrape job of its own, because a job verifies one name, and certificates are verified by node id.
+This writes `OUT/spore-scrape.yml` (for `scrape_config_files`), `OUT/spore-alerts.yml` (for `rule_files`) and
+`OUT/targets/NODE.json` (file-based service discovery, so that address changes need no restart). `OUT` can be moved as a
+whole. Metrics are scraped over mTLS: `--identity` is a node's identity directory on the Prometheus machine. Each node
+has its own scrape job, because a job verifies one server name and each certificate names its node.
 """
 
 from __future__ import annotations
@@ -27,16 +27,18 @@ DNS_NAME = re.compile(r"[a-z0-9]([a-z0-9-]*[a-z0-9])?(\.[a-z0-9]([a-z0-9-]*[a-z0
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description="write what Prometheus needs to watch a fleet")
+    parser = argparse.ArgumentParser(description="generate the Prometheus configuration for a cluster")
     parser.add_argument("hosts_file", type=Path)
     parser.add_argument("out", type=Path)
-    parser.add_argument("--identity", type=Path, required=True, help="the folder of a node's certificate, there")
+    parser.add_argument(
+        "--identity", type=Path, required=True, help="a node's identity directory on the Prometheus machine"
+    )
     options = parser.parse_args()
     write(load_fleet(options.hosts_file), options.out, options.identity)
 
 
 def write(fleet: Fleet, out: Path, identity: Path) -> None:
-    """All files, whole; targets of hosts that are gone are removed."""
+    """Write all files, and delete the targets of hosts that are no longer listed."""
     targets = out / "targets"
     targets.mkdir(parents=True, exist_ok=True)
     watched = {name: host for name, host in sorted(fleet.hosts.items()) if host.dial_address}
@@ -51,7 +53,7 @@ def write(fleet: Fleet, out: Path, identity: Path) -> None:
 
 
 def target(fleet: Fleet, host: Host) -> dict[str, Any]:
-    """One node as file-based service discovery reads it."""
+    """Return a node's entry for file-based service discovery."""
     labels = {
         "cluster": fleet.cluster,
         "node": host.name,
@@ -63,7 +65,7 @@ def target(fleet: Fleet, host: Host) -> dict[str, Any]:
 
 
 def job(host: Host, identity: Path) -> dict[str, Any]:
-    """The scrape job of one node. An id that is no DNS name is in no certificate as one: its name is not checked."""
+    """Return a node's scrape job. Verification is skipped if the node id is not a valid DNS name."""
     named = {"server_name": host.name} if DNS_NAME.fullmatch(host.name) else {"insecure_skip_verify": True}
     files = {"ca_file": "ca.pem", "cert_file": "node.pem", "key_file": "node.key"}
     return {

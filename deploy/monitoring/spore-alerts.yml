@@ -1,4 +1,4 @@
-# When to wake somebody. docs/metrics.md explains every metric; `spore risk`, `spore status` and the log say why.
+# Prometheus alert rules. docs/metrics.md describes the metrics. Diagnose with `spore risk`, `spore status` and the log.
 groups:
   - name: spore
     rules:
@@ -7,83 +7,83 @@ groups:
         for: 5m
         labels: {severity: page}
         annotations:
-          summary: "{{ $labels.node }} is in the hosts file and does not answer"
-          action: "systemctl status spore on it; gone for good: remove.yml -e node={{ $labels.node }} -e lost=true"
+          summary: "{{ $labels.node }} is in the hosts file but does not respond"
+          action: "run systemctl status spore on the node; if it is lost for good, run remove.yml -e node={{ $labels.node }} -e lost=true"
 
       - alert: SporeWorkEnded
         expr: spore_not_running > 0
         for: 1m
         labels: {severity: page}
         annotations:
-          summary: "{{ $labels.node }} runs, and a work of its agent that should never end has ended"
-          action: "spore status names it; restart the agent and report its log"
+          summary: "{{ $labels.node }} is running, but one of its permanent background tasks has exited"
+          action: "spore status names the task; restart the agent and file a bug with its log"
 
       - alert: SporeAtRiskForLong
         expr: spore_at_risk_oldest_seconds > 900
         labels: {severity: page}
         annotations:
-          summary: "{{ $labels.node }} has had something at risk for {{ $value | humanizeDuration }}"
-          action: "spore risk on it says why, artifact by artifact"
+          summary: "{{ $labels.node }} has had an artifact at risk for {{ $value | humanizeDuration }}"
+          action: "run spore risk on the node to see the reason for each artifact"
 
       - alert: SporeAtRiskGrowing
         expr: spore_at_risk_bytes > 1e9 and delta(spore_at_risk_bytes[30m]) > 0
         for: 30m
         labels: {severity: warn}
         annotations:
-          summary: "{{ $labels.node }} makes more than it can send: {{ $value | humanize1024 }}B at risk"
-          action: "raise its bandwidth limit, or look at what it sends in spore status"
+          summary: "{{ $labels.node }} produces data faster than it can upload: {{ $value | humanize1024 }}B at risk"
+          action: "raise its bandwidth limit, or check its transfers with spore status"
 
       - alert: SporeAlone
         expr: spore_members_alive == 1 and spore_members_known > 1
         for: 5m
         labels: {severity: page}
         annotations:
-          summary: "{{ $labels.node }} sees nobody: nothing it makes becomes durable"
-          action: "its port and network; spore events on it"
+          summary: "{{ $labels.node }} sees no peers, so its new artifacts are not replicated"
+          action: "check the node's port and network, and run spore events on it"
 
       - alert: SporeNoGossip
         expr: increase(spore_session_received_bytes[15m]) == 0 and spore_members_known > 1 and spore_uptime_seconds > 900
         labels: {severity: page}
         annotations:
-          summary: "{{ $labels.node }} has heard nothing from any other for 15 minutes"
-          action: "its port and network; spore events on it"
+          summary: "{{ $labels.node }} has received nothing from any peer for 15 minutes"
+          action: "check the node's port and network, and run spore events on it"
 
       - alert: SporeMembersMissing
         expr: spore_members_known - spore_members_alive > 0
         for: 30m
         labels: {severity: warn}
         annotations:
-          summary: "{{ $labels.node }} misses {{ $value }} nodes"
-          action: "spore peers names them; whoever is gone for good is to be removed, so that repair begins"
+          summary: "{{ $labels.node }} sees {{ $value }} nodes as down"
+          action: "spore peers lists them; remove nodes that are lost for good, so that repair begins"
 
       - alert: SporeDiskAtCap
         expr: spore_accepting == 0 and spore_draining == 0
         for: 30m
         labels: {severity: warn}
         annotations:
-          summary: "{{ $labels.node }} takes nothing for others: its disk is at the cap"
-          action: "free space, or raise max_disk_usage_percent in its entry"
+          summary: "{{ $labels.node }} accepts no replicas because its disk limit is reached"
+          action: "free space, or raise max_disk_usage_percent in its hosts file entry"
 
       - alert: SporeDrainingForLong
         expr: spore_draining == 1
         for: 6h
         labels: {severity: warn}
         annotations:
-          summary: "{{ $labels.node }} has been drained for hours and takes no copies for others"
-          action: "stop it, or spore drain --undo"
+          summary: "{{ $labels.node }} has been draining for hours and accepts no replicas"
+          action: "stop the node, or run spore drain --undo"
 
       - alert: SporeCertificateExpiring
-        # They are renewed at two thirds: with 30 days left of 90, with 2.3 days left of 7.
+        # Certificates are renewed after two thirds of their lifetime: with 30 days left of 90, with 2.3 days left of 7.
         expr: spore_certificate_seconds{ephemeral="false"} < 20 * 86400 or spore_certificate_seconds{ephemeral="true"} < 1.5 * 86400
         for: 1h
         labels: {severity: page}
         annotations:
-          summary: "the certificate of {{ $labels.node }} ends in {{ $value | humanizeDuration }} and was not renewed"
-          action: "spore renew on it says why; is an issuer reachable?"
+          summary: "the certificate of {{ $labels.node }} expires in {{ $value | humanizeDuration }} and was not renewed"
+          action: "run spore renew on the node to see the error, and check that an issuer is reachable"
 
       - alert: SporeRestarting
         expr: resets(spore_uptime_seconds[1h]) > 3
         labels: {severity: warn}
         annotations:
           summary: "{{ $labels.node }} was started {{ $value }} times within an hour"
-          action: "journalctl -u spore on it"
+          action: "run journalctl -u spore on the node"

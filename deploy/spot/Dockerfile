@@ -1,4 +1,4 @@
-# The agent's image, from a bundle: pip checks the hash of every wheel, and no index is asked.
+# Builds the agent's image from a bundle. pip verifies the hash of every wheel and uses no package index.
 #
 #   make bundle BUNDLE="--python 3.12 --platform manylinux_2_28_x86_64"
 #   docker build -f deploy/spot/Dockerfile -t registry.example.com/spore:0.1.0 .

@@ -1,6 +1,6 @@
-# One agent beside training in every pod. It is a native sidecar (Kubernetes 1.29): the kubelet starts it before the
-# trainer, and sends it SIGTERM once the trainer has ended, so that it takes in the last checkpoint. The pod's volumes
-# end with the pod: what no other node has by then is lost.
+# Runs an agent next to the trainer in every pod, as a native sidecar (Kubernetes 1.29). The kubelet starts it before
+# the trainer and sends it SIGTERM after the trainer exits, so that it ingests the last checkpoint. The volumes are
+# deleted with the pod, so anything that is not replicated by then is lost.
 apiVersion: v1
 kind: Secret
 metadata:
@@ -20,29 +20,29 @@ spec:
     metadata:
       labels: {app: selfplay}
     spec:
-      # For both, one after the other: what the trainer needs to save, and SPORE_FLUSH_SECONDS. Then comes SIGKILL.
-      # Spot nodes of GKE give 15 s in all.
+      # Must cover the trainer's final save plus SPORE_FLUSH_SECONDS; SIGKILL follows. GKE spot nodes allow only 15 s in
+      # total.
       terminationGracePeriodSeconds: 60
       initContainers:
         - name: spore
           image: registry.example.com/spore:0.1.0 # built with deploy/spot/Dockerfile
           restartPolicy: Always
-          # The trainer is started once this succeeds: a pod whose token is refused does not train unprotected.
+          # The trainer starts only after this probe succeeds, so a pod with a rejected token never trains unprotected.
           startupProbe:
             exec: {command: [sh, /opt/spore/spore-spot.sh, ready]}
             periodSeconds: 2
             timeoutSeconds: 10
             failureThreshold: 150
-          # For a trainer that is not root, so that files it is still writing are known as such. The baseline of the
-          # Pod Security Standards forbids it.
+          # If the trainer is not root, the agent needs LEASE to detect files that are still being written. The baseline
+          # Pod Security Standard forbids it.
           # securityContext: {capabilities: {add: [LEASE]}}
-          # Before a pod is deleted by hand: kubectl exec POD -c spore -- sh /opt/spore/spore-spot.sh safe
+          # Before deleting a pod manually: kubectl exec POD -c spore -- sh /opt/spore/spore-spot.sh safe
           env:
             - {name: SPORE_FLUSH_SECONDS, value: "25"}
             - {name: SPORE_DIR, value: /var/lib/spore}
             - name: SPORE_TOKEN
               valueFrom: {secretKeyRef: {name: spore-token, key: token}}
-            - name: SPORE_NODE # a pod is a new node: its name is its identity
+            - name: SPORE_NODE # each pod is a new node, named after the pod
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
           volumeMounts:
             - {name: state, mountPath: /var/lib/spore}

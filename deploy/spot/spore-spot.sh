@@ -1,31 +1,31 @@
 #!/bin/sh
-# Brings a machine that may vanish into a cluster, and keeps its agent running where there is no service manager:
+# Joins an ephemeral machine to a cluster and supervises its agent without a service manager. Use it in
 # cloud-init and user-data (AWS, GCP, Azure, Lambda), on-start commands (Vast.ai, RunPod), containers (as PID 1).
 #
-#   spore-spot.sh start     in the background: install, join, supervise; does nothing when it runs already
-#   spore-spot.sh run       the same in the foreground; fit for PID 1
-#   spore-spot.sh ready     exit 0 once the node has joined and its agent answers: training may begin
-#   spore-spot.sh safe      may this machine end? exit 0 only if nothing would be lost; takes options of `spore safe`
-#   spore-spot.sh stop      a last flush, then the end
+#   spore-spot.sh start     install, join and supervise in the background; does nothing if already running
+#   spore-spot.sh run       the same in the foreground; suitable as PID 1
+#   spore-spot.sh ready     exit 0 once the node has joined and its agent responds, so that training can begin
+#   spore-spot.sh safe      exit 0 only if terminating this machine loses nothing; takes the options of `spore safe`
+#   spore-spot.sh stop      run the final flush and stop
 #   spore-spot.sh status    exit 0 while it runs, 3 otherwise
-#   spore-spot.sh install   nothing else: for images
+#   spore-spot.sh install   only install, for building images
 #
-# What it reads from the environment; only SPORE_TOKEN is needed, and only the first time:
+# Environment variables. The first run needs SPORE_TOKEN and, to install, SPORE_BUNDLE, SPORE_PACKAGE or SPORE_INDEX:
 #
-#   SPORE_TOKEN      of `spore token --ephemeral --uses N` on an issuer
-#   SPORE_DIR        the node's folder, on a local disk (/var/lib/spore for root, else ~/.spore)
+#   SPORE_TOKEN      from `spore token --ephemeral --uses N` on an issuer
+#   SPORE_DIR        the node's data directory, on a local disk (/var/lib/spore for root, else ~/.spore)
 #   SPORE_NODE       the node's name (from VAST_CONTAINERLABEL, RUNPOD_POD_ID, else the host's name)
 #   SPORE_PORT       the port the agent binds (7946)
 #   SPORE_ADVERTISE  host:port where others dial it (from Vast.ai's and RunPod's port mappings, and from the metadata
 #                    service when SPORE_PUBLIC=1; without one the node dials out only, which is enough)
-#   SPORE_PREFIX     where it is installed (/opt/spore for root, else ~/.local/share/spore)
-#   SPORE_BUNDLE     a bundle of `make bundle`, a file or an http(s) address: installs without an index
-#   SPORE_PACKAGE    what pip installs where there is no bundle, such as git+https://HOST/REPOSITORY@COMMIT
-#   SPORE_INDEX      your own index, which has spore-agent and what that needs; no other is asked, where whoever
-#                    registers that name would be given the token
+#   SPORE_PREFIX     the installation directory (/opt/spore for root, else ~/.local/share/spore)
+#   SPORE_BUNDLE     a bundle from `make bundle`, as a file or an http(s) URL; installs without an index
+#   SPORE_PACKAGE    what pip installs if there is no bundle, such as git+https://HOST/REPOSITORY@COMMIT
+#   SPORE_INDEX      your own index, with spore-agent and its dependencies. No other index is used, because anyone who
+#                    registered that name there could steal the token
 #   SPORE_PYTHON     the Python to use (3.11 or later)
 #
-# Everything else whose name begins with SPORE_ reaches the agent as it is: SPORE_FLUSH_SECONDS, SPORE_PROVIDER, …
+# All other SPORE_ variables are passed to the agent unchanged: SPORE_FLUSH_SECONDS, SPORE_PROVIDER, …
 
 set -eu
 
@@ -37,20 +37,20 @@ if [ "$(id -u)" = 0 ]; then
 else
     : "${SPORE_DIR:=$HOME/.spore}" "${SPORE_PREFIX:=$HOME/.local/share/spore}"
 fi
-# Of a host that the hosts file lists, the file says the port, unless SPORE_PORT does.
+# A host that is listed in the hosts file uses the port from that file, unless SPORE_PORT is set.
 [ -z "${SPORE_PORT:-}" ] || : "${SPORE_LISTEN:=0.0.0.0:$SPORE_PORT}"
 : "${SPORE_PORT:=7946}" "${SPORE_INDEX:=}"
 SPORE="$SPORE_PREFIX/current/bin/spore"
 PID_FILE="$SPORE_DIR/spot.pid"
 LOG_FILE="$SPORE_DIR/spot.log"
-LOG_BYTES_MAX=16777216 # begun anew at a start above this
-JOIN_TRIES=8           # with growing pauses: two minutes for an issuer that is just being restarted
-RESTART_SECONDS_MAX=30 # between an agent that ended and the next
-STOP_SECONDS_MAX=180   # the longest budget there is, and an exit
+LOG_BYTES_MAX=16777216 # a larger log is rotated at the next start
+JOIN_TRIES=8           # with backoff: about two minutes, enough for an issuer to restart
+RESTART_SECONDS_MAX=30 # upper bound of the backoff between agent restarts
+STOP_SECONDS_MAX=180   # the longest grace period, plus time to exit
 
-# --- where and who ---
+# --- interpreter, node name and address ---
 
-# The arguments are tried before the newest.
+# Prints the first Python 3.11 or later among SPORE_PYTHON, the arguments, and the usual names from newest to oldest.
 find_python() {
     for name in ${SPORE_PYTHON:-} "$@" python3.14 python3.13 python3.12 python3.11 python3; do
         if command -v "$name" >/dev/null 2>&1 &&
@@ -67,7 +67,7 @@ pythons_of() {
     printf '%s\n' "$1"/wheels/* | sed -n 's/.*-cp3\([0-9]*\)-cp3[0-9]*-[^/]*$/python3.\1/p'
 }
 
-# A node's name: a-z, 0-9, '.', '_' and '-', at most 63, beginning and ending with a letter or digit.
+# Prints the node name: at most 63 of a-z, 0-9, '.', '_' and '-', beginning and ending with a letter or digit.
 node_name() {
     if [ -n "${SPORE_NODE:-}" ]; then
         printf '%s\n' "$SPORE_NODE"
@@ -83,7 +83,7 @@ node_name() {
     printf '%s' "$given" | tr '[:upper:]' '[:lower:]' | LC_ALL=C tr -c 'a-z0-9._-' '-' | cut -c1-63 | sed 's/^[^a-z0-9]*//; s/[^a-z0-9]*$//'
 }
 
-# Where others reach this machine, by the port mappings that Vast.ai and RunPod put into the environment.
+# Prints the address to advertise: SPORE_ADVERTISE, a Vast.ai or RunPod port mapping, or the public address.
 advertised() {
     if [ -n "${SPORE_ADVERTISE:-}" ]; then
         printf '%s\n' "$SPORE_ADVERTISE"
@@ -104,7 +104,7 @@ advertised() {
     [ -z "$address" ] || printf '%s:%s\n' "$address" "$SPORE_PORT"
 }
 
-# Asked only when SPORE_PUBLIC says so, and only of the provider that SPORE_PROVIDER or the firmware names.
+# Queries the metadata service, only if SPORE_PUBLIC=1. The provider comes from SPORE_PROVIDER or the firmware.
 public_address() {
     [ "${SPORE_PUBLIC:-}" = 1 ] || return 0
     url=${SPORE_METADATA_URL:-http://169.254.169.254}
@@ -135,7 +135,7 @@ firmware() {
 
 # --- installing and joining ---
 
-# Beside its place, then renamed: an install cut short leaves nothing that looks whole.
+# The `current` symlink is created last and atomically, so an interrupted installation never looks complete.
 install_spore() {
     [ ! -x "$SPORE" ] || return 0
     [ -n "${SPORE_BUNDLE:-}${SPORE_PACKAGE:-}$SPORE_INDEX" ] ||
@@ -149,12 +149,12 @@ install_spore() {
         python=$(find_python $(pythons_of "$release/bundle"))
         set -- --no-index --no-deps --require-hashes --find-links "$release/bundle/wheels" -r "$release/bundle/requirements.txt"
     else
-        # pip takes the highest version of all indexes that it knows; this replaces the further ones of the machine.
+        # pip picks the highest version across all its indexes, so override the machine's extra indexes.
         [ -n "${SPORE_PACKAGE:-}" ] || export PIP_EXTRA_INDEX_URL="$SPORE_INDEX"
         set -- ${SPORE_INDEX:+--index-url "$SPORE_INDEX"} "${SPORE_PACKAGE:-spore-agent}"
     fi
     say "installing with $python into $release"
-    "$python" -m venv --without-pip "$release" || fail "$python cannot make a virtual environment (Debian: apt install python3-venv)"
+    "$python" -m venv --without-pip "$release" || fail "$python cannot create a virtual environment (Debian: apt install python3-venv)"
     pip_for "$release" install --quiet --no-compile --disable-pip-version-check "$@" ||
         { rm -rf "$release"; fail "the install failed; see above"; }
     [ ! -d "$release/bundle/client" ] || cp "$release"/bundle/client/*.whl "$release/"
@@ -176,12 +176,12 @@ unpack_bundle() {
         ;;
     *) fetched=$SPORE_BUNDLE ;;
     esac
-    # Python reads archives everywhere; tar and gzip are not everywhere.
+    # Unpack with Python, because some images lack tar and gzip.
     "$python" -c 'import sys, tarfile; tarfile.open(sys.argv[1]).extractall(sys.argv[2])' "$fetched" "$1" ||
-        fail "$SPORE_BUNDLE is no bundle of \`make bundle\`"
+        fail "$SPORE_BUNDLE is not a bundle from \`make bundle\`"
 }
 
-# The pip of the bundle, else of the system, working on the new environment: Debian's Python has none to put there.
+# Runs the bundle's pip, or else the system's, for the new environment. Debian's Python cannot install pip into it.
 pip_for() {
     target=$1
     shift
@@ -230,7 +230,7 @@ forward() {
     [ -z "$child" ] || kill -"$1" "$child" 2>/dev/null || true
 }
 
-# Starts the agent again when it ends by itself, forwards signals, and ends with it when it was told to.
+# Restarts the agent when it exits and forwards signals to it. After SIGTERM or SIGINT, exits together with the agent.
 supervise() {
     child='' stopping='' pause=1
     trap 'stopping=1; forward TERM' TERM INT
@@ -240,13 +240,13 @@ supervise() {
         began=$(date +%s)
         "$SPORE" agent "$SPORE_DIR" &
         child=$!
-        [ -z "$stopping" ] || forward TERM # it came while the agent was being started
+        [ -z "$stopping" ] || forward TERM # the signal arrived while the agent was starting
         await_child
         child=
         [ -z "$stopping" ] || exit "$code"
         [ "$code" != 2 ] || fail "the agent cannot run as it is configured (exit 2); see above"
         [ "$(($(date +%s) - began))" -lt 60 ] || pause=1
-        say "the agent ended with $code; starting it again in $pause s"
+        say "the agent exited with $code; restarting it in $pause s"
         sleep "$pause" &
         wait $! || true
         [ -z "$stopping" ] || exit 0
@@ -255,8 +255,8 @@ supervise() {
     done
 }
 
-# A code above 128 says that the agent was killed, or that a signal for us ended `wait` early: then we wait again. Of an
-# agent that has ended, `wait` says 127 the second time in some shells, and its own code for ever in others.
+# A status above 128 means that the agent was killed or that a signal interrupted `wait`, so wait again. For an agent
+# that has exited, a second `wait` returns 127 in some shells and repeats the agent's status in others.
 await_child() {
     code=0
     wait "$child" || code=$?
@@ -272,12 +272,12 @@ await_child() {
 running_pid() {
     pid=$(cat "$PID_FILE" 2>/dev/null) || return 1
     [ -n "$pid" ] && kill -0 "$pid" 2>/dev/null || return 1
-    # The number may belong to another process by now.
+    # The pid may have been reused by another process.
     tr '\0' ' ' <"/proc/$pid/cmdline" 2>/dev/null | grep -q spore-spot || return 1
     printf '%s\n' "$pid"
 }
 
-# Whoever made it before has said who may enter it.
+# An existing directory keeps its permissions.
 make_folder() {
     [ -d "$SPORE_DIR" ] || { mkdir -p "$SPORE_DIR" && chmod 700 "$SPORE_DIR"; }
 }
@@ -285,10 +285,10 @@ make_folder() {
 run() {
     make_folder
     if pid=$(running_pid) && [ "$pid" != $$ ]; then
-        fail "it runs already (process $pid)"
+        fail "already running (process $pid)"
     fi
     echo $$ >"$PID_FILE"
-    trap 'exit 143' TERM INT # PID 1 would not heed them; nothing is accepted yet
+    trap 'exit 143' TERM INT # PID 1 ignores signals without a handler; nothing has been ingested yet
     prepare
     supervise
 }
@@ -314,8 +314,8 @@ stop() {
     pid=$(running_pid) || { echo "it does not run"; return 0; }
     kill -TERM "$pid"
     waited=0
-    while [ "$(running_pid)" = "$pid" ]; do # a zombie that nobody reaps does not run
-        [ "$waited" -lt "$STOP_SECONDS_MAX" ] || fail "process $pid did not end within $STOP_SECONDS_MAX s"
+    while [ "$(running_pid)" = "$pid" ]; do # an unreaped zombie does not count as running
+        [ "$waited" -lt "$STOP_SECONDS_MAX" ] || fail "process $pid did not exit within $STOP_SECONDS_MAX s"
         sleep 1
         waited=$((waited + 1))
     done

@@ -52,5 +52,5 @@ if [ "$(id -u)" = 0 ] && command -v apt-get >/dev/null 2>&1; then
     [ -z "$missing" ] || apt-get install -y -qq --no-install-recommends $missing >/dev/null
     [ -z "$rules" ] || fetch_promtool
 else
-    echo "not installed, tests that use them will skip:$missing$rules"
+    echo "not installed, so the tests that need them will be skipped:$missing$rules"
 fi

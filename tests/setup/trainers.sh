@@ -1,6 +1,6 @@
 #!/bin/sh
-# trainers.sh FOLDER: a training environment for the tests of the hooks, with the real libraries and without the agent.
-# The "+cpu" keeps pip from the build of the Python index, which brings gigabytes of CUDA.
+# trainers.sh DIRECTORY: creates a training environment for the hook tests, with the real libraries and no agent.
+# "+cpu" stops pip from choosing the PyPI build, which pulls in gigabytes of CUDA.
 set -eu
 torch="torch==2.13.0+cpu"
 "${PYTHON:-python3}" -m venv "$1"

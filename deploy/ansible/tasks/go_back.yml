@@ -14,27 +14,27 @@
       vars:
         spore_agent_target: "{{ spore_agent_found.in_use[0] }}"
 
-    # A rollback must never lead to it.
-    - name: Forget the one that was left
+    # A later rollback must never select the failed release.
+    - name: Remove the link to the failed release
       ansible.builtin.file:
         path: "{{ spore_agent_prefix | default('/opt/spore') }}/previous"
         state: absent
 
-    - name: Remember the release before it again
+    - name: Restore the link to the previous release
       ansible.builtin.file:
         src: releases/{{ spore_agent_found.in_use[1] }}
         dest: "{{ spore_agent_prefix | default('/opt/spore') }}/previous"
         state: link
       when: spore_agent_found.in_use | length > 1
 
-- name: Accept again where it was only drained
+- name: Undo the drain on hosts that were not switched
   ansible.builtin.command:
     argv: ["{{ spore_agent_prefix | default('/opt/spore') }}/current/bin/spore", drain, --undo, "--dir={{ spore_agent_dir | default('/var/lib/spore') }}"]
   changed_when: true
-  failed_when: false # whether it is well is seen next
+  failed_when: false # the next task checks the agent's health
   when: spore_in_use.stat.lnk_target | basename != spore_agent_release
 
-- name: Wait until it is well again
+- name: Wait until the agent is healthy again
   ansible.builtin.include_role:
     name: spore_agent
     tasks_from: health

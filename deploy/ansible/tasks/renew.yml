@@ -1,7 +1,7 @@
 ---
 - name: Renew the certificate
   block:
-    - name: Ask for the next one
+    - name: Request a new certificate
       ansible.builtin.command:
         argv:
           - "{{ spore_agent_prefix | default('/opt/spore') }}/current/bin/spore"
@@ -15,6 +15,6 @@
       delay: 2
 
   rescue:
-    - name: Say why there is none
+    - name: Report why the renewal failed
       ansible.builtin.fail:
         msg: "{{ inventory_hostname }}: {{ ansible_failed_result.stderr | default(ansible_failed_result.msg, true) | default('another host failed') }}"

@@ -1,9 +1,9 @@
 ---
-# One step on the issuers: done on the first; the others take its key and its authorities.
-- name: Take the step on the first
+# Runs one step of the CA rotation on the first issuer, then copies its keys and CA certificates to the other issuers.
+- name: Run the step on the first issuer
   when: inventory_hostname == groups['first_issuer'][0]
   block:
-    - name: Take the step
+    - name: Run spore rotate
       ansible.builtin.command:
         argv:
           - "{{ spore_agent_prefix | default('/opt/spore') }}/current/bin/spore"
@@ -16,7 +16,7 @@
       changed_when: true
 
   rescue:
-    - name: Say why it cannot be taken
+    - name: Report why the step failed
       ansible.builtin.fail:
         msg: "{{ inventory_hostname }}: {{ ansible_failed_result.stderr | default(ansible_failed_result.msg, true) | default('another host failed') }}"
 
@@ -29,7 +29,7 @@
   register: spore_key_files
   when: inventory_hostname != groups['first_issuer'][0]
 
-- name: Read them
+- name: Read the keys
   ansible.builtin.slurp:
     src: "{{ item }}"
   loop: "{{ spore_key_files.files | map(attribute='path') | sort }}"
@@ -38,8 +38,8 @@
   no_log: true
   when: inventory_hostname != groups['first_issuer'][0]
 
-# The authorities first: a key of none of them is no identity.
-- name: Write the authorities, then the keys
+# The CA certificates go first, because an identity whose key matches none of them is invalid.
+- name: Write the CA certificates, then the keys
   ansible.builtin.copy:
     dest: "{{ item.item }}"
     content: "{{ item.content | b64decode }}"
@@ -52,11 +52,11 @@
   no_log: true
   when: inventory_hostname != groups['first_issuer'][0]
 
-- name: Remove the key that is used by now
+- name: Remove the staged key, which is now the active one
   ansible.builtin.file:
     path: "{{ spore_agent_dir | default('/var/lib/spore') }}/identity/ca.next.key"
     state: absent
   when: inventory_hostname != groups['first_issuer'][0] and step != 'begin'
 
-- name: Use what was changed
+- name: Renew to load the changes
   ansible.builtin.include_tasks: tasks/renew.yml

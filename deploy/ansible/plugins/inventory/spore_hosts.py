@@ -1,8 +1,7 @@
-"""The Ansible inventory: read from `distributed_hosts.yaml` itself, so that there is one list of
-hosts.
+"""Ansible inventory plugin that reads `distributed_hosts.yaml`, so that there is only one list of hosts.
 
-Ansible may live in an environment of its own: this project is then imported from the folder that this file lies in, and
-needs nothing there but pydantic. A file with mistakes is refused with all of them, as by `spore check`.
+If Ansible runs in a separate environment, the plugin imports this project from its own checkout and needs only pydantic
+there. An invalid file is rejected with all of its errors, as in `spore check`.
 """
 
 from __future__ import annotations
@@ -37,16 +36,16 @@ description:
   - Groups are C(spore) (every host that SSH can reach, in the order in which they may be stopped), C(first_issuer),
     C(issuers), C(persistent), C(ephemeral), C(excluded), C(role_ROLE), C(provider_PROVIDER) and C(nfs_FIRST), named by
     the first host of an NFS group; and C(batch_NUMBER), the hosts that may stop together.
-  - Hosts without an address and without C(ssh.host) are in C(unreachable) alone; they join by token.
+  - Hosts without an address and without C(ssh.host) are only in C(unreachable); they join by token.
 options: {}
 """
 
-PARTED = ("admitting", "joining")  # filled by site.yml
-BATCH_SHARE = 0.1  # of the fleet may stop at once: nine tenths go on working, and a thousand hosts take ten batches
+JOIN_GROUPS = ("admitting", "joining")  # filled by site.yml
+BATCH_SHARE = 0.1  # share of the hosts that may stop at once: 90% keep working, and 1,000 hosts take ten batches
 
 
 class InventoryModule(BaseInventoryPlugin):
-    """Reads one hosts file."""
+    """Builds the inventory from one hosts file."""
 
     NAME = "spore_hosts"
 
@@ -68,7 +67,7 @@ class InventoryModule(BaseInventoryPlugin):
             "ephemeral",
             "excluded",
             "unreachable",
-            *PARTED,
+            *JOIN_GROUPS,
         ):
             inventory.add_group(group)
         in_order = [name for batch in shared["spore_batches"] for name in batch]
@@ -80,7 +79,7 @@ class InventoryModule(BaseInventoryPlugin):
                 inventory.set_variable(name, key, value)
         if shared["spore_issuer"]:
             inventory.add_child("first_issuer", shared["spore_issuer"])
-        for number, batch in enumerate(shared["spore_batches"], 1):  # only groups are known where a play says `serial`
+        for number, batch in enumerate(shared["spore_batches"], 1):  # `serial` can read groups, but not variables
             for name in batch:
                 inventory.add_child(inventory.add_group(f"batch_{number:04}"), name)
         for key, value in shared.items():
@@ -88,7 +87,7 @@ class InventoryModule(BaseInventoryPlugin):
 
 
 def groups(host: Host) -> list[str]:
-    """The groups of one host."""
+    """Return the inventory groups of a host."""
     if not ssh_address(host):
         return ["unreachable"]
     named = ["spore", f"role_{host.role}", "ephemeral" if host.ephemeral else "persistent"]
@@ -100,14 +99,14 @@ def groups(host: Host) -> list[str]:
 
 
 def ssh_address(host: Host) -> str:
-    """Where SSH reaches a host; empty when it cannot be reached."""
+    """Return the host's SSH address, or "" if it has none."""
     stated = host.ssh.host if host.ssh else None
     dialled = split_address(host.dial_address)[0] if host.dial_address else ""
     return stated or dialled
 
 
 def host_variables(fleet: Fleet, host: Host) -> dict[str, Any]:
-    """How Ansible reaches a host, and what the role needs of its entry."""
+    """Return the host's connection variables and the settings that the role needs."""
     routing = fleet.routing_for(host.name)
     _, port = split_address(host.listen_address)
     opened = [(routing.workspace, True), *routing.allowed_paths]
@@ -128,7 +127,7 @@ def host_variables(fleet: Fleet, host: Host) -> dict[str, Any]:
 
 
 def connection(host: Host) -> dict[str, Any]:
-    """The connection variables of a host. A pinned key is the only one accepted; else the first one seen is kept."""
+    """Return the host's SSH variables. A pinned host key is enforced; otherwise the key is trusted on first use."""
     ssh, address = host.ssh, ssh_address(host)
     found: dict[str, Any] = {"ansible_host": address} if address else {}
     options = ["StrictHostKeyChecking=accept-new"]
@@ -143,7 +142,7 @@ def connection(host: Host) -> dict[str, Any]:
 
 
 def fleet_variables(fleet: Fleet, path: Path) -> dict[str, Any]:
-    """What holds for all hosts; `spore_batches` are those that may stop at one time."""
+    """Return the variables shared by all hosts. `spore_batches` lists the hosts that may stop together."""
     reachable = {name: host for name, host in sorted(fleet.hosts.items()) if ssh_address(host)}
     issuers = [name for name, host in reachable.items() if host.issuer]
     stops = batches({name: fleet.domain(name) for name in reachable}, last=issuers)
@@ -157,11 +156,11 @@ def fleet_variables(fleet: Fleet, path: Path) -> dict[str, Any]:
 
 
 def batches(domains: Mapping[str, str], last: Sequence[str] = ()) -> list[list[str]]:
-    """Hosts in the order in which they may be stopped, those of one list at one time.
+    """Split the hosts into ordered batches that may stop together.
 
-    Copies are spread over failure domains, so only hosts of one domain may stop together, and only where there are
-    others; at most a tenth of the fleet at once. The first batch is one host, so that a bad release stops one; issuers
-    come last, so that nobody lacks one while certificates are asked for.
+    Copies are spread over failure domains, so a batch stays within one domain and holds at most a tenth of the hosts.
+    With a single domain, every batch is one host. The first batch is one host, which limits the damage of a bad
+    release. Issuers (`last`) come last, so that they are available while the other hosts request certificates.
     """
     at_most = max(1, int(len(domains) * BATCH_SHARE)) if len(set(domains.values())) > 1 else 1
     ordered = sorted(domains, key=lambda name: (name in last, domains[name], name))

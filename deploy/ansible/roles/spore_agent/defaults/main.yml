@@ -1,5 +1,5 @@
 ---
-# What each means stands in meta/argument_specs.yml.
+# meta/argument_specs.yml describes these variables.
 spore_agent_bundle: "{{ playbook_dir }}/../../dist/spore-bundle.tar.gz"
 spore_agent_prefix: /opt/spore
 spore_agent_dir: /var/lib/spore

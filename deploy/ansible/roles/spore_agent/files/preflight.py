@@ -1,12 +1,13 @@
-"""What a host must be before an agent is installed on it: each failure one sentence on standard output, exit code 1.
+"""Check a host's prerequisites for the agent. On failure, print the problems and exit with 1.
 
-    python3 - look JSON      say what is there already, as JSON; checks nothing
-    python3 - host JSON      check this host alone and say the same; marks its shared root, if it has one, and listens
-                             at the agent's port until `end`, where no agent does
-    python3 - peers JSON     reach the peers' ports; see the marks of mates in the shared root
-    python3 - end JSON       end listening, remove the mark
+    python3 - look JSON      print the host's current state as JSON, without checking anything
+    python3 - host JSON      check this host and print its state; write a marker file to a shared root, and
+                             listen on the agent's port until `end`, unless an agent is listening
+    python3 - peers JSON     connect to the peers' ports; check for their marker files in a shared root
+    python3 - end JSON       stop listening and remove the marker file
 
-Sent to hosts by Ansible. It needs nothing but Python, however old, and finds the one that the agent can run on.
+Ansible sends this script to the hosts. It must run on old versions of Python 3, and it finds one that can run the
+agent.
 """
 
 import glob
@@ -21,19 +22,19 @@ import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 
-LISTEN_SECONDS = 300  # by then every host of a slow fleet has dialled; an interrupted play leaves no listener behind
-INSTALL_BYTES = 400 << 20  # a release is 170 MB, its bundle is unpacked beside it, and the one before stays
-PEERS_MAX = 16  # dialled from each host: a closed port shows at any of them
+LISTEN_SECONDS = 300  # enough for every host to connect; the listener of an interrupted play then exits
+INSTALL_BYTES = 400 << 20  # a release takes 170 MB; the unpacked bundle and the previous release need space too
+PEERS_MAX = 16  # peers that each host dials; any one of them detects a closed port
 END = b"spore-preflight-end"
-PYTHONS = ("python3.11", "python3.12", "python3.13", "python3.14")  # beside an older python3: Ubuntu 22.04, RHEL 9
-SYSTEMD = "/run/systemd/system"  # is there where it is the service manager: sd_booted(3)
+PYTHONS = ("python3.11", "python3.12", "python3.13", "python3.14")  # for an older python3: Ubuntu 22.04, RHEL 9
+SYSTEMD = "/run/systemd/system"  # exists if systemd is the service manager: sd_booted(3)
 
 
 def look(facts):
-    """What is there already; `in_use` is the release in use, and the one before where there is one; `python` what a
-    release is made with.
+    """Return the host's current state.
 
-    The users' root is not looked at: a dead file server must not hold up who wants to remove its hosts.
+    `in_use` is the current release, followed by the previous one if there is one. `python` is the interpreter for new
+    releases. The root is not accessed, so that a dead file server cannot block the removal of its hosts.
     """
     identity, releases = os.path.join(facts["dir"], "identity"), os.path.join(facts["prefix"], "releases")
     current, previous = (os.path.join(facts["prefix"], name) for name in ("current", "previous"))
@@ -52,12 +53,12 @@ def look(facts):
 
 
 def _python():
-    """This Python, else the first other one that is 3.11 or later; empty where there is none."""
+    """Return this Python or the first other one that is 3.11 or later, or "" if there is none."""
     if sys.version_info >= (3, 11):  # noqa: UP036 - this file is run by whatever Python a host has
         return sys.executable
-    places = os.pathsep.join((os.environ.get("PATH", os.defpath), "/usr/local/bin"))  # which `sudo` leaves out on RHEL
-    for path in filter(None, (shutil.which(name, path=places) for name in PYTHONS)):
-        hidden = os.path.realpath(path).split("/")[1] in ("root", "home")  # from the agent, by its unit
+    search_path = os.pathsep.join((os.environ.get("PATH", os.defpath), "/usr/local/bin"))  # `sudo` omits it on RHEL
+    for path in filter(None, (shutil.which(name, path=search_path) for name in PYTHONS)):
+        hidden = os.path.realpath(path).split("/")[1] in ("root", "home")  # the unit hides these from the agent
         usable = [path, "-c", "import venv"]
         if not hidden and subprocess.run(usable, stderr=subprocess.DEVNULL, check=False).returncode == 0:
             return path
@@ -65,8 +66,11 @@ def _python():
 
 
 def _runs(facts):
-    """Whether the agent runs, or is being started. Without systemd as `spore-spot.sh status` looks: that script may lie
-    elsewhere, where somebody started it by hand."""
+    """Return whether the agent is running or starting.
+
+    Without systemd this repeats the check of `spore-spot.sh status`, because the script may have been started manually
+    from another location.
+    """
     if os.path.isdir(SYSTEMD):
         shown = subprocess.run(
             ["systemctl", "show", "--property=MainPID", "--value", "spore.service"], stdout=subprocess.PIPE, check=False
@@ -80,12 +84,12 @@ def _runs(facts):
 
 
 def host(facts):
-    """Problems of this host alone."""
+    """Return the problems that can be detected without other hosts."""
     found = []
     python = _python()
     if not python:
         found.append(
-            f"Python {platform.python_version()} is too old: install Python 3.11 or later, beside it if you like"
+            f"Python {platform.python_version()} is too old: install Python 3.11 or later, alongside it if you like"
         )
     if python == sys.executable and importlib.util.find_spec("venv") is None:
         found.append("Python's module venv is missing: install the package python3-venv")
@@ -115,18 +119,18 @@ def _space(facts):
     elif used > facts["disk_cap_percent"]:
         found.append(
             f"the disk of {facts['root']} is {used:.0f}% full, above the cap of {facts['disk_cap_percent']:g}%: "
-            "it could hold nothing for others; free space, raise max_disk_usage_percent, or say excluded: true"
+            "it could not accept replicas; free space, raise max_disk_usage_percent, or set excluded: true"
         )
     return [] if facts["excluded"] else found
 
 
 def _name(facts):
-    """An identity that is there already must be this node's."""
+    """Check that an existing identity belongs to this node."""
     path = os.path.join(facts["dir"], "identity", "node.pem")
     if not os.path.exists(path) or facts["join_anew"] or shutil.which("openssl") is None:
         return []
-    asking = ["openssl", "x509", "-noout", "-subject", "-nameopt", "multiline", "-in", path]
-    subject = subprocess.run(asking, stdout=subprocess.PIPE, check=False).stdout.decode()
+    command = ["openssl", "x509", "-noout", "-subject", "-nameopt", "multiline", "-in", path]
+    subject = subprocess.run(command, stdout=subprocess.PIPE, check=False).stdout.decode()
     names = [line.split("=", 1)[1].strip() for line in subject.splitlines() if "commonName" in line]
     if facts["node"] in names:
         return []
@@ -134,7 +138,7 @@ def _name(facts):
 
 
 def _root(facts):
-    """The node's folder is local; a shared root is there and can be written."""
+    """Check that the data directory is local, and that a shared root exists and is writable."""
     found = []
     if _file_system(facts["dir"]).startswith(("nfs", "cifs", "smb", "fuse.sshfs", "ceph", "lustre", "9p")):
         found.append(f"{facts['dir']} lies on a network file system: the node's folder must be on a local disk")
@@ -142,64 +146,64 @@ def _root(facts):
         if not os.path.isdir(facts["root"]):
             return [*found, f"{facts['root']} does not exist: mount the folder shared with {', '.join(facts['mates'])}"]
         try:
-            with open(_mark(facts, facts["node"]), "w") as mark:
-                mark.write(facts["node"])
+            with open(_mark(facts, facts["node"]), "w") as marker:
+                marker.write(facts["node"])
         except OSError as error:
             found.append(f"{facts['root']} cannot be written: {error}")
     return found
 
 
 def _port(facts):
-    """Nobody has the agent's port but an agent, or a preflight that was cut short."""
+    """Check that the agent's port is free, or used by an agent or an interrupted preflight."""
     if os.path.exists(os.path.join(facts["prefix"], "current")) or os.path.exists(_listening(facts)):
         return []
-    with _api() as api:
-        if _bind(api, facts["port"]):
+    with _socket() as listener:
+        if _bind(listener, facts["port"]):
             return []
     return [f"port {facts['port']} is used by another program: stop it, or choose another port"]
 
 
-def _api():
-    """As the agent's: one socket for IPv6 and IPv4, where the machine has both."""
+def _socket():
+    """Create a dual-stack socket like the agent's, or an IPv4 socket if IPv6 is unavailable."""
     try:
-        api = socket.socket(socket.AF_INET6)
-        api.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
-        return api
+        listener = socket.socket(socket.AF_INET6)
+        listener.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
+        return listener
     except OSError:
         return socket.socket(socket.AF_INET)
 
 
-def _bind(api, port):
-    api.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+def _bind(listener, port):
+    listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     try:
-        api.bind(("", port))
+        listener.bind(("", port))
     except OSError:
         return False
     return True
 
 
 def listen(facts):
-    """Leave a process behind that accepts and closes, until somebody on this machine says that it is over."""
-    with _api() as api:
-        if not _bind(api, facts["port"]):
-            return  # an agent runs
-        api.listen(64)
+    """Fork a process that accepts and closes connections until it receives `END` from localhost or times out."""
+    with _socket() as listener:
+        if not _bind(listener, facts["port"]):
+            return  # an agent is running
+        listener.listen(64)
         with open(_listening(facts), "w"):
             pass
         if os.fork() == 0:
             os.setsid()
-            for number in range(3):  # nobody waits for the end of our output
+            for number in range(3):  # otherwise Ansible would wait for the output to close
                 os.dup2(os.open(os.devnull, os.O_RDWR), number)
-            _accept(api)
+            _accept(listener)
             os._exit(0)
 
 
-def _accept(api):
-    ends = time.monotonic() + LISTEN_SECONDS
-    while time.monotonic() < ends:
-        api.settimeout(max(0.1, ends - time.monotonic()))
+def _accept(listener):
+    deadline = time.monotonic() + LISTEN_SECONDS
+    while time.monotonic() < deadline:
+        listener.settimeout(max(0.1, deadline - time.monotonic()))
         try:
-            caller, address = api.accept()
+            caller, address = listener.accept()
         except OSError:
             break
         with caller:
@@ -216,7 +220,7 @@ def _read(caller):
 
 
 def peers(facts):
-    """Which peers cannot be reached from here, and which mates do not share our root."""
+    """Report unreachable peers, and shared-root peers whose marker file is missing from this host's root."""
     addresses = sorted(facts["peers"].items())
     first = next((i for i, (name, _) in enumerate(addresses) if name > facts["node"]), 0)
     chosen = [pair for pair in addresses[first:] + addresses[:first] if pair[0] != facts["node"] and pair[1]]
@@ -232,39 +236,39 @@ def peers(facts):
 
 
 def _dial(pair, seconds):
-    """The port may open a moment later than the first try: its host is asked at the same time as we are."""
+    """Connect to a peer and return the problem, or "". Retries, because the peer starts its listener concurrently."""
     name, address = pair
     where, _, port = address.rpartition(":")
-    ends = time.monotonic() + seconds
+    deadline = time.monotonic() + seconds
     while True:
         try:
             socket.create_connection((where.strip("[]"), int(port)), timeout=seconds).close()
             return ""
         except OSError as error:
-            if time.monotonic() + 0.5 > ends:
+            if time.monotonic() + 0.5 > deadline:
                 return f"{name} does not answer at {address} ({error}): open that port, or correct its address"
             time.sleep(0.5)
 
 
 def end(facts):
     if os.path.exists(_listening(facts)):
-        _hush(facts)
+        _stop_listener(facts)
     if facts["mates"] and os.path.exists(_mark(facts, facts["node"])):
         os.remove(_mark(facts, facts["node"]))
     return []
 
 
-def _hush(facts):
+def _stop_listener(facts):
     os.remove(_listening(facts))
     try:
-        with socket.create_connection(("127.0.0.1", facts["port"]), timeout=1) as api:
-            api.sendall(END)
+        with socket.create_connection(("127.0.0.1", facts["port"]), timeout=1) as listener:
+            listener.sendall(END)
     except OSError:
         pass
 
 
 def _listening(facts):
-    """Says that it is us who listen at this port, and no agent."""
+    """Return the path of the file that marks the port's listener as a preflight rather than an agent."""
     return f"/run/spore-preflight-{facts['port']}"
 
 
@@ -273,20 +277,20 @@ def _mark(facts, node):
 
 
 def _existing(path):
-    """The path, or what is above it and there."""
+    """Return the path or its nearest existing ancestor."""
     while not os.path.exists(path):
         path = os.path.dirname(path)
     return path
 
 
 def _file_system(path):
-    """The type of the file system on which a path lies or will lie."""
+    """Return the type of the file system that contains the path, or would contain it."""
     path, best, kind = os.path.realpath(_existing(path)), "", ""
     with open("/proc/self/mounts") as mounts:
         for line in mounts:
-            place, name = line.split()[1:3]
-            if (path + "/").startswith(place.rstrip("/") + "/") and len(place) >= len(best):
-                best, kind = place, name
+            mount_point, name = line.split()[1:3]
+            if (path + "/").startswith(mount_point.rstrip("/") + "/") and len(mount_point) >= len(best):
+                best, kind = mount_point, name
     return kind
 
 

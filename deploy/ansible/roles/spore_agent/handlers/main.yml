@@ -1,6 +1,6 @@
 ---
-# For agents that ran before; one that is started later reads all anew, and one that was stopped on purpose stays so. One
-# host after the other: a changed setting must not stop a fleet at once.
+# These handlers apply only to agents that were already running. An agent that starts later reads the new settings
+# anyway, and a stopped agent stays stopped. Restarts go one host at a time, so that the cluster never stops as a whole.
 - name: Reload the agent
   ansible.builtin.command:
     argv: [systemctl, reload-or-restart, spore.service]

@@ -1,6 +1,6 @@
 ---
-# What one of these hosts makes becomes durable: on two others, in different domains where there are any.
-- name: See that what is made here becomes durable
+# Puts a test artifact on one host and waits for copies on two others, in different failure domains if possible.
+- name: Check that a new artifact becomes durable
   run_once: true
   when: spore_agent_canary_hosts | length > 0
   vars:
@@ -24,8 +24,8 @@
       changed_when: false
 
   rescue:
-    - name: Say why it does not
+    - name: Report why the canary failed
       ansible.builtin.fail:
         msg: >-
-          a canary put on {{ inventory_hostname }} is not safe:
+          a canary put on {{ inventory_hostname }} did not become durable:
           {{ ansible_failed_result.stderr | default(ansible_failed_result.msg, true) | default('another host failed') }}

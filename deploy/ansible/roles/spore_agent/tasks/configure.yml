@@ -1,5 +1,5 @@
 ---
-- name: Make the node's folder
+- name: Create the data directory
   ansible.builtin.file:
     path: "{{ spore_agent_dir }}"
     state: directory
@@ -7,7 +7,7 @@
     group: "{{ spore_agent_group }}"
     mode: "0750"
 
-- name: Make the root of the users' files
+- name: Create the root directory for users' files
   ansible.builtin.file:
     path: "{{ spore_agent_root }}"
     state: directory
@@ -16,7 +16,7 @@
     mode: "0775"
   when: spore_root != '' and not spore_agent_found.root
 
-- name: Put the hosts file in place
+- name: Install the hosts file
   ansible.builtin.copy:
     src: "{{ spore_hosts_file }}"
     dest: "{{ spore_agent_dir }}/distributed_hosts.yaml"
@@ -26,7 +26,7 @@
     validate: "{{ spore_agent_prefix }}/current/bin/spore check %s"
   notify: Reload the agent
 
-- name: Make the folder of the service's settings
+- name: Create the service's settings directory
   ansible.builtin.file:
     path: /etc/spore
     state: directory
@@ -44,7 +44,7 @@
   notify: Restart the agent
   no_log: true
 
-- name: Write the unit, as systemd accepts it
+- name: Write and verify the systemd unit
   ansible.builtin.template:
     src: spore.service.j2
     dest: /etc/systemd/system/spore.service
@@ -57,7 +57,7 @@
   when: spore_agent_found.systemd
   notify: Restart the agent
 
-- name: Write the rotation of the log
+- name: Configure log rotation
   ansible.builtin.template:
     src: logrotate.j2
     dest: /etc/logrotate.d/spore
@@ -66,5 +66,5 @@
     mode: "0644"
   when: not spore_agent_found.systemd
 
-- name: Give it an identity
+- name: Set up the node's identity
   ansible.builtin.import_tasks: identity.yml

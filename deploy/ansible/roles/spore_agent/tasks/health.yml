@@ -1,9 +1,9 @@
 ---
-# A started agent is well when it answers, runs the release that it should, and sees as many others as are expected.
-- name: See that the agent is well
+# An agent is healthy when it responds, runs the expected release and sees the expected number of members.
+- name: Check the agent's health
   when: not ansible_check_mode
   block:
-    - name: Wait until the agent is well
+    - name: Wait until the agent is healthy
       ansible.builtin.command:
         argv: ["{{ spore_agent_prefix }}/current/bin/spore", status, --json, "--dir={{ spore_agent_dir }}"]
       register: spore_agent_status
@@ -17,15 +17,15 @@
       delay: 2
 
   rescue:
-    - name: Say that it does not answer
+    - name: Report that the agent does not respond
       ansible.builtin.fail:
         msg: "{{ inventory_hostname }}: {{ spore_agent_status.stderr }}"
       when: spore_agent_status.rc != 0
 
-    - name: Say how it is
+    - name: Report the agent's state
       ansible.builtin.fail:
         msg: >-
-          {{ inventory_hostname }} runs {{ spore_agent_facts.release }}, is {{ 'well' if spore_agent_facts.healthy else 'not well' }},
-          and sees {{ spore_agent_facts.members.alive }} alive where {{ spore_agent_alive_min }} are expected: `spore status` there says more
+          {{ inventory_hostname }} runs {{ spore_agent_facts.release }}, is {{ 'healthy' if spore_agent_facts.healthy else 'unhealthy' }},
+          and sees {{ spore_agent_facts.members.alive }} live members ({{ spore_agent_alive_min }} expected); run `spore status` there for details
       vars:
         spore_agent_facts: "{{ spore_agent_status.stdout | from_json }}"

@@ -1,7 +1,7 @@
 ---
-# The first issuer begins the cluster; every other host joins with a token that only this run knows. The preflight has
-# looked for identities.
-- name: Begin the cluster
+# The first issuer creates the cluster. Every other host joins with a token that only this run knows. The preflight has
+# already detected existing identities.
+- name: Create the cluster
   ansible.builtin.command:
     argv: ["{{ spore_agent_prefix }}/current/bin/spore", init, "{{ spore_agent_dir }}", --node, "{{ inventory_hostname }}"]
     creates: "{{ spore_agent_dir }}/identity/node.pem"
@@ -28,10 +28,10 @@
       failed_when: false
       no_log: true
 
-    - name: See that there is one
+    - name: Check that a token was issued
       ansible.builtin.assert:
         that: spore_agent_token.rc == 0
-        fail_msg: "{{ spore_agent_issuer }} makes no token: {{ spore_agent_token.stderr | default(spore_agent_token.msg) }}"
+        fail_msg: "{{ spore_agent_issuer }} could not issue a token: {{ spore_agent_token.stderr | default(spore_agent_token.msg) }}"
         quiet: true
 
     - name: Join the cluster
@@ -47,13 +47,13 @@
       failed_when: false
       no_log: true
 
-    - name: See that it joined
+    - name: Check that the node joined
       ansible.builtin.assert:
         that: spore_agent_joined.rc == 0
         fail_msg: "{{ inventory_hostname }} could not join: {{ spore_agent_joined.stderr | default(spore_agent_joined.msg) }}"
         quiet: true
 
-- name: Give further issuers the authority's key
+- name: Copy the CA key to the other issuers
   when:
     - "'issuers' in group_names"
     - inventory_hostname != spore_agent_issuer
@@ -67,7 +67,7 @@
       register: spore_agent_first_key
       no_log: true
 
-    - name: Put the key in place
+    - name: Install the key
       ansible.builtin.copy:
         dest: "{{ spore_agent_dir }}/identity/ca.key"
         content: "{{ spore_agent_first_key.content | b64decode }}"

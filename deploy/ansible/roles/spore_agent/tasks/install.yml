@@ -1,15 +1,15 @@
 ---
-# Puts a release beside those that are there. A running agent is not touched: `switch.yml` does that.
-- name: Name the release
+# Installs a release next to the existing ones. It does not touch a running agent; `switch.yml` does that.
+- name: Read the release name from the bundle's file name
   ansible.builtin.set_fact:
     spore_agent_release: "{{ spore_agent_bundle | realpath | basename | regex_replace('^spore-(.+)\\.tar\\.gz$', '\\1') }}"
 
-- name: Make the group
+- name: Create the group
   ansible.builtin.group:
     name: "{{ spore_agent_group }}"
     system: true
 
-- name: Make the user
+- name: Create the user
   ansible.builtin.user:
     name: "{{ spore_agent_user }}"
     group: "{{ spore_agent_group }}"
@@ -19,7 +19,7 @@
     system: true
   when: spore_agent_user != 'root'
 
-- name: Make the folder of releases
+- name: Create the releases directory
   ansible.builtin.file:
     path: "{{ spore_agent_prefix }}/releases"
     state: directory
@@ -27,10 +27,10 @@
     group: root
     mode: "0755"
 
-- name: Make the release
+- name: Install the release
   when: spore_agent_release not in spore_agent_found.releases and not ansible_check_mode
   block:
-    - name: Send the bundle
+    - name: Upload the bundle
       ansible.builtin.copy:
         src: "{{ spore_agent_bundle | realpath }}"
         dest: "{{ spore_agent_prefix }}/bundle.tar.gz"
@@ -38,7 +38,7 @@
         group: root
         mode: "0644"
 
-    - name: Install it, every wheel by its hash
+    - name: Install the wheels and verify their hashes
       ansible.builtin.command:
         argv:
           - "{{ spore_agent_found.python }}"
@@ -50,11 +50,11 @@
       changed_when: true
 
   rescue:
-    - name: Say why it cannot be installed
+    - name: Report why the installation failed
       ansible.builtin.fail:
         msg: "{{ inventory_hostname }}: {{ ansible_failed_result.stderr | default(ansible_failed_result.msg, true) | default('another host failed') }}"
 
-- name: Use the release where there was none
+- name: Activate the release on a first installation
   ansible.builtin.file:
     src: releases/{{ spore_agent_release }}
     dest: "{{ spore_agent_prefix }}/current"

@@ -1,6 +1,6 @@
 ---
-# `spore_agent_found`: what is on the host already (`look` in files/preflight.py says what each name means).
-- name: Look at the host
+# Sets `spore_agent_found` to the host's current state. `look` in files/preflight.py describes the fields.
+- name: Inspect the host
   ansible.builtin.command:
     argv: [python3, "-", look, "{{ spore_agent_preflight_facts | to_json }}"]
     stdin: "{{ lookup('file', 'preflight.py') }}"
@@ -8,6 +8,6 @@
   changed_when: false
   check_mode: false
 
-- name: Remember what is there
+- name: Record the host's state
   ansible.builtin.set_fact:
     spore_agent_found: "{{ spore_agent_looked.stdout | from_json }}"

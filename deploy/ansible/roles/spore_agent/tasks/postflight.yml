@@ -1,8 +1,8 @@
 ---
-# The cluster as a whole: every agent lives and sees all others, all run one version, and a canary becomes durable.
-- name: See that every agent answers
+# Verifies the cluster: every agent sees all others, all run the same release, and a canary becomes durable.
+- name: Check that every agent responds
   block:
-    - name: Ask every agent
+    - name: Query every agent
       ansible.builtin.command:
         argv: ["{{ spore_agent_prefix }}/current/bin/spore", status, --cluster, --json, --dir, "{{ spore_agent_dir }}"]
       register: spore_agent_status
@@ -12,25 +12,25 @@
       delay: 2
 
   rescue:
-    - name: Say who does not
+    - name: Report agents that do not respond
       ansible.builtin.fail:
         msg: "{{ inventory_hostname }}: {{ spore_agent_status.stderr }}"
       when: spore_agent_status.rc != 0
 
-- name: See that it sees all others
+- name: Check that each agent sees all others
   ansible.builtin.assert:
     that: spore_agent_unseen == []
-    fail_msg: "{{ inventory_hostname }} does not see {{ spore_agent_unseen | join(', ') }}: look at their logs and ports"
+    fail_msg: "{{ inventory_hostname }} does not see {{ spore_agent_unseen | join(', ') }}: check their logs and ports"
     quiet: true
   vars:
     spore_agent_unseen: >-
       {{ ansible_play_hosts | difference([inventory_hostname])
          | difference((spore_agent_status.stdout | from_json).cluster_members | selectattr('state', 'in', ['alive', 'suspect']) | map(attribute='node')) }}
 
-- name: See that all run one release
+- name: Check that all agents run the same release
   ansible.builtin.assert:
     that: spore_agent_versions | length == 1
-    fail_msg: "these releases run: {{ spore_agent_versions | join(', ') }}; upgrade.yml makes them one"
+    fail_msg: "several releases are running: {{ spore_agent_versions | join(', ') }}; run upgrade.yml"
     quiet: true
   run_once: true
   vars:

@@ -1,18 +1,18 @@
 ---
-# Only the release in use and the one before it are kept.
+# Keeps only the current and the previous release.
 - name: List the releases
   ansible.builtin.find:
     paths: "{{ spore_agent_prefix }}/releases"
     file_type: directory
   register: spore_agent_releases
 
-- name: Read which are in use
+- name: Read the current and previous symlinks
   ansible.builtin.stat:
     path: "{{ spore_agent_prefix }}/{{ item }}"
   loop: [current, previous]
   register: spore_agent_links
 
-- name: Remove the others
+- name: Remove the other releases
   ansible.builtin.file:
     path: "{{ item }}"
     state: absent

@@ -1,6 +1,6 @@
 ---
-# The authority's key lies on issuers alone: it is taken from a host that is one no longer, once another has it. From a
-# host that leaves the fleet its whole identity is taken (`spore_agent_taken`).
+# Only issuers keep the CA key. This deletes it from a former issuer, provided that another issuer has it. A host that
+# leaves the cluster loses its whole identity (`spore_agent_taken`).
 - name: Look for the key on the issuers
   ansible.builtin.stat:
     path: "{{ spore_agent_dir }}/identity/ca.key"
@@ -8,7 +8,7 @@
   loop: "{{ groups['issuers'] | difference([inventory_hostname]) }}"
   register: spore_agent_others
 
-- name: Remove it here
+- name: Delete the key or identity from this host
   ansible.builtin.file:
     path: "{{ spore_agent_dir }}/{{ item }}"
     state: absent
@@ -16,12 +16,12 @@
   when: spore_agent_others.results | selectattr('stat.exists') | length > 0
   register: spore_agent_retired
 
-- name: Let its agent ask the issuers from now on
+- name: Make the agent renew its certificate at an issuer
   ansible.builtin.command:
     argv: ["{{ spore_agent_prefix }}/current/bin/spore", renew, --json, "--dir={{ spore_agent_dir }}"]
   register: spore_agent_renewed
   changed_when: true
-  until: spore_agent_renewed.rc in [0, 3] # 3: none runs. An issuer of this minute may not have taken up its key yet
+  until: spore_agent_renewed.rc in [0, 3] # 3: no agent is running. A new issuer may not have loaded its key yet
   failed_when: spore_agent_renewed.rc not in [0, 3]
   retries: 15
   delay: 2

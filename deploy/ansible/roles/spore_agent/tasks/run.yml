@@ -1,5 +1,5 @@
 ---
-- name: Run it under systemd
+- name: Run the agent under systemd
   when: spore_agent_found.systemd and (spore_agent_found.service or not ansible_check_mode)
   block:
     - name: Start the service
@@ -10,15 +10,15 @@
         daemon_reload: true
 
   rescue:
-    - name: Say why it does not start
+    - name: Report why the agent did not start
       ansible.builtin.include_tasks: unstarted.yml
 
-- name: Run it without systemd
+- name: Run the agent without systemd
   ansible.builtin.import_tasks: run_without_systemd.yml
   when: not spore_agent_found.systemd
 
-- name: Apply what was changed
+- name: Run pending handlers
   ansible.builtin.meta: flush_handlers
 
-- name: Wait until it is well
+- name: Wait until the agent is healthy
   ansible.builtin.import_tasks: health.yml

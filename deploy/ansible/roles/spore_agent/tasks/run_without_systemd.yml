@@ -1,6 +1,6 @@
 ---
-# Containers of Vast.ai and RunPod have no service manager: the script for spot machines supervises the agent there.
-- name: Put the script in place
+# Vast.ai and RunPod containers have no service manager, so spore-spot.sh supervises the agent there.
+- name: Install spore-spot.sh
   ansible.builtin.copy:
     src: "{{ playbook_dir }}/../spot/spore-spot.sh"
     dest: "{{ spore_agent_prefix }}/spore-spot.sh"

@@ -1,23 +1,23 @@
 ---
-# From one release to another, both of which are on the host: the link is renamed into place, then the agent restarts.
+# Switches between two installed releases: replaces the `current` symlink atomically, then restarts the agent.
 - name: Read which release is in use
   ansible.builtin.stat:
     path: "{{ spore_agent_prefix }}/current"
   register: spore_agent_current
 
-- name: Remember it as the one to go back to
+- name: Record the current release as the previous one
   ansible.builtin.file:
     src: "{{ spore_agent_current.stat.lnk_target }}"
     dest: "{{ spore_agent_prefix }}/previous"
     state: link
 
-- name: Use the other release
+- name: Activate the target release
   ansible.builtin.file:
     src: releases/{{ spore_agent_target }}
     dest: "{{ spore_agent_prefix }}/current"
     state: link
 
-- name: Restart it under systemd
+- name: Restart the agent under systemd
   when: spore_agent_found.systemd
   block:
     - name: Restart the agent
@@ -26,8 +26,8 @@
         state: restarted
         daemon_reload: true
 
-    # systemd counts how often it had to start it again: once is enough to know.
-    - name: See that it starts
+    # One automatic restart (NRestarts) is enough to show that the start failed.
+    - name: Check that the agent starts
       ansible.builtin.command:
         argv: [systemctl, show, --property, "ActiveState,NRestarts", spore.service]
       register: spore_agent_starts
@@ -38,7 +38,7 @@
       failed_when: "'ActiveState=active' not in spore_agent_starts.stdout_lines"
 
   rescue:
-    - name: Say why it does not start
+    - name: Report why the agent did not start
       ansible.builtin.include_tasks: unstarted.yml
 
 - name: Restart the agent without systemd

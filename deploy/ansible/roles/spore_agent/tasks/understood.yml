@@ -1,6 +1,7 @@
 ---
-# An older release refuses newer settings. If the other hosts took them, the fleet would go by two hosts files.
-- name: Show the hosts file to the release in use
+# An older release rejects newer settings. If only some hosts accepted them, the cluster would run with two different
+# hosts files.
+- name: Validate the hosts file with the installed release
   ansible.builtin.command:
     argv:
       - /bin/sh
@@ -14,7 +15,7 @@
   changed_when: false
   failed_when: false
 
-- name: See that every release in use takes the hosts file
+- name: Check that every installed release accepts the hosts file
   ansible.builtin.assert:
     that: spore_agent_understood.rc | default(0) != 2
     fail_msg: >-

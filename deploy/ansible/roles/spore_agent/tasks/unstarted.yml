@@ -1,12 +1,12 @@
 ---
-# A service that does not start: its agent's last line says why.
-- name: Read what the agent said last
+# Fails with the agent's last log line, which explains why the service did not start.
+- name: Read the agent's last log line
   ansible.builtin.command:
     argv: [journalctl, --output=cat, --lines=1, _SYSTEMD_UNIT=spore.service]
   register: spore_agent_said
   changed_when: false
 
-- name: Say why it does not start
+- name: Report why the agent did not start
   ansible.builtin.fail:
     msg: >-
       {{ inventory_hostname }}: {{ 'another host failed' if ansible_failed_result is undefined

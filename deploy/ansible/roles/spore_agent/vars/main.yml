@@ -3,18 +3,18 @@ spore_agent_spot_environment: >-
   {{ spore_agent_environment
      | combine({'SPORE_DIR': spore_agent_dir, 'SPORE_PREFIX': spore_agent_prefix, 'SPORE_NODE': inventory_hostname}) }}
 
-# The hosts file may name it relative to the node's folder, or below `~`. The role makes that folder its user's home.
+# The root may be relative to the data directory or start with `~`. The role makes the data directory the user's home.
 spore_agent_home: "{{ '/' ~ spore_agent_user if spore_agent_user == 'root' else spore_agent_dir }}"
 spore_agent_root: >-
   {{ [spore_agent_dir, (spore_root or 'files') | regex_replace('^~(?=/|$)', spore_agent_home)] | path_join }}
 
-# Who has the authority's key, of the hosts of this run and of all issuers.
+# The hosts that have the CA key, among this run's hosts and all issuers.
 spore_agent_holders: >-
   {{ (ansible_play_hosts | zip(ansible_play_hosts | map('extract', hostvars, ['spore_agent_found', 'authority']))
       | selectattr(1) | map(attribute=0) | list)
      + (spore_agent_keys.results | selectattr('stat.exists') | map(attribute='item') | list) }}
 
-# What the preflight is told; `now` is read on the deploying machine at the moment the host is asked.
+# Input for files/preflight.py. `now` is evaluated on the control machine when the task runs.
 spore_agent_preflight_facts:
   node: "{{ inventory_hostname }}"
   dir: "{{ spore_agent_dir }}"
