@@ -1,13 +1,13 @@
-"""Figures of whole agents: three real ones on loopback, mutual TLS, every sync real. `make bench` runs it.
+"""Benchmarks three real agents on loopback, with mTLS and real fsyncs. `make bench` runs it.
 
-    latency   1 MiB closed in a watched folder → two receipts on two other agents
-    puts      10,000 artifacts of 10 KiB in one call: accepted per second, and with two receipts per second
-    syncs     the same with 4 ms added to each fsync: what group commit saves
-    trickle   four files of 10 KiB a second in a watched folder: processor time and wake-ups of each agent
-    idle      resident memory and CPU of an agent with nothing to do
-    strangers the same with 30,000 files of no kind in the root of the second, and how soon it names them
+    latency    time from closing a 1 MiB watched file until two other agents have sent receipts
+    puts       10,000 artifacts of 10 KiB in one call: ingested per second, and replicated twice per second
+    syncs      the same with 4 ms added to each fsync, which shows the effect of group commit
+    trickle    four watched files of 10 KiB per second: CPU time and wake-ups of each agent
+    idle       resident memory and CPU use of an idle agent
+    strangers  the same with 30,000 files that match no kind in one root, and the time to list them
 
-Prints medians and the machine they were taken on; asserts nothing.
+Prints the medians and the hardware. It asserts nothing.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ DELAYED(fsync) DELAYED(fdatasync) DELAYED(syncfs)
 
 
 def latency(folder: Path, samples: int) -> tuple[float, float]:
-    """p50 and p99, in seconds."""
+    """Return the p50 and p99 latency in seconds."""
     with LocalFleet(folder, HOSTS, {"settle_seconds": 0.5}) as fleet:
         fleet.start()
         fleet.until(fleet.meshed, "meshed")
@@ -64,15 +64,15 @@ def latency(folder: Path, samples: int) -> tuple[float, float]:
 
 
 def one_mebibyte(rounds: int) -> list[tuple[str, str, str]]:
-    """The row of tests/benchmarks/bench_targets.py: medians of the rounds, each of 200 files in a new fleet."""
+    """Return the `bench_targets` row for latency. Each round writes 200 files in a new cluster."""
     p50, p99 = (statistics.median(each) * 1e3 for each in zip(*_rounds(rounds, latency, 200), strict=True))
     return [("1 MiB closed → two receipts, p50 / p99", "≤ 20 / 30 ms", f"{p50:.0f} / {p99:.0f} ms")]
 
 
 def four_a_second(rounds: int) -> list[tuple[str, str, str]]:
-    """The same: each round is of 60 files."""
+    """Return the `bench_targets` row for CPU use. Each round writes 60 files."""
     shares = " / ".join(f"{statistics.median(each):.1f}" for each in zip(*_rounds(rounds, trickle, 60), strict=True))
-    return [("four small files a second: processor of the origin and of each receiver", "≤ 4% of a core", f"{shares}%")]
+    return [("four small files a second: CPU of the origin and of each receiver", "≤ 4% of a core", f"{shares}%")]
 
 
 def _rounds(rounds: int, measure: Callable[[Path, int], Sequence[float]], files: int) -> Iterator[Sequence[float]]:
@@ -82,13 +82,13 @@ def _rounds(rounds: int, measure: Callable[[Path, int], Sequence[float]], files:
 
 
 def trickle(folder: Path, files: int) -> list[float]:
-    """Percent of a core of each agent, the origin first, with all that it does besides."""
+    """Return each agent's total CPU use in percent of a core, the origin first."""
     with LocalFleet(folder, HOSTS, {}) as fleet:
         fleet.start()
         fleet.until(fleet.meshed, "meshed")
         root = fleet.nodes["a"].root / "models"
         root.mkdir(parents=True)
-        _write_slowly(root, range(-4, 0))  # connections and threads are made once
+        _write_slowly(root, range(-4, 0))  # warm-up: creates the connections and threads
         pids = [node.process.pid for node in fleet.nodes.values() if node.process]
         before, began = [_scheduled(pid) for pid in pids], time.monotonic()
         _write_slowly(root, range(files))
@@ -97,7 +97,7 @@ def trickle(folder: Path, files: int) -> list[float]:
         fleet.ask("a", "wait", name=f"model/models/m{files - 1}.pth", copies=2, timeout_seconds=30)
     for name, share, each in zip(HOSTS, shares, used, strict=True):
         print(
-            f"four files a second, agent {name}   {share:.1f}% of a core   {each['runs'] / files:.0f} wake-ups a file"
+            f"four files a second, agent {name}   {share:.1f}% of a core   {each['runs'] / files:.0f} wake-ups per file"
         )
     return shares
 
@@ -110,7 +110,7 @@ def _write_slowly(root: Path, numbers: range) -> None:
 
 
 def _scheduled(pid: int) -> Counter[str]:
-    """How long and how often the threads of a process have run: the first and the third field of their `schedstat`."""
+    """Sum the run time and run count of a process's threads (the first and third fields of `schedstat`)."""
     total = Counter[str]()
     for path in Path(f"/proc/{pid}/task").glob("*/schedstat"):
         with suppress(OSError):
@@ -120,7 +120,7 @@ def _scheduled(pid: int) -> Counter[str]:
 
 
 def _one(fleet: LocalFleet, root: Path, number: int) -> float:
-    """Seconds from the rename to the answer of a `wait --copies 2` that was asked as soon as the name is known."""
+    """Return the seconds from renaming a file into place until `wait --copies 2` returns."""
     temp_file, name = root / ".part", f"m{number}.pth"
     temp_file.write_bytes(os.urandom(1 << 20))
     began = time.perf_counter()
@@ -173,14 +173,14 @@ def puts(folder: Path, label: str, env: dict[str, str]) -> float:
         processor = sum(sum(process.cpu_times()[:2]) for process in agents) - before + sum(_of_children()) - put_before
     print(
         f"{FILES} x 10 KiB in one call{label}   accepted {FILES / accepted:.0f}/s   "
-        f"two receipts {FILES / durable:.0f}/s   ({accepted:.1f} s, {durable:.1f} s, {processor:.1f} s of processor "
+        f"two receipts {FILES / durable:.0f}/s   ({accepted:.1f} s, {durable:.1f} s, {processor:.1f} s of CPU "
         f"time in all)  wal {status['wal']}"
     )
     return durable
 
 
 def _of_children() -> tuple[float, float]:
-    """Processor time of programs that were run to their end: user, system."""
+    """Return the user and system CPU time of the child processes that have exited."""
     used = resource.getrusage(resource.RUSAGE_CHILDREN)
     return used.ru_utime, used.ru_stime
 
@@ -199,7 +199,7 @@ def idle(folder: Path, seconds: float, strangers: int = 0) -> None:
             answers = [_seconds(lambda: fleet.ask(second, "unprotected")) for _ in range(9)]
             command = [_seconds(lambda: fleet.spore(second, "risk")) for _ in range(9)]
             both = f"{statistics.median(answers) * 1000:.0f} ms, `spore risk` after {statistics.median(command):.2f} s"
-            print(f"{strangers:,} files of no kind in the root of {second}: named after {both}")
+            print(f"{strangers:,} unprotected files in the root of {second}: listed after {both}")
         time.sleep(5)
         processes = {name: psutil.Process(node.process.pid) for name, node in fleet.nodes.items() if node.process}
         before = {name: sum(process.cpu_times()[:2]) for name, process in processes.items()}
@@ -216,7 +216,7 @@ def _seconds(work: Callable[[], object]) -> float:
 
 
 def delayed_syncs(folder: Path) -> dict[str, str]:
-    """An environment in which every fsync takes 4 ms longer: a small library made with the system's compiler."""
+    """Compile a preload library that adds 4 ms to every fsync, and return the environment that loads it."""
     folder.mkdir()
     (folder / "delay.c").write_text(DELAY_SOURCE)
     library = folder / "delay.so"

@@ -1,8 +1,8 @@
-"""Figures of agreement in virtual time, from whole simulated fleets: they do not depend on the machine or its load.
+"""Measures gossip convergence in simulated clusters. Time is virtual, so results do not depend on the machine.
 
     python tests/benchmarks/bench_agreement.py [--large] [hops] [spread] [loss] [idle] [partition]
 
-Without `--large` fleets of 100 nodes; with it 1,000 as well, which takes a quarter of an hour of one core.
+Clusters have 100 nodes. `--large` adds runs with 1,000 nodes, which take about 15 minutes on one core.
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ from simulations.workloads.fleets import ROUTING, Shape, invent_fleet
 from simulations.world import World, uncollected
 
 SEEDS = 20
-PARTITIONS = ((100, 120, 500), (1_000, 120, 500), (100, 3_600, 10_000))  # nodes, seconds, new records a side
-BURST = 25  # records that one node adds at once: told one by one to a thousand nodes they would take an hour to run
-HOP_MS = 20  # of every message, where latencies are equal
+PARTITIONS = ((100, 120, 500), (1_000, 120, 500), (100, 3_600, 10_000))  # nodes, seconds, new records per side
+BURST = 25  # records that a node adds at once; gossiping them singly to 1,000 nodes would take an hour
+HOP_MS = 20  # latency of every message in runs with uniform latency
 FRAME_BYTES = 22 + 52 + 4  # a TLS record, IPv4 and TCP with time stamps, a WebSocket header
 TCP_ACK_BYTES = 52
-PING_BYTES = 2 * (FRAME_BYTES + TCP_ACK_BYTES) // 10  # of a session, each second
+PING_BYTES = 2 * (FRAME_BYTES + TCP_ACK_BYTES) // 10  # per session and second
 
 
 def percentile(values: list[float], share: float) -> float:
@@ -43,8 +43,7 @@ def percentile(values: list[float], share: float) -> float:
 
 
 def settled(count: int, seed: int, **options: object) -> World:
-    """A fleet that has known each other for long, five seconds after that. It compares and sweeps as often as the
-    persistent hosts of real fleets."""
+    """Return a converged cluster after five seconds, with the sync and gossip intervals of real persistent hosts."""
     fleet = invent_fleet(Random(seed), count, Shape(domains=4))
     often = {"auto_sync_interval_seconds": 60.0}
     fleet = replace(
@@ -59,7 +58,7 @@ def settled(count: int, seed: int, **options: object) -> World:
 
 
 def put(world: World, node: SimNode, number: int) -> None:
-    digest = sha256(number.to_bytes(4, "big")).digest()  # spread as those of real files: pages are cut by them
+    digest = sha256(number.to_bytes(4, "big")).digest()  # uniform like real digests, which define the batches
     name = f"checkpoint/bench/{number}"
     request = world.oracle.ask(Request(node.name, "put", name, digest, 0, world.schedule.now_ms + 600_000))
     node.handle(Put(request, name, digest, digest, 1_000, 0o644, Inline(digest)))
@@ -70,15 +69,15 @@ def living(world: World) -> list[SimNode]:
 
 
 def known(world: World, name: str) -> int:
-    """How many living nodes have a record of this name on their disk."""
+    """Count the live nodes that have a record of this name on disk."""
     return sum(bool(node.disk.catalog.tables.names.get(name)) for node in living(world))
 
 
-# --- one record to every node ---
+# --- spreading one record to every node ---
 
 
 def flood(rings: Rings, origin: str) -> tuple[int, int]:
-    """(hops to the last node, copies sent): each node forwards once, to its neighbours on both rings."""
+    """Return the hops to the last node and the messages sent, if each node forwards once to its ring neighbours."""
     reached, front, hops, copies = {origin: ""}, [origin], 0, 0
     while front:
         found: list[str] = []
@@ -107,11 +106,11 @@ def hops(large: bool) -> None:
         print(
             f"hops: n={count}, {SEEDS} seeds: p95 {last:.0f} to the last node (bound {1.5 * log2(count):.1f})", end=""
         )
-        print(f", at most {copies:.2f} copies a node", flush=True)
+        print(f", at most {copies:.2f} copies per node", flush=True)
 
 
 def spread(large: bool) -> None:
-    """The same in whole fleets, with commits between hearing and forwarding, and holdings beside the record."""
+    """Measure the same in full simulations, which include commit latency and holdings."""
     for count in (100, 1_000) if large else (100,):
         world = settled(count, 1, equal_latency_ms=HOP_MS)
         told: dict[RecordKey, int] = {}
@@ -139,7 +138,7 @@ def spread(large: bool) -> None:
         print(
             f"spread: n={count}, {SEEDS} records: p95 {percentile([float(d) for d in depth], 0.95):.0f} hops and "
             f"{percentile(last, 0.95) / 1000:.2f} s to the last node at {HOP_MS} ms a hop and commits of 1-8 ms, "
-            f"{copies:.2f} copies of a record sent a node",
+            f"{copies:.2f} copies of a record sent per node",
             flush=True,
         )
 
@@ -149,7 +148,7 @@ def _depths(world: World) -> dict[tuple[str, RecordKey], int]:
 
 
 def loss(large: bool) -> None:
-    """One message in twenty is lost and sent again; one node in twenty has just died, and nobody knows."""
+    """Measure spreading when 5% of messages need retransmission and 5% of nodes have died undetected."""
     took = []
     for seed in range(1, SEEDS + 1):
         world = settled(100, seed, packet_loss=0.05)
@@ -170,7 +169,7 @@ def loss(large: bool) -> None:
     )
 
 
-# --- fleets at rest, and fleets that were parted ---
+# --- idle and partitioned clusters ---
 
 
 def idle(large: bool) -> None:
@@ -185,7 +184,7 @@ def idle(large: bool) -> None:
         pings = sessions * PING_BYTES
         both = 2 * (body + sent * (FRAME_BYTES + TCP_ACK_BYTES)) + 2 * pings
         print(
-            f"idle: n={count}: {sent:.2f} messages a second and node, {sessions:.1f} sessions, "
+            f"idle: n={count}: {sent:.2f} messages per second and node, {sessions:.1f} sessions, "
             f"{both / 1000:.2f} KB/s in and out, TLS, TCP and pings counted",
             flush=True,
         )
@@ -197,7 +196,7 @@ def partition(large: bool) -> None:
 
 
 def parted(count: int, seconds: int, records: int) -> None:
-    """Half and half, with new records on each side all the while; and how soon all agree."""
+    """Split the cluster in half, add records on both sides, and measure the time to converge after healing."""
     with uncollected():
         world = settled(count, 1)
         names = sorted(world.nodes)
@@ -217,9 +216,9 @@ def parted(count: int, seconds: int, records: int) -> None:
         last = f"checkpoint/bench/{2 * records}"
         while len({node.disk.catalog.sketch().fold() for node in living(world)}) > 1 or known(world, last) < count:
             world.schedule.run_until(world.schedule.now_ms + 500)
-            assert world.schedule.now_ms - healed < 300_000, "they do not agree"
+            assert world.schedule.now_ms - healed < 300_000, "the nodes did not converge"
         print(
-            f"partition: n={count}, {seconds} s, {records} records a side: "
+            f"partition: n={count}, {seconds} s, {records} records per side: "
             f"all agree {(world.schedule.now_ms - healed) / 1000:.1f} s after healing",
             flush=True,
         )

@@ -1,13 +1,13 @@
-"""Figures of `spore transfer`, against MinIO on this machine. Needs `minio`, and beside it `rclone` and `s5cmd`.
+"""Benchmarks `spore transfer` against a local MinIO. Needs `minio`, and compares with `rclone` and `s5cmd`.
 
-    large    one file of 2 GiB up: seconds of the whole command, each tool with its defaults, in alternating runs
-    small    10,000 files of 10 KiB up, likewise
-    nodes    1 GiB as one object and as 256 files, by one node and by four, each with 100 Mbit/s in a network namespace
-             of its own; then by four of which one is killed half-way. Root only
+    large    upload one 2 GiB file: duration of the whole command, with each tool's defaults, in alternating runs
+    small    the same for 10,000 files of 10 KiB
+    nodes    upload 1 GiB as one object and as 256 files, from one node and from four, each limited to 100 Mbit/s
+             in its own network namespace; then from four nodes, one of which is killed halfway. Needs root
 
-Files and store lie in /dev/shm, so that no disk decides. Of a kill, "again" is what the nodes' interfaces sent beyond
-the run without one, and "over the bound" compares with that run, its rest after the kill stretched by four thirds.
-Prints every run and the medians; asserts only that everything has arrived.
+The files and the object store are in /dev/shm, so disk speed does not matter. For the run with a kill, "resent" is the
+traffic in excess of the run without one. The bound is that run's duration with its second half stretched by 4/3. Prints
+every run and the medians, and asserts only that everything arrived.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ NODES = ["n1", "n2", "n3", "n4"]
 _numbers = itertools.count()
 
 
-def made(folder: Path, count: int, size: int) -> Path:
+def create_files(folder: Path, count: int, size: int) -> Path:
     folder.mkdir()
     for number in range(count):
         with (folder / f"{number:05}.bin").open("wb") as file:
@@ -57,20 +57,18 @@ def commands(server: Minio, folder: Path, bucket: str) -> dict[str, list[str]]:
     return {tool: command for tool, command in found.items() if shutil.which(command[0])}
 
 
-def beside_rivals(base: Path, count: int, size: int, rounds: int) -> None:
-    folder, seconds = made(base / "source", count, size), dict[str, list[float]]()
+def compare_tools(base: Path, count: int, size: int, rounds: int) -> None:
+    folder, seconds = create_files(base / "source", count, size), dict[str, list[float]]()
     for _ in range(rounds):
         for tool in commands(Minio(base), folder, ""):
-            with minio(base / "store") as server:  # a new one for each run: it tidies up long after a deletion
+            with minio(base / "store") as server:  # new for each run, because MinIO keeps cleaning up after deletes
                 url = server.new_bucket("bench")
                 env = {"PATH": os.environ["PATH"], "HOME": str(base), **server.env}
                 own, stores, began = _children_seconds(), server.processor_seconds(), time.monotonic()
                 subprocess.run(commands(server, folder, "bench")[tool], env=env, check=True, stdout=subprocess.DEVNULL)
                 seconds.setdefault(tool, []).append(took := time.monotonic() - began)
                 own, stores = _children_seconds() - own, server.processor_seconds() - stores
-                print(
-                    f"  {tool:7}{took:6.2f} s; processor: {own:5.2f} s its own, {stores:5.2f} s the store's", flush=True
-                )
+                print(f"  {tool:7}{took:6.2f} s; CPU: tool {own:5.2f} s, MinIO {stores:5.2f} s", flush=True)
                 with open_bucket(read_location(url), env=env) as bucket:
                     assert [info.size for info in bucket.objects("data/")] == [size] * count
             shutil.rmtree(base / "store")
@@ -97,15 +95,15 @@ def by_nodes(base: Path, size: int, shapes: list[str]) -> None:
                     machines.limit(name, "100mbit")
                 for shape in shapes:
                     count = {"object": 1, "files": 256}[shape]
-                    _one_and_four(fleet, machines, made(base / shape, count, size // count), size)
+                    _one_and_four(fleet, machines, create_files(base / shape, count, size // count), size)
                     shutil.rmtree(base / shape)
     finally:
         machines.remove()
 
 
 def _one_and_four(fleet: LocalFleet, machines: Machines, folder: Path, size: int) -> None:
-    if away := [name for name, node in fleet.nodes.items() if not node.running]:
-        fleet.start(*away)
+    if stopped := [name for name, node in fleet.nodes.items() if not node.running]:
+        fleet.start(*stopped)
     fleet.until(fleet.meshed, "the agents are connected", 120)
     one, _ = _timed(fleet, machines, folder, "n1")
     four, usual_bytes = _timed(fleet, machines, folder, "n*")
@@ -114,12 +112,12 @@ def _one_and_four(fleet: LocalFleet, machines: Machines, folder: Path, size: int
     bound = four / 2 + four / 2 * 4 / 3
     print(
         f"{folder.name}, one of four killed: {killed:.1f} s, {killed / bound - 1:+.0%} over the bound "
-        f"({killed / four - 1:+.0%} over four), {(sent_bytes - usual_bytes) / MIB:.0f} MiB again"
+        f"({killed / four - 1:+.0%} over four), {(sent_bytes - usual_bytes) / MIB:.0f} MiB resent"
     )
 
 
 def _timed(fleet: LocalFleet, machines: Machines, folder: Path, nodes: str, kill_after: float = 0) -> tuple[float, int]:
-    """Seconds of the command, and bytes on the wire."""
+    """Return the command's duration in seconds and the bytes on the wire."""
     where = ["--dir", str(fleet.nodes["n1"].folder), "--json"]
     command = [*SPORE, str(folder), f"s3://bench/{next(_numbers)}", "--nodes", nodes, *where]
     before, began = _wire_bytes(machines), time.monotonic()
@@ -144,21 +142,21 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("parts", nargs="*", default=["large", "small", "nodes"])
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--mib", type=int, help="of the large file (2048), and of what the nodes move (1024)")
+    parser.add_argument("--mib", type=int, help="data size (default: 2048 for large, 1024 for nodes)")
     parser.add_argument("--shapes", nargs="+", default=["object", "files"])
-    parser.add_argument("--in", dest="base", default="/dev/shm", help="where files and store lie")
-    asked = parser.parse_args()
+    parser.add_argument("--in", dest="base", default="/dev/shm", help="directory for the files and the object store")
+    arguments = parser.parse_args()
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that agents and namespaces are removed
     if not shutil.which("minio"):
         sys.exit("minio is not on the PATH; conda-forge has it as minio-server, with rclone and s5cmd")
-    works = {
-        "large": lambda base: beside_rivals(base, 1, (asked.mib or 2048) * MIB, asked.rounds),
-        "small": lambda base: beside_rivals(base, 10_000, 10 << 10, asked.rounds),
-        "nodes": lambda base: by_nodes(base, (asked.mib or 1024) * MIB, asked.shapes),
+    benchmarks = {
+        "large": lambda base: compare_tools(base, 1, (arguments.mib or 2048) * MIB, arguments.rounds),
+        "small": lambda base: compare_tools(base, 10_000, 10 << 10, arguments.rounds),
+        "nodes": lambda base: by_nodes(base, (arguments.mib or 1024) * MIB, arguments.shapes),
     }
-    for part in asked.parts:
-        with tempfile.TemporaryDirectory(prefix="spore-buckets-", dir=asked.base) as base:
-            works[part](Path(base))
+    for part in arguments.parts:
+        with tempfile.TemporaryDirectory(prefix="spore-buckets-", dir=arguments.base) as base:
+            benchmarks[part](Path(base))
 
 
 if __name__ == "__main__":

@@ -1,8 +1,7 @@
-"""How fast the bulk path is between two processes on one machine, with real TLS and real depots, fsync included.
+"""Measures bulk throughput between two local processes, with real TLS, blob stores and fsync.
 
-By hand: `pytest tests/benchmarks/bench_bulk.py -s`. Sender and receiver are processes of their own, as agents are,
-so that they do
-not share an interpreter. A figure covers: read, encrypt, send, decrypt, verify, write, publish.
+Run it with `pytest tests/benchmarks/bench_bulk.py -s`. Like agents, the sender and the receiver do not share an
+interpreter. Each figure covers reading, encrypting, sending, decrypting, verifying, writing and publishing.
 """
 
 from __future__ import annotations
@@ -30,28 +29,28 @@ from tests.support.bulk_world import MIB, Port, content_of, leaves_of, record_of
 GENEROUS_SECONDS = 300
 
 
-def nothing(*told: object) -> None:
-    """What a bench does not look at."""
+def ignore(*arguments: object) -> None:
+    """Ignore a callback."""
 
 
 def receive(directory: Path, pipe: Connection) -> None:
-    """The receiving process: expects what it is told, publishes what arrives, and says when that is done."""
+    """Run the receiver process: receive the records named on the pipe, publish them and report back."""
     identity = Identity.load(directory, now=time.time())
     contexts = IdentityContexts(identity, clock=time.time, revocations={})
     bench = Bench(directory)
 
     def arrived(event: Arrived) -> None:
-        came = time.monotonic()
+        arrived_at = time.monotonic()
         outcome = bench.blobstore.publish([Publication(record, record.name) for record in event.complete])
-        pipe.send((len(outcome.done), event.failed[:1] + outcome.failed[:1], time.monotonic() - came))
+        pipe.send((len(outcome.done), event.failed[:1] + outcome.failed[:1], time.monotonic() - arrived_at))
 
-    server = BulkServer(contexts, bench.blobstore, Throttle(), Hooks(arrived, nothing, nothing, nothing))
+    server = BulkServer(contexts, bench.blobstore, Throttle(), Hooks(arrived, ignore, ignore, ignore))
     transfers = Transfers(
         contexts,
         bench.blobstore,
         Throttle(),
         lambda peer: pipe_address[0],
-        TransferHooks(nothing, arrived, nothing, nothing),
+        TransferHooks(ignore, arrived, ignore, ignore),
     )
     pipe_address: list[str] = [""]
     pipe.send(Port(server.serve).address)
@@ -71,7 +70,7 @@ def receive(directory: Path, pipe: Connection) -> None:
 
 
 class Pair:
-    """A sender here and a receiver in a process of its own."""
+    """A sender in this process and a receiver in a child process."""
 
     def __init__(self, folder: Path) -> None:
         issuer = init_identity(folder / "a", "fleet", "a", now=time.time())
@@ -83,9 +82,9 @@ class Pair:
         self.process = multiprocessing.get_context("spawn").Process(target=receive, args=(folder / "b", far))
         self.process.start()
         address = self.pipe.recv()
-        self.server = BulkServer(contexts, self.bench.blobstore, Throttle(), Hooks(nothing, nothing, nothing, nothing))
+        self.server = BulkServer(contexts, self.bench.blobstore, Throttle(), Hooks(ignore, ignore, ignore, ignore))
         self.port = Port(self.server.serve)
-        hooks = TransferHooks(nothing, nothing, nothing, nothing)
+        hooks = TransferHooks(ignore, ignore, ignore, ignore)
         self.transfers = Transfers(contexts, self.bench.blobstore, Throttle(), lambda peer: address, hooks)
 
     def hold(self, content: bytes, name: str) -> Record:
@@ -97,7 +96,7 @@ class Pair:
         return record
 
     def hold_file(self, path: Path, name: str) -> Record:
-        """As `hold`, for a file that is used up and never wholly in memory."""
+        """Like `hold`, but consumes a file without loading it into memory."""
         temp_file = self.bench.blobstore.temp_file()
         path.rename(temp_file)
         accepted = self.bench.blobstore.accept_temp_file(temp_file)
@@ -106,7 +105,7 @@ class Pair:
         return Record(name, 1, "a", accepted.digest, accepted.blake3, accepted.size)
 
     def push(self, records: list[Record]) -> tuple[float, float]:
-        """Seconds until all is published at the other end, and how many of them publication took."""
+        """Return the seconds until the receiver has published everything, and the seconds spent publishing."""
         self.pipe.send((records, "", 1))
         assert self.pipe.recv() == "expected"
         return self._timed(len(records), lambda: self.transfers.upload(Upload(1, "b", tuple(map(OfferItem, records)))))

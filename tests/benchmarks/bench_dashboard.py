@@ -1,11 +1,11 @@
-"""The page in Chromium: how soon it is drawn, what it costs the agent, how soon it names a death.
+"""Measures the dashboard in Chromium: time to render, cost to the agent, and time to show a node failure.
 
     python -m tests.benchmarks.bench_dashboard drawn [records] [nodes]        (default 1,000,000 and 1,000)
     python -m tests.benchmarks.bench_dashboard cost [records] [nodes]         (default 10,000 and 1,000)
     python -m tests.benchmarks.bench_dashboard death
 
-Records and nodes are written into the manifest of one real agent; those nodes have no address, and are down for it.
-"Drawn" is from the start of the navigation until the frame after verdict, map and artifacts stand in the page.
+The records and nodes are written directly into one real agent's manifest. The nodes have no address, so they count as
+down. "Drawn" is the time from navigation to the first frame that shows the verdict, the map and the artifacts.
 """
 
 from __future__ import annotations
@@ -51,30 +51,35 @@ def large(records: int, nodes: int) -> Iterator[LocalFleet]:
 
 
 def drawn(records: int = RECORDS, nodes: int = 1_000) -> None:
-    """The first sweep begins 15 s after the start. It then takes half a core for minutes, since every record lacks its
-    copies; after the first minute the list of what is wanted grows, too."""
+    """Measure the time to render while the agent is idle and during its first sweep.
+
+    The sweep begins 15 s after startup and takes half a core for minutes, because every record is under-replicated.
+    After the first minute, the list of wanted artifacts grows too.
+    """
     with browser() as chromium, large(records, nodes) as fleet:
         began, before = time.monotonic(), resident_mib(fleet, "a")
         measure(fleet, chromium, "with the agent at rest", 5)
         print(f"the agent's memory: {before:.1f} MiB before, {resident_mib(fleet, 'a') - before:.1f} more after these")
         time.sleep(max(0.0, began + FIRST_MS / 1000 - time.monotonic()))
         measure(fleet, chromium, "while it sweeps", ROUNDS)
-        measure(fleet, chromium, "the same at an earlier address", 3, 2 * LINGER_SECONDS)
+        measure(fleet, chromium, "the same with a URL opened late", 3, 2 * LINGER_SECONDS)
 
 
 def measure(fleet: LocalFleet, chromium: Browser, how: str, rounds: int, later_seconds: float = 0.0) -> None:
-    """Each round has a new tab, and an agent that has forgotten what it told the last. The browser comes a second after
-    `spore ui`, or so much later that the agent has stopped asking again."""
+    """Print the time to render. Each round uses a new tab and starts without the agent's cached responses.
+
+    The browser navigates one second after `spore ui`. `later_seconds` delays it until the agent has stopped refreshing.
+    """
     times = []
     for _ in range(rounds):
         fleet.ask("a", "page", close=True)
         with chromium.tab("about:blank", script=DRAWN) as tab:
             url = fleet.ask("a", "page")["url"]
-            time.sleep(1 + later_seconds)  # the browser has made its window
+            time.sleep(1 + later_seconds)  # lets the browser create its window
             tab.call("Page.navigate", url=url)
             times.append(tab.until("window.drawn"))
             wire = _wire_bytes(tab)
-            tab.says("#conflicts", "No two")  # the last part to come
+            tab.says("#conflicts", "No two")  # the last section to load
     each = ", ".join(f"{ms:.0f}" for ms in times)
     print(f"drawn {how}: {statistics.median(times):.0f} ms median, of {each}; {wire / 1000:.1f} KB on the wire")
 
@@ -86,7 +91,7 @@ def _wire_bytes(tab: Tab) -> int:
 
 
 def cost(records: int = 10_000, nodes: int = 1_000) -> None:
-    """Few records by default: an agent's own first sweep over a million takes minutes, and would drown the tab."""
+    """Measure the agent's CPU and memory use with an open tab. A sweep over a million records would mask them."""
     with large(records, nodes) as fleet, browser() as chromium:
         time.sleep(20)
         alone, before = _share(fleet), resident_mib(fleet, "a")
@@ -118,7 +123,7 @@ def _add_members(path: Path, count: int) -> None:
 
 
 def death() -> None:
-    """With the default intervals. A frozen process stands for a machine that vanishes: it closes no connection."""
+    """Measure the time to show a failure at default intervals. SIGSTOP simulates a machine that vanishes silently."""
     defaults = dict.fromkeys(("auto_sync_interval_seconds", "gossip_interval_seconds"))
     with running(**defaults) as fleet, browser() as chromium, chromium.tab("about:blank") as tab:
         alone = _share(fleet)
@@ -141,8 +146,8 @@ def death() -> None:
                 fleet.kill("b")
                 started(fleet, "b")
             print(
-                f"{how}: named after {min(named):.2f} to {max(named):.2f} s, "
-                f"called down after {min(down):.1f} to {max(down):.1f} s"
+                f"{how}: shown after {min(named):.2f} to {max(named):.2f} s, "
+                f"declared down after {min(down):.1f} to {max(down):.1f} s"
             )
 
 

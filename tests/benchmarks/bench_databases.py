@@ -1,4 +1,4 @@
-"""A database and what changed of it, over 200 Mbit/s: the part `database` of `bench_peers`."""
+"""The `database` part of `bench_peers`: replicates changes to a SQLite database over 200 Mbit/s."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from random import Random
 
 from tests.benchmarks import peers
 from tests.benchmarks.bench_peers import Table, agents, published
-from tests.benchmarks.peers import Link, ran, synced
+from tests.benchmarks.peers import Link, run_checked, synced
 
 
 def database(table: Table, base: Path, rounds: int, size: int) -> None:
@@ -34,13 +34,17 @@ def _rsync_database(
     change(source, seed)
     synced(target)
     with peers.sshd(folder / "sshd", link) as daemon:
-        wire, began = link.carried_bytes(), time.perf_counter()
+        wire, began = link.transferred_bytes(), time.perf_counter()
         ssh = peers.ssh_command(daemon)
-        ran([*link.near, "rsync", "-I", "--no-whole-file", "-e", ssh, str(source), f"{link.addresses[1]}:{target}"])
+        run_checked(
+            [*link.near, "rsync", "-I", "--no-whole-file", "-e", ssh, str(source), f"{link.addresses[1]}:{target}"]
+        )
         synced(target)
         seconds = time.perf_counter() - began
         table.add(
-            f"database{change.__name__}: rsync over ssh", seconds=seconds, wire_mb=(link.carried_bytes() - wire) / 1e6
+            f"database{change.__name__}: rsync over ssh",
+            seconds=seconds,
+            wire_mb=(link.transferred_bytes() - wire) / 1e6,
         )
 
 
@@ -59,9 +63,9 @@ def _our_database(
 
         published(fleet, place)
         change(copy, seed)
-        wire = link.carried_bytes()
+        wire = link.transferred_bytes()
         figures = published(fleet, place)
-        carried = (link.carried_bytes() - wire) / 1e6
+        carried = (link.transferred_bytes() - wire) / 1e6
         received = fleet.nodes["b"].root / "checkpoints/games.db"
         with sqlite3.connect(received) as connection:
             assert connection.execute("PRAGMA integrity_check").fetchone() == ("ok",)
@@ -70,7 +74,7 @@ def _our_database(
 
 
 def _made(path: Path, size: int) -> None:
-    """A database of pages of 4 KiB: rows of 1,000 bytes, about four to a page."""
+    """Create a database with 4 KiB pages and rows of 1,000 bytes."""
     chance = Random(1)
     with sqlite3.connect(path) as connection:
         connection.execute("PRAGMA journal_mode=off")
@@ -83,7 +87,7 @@ def _made(path: Path, size: int) -> None:
 
 
 def _append(path: Path, seed: int) -> None:
-    """One row in a hundred more, at the end."""
+    """Append 1% more rows."""
     chance = Random(seed + 2)
     with sqlite3.connect(path) as connection:
         (count,) = connection.execute("SELECT max(id) FROM games").fetchone()
@@ -93,7 +97,7 @@ def _append(path: Path, seed: int) -> None:
 
 
 def _update(path: Path, seed: int) -> None:
-    """One row in two hundred other bytes of the same length, anywhere."""
+    """Overwrite a random 0.5% of the rows with values of the same length."""
     chance = Random(seed + 3)
     with sqlite3.connect(path) as connection:
         (count,) = connection.execute("SELECT max(id) FROM games").fetchone()

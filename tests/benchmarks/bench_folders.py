@@ -1,12 +1,12 @@
-"""A folder as one artifact beside rsync over ssh, alternating in one run: `make bench-peers`.
+"""Compares directory artifacts with rsync over SSH in alternating rounds. `make bench-peers` runs it.
 
-    many      20,000 files of 10 KiB in one folder; then the same folder with 20 files changed, and with 20 resized
-    syncthing the first of these by Syncthing, once: it takes a minute
-    pins      from a complete folder of 10,000 files until all have a second name
-    few       a checkpoint of 2 GiB in 40 files, beside one file of 2 GiB
+    many       a directory of 20,000 files of 10 KiB; then with 20 files changed, and with 20 resized
+    syncthing  the first of these with Syncthing; only once, because it takes a minute
+    pins       time to hard-link a complete directory of 10,000 files
+    few        a 2 GiB checkpoint in 40 files, compared with one 2 GiB file
 
-Seconds until all is on the receiver's disk; for the changed folder also the bytes on the wire. Each figure is the
-median of its rounds. `--rounds`, `--files`, `--mib` reduce the counts.
+Reports the median seconds until everything is on the receiver's disk, and the bytes on the wire for the changed
+directory. `--rounds`, `--files` and `--mib` make the run smaller.
 """
 
 from __future__ import annotations
@@ -28,13 +28,13 @@ from storage.blobstore.folder_ingest import Pins
 from storage.files import FileLayer
 from tests.benchmarks import bench_peers, peers
 from tests.benchmarks.bench_peers import Table, agents, many_files, published, syncthing_seconds
-from tests.benchmarks.peers import Link, fresh, ran, synced
+from tests.benchmarks.peers import Link, fresh, run_checked, synced
 
 bench_peers.KINDS["folder"] = {"paths": [], "folders": ["folders/*"]}
 CHANGED = 20
 SIZES = {"": 0, ", 20 files changed": 10 << 10, ", 20 files resized": 11_000}
 RSYNC, OURS = "rsync over ssh (aes128-gcm) + sync", "spore agents"
-LOCAL = "cp -r on this disk + sync"  # what making the files costs, whoever brings their bytes
+LOCAL = "cp -r on this disk + sync"  # baseline: the cost of creating the files
 
 
 def change(folder: Path, files: int, seed: int, size: int) -> None:
@@ -45,7 +45,7 @@ def change(folder: Path, files: int, seed: int, size: int) -> None:
 
 
 def many(table: Table, base: Path, rounds: int, files: int) -> None:
-    """Nothing is deleted before the end: some file systems make files slowly for minutes after it."""
+    """Nothing is deleted until the end, because some file systems create files slowly for minutes after deletions."""
     with Link() as link, agents(base / "agents", link) as fleet, peers.sshd(base / "sshd", link) as daemon:
         ssh = peers.ssh_command(daemon)
         folders = fleet.nodes["a"].root / "folders"
@@ -56,25 +56,25 @@ def many(table: Table, base: Path, rounds: int, files: int) -> None:
             shutil.copytree(theirs, base / "draft")
             synced(base / "draft")
             began = time.perf_counter()
-            ran(["cp", "-r", str(theirs), f"{base}/copy{number}"])
+            run_checked(["cp", "-r", str(theirs), f"{base}/copy{number}"])
             synced(base / f"copy{number}")
             table.add(f"folder: {LOCAL}", seconds=time.perf_counter() - began)
             for what, size in SIZES.items():
                 if what:
                     change(theirs, files, number + size, size)
-                wire, began = link.carried_bytes(), time.perf_counter()
+                wire, began = link.transferred_bytes(), time.perf_counter()
                 target = f"{link.addresses[1]}:{base}/target{number}/"
-                ran([*link.near, "rsync", "-rt", "-e", ssh, f"{theirs}/", target])
+                run_checked([*link.near, "rsync", "-rt", "-e", ssh, f"{theirs}/", target])
                 synced(base / f"target{number}")
-                seconds, carried = time.perf_counter() - began, (link.carried_bytes() - wire) / 1e6
+                seconds, carried = time.perf_counter() - began, (link.transferred_bytes() - wire) / 1e6
                 table.add(f"folder{what}: {RSYNC}", seconds=seconds, wire_mb=carried)
-                wire = link.carried_bytes()
+                wire = link.transferred_bytes()
 
                 def place(root: Path, size: int = size, ours: Path = ours, seed: int = number + size) -> None:
                     change(ours, files, seed, size) if size else os.rename(base / "draft", ours)
 
                 figures = published(fleet, place)
-                table.add(f"folder{what}: {OURS}", wire_mb=(link.carried_bytes() - wire) / 1e6, **figures)
+                table.add(f"folder{what}: {OURS}", wire_mb=(link.transferred_bytes() - wire) / 1e6, **figures)
 
 
 def pins(table: Table, base: Path, rounds: int) -> None:

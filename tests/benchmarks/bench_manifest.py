@@ -1,8 +1,7 @@
-"""Figures of the manifest: rows taken in by groups of batches, and the look-ups that the core makes for each event.
+"""Benchmarks the manifest: group commits of rows, and the lookups that the core makes for each event.
 
-Run by `make bench` (pytest tests/benchmarks/bench_manifest.py). A row is a record or a holding; half are of each
-kind. Digests
-are random, as real ones are, so that the indexes grow everywhere at once.
+`make bench` runs it. Half of the rows are records and half are holdings. Digests are random like real ones, so inserts
+are spread over the indexes.
 """
 
 import asyncio
@@ -25,7 +24,7 @@ def digest(number: int) -> bytes:
 
 
 def batch(start: int) -> Batch:
-    """Half records of seven nodes, half holdings of them."""
+    """Return a batch of records from seven nodes, with one holding each."""
     numbers = range(start, start + BATCH_ROWS // 2)
     records = tuple(
         Record(f"game/n{n % 7}/games/{n:09d}.db", (1 << 57) + n, f"n{n % 7}", digest(n), digest(-n % (1 << 60)), 1000)

@@ -1,9 +1,9 @@
-"""A large cluster seen by one agent: memory and start with a million records, and how soon an empty node has them all.
+"""Measures an agent's startup time and memory with a million records, and the time for an empty node to catch up.
 
-    python tests/benchmarks/bench_million.py [records] [manifest to keep]        (default 1,000,000; each with three
-    holdings)
+    python tests/benchmarks/bench_million.py [records] [manifest to keep]
 
-The rows are written straight into the manifest of `a`, as if they had come over months; then two real agents run.
+The default is 1,000,000 records with three holdings each. The rows are written directly into the manifest of `a`, and
+then two real agents run.
 """
 
 from __future__ import annotations
@@ -40,26 +40,26 @@ from storage.manifest.rows import (
 
 RECORDS, HOLDERS, BATCH = 1_000_000, 3, 50_000
 START_SECONDS_MAX, JOIN_SECONDS_MAX = 600.0, 3_600.0
-LOOK_SECONDS = 0.1
+POLL_SECONDS = 0.1
 FIRST_MS = 1_700_000_000_000
 MIB = 1 << 20
 
 
 def digest(number: int) -> Digest:
-    """Spread over all digests as hashes are, so that indexes and pages are as in life."""
+    """Return a uniformly distributed digest, so that indexes and batches behave as with real hashes."""
     return (number * 0x9E3779B97F4A7C15 % (1 << 64)).to_bytes(8, "big") * 4
 
 
 def records(count: int) -> Iterator[Row]:
     for number in range(count):
         stamp = (FIRST_MS + number * 10) << COUNTER_BITS
-        meta = ((MODIFIED, (FIRST_MS + number * 10) * 1_000_000),)  # as every watched file has
+        meta = ((MODIFIED, (FIRST_MS + number * 10) * 1_000_000),)  # like every watched file
         facts = (f"maker-{number % 50}", digest(number), digest(number + 1), 1 << 20)
         yield record_row(Record(name(number), stamp, *facts, meta=meta))
 
 
 def holdings(count: int) -> Iterator[Row]:
-    for number in sorted(range(count), key=digest):  # put in half the time
+    for number in sorted(range(count), key=digest):  # sorting halves the insert time
         for holder in range(HOLDERS):
             node = f"keeper-{(number + holder * 7) % 100:03}"
             stamp = (FIRST_MS + number * 10 + holder) << COUNTER_BITS
@@ -103,7 +103,7 @@ def name(number: int) -> str:
 
 
 def peak_mib(fleet: LocalFleet, node: str) -> float:
-    """The most that was ever resident."""
+    """Return the agent's peak resident memory."""
     process = fleet.nodes[node].process
     assert process is not None
     return int(Path(f"/proc/{process.pid}/status").read_text().partition("VmHWM:")[2].split()[0]) / 1024
@@ -111,7 +111,7 @@ def peak_mib(fleet: LocalFleet, node: str) -> float:
 
 @contextmanager
 def cluster(count: int, newcomers: int, kept: str = "") -> Iterator[LocalFleet]:
-    """`a` has all rows, the others have none; nobody runs. A manifest that is `kept` is filled once, and copied."""
+    """Yield a stopped cluster in which only `a` has rows. The manifest at `kept` is filled once and then reused."""
     where = Path(tempfile.mkdtemp(prefix="spore-million-"))
     hosts = {node: {"excluded": True, "provider": node} for node in ("a", *(f"b{n}" for n in range(newcomers)))}
     try:
@@ -128,7 +128,7 @@ def cluster(count: int, newcomers: int, kept: str = "") -> Iterator[LocalFleet]:
 
 
 def start(fleet: LocalFleet) -> float:
-    """Start `a`; the seconds until it answers."""
+    """Start `a` and return the seconds until it responds."""
     begun = time.monotonic()
     fleet._launch(fleet.nodes["a"])
     fleet.until(lambda: fleet._answers("a"), "a answers", START_SECONDS_MAX)
@@ -136,14 +136,14 @@ def start(fleet: LocalFleet) -> float:
 
 
 def join(fleet: LocalFleet, node: str, count: int) -> dict[str, float]:
-    """From the start of an empty node until it has every row; both agents are asked all the while."""
+    """Start an empty node and measure until it has every row, querying both agents throughout."""
     begun, used, waits = time.monotonic(), processor_seconds(fleet, "a"), {"a": 0.0, node: 0.0}
 
     def knows_the_last(asked: str) -> bool:
         at = time.monotonic()
         known = fleet.where(asked, name(count - 1)) is not None
         waits[asked] = max(waits[asked], time.monotonic() - at)
-        time.sleep(LOOK_SECONDS)
+        time.sleep(POLL_SECONDS)
         return known
 
     fleet.start(node)
@@ -151,8 +151,8 @@ def join(fleet: LocalFleet, node: str, count: int) -> dict[str, float]:
     figures = {
         "seconds": time.monotonic() - begun,
         "peak MiB": peak_mib(fleet, node),
-        "processor": processor_seconds(fleet, node),
-        "processor of a": processor_seconds(fleet, "a") - used,
+        "CPU": processor_seconds(fleet, node),
+        "CPU of a": processor_seconds(fleet, "a") - used,
         "peak MiB of a": peak_mib(fleet, "a"),
         "slowest answer": waits[node],
         "slowest answer of a": waits["a"],
@@ -166,7 +166,7 @@ def join(fleet: LocalFleet, node: str, count: int) -> dict[str, float]:
 
 
 def joining(rounds: int) -> list[tuple[str, str, str]]:
-    """The row of the table of targets."""
+    """Return the `bench_targets` row for joining."""
     with cluster(RECORDS, rounds) as fleet:
         start(fleet)
         runs = [join(fleet, f"b{number}", RECORDS) for number in range(rounds)]
@@ -185,7 +185,7 @@ def main(count: int = RECORDS, kept: str = "") -> None:
             took, used = start(fleet), processor_seconds(fleet, "a")
             time.sleep(20)  # its first sweep begins after 15 s
             resident = resident_mib(fleet, "a")
-            print(f"start, {which}: {took:.1f} s, {used:.1f} s of processor, {resident:.0f} MiB", flush=True)
+            print(f"start, {which}: {took:.1f} s, {used:.1f} s of CPU, {resident:.0f} MiB", flush=True)
         figures = join(fleet, "b0", count)
         print("an empty node joins:", ", ".join(f"{what} {figure:.1f}" for what, figure in figures.items()))
 

@@ -1,15 +1,15 @@
-"""Our data path beside what users would pick instead, side by side in one run: `make bench-peers`.
+"""Compares spore's data path with alternative tools in one run. `make bench-peers` runs it.
 
-    large     one file: nginx TLS + curl, aria2, rsync over ssh, Syncthing, our agents; our streams alone, 1 to 4
-    cores     only when named: our agents pinned to one core, then each to 1, 2, 4, … of its own, then not at all
-    small     many files of 10 KiB: rsync over ssh, Syncthing, our agents
-    database  a SQLite database appended to, and updated at random, over 200 Mbit/s: rsync over ssh, our agents
-    resume    a large file, the receiver killed at half
-    control   answers of the receiving agent while bulk comes in; memory of both agents
+    large     one file: nginx TLS + curl, aria2, rsync over SSH, Syncthing, spore; the bulk path with 1 to 4 streams
+    cores     only on request: both agents on one core, then 1, 2, 4, … cores each, then unpinned
+    small     many files of 10 KiB: rsync over SSH, Syncthing, spore
+    database  a SQLite database with appends and random updates, over 200 Mbit/s: rsync over SSH, spore
+    resume    a large file whose receiver is killed halfway
+    control   the receiver's API latency during a bulk transfer, and the memory of both agents
 
-Seconds until all is on the receiver's disk (fsync has returned). Each figure is the median of its rounds; the rounds of
-all programs alternate. Prints the table; asserts nothing. Servers run on loopback and in namespaces of their own, and
-all are stopped. `--rounds`, `--mib`, `--files`, `--db-mib` reduce the counts.
+Reports the median seconds until fsync has returned on the receiver. The tools run in alternating rounds, and nothing is
+asserted. Servers run on loopback or in their own namespaces and are stopped afterwards. `--rounds`, `--mib`, `--files`
+and `--db-mib` make the run smaller.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 from node.ipc.client import Client
 from node.ipc.errors import CommandError
 from tests.benchmarks import peers
-from tests.benchmarks.peers import Link, LinkedFleet, Syncthing, cpu_of, fresh, ran, synced, waited
+from tests.benchmarks.peers import Link, LinkedFleet, Syncthing, cpu_of, fresh, run_checked, synced, wait_until
 
 HOSTS = {"a": {"provider": "one"}, "b": {"provider": "two"}}
 ROUTING = {"min_copies": 1, "settle_seconds": 0.2, "scrub_days": 0, "auto_sync_interval_seconds": 600}
@@ -49,11 +49,11 @@ LARGE, CURL, RSYNC = (
     "large: rsync over ssh (aes128-gcm) + sync",
 )
 SMALL, RSYNC_SMALL = "small: spore agents", "small: rsync over ssh (aes128-gcm) + sync"
-Target = tuple[str, str, str]  # a line of the table of targets: what, wanted, measured
+Target = tuple[str, str, str]  # a `bench_targets` row: description, target, measurement
 
 
 class Table:
-    """Figures by row, printed as medians."""
+    """Collects measurements by row and prints their medians."""
 
     def __init__(self) -> None:
         self.rows: dict[str, list[dict[str, float]]] = {}
@@ -82,15 +82,15 @@ class Table:
             print(f"{key}: {ours} is {value:.2f} x {theirs} (wanted: {wanted})")
 
     def beside(self, ours: str, theirs: str, key: str = "seconds") -> str:
-        """The ratio of two medians in seconds, and the two."""
+        """Format the ratio of two medians, followed by the medians themselves."""
         one, other = self.median(ours, key), self.median(theirs, key)
-        before = f"; before ours, {self.median(ours, 'taking_in'):.2f} s to take it in" if key == "seconds" else ""
+        before = f"; plus {self.median(ours, 'ingest'):.2f} s for spore to ingest" if key == "seconds" else ""
         return f"{one / other:.2f} x ({one:.2f} s, {other:.2f} s{before})"
 
 
 @contextmanager
 def scratch() -> Iterator[Path]:
-    """A folder for one measurement, with the other programs installed."""
+    """Install the other tools and yield a temp directory for one measurement."""
     peers.install()
     base = Path(tempfile.mkdtemp(prefix="spore-peers-", dir=os.environ.get("SPORE_BENCH_DIR")))
     try:
@@ -99,7 +99,7 @@ def scratch() -> Iterator[Path]:
         shutil.rmtree(base, ignore_errors=True)
 
 
-# --- our agents ---
+# --- spore agents ---
 
 
 def pids(fleet: LinkedFleet) -> list[int]:
@@ -107,7 +107,7 @@ def pids(fleet: LinkedFleet) -> list[int]:
 
 
 def peak_mib(fleet: LinkedFleet) -> float:
-    """The most that either agent ever had resident."""
+    """Return the higher of the two agents' peak resident memory."""
     found = []
     for pid in pids(fleet):
         with suppress(OSError):
@@ -133,10 +133,9 @@ def agent_process(fleet: LinkedFleet, name: str) -> psutil.Process:
 
 
 def published(fleet: LinkedFleet, place: Callable[[Path], None], count: int = 1) -> dict[str, float]:
-    """Seconds, and processor seconds of both agents, from the moment that the receiver may begin until it has told that
-    all is durable there; and the most memory that either ever had.
+    """Measure wall time, CPU time and peak memory from when the receiver may start until everything is durable.
 
-    It is frozen while the sender takes the files in: those seconds are `taking_in`, and no part of the others.
+    The receiver is suspended while the sender ingests the files. That time is reported separately as `ingest`.
     """
     receiver, frozen = agent_process(fleet, "b"), time.perf_counter()
     receiver.send_signal(signal.SIGSTOP)
@@ -144,31 +143,34 @@ def published(fleet: LinkedFleet, place: Callable[[Path], None], count: int = 1)
         place(fleet.nodes["a"].root)
         placed = time.perf_counter()
         while (accepted := fleet.ask("a", "status")["at_risk"]["artifacts"]) < count:
-            assert time.perf_counter() - placed < peers.PATIENCE_SECONDS, "not all is accepted"
+            assert time.perf_counter() - placed < peers.TIMEOUT_SECONDS, "not all files were ingested"
             time.sleep(0.02 + accepted * 1e-5)  # see `_until_durable`
-        taking_in, sent_bytes = time.perf_counter() - placed, fleet.ask("a", "status")["sent_bytes"]
+        ingest, sent_bytes = time.perf_counter() - placed, fleet.ask("a", "status")["sent_bytes"]
         name = fleet.ask("a", "risk")[0]["name"] if count == 1 else ""
         cpu, began = cpu_of(*pids(fleet)), time.perf_counter()
     finally:
         receiver.send_signal(signal.SIGCONT)
-    # Who was frozen for long counts as dead; nothing moves before the two have found each other again.
+    # A node that was suspended for long is declared dead, and no transfer starts until the agents reconnect.
     while not fleet.meshed():
-        assert time.perf_counter() - frozen < peers.PATIENCE_SECONDS, "the agents are not connected again"
+        assert time.perf_counter() - frozen < peers.TIMEOUT_SECONDS, "the agents are not connected again"
         time.sleep(0.005)
         later = cpu_of(*pids(fleet)), time.perf_counter()
         if fleet.ask("a", "status")["sent_bytes"] == sent_bytes:
             cpu, began = later
     _until_durable(fleet, name)
     seconds = time.perf_counter() - began
-    return {"seconds": seconds, "cpu": cpu_of(*pids(fleet)) - cpu, "rss_mib": peak_mib(fleet), "taking_in": taking_in}
+    return {"seconds": seconds, "cpu": cpu_of(*pids(fleet)) - cpu, "rss_mib": peak_mib(fleet), "ingest": ingest}
 
 
 def _until_durable(fleet: LinkedFleet, name: str) -> None:
-    """Asking is work for the agent, the more the more is at risk: so it is asked as rarely as the clock allows. Not by
-    `flush`, which first looks at every file in the root, those of earlier rounds too."""
-    until = time.monotonic() + peers.PATIENCE_SECONDS
+    """Wait until nothing is at risk.
+
+    A status request costs more with a larger backlog, so the poll interval grows with it. `flush` is avoided because it
+    first scans the whole root, including the files of earlier rounds.
+    """
+    until = time.monotonic() + peers.TIMEOUT_SECONDS
     if name:
-        fleet.ask("a", "wait", name=name, copies=1, timeout_seconds=peers.PATIENCE_SECONDS)
+        fleet.ask("a", "wait", name=name, copies=1, timeout_seconds=peers.TIMEOUT_SECONDS)
     while left := fleet.ask("a", "status")["at_risk"]["artifacts"]:
         assert time.monotonic() < until, "it did not become durable"
         time.sleep(0.02 + left * 1e-5)
@@ -178,13 +180,13 @@ def _until_durable(fleet: LinkedFleet, name: str) -> None:
 
 
 def large_file(rounds: int) -> list[Target]:
-    table, what = Table(), "1 GiB that lies there, accepted → one receipt"
+    table, what = Table(), "an existing 1 GiB file, accepted → one receipt"
     with scratch() as base:
         _large_in_turns(table, base, rounds, 1 << 30, aria=False)
     return [
         (f"{what}, beside nginx + curl", "≤ 1.0 x", table.beside(LARGE, CURL)),
         ("the same, beside rsync over ssh", "≤ 0.55 x", table.beside(LARGE, RSYNC)),
-        ("the same, processor time beside nginx + curl", "≤ 1.3 x", table.beside(LARGE, CURL, "cpu")),
+        ("the same, CPU time beside nginx + curl", "≤ 1.3 x", table.beside(LARGE, CURL, "cpu")),
     ]
 
 
@@ -224,7 +226,7 @@ def cores(table: Table, base: Path, rounds: int, size: int) -> None:
     with agents(base / "agents-cores") as fleet:
         for number, (what, pinning) in enumerate(list(pinnings.items()) * rounds):
             for node, allowed in zip("ab", pinning, strict=True):
-                for thread in agent_process(fleet, node).threads():  # those that begin later inherit it
+                for thread in agent_process(fleet, node).threads():  # later threads inherit the affinity
                     with suppress(ProcessLookupError):
                         os.sched_setaffinity(thread.id, allowed)
             source = base / f"cores{number}"
@@ -243,7 +245,7 @@ def _take(source: Path, target: Path) -> None:
 def _curl(table: Table, base: Path, url: str, name: str, server: int) -> None:
     target, cpu = base / "curl.out", cpu_of(server)
     began, ours = time.perf_counter(), sum(os.times()[2:4])
-    ran(["curl", "-sS", "--cacert", str(base / "nginx/cert.pem"), "-o", str(target), f"{url}/{name}"])
+    run_checked(["curl", "-sS", "--cacert", str(base / "nginx/cert.pem"), "-o", str(target), f"{url}/{name}"])
     synced(target)
     spent = sum(os.times()[2:4]) - ours + cpu_of(server) - cpu
     table.add(CURL, seconds=time.perf_counter() - began, cpu=spent)
@@ -254,7 +256,9 @@ def _aria(table: Table, base: Path, url: str, name: str, server: int) -> None:
     target, cpu = base / "aria.out", cpu_of(server)
     began, ours = time.perf_counter(), sum(os.times()[2:4])
     command = ["aria2c", "-q", "-x4", "-s4", "--file-allocation=falloc", "--allow-overwrite=true"]
-    ran([*command, f"--ca-certificate={base}/nginx/cert.pem", "-d", str(base), "-o", target.name, f"{url}/{name}"])
+    run_checked(
+        [*command, f"--ca-certificate={base}/nginx/cert.pem", "-d", str(base), "-o", target.name, f"{url}/{name}"]
+    )
     synced(target)
     spent = sum(os.times()[2:4]) - ours + cpu_of(server) - cpu
     table.add("large: nginx TLS + aria2 -x4 + sync", seconds=time.perf_counter() - began, cpu=spent)
@@ -264,7 +268,7 @@ def _aria(table: Table, base: Path, url: str, name: str, server: int) -> None:
 def _rsync_large(table: Table, base: Path, source: Path, daemon: Any) -> None:
     target = base / "rsync.out"
     began = time.perf_counter()
-    ran(["rsync", "-W", "-e", peers.ssh_command(daemon), str(source), f"127.0.0.1:{target}"])
+    run_checked(["rsync", "-W", "-e", peers.ssh_command(daemon), str(source), f"127.0.0.1:{target}"])
     synced(target)
     table.add(RSYNC, seconds=time.perf_counter() - began)
     target.unlink()
@@ -282,12 +286,12 @@ def syncthing_seconds(folder: Path, roots: tuple[Path, Path]) -> float:
         both.scan()
         began = time.perf_counter()
         both.go()
-        waited(both.done, "Syncthing is done", every=0.05)
+        wait_until(both.done, "Syncthing is done", every=0.05)
         return time.perf_counter() - began
 
 
 def streams(table: Table, folder: Path, rounds: int, size: int) -> None:
-    """Our bulk path alone, in two processes, with so many connections."""
+    """Measure the bulk path alone between two processes, with one to four connections."""
     from tests.benchmarks.bench_bulk import Pair
 
     folder.mkdir()
@@ -329,14 +333,14 @@ def small(table: Table, base: Path, rounds: int, files: int) -> None:
 
 
 def _small_in_turns(table: Table, base: Path, rounds: int, files: int) -> None:
-    """Nothing is deleted before the end: some file systems make files slowly for minutes after it."""
+    """Nothing is deleted until the end, because some file systems create files slowly for minutes after deletions."""
     with peers.sshd(base / "sshd-small") as daemon, agents(base / "agents-small") as fleet:
         for number in range(rounds):
             source = base / f"small{number}"
             many_files(source, files, number)
             target = base / f"small-rsync{number}"
             began = time.perf_counter()
-            ran(["rsync", "-r", "-W", "-e", peers.ssh_command(daemon), f"{source}/", f"127.0.0.1:{target}/"])
+            run_checked(["rsync", "-r", "-W", "-e", peers.ssh_command(daemon), f"{source}/", f"127.0.0.1:{target}/"])
             synced(target)
             table.add(RSYNC_SMALL, seconds=time.perf_counter() - began)
 
@@ -356,7 +360,7 @@ def many_files(folder: Path, files: int, seed: int) -> None:
     synced(folder)
 
 
-# --- killed and resumed; control meanwhile ---
+# --- resuming after a kill; API latency during a transfer ---
 
 
 def resume(table: Table, base: Path, rounds: int, size: int) -> None:
@@ -366,20 +370,20 @@ def resume(table: Table, base: Path, rounds: int, size: int) -> None:
         with Link() as link, agents(folder / "agents", link) as fleet:
             content = folder / "content"
             fresh(content, size, 500 + number)
-            wire = link.carried_bytes()
+            wire = link.transferred_bytes()
             root = fleet.nodes["a"].root / "checkpoints"
             root.mkdir(parents=True)
             content.rename(root / "large")
-            waited(lambda: link.carried_bytes() - wire > size // 2, "half has come", every=0.002)  # noqa: B023
+            wait_until(lambda: link.transferred_bytes() - wire > size // 2, "half has arrived", every=0.002)  # noqa: B023
             fleet.kill("b")
-            at_kill = link.carried_bytes() - wire
+            at_kill = link.transferred_bytes() - wire
             fleet.start("b")
-            up, began = link.carried_bytes(), time.perf_counter()
-            waited(lambda: link.carried_bytes() - up > 1 << 20, "bytes come again", every=0.002)  # noqa: B023
+            up, began = link.transferred_bytes(), time.perf_counter()
+            wait_until(lambda: link.transferred_bytes() - up > 1 << 20, "the transfer resumes", every=0.002)  # noqa: B023
             first = time.perf_counter() - began
             fleet.until(lambda: fleet.ask("a", "status")["at_risk"]["artifacts"] == 0, "it is durable", 600)
-            total = link.carried_bytes() - wire
-            framing = 1.045  # TCP, IP, Ethernet and TLS of a full-sized frame, and the answers to it
+            total = link.transferred_bytes() - wire
+            framing = 1.045  # TCP, IP, Ethernet and TLS overhead of a full frame, including ACKs
             table.add(
                 "resume: spore agents, killed at half",
                 first_byte_seconds=first,
@@ -391,7 +395,7 @@ def resume(table: Table, base: Path, rounds: int, size: int) -> None:
 
 
 def control(table: Table, base: Path, rounds: int, size: int) -> None:
-    """How long the receiving agent's answers take while bulk comes in, as a client of its socket sees them."""
+    """Measure the latency of the receiver's local API during a bulk transfer."""
     with agents(base / "agents-control") as fleet:
         for number in range(rounds):
             content = base / "content"
@@ -410,10 +414,10 @@ def control(table: Table, base: Path, rounds: int, size: int) -> None:
             finally:
                 over.set()
                 thread.join()
-            ordered = sorted(spent[1:])  # the first answer waited while the receiver was frozen
+            ordered = sorted(spent[1:])  # the first request waited while the receiver was suspended
             if ordered:
                 p99 = ordered[min(len(ordered) - 1, int(len(ordered) * 0.99))]
-                table.add("control: the receiver's answers meanwhile", p99_ms=p99 * 1e3, probes=float(len(ordered)))
+                table.add("control: the receiver's API latency", p99_ms=p99 * 1e3, probes=float(len(ordered)))
 
 
 def _probe(fleet: LinkedFleet, spent: list[float], over: threading.Event) -> None:
@@ -442,7 +446,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("what", nargs="*", default=["large", "small", "database", "resume", "control"])
     parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--mib", type=int, default=1024, help="of the large file; four times as much is resumed")
+    parser.add_argument("--mib", type=int, default=1024, help="size of the large file; resume uses four times this")
     parser.add_argument("--files", type=int, default=20_000)
     parser.add_argument("--db-mib", type=int, default=512)
     chosen = parser.parse_args()

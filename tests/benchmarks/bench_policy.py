@@ -1,4 +1,4 @@
-"""What placement costs: one artifact among fifty nodes, a page of the sweep after a change, the question of ages."""
+"""Benchmarks placement among fifty nodes, one batch of the sweep after a change, and the `age` query."""
 
 import asyncio
 import sqlite3
@@ -37,28 +37,28 @@ def test_one_placement_among_fifty_nodes(benchmark: Any) -> None:
 
 
 def test_a_page_of_the_sweep_after_a_change(benchmark: Any) -> None:
-    """A full re-plan of 100,000 artifacts is 200 of these, between which the loop turns."""
+    """Re-planning 100,000 artifacts takes 200 such batches, and the event loop runs between them."""
     alpha = Bench("n00", of=Fleet("test", hosts={node: Host(node, f"{node}:7946") for node in NODES})).boot()
     alpha.connect(*NODES[1:])
     alpha.tick(FIRST_MS)
     page = tuple(_row(number) for number in range(PAGE))
     sweeping = alpha.core.sweep
 
-    def look() -> None:
+    def scan_batch() -> None:
         sweeping._running = sweeping._op
         alpha.handle(e.Scanned(sweeping._op, page, False))
 
-    benchmark(look)
+    benchmark(scan_batch)
 
 
 def _row(number: int) -> tuple[Record, tuple[Holding, ...]]:
     made = Record(f"npz/x/{number:06}", (NOW << 16) - 1, NODES[number % 50], digest(number), digest(number), 1_000)
-    held = [NODES[(number + root_peer) % 50] for root_peer in range(3)]
+    held = [NODES[(number + offset) % 50] for offset in range(3)]
     return made, tuple(Holding(node, store_of(node), made.digest, 5) for node in held)
 
 
-def test_the_newest_below_each_prefix_of_a_hundred_thousand_records(benchmark: Any, tmp_path: Path) -> None:
-    async def asked() -> None:
+def test_newest_per_prefix_among_a_hundred_thousand_records(benchmark: Any, tmp_path: Path) -> None:
+    async def query() -> None:
         manifest = await Manifest.open(tmp_path / "manifest.db", cluster="c", node="a")
         try:
             found = await manifest.queries.newest_below()
@@ -67,7 +67,7 @@ def test_the_newest_below_each_prefix_of_a_hundred_thousand_records(benchmark: A
             await manifest.close()
 
     asyncio.run(_filled(tmp_path / "manifest.db"))
-    benchmark(lambda: asyncio.run(asked()))
+    benchmark(lambda: asyncio.run(query()))
 
 
 async def _filled(path: Path) -> None:

@@ -1,4 +1,4 @@
-"""What an agent takes to answer questions about a large cluster: the command line's own, over its local socket.
+"""Measures the latency of the CLI's queries over the local socket, on an agent with a large manifest.
 
 python tests/benchmarks/bench_queries.py [records]        (default 1,000,000; each with three holdings)
 """
@@ -48,7 +48,7 @@ def main(count: int = RECORDS) -> None:
                     used_ms = (processor_seconds(fleet, "a") - before) / ROUNDS * 1e3
                     print(
                         f"{what:20} {min(spent) * 1e3:7.1f} ms at least, {statistics.median(spent) * 1e3:7.1f} median, "
-                        f"{used_ms:6.1f} ms of the agent's processor time",
+                        f"{used_ms:6.1f} ms of the agent's CPU time",
                         flush=True,
                     )
             with Client(folder) as client:

@@ -1,4 +1,4 @@
-"""`put` and watched files beside the first release, in turns: `python tests/benchmarks/bench_released.py [ROUNDS]`."""
+"""Compares `put` and watched files with v0.1.0: `python tests/benchmarks/bench_released.py [ROUNDS]`."""
 
 import re
 import statistics

@@ -30,7 +30,7 @@ def fill(fleet, count):
 
 
 def timed(fleet, work):
-    """Wall seconds, and the CPU seconds of all agents meanwhile."""
+    """Run `work` and return the wall time and the agents' total CPU time, in seconds."""
     agents = [psutil.Process(process_id(fleet, node)) for node in fleet.nodes]
     before, began = sum(sum(agent.cpu_times()[:2]) for agent in agents), time.monotonic()
     work()

@@ -1,8 +1,7 @@
-"""Figures of the sketch: updates, reading a difference of 1,000 among a million keys, and the bytes that it takes.
+"""Benchmarks the sketch: updates, decoding 1,000 differences among a million keys, and the bytes exchanged.
 
-Run by `make bench` (pytest tests/benchmarks/bench_sketch.py). Items are random, as fingerprints are. A message is
-counted as its
-body; `cells_per_difference` tells how many cells the differences needed, which a decoder finds by trying.
+`make bench` runs it. Items are random like fingerprints, and only message bodies are counted. `cells_per_difference` is
+the smallest number of cells that decodes, divided by the number of differences.
 """
 
 from array import array
@@ -45,7 +44,7 @@ def differing(common: Sketch, count: int, seed: int) -> tuple[Sketch, Sketch]:
 
 
 def reconcile(own: Sketch, other: Sketch) -> tuple[Decoded, int, int]:
-    """As two nodes do it: what differs, how many rounds it took, how many bytes of bodies."""
+    """Reconcile two sketches as nodes do. Return the difference, the number of rounds and the bytes sent."""
     frame = other.prefix(PREFIX_CELLS)
     cells, sent_bytes, rounds = parse(frame), len(frame), 1
     while not (decoded := decode(own, cells)).complete and cells.end < CELLS_MAX:
@@ -55,7 +54,7 @@ def reconcile(own: Sketch, other: Sketch) -> tuple[Decoded, int, int]:
 
 
 def cells_needed(own: Sketch, other: Sketch, enough: int) -> int:
-    """The fewest cells that resolve, by bisection."""
+    """Find the smallest number of cells that decodes, by bisection."""
     too_few = 0
     while enough - too_few > 1:
         tried = (too_few + enough) // 2

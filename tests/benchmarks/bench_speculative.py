@@ -1,8 +1,7 @@
-"""From the close of a file to two receipts, with guesses and without, in turns: three agents on loopback.
+"""Measures the time from closing a file until it has two receipts, with and without speculative upload.
 
-A file is written at a steady rate into a watched folder, its header is patched, and it is closed. Seconds are those
-from the close until its origin says that it is durable. Each run has a new fleet. Prints every run and the medians;
-asserts nothing but that the copies are the file.
+Each run starts three agents on loopback, writes a watched file at a steady rate, rewrites its header and closes it.
+Prints every run and the medians, and asserts only that the copies match the file.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ def write(path: Path, mib: int, bytes_per_second: float) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
     with path.open("wb", buffering=0) as file:
         for count in range(1, mib + 1):
-            block[:16] = os.urandom(16)  # no two chunks are equal
+            block[:16] = os.urandom(16)  # makes every chunk unique
             file.write(block)
             time.sleep(max(0.0, began + count * MIB / bytes_per_second - time.monotonic()))
         file.seek(0)
@@ -44,8 +43,8 @@ def seconds_until_safe(fleet: LocalFleet, name: str) -> float:
     return time.monotonic() - closed
 
 
-def one_run(guesses: bool, mib: int, bytes_per_second: float, kind: str = "checkpoint") -> float:
-    with running(env={"SPORE_GUESSES": str(guesses)}, auto_sync_interval_seconds=None, min_copies=2) as fleet:
+def one_run(speculative: bool, mib: int, bytes_per_second: float, kind: str = "checkpoint") -> float:
+    with running(env={"SPORE_GUESSES": str(speculative)}, auto_sync_interval_seconds=None, min_copies=2) as fleet:
         relpath = f"{kind}s/big.pth"
         path = fleet.nodes["a"].root / relpath
         write(path, mib, bytes_per_second)
@@ -56,7 +55,7 @@ def one_run(guesses: bool, mib: int, bytes_per_second: float, kind: str = "check
 
 
 def safe_after_close(rounds: int) -> list[tuple[str, str, str]]:
-    """Receivers write a checkpoint past the page cache, and a model, which is about to be loaded, through it."""
+    """Return the `bench_targets` rows. Receivers write checkpoints with direct I/O, and models through the cache."""
     runs = [{kind: one_run(True, 1024, 100e6, kind) for kind in KINDS} for _ in range(rounds)]
     whats = ("1 GiB written at 100 MB/s, then closed → two receipts: a checkpoint", "the same: a model")
     taken = ([run[kind] for run in runs] for kind in KINDS)
@@ -75,14 +74,15 @@ def main() -> None:
     given = parser.parse_args()
     seconds: dict[bool, list[float]] = {True: [], False: []}
     for _ in range(given.runs):
-        for guesses, taken in seconds.items():
-            taken.append(one_run(guesses, given.mib, given.mb_per_second * 1e6, given.kind))
+        for speculative, taken in seconds.items():
+            taken.append(one_run(speculative, given.mib, given.mb_per_second * 1e6, given.kind))
             print(
-                f"guesses {'on ' if guesses else 'off'}  {taken[-1]:6.2f} s  load {os.getloadavg()[0]:.1f}", flush=True
+                f"speculative {'on ' if speculative else 'off'}  {taken[-1]:6.2f} s  load {os.getloadavg()[0]:.1f}",
+                flush=True,
             )
     on, off = (statistics.median(taken) for taken in seconds.values())
     print(f"{given.mib} MiB at {given.mb_per_second:g} MB/s, from the close to two receipts, medians of {given.runs}:")
-    print(f"{on:.2f} s with guesses, {off:.2f} s without: {on / off:.2f} of the time")
+    print(f"{on:.2f} s with speculative upload, {off:.2f} s without: {on / off:.2f} of the time")
 
 
 if __name__ == "__main__":

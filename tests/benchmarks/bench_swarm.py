@@ -1,14 +1,14 @@
-"""Figures of one to many: agents on machines of their own (network namespaces), 200 Mbit/s of egress each. Root only.
+"""Benchmarks one-to-many distribution. Each agent has its own network namespace and 200 Mbit/s. Needs root.
 
-    push      256 MiB to two of two others: seconds until both have it, against size/uplink
-    small     the same, one receiver's uplink being a tenth
-    many      256 MiB from 1 to 8: seconds until all have it, against the bound; bytes on the wire
-    killed    the same, one receiver killed when it has about half
-    rsync     256 MiB from 1 to 8 by rsync from the source, all at once (`--copies` of them)
+    push      256 MiB to two receivers: seconds until both have it, compared with size / uplink
+    small     the same, but one receiver has a tenth of the uplink
+    many      256 MiB to 8 receivers: seconds compared with the lower bound, and bytes on the wire
+    killed    the same, but one receiver is killed halfway
+    rsync     256 MiB to 8 receivers (`--copies`) with concurrent rsync processes on the source
 
-Seconds are those from the record's stamp (it is accepted: hashed and kept) to that of the last holding (verified,
-synced, named, committed); `command` is what `put --wait` took, its start and the hashing included. Wire bytes are what
-left all interfaces, headers and acknowledgements included. Prints every run and the median; asserts nothing.
+`seconds` runs from the record's timestamp (ingested) to the last holding's timestamp (verified, synced and committed).
+`command` is the duration of `put --wait`, including startup and hashing. Wire bytes are the total sent on all
+interfaces, including headers and ACKs. Prints every run and the median, and asserts nothing.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 from node.demo.local_fleet import LocalFleet
 from tests.support.netns import Machines
 
-SIZE = 256 << 20  # by default; `--mib` and `--mbit` make smaller runs, for machines that are busy with other work
+SIZE = 256 << 20  # default; `--mib` and `--mbit` make the run smaller for busy machines
 UPLINK_BITS = 200_000_000
 PORT = 7946
 ROUTING = {"settle_seconds": 0.3, "gossip_interval_seconds": 5}
@@ -42,7 +42,7 @@ ROUTING = {"settle_seconds": 0.3, "gossip_interval_seconds": 5}
 
 @contextmanager
 def fleet_of(base: Path, count: int, slow: str = "") -> Iterator[tuple[LocalFleet, Machines]]:
-    """`count` agents in one domain, all connected; the first is the source."""
+    """Yield `count` connected agents in one failure domain. The first is the source."""
     names = [f"n{number}" for number in range(count)]
     made = Machines(names, "10.94")
     folder = Path(tempfile.mkdtemp(prefix="spore-swarm-", dir=base))
@@ -68,14 +68,14 @@ def wire_bytes(made: Machines) -> int:
 
 
 def cpu_seconds(fleet: LocalFleet) -> float:
-    """Processor seconds of all agents that run, since their start."""
+    """Return the total CPU seconds of the running agents."""
     running = [psutil.Process(node.process.pid) for node in fleet.nodes.values() if node.process and node.running]
     agents = [child for process in running for child in (process, *process.children(recursive=True))]
     return sum(sum(process.cpu_times()[:2]) for process in agents)
 
 
 def put(fleet: LocalFleet, kind: str, wait: int) -> float:
-    """Seconds from the start of the command to its answer."""
+    """Put a random file and return the command's duration in seconds."""
     content = fleet.folder / "content"
     content.write_bytes(os.urandom(SIZE))
     began = time.monotonic()
@@ -115,7 +115,7 @@ def many(base: Path, victim: str = "") -> dict[str, float]:
 def one_to_eight(rounds: int) -> list[tuple[str, str, str]]:
     runs = [many(Path(tempfile.gettempdir())) for _ in range(rounds)]
     ratio, seconds, cpu = (statistics.median(run[key] for run in runs) for key in ("x bound", "seconds", "cpu"))
-    measured = f"{ratio:.2f} x ({seconds:.1f} s; {cpu:.1f} s of processor time)"
+    measured = f"{ratio:.2f} x ({seconds:.1f} s; {cpu:.1f} s of CPU time)"
     return [("256 MiB from 1 to 8 at 200 Mbit/s each", "≤ 1.2 x the bound", measured)]
 
 
@@ -129,7 +129,7 @@ def _copies(fleet: LocalFleet) -> int:
 
 
 def rsync(base: Path, copies: int) -> dict[str, float]:
-    """From the source to each, all at once, over the same links."""
+    """Copy from the source to all receivers concurrently with rsync, over the same links."""
     names = [f"n{number}" for number in range(copies + 1)]
     made = Machines(names, "10.94")
     folder = Path(tempfile.mkdtemp(prefix="spore-swarm-", dir=base))
@@ -191,9 +191,9 @@ def main() -> None:
     parser.add_argument("what", nargs="*", default=["push", "small", "many", "killed"])
     parser.add_argument("--runs", type=int, default=3)
     parser.add_argument("--copies", type=int, default=8, help="receivers of rsync")
-    parser.add_argument("--base", type=Path, default=None, help="where the nodes' folders lie")
+    parser.add_argument("--base", type=Path, default=None, help="parent of the nodes' data directories")
     parser.add_argument("--mib", type=int, default=SIZE >> 20, help="size of the artifact")
-    parser.add_argument("--mbit", type=int, default=UPLINK_BITS // 1_000_000, help="of each uplink")
+    parser.add_argument("--mbit", type=int, default=UPLINK_BITS // 1_000_000, help="bandwidth of each uplink")
     chosen = parser.parse_args()
     globals().update(SIZE=chosen.mib << 20, UPLINK_BITS=chosen.mbit * 1_000_000)
     if os.geteuid() != 0:

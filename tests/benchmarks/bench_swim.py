@@ -1,8 +1,8 @@
-"""Figures of membership in virtual time: how soon a death is known, what idling costs, whether stalls kill anybody.
+"""Measures SWIM in virtual time: failure detection time, idle traffic, and false positives from stalls.
 
     python tests/benchmarks/bench_swim.py [nodes] [seconds of stalls] [seed]     (0 seconds: no stalls)
 
-With 1,000 nodes and 870 seconds (ten node-days) this takes some twenty minutes of one core; it prints as it goes.
+With 1,000 nodes and 870 seconds (ten node-days), this takes about twenty minutes on one core.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ STALL_SECONDS = 5.0
 
 
 def weight_bytes(message: Message) -> int:
-    """What a message costs on the wire, but for the acknowledgement."""
+    """Return a message's size on the wire, excluding the TCP ACK."""
     return len(msgpack.packb([1, 9, *astuple(message)])) + FRAME_BYTES
 
 
@@ -40,7 +40,7 @@ def idle(world: World, nodes: int) -> None:
     world.run(IDLE_SECONDS)
     sent = (world.messages - messages) / IDLE_SECONDS / nodes
     both = 2 * ((world.bytes - size) / IDLE_SECONDS / nodes + sent * TCP_ACK_BYTES)
-    print(f"idle: n={nodes}, {sent:.2f} messages sent and {both:.0f} bytes in and out, a node and second")
+    print(f"idle: n={nodes}, {sent:.2f} messages sent and {both:.0f} bytes in and out, per node and second")
 
 
 def deaths(world: World, nodes: int) -> None:
@@ -56,7 +56,7 @@ def deaths(world: World, nodes: int) -> None:
 
 
 def stalls(nodes: int, seconds: int, seed: int) -> None:
-    """A tenth of the nodes at a time, five seconds each, without a pause."""
+    """Continuously stall a random tenth of the nodes for five seconds, and count false positives."""
     world, random, start = World(seed).settled(nodes), Random(seed), process_time()
     world.run(5)
 
@@ -73,7 +73,7 @@ def stalls(nodes: int, seconds: int, seed: int) -> None:
 
 
 def settled(nodes: int, seed: int = 1) -> None:
-    """Idling and deaths of a fleet that has known each other for long."""
+    """Measure idle traffic and failure detection in a converged cluster."""
     world = World(seed).settled(nodes)
     idle(world, nodes)
     deaths(world, nodes)

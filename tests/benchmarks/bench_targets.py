@@ -1,8 +1,8 @@
-"""The figures by which speed is judged, as one table. It needs root, for the rows on shaped links.
+"""Prints the performance targets and their measured values as one table. The rate-limited rows need root.
 
     python -m tests.benchmarks.bench_targets [--rounds 5] [ROW ...]
 
-Each row is measured by the benchmark of its subject, in turns with what it is compared to. Figures are medians.
+Each row comes from another benchmark module and alternates with the tool that it is compared to. Figures are medians.
 """
 
 from __future__ import annotations
@@ -35,8 +35,8 @@ def main() -> None:
         parser.error(f"there is no row {unknown[0]}; there are {', '.join(ROWS)}")
     print("| row | what | wanted | measured |\n|---|---|---|---|", flush=True)
     for name in asked.rows or ROWS:
-        os.sync()  # what the row before has left to write is not this one's
-        with redirect_stdout(sys.stderr):  # single rounds are told there
+        os.sync()  # keeps the previous row's dirty pages out of this measurement
+        with redirect_stdout(sys.stderr):  # individual rounds are printed to stderr
             lines = ROWS[name](asked.rounds)
         for cells in lines:
             print("|", " | ".join((f"`{name}`", *cells)), "|", flush=True)

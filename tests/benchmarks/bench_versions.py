@@ -1,8 +1,8 @@
-"""How large a manifest grows in a fleet that plays for months: `python tests/benchmarks/bench_versions.py`.
+"""Measures the manifest's size after months of new versions: `python tests/benchmarks/bench_versions.py`.
 
-A thousand names get a new version each, again and again; three nodes hold it and withdraw the one before. Rows go as
-the core lets them go: the record of a replaced version at once, what its holders withdrew after ten minutes. At 20
-versions a second (a hundred machines, a snapshot each 5 s) those are 12,000 versions. Prints the size of the file.
+A thousand names repeatedly get a new version. Three nodes hold each version and retract the previous one. Rows are
+deleted as in the core: a replaced record immediately, and retracted holdings after ten minutes. At 20 versions per
+second (100 machines, one snapshot every 5 s), ten minutes are 12,000 versions.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ from storage.manifest.manifest import Manifest
 from tests.benchmarks.bench_manifest import digest
 
 NAMES, HOLDERS = 1_000, 3
-REMEMBERED = 12_000  # versions whose withdrawn holdings are still there
-LOOKS = (10_000, 100_000, 1_000_000)
+RETAINED_VERSIONS = 12_000  # versions whose retracted holdings are still stored
+REPORT_AT = (10_000, 100_000, 1_000_000)
 
 
 def held(version: int, present: bool) -> list[Holding]:
@@ -29,30 +29,30 @@ def held(version: int, present: bool) -> list[Holding]:
     return [Holding(f"n{node}", bytes([node] * 16), digest(version), stamp, present) for node in range(HOLDERS)]
 
 
-def replaced(first: int, before: dict[str, Record], withdrawn: deque[Holding]) -> Batch:
-    """Each name gets its next version."""
+def replaced(first: int, before: dict[str, Record], retracted: deque[Holding]) -> Batch:
+    """Return the batch that gives every name its next version."""
     records, holdings, gone = [], [], []
     for number in range(NAMES):
         version = first + number
         name = f"game/n{number % 97}/games/{number}.db"
         if name in before:
             gone.append(before[name].key)
-            withdrawn.extend(held(version - NAMES, present=False))
+            retracted.extend(held(version - NAMES, present=False))
             holdings += held(version - NAMES, present=False)
         before[name] = Record(name, (1 << 57) + 2 * version, f"n{number % 97}", digest(version), digest(version), 1000)
         records.append(before[name])
         holdings += held(version, present=True)
-    forgotten = [withdrawn.popleft().key for _ in range(len(withdrawn) - REMEMBERED * HOLDERS)]
+    forgotten = [retracted.popleft().key for _ in range(len(retracted) - RETAINED_VERSIONS * HOLDERS)]
     return Batch(Rows(tuple(records), tuple(holdings)), forget_records=tuple(gone), forget_holdings=tuple(forgotten))
 
 
 async def play(path: Path) -> None:
     manifest = await Manifest.open(path, cluster="bench", node="n0")
     before: dict[str, Record] = {}
-    withdrawn: deque[Holding] = deque()
-    for first in range(0, LOOKS[-1], NAMES):
-        await manifest.apply([replaced(first, before, withdrawn)])
-        if first + NAMES in LOOKS:
+    retracted: deque[Holding] = deque()
+    for first in range(0, REPORT_AT[-1], NAMES):
+        await manifest.apply([replaced(first, before, retracted)])
+        if first + NAMES in REPORT_AT:
             size = sum(file.stat().st_size for file in path.parent.glob("manifest.db*"))
             print(f"{first + NAMES:>9,} versions of {NAMES:,} names: {size / 1e6:.1f} MB", flush=True)
     await manifest.close()

@@ -1,9 +1,9 @@
-"""Weights that are saved anew, over 200 Mbit/s, beside rsync over ssh: `python tests/benchmarks/bench_weights.py`.
+"""Compares deltas of model weights with rsync over SSH at 200 Mbit/s: `python tests/benchmarks/bench_weights.py`.
 
-Both ends have the version before. In each round a hundredth of the bf16 elements gets any other value; rsync and our
-agents bring that in turns, and are timed as in `bench_peers`. Then our agents bring weights that are all new, once
-under a new name and once over those before: what looking for a difference costs where there is none. Prints the table;
-asserts nothing but equal bytes. Servers run in namespaces of their own, and all are stopped.
+Both sides have the previous version. Each round changes 1% of the bf16 elements, and rsync and spore take turns
+transferring the result, timed as in `bench_peers`. Then spore transfers entirely new weights, under a new name and over
+the old ones, which shows the cost of trying a delta in vain. Asserts only that the copies match. Servers run in their
+own namespaces and are stopped afterwards.
 """
 
 from __future__ import annotations
@@ -21,31 +21,31 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
 from tests.benchmarks import peers
 from tests.benchmarks.bench_peers import Table, Target, agents, published, scratch
-from tests.benchmarks.peers import Link, LinkedFleet, ran, synced
+from tests.benchmarks.peers import Link, LinkedFleet, run_checked, synced
 from tests.support.weights import trained, weights
 
 OURS, THEIRS = "1% changed: spore agents", "1% changed: rsync over ssh"
-ANEW, FIRST = "all changed: spore agents", "first save: spore agents"
+ALL_CHANGED, FIRST = "all changed: spore agents", "first save: spore agents"
 
 
 def by_rsync(source: Path, target: Path, link: Link, daemon: Any) -> dict[str, float]:
-    wire, began = link.carried_bytes(), time.perf_counter()
+    wire, began = link.transferred_bytes(), time.perf_counter()
     ssh = peers.ssh_command(daemon)
-    ran([*link.near, "rsync", "-I", "--no-whole-file", "-e", ssh, str(source), f"{link.addresses[1]}:{target}"])
+    run_checked([*link.near, "rsync", "-I", "--no-whole-file", "-e", ssh, str(source), f"{link.addresses[1]}:{target}"])
     synced(target)
-    return {"seconds": time.perf_counter() - began, "wire_mb": (link.carried_bytes() - wire) / 1e6}
+    return {"seconds": time.perf_counter() - began, "wire_mb": (link.transferred_bytes() - wire) / 1e6}
 
 
 def by_agents(source: Path, name: str, link: Link, fleet: LinkedFleet) -> dict[str, float]:
-    """Saved as careful trainers do: under another name, then renamed."""
+    """Save the weights by atomic rename and measure their replication."""
 
     def place(root: Path) -> None:
         (root / "checkpoints").mkdir(parents=True, exist_ok=True)
         shutil.copy(source, root / "saving").rename(root / "checkpoints" / name)
 
-    wire = link.carried_bytes()
+    wire = link.transferred_bytes()
     figures = published(fleet, place)
-    figures["wire_mb"] = (link.carried_bytes() - wire) / 1e6
+    figures["wire_mb"] = (link.transferred_bytes() - wire) / 1e6
     assert filecmp.cmp(source, fleet.nodes["b"].root / "checkpoints" / name, shallow=False)
     return figures
 
@@ -77,8 +77,8 @@ def measure(table: Table, base: Path, rounds: int, size: int, all_new: bool = Tr
             table.add(THEIRS, **by_rsync(source, target, link, daemon))
             table.add(OURS, **by_agents(source, "best.pt", link, fleet))
         for number in range(1, rounds + 1) if all_new else ():
-            name = f"{'x' * number}.pt"  # of no series
-            for seed, row in enumerate((FIRST, ANEW)):
+            name = f"{'x' * number}.pt"  # no digits, so it is not part of a checkpoint series
+            for seed, row in enumerate((FIRST, ALL_CHANGED)):
                 saved(source, weights(size, 2 * number + seed))
                 table.add(row, **by_agents(source, name, link, fleet))
             fleet.spore("a", "rm", f"checkpoint/checkpoints/{name}")
@@ -97,7 +97,7 @@ def main() -> None:
     print(f"\nwire: {table.median(OURS, 'wire_mb') * 1e6 / (chosen.mib << 20):.1%} of the file (wanted: at most 4%)")
     table.ratio(OURS, THEIRS, "seconds", "at most 0.25")
     for key in ("seconds", "cpu", "wire_mb"):
-        table.ratio(ANEW, FIRST, key, "about 1")
+        table.ratio(ALL_CHANGED, FIRST, key, "about 1")
 
 
 if __name__ == "__main__":

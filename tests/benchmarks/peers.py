@@ -1,7 +1,7 @@
-"""The programs that users would pick instead, run on loopback or in namespaces of our own, and the link between two.
+"""Runs the tools that spore is compared with, on loopback or across a link between two network namespaces.
 
-Each is started for one measurement and stopped after it. What they move is on the receiver's disk (fsync has returned)
-when a measurement ends, as with our own.
+Each tool is started for one measurement and then stopped. As with spore, a measurement ends when fsync has returned on
+the receiver.
 """
 
 from __future__ import annotations
@@ -38,11 +38,11 @@ PACKAGES = {
 }
 PATH = f"{os.environ['PATH']}:/usr/sbin:/sbin"
 NET = "10.93"
-PATIENCE_SECONDS = 900.0
+TIMEOUT_SECONDS = 900.0
 
 
 def install() -> None:
-    """Install from the distribution what is missing, when we are root; else say what is."""
+    """Install missing tools with apt if running as root, otherwise exit with their names."""
     missing = sorted(package for program, package in PACKAGES.items() if not shutil.which(program, path=PATH))
     if not missing:
         return
@@ -56,7 +56,7 @@ def install() -> None:
 
 
 def fresh(path: Path, size: int, seed: int) -> None:
-    """Bytes that no chunk and no block of another seed's file equals: a cipher's stream."""
+    """Write an AES keystream to `path`, so that files from different seeds share no blocks."""
     path.parent.mkdir(parents=True, exist_ok=True)
     key = f"{seed:032x}"
     command = f"openssl enc -aes-128-ctr -K {key} -iv {key} < /dev/zero 2>/dev/null | head -c {size} > '{path}'"
@@ -65,7 +65,7 @@ def fresh(path: Path, size: int, seed: int) -> None:
 
 
 def synced(path: Path) -> None:
-    """A file, or all of a folder, is on the disk."""
+    """Flush a file, or a directory's whole file system, to disk."""
     descriptor = os.open(path, os.O_RDONLY)
     try:
         os.fsync(descriptor) if path.is_file() else subprocess.run(["sync", "-f", str(path)], check=True)
@@ -74,7 +74,7 @@ def synced(path: Path) -> None:
 
 
 def cpu_of(*processes: int) -> float:
-    """Processor seconds of these and of what they have started and waited for."""
+    """Return the total CPU seconds of these processes and their descendants."""
     total = 0.0
     for pid in processes:
         with contextlib.suppress(psutil.NoSuchProcess):
@@ -84,19 +84,19 @@ def cpu_of(*processes: int) -> float:
     return total
 
 
-def ran(command: Sequence[str], **more: object) -> subprocess.CompletedProcess[str]:
-    done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=PATIENCE_SECONDS, **more)  # type: ignore[call-overload]
+def run_checked(command: Sequence[str], **more: object) -> subprocess.CompletedProcess[str]:
+    done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=TIMEOUT_SECONDS, **more)  # type: ignore[call-overload]
     if done.returncode:
         raise SystemExit(f"{' '.join(map(str, command))} ended with {done.returncode}: {done.stderr[-500:]}")
     return done  # type: ignore[no-any-return]
 
 
-# --- a link ---
+# --- network link ---
 
 
 @dataclass
 class Link:
-    """Two namespaces, joined by a pair of interfaces; `rate` such as 200mbit limits both directions."""
+    """Two network namespaces joined by a veth pair. `rate`, such as 200mbit, limits both directions."""
 
     rate: str = ""
     name: str = field(default_factory=lambda: f"sdp{os.getpid() % 10_000}")
@@ -114,31 +114,31 @@ class Link:
     def __enter__(self) -> Link:
         a, b = f"{self.name}a", f"{self.name}b"
         for name in (a, b):
-            ran(["ip", "netns", "add", name])
-            ran(["ip", "-n", name, "link", "set", "lo", "up"])
-        ran(["ip", "link", "add", f"{a}0", "netns", a, "type", "veth", "peer", "name", f"{b}0", "netns", b])
+            run_checked(["ip", "netns", "add", name])
+            run_checked(["ip", "-n", name, "link", "set", "lo", "up"])
+        run_checked(["ip", "link", "add", f"{a}0", "netns", a, "type", "veth", "peer", "name", f"{b}0", "netns", b])
         for name, address in zip((a, b), self.addresses, strict=True):
-            ran(["ip", "-n", name, "addr", "add", f"{address}/24", "dev", f"{name}0"])
-            ran(["ip", "-n", name, "link", "set", f"{name}0", "up"])
+            run_checked(["ip", "-n", name, "addr", "add", f"{address}/24", "dev", f"{name}0"])
+            run_checked(["ip", "-n", name, "link", "set", f"{name}0", "up"])
             if self.rate:
                 shaping = ["root", "tbf", "rate", self.rate, "burst", "256kb", "latency", "50ms"]
-                ran([*("tc", "-n", name, "qdisc", "add", "dev", f"{name}0"), *shaping])
+                run_checked([*("tc", "-n", name, "qdisc", "add", "dev", f"{name}0"), *shaping])
         return self
 
     def __exit__(self, *_: object) -> None:
         for name in (f"{self.name}a", f"{self.name}b"):
             subprocess.run(["ip", "netns", "del", name], check=False, capture_output=True)
 
-    def carried_bytes(self) -> int:
-        """Bytes that have crossed, both ways, with all headers."""
-        shown = ran(["ip", "-n", f"{self.name}a", "-s", "-j", "link", "show", f"{self.name}a0"]).stdout
+    def transferred_bytes(self) -> int:
+        """Return the bytes transferred in both directions, including headers."""
+        shown = run_checked(["ip", "-n", f"{self.name}a", "-s", "-j", "link", "show", f"{self.name}a0"]).stdout
         stats = json.loads(shown)[0]["stats64"]
         return int(stats["rx"]["bytes"]) + int(stats["tx"]["bytes"])
 
 
 @dataclass
 class LinkedFleet(LocalFleet):
-    """Agents `a` and `b`, on loopback or each in its namespace of a link."""
+    """Agents `a` and `b`, on loopback or at the two ends of a `Link`."""
 
     link: Link | None = None
 
@@ -164,17 +164,17 @@ class LinkedFleet(LocalFleet):
             )
 
 
-# --- the others ---
+# --- other tools ---
 
 
 @contextlib.contextmanager
 def nginx(folder: Path, root: Path) -> Iterator[tuple[str, int]]:
-    """Serves `root` over TLS with the distribution's nginx: the URL's beginning, and the master's process id."""
+    """Serve `root` over TLS with nginx. Yields the base URL and the master's pid."""
     folder.mkdir(parents=True)
     key, certificate = folder / "key.pem", folder / "cert.pem"
     subject = ["-subj", "/CN=localhost", "-addext", "subjectAltName=IP:127.0.0.1"]
     curve = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes", "-days", "2"]
-    ran(["openssl", "req", "-x509", *curve, "-keyout", str(key), "-out", str(certificate), *subject])
+    run_checked(["openssl", "req", "-x509", *curve, "-keyout", str(key), "-out", str(certificate), *subject])
     (port,) = free_ports(1)
     (folder / "nginx.conf").write_text(
         f"worker_processes 2; pid {folder}/pid; error_log {folder}/errors; daemon off; user root;\n"
@@ -188,7 +188,7 @@ def nginx(folder: Path, root: Path) -> Iterator[tuple[str, int]]:
     program = shutil.which("nginx", path=PATH) or "nginx"
     process = subprocess.Popen([program, "-c", str(folder / "nginx.conf")], stderr=subprocess.DEVNULL)
     try:
-        waited((folder / "pid").exists, "nginx listens")
+        wait_until((folder / "pid").exists, "nginx listens")
         yield f"https://127.0.0.1:{port}", process.pid
     finally:
         process.terminate()
@@ -226,7 +226,7 @@ class Syncthing:
         env = {**os.environ, "HOME": str(self.folder), "STNODEFAULTFOLDER": "1", "STNOUPGRADE": "1"}
         for index in range(2):
             home = self.folder / f"home{index}"
-            ran(["syncthing", "generate", "--home", str(home)], env=env)
+            run_checked(["syncthing", "generate", "--home", str(home)], env=env)
             text = (home / "config.xml").read_text()
             self.ids.append(re.findall(r'<device id="([A-Z0-9-]+)"', text)[0])
             self.keys.append(re.findall(r"<apikey>(.*?)</apikey>", text)[0])
@@ -244,7 +244,7 @@ class Syncthing:
             ]
             with (self.folder / f"log{index}").open("wb") as log:
                 self.processes.append(subprocess.Popen(command, env=env, stdout=log, stderr=log))
-        waited(lambda: all(self._answers(index) for index in range(2)), "Syncthing answers")
+        wait_until(lambda: all(self._answers(index) for index in range(2)), "Syncthing answers")
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -279,7 +279,7 @@ class Syncthing:
             headers={"X-API-Key": self.keys[index]},
             method="POST" if post else "GET",
         )
-        with urllib.request.urlopen(request, timeout=PATIENCE_SECONDS) as answer:
+        with urllib.request.urlopen(request, timeout=TIMEOUT_SECONDS) as answer:
             return bytes(answer.read())
 
     def _answers(self, index: int) -> bool:
@@ -288,19 +288,19 @@ class Syncthing:
         return False
 
     def scan(self) -> None:
-        """The sender knows its files; the receiver is not connected yet."""
+        """Make the sender index its files before the receiver connects."""
         self.rest(0, "db/scan?folder=bench", post=True)
 
     def go(self) -> None:
         self.rest(1, f"system/resume?device={self.ids[0]}", post=True)
 
     def done(self) -> bool:
-        """The receiver has all, says Syncthing; it syncs files to the disk by itself."""
+        """Return whether the receiver has everything. Syncthing fsyncs files itself."""
         status = json.loads(self.rest(1, "db/status?folder=bench"))
         return status["globalBytes"] > 0 and status["needBytes"] == 0 and status["state"] == "idle"
 
 
-def waited(true: object, what: str, seconds: float = PATIENCE_SECONDS, every: float = 0.02) -> None:
+def wait_until(true: object, what: str, seconds: float = TIMEOUT_SECONDS, every: float = 0.02) -> None:
     deadline = time.monotonic() + seconds
     while not true():  # type: ignore[operator]
         if time.monotonic() > deadline:

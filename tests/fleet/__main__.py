@@ -1,8 +1,8 @@
-"""`python -m tests.fleet short|full|up`: the roll-out, on hosts of its own with systemd and sshd.
+"""`python -m tests.fleet short|full|up`: test the Ansible deployment on containers with systemd and sshd.
 
-`short` is what CI runs (three hosts: install, rerun, upgrade under load, a bad release), `full` everything that
-docs/operations.md prints, on five and two more; `up` installs five hosts and keeps them until it is interrupted. Needs
-root, mmdebstrap, and the network for the first base root and for what bundles are made of.
+`short` runs in CI on three hosts: install, rerun, upgrade under load, and a bad release. `full` runs every command in
+docs/operations.md on five hosts and two spares. `up` installs five hosts and keeps them until it is interrupted. Needs
+root, mmdebstrap, and network access to build the base root and download wheels.
 """
 
 from __future__ import annotations
@@ -18,29 +18,29 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from tests.fleet import base, enclosure, sequence
-from tests.fleet.desk import Desk, fetch_wheels
+from tests.fleet.control_machine import ControlMachine, fetch_wheels
 from tests.fleet.fleet import Fleet
 from tests.fleet.hosts import TestHost, run, start
 
 NEEDED = ("mmdebstrap", "unshare", "ip", "mount", "ssh", "ssh-keygen", "apt-config")
-WHEELS = "SPORE_FLEET_WHEELS"  # set in the enclosed run: where they lie, since the network is outside
-WORK_BYTES = 8 << 30  # at most, of memory; five hosts and two releases take about 1.5 GB
+WHEELS = "SPORE_FLEET_WHEELS"  # directory of the downloaded wheels, for the sandbox, which has no network
+WORK_BYTES = 8 << 30  # tmpfs limit; five hosts and two releases take about 1.5 GB
 FULL = ("alpha", "beta", "gamma", "delta", "epsilon")
 SHORT = FULL[:3]
-SPARE = ("zeta", "eta")  # outside the fleet at first
-CONTAINERS = ("epsilon", "eta")  # have no systemd
+SPARE = ("zeta", "eta")  # initially not in the cluster
+CONTAINERS = ("epsilon", "eta")  # hosts without systemd
 
 
 def missing() -> str:
-    """Why hosts cannot be made on this machine, or nothing."""
+    """Return why test hosts cannot be created on this machine, or "" if they can."""
     if os.geteuid() != 0:
-        return "it makes namespaces and mounts, which only root may: run it as root"
+        return "it needs root to create namespaces and mounts"
     absent = [tool for tool in NEEDED if shutil.which(tool) is None]
     if absent:
         return f"it needs {', '.join(absent)}: install them (tests/setup/system.sh does on Debian and Ubuntu)"
     probe = ["unshare", "--mount", "--net", "--pid", "--fork", "mount", "-t", "cgroup2", "cgroup2", "/mnt"]
     if subprocess.run(probe, capture_output=True, check=False).returncode != 0:
-        return "this root may not make namespaces and mounts, as in a container: run it on a machine"
+        return "root cannot create namespaces and mounts here (is this a container?): run it on a real machine"
     return ""
 
 
@@ -50,7 +50,7 @@ def main() -> int:
     if work is not None:
         return enclosed(form, work)
     if problem := missing():
-        print(f"the fleet test is left out: {problem}")
+        print(f"the fleet test is skipped: {problem}")
         return 0
     began = time.monotonic()
     with tempfile.TemporaryDirectory(prefix="spore-wheels-") as wheels:
@@ -66,13 +66,13 @@ def main() -> int:
 
 
 def enclosed(form: str, work: Path) -> int:
-    """The run proper, in memory: the disks of hosts that live for minutes need not survive anything."""
+    """Run the test inside the sandbox. The hosts' disks are on tmpfs, because they need not outlive the run."""
     run("mount", "-t", "tmpfs", "-o", f"size={WORK_BYTES}", "fleet", str(work))
-    desk = Desk(work, Path(os.environ[WHEELS]))
+    control = ControlMachine(work, Path(os.environ[WHEELS]))
     names = SHORT if form == "short" else (*FULL, *SPARE)
     hosts = [TestHost(name, number, work, base.root(), name not in CONTAINERS) for number, name in enumerate(names, 1)]
-    start(hosts, desk.key)
-    fleet = Fleet(desk, hosts[: len(FULL)], hosts[len(FULL) :])
+    start(hosts, control.key)
+    fleet = Fleet(control, hosts[: len(FULL)], hosts[len(FULL) :])
     for step in sequence.FORMS[form]:
         print(f"== {step.__name__.replace('_', ' ')}", flush=True)
         try:
@@ -82,7 +82,7 @@ def enclosed(form: str, work: Path) -> int:
             raise
     if form == "up":
         print("to enter: nsenter --mount --net --pid --target $(pgrep --newest --full 'tests.fleet up') bash")
-        print(f"and there: ssh -i {desk.key} root@{hosts[0].address}; cd {desk.playbooks}")
+        print(f"and there: ssh -i {control.key} root@{hosts[0].address}; cd {control.playbooks}")
         sys.stdout.flush()
         signal.pause()
     return 0

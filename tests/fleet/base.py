@@ -1,8 +1,8 @@
-"""The base root that every test host is an overlay on: a minimal Debian or Ubuntu with systemd and sshd, made once.
+"""Builds the lower overlay layer of all test hosts: a minimal Debian or Ubuntu with systemd and sshd.
 
-It is made by mmdebstrap from this machine's own package sources and kept in a cache under the hash of its recipe, so
-that a changed recipe is a new root. It is built beside its place and renamed, under a lock: two runs at once build it
-once, and a killed build leaves nothing that looks whole.
+mmdebstrap builds it from this machine's package sources. It is cached under the hash of its recipe, so a changed recipe
+causes a rebuild. The build holds a lock and ends with an atomic rename, so concurrent runs build once and a killed
+build never looks complete.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ PACKAGES = (
     "rsync",
     "sudo",
 )
-# A host is a namespace: it has no devices, no consoles, no time of its own, and nobody waits for its timers.
+# Units that are useless in a namespace without devices, consoles or its own clock, and periodic timers.
 MASKED = (
     "systemd-udevd.service",
     "systemd-udevd-control.socket",
@@ -50,24 +50,24 @@ MASKED = (
     "logrotate.timer",
     "systemd-tmpfiles-clean.timer",
 )
-FASTER = Path(__file__).with_name("sitecustomize.py")
+SITECUSTOMIZE = Path(__file__).with_name("sitecustomize.py")
 CLEANED = ("var/cache/apt/archives", "var/lib/apt/lists", "usr/share/doc", "usr/share/man", "usr/share/locale")
 
 
 def suite() -> str:
-    """The release of this machine: its mirrors are known to work."""
+    """Return this machine's distribution release, whose package mirrors are known to work."""
     return platform.freedesktop_os_release()["VERSION_CODENAME"]
 
 
 def folder() -> Path:
-    """Where the root of this recipe lies once it is made."""
-    recipe = (suite(), platform.machine(), PACKAGES, MASKED, CLEANED, FASTER.read_text())
+    """Return the cache path for the current recipe."""
+    recipe = (suite(), platform.machine(), PACKAGES, MASKED, CLEANED, SITECUSTOMIZE.read_text())
     cache = Path(os.environ.get("SPORE_FLEET_CACHE") or Path.home() / ".cache" / "spore-fleet")
     return cache / f"base-{sha256(repr(recipe).encode()).hexdigest()[:16]}"
 
 
 def root() -> Path:
-    """The base root, made first where it is missing (about a minute)."""
+    """Return the base root, building it first if it is missing (about a minute)."""
     place = folder()
     place.parent.mkdir(parents=True, exist_ok=True)
     with (place.parent / "lock").open("w") as lock:
@@ -98,11 +98,11 @@ def _make(place: Path) -> None:
         (made / "etc/systemd/system" / unit).unlink(missing_ok=True)
         (made / "etc/systemd/system" / unit).symlink_to("/dev/null")
     for key in (made / "etc/ssh").glob("ssh_host_*"):
-        key.unlink()  # every host brings its own
+        key.unlink()  # every host generates its own
     for library in (made / "usr/lib").glob("python3.*"):
-        # Debian's is a link into /etc, which from here is this machine's.
-        (library / FASTER.name).unlink(missing_ok=True)
-        shutil.copy(FASTER, library)
+        # Debian's file is a symlink into /etc, which would resolve to this machine's /etc.
+        (library / SITECUSTOMIZE.name).unlink(missing_ok=True)
+        shutil.copy(SITECUSTOMIZE, library)
     (made / "etc/systemd/journald.conf.d").mkdir()
     (made / "etc/systemd/journald.conf.d/test.conf").write_text("[Journal]\nRateLimitBurst=0\n")
     made.rename(place)
@@ -110,14 +110,14 @@ def _make(place: Path) -> None:
 
 
 def _sources() -> list[str]:
-    """This machine's own sources of its distribution; mmdebstrap knows the usual ones where there are none."""
+    """Return this machine's apt source files. If there are none, mmdebstrap uses its defaults."""
     found = [Path("/etc/apt/sources.list"), *sorted(Path("/etc/apt/sources.list.d").glob("*"))]
     names = ("debian.sources", "ubuntu.sources", "sources.list")
     return [str(path) for path in found if path.name in names and path.is_file() and path.stat().st_size]
 
 
 def _apt_options() -> list[str]:
-    """How this machine reaches its mirrors: proxies, certificates, dates that are not checked."""
+    """Return this machine's apt options for proxies, certificates and date checks."""
     dump = subprocess.run(["apt-config", "dump"], check=True, capture_output=True, text=True).stdout
     return [line for line in dump.splitlines() if line.startswith(("Acquire::Check-", "Acquire::http"))]
 

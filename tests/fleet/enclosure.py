@@ -1,9 +1,8 @@
-"""Everything a fleet of test hosts leaves on this machine, held in one place that goes away with it.
+"""A sandbox that cleans up everything that the test hosts create on this machine.
 
-The run proper is a child in mount, network and PID namespaces of its own: when it ends, however it ends, the kernel
-ends every process of every host, unmounts their roots and takes down their bridge. Two things are not in a namespace,
-the cgroups and the work folder; the parent removes them afterwards, and what a parent that was itself killed left
-behind is removed by the next.
+The test runs as a child in its own mount, network and PID namespaces. However it exits, the kernel kills the hosts'
+processes, unmounts their roots and removes their bridge. The cgroups and the work directory are not namespaced, so the
+parent removes them. If the parent is killed, the next run removes them.
 """
 
 from __future__ import annotations
@@ -20,18 +19,18 @@ from pathlib import Path
 
 from tests.support.orphans import die_with_the_parent
 
-PREFIX = "sporefleet-"  # of cgroups and work folders; the number after it is the parent's process
-ENCLOSED = "SPORE_FLEET_WORK"  # set in the child: the work folder
+PREFIX = "sporefleet-"  # of cgroups and work directories; followed by the parent's pid
+ENCLOSED = "SPORE_FLEET_WORK"  # set in the child to the work directory
 
 
 def work_folder() -> Path | None:
-    """The work folder, when this process is enclosed."""
+    """Return the work directory, or None outside the sandbox."""
     stated = os.environ.get(ENCLOSED)
     return Path(stated) if stated else None
 
 
 def run_enclosed(command: Sequence[str], parent: Path) -> int:
-    """Run a command in namespaces of its own with a new work folder; its exit code. Nothing of it stays."""
+    """Run a command in new namespaces with a new work directory, clean up, and return its exit code."""
     sweep(parent)
     work = parent / f"{PREFIX}{os.getpid()}"
     work.mkdir(parents=True)
@@ -52,13 +51,13 @@ def run_enclosed(command: Sequence[str], parent: Path) -> int:
         return child.wait()
     finally:
         if child is not None and child.poll() is None:
-            child.kill()  # unshare takes its child along, and that the whole namespace
+            child.kill()  # unshare then kills its child, which ends the PID namespace
             child.wait()
         _remove(work)
 
 
 def sweep(parent: Path) -> None:
-    """Remove what runs left whose parent was killed."""
+    """Remove the leftovers of runs whose parent was killed."""
     for work in parent.glob(f"{PREFIX}*"):
         if not _runs(work.name):
             _remove(work)
@@ -70,7 +69,7 @@ def sweep(parent: Path) -> None:
 
 @contextmanager
 def cgroups():  # type: ignore[no-untyped-def]
-    """The top of the version-2 hierarchy, wherever this machine mounts it, or mounted for the moment."""
+    """Yield the root of the cgroup v2 hierarchy, mounting it temporarily if necessary."""
     for line in Path("/proc/self/mounts").read_text().splitlines():
         _, place, kind, *_ = line.split()
         if kind == "cgroup2" and os.access(place, os.W_OK):
@@ -87,7 +86,7 @@ def cgroups():  # type: ignore[no-untyped-def]
 
 
 def _runs(name: str) -> bool:
-    """Whether the parent that a name tells of still runs."""
+    """Return whether the process whose pid is in `name` is still running."""
     number = name.removeprefix(PREFIX).split("-")[0]
     return number.isdigit() and Path(f"/proc/{number}").exists()
 
@@ -100,7 +99,7 @@ def _remove(work: Path) -> None:
 
 
 def _remove_group(group: Path) -> None:
-    """A group whose processes have been killed is empty within moments; then its folders go, innermost first."""
+    """Kill a cgroup's processes, wait until it is empty, and remove its directories bottom-up."""
     with suppress(OSError):
         (group / "cgroup.kill").write_text("1")
     deadline = time.monotonic() + 10
@@ -112,5 +111,5 @@ def _remove_group(group: Path) -> None:
 
 
 def reenter(arguments: Sequence[str], parent: Path) -> int:
-    """Run this very program enclosed."""
+    """Run this program again inside the sandbox."""
     return run_enclosed([sys.executable, "-m", "tests.fleet", *arguments], parent)

@@ -1,4 +1,4 @@
-"""A fleet under test: its hosts, and the deploying machine from which it is operated."""
+"""The cluster under test: its hosts and the control machine."""
 
 from __future__ import annotations
 
@@ -13,46 +13,46 @@ from typing import Any
 import yaml
 
 from tests.fleet import page
-from tests.fleet.desk import Desk, Said
-from tests.fleet.hosts import HostFailed, TestHost
+from tests.fleet.control_machine import CommandResult, ControlMachine
+from tests.fleet.hosts import HostFailedError, TestHost
 
-WATCHDOG_SECONDS = 20  # as long as a hung agent keeps the test waiting
+WATCHDOG_SECONDS = 20  # short, because the test waits this long for a hung agent
 HOSTS_FILE = "distributed_hosts.yaml"
 
 
 @dataclass
 class Fleet:
-    """Made by `__main__` once the hosts are up. `hosts` are those that are in the hosts file, or were."""
+    """Created by `__main__` once the hosts are up. `hosts` are the machines that are or were in the hosts file."""
 
-    desk: Desk
+    control: ControlMachine
     hosts: list[TestHost]
-    spare: list[TestHost]  # machines that are up, and in no fleet yet
+    spare: list[TestHost]  # running machines that are not in the cluster yet
 
     def __post_init__(self) -> None:
-        """Of the hosts file that the page prints, the lines of the hosts there are."""
+        """Write the hosts file from docs/operations.md, restricted to the hosts that exist."""
         names = {host.name for host in self.hosts}
         lines = page.hosts_file().splitlines(keepends=True)
         self.hosts_file = "".join(line for line in lines if not line.startswith("  ") or _named(line) in names)
-        settings = self.desk.playbooks / "group_vars" / "all.yml"
+        settings = self.control.playbooks / "group_vars" / "all.yml"
         settings.parent.mkdir()
         settings.write_text(f"spore_agent_watchdog_seconds: {WATCHDOG_SECONDS}\n")
 
     @property
     def hosts_file(self) -> str:
-        return (self.desk.playbooks / HOSTS_FILE).read_text()
+        return (self.control.playbooks / HOSTS_FILE).read_text()
 
     @hosts_file.setter
     def hosts_file(self, text: str) -> None:
-        (self.desk.playbooks / HOSTS_FILE).write_text(text)
+        (self.control.playbooks / HOSTS_FILE).write_text(text)
 
-    def take_out(self, name: str) -> None:
-        """Of the hosts file, the line of a host."""
+    def remove_host(self, name: str) -> None:
+        """Remove a host from the hosts file."""
         kept = [line for line in self.hosts_file.splitlines(keepends=True) if _named(line) != name]
         self.hosts_file = "".join(kept)
         self.hosts.remove(self.host(name))
 
     def mark(self, name: str, issuer: bool) -> None:
-        """Say in the hosts file whether a host is an issuer."""
+        """Set or clear a host's `issuer` flag in the hosts file."""
         mark, lines = ", issuer: true", self.hosts_file.splitlines(keepends=True)
         (number,) = (index for index, line in enumerate(lines) if _named(line) == name)
         lines[number] = lines[number].replace(mark, "")
@@ -61,11 +61,11 @@ class Fleet:
         self.hosts_file = "".join(lines)
 
     def issuers(self) -> set[str]:
-        """Who has the authority's key."""
+        """Return the hosts that have the CA key."""
         return {host.name for host in self.hosts if (host.root / "var/lib/spore/identity/ca.key").exists()}
 
     def add(self, name: str, entry: str) -> None:
-        """A line for a spare machine."""
+        """Add a spare machine to the hosts file."""
         self.hosts_file += f"  {name}: {entry}\n"
         host = next(host for host in self.spare if host.name == name)
         self.spare.remove(host)
@@ -74,13 +74,13 @@ class Fleet:
     def host(self, name: str) -> TestHost:
         return next(host for host in [*self.hosts, *self.spare] if host.name == name)
 
-    # --- what is typed ---
+    # --- running commands ---
 
-    def follow(self, heading: str, without: str = "") -> Iterator[tuple[str, Said]]:
-        """Type what a section of docs/operations.md prints, line by line; each with what it said. Lines that hold
-        `without` are left out.
+    def follow(self, heading: str, without: str = "") -> Iterator[tuple[str, CommandResult]]:
+        """Run the commands in a section of docs/operations.md and yield each with its output.
 
-        What a line on a host exports holds for those after it; TOKEN is the token that was printed before.
+        Commands that contain `without` are skipped. An `export` on a host applies to the later commands. TOKEN is
+        replaced with the output of the last `spore token`.
         """
         exported, token = "", ""
         for line in page.sections()[heading]:
@@ -88,66 +88,66 @@ class Fleet:
                 continue
             words = re.sub(r"\bTOKEN\b", token, line.words)
             if not line.host:
-                yield words, self.desk.type(words)
+                yield words, self.control.shell(words)
                 continue
             print(f"          {line.host}# {line.words}", flush=True)
-            said = self.on(line.host, f"{exported}{words}")
+            result = self.on(line.host, f"{exported}{words}")
             exported += f"{words}\n" if words.startswith("export ") else ""
-            token = said.strip() if words == "spore token" else token
-            yield words, Said(said, {})
+            token = result.strip() if words == "spore token" else token
+            yield words, CommandResult(result, {})
 
-    def play(self, words: str, fails: bool = False) -> Said:
-        return self.desk.type(f"ansible-playbook -i {HOSTS_FILE} {words}", fails)
+    def play(self, words: str, fails: bool = False) -> CommandResult:
+        return self.control.shell(f"ansible-playbook -i {HOSTS_FILE} {words}", fails)
 
     def on(self, name: str, command: str, seconds: float = 120.0) -> str:
-        return self.host(name).ssh(self.desk.key, command, seconds)
+        return self.host(name).ssh(self.control.key, command, seconds)
 
-    # --- what is seen ---
+    # --- inspecting hosts ---
 
     def release(self, name: str) -> str:
-        """Which release the agent of a host says it is."""
+        """Return the release that a host's agent reports."""
         return str(self.status(name)["release"])
 
     def status(self, name: str) -> dict[str, Any]:
         answer: dict[str, Any] = yaml.safe_load(self.on(name, "spore status --json"))
         return answer
 
-    def whole(self, name: str) -> bool:
-        """Whether an agent sees everybody who is in the hosts file, and nobody else."""
+    def sees_all_hosts(self, name: str) -> bool:
+        """Return whether an agent sees exactly as many members as there are hosts, all alive."""
         return bool(self.status(name)["members"] == {"alive": len(self.hosts), "suspect": 0, "down": 0})
 
     def files(self, name: str) -> Path:
-        """The folder of users' files of a host, seen from outside."""
+        """Return the path of a host's root directory, as seen from outside the host."""
         return self.host(name).root / "var/lib/spore/files"
 
     def until(self, what: str, condition: Callable[[], object], seconds: float = 120.0) -> None:
-        """Look twice a second until it is so. Raises AssertionError that says what never was."""
+        """Poll twice a second until `condition` is true. Raises AssertionError with `what` on timeout."""
         deadline = time.monotonic() + seconds
         while True:
             try:
                 if condition():
                     return
-            except HostFailed as error:
+            except HostFailedError as error:
                 what = f"{what} ({error})" if len(what) < 200 else what
             if time.monotonic() > deadline:
                 raise AssertionError(f"not within {seconds:.0f} s: {what}")
             time.sleep(0.5)
 
     def journals(self) -> str:
-        """The end of what each agent's log says: printed when a step fails, before everything goes away."""
-        told = []
+        """Return the tail of each agent's log, for printing when a step fails."""
+        tails = []
         for host in self.hosts:
             command = (
                 "journalctl --no-pager -n 25 -u spore.service" if host.systemd else "tail -n 25 /var/lib/spore/spot.log"
             )
             try:
-                told.append(f"--- {host.name}\n{self.on(host.name, command)}")
-            except (HostFailed, subprocess.TimeoutExpired) as error:
-                told.append(f"--- {host.name}: {error}")
-        return "\n".join(told)
+                tails.append(f"--- {host.name}\n{self.on(host.name, command)}")
+            except (HostFailedError, subprocess.TimeoutExpired) as error:
+                tails.append(f"--- {host.name}: {error}")
+        return "\n".join(tails)
 
 
 def _named(line: str) -> str:
-    """The host of a line of the hosts file."""
+    """Return the host that a line of the hosts file defines, or ""."""
     found = re.match(r"  ([a-z]+):", line)
     return found[1] if found else ""

@@ -1,7 +1,7 @@
-"""Test hosts: each an overlay on the base root in namespaces of its own, with sshd and, as PID 1, systemd or none.
+"""Test hosts: overlays on the base root in their own namespaces, with sshd and optionally systemd.
 
-Runs enclosed (see `enclosure`): whatever is made here goes away with the enclosure. The bridge and the controller are
-in the enclosure's own network namespace, so that the addresses meet nobody else's.
+This module runs inside the sandbox (see `enclosure`), which cleans up after it. The bridge and the control machine are
+in the sandbox's network namespace, so their addresses cannot collide with real ones.
 """
 
 from __future__ import annotations
@@ -17,25 +17,25 @@ from tests.fleet.enclosure import cgroups
 BRIDGE = "fleet0"
 CONTROLLER = "10.0.0.254"
 PREFIX_BITS = 24
-BOOT_SECONDS = 60.0  # sshd answers after one second on a quiet machine
-OUTSIDE = "10.0.0.6 backup.example.com"  # a host outside the fleet, which keeps copies of it
+BOOT_SECONDS = 60.0  # sshd responds after one second on an idle machine
+BACKUP_HOST = "10.0.0.6 backup.example.com"  # the backup host, which is not in the cluster
 INNER = Path(__file__).with_name("inner.sh")
 
 
-class HostFailed(Exception):
-    """A host or a command on it did not do what it should; the message has its output."""
+class HostFailedError(Exception):
+    """A host or a command on it failed. The message contains its output."""
 
 
 def run(*command: str, seconds: float = 120.0, **options: object) -> str:
-    """Run a command to its end; its standard output. Raises HostFailed with all output."""
+    """Run a command and return its standard output. Raises `HostFailedError` with all output if it fails."""
     done = subprocess.run(command, check=False, capture_output=True, text=True, timeout=seconds, **options)  # type: ignore[call-overload]
     if done.returncode != 0:
-        raise HostFailed(f"{shlex.join(command)}: exit {done.returncode}\n{done.stdout}{done.stderr}")
+        raise HostFailedError(f"{shlex.join(command)}: exit {done.returncode}\n{done.stdout}{done.stderr}")
     return str(done.stdout)
 
 
 def open_network() -> None:
-    """The controller's side: loopback, and the bridge that all hosts are on. `ip netns` names stay private."""
+    """Set up loopback, the bridge that connects all hosts, and a private /run/netns."""
     run("ip", "link", "set", "lo", "up")
     run("ip", "link", "add", BRIDGE, "type", "bridge")
     run("ip", "addr", "add", f"{CONTROLLER}/{PREFIX_BITS}", "dev", BRIDGE)
@@ -46,7 +46,7 @@ def open_network() -> None:
 
 @dataclass
 class TestHost:
-    """One host: made by `up`, reached by `ssh`, ended by `down` or with the enclosure."""
+    """One host. `up` starts it and `ssh` runs commands on it. It ends with `cut_off` or with the sandbox."""
 
     __test__ = False
 
@@ -54,7 +54,7 @@ class TestHost:
     number: int
     work: Path
     base: Path
-    systemd: bool = True  # otherwise like a rented container: sshd, and nobody who starts services
+    systemd: bool = True  # otherwise only sshd runs, as in a rented container
     process: subprocess.Popen[bytes] | None = field(default=None, repr=False)
 
     @property
@@ -67,12 +67,12 @@ class TestHost:
 
     @property
     def root(self) -> Path:
-        """The host's root as it is seen from outside."""
+        """The host's root file system, as seen from outside."""
         return self.folder / "root"
 
     def up(self, login: Path) -> None:
-        """Start the host; root may log in with the key `login`. Returns at once: see `wait_until_up`."""
-        self._plug_in()
+        """Start the host without waiting (see `wait_until_up`). The key `login` may log in as root."""
+        self._connect_to_bridge()
         self._make_root(login)
         group = f"{self.work.name}-{self.name}"
         init = ("/sbin/init", "--show-status=no") if self.systemd else ("/usr/sbin/sshd", "-D")
@@ -96,7 +96,7 @@ class TestHost:
         starting.stdin.close()
         self.process = starting
 
-    def _plug_in(self) -> None:
+    def _connect_to_bridge(self) -> None:
         run("ip", "netns", "add", self.name)
         run("ip", "link", "add", f"v{self.number}", "type", "veth", "peer", "name", "eth0", "netns", self.name)
         run("ip", "link", "set", f"v{self.number}", "master", BRIDGE, "up")
@@ -111,34 +111,34 @@ class TestHost:
         run("mount", "-t", "overlay", "overlay", "-o", layers, str(self.root))
         (self.root / "etc/hostname").write_text(f"{self.name}\n")
         (self.root / "etc/machine-id").write_text("")
-        (self.root / "etc/hosts").write_text(f"127.0.0.1 localhost\n{self.address} {self.name}\n{OUTSIDE}\n")
+        (self.root / "etc/hosts").write_text(f"127.0.0.1 localhost\n{self.address} {self.name}\n{BACKUP_HOST}\n")
         (self.root / "root/.ssh").mkdir(mode=0o700, exist_ok=True)
         (self.root / "root/.ssh/authorized_keys").write_text(login.with_suffix(".pub").read_text())
         key = self.root / "etc/ssh/ssh_host_ed25519_key"
         run("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-C", "", "-f", str(key))
 
     def wait_until_up(self, login: Path) -> None:
-        """Wait until systemd says that the host has started and sshd lets us in."""
+        """Wait until sshd accepts the login and systemd has finished booting."""
         deadline = time.monotonic() + BOOT_SECONDS
         while True:
             try:
                 self.ssh(login, "systemctl is-system-running --wait || true")
                 return
-            except HostFailed as error:
+            except HostFailedError as error:
                 if time.monotonic() > deadline or (self.process is not None and self.process.poll() is not None):
                     console = (self.folder / "console.log").read_text(errors="replace")
-                    raise HostFailed(f"{self.name} does not come up: {error}\n{console}") from None
+                    raise HostFailedError(f"{self.name} did not start: {error}\n{console}") from None
                 time.sleep(0.2)
 
     def ssh(self, login: Path, command: str, seconds: float = 120.0, stdin: str | None = None) -> str:
-        """Run a shell command on the host as root; its standard output."""
+        """Run a shell command on the host as root and return its standard output."""
         return run(
             "ssh", "-i", str(login), *ssh_options(self.work), f"root@{self.address}", command,
             seconds=seconds, input=stdin,
         )  # fmt: skip
 
     def cut_off(self) -> None:
-        """The host is gone for good, without a word: power and all."""
+        """Kill all of the host's processes, as in a permanent power loss."""
         with cgroups() as top:
             (top / f"{self.work.name}-{self.name}" / "cgroup.kill").write_text("1")
         if self.process is not None:
@@ -152,7 +152,7 @@ def ssh_options(work: Path) -> list[str]:
 
 
 def start(hosts: list[TestHost], login: Path) -> None:
-    """All hosts, up; whoever has the key `login` may log in as root."""
+    """Start all hosts and wait for them. The key `login` may log in as root."""
     open_network()
     for host in hosts:
         host.up(login)

@@ -1,7 +1,6 @@
 #!/bin/sh
-# Becomes PID 1 of one test host: its root is ours, then another program takes over. Arguments: the root, the host's name,
-# that program and its arguments.
-# Runs in mount, PID, UTS, IPC, cgroup and network namespaces of its own.
+# Runs as PID 1 of a test host, in its own mount, PID, UTS, IPC, cgroup and network namespaces. It pivots into the
+# host's root and executes the init program. Arguments: the root, the host name, and the init command.
 set -eu
 root=$1
 name=$2

@@ -1,4 +1,4 @@
-"""A client that goes on working while the fleet is upgraded, and the check of what it was promised."""
+"""A client that keeps putting artifacts during an upgrade, and a check that they were replicated."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.fleet.hosts import ssh_options
 if TYPE_CHECKING:
     from tests.fleet.fleet import Fleet
 
-# Runs on a host. Each artifact is tried again until it is durable on two others: the agent of this host restarts too.
+# Runs on a host. It retries each put until two other nodes have a copy, because the local agent restarts too.
 CLIENT = r"""
 import hashlib, os, subprocess, sys, time
 number = 0
@@ -33,16 +33,22 @@ while not os.path.exists("/run/load-stop"):
 
 
 class Load:
-    """The client on one host, from `start` to `stop`."""
+    """Runs the client on one host between `start` and `stop`."""
 
     def __init__(self, fleet: Fleet, name: str) -> None:
         self.fleet, self.name = fleet, name
-        self.log = fleet.desk.work / f"load-{name}.log"
+        self.log = fleet.control.work / f"load-{name}.log"
 
     def start(self) -> None:
         host = self.fleet.host(self.name)
         (host.root / "srv/load.py").write_text(CLIENT)
-        command = ["ssh", "-i", str(self.fleet.desk.key), *ssh_options(self.fleet.desk.work), f"root@{host.address}"]
+        command = [
+            "ssh",
+            "-i",
+            str(self.fleet.control.key),
+            *ssh_options(self.fleet.control.work),
+            f"root@{host.address}",
+        ]
         self.process = subprocess.Popen(
             [*command, "rm -f /run/load-stop; python3 /srv/load.py"],
             stdout=self.log.open("wb"),
@@ -51,7 +57,7 @@ class Load:
         self.fleet.until("the client's first artifact is safe", self.safe)
 
     def safe(self) -> dict[str, str]:
-        """By number, the SHA-256 of every artifact that the client was told is durable."""
+        """Return the SHA-256 of every artifact that was reported durable, by number."""
         rows = [line.split() for line in self.log.read_text().splitlines() if line.startswith("safe ")]
         return {number: digest for _, number, digest, _ in rows}
 
@@ -65,10 +71,10 @@ class Load:
 
 
 def check_copies(fleet: Fleet, promised: dict[str, str], copies: int) -> None:
-    """Every artifact lies, whole and identical, in the folders of enough hosts: looked at from outside the agents."""
+    """Assert that enough hosts have an intact copy of every artifact, by reading their disks directly."""
     for number, digest in promised.items():
         holders = [host.name for host in fleet.hosts if _sha256(fleet.files(host.name) / "load" / number) == digest]
-        assert len(holders) >= copies, f"load/{number} lies on {holders} alone"
+        assert len(holders) >= copies, f"load/{number} is only on {holders}"
 
 
 def _sha256(path: Path) -> str:

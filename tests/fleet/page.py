@@ -1,6 +1,6 @@
-"""docs/operations.md as it is typed: every line that it prints after a prompt, section by section.
+"""Extracts the shell commands from docs/operations.md, section by section.
 
-`$ ` is the prompt of the deploying machine, `NAME# ` that of root on the host NAME.
+`$ ` is the control machine's prompt, and `NAME# ` is root's prompt on the host NAME.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ TYPED = re.compile(r"^(?:\$|([a-z]+)#) (.+)$", re.MULTILINE)
 
 @dataclass(frozen=True, slots=True)
 class Line:
-    """One line to type; on the deploying machine where no host is named."""
+    """One command. An empty `host` means the control machine."""
 
     host: str
     words: str
 
 
 def sections() -> dict[str, list[Line]]:
-    """The lines below each heading that has any, in their order."""
+    """Return the commands under each heading that has any, in order."""
     found = {}
     for heading, text in SECTION.findall(PAGE.read_text()):
         lines = [Line(*typed) for block in BLOCK.findall(text) for typed in TYPED.findall(block)]
@@ -34,6 +34,6 @@ def sections() -> dict[str, list[Line]]:
 
 
 def hosts_file() -> str:
-    """The hosts file that the page tells to write."""
+    """Return the example hosts file."""
     (block,) = re.findall(r"^```yaml\n(.*?)^```$", PAGE.read_text(), re.MULTILINE | re.DOTALL)
     return str(block)

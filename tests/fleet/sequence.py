@@ -1,7 +1,7 @@
-"""The steps of the fleet test, each a function that says by its name what holds when it returns.
+"""The steps of the fleet test. Each function's name states what it sets up or verifies.
 
-Operating is done as docs/operations.md prints it: `follow` types the lines of a section. Hosts are looked at from
-outside the agents wherever that can be.
+`Fleet.follow` runs the commands of a section of docs/operations.md. Where possible, the steps inspect the hosts
+directly instead of asking the agents.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from tests.fleet.fleet import HOSTS_FILE, WATCHDOG_SECONDS, Fleet
 from tests.fleet.hosts import TestHost, run
 from tests.fleet.load import Load, check_copies
 
-EXPOSURE_MAX = 1.5  # of `systemd-analyze security`
-FIRST = "beta"  # upgraded first: no issuer, and the first by domain and name
+EXPOSURE_MAX = 1.5  # highest acceptable score from `systemd-analyze security`
+FIRST = "beta"  # upgraded first: not an issuer, and first by domain and name
 BEGINNING = "From five addresses to a fleet"
 MODEL = b"weights" * 100_000
 HALF_WRITTEN = """set -e
@@ -40,16 +40,16 @@ echo 'deployer ALL=(ALL) NOPASSWD: ALL' >/etc/sudoers.d/deployer
 
 
 def the_page_takes_five_addresses_to_a_verified_cluster(fleet: Fleet) -> None:
-    for typed, said in fleet.follow(BEGINNING):
+    for typed, result in fleet.follow(BEGINNING):
         if typed.endswith("--check --diff"):
             for host in fleet.hosts:
-                assert not (host.root / "opt/spore").exists(), said.output[-3_000:]
-                assert not (host.root / "var/lib/spore").exists(), said.output[-3_000:]
+                assert not (host.root / "opt/spore").exists(), result.output[-3_000:]
+                assert not (host.root / "var/lib/spore").exists(), result.output[-3_000:]
     _is_verified(fleet)
 
 
 def the_hosts_file_is_that_of_the_replaced_system(fleet: Fleet) -> None:
-    """But for the first host, which stays as the page prints it. A play that tried the retired host would fail."""
+    """Convert all hosts but the first to the legacy format. A play that contacted the retired host would fail."""
     head, first, rest = re.split(r"(  alpha:.*\n)", fleet.hosts_file)
     rest = rest.replace("address:", "status: ready, gpu: H100, ssh_host:")
     rest = re.sub(r"ssh: {user: (\S+), key: (\S+)}}", r"ssh_user: \1, ssh_port: 22, ssh_key: \2}", rest)
@@ -77,7 +77,7 @@ def a_mirror_reaches_the_workspace_and_that_folder_through_the_unit(fleet: Fleet
 
 
 def one_host_has_an_older_python_as_python3(fleet: Fleet) -> None:
-    """With a newer one beside it, as on Ubuntu 22.04. The older is the same program, which states another version."""
+    """A newer Python is installed too, as on Ubuntu 22.04. The older one is faked by overriding the version."""
     python = fleet.host("gamma").root / "usr/bin/python3"
     newer = python.readlink()
     python.unlink()
@@ -94,10 +94,10 @@ def the_page_takes_three_addresses_to_a_verified_cluster(fleet: Fleet) -> None:
 
 def _is_verified(fleet: Fleet) -> None:
     for host in fleet.hosts:
-        assert fleet.whole(host.name)
+        assert fleet.sees_all_hosts(host.name)
         assert fleet.status(host.name)["at_risk"]["artifacts"] == 0
-    lying = [host.name for host in fleet.hosts if (fleet.files(host.name) / "spore-canary").is_file()]
-    assert len(lying) >= 3, f"the canary lies on {lying}"  # on its origin and two others
+    holders = [host.name for host in fleet.hosts if (fleet.files(host.name) / "spore-canary").is_file()]
+    assert len(holders) >= 3, f"the canary is only on {holders}"  # on its origin and two others
 
 
 def the_unit_is_what_systemd_calls_safe(fleet: Fleet) -> None:
@@ -109,7 +109,7 @@ def the_unit_is_what_systemd_calls_safe(fleet: Fleet) -> None:
 
 
 def an_agent_with_a_root_of_its_own_sees_the_locks_of_other_users(fleet: Fleet) -> None:
-    """By them it knows, on a shared root, that a database is open on its own host and may be copied."""
+    """On a shared root, the locks tell the agent that a database is open on its own host and can be snapshotted."""
     agent = "$(systemctl show --property MainPID --value spore.service)"
     locks = f"nsenter --mount --target {agent} setpriv --reuid spore cat /proc/locks"
     inode, _, seen = fleet.on("gamma", f"touch held; stat -c %i held; flock held {locks}").partition("\n")
@@ -117,41 +117,41 @@ def an_agent_with_a_root_of_its_own_sees_the_locks_of_other_users(fleet: Fleet) 
 
 
 def another_users_file_is_not_taken_while_it_is_written(fleet: Fleet) -> None:
-    """A file that was finished later is taken meanwhile: without CAP_LEASE the first would have been before it."""
+    """A later file is ingested meanwhile. Without CAP_LEASE, the open file would have been ingested before it."""
     listed = fleet.on("alpha", HALF_WRITTEN)
     assert "later.npz" in listed
     assert "half.npz" not in listed
-    fleet.until("it is taken once it is closed", lambda: "half.npz" in fleet.on("alpha", "spore ls"))
+    fleet.until("the file is ingested once it is closed", lambda: "half.npz" in fleet.on("alpha", "spore ls"))
 
 
 def run_again_it_changes_nothing(fleet: Fleet) -> None:
-    """From an Ansible that does not have this project in its environment."""
-    said = fleet.desk.type(f"{fleet.desk.other_ansible()} playbook -i {HOSTS_FILE} site.yml")
-    assert said.changed == {host.name: 0 for host in fleet.hosts}, said.output[-5_000:]
+    """Uses an Ansible whose environment does not contain this project."""
+    result = fleet.control.shell(f"{fleet.control.other_ansible()} playbook -i {HOSTS_FILE} site.yml")
+    assert result.changed == {host.name: 0 for host in fleet.hosts}, result.output[-5_000:]
 
 
 def a_changed_hosts_file_is_taken_up_without_a_restart(fleet: Fleet) -> None:
-    """The change is a host outside the fleet, which is to keep copies of it."""
+    """The change adds a backup host."""
     outside = fleet.host("zeta")
     public = " ".join((outside.root / "etc/ssh/ssh_host_ed25519_key.pub").read_text().split()[:2])
     for host in fleet.hosts:
         key = host.root / "var/lib/spore/outside.key"
-        shutil.copy(fleet.desk.key, key)
-        _give(key, host)
+        shutil.copy(fleet.control.key, key)
+        _chown_to_agent(key, host)
     models = fleet.files("beta") / "models"
     models.mkdir()
-    _give(models, fleet.host("beta"))
+    _chown_to_agent(models, fleet.host("beta"))
     (models / "best.pth").write_bytes(MODEL)
     before = {host.name: _started(fleet, host.name) for host in fleet.hosts}
     storage = (
         f"{{host: backup.example.com, path: /backups/fleet, ssh: {{user: root, key: outside.key, host_key: {public}}}}}"
     )
     fleet.hosts_file = f"sync_routing: {{allowed_external_storage: [{storage}]}}\n{fleet.hosts_file}"
-    for _, said in fleet.follow("Settings"):
-        assert min(said.changed.values()) >= 1
+    for _, result in fleet.follow("Settings"):
+        assert min(result.changed.values()) >= 1
     assert {host.name: _started(fleet, host.name) for host in fleet.hosts} == before
     for host in fleet.hosts:
-        fleet.until(f"{host.name} has heard", lambda name=host.name: fleet.status(name)["external"])  # type: ignore[misc]
+        fleet.until(f"{host.name} has reloaded", lambda name=host.name: fleet.status(name)["external"])  # type: ignore[misc]
 
 
 def an_upgrade_under_load_loses_nothing(fleet: Fleet) -> None:
@@ -162,9 +162,9 @@ def an_upgrade_under_load_loses_nothing(fleet: Fleet) -> None:
     for _ in fleet.follow("Upgrade"):
         pass
     promised = load.stop()
-    assert {fleet.release(host.name) for host in fleet.hosts} == {fleet.desk.bundled}
-    assert before != fleet.desk.bundled
-    for host in fleet.hosts:  # what both releases need lies there once
+    assert {fleet.release(host.name) for host in fleet.hosts} == {fleet.control.bundled}
+    assert before != fleet.control.bundled
+    for host in fleet.hosts:  # dependencies are hard-linked between the two releases
         (numpy,) = (host.root / "opt/spore/releases" / before).glob("lib/python3*/site-packages/numpy/__init__.py")
         assert numpy.stat().st_nlink == 2, numpy
     waits = load.waits()
@@ -176,13 +176,13 @@ def an_upgrade_under_load_loses_nothing(fleet: Fleet) -> None:
 def a_bad_release_stops_at_the_first_host_and_goes_back(fleet: Fleet) -> None:
     running = {host.name: (fleet.release(host.name), _started(fleet, host.name)) for host in fleet.hosts}
     line, bad = "    logger = _logger()\n", '    raise SystemExit("a bad release")\n'
-    good = fleet.desk.bundled
+    good = fleet.control.bundled
     _edit(fleet, "node/daemon.py", line, bad)
-    fleet.desk.type("make -C ../.. bundle")
-    said = fleet.play("upgrade.yml", fails=True)
+    fleet.control.shell("make -C ../.. bundle")
+    result = fleet.play("upgrade.yml", fails=True)
     _edit(fleet, "node/daemon.py", bad, line)
-    fleet.desk.use(good)
-    assert "no other host was changed" in said.output, said.output[-5_000:]
+    fleet.control.use(good)
+    assert "no other host was changed" in result.output, result.output[-5_000:]
     for name, (release, started) in running.items():
         assert fleet.release(name) == release
         touched = _started(fleet, name) != started
@@ -194,9 +194,11 @@ def a_bad_release_stops_at_the_first_host_and_goes_back(fleet: Fleet) -> None:
 
 def the_status_of_the_fleet_is_one_line_a_host(fleet: Fleet) -> None:
     assert "running" in fleet.on("epsilon", "/opt/spore/spore-spot.sh status")
-    said = fleet.play("status.yml")
-    assert set(said.changed.values()) == {0}
-    assert said.output.count(f"{len(fleet.hosts)} alive, 0 down, 0 at risk") == len(fleet.hosts), said.output[-3_000:]
+    result = fleet.play("status.yml")
+    assert set(result.changed.values()) == {0}
+    assert result.output.count(f"{len(fleet.hosts)} alive, 0 down, 0 at risk") == len(fleet.hosts), result.output[
+        -3_000:
+    ]
 
 
 def a_rollback_returns_to_the_release_before(fleet: Fleet) -> None:
@@ -205,11 +207,11 @@ def a_rollback_returns_to_the_release_before(fleet: Fleet) -> None:
         pass
     (before,) = {fleet.release(host.name) for host in fleet.hosts}
     assert before != current
-    fleet.desk.use(before)  # newcomers are to run what the others run
+    fleet.control.use(before)  # new hosts must get the release that the others run
 
 
 def a_drained_node_stops_and_nothing_depends_on_it(fleet: Fleet) -> None:
-    """And the key of the authority follows the marks of issuers: what brings the node back moves it."""
+    """Also changes the issuers, so the site.yml run that restarts the node must move the CA key."""
     fleet.mark("gamma", issuer=False)
     fleet.mark("beta", issuer=True)
     fleet.on("delta", "head -c 3000000 /dev/urandom | spore put - --kind npz --name drained.npz --wait 2")
@@ -226,15 +228,15 @@ def a_killed_agent_is_started_again(fleet: Fleet) -> None:
     before = _started(fleet, "beta")
     fleet.on("beta", "systemctl kill --signal=KILL spore.service")
     fleet.until("systemd starts the killed agent", lambda: _started(fleet, "beta") != before)
-    fleet.until("it sees the others again", lambda: fleet.whole("beta"))
+    fleet.until("it sees the others again", lambda: fleet.sees_all_hosts("beta"))
 
 
 def an_agent_that_ended_by_itself_is_started_again(fleet: Fleet) -> None:
-    """With 0, as after a notice: the machine may go on after all."""
+    """The agent exits with 0, as after a preemption notice that the machine survives."""
     before = _started(fleet, "beta")
     fleet.on("beta", "kill -TERM $(systemctl show --property MainPID --value spore.service)")
     fleet.until("systemd starts the agent that ended", lambda: _started(fleet, "beta") != before)
-    fleet.until("it sees the others again", lambda: fleet.whole("beta"))
+    fleet.until("it sees the others again", lambda: fleet.sees_all_hosts("beta"))
 
 
 def a_hung_agent_is_started_again(fleet: Fleet) -> None:
@@ -242,11 +244,11 @@ def a_hung_agent_is_started_again(fleet: Fleet) -> None:
     fleet.on("beta", "kill -STOP $(systemctl show --property MainPID --value spore.service)")
     fleet.until("the watchdog ends the hung agent", lambda: _started(fleet, "beta") != before, WATCHDOG_SECONDS + 60.0)
     assert "watchdog" in fleet.on("beta", "journalctl --no-pager -u spore.service | grep -i watchdog | tail -1").lower()
-    fleet.until("it sees the others again", lambda: fleet.whole("beta"))
+    fleet.until("it sees the others again", lambda: fleet.sees_all_hosts("beta"))
 
 
 def certificates_and_the_authority_are_replaced_while_all_goes_on(fleet: Fleet) -> None:
-    """One host is marked as an issuer no longer, and still has the old key."""
+    """One host has lost its `issuer` flag but still has the old key."""
     fleet.mark("alpha", issuer=False)
     load = Load(fleet, "beta")
     load.start()
@@ -260,20 +262,20 @@ def certificates_and_the_authority_are_replaced_while_all_goes_on(fleet: Fleet) 
     assert authority.count("BEGIN CERTIFICATE") == 1
     assert fleet.issuers() == {"beta"}
     fleet.on("gamma", "systemctl restart spore.service")
-    fleet.until("it meets all with the new", lambda: fleet.whole("gamma"))
+    fleet.until("gamma reconnects with the new certificate", lambda: fleet.sees_all_hosts("gamma"))
 
 
 def what_all_have_lost_comes_back_from_outside(fleet: Fleet) -> None:
-    """The copy was made by the agents, since the settings were changed."""
+    """The agents have been backing up since an earlier step added the backup host."""
     copies = fleet.host("zeta").root / "backups/fleet/.spore-verified"
-    fleet.until("it is copied", lambda: copies.exists() and "best.pth" in copies.read_text(), 300.0)
+    fleet.until("the model is backed up", lambda: copies.exists() and "best.pth" in copies.read_text(), 300.0)
     for host in fleet.hosts:
         assert (fleet.files(host.name) / "models/best.pth").read_bytes() == MODEL
         (fleet.files(host.name) / "models/best.pth").unlink()
     where = "spore where model/models/best.pth --json"
-    fleet.until("nobody has it", lambda: json.loads(fleet.on("beta", where))["copies"] == 0, 300.0)
+    fleet.until("no node has the model", lambda: json.loads(fleet.on("beta", where))["copies"] == 0, 300.0)
     home = fleet.host("beta").root / "root/.ssh"
-    shutil.copy(fleet.desk.key, home / "id_ed25519")
+    shutil.copy(fleet.control.key, home / "id_ed25519")
     (home / "config").write_text("StrictHostKeyChecking accept-new\n")
     for _ in fleet.follow("Restoring from an external copy"):
         pass
@@ -281,20 +283,20 @@ def what_all_have_lost_comes_back_from_outside(fleet: Fleet) -> None:
 
 
 def a_removed_node_is_not_expected_any_more(fleet: Fleet) -> None:
-    """And the last line, which tells all, moves the authority's key too."""
+    """Also changes the issuers, so the final site.yml run must move the CA key."""
     identity = fleet.host("delta").root / "var/lib/spore/identity"
     for typed, _ in fleet.follow("Removing a node"):
         if "remove.yml" in typed:
             assert not identity.exists()
-            fleet.take_out("delta")
+            fleet.remove_host("delta")
             fleet.mark("alpha", issuer=True)
             fleet.mark("beta", issuer=False)
-    assert fleet.whole("alpha")
+    assert fleet.sees_all_hosts("alpha")
     assert fleet.issuers() == {"alpha"}
 
 
 def the_only_issuer_is_lost_and_replaced_and_its_copies_are_made_anew(fleet: Fleet) -> None:
-    """Of its key there is a copy, and its disk turns up with an artifact that had not left it yet."""
+    """The CA key has a backup, and the lost node's disk is recovered with an unreplicated artifact on it."""
     shutil.copy(fleet.host("alpha").root / "var/lib/spore/identity/ca.key", fleet.host("gamma").root / "root")
     fleet.on("beta", "head -c 3000000 /dev/urandom | spore put - --kind npz --name kept.npz --wait 2")
     fleet.on("alpha", "spore limit 64KiB/s && head -c 30000000 /dev/urandom | spore put - --kind npz --name last.npz")
@@ -302,45 +304,45 @@ def the_only_issuer_is_lost_and_replaced_and_its_copies_are_made_anew(fleet: Fle
     volume = fleet.host("beta").root / "mnt/volume"
     volume.mkdir()
     run("cp", "-a", str(fleet.host("alpha").root / "var/lib/spore"), str(volume))
-    fleet.until("the others see it", lambda: fleet.status("beta")["members"]["down"] == 1)
+    fleet.until("beta sees that alpha is down", lambda: fleet.status("beta")["members"]["down"] == 1)
     for typed, _ in fleet.follow("Losing a node for good"):
         if "remove.yml" in typed:
-            fleet.take_out("alpha")
+            fleet.remove_host("alpha")
             fleet.mark("gamma", issuer=True)
-    assert fleet.whole("beta")
+    assert fleet.sees_all_hosts("beta")
     fleet.on("beta", "spore wait npz/kept.npz --copies 2 --timeout 120")
     fleet.on("beta", "spore wait npz/last.npz --copies 2 --timeout 120")
     assert fleet.issuers() == {"gamma"}
 
 
 def new_nodes_join_by_playbook_and_by_hand(fleet: Fleet) -> None:
-    """One of them lets nobody in as root: its user has sudo. Its root has a space in its name."""
+    """One new host is reached as a user with sudo instead of root, and its root directory's name contains a space."""
     fleet.on("zeta", USER_WITH_SUDO)
     login = "ssh: {user: deployer, key: ~/.ssh/fleet}"
     fleet.add("zeta", f"{{address: 10.0.0.6, provider: vultr, root: /srv/our data, {login}}}")
     fleet.add("eta", "{provider: home}")
     machine = fleet.host("eta").root / "root"
-    shutil.copy(fleet.desk.checkout / "dist/spore-bundle.tar.gz", machine)
-    shutil.copy(fleet.desk.checkout / "deploy/spot/spore-spot.sh", machine)
+    shutil.copy(fleet.control.checkout / "dist/spore-bundle.tar.gz", machine)
+    shutil.copy(fleet.control.checkout / "deploy/spot/spore-spot.sh", machine)
     key = fleet.host("beta").root / "var/lib/spore/identity/node.key"
     before = key.read_bytes()
     for _ in fleet.follow("Adding a node"):
         pass
-    assert key.read_bytes() != before  # it joined anew
+    assert key.read_bytes() != before  # it rejoined with a new key
     for name in ("beta", "gamma", "zeta"):
-        fleet.until(f"{name} sees all", lambda name=name: fleet.whole(name))  # type: ignore[misc]
+        fleet.until(f"{name} sees all", lambda name=name: fleet.sees_all_hosts(name))  # type: ignore[misc]
 
 
 def prometheus_is_told_of_every_node(fleet: Fleet) -> None:
     for _ in fleet.follow("Watching it"):
         pass
-    made = fleet.desk.playbooks / "prometheus"
+    made = fleet.control.playbooks / "prometheus"
     assert {path.stem for path in (made / "targets").iterdir()} == {host.name for host in fleet.hosts} - {"eta"}
     assert (made / "spore-alerts.yml").exists()
 
 
 def _started(fleet: Fleet, name: str) -> str:
-    """What is another after every start of the agent."""
+    """Return a value that changes whenever the agent restarts."""
     unit = "systemctl show --property ExecMainStartTimestampMonotonic --value spore.service"
     return fleet.on(name, unit if fleet.host(name).systemd else "cat /var/lib/spore/spot.pid").strip()
 
@@ -349,22 +351,22 @@ def _authorities(fleet: Fleet) -> set[str]:
     return {(host.root / "var/lib/spore/identity/ca.pem").read_text() for host in fleet.hosts}
 
 
-def _give(path: Path, host: TestHost) -> None:
-    """To the agent's user on that host."""
+def _chown_to_agent(path: Path, host: TestHost) -> None:
+    """Change the file's owner to the agent's user on that host."""
     folder = (host.root / "var/lib/spore").stat()
     os.chown(path, folder.st_uid, folder.st_gid)
 
 
 def _edit(fleet: Fleet, name: str, old: str, new: str) -> None:
-    """Change the sources on the deploying machine: the next bundle is another release."""
-    path = fleet.desk.checkout / name
+    """Edit the source on the control machine, so that the next bundle is a different release."""
+    path = fleet.control.checkout / name
     text = path.read_text()
     assert old in text, f"{name} has no {old!r}"
     path.write_text(text.replace(old, new, 1))
 
 
 Step = Callable[[Fleet], None]
-AS_PEOPLE_HAVE_IT = (
+REALISTIC_SETUP = (
     the_hosts_file_is_that_of_the_replaced_system,
     one_root_is_named_relative_to_its_nodes_folder,
     one_host_opens_a_folder_to_mirrors,
@@ -379,9 +381,9 @@ CORE: tuple[Step, ...] = (
     a_bad_release_stops_at_the_first_host_and_goes_back,
 )
 FORMS: Mapping[str, tuple[Step, ...]] = {
-    "short": (*AS_PEOPLE_HAVE_IT, the_page_takes_three_addresses_to_a_verified_cluster, *CORE),
+    "short": (*REALISTIC_SETUP, the_page_takes_three_addresses_to_a_verified_cluster, *CORE),
     "full": (
-        *AS_PEOPLE_HAVE_IT,
+        *REALISTIC_SETUP,
         the_page_takes_five_addresses_to_a_verified_cluster,
         *CORE[:4],
         another_users_file_is_not_taken_while_it_is_written,

@@ -1,7 +1,7 @@
-"""For the Python of the test hosts: modules that come in archives are compiled once a host, not at every start.
+"""Caches the bytecode of zip-imported modules on the test hosts.
 
-Ansible sends each task as an archive of sources, a fifth of a second of compiling for each host and task. Real hosts do
-that side by side; these share the processors of one machine.
+Ansible sends each task as a zip of sources, which takes 0.2 s to compile per host and task. Real hosts do that in
+parallel, but the test hosts share one machine's CPUs.
 """
 
 import _imp
@@ -11,13 +11,13 @@ import sys
 import zipimport
 from types import CodeType
 
-REMEMBERED = "/run/python-compiled"  # in memory, and root's: whoever else runs tasks reads what is there
+CACHE_PREFIX = "/run/python-compiled"  # on tmpfs; only root can write the cache, other users read it
 
 _compile = zipimport._compile_source  # type: ignore[attr-defined]
 
 
 def _compile_once(path: str, source: bytes) -> CodeType:
-    place = f"{REMEMBERED}-{_imp.source_hash(0, source).hex()}"
+    place = f"{CACHE_PREFIX}-{_imp.source_hash(0, source).hex()}"
     try:
         with open(place, "rb") as file:
             known: CodeType = marshal.loads(file.read())
@@ -36,5 +36,5 @@ def _compile_once(path: str, source: bytes) -> CodeType:
 
 zipimport._compile_source = _compile_once  # type: ignore[attr-defined]
 
-if os.environ.pop("OLDER_PYTHON", ""):  # as `python3` of a host whose own is older than what the agent needs
+if os.environ.pop("OLDER_PYTHON", ""):  # simulates a `python3` that is too old for the agent
     sys.version_info = (3, 10, 12, "final", 0)  # type: ignore[misc, assignment]

@@ -1,10 +1,9 @@
-"""The protocol and the simulator as C extensions: the same code and the same traces at nearly twice the speed.
+"""Compiles the protocol and the simulator with mypyc, which nearly doubles their speed without changing traces.
 
-    python tests/tools/compiled.py          makes build/compiled/ (four minutes) and prints from where to run
+    python tests/tools/compiled.py          builds build/compiled/ (four minutes) and prints the directory to run from
 
-For runs of hours: `make nightly` begins with it. Agents win nothing by it: their time goes into rows, files and
-sockets. The compiler is mypyc, which comes with mypy; it needs a C compiler and Python's headers. Without them the code
-runs as it is, and a sentence says so.
+`make nightly` uses this. Agents would not benefit, because their time goes into SQLite, files and sockets. Without a C
+compiler and Python's headers, it prints a warning and the uncompiled code runs.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ OUTPUT = COMPILED / "compiler.txt"
 
 
 def compile_here() -> None:
-    """Compile in the current directory; in a process of its own, for setuptools ends it when something fails."""
+    """Compile the current directory. Run this in a subprocess, because setuptools exits on failure."""
     from mypyc.build import mypycify
     from setuptools import setup
 
@@ -43,13 +42,13 @@ def compile_here() -> None:
 
 
 def traces(folder: Path) -> str:
-    """What five seeds leave as traces, with the code in this folder."""
+    """Return the trace hashes of five seeds, run with the code in `folder`."""
     line = "from simulations import run; print(*(run('swarm', seed=seed).trace_hash for seed in range(1, 6)))"
     return subprocess.run([sys.executable, "-c", line], cwd=folder, capture_output=True, text=True, check=False).stdout
 
 
 def build() -> Path:
-    """The directory to run from: the compiled copy, or the code as it is."""
+    """Return the directory to run from: the compiled copy, or the checkout if compiling fails."""
     if not shutil.which("gcc") or not Path(sysconfig.get_path("include"), "Python.h").exists():
         print("not compiled: install gcc and python3-dev to run at nearly twice the speed", file=sys.stderr)
         return ROOT
@@ -65,10 +64,10 @@ def build() -> Path:
             check=False,
         )
     if done.returncode:
-        print(f"not compiled: mypyc failed, see {OUTPUT}; the code runs as it is", file=sys.stderr)
+        print(f"not compiled: mypyc failed, see {OUTPUT}; using the uncompiled code", file=sys.stderr)
         return ROOT
-    if traces(COMPILED) != traces(ROOT):  # once it was `is` between tuples, which mypyc does not keep as objects
-        print("not used: the compiled code leaves other traces than the code as it is, which runs", file=sys.stderr)
+    if traces(COMPILED) != traces(ROOT):  # mypyc unboxes tuples, for example, which changes the result of `is`
+        print("the compiled code produces different traces; using the uncompiled code", file=sys.stderr)
         return ROOT
     return COMPILED
 

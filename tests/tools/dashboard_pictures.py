@@ -1,7 +1,8 @@
-"""Makes the pictures of the page in docs/images, of a real fleet on this machine.
+"""Takes the dashboard screenshots in docs/images from a real local cluster.
 
-python -m tests.tools.dashboard_pictures [FOLDER]        (with a folder: whole pages, at 390 and 1,400 pixels, into
-that)
+    python -m tests.tools.dashboard_pictures [FOLDER]
+
+With FOLDER, it writes full-page screenshots there instead, 390 and 1,400 pixels wide.
 """
 
 from __future__ import annotations
@@ -72,7 +73,7 @@ def _shoot(tab: Tab, folder: str, name: str, scheme: str, whole: bool = True) ->
         tab.resize(width, 844)
         end = "document.querySelector('%s').getBoundingClientRect().bottom" % ("main" if folder else last)
         tab.resize(width, round(tab.value(end)) + 12 if whole else 844)
-        time.sleep(0.3)  # pictures follow the colours a moment later
+        time.sleep(0.3)  # the graphics take a moment to adopt the colour scheme
         target = Path(folder, f"{name}-{width}.png") if folder else IMAGES / f"page-{scheme}.png"
         target.write_bytes(tab.png())
 

@@ -1,9 +1,9 @@
-"""What is too long for every day: thousands of seeds, and fleets of 1,000 and 10,000 nodes, each run to its end.
+"""The long simulations: thousands of seeds, and clusters of 1,000 and 10,000 nodes.
 
     python tests/tools/nightly.py [seeds] [first seed] [--only seeds|large|figures] [--scenario NAME] [--workers N]
 
-`make nightly` runs it compiled (see compiled.py). All of it side by side, what takes longest begins first. Prints as it
-goes; a seed that breaks a rule is shrunk, and its command printed. Exit 1 if anything was found.
+`make nightly` runs this compiled (see compiled.py). Jobs run in parallel, the longest first. A seed that violates an
+invariant is shrunk, and the command that reproduces it is printed. Exits with 1 if there was a violation.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ from simulations.reporting.shrink import shrink
 from simulations.world import uncollected
 from tests.benchmarks import bench_agreement, bench_swim
 
-SEEDS, FIRST = 2_000, 100_001  # far from the seeds of every day
-CHUNK = 20  # seeds in one task
+SEEDS, FIRST = 2_000, 100_001  # far from the seeds that the test suite uses
+CHUNK = 20  # seeds per task
 MAIN_SCENARIOS = ("swarm", "safety")  # each runs all the seeds
 SCENARIOS = (
     "partition",
@@ -42,12 +42,12 @@ SCENARIOS = (
     "crash",
     "disk-full",
 )
-SCENARIO_SEEDS = 20  # of each scenario, beside the main ones
+SCENARIO_SEEDS = 20  # for each scenario in SCENARIOS
 GIB = 1 << 30
 
 
 def check(scenario: str, first: int, last: int) -> tuple[float, list[tuple[str, str]]]:
-    """Seconds of processor, and (command, first broken rule) of each seed that breaks one."""
+    """Run the seeds. Return the CPU seconds, and the command and first violation of each failing seed."""
     begun, found = time.process_time(), []
     for seed in range(first, last + 1):
         report = run(scenario, seed=seed)
@@ -67,7 +67,7 @@ def tasks(seeds: int, first: int, only: str | None) -> Iterator[tuple[str, int, 
 
 
 def run_seeds(pool: Executor, seeds: int, first: int, only: str | None) -> int:
-    """How many seeds break a rule."""
+    """Run all seeds and return how many failed."""
     begun, used, broken, done = time.monotonic(), 0.0, 0, 0
     checked = pool.map(check, *zip(*tasks(seeds, first, only), strict=True))
     for (_, low, high), (took, found) in zip(tasks(seeds, first, only), checked, strict=True):
@@ -82,20 +82,20 @@ def run_seeds(pool: Executor, seeds: int, first: int, only: str | None) -> int:
 
 
 def run_a_thousand() -> int:
-    """With everything; how many rules were broken."""
+    """Run a full simulation of 1,000 nodes and return the number of violations."""
     begun = time.process_time()
     report = run_case(Case("convergence", seed=1, nodes=1_000))
     took = time.process_time() - begun
     print(
         f"convergence of 1,000 nodes: {took:.0f} s, {report.steps / took:.0f} events/s, "
-        f"{report.hops} hops at most, full after {report.seconds_to_full:.1f} s, {len(report.violations)} broken rules",
+        f"{report.hops} hops at most, full after {report.seconds_to_full:.1f} s, {len(report.violations)} violations",
         flush=True,
     )
     return len(report.violations)
 
 
 def run_ten_thousand() -> None:
-    """With their membership and their news."""
+    """Simulate only the membership protocol with 10,000 nodes."""
     begun = time.process_time()
     with uncollected():
         bench_swim.settled(10_000)

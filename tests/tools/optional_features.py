@@ -27,7 +27,7 @@ MACOS_ONLY = ("fcntl.F_FULLFSYNC",)
 
 
 def unguarded(source: str, is_optional: Callable[[str], bool]) -> list[str]:
-    """Each unguarded use as "line: name"."""
+    """Return each unguarded use as "line: name"."""
     return [f"{line}: {name}" for line, name in _uses(ast.parse(source), frozenset(), is_optional)]
 
 

@@ -1,6 +1,6 @@
-"""The picture in docs/policy.md: who gets what in the example fleet, drawn from the plan itself.
+"""Draws the placement diagram in docs/policy.md from the actual plan for the example cluster.
 
-`python -m tests.tools.policy_picture` draws it anew; a test sees that it is up to date.
+`python -m tests.tools.policy_picture` regenerates it, and a test checks that it is up to date.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from protocol.placement.explanation import Plan, candidates_of, hypothetical, pl
 from tests.support.paths import ROOT
 
 PICTURE = ROOT / "docs/images/placement.svg"
-EXAMPLES = (  # a name of each kind, and who writes it
+EXAMPLES = (  # one artifact name per kind, and its origin
     ("game/vultr-sp-1/games/a.db", "vultr-sp-1"),
     ("model/models/best.pth", "nebius-h100-1"),
     ("npz/training/set.npz", "nebius-h100-1"),

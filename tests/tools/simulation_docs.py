@@ -24,7 +24,7 @@ def commands(block: str) -> list[str]:
 
 
 def printed(block: str, folder: Path, environment: dict[str, str]) -> str:
-    """The block anew: its commands, each with what it prints now."""
+    """Run the block's commands and return the block with their current output."""
     lines = []
     for command in commands(block):
         done = subprocess.run(

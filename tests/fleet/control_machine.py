@@ -1,6 +1,6 @@
-"""The deploying machine: a checkout of the project, a key, a shell in which an operator types, and no internet.
+"""The Ansible control machine: a checkout of the project, an SSH key and an operator's shell, without internet.
 
-What the operator would fetch from an index was fetched before the network was left outside.
+The wheels that the operator would download are fetched before the sandbox is entered.
 """
 
 from __future__ import annotations
@@ -19,33 +19,33 @@ from pathlib import Path
 from tests.fleet.hosts import run
 
 PROJECT = Path(__file__).resolve().parents[2]
-LOGS = PROJECT / "build" / "fleet"  # what each line said, of the newest run
-LINE_SECONDS = 900.0  # a play takes two minutes here; a machine that is shared with much else takes its time
+LOGS = PROJECT / "build" / "fleet"  # the output of each command in the latest run
+COMMAND_TIMEOUT_SECONDS = 900.0  # a play takes about two minutes, but much longer on a loaded machine
 PARTS = (
     *("protocol", "storage", "node", "simulations", "client", "deploy"),
     *("spore_command.py", "pyproject.toml", "requirements-dev.txt", "README.md", "LICENSE", "Makefile"),
 )
 
 
-class LineFailed(AssertionError):
-    """What was typed did not end as expected; the message has the end of its output."""
+class CommandFailedError(AssertionError):
+    """A command succeeded or failed unexpectedly. The message contains the end of its output."""
 
 
 @dataclass(frozen=True, slots=True)
-class Said:
-    """What a line printed; of a play also how many tasks changed each host."""
+class CommandResult:
+    """A command's output and, for a playbook, the number of changed tasks per host."""
 
     output: str
     changed: dict[str, int]
 
 
 @dataclass
-class Desk:
-    """Made once for a run, below the work folder."""
+class ControlMachine:
+    """The control machine, created once per run in the work directory."""
 
     work: Path
     wheels: Path
-    state: list[str] = field(default_factory=list)  # lines that changed the shell: repeated before every later one
+    state: list[str] = field(default_factory=list)  # `cd` and `.` commands, replayed before every later command
     typed: int = 0
 
     def __post_init__(self) -> None:
@@ -79,19 +79,20 @@ class Desk:
 
     @property
     def bundled(self) -> str:
-        """The release of the newest bundle."""
+        """The release name of the newest bundle."""
         return (self.checkout / "dist/spore-bundle.tar.gz").resolve().name.removeprefix("spore-").split(".tar")[0]
 
     def use(self, release: str) -> None:
-        """Of the bundles that were made, the one that plays install from now on."""
+        """Select which of the built bundles the playbooks install."""
         newest = self.checkout / "dist/spore-bundle.tar.gz"
         newest.unlink()
         newest.symlink_to(f"spore-{release}.tar.gz")
 
     def other_ansible(self) -> str:
-        """The command of an Ansible in an environment of its own: it has all that this one has, but for our project.
+        """Return the command for an Ansible in a separate environment that has every package except this project.
 
-        What a `.pth` file adds to the path is not searched for further ones, such as that of an editable install.
+        Python does not process `.pth` files in a directory that a `.pth` file added, so the editable install stays
+        hidden.
         """
         other, packages = self.work / "other", sysconfig.get_path("purelib")
         run(sys.executable, "-m", "venv", "--without-pip", str(other))
@@ -99,17 +100,17 @@ class Desk:
         (found / "others.pth").write_text(f"{packages}\n")
         return f"{other}/bin/python -m ansible"
 
-    def type(self, words: str, fails: bool = False) -> Said:
-        """Type one line. Raises LineFailed when it does not end as expected."""
+    def shell(self, words: str, fails: bool = False) -> CommandResult:
+        """Run one shell command. Raises `CommandFailedError` unless it fails exactly when `fails` is set."""
         began = time.monotonic()
-        known_hosts = f"-o UserKnownHostsFile={self.home}/.ssh/known_hosts"  # ssh asks the user's entry, not HOME
+        known_hosts = f"-o UserKnownHostsFile={self.home}/.ssh/known_hosts"  # ssh reads passwd, not HOME
         done = subprocess.run(
             ["bash", "-ec", "\n".join([*self.state, words])],
             cwd=self.checkout,
             env={
                 **os.environ,
                 "HOME": str(self.home),
-                "TZ": "PST8",  # the hosts have UTC
+                "TZ": "PST8",  # the hosts use UTC
                 "PIP_NO_INDEX": "1",
                 "PIP_FIND_LINKS": str(self.wheels),
                 "ANSIBLE_NOCOLOR": "1",
@@ -119,23 +120,23 @@ class Desk:
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,
-            timeout=LINE_SECONDS,
+            timeout=COMMAND_TIMEOUT_SECONDS,
         )
         print(f"   {time.monotonic() - began:4.0f} s  $ {words}", flush=True)
         self.typed += 1
         LOGS.mkdir(parents=True, exist_ok=True)
         (LOGS / f"{self.typed:02}.log").write_text(f"$ {words}\n{done.stdout}")
         if (done.returncode != 0) != fails:
-            raise LineFailed(f"{words}: exit {done.returncode}\n{done.stdout[-8_000:]}")
+            raise CommandFailedError(f"{words}: exit {done.returncode}\n{done.stdout[-8_000:]}")
         if words.startswith(("cd ", ". ")):
             self.state.append(words)
         recap = done.stdout.rpartition("PLAY RECAP")[2]
         changed = {m[1]: int(m[2]) for m in re.finditer(r"^(\S+) +:.*\bchanged=(\d+)", recap, re.MULTILINE)}
-        return Said(done.stdout, changed)
+        return CommandResult(done.stdout, changed)
 
 
 def fetch_wheels(folder: Path) -> None:
-    """What `make bundle` fetches and builds with, from the index that pip knows."""
+    """Download the wheels that `make bundle` needs from pip's configured index."""
     project = tomllib.loads((PROJECT / "pyproject.toml").read_text())
     wanted = [*project["build-system"]["requires"], *project["project"]["dependencies"], "pip"]
     pip = [sys.executable, "-m", "pip", "--disable-pip-version-check", "download", "--quiet"]
