@@ -87,7 +87,7 @@ def test_a_node_that_was_down_for_a_week_reads_only_newer_rows(tmp_path: Path) -
         read(fleet, "b", f"INSERT INTO facts VALUES ('last_hlc', '{went + week // 7}')")
         fleet.start()
         end_equal(fleet, 12_000)
-        assert set(readings(fleet, "b")) == {"for what is new"}
+        assert set(readings(fleet, "b")) == {"for recent rows"}
 
 
 @pytest.mark.parametrize("released", "ab")
@@ -109,7 +109,7 @@ def test_a_new_node_whose_disk_fills_reports_it_and_resumes_once_there_is_space(
         ballast = disk.at / "ballast"
         ballast.write_bytes(bytes(shutil.disk_usage(disk.at).free - (2 << 20)))
         fleet.start("a")
-        fleet.until(lambda: "asked for again later" in node.log.read_text(), "b says it", GENEROUS_SECONDS)
+        fleet.until(lambda: "will be requested again" in node.log.read_text(), "b says it", GENEROUS_SECONDS)
         assert "the disk is full" in node.log.read_text()
         assert fleet.ask("b", "status")["artifacts"] < 20_000
         ballast.unlink()

@@ -41,7 +41,7 @@ CORRUPTION_MUTANTS: tuple[Mutant, ...] = (
         CORRUPTING,
         "ingests a superseded file as a new version at the next scan",
         "protocol/replication/deletion.py",
-        "        forget = (*(place.path for place in removable if place.private), *rumors)",
+        "        forget = (*(place.path for place in removable if place.private), *rewritten)",
         "        forget = tuple(place.path for place in gone)",
         "tests/protocol/core/test_kills.py seeds crash",
     ),

@@ -73,8 +73,8 @@ DATA_LOSS_MUTANTS: tuple[Mutant, ...] = (
         LOSING,
         "gossips, pushes and replies before the commit is on disk",
         "protocol/context.py",
-        "        self._started.append(Started(self._seq, batch, then, failed or self._shrug))",
-        "        then()\n        self._started.append(Started(self._seq, batch, lambda: None, failed or self._shrug))",
+        "        self._started.append(PendingCommit(self._seq, batch, then, failed or self._report_failed_commit))",
+        "        then()\n        self._started.append(PendingCommit(self._seq, batch, lambda: None, failed or self._report_failed_commit))",
         "seeds crash",
     ),
     Mutant(

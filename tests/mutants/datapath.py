@@ -73,8 +73,8 @@ DATAPATH_MUTANTS: tuple[Mutant, ...] = (
         GOSSIP,
         "never retries a transport whose probe transfer was lost",
         "protocol/links/breakers.py",
-        "            breaker.failures, breaker.waits, now_ms + TRY_MS_MAX, trying=True, why=breaker.why",
-        "            breaker.failures, breaker.waits, 1 << 62, trying=True, why=breaker.why",
+        "until_ms=now_ms + TRY_MS_MAX, trying=True",
+        "until_ms=1 << 62, trying=True",
         "-x tests/node/bulk/test_breakers.py",
     ),
     Mutant(

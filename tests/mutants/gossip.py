@@ -9,7 +9,7 @@ GOSSIP_MUTANTS: tuple[Mutant, ...] = (
         GOSSIP,
         "treats rows as known after their commit failed",
         "protocol/context.py",
-        "            self._hide(ended[-1].batch)\n",
+        "            self._remove_from_overlay(ended[-1].batch)\n",
         "",
         "seeds disk-full",
     ),

@@ -25,8 +25,8 @@ RESOURCE_MUTANTS: tuple[Mutant, ...] = (
         FILLING,
         "never releases a transfer's reservation",
         "protocol/transfers/inbound.py",
-        "        self.ctx.emit(Unreserve(incoming.peer, incoming.transfer))\n\n    # --- upkeep ---",
-        "        pass\n\n    # --- upkeep ---",
+        "        self.ctx.emit(Unreserve(incoming.peer, incoming.transfer))\n\n    # --- maintenance ---",
+        "        pass\n\n    # --- maintenance ---",
         "tests/protocol/core/test_receiving.py",
     ),
     Mutant(

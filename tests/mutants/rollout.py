@@ -25,8 +25,8 @@ ROLLOUT_MUTANTS: tuple[Mutant, ...] = (
         LOSING,
         "refuses local writes on a drained node",
         "protocol/shutdown/drain.py",
-        "        self.hold_nothing_more(True, True)",
-        "        self.hold_nothing_more(True, False)",
+        "        self.stop_accepting(True, True)",
+        "        self.stop_accepting(True, False)",
         "tests/protocol/core/test_draining.py",
     ),
     Mutant(

@@ -12,8 +12,8 @@ SPECULATIVE_MUTANTS: tuple[Mutant, ...] = (
         CORRUPTING,
         "counts a speculative chunk that the writer has since modified",
         "protocol/replication/speculative.py",
-        "if guessed.get(index) == leaf]",
-        "if index in guessed]",
+        "if sent.get(index) == leaf]",
+        "if index in sent]",
         TESTS,
     ),
     Mutant(

@@ -85,7 +85,7 @@ def _cell(made: Plan, node: str, origin: str) -> tuple[str, str]:
             what = "wrote it" if node == origin else "makes it durable" if holder.counts else "its role wants it"
             return what, what
     why = next(other.why for other in made.others if other.node == node)
-    short = {"it shares": "shares its mate's store", "it can vanish": "can vanish", "it is excluded": "excluded"}
+    short = {"it shares": "shares its mate's store", "it is ephemeral": "can vanish", "it is excluded": "excluded"}
     return "not", next((words for begin, words in short.items() if why.startswith(begin)), "others come before it")
 
 
