@@ -30,8 +30,6 @@ def remote_name(record: Record) -> str:
 
 @dataclass(frozen=True, slots=True)
 class IndexSummary:
-    """The summary of an index that a backup run needs."""
-
     noted: frozenset[RecordKey] = frozenset()
     names: frozenset[str] = frozenset()  # the names that are not deleted
 

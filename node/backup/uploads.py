@@ -137,7 +137,6 @@ class Uploads:
                     self.backlog.drop(item)
 
     def why_not(self, item: Item) -> Reason:
-        """Return why a version is not in the bucket yet."""
         if item.url:
             return NO_REASON
         text = self.trouble or self.sending.control.trouble or item.why

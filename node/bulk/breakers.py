@@ -1,4 +1,4 @@
-"""Thread-safe circuit breakers: `protocol.links.breakers` with a clock, a random source and a lock.
+"""Thread-safe circuit breakers, one per peer and transport: `protocol.links.breakers` with a clock and a lock.
 
 A transport calls `admits` before it dials and reports the result afterwards. A rejection by the peer counts as a
 success, because the transport worked.
@@ -19,8 +19,6 @@ P2P_HTTP = "p2p_http"  # spore's own bulk protocol
 
 
 class CircuitBreakers:
-    """One breaker for each (peer, transport)."""
-
     def __init__(self, clock_seconds: Callable[[], float] = time.monotonic, chance: Random | None = None) -> None:
         self._clock_seconds = clock_seconds
         self._chance = chance or SystemRandom()

@@ -117,7 +117,6 @@ class Connection:
         return self.read_response(self.stream.timeouts.stall_seconds)
 
     def read_error(self, head: Head) -> str:
-        """Return the error message in a response body."""
         try:
             length = head.length
             if length > MESSAGE_BYTES_MAX:

@@ -237,7 +237,6 @@ class Fetcher:
 
 
 def split_runs(missing: Sequence[ChunkRange]) -> list[ChunkRange]:
-    """Split ranges into runs of at most RUN_CHUNKS."""
     return [
         ChunkRange(first, min(RUN_CHUNKS, stripe.first + stripe.count - first))
         for stripe in missing

@@ -31,8 +31,6 @@ HEADING_SECONDS = 5.0  # wait for another source to deliver the listing; without
 
 @dataclass(slots=True, eq=False)
 class _Target:
-    """The state that stays open during one fetch."""
-
     record: Record
     meter: Meter
     spare: bool  # a replica that no local program is waiting for
@@ -270,6 +268,5 @@ class Puller:
 
 
 def _without(missing: tuple[ChunkRange, ...], run: ChunkRange) -> tuple[ChunkRange, ...]:
-    """Return the missing ranges minus this run."""
     end, last = run.first + run.count, max(stripe.first + stripe.count for stripe in missing)
     return overlap(missing, [ChunkRange(0, run.first), ChunkRange(end, max(0, last - end))]) or (ChunkRange(0, 0),)

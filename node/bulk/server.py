@@ -152,7 +152,6 @@ class BulkServer:
             return self._changed.wait_for(lambda: not self._streams, deadline_seconds)
 
     def snapshot(self) -> tuple[Progress, ...]:
-        """Return the progress of incoming uploads."""
         return self.inbox.snapshot()
 
     def keeps(self) -> bool:

@@ -48,8 +48,6 @@ class ConnectionClosedError(StreamBrokenError):
 
 @dataclass(frozen=True, slots=True)
 class Patience:
-    """The timeouts of a bulk connection."""
-
     stall_bytes: int = SENT_BYTES  # a peer that delivers fewer bytes in `stall_seconds` is too slow
     stall_seconds: float = 30.0  # longer than a transient pause of a busy disk or a rerouted link
     head_seconds: float = 10.0  # total for a handshake or a request head

@@ -176,7 +176,6 @@ class FrameWriter:
         self._end -= 1 + _SMALL_HEAD.size
 
     def drop_chunk(self) -> None:
-        """Undo `chunk`."""
         self._end -= 1 + _CHUNK_HEAD.size
 
     def close(self) -> None:

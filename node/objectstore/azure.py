@@ -8,7 +8,6 @@ call to begin an upload, so a block ID consists of the label, the part number an
 from __future__ import annotations
 
 import base64
-import binascii
 from collections.abc import Mapping
 from email.utils import formatdate
 from urllib.parse import quote, unquote
@@ -115,5 +114,5 @@ class Azure(Bucket):
 def _decoded(tag: str) -> bytes:
     try:
         return base64.b64decode(tag, validate=True)
-    except (binascii.Error, ValueError):
+    except ValueError:
         return b""

@@ -37,8 +37,6 @@ _NAME = re.compile(r"[a-z][a-z0-9]*")  # metadata keys: Azure rejects dashes, an
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """A part of an unfinished upload."""
-
     size: int
     tag: str  # the store's ID for the part
 

@@ -61,8 +61,6 @@ _ERROR = re.compile(rb"\s*(<\?xml[^>]*>)?\s*<Error>")
 
 @dataclass(slots=True)
 class Body:
-    """A range of a source, as a request body."""
-
     source: Source
     first: int
     size: int

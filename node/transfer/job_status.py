@@ -18,8 +18,6 @@ RETURN_SECONDS = 30.0  # for the only node that sees a directory to come back
 
 @dataclass(frozen=True, slots=True)
 class Standing:
-    """A snapshot of one transfer job."""
-
     order: Order
     states: Mapping[str, State]
     alive: Collection[str]

@@ -28,8 +28,6 @@ class RelayRejectedError(SporeError):
 
 
 class Relay:
-    """Tries the relay nodes in order."""
-
     def __init__(self, context: TransportContext) -> None:
         self._context = context
 

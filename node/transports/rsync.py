@@ -30,8 +30,6 @@ PARTIAL = "partial"  # rsync's --partial-dir, inside the scratch directory
 
 
 class Rsync:
-    """Pulls over SSH, one source at a time."""
-
     def __init__(self, context: TransportContext, guards: CircuitBreakers | None = None) -> None:
         self._context = context
         self._circuit_breakers = guards or CircuitBreakers()

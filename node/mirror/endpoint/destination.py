@@ -145,7 +145,6 @@ class Place:
         self.index.note(self.state, rows)
 
     def require_writable(self, path: str, with_all_below: bool = False) -> None:
-        """Raise OSError unless the sender may write this path."""
         if _FORBIDDEN.search(f"/{path}/"):
             raise OSError(errno.EPERM, "this name is not allowed")
         full = f"{self.root}/{path}"

@@ -22,16 +22,12 @@ _MAKING = os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW
 
 
 class Staged(NamedTuple):
-    """A verified entry that is ready to commit."""
-
     entry: Entry
     digest: str
     name: str = ""  # file name in staging; empty for a directory
 
 
 class SpaceBudget:
-    """The disk space that a batch may still use."""
-
     def __init__(self, place: Place) -> None:
         there, access = place.root, place.access
         while not os.path.exists(there):
@@ -162,7 +158,6 @@ def partial_name(path: str) -> str:
 
 
 def set_mode_and_mtime(descriptor: int, entry: Entry) -> None:
-    """Give a file the mode and mtime of its source."""
     os.fchmod(descriptor, entry.mode & 0o777 | 0o400)
     os.utime(descriptor, ns=(entry.mtime_ns, entry.mtime_ns))
 

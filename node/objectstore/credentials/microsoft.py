@@ -8,7 +8,6 @@ The order is: a connection string; an account key; a SAS token; a service princi
 from __future__ import annotations
 
 import base64
-import binascii
 import time
 from urllib.parse import urlencode
 
@@ -58,7 +57,7 @@ class Settings:
         if key := self._error_text.get("accountkey"):
             try:
                 base64.b64decode(key, validate=True)
-            except (binascii.Error, ValueError):
+            except ValueError:
                 raise BucketUnusableError("the storage account key is not base64; copy all of it") from None
             return Credential(self._named_account(), key)
         if signature := self._error_text.get("sharedaccesssignature"):

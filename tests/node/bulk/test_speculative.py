@@ -409,7 +409,7 @@ def test_nothing_is_polled_until_a_file_is_written_or_speculative_data_arrives(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("node.agent.speculative_upload.IDLE_SECONDS", 0)
-    monkeypatch.setattr("node.agent.speculative_upload.LOOK_SHARE", 0)
+    monkeypatch.setattr("node.agent.speculative_upload.POLL_SHARE", 0)
     blobstore, ingestor = Bench(tmp_path).blobstore, SimpleNamespace(writing=asyncio.Event(), watcher=None)
     core = cores.Bench().boot().core
     context: Any = SimpleNamespace(
