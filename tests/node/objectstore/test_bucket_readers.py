@@ -11,7 +11,6 @@ from pathlib import Path
 
 import pytest
 
-from node.workflows.transfer_progress import progress_lines
 from node.mirror.endpoint.access import of_this_login
 from node.objectstore.locations import Location, read_location
 from node.objectstore.opening import open_bucket
@@ -21,6 +20,7 @@ from node.transfer import upload_dir
 from node.transfer.jobs import Chunk, Order, State
 from node.transfer.partition import Entry, Partition
 from node.transfer.reports import report_of
+from node.workflows.transfer_progress import progress_lines
 from tests.support.gates import Asked, Gate, Reply
 from tests.support.transfers import MIB, fill
 
