@@ -83,7 +83,7 @@ def sync_all(descriptor: int) -> bool:
 def exchange(folder: int, name: str, other_folder: int, other: str) -> None:
     """Swap two directory entries atomically."""
     if not hasattr(_LIBC, "renameat2"):
-        raise OSError(errno.ENOSYS, "this system cannot exchange two folders")
+        raise OSError(errno.ENOSYS, "this system cannot swap two directories")
     _checked(_LIBC.renameat2(folder, os.fsencode(name), other_folder, os.fsencode(other), RENAME_EXCHANGE))
 
 

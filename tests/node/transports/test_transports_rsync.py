@@ -132,7 +132,7 @@ def test_a_changed_host_key_aborts_before_any_data(only_ssh: tuple[Fetcher, Reco
     other = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAI" + "A" * 43
     fetcher.fleet = Fleet("fleet", hosts={"a": replace(host, ssh=replace(host.ssh, host_key=other))})
     why = fetcher.fetch(record, "a")
-    assert "ssh ended with 255" in why
+    assert "ssh exited with 255" in why
     assert "ost key verification failed" in why
     assert fetcher.by(record)[-1] == ("p2p_http", False) or ("rsync", False) in fetcher.by(record)
 
