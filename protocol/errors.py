@@ -67,6 +67,7 @@ class Code(StrEnum):
     EPHEMERAL_ONLY = auto()
     UNCONFIRMED = auto()  # a holder did not confirm its copy during the call
     UNAVAILABLE = auto()  # the artifact is known, but no reachable node delivered it
+    HOLDERS_DOWN = auto()  # the artifact is known, and every node that holds it is known to be down
     LOST = auto()
     SUPERSEDED = auto()
     DELETED = auto()

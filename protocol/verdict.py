@@ -47,6 +47,7 @@ class FileGroup(NamedTuple):
     folder: str
     example: str
     files: int
+    code: Code = Code.NO_MATCHING_KIND
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,7 +119,7 @@ def decide(evidence: Evidence) -> Verdict:
     reasons = [_about(each.name, each.why) for each in obstacles[:1]]
     reasons += [_about(name, why) for name, why in evidence.required_backups.items()][:1]
     for group in unprotected[:1]:
-        reasons.append(Reason(Code.NO_MATCHING_KIND, f"{group.example} is not protected; `spore risk` says why"))
+        reasons.append(Reason(group.code, f"{group.example} is not protected; `spore risk` says why"))
     if not files.complete and EVERYTHING not in evidence.ignore:
         reasons.append(FILES_UNCHECKED)
     ephemeral_only = copies.ephemeral_only + sum(said.ephemeral_only for said in evidence.group.values())

@@ -76,6 +76,7 @@ class Damaged(SporeError):
 _TYPES: dict[str, type[SporeError]] = {
     **{kind.code: kind for kind in (OldAgent, NotAllowed, NotFound, TimedOut, OutOfReach, Interrupted, Damaged)},
     "agent_busy": Interrupted,
+    "holders_down": OutOfReach,
 }
 
 

@@ -10,5 +10,6 @@ _PACKAGES = str(Path(__file__).parents[2])
 
 def python_running(module: str, *options: str) -> list[str]:
     """Return the command that runs a module's `main` from this installation, whatever the working directory."""
-    code = f"import sys; sys.path.insert(0, {_PACKAGES!r}); from {module} import main; main()"
+    pin = f"import sys; sys.path.insert(0, {_PACKAGES!r}); import spore_command; del sys.path[0]"
+    code = f"{pin}; spore_command.pin_packages(); from {module} import main; main()"
     return [sys.executable, "-P", *options, "-c", code]

@@ -358,7 +358,7 @@ class ReplicationBacklog:
         if self.enough(wait.record, wait.copies, wait.domains):
             self._answer(wait, NO_REASON)
         elif len(self._wait_digest) >= WAITS_MAX:
-            self._answer(wait, Reason(Code.AGENT_BUSY, f"{WAITS_MAX} requests wait already; ask again later"))
+            self._answer(wait, Reason(Code.LIMIT_EXCEEDED, f"{WAITS_MAX} requests wait already; ask again later"))
         else:
             self._waits.setdefault(wait.record.digest, {})[wait.request] = wait
             self._wait_digest[wait.request] = wait.record.digest

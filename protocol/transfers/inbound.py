@@ -261,7 +261,7 @@ class Inbound:
         """Fetch an artifact into staging for `spore get`, without becoming a holder."""
         sources = holders(self.ctx, self.members, record.digest)
         if not sources:
-            why = Reason(Code.UNAVAILABLE, f"no reachable node holds {record.name}; try again when one is back")
+            why = Reason(Code.HOLDERS_DOWN, f"no reachable node holds {record.name}; try again when one is back")
             self.ctx.emit(Answer(request, why, record))
             return
         dialable = any(self.members.peers[node].address for node in sources)

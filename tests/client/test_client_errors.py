@@ -19,6 +19,7 @@ RELEASED = [
     ("there is no artifact model/a; `spore ls` shows what there is", 1, "not_found", spore.NotFound),
     ("model/a has 0 of 2 receipts; it stays accepted here", 1, "timeout", spore.TimedOut),
     ("model/a could not be fetched: b is down", 1, "unavailable", spore.OutOfReach),
+    ("no reachable node holds model/a; try again when one is back", 1, "holders_down", spore.OutOfReach),
     ("this agent is stopping and accepts nothing more", 1, "agent_stopping", spore.Interrupted),
     ("the agent serves 64 clients already", 1, "agent_busy", spore.Interrupted),
     ("the bytes of model/a came wrong", 1, "checksum_mismatch", spore.Damaged),

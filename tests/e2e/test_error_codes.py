@@ -19,7 +19,7 @@ RELEASED = (
     (r"only the agent's user and root may |.* a private file of another user", {"permission_denied"}),
     (r"there is no artifact |no artifact (matches|is named like) |no version of |.* has no file ", {"not_found"}),
     (r".* receipts.*; it stays accepted here$|.* is not in \w+://", {"timeout"}),
-    (r".* could not be fetched: |no reachable node holds ", {"unavailable"}),
+    (r".* could not be fetched: |no reachable node holds ", {"unavailable", "holders_down"}),
     (r"this agent is stopping |the agent serves \d+ clients already", {"agent_stopping", "agent_busy"}),
     (r"the bytes of .* came wrong", {"checksum_mismatch"}),
 )

@@ -74,7 +74,7 @@ def test_a_new_node_gets_all_rows_although_its_peer_and_then_the_node_are_killed
             fleet.kill(victim)
             fleet.start(victim)
         end_equal(fleet, 60_000)
-        assert "whole" in readings(fleet, "b")
+        assert "in full" in readings(fleet, "b")
 
 
 def test_a_node_that_was_down_for_a_week_reads_only_newer_rows(tmp_path: Path) -> None:
@@ -114,4 +114,4 @@ def test_a_new_node_whose_disk_fills_reports_it_and_resumes_once_there_is_space(
         assert fleet.ask("b", "status")["artifacts"] < 20_000
         ballast.unlink()
         end_equal(fleet, 20_000)
-        assert "whole" in readings(fleet, "b")
+        assert "in full" in readings(fleet, "b")

@@ -162,3 +162,13 @@ def test_the_unit_lets_the_agent_see_that_another_user_is_writing(tmp_path: Path
         os.fchown(half.fileno(), 65534, 65534)
         done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60, cwd=ROOT)
     assert (done.stdout, done.stderr) == ("PRESENT\n", "")
+
+
+def test_a_backport_beside_the_packages_does_not_hide_the_standard_library(tmp_path):
+    for package in PACKAGES:
+        (tmp_path / package).symlink_to(ROOT / package)
+    shutil.copy(ROOT / "spore_command.py", tmp_path)
+    (tmp_path / "dataclasses.py").write_text("raise SystemExit('the backport was imported')")
+    script = f"import sys; sys.path.append({str(tmp_path)!r}); import spore_command; spore_command.main()"
+    done = subprocess.run([sys.executable, "-I", "-c", script, "--help"], capture_output=True, text=True, check=False)
+    assert (done.returncode, done.stderr) == (0, "")

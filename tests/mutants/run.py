@@ -62,7 +62,17 @@ ALL = (
     *SAFETY_MUTANTS,
 )
 ROOT = Path(__file__).resolve().parents[2]
-COPIED = ("protocol", "storage", "node", "simulations", "client", "tests", "pyproject.toml", "distributed_hosts.yaml")
+COPIED = (
+    "protocol",
+    "storage",
+    "node",
+    "simulations",
+    "client",
+    "tests",
+    "spore_command.py",
+    "pyproject.toml",
+    "distributed_hosts.yaml",
+)
 SECONDS_MAX = 600  # a mutant that hangs counts as caught
 WORKERS = min(4, os.cpu_count() or 1)
 SEEDS_MAX = 60  # per scenario: a mutant that one seed in eight catches is then missed once in 300 runs

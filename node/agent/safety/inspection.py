@@ -37,7 +37,7 @@ class Inspection:
     def verdict(self, **more: Any) -> Verdict:
         """Decide on the evidence so far, and on `more` fields of it. Never blocks."""
         files = self.files
-        groups = [FileGroup(group.folder, group.example, group.files) for group in files.groups]
+        groups = [FileGroup(group.folder, group.example, group.files, group.why.code) for group in files.groups]
         trouble = self._agent.store_trouble() or self.evidence.store_trouble
         report = FileReport(files.complete, files.pending, groups)
         return decide(replace(self.evidence, files=report, store_trouble=trouble, **more))
