@@ -1,10 +1,8 @@
-"""Configuration: `distributed_hosts.yaml` and the environment, read, checked and explained. The one module that
-knows YAML.
+"""Loads and validates `distributed_hosts.yaml` and the environment. Only this module imports the YAML library.
 
-It needs PyYAML and pydantic alone, so that an Ansible inventory and the simulator can import it. Text becomes a tree
-whose every path has a line; models check the values, cross-checks the contradictions; the result is a
-`protocol.fleet.Fleet`, or a `ConfigError` with every problem at once. A new setting goes into `schema` and
-`protocol.fleet`, its contradictions into `checks`, and into `starter.EXAMPLES` if it has no default.
+The package needs only PyYAML and pydantic, so the Ansible inventory and the simulator can import it. The result is a
+`protocol.fleet.Fleet`, or a `ConfigError` that lists every problem with its line. Add a new setting to `schema` and
+`protocol.fleet`, its cross-checks to `checks`, and an example to `template.EXAMPLES` if it has no default.
 """
 
 import json
@@ -43,7 +41,7 @@ __all__ = [
 
 HOSTS_FILE_NAME = "distributed_hosts.yaml"
 FILE_BYTES_MAX = 1 << 20  # ten thousand hosts with six settings each
-DEPTH_MAX = 12  # the deepest setting lies five levels down
+DEPTH_MAX = 12  # the deepest setting is at level five
 NULL_TAG = "tag:yaml.org,2002:null"
 PLAIN_TAGS = frozenset(
     f"tag:yaml.org,2002:{name}" for name in ("null", "str", "int", "float", "bool", "timestamp", "value", "map", "seq")
@@ -52,7 +50,7 @@ PLAIN_TAGS = frozenset(
 
 @dataclass(frozen=True, slots=True)
 class Inspection:
-    """All that can be said about one hosts file. `fleet` is None exactly if there are errors."""
+    """The result of validating a hosts file. `fleet` is None exactly if there are errors."""
 
     filename: str
     fleet: Fleet | None
@@ -60,7 +58,7 @@ class Inspection:
     warnings: tuple[Problem, ...]
 
     def report(self) -> str:
-        """The findings for people, a line each, and a last line that says whether the file can be used."""
+        """Return one line per problem, and a last line that says whether the file is usable."""
         lines = [f"error: {problem.describe(self.filename)}" for problem in self.errors]
         lines += [f"warning: {problem.describe(self.filename)}" for problem in self.warnings]
         return "\n".join([*lines, self._verdict()])
@@ -74,22 +72,22 @@ class Inspection:
 
 
 def load_fleet(path: str | os.PathLike[str]) -> Fleet:
-    """The fleet of a hosts file, or of the one in a node's folder. Raises ConfigError with every problem."""
+    """Load a hosts file, given its path or a node's data directory. Raises ConfigError."""
     return _usable(inspect_file(path))
 
 
 def parse_fleet(text: str | bytes, filename: str = HOSTS_FILE_NAME) -> Fleet:
-    """The fleet that a text describes. Raises ConfigError with every problem."""
+    """Parse the text of a hosts file. Raises ConfigError."""
     return _usable(inspect_fleet(text, filename))
 
 
 def check_report(path: str | os.PathLike[str]) -> str:
-    """What `spore check` prints about a hosts file or a node's folder: every finding, then the verdict."""
+    """Return the output of `spore check` for a hosts file or a node's data directory."""
     return inspect_file(path).report()
 
 
 def inspect_file(path: str | os.PathLike[str]) -> Inspection:
-    """Errors and warnings of a hosts file, or of the one in a node's folder. Raises nothing."""
+    """Validate a hosts file, given its path or a node's data directory. Never raises."""
     place = FilePath(path)
     try:
         place = place / HOSTS_FILE_NAME if place.is_dir() else place
@@ -104,7 +102,7 @@ def inspect_file(path: str | os.PathLike[str]) -> Inspection:
 
 
 def inspect_fleet(text: str | bytes, filename: str = HOSTS_FILE_NAME) -> Inspection:
-    """Errors and warnings of a text. Raises nothing."""
+    """Validate the text of a hosts file. Never raises."""
     findings = Findings()
     tree = _read_tree(text, findings)
     if tree is not None and is_former(tree):
@@ -119,7 +117,7 @@ def inspect_fleet(text: str | bytes, filename: str = HOSTS_FILE_NAME) -> Inspect
 
 
 def converted(text: str | bytes) -> str:
-    """A usable hosts file in our words: one of the system that spore replaces is written anew, ours stays as it is."""
+    """Convert a legacy hosts file to spore's format. Any other text is returned unchanged."""
     findings = Findings()
     tree = _read_tree(text, findings)
     if tree is not None and is_former(tree):
@@ -128,13 +126,13 @@ def converted(text: str | bytes) -> str:
 
 
 def foreign_documents(file: FilePath) -> list[object]:
-    """What another tool's YAML or JSON file holds, anchors and all. Raises OSError, and ValueError with the cause."""
+    """Return the documents in another tool's YAML or JSON file. Anchors are allowed. Raises OSError, ValueError."""
     with file.open("rb") as stream:
         content = stream.read(FILE_BYTES_MAX + 1)
     if len(content) > FILE_BYTES_MAX:
         raise ValueError(f"it is larger than {FILE_BYTES_MAX:,} bytes")
     try:
-        text = content.decode(json.detect_encoding(content)).replace(":\xa0", ": ")  # as copied from a web page
+        text = content.decode(json.detect_encoding(content)).replace(":\xa0", ": ")  # no-break spaces from a web page
         with suppress(ValueError):  # JSON may be indented with tabs, YAML may not
             return [json.loads(text)]
         return [document for document in yaml.safe_load_all(text) if document is not None]
@@ -147,15 +145,12 @@ def foreign_documents(file: FilePath) -> list[object]:
 
 
 def apply_environment(routing: Routing, env: Mapping[str, str]) -> Routing:
-    """A node's routing with what its environment overrides. Raises ConfigError naming every bad variable.
-
-    An empty variable is an unset one, as in unit files and containers that pass variables through.
-    """
+    """Apply the environment's overrides to a node's routing. Empty variables count as unset. Raises ConfigError."""
     return replace(routing, **routing_stated(_read_environment(SharedSettings, ENVIRONMENT, env), (), Findings()))
 
 
 def apply_host_environment(host: Host, env: Mapping[str, str]) -> Host:
-    """A node's own entry with what its environment says of it. Raises ConfigError naming every bad variable."""
+    """Apply the environment's overrides to a node's own entry. Raises ConfigError."""
     told = stated(_read_environment(HostSettings, HOST_ENVIRONMENT, env), Host)
     if "ephemeral" in told:
         told["ephemeral_by"] = "SPORE_EPHEMERAL"
@@ -174,10 +169,7 @@ def _read_environment(model: type[M], variables: Mapping[str, str], env: Mapping
 
 
 def starter_hosts_file(cluster: str, node: str, address: str, others: Mapping[str, str] | None = None) -> str:
-    """The commented hosts file of a new cluster: its first node, and perhaps others (name → address).
-
-    Raises ConfigError for names that cannot be used.
-    """
+    """Return a commented hosts file for a new cluster. `others` maps names to addresses. Raises ConfigError."""
     findings = Findings()
     more = dict(others or {})
     readers: list[tuple[str, Callable[[str], str], str]] = [
@@ -196,7 +188,7 @@ def starter_hosts_file(cluster: str, node: str, address: str, others: Mapping[st
         raise ConfigError(findings.errors, "init")
     checked = {name: read_address(there) for name, there in more.items()}
     text = starter_text(cluster, node, read_address(address), checked)
-    parse_fleet(text)  # one host twice, one address twice: the file says it best itself
+    parse_fleet(text)  # detects duplicate hosts and addresses
     return text
 
 
@@ -215,7 +207,7 @@ def _in_file_order(problems: list[Problem]) -> tuple[Problem, ...]:
 
 
 class _RefusedError(Exception):
-    """The shape of the file is refused. Raised while YAML is composed, so that a bomb is never unfolded."""
+    """The file's structure is rejected. Raised during composition, so that a YAML bomb is never expanded."""
 
     def __init__(self, line: int, message: str, suggestion: str) -> None:
         super().__init__(message)
@@ -223,7 +215,7 @@ class _RefusedError(Exception):
 
 
 class _Loader(yaml.SafeLoader):
-    """Composes nodes, constructs nothing; refuses aliases (a bomb needs them) and nests to a fixed depth."""
+    """Composes YAML nodes without constructing objects. Rejects aliases, which bombs need, and deep nesting."""
 
     depth = 0
 
@@ -242,7 +234,7 @@ class _Loader(yaml.SafeLoader):
 
 
 def _read_tree(text: str | bytes, findings: Findings) -> dict[str, object] | None:
-    """The file as nested dicts, lists and texts, with the line of every path in the findings; None if refused."""
+    """Parse a file to dicts, lists and strings, and record each path's line. Return None if it is rejected."""
     try:
         root = _compose(text)
         if root is None:
@@ -261,12 +253,12 @@ def _read_tree(text: str | bytes, findings: Findings) -> dict[str, object] | Non
 
 
 def _compose(text: str | bytes) -> yaml.Node | None:
-    """The nodes of the only document. Raises _RefusedError for everything that is not one plain YAML document."""
+    """Return the root node. Raises _RefusedError unless the text is a single plain YAML document."""
     if len(text) > FILE_BYTES_MAX:
         raise _RefusedError(0, f"it is larger than {FILE_BYTES_MAX:,} bytes", "A hosts file never is.")
     try:
         decoded = text.decode("utf-8-sig") if isinstance(text, bytes) else text
-        decoded.encode()  # a text with lone surrogates is as little UTF-8 as such bytes
+        decoded.encode()  # rejects lone surrogates
     except UnicodeError:
         raise _RefusedError(0, "it is not UTF-8 text", "Save it as UTF-8.") from None
     try:
@@ -281,19 +273,18 @@ def _compose(text: str | bytes) -> yaml.Node | None:
         hint = "Compare indentation, colons and quotes with the lines around it."
         raise _RefusedError(mark.line + 1 if mark else 0, message, hint) from None
     except (yaml.YAMLError, ValueError, OverflowError, RecursionError):
-        # PyYAML lets some of Python's own errors through, for instance of an escape such as "\U99999999".
+        # PyYAML lets some built-in errors escape, for example for "\U99999999".
         raise _RefusedError(0, "this is not YAML that can be read", "Look for escapes in quoted text.") from None
 
 
 @dataclass(slots=True)
 class _Tree:
-    """Turns nodes into plain values and notes where they stand. Scalars stay text: see `node/config/values.py`."""
+    """Converts YAML nodes to plain values and records their lines. Scalars stay strings, which `values` parses."""
 
     lines: dict[Path, int]
     findings: Findings
 
     def value(self, node: yaml.Node, path: Path) -> object:
-        """The value of one node; the path leads to it."""
         self.lines.setdefault(path, node.start_mark.line + 1)
         if node.tag not in PLAIN_TAGS:
             self.findings.error(path, f"the tag {shown(node.tag)} is not allowed", "Write a plain value.")
@@ -319,7 +310,7 @@ class _Tree:
         return found
 
     def _duplicate(self, path: Path, line: int) -> None:
-        """A second entry would silently win in other YAML readers; here the file is refused."""
+        """Reject a duplicate key, which would silently win in other YAML readers."""
         what = {"hosts": "host", "kinds": "kind"}.get(str(path[0]), "key") if len(path) == 2 else "key"
         first = f"The first is on line {self.lines[path]}; remove or rename one."
         self.findings.error(path, f"the {what} {shown(path[-1])} stands here twice", first, path[-1], line)

@@ -1,6 +1,6 @@
-"""From the tree of a hosts file to a `Fleet`, and every contradiction between settings that are each fine alone.
+"""Builds a `Fleet` from a parsed hosts file, and finds contradictions between individually valid settings.
 
-Builders read section after section, so that one mistake hides no other; checks come last and see what could be read.
+Sections are read independently, so that one error hides no other. The cross-checks then run on what could be read.
 """
 
 from dataclasses import replace
@@ -33,12 +33,12 @@ from protocol.fleet import (
     split_address,
 )
 
-CLUSTER_DEFAULT = "fleet"  # as `spore init` calls a cluster that has no name
-KINDS_MAX = 64  # every new file is tried against every kind's globs
+CLUSTER_DEFAULT = "fleet"  # the default of `spore init` too
+KINDS_MAX = 64  # every new file is matched against every kind's globs
 
 
 def build_fleet(tree: dict[str, object], findings: Findings) -> Fleet:
-    """The fleet that a file describes, as far as it can be read; it may be used only if no error was noted."""
+    """Build the fleet from the valid settings. The result is usable only if `findings` has no errors."""
     top = read_section(FileSettings, tree, (), findings)
     if "cluster" not in tree:
         _name_missing(tree, findings)
@@ -62,7 +62,9 @@ def build_fleet(tree: dict[str, object], findings: Findings) -> Fleet:
 
 
 def _name_missing(tree: dict[str, object], findings: Findings) -> None:
-    """Examples need none; but where a key is unknown, it may be the misspelt name of a cluster that has one."""
+    """Warn about a missing cluster name. With an unknown top-level key it is an error, since that may be a typo of
+    it.
+    """
     if set(tree) <= set(FileSettings.model_fields):
         findings.warning(
             (), f"cluster is missing, so it is called {CLUSTER_DEFAULT}", "Add a line such as cluster: my-fleet."
@@ -72,7 +74,7 @@ def _name_missing(tree: dict[str, object], findings: Findings) -> None:
 
 
 def routing_stated(settings: SharedSettings, path: Path, findings: Findings) -> dict[str, Any]:
-    """The fields of `Routing` that a section states, with what follows from them."""
+    """Return the `Routing` fields that a section sets or implies."""
     if {"bandwidth_limit", "bandwidth_limit_mbps"} <= settings.model_fields_set:
         here = (*path, "bandwidth_limit_mbps")
         findings.error(here, "bandwidth_limit is stated too", "Keep one of the two.")
@@ -87,12 +89,12 @@ def routing_stated(settings: SharedSettings, path: Path, findings: Findings) -> 
         )
     for key in ("provider_limits", "peer_limits"):
         if key in found:
-            found[key] = tuple(found[key].items())  # in the file's order: of patterns the first that matches counts
+            found[key] = tuple(found[key].items())  # keep file order: the first matching pattern wins
     return found | _disk_bounds(found, path, findings)
 
 
 def _disk_bounds(found: dict[str, Any], path: Path, findings: Findings) -> dict[str, float]:
-    """The other disk bound, when one is stated alone: they are two sides of one threshold."""
+    """Derive the other disk limit if only one is set. Both describe the same threshold."""
     used: float | None = found.get("max_disk_usage_percent")
     free: float | None = found.get("min_free_disk_percent")
     if used is None:
@@ -107,7 +109,7 @@ def _disk_bounds(found: dict[str, Any], path: Path, findings: Findings) -> dict[
 
 
 def _entries(content: object, section: str, findings: Findings) -> dict[str, object]:
-    """The named entries of `hosts` or `kinds`; none, and a note, when it is not a mapping."""
+    """Return the named entries of a section, or record an error if it is not a mapping."""
     if content is None:
         return {}
     if isinstance(content, dict):
@@ -117,7 +119,6 @@ def _entries(content: object, section: str, findings: Findings) -> dict[str, obj
 
 
 def _read_hosts(content: object, routing: SyncRoutingSettings, findings: Findings) -> dict[str, Host]:
-    """All hosts that have a usable name."""
     entries = _entries(content, "hosts", findings)
     if not content:
         findings.error(("hosts",) if content is not None else (), "hosts lists no host", "Add one below hosts:.")
@@ -140,12 +141,12 @@ def _read_name(read: Any, name: str, section: str, findings: Findings) -> None:
 def _host(
     name: str, settings: HostSettings, routing: SyncRoutingSettings, group: str | None, findings: Findings
 ) -> Host:
-    """One host: its entry, and what the patterns of `sync_routing` say where the entry is silent."""
+    """Build a host from its entry, with defaults from the patterns in `sync_routing`."""
     own = stated(settings, Host)
     if isinstance(own.get("ssh"), Section):
         own["ssh"] = Ssh(**stated(own["ssh"], Ssh))
     overrides = routing_stated(settings, ("hosts", name), findings)
-    overrides.pop("bandwidth_limit", None)  # stands in the host itself: it outranks the provider's, others do not
+    overrides.pop("bandwidth_limit", None)  # a field of the host, because only that overrides the provider's limit
     pattern = next((p for p in routing.ephemeral_hosts or () if matches_any((p,), name)), "")
     by_pattern = f"ephemeral_hosts: {pattern}" if pattern else ""
     own["ephemeral_by"] = "its entry in the hosts file" if "ephemeral" in own else by_pattern
@@ -157,7 +158,7 @@ def _host(
 
 
 def _read_kinds(content: object, findings: Findings) -> tuple[Kind, ...]:
-    """The file's kinds in its order, then the default ones it does not name: the first that matches a file wins."""
+    """Return the file's kinds in order, then the remaining default kinds. The first matching kind wins."""
     entries = _entries(content, "kinds", findings)
     if len(entries) > KINDS_MAX:
         findings.error(("kinds",), f"there are more than {KINDS_MAX} kinds", "Use folders below one kind instead.")
@@ -181,7 +182,7 @@ def _kind(name: str, content: object, findings: Findings) -> Kind:
     said = stated(settings, Kind)
     if "paths" in said:
         default = replace(default, usual=(), usual_folders=())
-    return replace(default, usual_keep=0, **said)  # a kind that is stated gives nothing up unasked
+    return replace(default, usual_keep=0, **said)  # a configured kind thins out old checkpoints only if it sets `keep`
 
 
 def _read_targets(content: object, findings: Findings) -> dict[str, Target]:
@@ -218,7 +219,7 @@ def _check_targets(fleet: Fleet, findings: Findings) -> None:
 def _check(
     fleet: Fleet, routing: SyncRoutingSettings, raw_hosts: object, findings: Findings, hosts_are_whole: bool
 ) -> None:
-    """Every contradiction. What compares hosts with each other needs all of them readable, or it would mislead."""
+    """Run all cross-checks. Those that compare hosts would mislead unless every host is valid."""
     names = tuple(raw_hosts) if isinstance(raw_hosts, dict) else ()
     _check_patterns(names, routing, findings)
     _check_groups(fleet, names, routing, findings)
@@ -234,12 +235,13 @@ def _check(
         _check_roles(fleet, findings)
         _check_stores(fleet, findings)
         few = few_issuers(fleet)
-        if few and any(host.issuer for host in fleet.hosts.values()):  # without any it is a draft: agents say so
+        # with none, the file is unfinished and agents warn
+        if few and any(host.issuer for host in fleet.hosts.values()):
             findings.warning(("hosts",), *few)
 
 
 def _check_patterns(names: tuple[str, ...], routing: SyncRoutingSettings, findings: Findings) -> None:
-    """Patterns that match nothing: only a warning, for hosts that join later may bear such names."""
+    """Warn about patterns that match no host. Hosts that join later may still match."""
     for key in ("exclude_from_sync", "ephemeral_hosts"):
         for index, pattern in enumerate(getattr(routing, key) or ()):
             if not any(matches_any((pattern,), name) for name in names):
@@ -265,7 +267,7 @@ def _check_groups(fleet: Fleet, names: tuple[str, ...], routing: SyncRoutingSett
 
 
 def _check_group_members(members: list[Host], here: Path, findings: Findings) -> None:
-    """One store cannot be in two domains, nor both lasting and passing."""
+    """Check that hosts with a shared root agree on their failure domain and on being ephemeral."""
     domains = sorted({host.domain for host in members if host.domain} or {host.own_domain for host in members})
     if len(domains) > 1:
         hint = f"Give all the same domain, such as domain: {domains[0]}."
@@ -279,7 +281,7 @@ def _check_group_members(members: list[Host], here: Path, findings: Findings) ->
 
 
 def _check_snapshot_hosts(fleet: Fleet, names: tuple[str, ...], findings: Findings) -> None:
-    """A name that no host has would leave the databases of a shared root to nobody."""
+    """Check that `snapshot_host` names a listed host, or no node would copy a shared root's databases."""
     stated: list[tuple[Path, str | None]] = [(("sync_routing", "snapshot_host"), fleet.routing.snapshot_host)]
     stated += [(("hosts", h.name, "snapshot_host"), h.overrides.get("snapshot_host")) for h in fleet.hosts.values()]
     for here, name in stated:
@@ -288,7 +290,7 @@ def _check_snapshot_hosts(fleet: Fleet, names: tuple[str, ...], findings: Findin
 
 
 def _check_globs(fleet: Fleet, findings: Findings) -> None:
-    """One glob in two kinds: which kind a file is would depend on the order of lines alone."""
+    """Reject a glob that two kinds share, because only the line order would decide between them."""
     owners: dict[str, str] = {}
     for kind in fleet.kinds:
         for index, glob in enumerate(kind.paths):
@@ -300,7 +302,7 @@ def _check_globs(fleet: Fleet, findings: Findings) -> None:
 
 
 def _check_receive(fleet: Fleet, findings: Findings) -> None:
-    """Kinds that a host is not to receive, and that there are not; kinds that every host of a role refuses."""
+    """Reject unknown kinds in `receive`, and kinds that no host receives."""
     kinds = tuple(kind.name for kind in fleet.kinds)
     for host in fleet.hosts.values():
         for name in host.receive:
@@ -315,7 +317,7 @@ def _check_receive(fleet: Fleet, findings: Findings) -> None:
 
 
 def _check_host(host: Host, routing: SyncRoutingSettings, findings: Findings) -> None:
-    """Contradictions within one entry."""
+    """Check one host's entry for contradictions."""
     path: Path = ("hosts", host.name)
     if host.issuer and host.ephemeral:
         hint = "Keep the CA key on a persistent host."
@@ -330,7 +332,7 @@ def _check_host(host: Host, routing: SyncRoutingSettings, findings: Findings) ->
 
 
 def _check_addresses(fleet: Fleet, findings: Findings) -> None:
-    """Two hosts at one address, loopback addresses that only work on one machine, and nobody to dial at all."""
+    """Check for duplicate addresses, unreachable loopback addresses, and a cluster without any address."""
     owners: dict[str, str] = {}
     for name, host in fleet.hosts.items():
         address = host.dial_address
@@ -348,7 +350,7 @@ def _check_addresses(fleet: Fleet, findings: Findings) -> None:
 
 
 def few_issuers(fleet: Fleet) -> tuple[str, str] | None:
-    """What is wrong, and what to do, where the loss of one host would leave nobody who issues certificates."""
+    """Return a warning and a suggestion if losing one host would leave the cluster without an issuer."""
     issuers = sorted(name for name, host in fleet.hosts.items() if host.issuer)
     if len(fleet.hosts) < 2 or len(issuers) > 1:
         return None
@@ -364,7 +366,7 @@ def _is_loopback(address: str) -> bool:
 
 
 def _check_roles(fleet: Fleet, findings: Findings) -> None:
-    """Roles that nobody can serve: the kind would be wanted by no host at all."""
+    """Check that every role that a kind names has a host that can store replicas."""
     roles = sorted({host.role for host in fleet.hosts.values()})
     for kind in fleet.kinds:
         for index, role in enumerate(kind.roles):
@@ -380,10 +382,10 @@ def _check_roles(fleet: Fleet, findings: Findings) -> None:
 
 
 def _check_stores(fleet: Fleet, findings: Findings) -> None:
-    """More copies wanted than there are places. A fleet of one is only beginning and needs no telling."""
+    """Warn if `min_copies` exceeds the available stores. A one-node cluster is just starting, so it is exempt."""
     stores = {host.nfs_group or host.name for host in fleet.hosts.values() if not host.excluded}
     if len(stores) == 2 and not fleet.min_copies_stated:
-        return  # one other copy is enough there
+        return  # one remote copy is the default for two stores
     if len(fleet.hosts) > 1 and len(stores) - 1 < fleet.routing.min_copies:
         message = f"{fleet.routing.min_copies} copies besides the origin's want more than {len(stores)} stores"
         hint = "Artifacts stay at risk until more hosts join; or lower min_copies."

@@ -1,4 +1,4 @@
-"""Schedules as cron writes them, in UTC, so that every node says the same. The one module that knows cronsim."""
+"""Cron schedules, evaluated in UTC so that all nodes agree. Only this module imports cronsim."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from cronsim import CronSim, CronSimError
 
 
 def check_schedule(text: str) -> str:
-    """A schedule as cron writes it. Raises ValueError with a sentence."""
+    """Return a valid cron schedule unchanged. Raises ValueError."""
     try:
         CronSim(text, datetime.now(UTC))
     except CronSimError as error:
@@ -17,7 +17,7 @@ def check_schedule(text: str) -> str:
 
 
 def last_due(schedule: str, now: float) -> int:
-    """The latest scheduled moment that is not in the future, in seconds since 1970."""
+    """Return the latest scheduled Unix time that is not in the future."""
     after = datetime.fromtimestamp(int(now) + 1, UTC)
     return int(next(CronSim(schedule, after, reverse=True)).timestamp())
 

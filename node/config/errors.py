@@ -1,7 +1,4 @@
-"""What is wrong with a configuration: one problem, all of them as an exception, and the book they are collected in.
-
-Every reader of configuration writes into one `Findings`, so that a user sees every mistake at once with its line.
-"""
+"""Configuration errors. All readers collect them in one `Findings`, so that the user sees every mistake at once."""
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
@@ -9,11 +6,11 @@ from difflib import get_close_matches
 
 from protocol.errors import Code, SporeError
 
-# A file with more mistakes than this is not a hosts file; a list that long helps nobody, and each one costs time.
+# a longer list helps nobody, and each problem costs time
 PROBLEMS_MAX = 200
-# Enough of a wrong value to recognise it in the file; the rest would only fill the terminal.
+# enough to recognize a value without flooding the terminal
 SHOWN_CHARACTERS_MAX = 80
-# Comparing one word with this many takes some milliseconds; a file may hold a thousand wrong words.
+# one comparison takes a few milliseconds, and a file may have a thousand misspelled words
 COMPARED_WORDS_MAX = 200
 
 Path = tuple[str | int, ...]
@@ -21,7 +18,7 @@ Path = tuple[str | int, ...]
 
 @dataclass(frozen=True, slots=True)
 class Problem:
-    """One mistake: where it stands (line 0: nowhere in particular), what is wrong and what to do instead."""
+    """One error or warning, with its location (line 0 if there is none) and a suggested fix."""
 
     line: int
     path: str
@@ -30,14 +27,14 @@ class Problem:
     suggestion: str
 
     def describe(self, filename: str) -> str:
-        """`file:line: path: message. suggestion`, as editors and people read it."""
+        """Format the problem as `file:line: path: message. suggestion`."""
         place = f"{filename}:{self.line}" if self.line else filename
         setting = f"{self.path}: " if self.path else ""
         return f"{place}: {setting}{self.message}. {self.suggestion}".rstrip()
 
 
 class ConfigError(SporeError):
-    """A configuration that cannot be used, with every problem found in it, in the order of the file."""
+    """The configuration is invalid. `problems` lists all errors in file order."""
 
     code = Code.INVALID_CONFIG
 
@@ -48,7 +45,7 @@ class ConfigError(SporeError):
 
 
 class BadValueError(SporeError, ValueError):
-    """A single value that cannot be read. Raised by the readers of values, turned into a `Problem` with its line."""
+    """One value is invalid. The caller converts this to a `Problem` with a line number."""
 
     code = Code.INVALID_CONFIG
 
@@ -60,7 +57,7 @@ class BadValueError(SporeError, ValueError):
 
 @dataclass(slots=True)
 class Findings:
-    """The book in which the readers of one file note errors and warnings. `lines` tells where each path stands."""
+    """Collects the errors and warnings of one file. `lines` maps each path to its line number."""
 
     lines: Mapping[Path, int] = field(default_factory=dict)
     errors: list[Problem] = field(default_factory=list)
@@ -69,13 +66,13 @@ class Findings:
     def error(
         self, path: Path, message: str, suggestion: str = "", value: object = "", line: int | None = None
     ) -> None:
-        """Note a mistake that makes the file unusable; the line only where the path alone does not tell it."""
+        """Record an error. Pass `line` only if the path does not determine it."""
         if len(self.errors) < PROBLEMS_MAX:
             problem = self._problem(path, message, suggestion, value)
             self.errors.append(problem if line is None else replace(problem, line=line))
 
     def warning(self, path: Path, message: str, suggestion: str = "", value: object = "") -> None:
-        """Note something that works and is probably not meant."""
+        """Record a setting that is valid but probably unintended."""
         if len(self.warnings) < PROBLEMS_MAX:
             self.warnings.append(self._problem(path, message, suggestion, value))
 
@@ -83,31 +80,31 @@ class Findings:
         return Problem(self.line(path), dotted(path), shown(value) if value != "" else "", message, suggestion)
 
     def line(self, path: Path) -> int:
-        """The line of a path, or of the nearest thing around it that stands in the file."""
+        """Return the line of a path, or of its nearest ancestor in the file."""
         while path and path not in self.lines:
             path = path[:-1]
         return self.lines.get(path, 0)
 
 
 def dotted(path: Path) -> str:
-    """`hosts.gpu-1.address`, with the unprintable made visible and the endless cut."""
+    """Format a path like `hosts.gpu-1.address`, escaped and truncated."""
     return ".".join(shown(part).strip("'") if isinstance(part, str) else str(part) for part in path)
 
 
 def shown(value: object) -> str:
-    """A value as it may be printed: quoted, on one line, no terminal control characters, not endless."""
+    """Format a value for a message: quoted, on one line, escaped and truncated."""
     text = ascii(value) if isinstance(value, str) and not value.isprintable() else repr(value)
     return text if len(text) <= SHOWN_CHARACTERS_MAX else text[: SHOWN_CHARACTERS_MAX - 1] + "…"
 
 
 def did_you_mean(wrong: str, known: Iterable[str], otherwise: str) -> str:
-    """A suggestion naming the closest known word, or the sentence given."""
+    """Suggest the closest known word, or return `otherwise`."""
     words = sorted(known)[:COMPARED_WORDS_MAX]
     close = get_close_matches(wrong.lower()[:64], words, n=1, cutoff=0.6)
     return f"Did you mean {close[0]}?" if close else otherwise
 
 
 class StartupError(SporeError):
-    """The agent cannot run like this; one sentence says what is wrong and what to do."""
+    """The agent cannot start with this configuration."""
 
     code = Code.STARTUP_FAILED

@@ -1,7 +1,6 @@
-"""The hosts file of the system that spore replaces, put into our words as far as it means the same.
+"""Translates the hosts file of the legacy system that spore replaces, and lists the settings that have no equivalent.
 
-What its settings mean was read off its own reader, `ai-service/app/config/cluster_config.py` of RingRift. What has no
-counterpart is left out, and named.
+The meanings come from that system's reader, `ai-service/app/config/cluster_config.py` in RingRift.
 """
 
 from __future__ import annotations
@@ -22,22 +21,21 @@ Tree = dict[str, object]
 
 PLAIN = re.compile(r"[A-Za-z0-9/][\w./-]*( [\w./-]+)*|~/[\w./-]+", re.ASCII)
 
-# What no hosts file of ours can have, by section.
+# Keys that occur only in a legacy file, by section.
 TOP = frozenset({"auto_sync", "elo_sync", "p2p_voters"})
 ROUTING = frozenset({"replication_target", "excluded_hosts", "priority_hosts", "target_disk_usage_percent"})
 HOST = frozenset({"ssh_host", "ssh_user", "ssh_port", "ssh_key", "tailscale_ip"})
-# Its names of settings that mean the same here.
+# Legacy keys that have a direct equivalent.
 RENAMED_ROUTING: Mapping[str, str] = {"replication_target": "min_copies"}
 RENAMED_AUTO_SYNC: Mapping[str, str] = {"interval_seconds": "auto_sync_interval_seconds"}
 RENAMED_SSH: Mapping[str, str] = {"ssh_host": "host", "ssh_user": "user", "ssh_port": "port", "ssh_key": "key"}
 RENAMED_HOST: Mapping[str, str] = {"bandwidth_mbps": "bandwidth_limit_mbps", "skip_sync_receive": "excluded"}
-GONE = frozenset({"retired", "terminated"})  # of `status`: such a host does not come back
+GONE = frozenset({"retired", "terminated"})  # values of `status` for hosts that will not return
 
 
 @dataclass(slots=True)
 class Former:
-    """One file in our words. `left_out` has what has no counterpart, by where it stood. Read by the checks and by
-    `spore check --convert`."""
+    """A translated file. `left_out` has the settings without an equivalent, by their original path."""
 
     tree: Tree = field(default_factory=dict)
     left_out: dict[Path, object] = field(default_factory=dict)
@@ -45,7 +43,7 @@ class Former:
 
 
 def is_former(tree: Mapping[str, object]) -> bool:
-    """Whether a file has any setting that only that system knew."""
+    """Return whether a file has any legacy-only setting."""
     hosts = _section(tree.get("hosts")).values()
     return (
         not TOP.isdisjoint(tree)
@@ -55,7 +53,7 @@ def is_former(tree: Mapping[str, object]) -> bool:
 
 
 def translated(tree: Tree, findings: Findings) -> Former:
-    """The file in our words; a warning says what is left out."""
+    """Translate a legacy file, and record a warning that lists the omitted settings."""
     made = Former(lines=dict(findings.lines))
     hosts = _section(tree.get("hosts"))
     gone = {name for name, entry in hosts.items() if str(_section(entry).get("status")).lower() in GONE}
@@ -80,14 +78,14 @@ def _section(content: object) -> Mapping[str, object]:
 
 
 def _names(content: object) -> list[object]:
-    """A list of hosts, or a single one."""
+    """Normalize one host or a list of hosts to a list."""
     if isinstance(content, list):
         return content
     return [content] if content else []
 
 
 def _excluded(routing: Mapping[str, object], made: Former) -> list[object]:
-    """That system takes a name there, or a section with `name` and what the host receives all the same."""
+    """Return the excluded hosts. A legacy entry is a name, or a section with `name` and exceptions."""
     entries = _names(routing.get("excluded_hosts"))
     for number, entry in enumerate(entries):
         here = ("sync_routing", "excluded_hosts", number)
@@ -96,7 +94,7 @@ def _excluded(routing: Mapping[str, object], made: Former) -> list[object]:
 
 
 def _routing(tree: Tree, gone: set[str], made: Former) -> Tree:
-    """`sync_routing` and `auto_sync` in one."""
+    """Merge `sync_routing` and `auto_sync`."""
     routing, automatic = _section(tree.get("sync_routing")), _section(tree.get("auto_sync"))
     found: Tree = {}
     excluded = [*_excluded(routing, made), *_names(automatic.get("exclude_hosts"))]
@@ -122,7 +120,7 @@ def _routing(tree: Tree, gone: set[str], made: Former) -> Tree:
 
 
 def _storage(place: object, tree: Tree, here: Path, made: Former) -> object:
-    """There it is a host of the file; here one outside, with its own way to reach it."""
+    """Translate a backup destination, which the legacy file lists as a host, to an entry with its own SSH settings."""
     if not isinstance(place, dict):
         return place
     made.left_out |= {(*here, key): value for key, value in place.items() if key not in ExternalSettings.model_fields}
@@ -148,9 +146,9 @@ def _hosts(tree: Tree, gone: set[str], made: Former) -> Tree:
 
 
 def _host(name: str, entry: Tree, made: Former) -> Tree:
-    """One entry. It is dialled as that system did: at its Tailscale address, else where SSH reaches it."""
+    """Translate a host. As in the legacy system, its address is its Tailscale IP, or else its SSH host."""
     ssh = _ssh(entry)
-    mapped = ssh.get("port", "22") != "22"  # a proxy or a container's port: ours is not behind it
+    mapped = ssh.get("port", "22") != "22"  # a proxy or a container mapping, which does not forward spore's port
     where = entry.get("tailscale_ip") or (None if mapped else ssh.get("host"))
     found: Tree = {}
     if where:
@@ -180,7 +178,7 @@ def _ssh(entry: Mapping[str, object]) -> Tree:
 
 
 def _common_folder(paths: object) -> str:
-    """The root in which all kinds of files lie; which is which, `kinds` says for all hosts."""
+    """Return the common ancestor of a host's storage paths, which becomes its root."""
     places = [str(path) for path in _section(paths).values()]
     if not places or not all(path.startswith("/") for path in places):
         return ""
@@ -189,7 +187,7 @@ def _common_folder(paths: object) -> str:
 
 
 def written(made: Former) -> str:
-    """The file anew, in YAML. What is left out stands as a comment where it would belong."""
+    """Render a translated file as YAML, with the omitted settings as comments."""
     lines = [
         "# Written by `spore check --convert`. Settings in comments have no counterpart here.",
         "",
@@ -224,7 +222,7 @@ def _line(key: str, value: object) -> str:
 
 
 def _flow(value: object) -> str:
-    """A value on one line: plain where every reader takes it for the same text, else quoted as JSON and YAML are."""
+    """Format a value on one line, quoted unless every YAML reader would parse it as the same text."""
     if isinstance(value, dict):
         return f"{{{', '.join(_line(str(key), each) for key, each in value.items())}}}"
     if isinstance(value, list):

@@ -1,6 +1,6 @@
-"""This node's own entry, as it holds on this machine: the hosts file, then what the machine and its environment say.
+"""Computes this node's effective entry from the hosts file, the detected machine and the environment.
 
-The fleet's hash stays that of the file: other nodes go by what this one says of itself in its row.
+The config hash remains that of the file. Other nodes learn the effective values from this node's member row.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ from node.host.cloud_detection import Machine
 from protocol.fleet import BANDWIDTH_VARIABLE, Bandwidth, Fleet, Host
 from protocol.names import OWN_FOLDER
 
-STATED = "its entry in the hosts file"  # as `node.config.checks` writes it: what is stated is not detected otherwise
+STATED = "its entry in the hosts file"  # must match `node.config.checks`; detection never overrides it
 
 
 def on_this_machine(fleet: Fleet, node: str, env: Mapping[str, str], machine: Machine, laptop: bool = False) -> Fleet:
-    """The fleet with this node's entry changed for this process. Raises ConfigError for bad variables."""
+    """Return the fleet with this node's effective entry. Raises ConfigError for invalid variables."""
     host = _detected(fleet, fleet.host(node), machine)
     if laptop:
         host = replace(host, excluded=True, address=None, advertise=None, listen="127.0.0.1:0")
@@ -33,7 +33,7 @@ def on_this_machine(fleet: Fleet, node: str, env: Mapping[str, str], machine: Ma
 
 
 def _detected(fleet: Fleet, host: Host, machine: Machine) -> Host:
-    """Never against what is stated; and a node that keeps the cluster's key, or shares its root, is what it is."""
+    """Apply detected properties that are not set. An issuer or a node with a shared root never becomes ephemeral."""
     if host.provider is None and machine.provider:
         host = replace(host, provider=machine.provider)
     bound = host.issuer or host.nfs_group is not None or host.ephemeral_by == STATED
@@ -43,14 +43,14 @@ def _detected(fleet: Fleet, host: Host, machine: Machine) -> Host:
 
 
 def _limited(fleet: Fleet, host: Host, env: Mapping[str, str]) -> Host:
-    """The core plans with the limit that the environment states."""
+    """Apply the environment's bandwidth limit, which the core uses for planning."""
     if not env.get(BANDWIDTH_VARIABLE, "").strip():
         return host
     return replace(host, bandwidth_limit=Bandwidth(fleet.egress_bytes_per_second(host.name, env)))
 
 
 def _overrides(fleet: Fleet, host: Host, env: Mapping[str, str], machine: Machine) -> dict[str, object]:
-    """Settings of routing: what the environment states, and the budget of the last flush where nobody states one."""
+    """Return the routing overrides from the environment, and the provider's flush time if none is set."""
     routing = before = replace_host(fleet, host).routing_for(host.name)
     if routing.flush_seconds is None and machine.flush_seconds is not None:
         routing = replace(routing, flush_seconds=machine.flush_seconds)
@@ -60,7 +60,7 @@ def _overrides(fleet: Fleet, host: Host, env: Mapping[str, str], machine: Machin
 
 
 def replace_host(fleet: Fleet, host: Host) -> Fleet:
-    """The fleet with one host's entry changed for this process; the hash stays that of the file."""
+    """Return the fleet with one host's entry replaced and the config hash unchanged."""
     if not host.listed:
         return fleet.with_joined(host)
     changed = replace(fleet, hosts={**fleet.hosts, host.name: host})
@@ -69,10 +69,10 @@ def replace_host(fleet: Fleet, host: Host) -> Fleet:
 
 
 def root_of(host: Host, directory: Path) -> Path:
-    """A relative root lies in the node's folder. The first release took it from the working directory: a store that it
-    made there stays in use. So does a store in a directory named `~`, made by a release that did not expand it.
+    """Resolve a node's root. A relative root is relative to the data directory. Raises StartupError for `~unknown`.
 
-    Raises StartupError if the root names the home directory of an unknown user.
+    Older releases resolved it from the working directory and did not expand `~`. A store that they created stays in
+    use.
     """
     stated = host.root or "files"
     expanded = os.path.expanduser(stated)
@@ -86,7 +86,7 @@ def root_of(host: Host, directory: Path) -> Path:
 
 
 def unexpanded_root(host: Host, root: Path) -> str:
-    """A warning if `root_of` chose a store in a directory named `~`; otherwise ""."""
+    """Return a warning if `root_of` chose a store in a directory named `~`, and otherwise ""."""
     expanded = os.path.expanduser(host.root or "")
     if expanded == (host.root or "") or root == Path(expanded):
         return ""

@@ -9,7 +9,7 @@ from protocol.fleet import Fleet, split_address
 
 
 def needing_restart(started: Fleet, reloaded: Fleet, node: str) -> list[str]:
-    """The settings that differ from those at the start and that the agent reads only then."""
+    """Return the changed settings that the agent reads only at startup."""
     before, after = _read_at_start(started, node), _read_at_start(reloaded, node)
     changed = [name for name in before if before[name] != after[name]]
     return [name for name in changed if name != "address" or "listen" not in changed]
@@ -32,7 +32,7 @@ def _read_at_start(fleet: Fleet, node: str) -> dict[str, object]:
 
 
 def overridden(previous: Fleet, reloaded: Fleet, node: str, env: Mapping[str, str]) -> dict[str, str]:
-    """The changed settings that an environment variable overrides, each with the name of its variable."""
+    """Return the changed settings that an environment variable overrides, each with the variable's name."""
     sections = (
         (ENVIRONMENT, previous.routing_for(node), reloaded.routing_for(node)),
         (HOST_ENVIRONMENT, previous.host(node), reloaded.host(node)),

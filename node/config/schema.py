@@ -1,7 +1,6 @@
-"""The settings of a hosts file: their names, units, bounds and meanings, as pydantic models.
+"""The settings of a hosts file as pydantic models, with their units, bounds and descriptions.
 
-A field that is not stated is None here; what then holds is decided by the defaults in `protocol/fleet.py` alone.
-`SETTINGS` lists every setting with its default, for the starter file and for the test that guards the documentation.
+An unset field is None here, because the defaults are defined only in `protocol/fleet.py`. `all_settings` combines both.
 """
 
 from collections.abc import Callable, Mapping
@@ -16,8 +15,8 @@ from node.config import values
 from node.config.errors import PROBLEMS_MAX, BadValueError, Findings, Path, did_you_mean, shown
 from protocol.fleet import GIB, MIB, Bandwidth, Host, Kind, Priority, Routing, Ssh, Target
 
-DAY_SECONDS = 86400.0  # no timer of an agent is meant to be rarer than daily
-LIST_MAX = 1000  # more patterns or groups than a fleet has hosts are a mistake, and each is tried per host
+DAY_SECONDS = 86400.0  # every timer of an agent fires at least daily
+LIST_MAX = 1000  # a longer list is a mistake, and each pattern is matched against every host
 
 
 def _reads(read: Callable[[str], object]) -> PlainValidator:
@@ -41,7 +40,7 @@ def _bytes(least: int) -> PlainValidator:
 
 
 def _setting(unit: str, meaning: str, **more: Any) -> Any:
-    """A setting that need not be stated."""
+    """Declare an optional setting."""
     return Field(None, description=meaning, json_schema_extra={"unit": unit}, **more)
 
 
@@ -63,7 +62,7 @@ Percent = Annotated[float | None, _reads(values.read_percent)]
 
 
 class Section(BaseModel):
-    """What all sections share: unknown keys are errors."""
+    """The base class of all sections. Unknown keys are errors."""
 
     model_config = ConfigDict(extra="forbid", frozen=True, arbitrary_types_allowed=True)
 
@@ -108,7 +107,7 @@ class AllowedSettings(Section):
 
 
 class SharedSettings(Section):
-    """What stands under `sync_routing` and, to override it, in a host's entry."""
+    """The settings of `sync_routing` that a host's entry can override."""
 
     auto_sync_interval_seconds: Annotated[float | None, _seconds(0.1, DAY_SECONDS)] = _setting(
         "seconds", "rescan, look at what is pending, and take at most one snapshot of each changed database"
@@ -216,7 +215,7 @@ class SyncRoutingSettings(SharedSettings):
 
 
 class KindSettings(Section):
-    """One entry of `kinds`. For a default kind only what is stated changes."""
+    """One entry of `kinds`. For a default kind, unset fields keep their defaults."""
 
     paths: list[Glob] | None = _setting(
         "list of globs", "the files of this kind below the root; `**` is any number of folders", max_length=64
@@ -270,7 +269,7 @@ class KindSettings(Section):
 
 
 class SshSettings(Section):
-    """How a host is reached over SSH, by deployment and by agents that cannot reach its own port."""
+    """SSH access to a host, for deployment and for agents that cannot reach its port."""
 
     host: Annotated[str | None, _reads(values.read_host_name)] = _setting(
         "host name", "where SSH reaches it, when that is not the host of its address"
@@ -295,7 +294,7 @@ class TargetSettings(Section):
 
 
 class HostSettings(SharedSettings):
-    """One entry of `hosts`: the node, and whatever of `sync_routing` differs there."""
+    """One entry of `hosts`: the node's own settings, and its overrides of `sync_routing`."""
 
     address: Address = _setting(
         "host:port", "where others dial it; without one it only dials out; port 7946 unless said"
@@ -330,7 +329,7 @@ class HostSettings(SharedSettings):
 
 
 class FileSettings(Section):
-    """The top level. The sections are read one by one, so that a mistake in one does not hide those in others."""
+    """The top level. Sections are validated separately, so that an error in one does not hide the others."""
 
     cluster: Annotated[str | None, _reads(values.read_cluster)] = _setting(
         "name", "the cluster's name; `fleet` unless said"
@@ -343,7 +342,7 @@ class FileSettings(Section):
 
 @dataclass(frozen=True, slots=True)
 class Setting:
-    """One setting as it is documented. Made here; read by the starter file and the test of the documentation."""
+    """The documentation of one setting, for the template and the reference."""
 
     section: str
     name: str
@@ -352,7 +351,7 @@ class Setting:
     meaning: str
 
 
-# The fields of the values in `protocol/fleet.py` that bear another name than the key in the file.
+# The keys whose field in `protocol/fleet.py` has a different name.
 FIELD_NAMES: Mapping[str, str] = {
     "copy_max": "copy_max_bytes",
     "bandwidth_limit_mbps": "bandwidth_limit",
@@ -366,7 +365,7 @@ ENVIRONMENT: Mapping[str, str] = {
     "SPORE_SYNC_MAX_DISK_USAGE": "max_disk_usage_percent",
     "SPORE_FLUSH_SECONDS": "flush_seconds",
 }
-# What a machine that the hosts file does not list, or not wholly, says of itself.
+# The variables with which a machine supplements or replaces its entry in the hosts file.
 HOST_ENVIRONMENT: Mapping[str, str] = {
     "SPORE_ADVERTISE": "advertise",
     "SPORE_LISTEN": "listen",
@@ -377,7 +376,7 @@ HOST_ENVIRONMENT: Mapping[str, str] = {
 
 
 def default_text(value: object, unit: str) -> str:
-    """A default as a user would write it; a dash when nothing is stated."""
+    """Format a default as a user would write it, or as a dash if there is none."""
     if value is None or value in ((), "", {}):
         return "—"
     if isinstance(value, bool):
@@ -389,7 +388,7 @@ def default_text(value: object, unit: str) -> str:
 
 
 def _settings(section: str, model: type[Section], defaults: object, skip: frozenset[str]) -> list[Setting]:
-    """The settings of one section, with the defaults that its value in `protocol/fleet.py` has."""
+    """Return the settings of one section, with their defaults from `protocol/fleet.py`."""
     listed = []
     for name, info in model.model_fields.items():
         extra = info.json_schema_extra
@@ -402,7 +401,7 @@ def _settings(section: str, model: type[Section], defaults: object, skip: frozen
 
 
 def all_settings() -> tuple[Setting, ...]:
-    """Every setting of every section, in the order of the models."""
+    """Return all settings in the order of the models."""
     shared = frozenset(SharedSettings.model_fields)
     return (
         *_settings("", FileSettings, None, frozenset()),
@@ -422,7 +421,7 @@ SECTION_MODELS: Mapping[str, type[Section]] = {
     "kinds": KindSettings,
     "the top level": FileSettings,
 }
-# Lists of hosts under `sync_routing` have another form in the entry of one host.
+# Hints for the `sync_routing` lists that are written differently in a host's entry.
 FORM_IN_A_HOST: Mapping[str, str] = {
     "exclude_from_sync": "Write excluded: true in the host's entry.",
     "ephemeral_hosts": "Write ephemeral: true in the host's entry.",
@@ -433,12 +432,9 @@ M = TypeVar("M", bound=Section)
 
 
 def read_section(model: type[M], content: object, path: Path, findings: Findings) -> M:
-    """Read one section as far as it can be read; what cannot be is noted and left out.
-
-    All fields of the models read this way may be absent, so that what remains is always a section.
-    """
+    """Validate a section, recording and omitting invalid fields. All fields of `model` must be optional."""
     if not isinstance(content, dict):
-        if content is not None:  # a section whose lines are all commented out is an empty one
+        if content is not None:  # a section whose lines are all commented out is empty
             findings.error(
                 path, "a section of `key: value` lines belongs here", "Indent the settings below it.", content
             )
@@ -454,7 +450,7 @@ def read_section(model: type[M], content: object, path: Path, findings: Findings
 
 
 def _note(problem: ErrorDetails, model: type[Section], path: Path, findings: Findings) -> None:
-    """Turn what pydantic found into a sentence of ours."""
+    """Record a pydantic error with spore's wording."""
     where, value = (*path, *problem["loc"]), problem.get("input")
     cause = problem.get("ctx", {}).get("error")
     key = str(problem["loc"][-1])
@@ -473,7 +469,7 @@ def _note(problem: ErrorDetails, model: type[Section], path: Path, findings: Fin
 
 
 def _instead(key: str, model: type[Section], loc: tuple[int | str, ...], path: Path) -> str:
-    """What an unknown key was probably meant to be: a neighbour's name, or a setting of another section."""
+    """Suggest a fix for an unknown key: a similar key, or the section that it belongs in."""
     inner: Mapping[str, type[Section]] = {
         "ssh": SshSettings,
         "allowed_external_storage": ExternalSettings,
@@ -490,7 +486,7 @@ def _instead(key: str, model: type[Section], loc: tuple[int | str, ...], path: P
 
 
 def stated(settings: Section, target: type) -> dict[str, Any]:
-    """The settings that the file states and that are fields of the target, under the names they have there."""
+    """Return the explicitly set values that are fields of `target`, under the target's field names."""
     known = {entry.name for entry in fields(target)}
     found = {FIELD_NAMES.get(key, key): getattr(settings, key) for key in sorted(settings.model_fields_set)}
     kept = {key: value for key, value in found.items() if key in known and value is not None}

@@ -1,4 +1,4 @@
-"""The entries of `allowed_external_storage`: a folder behind SSH or a bucket, and what contradicts itself in them."""
+"""Parses and cross-checks the backup destinations in `allowed_external_storage`: SSH directories and buckets."""
 
 from dataclasses import replace
 from glob import escape
@@ -8,20 +8,20 @@ from node.config.schema import ExternalSettings, stated
 from protocol.fleet import LIVE, OUTPUT_KIND, ExternalStorage, Fleet, Kind, Ssh
 
 KEY = "allowed_external_storage"
-HIDDEN_DEPTH_MAX = 6  # `**` enters no hidden folder, so each depth is a glob; Hydra has `DATE/TIME/.hydra`
+HIDDEN_DEPTH_MAX = 6  # `**` skips hidden directories, so each depth needs a glob; Hydra uses `DATE/TIME/.hydra`
 OF_SSH = ("host", "path", "ssh")
 OF_BUCKETS = ("kinds", "folder", "link", "endpoint", "region", "profile", "provider")
 
 
 def read_storages(places: list[ExternalSettings], path: Path, findings: Findings) -> tuple[ExternalStorage, ...]:
-    """The entries that stand in one section, as far as they can be used."""
+    """Parse the entries of one section, recording any errors."""
     found: list[ExternalStorage] = []
     for index, place in enumerate(places):
         here = (*path, KEY, index)
         storage = _bucket(place, here, findings) if place.url else _behind_ssh(place, here, findings)
         if any((other.host, other.path) == (storage.host, storage.path) for other in found):
             hint = "Keep one entry; a schedule can name several hours, such as 0 3,15 * * *."
-            findings.error(here, f"{storage.name} is listed twice", hint)  # how copies stand is noted by these two
+            findings.error(here, f"{storage.name} is listed twice", hint)  # host and path key the backup state
         found.append(storage)
     return tuple(found)
 
@@ -54,7 +54,7 @@ def _bucket(place: ExternalSettings, here: Path, findings: Findings) -> External
 
 
 def with_outputs(fleet: Fleet) -> Fleet:
-    """Every file in a `folder` of a bucket is to go there: what no other kind takes is of the kind `output`."""
+    """Add the kind `output`, which matches the otherwise unmatched files in each bucket's `folder`."""
     folders = sorted({escape(storage.folder.lower()) for _, storage in _listed(fleet) if storage.folder})
     if not folders:
         return fleet

@@ -1,7 +1,4 @@
-"""The commented hosts file that `spore init` writes: what is needed, and every other setting with its default.
-
-All names, defaults and meanings come from the models and from `protocol/fleet.py`, so that the file cannot drift.
-"""
+"""Generates the commented hosts file of `spore init` from the schema and the defaults, so that it cannot drift."""
 
 import json
 import re
@@ -10,10 +7,10 @@ from collections.abc import Mapping
 from node.config.schema import Setting, all_settings
 from protocol.fleet import DEFAULT_KINDS, OTHER_BANDWIDTH, PROVIDER_BANDWIDTH, Bandwidth, Kind
 
-# Words that YAML readers other than ours take for something else than text.
+# Words that other YAML readers parse as booleans or null.
 SPECIAL_WORDS = frozenset({"null", "true", "false", "yes", "no", "on", "off", "y", "n"})
 
-# What a setting without a default may look like; shown in comments only.
+# Example values for the settings that have no default.
 EXAMPLES = {
     "bandwidth_limit_mbps": "50",
     "bandwidth_limit": "400 Mbit/s",
@@ -44,7 +41,7 @@ EXAMPLES = {
 
 
 def starter_text(cluster: str, node: str, address: str, others: Mapping[str, str]) -> str:
-    """The file for a new cluster: the issuer, and other hosts by name and address. The caller has checked the names."""
+    """Return the hosts file for a new cluster with `node` as its issuer. The caller has validated the names."""
     settings = all_settings()
     shared = _commented([entry for entry in settings if entry.section == "sync_routing"], "  ")
     own = [entry for entry in settings if entry.section == "hosts" and entry.name not in ("address", "issuer", "role")]
@@ -65,7 +62,7 @@ def starter_text(cluster: str, node: str, address: str, others: Mapping[str, str
             "    # Whatever stands under sync_routing can be stated here too, for this host alone.",
             *[
                 f"  {quoted(name)}: {{address: {json.dumps(there)}, role: worker{', issuer: true' * (number == 0)}}}"
-                for number, (name, there) in enumerate(others.items())  # a second issuer, so that one may be lost
+                for number, (name, there) in enumerate(others.items())  # a second issuer, in case the first is lost
             ],
             "",
             "sync_routing:",
@@ -82,13 +79,13 @@ def starter_text(cluster: str, node: str, address: str, others: Mapping[str, str
 
 
 def quoted(name: str) -> str:
-    """A name as every YAML reader takes it for text."""
+    """Quote a name unless every YAML reader parses it as text."""
     plain = re.fullmatch(r"[a-z][a-z0-9-]*", name) and name not in SPECIAL_WORDS
     return name if plain else json.dumps(name)
 
 
 def provider_line() -> str:
-    """The provider table on one line."""
+    """Format the providers' default bandwidth limits on one line."""
     parts = [f"{name} {_megabytes(limit)}" for name, limit in PROVIDER_BANDWIDTH.items()]
     return ", ".join([*parts, f"others {_megabytes(OTHER_BANDWIDTH)}"])
 
@@ -98,8 +95,9 @@ def _megabytes(limit: Bandwidth) -> str:
 
 
 def kind_line(kind: Kind) -> str:
-    """One kind as an entry of `kinds`."""
-    globs = [glob for glob in kind.usual if not glob.endswith("/.*")]  # stated, this one would take drafts too
+    """Format a kind as an entry of `kinds`."""
+    # as an explicit glob it would match temp files too
+    globs = [glob for glob in kind.usual if not glob.endswith("/.*")]
     parts = [f"paths: {json.dumps(globs)}", f"namespace: {kind.namespace}", f"strategy: {kind.strategy}"]
     parts += [f"versions: {kind.versions}"] + ([f"snapshot: {kind.snapshot}"] if kind.snapshot else [])
     parts += [f"keep: {kind.newest_kept}"] if kind.newest_kept else []
@@ -107,7 +105,7 @@ def kind_line(kind: Kind) -> str:
 
 
 def _commented(settings: list[Setting], indent: str) -> list[str]:
-    """Two comment lines for each setting: what it means, and how it is written."""
+    """Return two comment lines per setting: its description and its syntax."""
     lines = []
     for entry in settings:
         value = EXAMPLES.get(entry.name, entry.default) if entry.default == "—" else entry.default

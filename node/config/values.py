@@ -1,7 +1,6 @@
-"""Reading single values of a hosts file: from the text that stands there to a checked value.
+"""Parsers for single values in a hosts file. Each takes text and returns a value or raises `BadValueError`.
 
-Every reader takes text and returns a value or raises `BadValueError` with a message and a suggestion. Values are
-read from their text, never from what YAML makes of it, so that a host named `no` is not false and `1:30` is not 90.
+They parse the original text and not YAML's interpretation, so a host named `no` is not false and `1:30` is not 90.
 """
 
 import re
@@ -13,21 +12,21 @@ from node.config.errors import BadValueError, did_you_mean, shown
 from protocol.fleet import LIVE, MEGABYTE, PORT_DEFAULT, RESERVED_FOLDERS, Bandwidth, parse_megabytes_per_second
 
 NUMBER = r"(\d{1,15}(?:\.\d{1,9})?)"
-# A node id becomes a certificate's name and a folder: lower case, at most one DNS label's length.
+# A node id is used in certificates and paths, so it is lower case and no longer than a DNS label.
 NODE_ID = re.compile(r"[a-z0-9](?:[a-z0-9._-]{0,61}[a-z0-9])?")
 NODE_PATTERN = re.compile(r"[a-z0-9._*?\[\]!-]{1,128}")
 KIND_NAME = re.compile(r"[a-z][a-z0-9_-]{0,31}")
 LABEL = re.compile(r"[a-z0-9](?:[a-z0-9._/-]{0,62}[a-z0-9])?")
 HOST_NAME = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9._-]{0,251}[A-Za-z0-9])?")
 USER_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_.-]{0,31}")
-IDENTIFIER = r"[A-Za-z_][A-Za-z0-9_]{0,62}"  # of SQL, without any need of quotes
-# Azure's account may stand before its container.
+IDENTIFIER = r"[A-Za-z_][A-Za-z0-9_]{0,62}"  # a SQL identifier that needs no quotes
+# An Azure URL may have `account@` before the container.
 BUCKET_URL = re.compile(r"(?ai)(s3|gs|az)://((?:(?<=az://)[a-z0-9]{3,24}@)?[a-z0-9][a-z0-9._-]{1,221})(?:/(.*))?")
 ENDPOINT = re.compile(r"https?://(?:[A-Za-z0-9._-]+|\[[0-9A-Fa-f:.]+\])(?::\d{1,5})?(?:/[A-Za-z0-9._/-]*)?", re.ASCII)
-PREFIX_BYTES_MAX = 255  # a key has 1,024 bytes at most, and names go below the prefix
-PRICE_MAX = 100.0  # for a gigabyte: above any list price, in yen too
-PATH_BYTES_MAX = 1024  # a quarter of Linux' PATH_MAX leaves room for names below
-GLOB_BYTES_MAX = 255  # longer than any layout of folders met; each pattern is tried against every found file
+PREFIX_BYTES_MAX = 255  # an object key has at most 1,024 bytes, including the artifact name
+PRICE_MAX = 100.0  # per gigabyte; above any list price, even in yen
+PATH_BYTES_MAX = 1024  # a quarter of Linux's PATH_MAX, which leaves space for the paths below it
+GLOB_BYTES_MAX = 255  # ample for known layouts; every glob is matched against every file
 
 DURATION_UNITS: Mapping[str, float] = {"": 1, "ms": 0.001, "s": 1, "m": 60, "h": 3600, "d": 86400}
 SIZE_UNITS: Mapping[str, int] = {
@@ -39,12 +38,12 @@ RATE_UNITS: Mapping[str, float] = {
     "B/s": 1, "kB/s": 10**3, "MB/s": 10**6, "GB/s": 10**9,
     "KiB/s": 1 << 10, "MiB/s": 1 << 20, "GiB/s": 1 << 30,
 }  # fmt: skip
-SIZE_BYTES_MAX = 1 << 60  # an exbibyte: above any disk, below where counts stop being exact
-RATE_BYTES_MIN, RATE_BYTES_MAX = 1000, 10**12  # the least that makes progress; more than any link
+SIZE_BYTES_MAX = 1 << 60  # an exbibyte: above any disk, and small enough for exact counts
+RATE_BYTES_MIN, RATE_BYTES_MAX = 1000, 10**12  # the slowest useful rate, and more than any link
 
 
 def read_quantity(text: str, units: Mapping[str, float], example: str) -> float:
-    """A number and its unit, in the base unit (seconds, bytes, bytes per second)."""
+    """Parse a number with a unit, and convert it to the base unit (seconds, bytes or bytes per second)."""
     match = re.fullmatch(rf"\s*{NUMBER}\s*([A-Za-z/%]{{0,8}})\s*", text, re.ASCII)
     if match is None:
         raise BadValueError(f"{shown(text)} is not a number with a unit", f"Write it like {example}.")
@@ -58,37 +57,35 @@ def read_quantity(text: str, units: Mapping[str, float], example: str) -> float:
 
 
 def _within(value: float, least: float, most: float, text: str, unit: str) -> float:
-    """The value, if it lies between the bounds, which are in the base unit."""
     if not least <= value <= most:
         raise BadValueError(f"{shown(text)} is out of range", f"Use {least:g} to {most:g}{unit}.")
     return value
 
 
 def read_seconds(text: str, least: float, most: float) -> float:
-    """A duration: plain seconds, or with ms, s, m, h, d."""
+    """Parse a duration in plain seconds, or with ms, s, m, h or d."""
     return _within(read_quantity(text, DURATION_UNITS, "60, 90s or 5m"), least, most, text, " seconds")
 
 
 def read_bytes(text: str, least: int) -> int:
-    """A size: plain bytes, or with a unit such as MiB or GB."""
+    """Parse a size in plain bytes, or with a unit such as MiB or GB."""
     size_bytes = int(read_quantity(text, SIZE_UNITS, "64 MiB or 1 GiB"))
     return int(_within(size_bytes, least, SIZE_BYTES_MAX, text, " bytes"))
 
 
 def read_percent(text: str) -> float:
-    """A share of a disk. Nothing and everything are refused: both are mistakes that fill or stop a machine."""
+    """Parse a share of a disk. 0 and 100 are rejected, because they would stop or fill a machine."""
     return _within(read_quantity(text, {"": 1, "%": 1}, "70"), 1, 99, text, " percent")
 
 
 def read_count(text: str, least: int, most: int) -> int:
-    """A whole number."""
     if not re.fullmatch(r"\d{1,15}", text, re.ASCII):
         raise BadValueError(f"{shown(text)} is not a whole number", f"Use {least} to {most}.")
     return int(_within(int(text), least, most, text, ""))
 
 
 def read_bandwidth(text: str) -> Bandwidth:
-    """A rate with its unit, bits or bytes, or `none`."""
+    """Parse a rate with a unit of bits or bytes, or `none`."""
     if text.strip().lower() == "none":
         return Bandwidth(None)
     rate = read_quantity(text, RATE_UNITS, "400 Mbit/s, 50 MB/s or none")
@@ -96,12 +93,12 @@ def read_bandwidth(text: str) -> Bandwidth:
 
 
 def read_rate(text: str) -> Bandwidth:
-    """A rate with its unit, or megabytes per second as a plain number, or `none`."""
+    """Parse a rate with a unit, a plain number of megabytes per second, or `none`."""
     return read_bandwidth_mbps(text) if re.fullmatch(r"[0-9.]+", text.strip(), re.ASCII) else read_bandwidth(text)
 
 
 def read_bandwidth_mbps(text: str) -> Bandwidth:
-    """Megabytes per second, as a plain number, or `none`."""
+    """Parse a plain number of megabytes per second, or `none`."""
     try:
         return parse_megabytes_per_second(text)
     except ValueError:
@@ -110,7 +107,6 @@ def read_bandwidth_mbps(text: str) -> Bandwidth:
 
 
 def read_flag(text: str) -> bool:
-    """True or false, in the words that YAML users write."""
     words = {"true": True, "yes": True, "on": True, "false": False, "no": False, "off": False}
     if text.lower() not in words:
         raise BadValueError(f"{shown(text)} is neither true nor false", "Write true or false.")
@@ -118,7 +114,6 @@ def read_flag(text: str) -> bool:
 
 
 def read_choice(text: str, choices: tuple[str, ...]) -> str:
-    """One of a few words."""
     if text not in choices:
         allowed = f"Use {', '.join(choices)}."
         raise BadValueError(f"{shown(text)} is not a choice here", did_you_mean(text, choices, allowed))
@@ -126,7 +121,7 @@ def read_choice(text: str, choices: tuple[str, ...]) -> str:
 
 
 def _matching(text: str, pattern: re.Pattern[str], what: str, rule: str) -> str:
-    """The text, if it has the form; upper case, the most common slip, gets its own suggestion."""
+    """Return the text if it matches. Upper case, the most common mistake, gets its own suggestion."""
     if pattern.fullmatch(text):
         return text
     lower = text.lower()
@@ -150,7 +145,7 @@ read_pattern = partial(
 
 
 def read_address(text: str, binds: bool = False) -> str:
-    """`host:port`, `[ipv6]:port` or a host alone (port 7946), in one form. Wildcards can only be bound."""
+    """Normalize `host:port`, `[ipv6]:port` or a bare host (port 7946). A wildcard address requires `binds`."""
     match = re.fullmatch(r"(?:\[([0-9A-Fa-f:.]{2,45})\]|([^:\[\]]{1,253}))(?::(\d{1,5}))?", text, re.ASCII)
     if match is None:
         hint = f"Write [{text}]:{PORT_DEFAULT}." if _is_ip(text) else "Write host:port, such as 10.0.0.5:7946."
@@ -166,7 +161,7 @@ def read_address(text: str, binds: bool = False) -> str:
 
 
 def _read_address_host(host: str, text: str) -> str:
-    """An IP address in its canonical form, or a host name in lower case."""
+    """Return an IP address in canonical form, or a host name in lower case."""
     if _is_ip(host):
         return str(ip_address(host))
     if HOST_NAME.fullmatch(host) is None or re.fullmatch(r"[0-9.]+", host):
@@ -183,21 +178,21 @@ def _is_ip(host: str) -> bool:
 
 
 def read_path(text: str) -> str:
-    """A folder or file on a machine: absolute, or relative to the node's folder, without steps upwards."""
+    """Parse a path without `..` that is absolute or relative to the node's data directory."""
     if not text or not text.isprintable() or len(text.encode()) > PATH_BYTES_MAX or ".." in text.split("/"):
         raise BadValueError(f"{shown(text)} is not a usable path", "Write an absolute path without '..' in it.")
     return text
 
 
 def read_text(text: str) -> str:
-    """A line of text that is kept as it stands, such as a schedule or a public key."""
+    """Parse one line of free text, such as a public key."""
     if not text or not text.isprintable() or len(text.encode()) > PATH_BYTES_MAX:
         raise BadValueError(f"{shown(text)} is not a line of text", f"Write up to {PATH_BYTES_MAX} bytes.")
     return text
 
 
 def read_glob(text: str) -> str:
-    """A pattern of files below a node's root: relative, no steps upwards, outside the folders that are ours."""
+    """Parse a glob that is relative to the root, has no `..`, and is outside spore's reserved directories."""
     parts = text.split("/")
     if not text.isprintable() or "\\" in text or len(text.encode()) > GLOB_BYTES_MAX:
         raise BadValueError(f"{shown(text)} is not a pattern of files", 'Write it like "games/**/*.db".')
@@ -213,19 +208,18 @@ def read_glob(text: str) -> str:
 
 
 def read_folder_glob(text: str) -> str:
-    """A pattern of folders, with or without a slash at its end."""
+    """Parse a directory glob, with or without a trailing slash."""
     return read_glob(text.removesuffix("/"))
 
 
 def read_file_name(text: str) -> str:
-    """The name of a file in a folder."""
     if "/" in text or text in (".", "..") or read_text(text) != text:
         raise BadValueError(f"{shown(text)} is not the name of a file", "Write it without a folder, such as DONE.")
     return text
 
 
 def read_schedule(text: str) -> str:
-    """When something is due: `live`, or as cron writes it, five fields; read in full where cronsim is installed."""
+    """Parse `live` or a five-field cron schedule. The fields are validated only if cronsim is installed."""
     hint = "Write minute, hour, day, month, weekday, such as 0 */6 * * *; or live, for a bucket."
     if text.strip().lower() == LIVE:
         return LIVE
@@ -242,7 +236,7 @@ def read_schedule(text: str) -> str:
 
 
 def read_rows(text: str) -> str:
-    """A table and one of its columns."""
+    """Parse `table.column`."""
     if not re.fullmatch(rf"{IDENTIFIER}\.{IDENTIFIER}", text):
         hint = "Write it like games.id: letters, digits and '_', beginning with no digit."
         raise BadValueError(f"{shown(text)} is not a table and a column", hint)
@@ -250,7 +244,7 @@ def read_rows(text: str) -> str:
 
 
 def read_price(text: str) -> float:
-    """What a gigabyte costs, as price lists write it: `0.09`, `$0.09`, `0.09/GB`."""
+    """Parse a price per gigabyte, such as `0.09`, `$0.09` or `0.09/GB`."""
     match = re.fullmatch(rf"\s*[$€£]?\s*{NUMBER}\s*(?:/\s*GB)?\s*", text, re.ASCII)
     if match is None:
         raise BadValueError(f"{shown(text)} is not a price", "Write what a GB costs with a point, such as 0.09.")
@@ -258,7 +252,7 @@ def read_price(text: str) -> float:
 
 
 def read_bucket_url(text: str) -> str:
-    """A bucket and perhaps a prefix, without a slash at its end. What is refused is not shown: it may hold a key."""
+    """Parse a bucket URL with an optional prefix. Errors omit the text, because it may contain a secret."""
     match = BUCKET_URL.fullmatch(text.strip())
     if match is None:
         hint = "Write s3://BUCKET/PREFIX, gs://… or az://CONTAINER/…; credentials come from the environment."
@@ -272,7 +266,7 @@ def read_bucket_url(text: str) -> str:
 
 
 def read_endpoint(text: str) -> str:
-    """Where a store answers. What is refused is not shown: it may hold a key."""
+    """Parse an object store's endpoint URL. Errors omit the text, because it may contain a secret."""
     if not ENDPOINT.fullmatch(text.strip()):
         hint = "Write it like https://storage.example.com, without a login or a query."
         raise BadValueError("this is no address of a store", hint)
@@ -280,14 +274,14 @@ def read_endpoint(text: str) -> str:
 
 
 def read_root_folder(text: str) -> str:
-    """One folder below a node's root."""
+    """Parse the path of one directory below the root."""
     if "*" in text:
         raise BadValueError(f"{shown(text)} is a pattern", "Name one folder, such as outputs.")
     return read_folder_glob(text.removeprefix("./"))
 
 
 def scalar(read: Callable[[str], object]) -> Callable[[object], object]:
-    """A reader of text as a reader of whatever stands in the file: only a single value has a text."""
+    """Wrap a text parser so that it rejects missing values, lists and sections."""
 
     def read_scalar(value: object) -> object:
         if value is None:

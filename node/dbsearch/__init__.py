@@ -1,6 +1,4 @@
-"""Single rows of the fleet's databases: which of them have a key, and how many rows each has.
+"""Searches the cluster's databases for a key, and counts their rows, without any index or extra replication.
 
-Nothing is indexed and nothing is replicated for it. Whoever asks goes through the newest versions, and has each looked
-into by one node that holds it (`search`). That node opens its copy at rest (`copies`); question and answer travel over
-the node's port (`questions`).
+`search` assigns each database's newest version to a holder, `queries` sends the request, and `copies` runs it there.
 """

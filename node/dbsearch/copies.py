@@ -1,4 +1,4 @@
-"""Looking into the databases that lie on this node: snapshots and other copies that nobody writes, never a live one."""
+"""Queries the immutable database copies that this node stores. It never opens a live database."""
 
 from __future__ import annotations
 
@@ -27,20 +27,20 @@ from storage.blobstore.blobstore import BlobStore
 from storage.errors import StoreError
 from storage.portable.sqlite_files import SQLITE_MAGIC
 
-AT_ONCE = 2  # databases that are read here at a time: the disk is there for artifacts first
-COUNTS_MAX = 20_000  # that are remembered: 5 MiB
-KEY_CHARACTERS_MAX = 256  # of a key, a table and a column each: with a page of digests a question stays below 16 KiB
+AT_ONCE = 2  # concurrent queries; replication has priority on the disk
+COUNTS_MAX = 20_000  # cached row counts: 5 MiB
+KEY_CHARACTERS_MAX = 256  # also for table and column names; keeps a request below 16 KiB
 TIME_IS_UP = Reason(Code.TIMEOUT, "the time was up before it was looked into")  # sent to peers, which compare the text
 
 _INTEGER = re.compile(r"-?[0-9]{1,19}")
-# A view, or a virtual table, would run code that came with the file.
+# Views and virtual tables are excluded, because they would run code from the file.
 _TABLE = "SELECT 1 FROM sqlite_schema WHERE type = 'table' AND rootpage > 0 AND name = ? COLLATE NOCASE"
 _COLUMN = "SELECT 1 FROM pragma_table_xinfo(?) WHERE name = ? COLLATE NOCASE"
 
 
 @dataclass(frozen=True, slots=True)
 class Question:
-    """Whether a column has a key, and how many rows its table has; without a key only how many."""
+    """A query for a table's row count and, if `key` is set, for whether the column contains it."""
 
     table: str
     column: str
@@ -48,8 +48,9 @@ class Question:
 
 
 class Looked(NamedTuple):
-    """What became of one database. `skipped`: no copy of it has such rows. `failed`: another copy may tell. `rows` is
-    counted unless a key was looked for and is not there."""
+    """The result for one database. `skipped` means that no copy has the table; after `failed`, another copy may work.
+    `rows` is None if the key was not found.
+    """
 
     state: Literal["done", "skipped", "failed"]
     has_key: bool = False
@@ -62,7 +63,7 @@ class _NotAtRest(SporeError):
 
 
 class Copies:
-    """Of one agent. `look` and `look_into` run on the event loop, and read in threads of their own."""
+    """Runs queries for one agent. Call it on the event loop; it reads in its own threads."""
 
     def __init__(self, blobstore: BlobStore, stopping: Callable[[], bool]) -> None:
         self._blobstore = blobstore
@@ -71,7 +72,7 @@ class Copies:
         self._counts: dict[tuple[Digest, Question], Looked] = {}
 
     def counted(self, digest: Digest, question: Question) -> Looked | None:
-        """What was said to a question without a key before, here or elsewhere: the bytes of a digest never change."""
+        """Return a cached row count. Entries never expire, because a digest's content never changes."""
         return self._counts.get((digest, question))
 
     def remember(self, digest: Digest, question: Question, looked: Looked) -> None:
@@ -81,7 +82,7 @@ class Copies:
             self._counts[digest, question] = looked
 
     async def look(self, digests: Sequence[Digest], question: Question, seconds: float) -> list[Looked]:
-        """An answer for each, within so long."""
+        """Return one result per digest, within `seconds`."""
         until, answers = time.monotonic() + seconds, []
         for digest in digests:
             looked = self.counted(digest, question) or await self._in_thread(self._look, digest, question, until)
@@ -90,7 +91,7 @@ class Copies:
         return answers
 
     async def look_into(self, blob: Blob, question: Question, seconds: float) -> Looked:
-        """The same of bytes that were fetched for this."""
+        """Query a blob that was fetched for this search."""
         return await self._in_thread(self._look_into, blob, question, time.monotonic() + seconds)
 
     async def _in_thread(
@@ -102,7 +103,7 @@ class Copies:
             return left.is_set() or self._stopping() or time.monotonic() > until
 
         try:
-            async with asyncio.timeout(until - time.monotonic()):  # the threads may be busy with others' questions
+            async with asyncio.timeout(until - time.monotonic()):  # the threads may be busy with other queries
                 return await asyncio.get_running_loop().run_in_executor(self._threads, look, what, question, stop)
         except TimeoutError:
             return Looked("failed", why=TIME_IS_UP)
@@ -134,8 +135,8 @@ class Copies:
 
     @contextmanager
     def _opened(self, blob: Blob, stop: Callable[[], bool]) -> Iterator[sqlite3.Connection]:
-        """What was read counts only if the file had the blob's bytes until the end."""
-        if isinstance(blob, InlineBlob):  # it stands in the log; `deserialize` is missing with RHEL 9's SQLite
+        """Open a blob as a database. On exit, raise if the file was modified or replaced during the query."""
+        if isinstance(blob, InlineBlob):  # stored in the WAL; RHEL 9's SQLite lacks `deserialize`
             with tempfile.NamedTemporaryFile(prefix="spore-find-") as file:
                 file.write(whole(blob))
                 file.flush()
@@ -177,7 +178,7 @@ def _mentions(connection: sqlite3.Connection, table: str, collations: Sequence[s
 
 
 def _forms(key: str) -> list[object]:
-    """What a typed key may be stored as: a text, a number in a column without a type, the bytes of a hash or a UUID."""
+    """Return the ways in which a key may be stored: as text, as an integer, or as the bytes of a hash or UUID."""
     forms: list[object] = [key, key.encode()]
     if _INTEGER.fullmatch(key) and str(int(key)) == key and int(key).bit_length() < 64:
         forms.append(int(key))

@@ -1,7 +1,7 @@
-"""`POST /v1/rows`, at both ends: one node asks another to look into databases that it holds.
+"""The client and server of `POST /v1/rows`, with which one node asks another to query the databases that it holds.
 
-The question is JSON: `table`, `column`, `key` (or null), `digests` in hexadecimal, and `seconds` to answer in.
-The answer is a list with `[state, has_key, rows, why]` for each digest. An agent of an older release answers 404.
+The request is JSON with `table`, `column`, `key` (or null), hexadecimal `digests`, and a timeout in `seconds`. The
+response lists `[state, has_key, rows, why]` for each digest. Older releases respond with 404.
 """
 
 from __future__ import annotations
@@ -20,17 +20,17 @@ from protocol.errors import Code, Reason, SporeError
 from protocol.fleet import split_address
 from protocol.values import DIGEST_BYTES, Digest, NodeId
 
-DIGESTS_MAX = 64  # in one question: 4 KiB of the 16 that a request may have
-SECONDS_MAX = 3600.0  # for one question; nobody reads on for a client that has long gone
-DIAL_SECONDS = 5.0  # a node that hangs must leave time to ask another
-LATE_SECONDS = 2.0  # for an answer that was given in time to arrive
-ANSWER_BYTES_MAX = 1 << 20  # 64 sentences, of which each may name a path
+DIGESTS_MAX = 64  # per request: 4 KiB of the 16 KiB limit
+SECONDS_MAX = 3600.0  # bounds the work done for a client that has disconnected
+DIAL_SECONDS = 5.0  # a hung node must leave time to ask another
+LATE_SECONDS = 2.0  # network delay allowed after the server's deadline
+ANSWER_BYTES_MAX = 1 << 20  # 64 explanations, each of which may include a path
 PIECE_BYTES = 1 << 20  # the size of one read from a response body
 WHY_CHARACTERS_MAX = 300
 
 
 class QueryFailedError(SporeError):
-    """A node gave no answer; the message says why."""
+    """A request to another node failed."""
 
     def __init__(self, message: str, code: Code = Code.PEER_UNREACHABLE) -> None:
         super().__init__(message)
@@ -38,7 +38,7 @@ class QueryFailedError(SporeError):
 
 
 async def answer(copies: Copies, body: bytes) -> list[Looked]:
-    """The holder's end. Raises ValueError for what is no question."""
+    """Serve a request. Raises ValueError if it is invalid."""
     match json.loads(body):
         case {
             "table": str(table),
@@ -54,7 +54,7 @@ async def answer(copies: Copies, body: bytes) -> list[Looked]:
 
 
 def is_usable(text: str | None) -> bool:
-    """Whether a key or a name can be handed to SQLite: no NUL, no half of a character."""
+    """Return whether a key or name can be passed to SQLite: bounded, without NUL or lone surrogates."""
     if text is None:
         return True
     return 0 < len(text) <= KEY_CHARACTERS_MAX and not any(c == "\0" or "\ud800" <= c <= "\udfff" for c in text)
@@ -68,7 +68,7 @@ async def ask(
     question: Question,
     seconds: float,
 ) -> list[Looked]:
-    """The asker's end: an answer for each digest. Raises QueryFailedError."""
+    """Send a query, and return one result per digest. Raises QueryFailedError."""
     seconds = min(seconds, SECONDS_MAX)
     until = asyncio.get_running_loop().time() + seconds + LATE_SECONDS
     fields = {"table": question.table, "column": question.column, "key": question.key, "seconds": seconds}
@@ -92,7 +92,7 @@ class Response:
     stall_seconds: float
 
     async def read(self) -> bytes:
-        """The next piece of the body; b"" at its end."""
+        """Return the next piece of the body, or b"" at its end."""
         async with asyncio.timeout(self.stall_seconds):
             return await self.reader.read(PIECE_BYTES)
 
@@ -138,7 +138,7 @@ def _read(answered: bytes, count: int) -> list[Looked]:
 
 
 def _looked(row: object) -> Looked:
-    """Fields that a later release adds are passed over."""
+    """Parse one result, ignoring fields that a later release adds. The wire has no code, so derive one."""
     match row:
         case ["done" | "skipped" | "failed" as state, bool(has_key), int() | None as rows, str(why), *_]:
             code = Code.NOT_FOUND if state == "skipped" else Code.TIMEOUT if why == TIME_IS_UP else Code.UNAVAILABLE

@@ -1,7 +1,7 @@
-"""One question to the fleet's databases: each is looked into once, by this node or by another that holds it.
+"""Runs one query over the cluster's databases, each on one node that holds it.
 
-Where a holder fails the next is asked, and where none is left an older version is looked into. What could not be looked
-into says so: it is never taken for a database without the key.
+If a holder fails, the next is asked, and after the last an older version is tried. A database that could not be queried
+is reported as such, and never as lacking the key.
 """
 
 from __future__ import annotations
@@ -23,27 +23,26 @@ from protocol.values import NodeId, Record
 if TYPE_CHECKING:
     from node.runtime.context import AgentContext
 
-NODES_AT_ONCE = 32  # connections of one search
-FETCHES_AT_ONCE = 2  # each takes room in staging
-REASONS_MAX = 3  # holders that a sentence names
+NODES_AT_ONCE = 32  # connections per search
+FETCHES_AT_ONCE = 2  # each needs staging space
+REASONS_MAX = 3  # holders named in one explanation
 
 Fetch = Callable[[Record, Question, float], Awaitable[Looked]]
 
 
 @dataclass(slots=True)
 class Database:
-    """One name in a search. `record` is the version that was looked into, or the newest where none was. `why` says
-    why the newest was not."""
+    """One database in a search. `record` is the queried version, or the newest. `why` says why the newest failed."""
 
     record: Record
     question: Question
     looked: Looked | None = None
     why: Reason = NO_REASON
-    tried: dict[NodeId, Reason] = field(default_factory=dict)  # who failed at this version, and why
+    tried: dict[NodeId, Reason] = field(default_factory=dict)  # holders that failed for this version
 
 
 class Search:
-    """On the event loop. `fetch` brings a version here and looks into it; without it no database is moved."""
+    """One search, on the event loop. `fetch`, if given, downloads a version and queries it locally."""
 
     def __init__(self, context: AgentContext, copies: Copies, seconds: float, fetch: Fetch | None) -> None:
         self._context = context
@@ -52,14 +51,14 @@ class Search:
         self._fetch = fetch
         self._connections = asyncio.Semaphore(NODES_AT_ONCE)
         self._fetches = asyncio.Semaphore(FETCHES_AT_ONCE)
-        self.not_asked: dict[NodeId, Reason] = {}  # holders whose turn it was, and why they gave no answer
+        self.not_asked: dict[NodeId, Reason] = {}  # holders that were needed and did not respond
 
     @property
     def _seconds(self) -> float:
         return self._until - time.monotonic()
 
     async def through(self, databases: Sequence[Database]) -> None:
-        """Give each its `looked`, or its `why`, or both."""
+        """Query the databases, and set `looked`, `why` or both on each."""
         newest = [database.record for database in databases]
         left = await self._versions(databases)
         for database in left:
@@ -71,12 +70,12 @@ class Search:
                 database.record = record
 
     def holders(self, record: Record) -> list[NodeId]:
-        """Who has its bytes, those that are alive first."""
+        """Return the holders of a version, live nodes first."""
         nodes = {held.node for held in self._context.manifest.holdings(record.digest)}
         return sorted(nodes, key=lambda node: (not self._context.core.members.is_alive(node), node))
 
     async def _versions(self, databases: Sequence[Database]) -> list[Database]:
-        """Look into the `record` of each; returns those at which all failed."""
+        """Query the current `record` of each database. Return those for which every holder failed."""
         for database in databases:
             database.looked = self._copies.counted(database.record.digest, database.question)
         while self._seconds > 0 and (turns := self._turns(databases)):
@@ -85,7 +84,7 @@ class Search:
         return [database for database in databases if database.looked is None]
 
     def _turns(self, databases: Sequence[Database]) -> dict[tuple[NodeId, Question], list[Database]]:
-        """Who is asked next for which: this node where it can, else the holder that has least to read so far."""
+        """Assign each database to this node if possible, and otherwise to the least loaded holder."""
         turns: defaultdict[tuple[NodeId, Question], list[Database]] = defaultdict(list)
         load = Counter[NodeId]()
         for database in databases:
@@ -96,7 +95,7 @@ class Search:
         return turns
 
     def _candidates(self, database: Database) -> list[NodeId]:
-        """The holders that are left, and after them the origin: what stands in its log is no holding."""
+        """Return the untried holders, or else the origin, which may have the version only in its WAL."""
         holders, origin = self.holders(database.record), database.record.origin
         may_have_it = not holders or self._context.core.members.is_alive(origin)
         return self._left(database, holders) or self._left(database, [origin] * may_have_it)
@@ -158,7 +157,7 @@ class Search:
         return Reason(Code.TIMEOUT if late else Code.UNAVAILABLE, "; ".join([*late, *reasons[:REASONS_MAX], *more]))
 
     def _go_back(self, database: Database) -> bool:
-        """Take the version before this one, if there is any: a node that died may have delivered all but its last."""
+        """Switch to the previous version, if any. A dead node may have replicated all versions except its last."""
         versions = standing(self._context.manifest.versions(database.record.name))
         older = next((version for version in versions if version.order < database.record.order), None)
         if older is not None:

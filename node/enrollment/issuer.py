@@ -1,15 +1,13 @@
-"""The issuer's side of joining and renewing: who gets a certificate, and the endpoint where strangers ask for one.
+"""The issuer's side of joining and renewal. `Issuer` grants certificates, and `JoinServer` is its public endpoint.
 
-`Issuer` decides, with the token book and the authority's key; its calls block. `JoinServer` is what the listener
-leaves `spore-join` connections to: no certificate is asked for there, so it answers two requests and nothing else,
-small, one at a time and against the clock:
+Joiners are unauthenticated, so the endpoint serves only two small requests, one at a time and with a timeout:
 
-| request | answer |
+| request | response |
 |---|---|
-| `GET /v1/ca` | the authority's certificate, which the joiner compares with the pin in its token |
+| `GET /v1/ca` | the CA certificate, which the joiner compares with the pin in its token |
 | `POST /v1/join` {token_id, secret, node, csr} | {cluster, ca, certificate, hosts_file, seeds}, or {error, reason} |
 
-A node that was revoked and joins anew is stamped above its revocation, or the revocation would hold for ever.
+A revoked node that rejoins gets a join time after its revocation, which would otherwise apply forever.
 """
 
 from __future__ import annotations
@@ -34,17 +32,17 @@ from protocol.effects import Report
 from protocol.errors import Code, SporeError
 from protocol.names import InvalidNameError, check_node
 
-BODY_BYTES_MAX = 64 << 10  # a request is 1 kB; this leaves room for what later versions add
-REQUEST_SECONDS = 10.0  # for the whole request to arrive: it is one packet
-IDLE_SECONDS = 15.0  # a connection that asks for nothing
+BODY_BYTES_MAX = 64 << 10  # a request has 1 kB; the rest is for future fields
+REQUEST_SECONDS = 10.0  # for the whole request, which is one packet
+IDLE_SECONDS = 15.0  # for a connection that sends no request
 STOP_SECONDS = 2.0
-FAILURES_PER_ADDRESS_MAX = 10  # in a minute: an operator mistypes a few times, a whole NAT of them a few more
-FAILURES_MAX = 100  # in a minute, from everywhere: secrets have 256 bits, this only spares the log and the disk
+FAILURES_PER_ADDRESS_MAX = 10  # per minute; allows for typos by several operators behind one NAT
+FAILURES_MAX = 100  # per minute in total; secrets have 256 bits, so this only protects the log and the disk
 FAILURE_SECONDS = 60.0
 
 
 class JoinRejectedError(SporeError):
-    """A join that is not granted; the message goes to the joiner. `reason` is a stable word."""
+    """The issuer rejects a join. The message is sent to the joiner, and `reason` is a stable word."""
 
     code = Code.TOKEN_INVALID
 
@@ -55,7 +53,7 @@ class JoinRejectedError(SporeError):
 
 @dataclass(frozen=True, slots=True)
 class JoinRequest:
-    """What a joiner asks with; made by `JoinServer`, judged by `Issuer`."""
+    """The body of `POST /v1/join`."""
 
     token_id: str
     secret: bytes
@@ -65,7 +63,7 @@ class JoinRequest:
 
 @dataclass(frozen=True, slots=True)
 class Standing:
-    """What the fleet knows of a node's name: in the hosts file, on a host that can vanish, alive right now."""
+    """Whether a node name is listed in the hosts file, is ephemeral, and is alive now."""
 
     listed: bool
     ephemeral: bool
@@ -73,7 +71,7 @@ class Standing:
 
 
 class Issuer:
-    """Grants certificates. Made on nodes that hold the authority's key; every call blocks on the disk."""
+    """Grants certificates on a node that has the CA key. Every call blocks on the disk."""
 
     def __init__(
         self,
@@ -84,7 +82,7 @@ class Issuer:
         revocations: Mapping[str, int],
         clock: Callable[[], float],
     ) -> None:
-        """`identity` gives the current one (it is renewed), `standing` is called in a thread."""
+        """`identity` returns the current identity, which renewals replace. `status_of` is called in a thread."""
         self._identity = identity
         self._book = book
         self._standing = standing
@@ -100,7 +98,7 @@ class Issuer:
         return self._identity().cluster
 
     def join(self, request: JoinRequest) -> bytes:
-        """The certificate for a joiner. Raises JoinRejectedError; OSError when the book cannot be written."""
+        """Return a joiner's certificate. Raises JoinRejectedError, or OSError if the token store cannot be written."""
         try:
             check_node(request.node)
             key_sha256 = csr_key_sha256(request.csr_pem)
@@ -126,10 +124,7 @@ class Issuer:
             raise JoinRejectedError("issuer", f"the issuer cannot grant joins: {error}") from error
 
     def renew(self, facts: CertificateFacts, csr_pem: bytes) -> bytes:
-        """The next certificate of a node whose current one was just checked, and the authorities trusted here.
-
-        Raises RenewalRejectedError.
-        """
+        """Return a new certificate for an authenticated node, followed by the CAs. Raises RenewalRejectedError."""
         standing = self._standing(facts.node)
         identity = self._identity()
         try:
@@ -145,7 +140,9 @@ class Issuer:
             raise RenewalRejectedError(str(error)) from error
 
     def _refuse_taken_name(self, node: str, standing: Standing) -> None:
-        """Two machines under one name would end each other's sessions for ever. Told only to who knows a secret."""
+        """Reject a name in use, whose two machines would keep ending each other's sessions. Call it after the token
+        check.
+        """
         if node == self._identity().node or standing.alive:
             raise JoinRejectedError(
                 "alive",
@@ -154,7 +151,7 @@ class Issuer:
 
 
 class JoinServer(AppServer):
-    """The endpoint for those without a certificate. `start`, give `protocol` to the listener, `stop`."""
+    """The HTTP application for `spore-join` connections, which have no client certificate."""
 
     def __init__(
         self,
@@ -166,9 +163,9 @@ class JoinServer(AppServer):
         refusals: RefusalLog,
         admitted: Callable[[str], None] = lambda node: None,
     ) -> None:
-        """`admitted` hears of everybody who was let in.
-
-        `seeds` are addresses a new node can dial; `hosts_file` reads the file and is called in a thread."""
+        """`seeds` returns addresses for a new node to dial, `hosts_file` runs in a thread, `admitted` follows a
+        join.
+        """
         self._issuer = issuer
         self._hosts_file = hosts_file
         self._seeds = seeds
@@ -176,7 +173,7 @@ class JoinServer(AppServer):
         self._refusals = refusals
         self._admitted = admitted
         self._failures: deque[tuple[float, str]] = deque(maxlen=FAILURES_MAX)
-        # One thread: joins take their turns, and a crowd of them cannot occupy more of the node.
+        # One thread serializes joins, so that a flood of them cannot occupy the node.
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="join")
         app = web.Application(middlewares=[self._guard], client_max_size=BODY_BYTES_MAX)
         app.router.add_get("/v1/ca", self._authority)
@@ -191,7 +188,7 @@ class JoinServer(AppServer):
     async def _guard(
         self, request: web.Request, handler: Callable[[web.Request], Awaitable[web.StreamResponse]]
     ) -> web.StreamResponse:
-        """Only over `spore-join`, within the time, and one request a connection."""
+        """Require ALPN `spore-join`, apply the timeout, and allow one request per connection."""
         tls = told_by(request, "ssl_object")
         if tls is None or tls.selected_alpn_protocol() != JOIN_ALPN:
             raise web.HTTPForbidden(text="joining speaks ALPN spore-join\n")

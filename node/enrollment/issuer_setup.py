@@ -1,6 +1,5 @@
-"""What an agent that holds the authority's key does for others: its issuer and its join endpoint, composed.
-
-Every agent has both, since the key may come or go while it runs; without it, others are turned away at the door.
+"""Creates an agent's issuer and join endpoint. Every agent has both, because it may receive the CA key while it
+runs.
 """
 
 from __future__ import annotations
@@ -18,7 +17,6 @@ if TYPE_CHECKING:
 
 
 def issuer_of(context: AgentContext) -> Issuer:
-    """The issuer of a running agent."""
     return Issuer(
         lambda: context.contexts.identity,
         context.token_book,
@@ -40,13 +38,13 @@ def join_server_of(context: AgentContext, issuer: Issuer) -> JoinServer:
 
 
 def _standing(context: AgentContext, node: str) -> Standing:
-    """Whoever was revoked is out, though it may count as alive until nobody has reached it for a while."""
+    """Return a node's status. A revoked node does not count as alive, even before the failure detector notices."""
     listed = node in context.fleet.hosts
     alive = context.core.members.is_alive(node) and node not in context.revocations
     return Standing(listed, context.fleet.host(node).ephemeral, alive)
 
 
 def _readmit(context: AgentContext, node: str) -> None:
-    """A node that was gone for good has joined anew."""
+    """Clear the `removed` record of a node that has rejoined."""
     if node in context.core.members.removed:
         context.post(Declare(0, removed_name(node), (("removed", 0),)))

@@ -1,15 +1,11 @@
-"""`spore join`: from a token and an empty folder to a member of the cluster. Blocking.
+"""The blocking client of `spore join`. Only the token's issuer may learn the secret, so for each of its addresses:
 
-The secret must reach nobody but the node that made the token. So, for each address in the token:
+1. Fetch the CA certificate without sending anything, and compare it with the token's pin.
+2. Reconnect, trusting only that CA and only the issuing node (`pinned_join_context`).
+3. Send the secret and the signing request. The private key never leaves this machine.
 
-1. fetch the authority's certificate from whoever answers, sending nothing, and compare it with the pin;
-2. connect again, trusting that authority and no other, and the issuing node and no other (`pinned_join_context`);
-3. only then send the secret and the signing request; the key never leaves this machine.
-
-What came back is checked against pin, key and name, and put in place: the hosts file first, the identity last, in one
-rename. In between, a manifest that lies there forgets the cluster (rejoining.py): no identity ever stands
-beside rows from before its join. A join cut short anywhere can be repeated with the same token, and takes no second use
-of it.
+The client then writes the hosts file, clears the manifest's replicated rows, and installs the identity last, so a new
+identity never coexists with rows from before the join. An interrupted join can be retried with the same token.
 """
 
 from __future__ import annotations
@@ -35,15 +31,15 @@ from storage.manifest.migrations import SchemaTooNewError
 from storage.manifest.rejoining import forget_cluster
 
 HOSTS_FILE, MANIFEST, LOCK = "distributed_hosts.yaml", "manifest.db", "lock"
-HOSTS_FILE_MODE = 0o644  # no secret: people and Ansible read it
-REPLACED_SUFFIX = ".before-join"  # what the folder had, when it differs from what the issuer sent
-SEEDS_MAX = 64  # addresses in an answer; a node needs one that works
+HOSTS_FILE_MODE = 0o644  # it has no secrets, and people and Ansible read it
+REPLACED_SUFFIX = ".before-join"  # for an existing hosts file that differs from the issuer's
+SEEDS_MAX = 64  # a node needs only one that works
 _REFUSAL_CODES = {"alive": Code.CONFLICT, "unlisted": Code.UNKNOWN_NODE, "unusable": Code.INVALID_REQUEST}
 _REFUSAL_CODES |= {"busy": Code.AGENT_BUSY, "issuer": Code.ISSUER_UNAVAILABLE}
 
 
 class JoinError(SporeError):
-    """A join that did not succeed; the message says why and what to do."""
+    """A join failed."""
 
     def __init__(self, message: str, code: Code = Code.ISSUER_UNAVAILABLE) -> None:
         super().__init__(message)
@@ -52,7 +48,7 @@ class JoinError(SporeError):
 
 @dataclass(frozen=True, slots=True)
 class Joined:
-    """What a join brought; made here, read by the CLI."""
+    """The result of a join."""
 
     identity: Identity
     hosts_file: Path
@@ -68,9 +64,9 @@ class _Granted:
 
 
 def join_cluster(token: str, directory: Path, node: str, *, clock: Callable[[], float], anew: bool = False) -> Joined:
-    """Join with the token in `token` as `node`. `anew` replaces an identity that expired or was revoked.
+    """Join the cluster as `node`. `anew` replaces an identity that has expired or was revoked.
 
-    Raises JoinError; a folder that has an identity, and a name that is none, are refused before anything is sent.
+    Raises JoinError. An existing identity or an invalid name is rejected before anything is sent.
     """
     try:
         parsed = parse_token(token)
@@ -103,7 +99,7 @@ def join_cluster(token: str, directory: Path, node: str, *, clock: Callable[[], 
 
 @contextmanager
 def _stopped(directory: Path) -> Iterator[None]:
-    """Hold the lock that a running agent holds: its manifest must not change under it."""
+    """Hold the agent's lock, so that the manifest is never changed under a running agent."""
     with open_lock(directory / LOCK) as lock:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -113,7 +109,7 @@ def _stopped(directory: Path) -> Iterator[None]:
 
 
 def _ask_issuer(token: Token, node: str, csr: bytes, clock: Callable[[], float]) -> _Granted:
-    """Try the token's addresses in turn; a refusal by the issuer itself is final."""
+    """Try the token's addresses in order. A rejection by the issuer itself is final."""
     problems = []
     for address in token.addresses:
         try:
@@ -152,7 +148,7 @@ def _read_grant(address: str, answered: Answered) -> _Granted:
 
 
 def _write_hosts_file(directory: Path, content: bytes) -> Path:
-    """Put the fleet's hosts file in place, whole or not at all; another one that was there is kept beside it."""
+    """Write the hosts file atomically, and keep a different existing one as a backup."""
     path = directory / HOSTS_FILE
     if path.exists():
         if path.read_bytes() == content:

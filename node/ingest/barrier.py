@@ -1,7 +1,6 @@
-"""A look at what users have written: whatever lay below the root when it began is taken in when it ends, or named.
+"""An ingestion barrier: every file written before it starts is either ingested or reported when it ends.
 
-Every answer to "is it safe?" begins with one, for the core knows only what the watcher has found and what the last
-snapshot of a database held. What is written later holds up nobody.
+Each safety check starts with one, because the core knows only ingested files and snapshots. Later writes are ignored.
 """
 
 from __future__ import annotations
@@ -22,14 +21,15 @@ from protocol.errors import Code, Reason
 if TYPE_CHECKING:
     from node.ingest.ingestor import Ingestor
 
-POLL_SECONDS = 0.02  # what is waited for changes in four places, and a look ends soon
-OLD_SECONDS = 60.0  # a file that is open, and was not written for so long, is a log that nobody is about to close
+POLL_SECONDS = 0.02  # the awaited state changes in four places, and a barrier is short
+OLD_SECONDS = 60.0  # an open file that is idle for this long is unlikely to be closed soon
 
 
 async def look(ingestor: Ingestor, until_seconds: float, path: str = "", unfinished: bool = False) -> dict[str, Reason]:
-    """Take in what was written up to now, below the root or at one path, until a loop time. Returns, by path or by the
-    name of a database, why what was there is not taken in. `unfinished`: a file that a program is writing is waited
-    for, and named."""
+    """Ingest everything written so far, below the root or at `path`, until the loop time `until_seconds`.
+
+    Return the reasons for what remains, by path or database name. With `unfinished`, open files are awaited too.
+    """
     return await _not_taken_in(ingestor, until_seconds, path, unfinished) | ingestor.databases.troubles(path)
 
 
@@ -37,7 +37,7 @@ async def _not_taken_in(ingestor: Ingestor, until_seconds: float, path: str, unf
     asked_seconds, watcher = ingestor.databases.ask(path), None
     try:
         async with asyncio.timeout_at(until_seconds):
-            while watcher is None or watcher is not ingestor.watcher:  # another hosts file: what was found is forgotten
+            while watcher is None or watcher is not ingestor.watcher:  # a config reload replaces the watcher
                 watcher = await _read(ingestor, path)
                 await _copy_open(ingestor, path, unfinished)
                 waiting = {found for found in _taking_in(ingestor, unfinished) if path in ("", found)}
@@ -56,18 +56,18 @@ async def _not_taken_in(ingestor: Ingestor, until_seconds: float, path: str, unf
 
 
 def being_written(ingestor: Ingestor) -> dict[str, Reason]:
-    """By path, the files that cannot be ingested until their programs close them."""
+    """Return the files that cannot be ingested until their programs close them."""
     open_files = _to_be_closed(ingestor.watcher) if ingestor.watcher is not None else ()
     return dict.fromkeys(open_files, Reason(Code.FILE_IN_USE, "a program is writing it; end that first"))
 
 
 def _incomplete(ingestor: Ingestor, asked: str) -> dict[str, Reason]:
-    """Folders that their writers have not finished: nothing of them is protected."""
+    """Return the incomplete checkpoint directories. No file in them is protected."""
     return {path: why for path, why in ingestor.folders.incomplete().items() if asked in ("", path)}
 
 
 async def _read(ingestor: Ingestor, path: str) -> Watcher:
-    """Find what there is now. A watcher that is replaced meanwhile cancels what it was asked: then the next one is."""
+    """Scan the root or one path. If a reload replaces the watcher and cancels the scan, retry with the new one."""
     task = asyncio.current_task()
     while True:
         async with ingestor.watching:
@@ -83,23 +83,23 @@ async def _read(ingestor: Ingestor, path: str) -> Watcher:
 
 
 def _taking_in(ingestor: Ingestor, unfinished: bool = False) -> Iterator[str]:
-    """The files that are on their way into the log, or will be once they are closed."""
+    """Yield the files that are being ingested and, with `unfinished`, those that wait to be closed."""
     yield from ingestor.queue
     yield from ingestor.running
     yield from ingestor.changing
     yield from ingestor.folders.taking_in()
     if ingestor.watcher is not None:
-        yield from (path for path in ingestor.watcher.deciding() if path not in ingestor.databases)  # they are asked
+        yield from (path for path in ingestor.watcher.deciding() if path not in ingestor.databases)  # see `ask`
         yield from _to_be_closed(ingestor.watcher) if unfinished else ()
 
 
 def _to_be_closed(watcher: Watcher) -> Iterator[str]:
-    """What is of use only once its program has closed it."""
+    """Yield the open files that are useful only once they are closed."""
     return (path for path in watcher.being_written if not stays_open(path))
 
 
 async def _copy_open(ingestor: Ingestor, asked: str, whatever_size: bool) -> None:
-    """Take in what files that nobody closes have by now; a large one keeps its pace, unless the machine may end."""
+    """Queue a copy of each open log. Large logs keep their own schedule unless `whatever_size` is set."""
     assert ingestor.watcher is not None, "the intake has started"
     paths = [path for path in ingestor.watcher.being_written if asked in ("", path) and stays_open(path)]
     for path, status in (await _statuses(ingestor, paths)).items():
@@ -110,7 +110,7 @@ async def _copy_open(ingestor: Ingestor, asked: str, whatever_size: bool) -> Non
 
 
 async def last_written(ingestor: Ingestor) -> float:
-    """When a program last did something that may become an artifact, by the wall clock: it opened a file, or wrote."""
+    """Return the wall-clock time of the latest activity that may produce an artifact."""
     changes = [status.st_mtime for status in (await _statuses(ingestor, list(being_written(ingestor)))).values()]
     now = time.time()
     return max([ingestor.put_at, *(now if now - changed < OLD_SECONDS else changed for changed in changes)])

@@ -1,4 +1,4 @@
-"""The files that may be ready: those to look at now, and those to look at again when they have had time to settle."""
+"""The watcher's queues of files that may be ready: one to examine now, and one to examine after the settle time."""
 
 from __future__ import annotations
 
@@ -10,16 +10,16 @@ from itertools import islice
 
 from node.ingest.stability import FileIdentity
 
-CANDIDATES_MAX = 65_536  # in each of the two queues, about 20 MB; what does not fit is found again by the next scan
-SCAN_AHEAD_MAX = 4096  # a scan waits for the looks to catch up, so that it cannot crowd out events
-BATCH_CANDIDATES = 256  # looked at per hop to a thread: about 10 ms of system calls
+CANDIDATES_MAX = 65_536  # per queue, about 20 MB; the next scan finds the files that did not fit
+SCAN_AHEAD_MAX = 4096  # a scan pauses above this queue length, so that it cannot crowd out events
+BATCH_CANDIDATES = 256  # examined per call to a thread: about 10 ms of system calls
 
 
 @dataclass(frozen=True, slots=True)
 class Candidate:
-    """One path to look at. `created` means that only a new name was seen, not the end of its writing.
+    """A path to examine. `created` means that it was seen being created but not closed.
 
-    `identity` and `looked_at_seconds` are of the last look that could not tell whether there is a writer.
+    `identity` and `looked_at_seconds` come from the last examination that could not detect whether it has a writer.
     """
 
     path: str
@@ -31,13 +31,13 @@ class Candidate:
 
 
 class Candidates:
-    """Both queues, first in first out, each path once. Used from the event loop's thread only."""
+    """Two FIFO queues without duplicates. Used on the event loop only."""
 
     def __init__(self, settle_seconds: float, clock: Callable[[], float]) -> None:
         self._settle_seconds, self._clock = settle_seconds, clock
         self._now: dict[str, Candidate] = {}
-        self._later: dict[str, tuple[float, Candidate]] = {}  # in order of due time, since all wait equally long
-        self._in_hand: dict[str, None] = {}  # of the last batch, until the next is asked for
+        self._later: dict[str, tuple[float, Candidate]] = {}  # ordered by due time, because all wait equally long
+        self._in_hand: dict[str, None] = {}  # the batch being examined
         self._added, self._taken = asyncio.Event(), asyncio.Event()
 
     def __len__(self) -> int:
@@ -50,11 +50,11 @@ class Candidates:
         return iter([*self._in_hand, *self._now, *self._later])
 
     def is_next(self, path: str) -> bool:
-        """Whether it is being looked at, or will be without settling first."""
+        """Return whether a path is being examined, or will be without waiting for the settle time."""
         return path in self._now or path in self._in_hand
 
     def add(self, candidate: Candidate, *, hurry: bool = True) -> bool:
-        """Queue for a look now; False when there is no room. Without `hurry` one that waits goes on waiting."""
+        """Queue a path, or return False if the queue is full. Without `hurry`, a settling path keeps waiting."""
         path = candidate.path
         if not hurry and path in self._later:
             due_seconds, waiting = self._later[path]
@@ -68,7 +68,7 @@ class Candidates:
         return True
 
     def again(self, candidate: Candidate) -> None:
-        """Look at it again after the settling time, unless something new puts it back at once."""
+        """Queue a path for after the settle time, unless a newer event has already queued it."""
         newer = self._now.get(candidate.path)
         if newer is not None:
             self._now[candidate.path] = _merged(candidate, newer)
@@ -80,7 +80,7 @@ class Candidates:
         self._added.set()
 
     async def due(self) -> list[Candidate]:
-        """The next batch to look at; waits until there is one. Asking for it says that the last one is done."""
+        """Mark the previous batch as done, wait for the next one, and return it."""
         self._in_hand = {}
         while True:
             self._added.clear()
@@ -116,5 +116,5 @@ class Candidates:
 
 
 def _merged(earlier: Candidate, later: Candidate) -> Candidate:
-    """What both say together: live if either is, merely created if both are; the earlier look stands."""
+    """Merge two candidates for one path, keeping the earlier observation."""
     return replace(earlier, live=earlier.live or later.live, created=earlier.created and later.created)

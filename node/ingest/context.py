@@ -1,4 +1,4 @@
-"""What the parts of the intake need to know of each other, and of the node around them; `Ingestor` is it."""
+"""The interface that `Ingestor` offers to its parts, defined separately to avoid an import cycle."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ from storage.manifest.manifest import Manifest
 
 @dataclass(frozen=True, slots=True)
 class Taken:
-    """An accepted file, folder or snapshot and, of a database, what its rows say of the versions before it."""
+    """A file, directory or snapshot that is in the blob store and ready to be posted to the core."""
 
     accepted: Accepted
     judged: Judged = field(default_factory=Judged)
     meta: tuple[tuple[str, str | int], ...] = ()
-    saved_ns: int = 0  # when a checkpoint directory was saved; 0 stands for the modification time
+    saved_ns: int = 0  # when a checkpoint directory was saved; 0 means its mtime
 
 
 class IngestContext(Protocol):
@@ -52,7 +52,7 @@ class IngestContext(Protocol):
     def report(self, report: Report, /) -> None: ...
 
     def without_folders(self) -> Sequence[NodeId]:
-        """Members that would refuse a folder as one artifact."""
+        """Return the members that do not support directory artifacts."""
         ...
 
     def is_durable(self, digest: Digest, /) -> bool: ...

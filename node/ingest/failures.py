@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 
 from protocol.errors import Reason
 
-RECORDED_MAX = 1_000  # per check and table: one failure is enough for a no
+RECORDED_MAX = 1_000  # per check and table; one failure is enough to fail the check
 
 
 @dataclass(slots=True, eq=False)
@@ -20,7 +20,7 @@ class Recorded:
 
 
 class Failures:
-    """Earlier failures need no record, because a check's own scan retries every file that is not known."""
+    """Records failures only during a check. The check's own scan retries every file that failed earlier."""
 
     def __init__(self) -> None:
         self._listeners: list[Recorded] = []

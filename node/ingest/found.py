@@ -1,4 +1,4 @@
-"""What the watcher tells of a file or a folder that it has found, and of itself."""
+"""The values that the watcher reports: files, checkpoint directories and its own statistics."""
 
 from __future__ import annotations
 
@@ -11,16 +11,15 @@ from node.ingest.stability import FileIdentity
 
 @dataclass(frozen=True, slots=True)
 class Found:
-    """A file to accept (or, with `snapshot`, a changed database to take a snapshot of). Made here, read by the agent.
+    """A file to ingest or, with `snapshot`, a changed database.
 
-    A database `at_rest` is nobody's work in progress, and its file is the whole of it: it may be accepted as it is.
-
-    `live` says that it was written or came here while we watched; False means that it lay here when we first looked,
-    so that it must never outrank what the cluster knows.
+    A database is `at_rest` if it has no writer and no WAL or journal, so it can be ingested as a plain file. `live` is
+    True if the file appeared while the agent was watching, and False for a pre-existing file, which must never outrank
+    the cluster's versions.
     """
 
     kind: str
-    path: str  # below the root, with `/`
+    path: str  # relative to the root
     device: int
     inode: int
     size_bytes: int
@@ -29,7 +28,7 @@ class Found:
     live: bool
     snapshot: bool = False
     at_rest: bool = False
-    is_open: bool = False  # a program is writing it, and may do so for ever
+    is_open: bool = False  # a program has it open for writing, possibly forever
     final: bool = False  # this copy of an open file may be the last before the machine is destroyed
 
     @property
@@ -39,28 +38,27 @@ class Found:
 
 @dataclass(frozen=True, slots=True)
 class WatcherFacts:
-    """What `status` shows of the watcher."""
+    """The watcher's statistics, shown by `spore status`."""
 
-    notified: bool  # False: no inotify here, scans only
-    limited: bool  # the kernel's limit of watches was reached
+    notified: bool  # False if inotify is unavailable and only scans find files
+    limited: bool  # the kernel's inotify watch limit was reached
     folders_watched: int
-    candidates: int  # files seen and not ready yet, most of them still being written
+    candidates: int  # files that are not ready yet, mostly because they are still being written
     scans: int
-    scan_seconds: float  # of the last complete scan
+    scan_seconds: float  # the duration of the last complete scan
     refused: int
 
 
 @dataclass(frozen=True, slots=True)
 class FolderFound:
-    """A folder that is one artifact, and that something happened in. `live` as above."""
+    """A checkpoint directory that may have changed. `live` is as in `Found`."""
 
     path: str
-    kind: str  # "": none takes it; it was put, and published here
+    kind: str  # empty if no kind matches, as for a replica of a directory that was put
     live: bool
 
 
 def found_at(path: str, kind: str, status: os.stat_result, *, live: bool = True, is_open: bool = False) -> Found:
-    """What is told of a file that looks so."""
     return Found(
         kind=kind,
         path=path,

@@ -1,8 +1,7 @@
-"""The intake: files found below the root become accepted artifacts, live databases become snapshots of them.
+"""Turns the files that the watcher finds into artifacts: stores and hashes them in threads, and posts them to the core.
 
-The watcher finds, the depot makes safe and hashes (in threads), the core decides. A file that changes while it is
-read is looked at again; one that another member of an NFS group has claimed is left to it. Nothing is ever dropped
-for its size. What cannot be taken in waits alone: the first scan ends without it, and nobody else is kept waiting.
+A file that changes while it is read is retried. A file claimed by another node on a shared root is left to that node.
+No file is skipped for its size, and a file that cannot be ingested delays neither the first scan nor other files.
 """
 
 from __future__ import annotations
@@ -44,30 +43,30 @@ from storage.errors import ClaimedElsewhereError, FileChangingError, FileGoneErr
 from storage.files import FileLayer
 from storage.manifest.manifest import Manifest
 
-WORKERS = 2  # files hashed at once: one per core of the smallest machines in use
-TOGETHER_MAX = 64  # small files taken in by one worker at once: one hop to a thread, one group commit
-TOGETHER_BYTES = 512 << 10  # of them all; what is larger than the log takes in is taken in alone
-RETRY_SECONDS = 1.0  # a file that changed while it was read is looked at again after this
-CLAIM_PATIENCE_SECONDS = 120.0  # a claim without a record after two rescans: its claimer died
-MISSING_SECONDS = 600.0  # between looks for files that vanished unseen: a stat each
+WORKERS = 2  # files hashed concurrently: one per core of the smallest machines in use
+TOGETHER_MAX = 64  # small files per batch, which costs one call to a thread and one group commit
+TOGETHER_BYTES = 512 << 10  # per batch; a file too large to inline in the WAL is a batch by itself
+RETRY_SECONDS = 1.0  # before retrying a file that changed while it was read
+CLAIM_PATIENCE_SECONDS = 120.0  # a claim without a record after two rescans means that the claimer died
+MISSING_SECONDS = 600.0  # between checks for files deleted without an event, which cost one stat each
 PLACES_PAGE = 500
 ROOT_POLL_SECONDS = 0.5  # between checks whether the pre-existing files are known; each stats one page of them
-NUMBER = re.compile(r"\d+")  # in a sentence that is said once: how much room is missing changes at each try
-TROUBLES_MAX = 10_000  # files whose trouble is said once; beyond, it is said at each try
-WAL_WAIT_SECONDS = 0.2  # the WAL is full: acceptance waits for receipts to release entries
+NUMBER = re.compile(r"\d+")  # ignored when deduplicating messages, because the free space differs at each attempt
+TROUBLES_MAX = 10_000  # files whose failure is logged only once; further ones are logged at each attempt
+WAL_WAIT_SECONDS = 0.2  # polling interval while the WAL is full
 
 
 @dataclass(frozen=True, slots=True)
 class FileRequest:
-    """One file to make safe: made on the loop, read in a thread."""
+    """One file to ingest. Built on the event loop and read in a thread."""
 
     name: str
     path: str
     stamp: Stamp
     take_over: bool
-    unheard: bool  # recorded by another member of the group, and no record of it came here
+    unheard: bool  # another node on the shared root recorded it, but its record never arrived
     copy_max_bytes: int
-    versions: Sequence[Record] | None  # of a database: what its rows are compared with
+    versions: Sequence[Record] | None  # for a database, the versions to compare its rows with
     is_open: bool = False
     final: bool = False
 
@@ -86,44 +85,43 @@ class Ingestor:
     report: Callable[[Report], None]
     space: Callable[[], bool]
     request: Callable[[], tuple[int, asyncio.Future[Answer]]]
-    without_folders: Callable[[], Sequence[NodeId]] = tuple  # members that would refuse a folder as one artifact
+    without_folders: Callable[[], Sequence[NodeId]] = tuple  # members without support for directory artifacts
     is_durable: Callable[[Digest], bool] = lambda digest: True
-    committed: Callable[[], Awaitable[None]] = lambda: asyncio.sleep(0)  # all that was posted so far, or it has failed
-    stand_in: Callable[[str, Digest, Sequence[Digest]], open_logs.Meta] = lambda *_: ()  # see `guessing`
+    committed: Callable[[], Awaitable[None]] = lambda: asyncio.sleep(0)  # waits for all posted events to commit or fail
+    # set by the speculative uploader
+    stand_in: Callable[[str, Digest, Sequence[Digest]], open_logs.Meta] = lambda *_: ()
     watcher: Watcher | None = None
     queue: dict[str, Found] = field(default_factory=dict)
     databases: Databases = field(init=False)
     folders: WholeFolders = field(init=False)
     running: set[str] = field(default_factory=set)
     wake: asyncio.Event = field(default_factory=asyncio.Event)
-    writing: asyncio.Event = field(default_factory=asyncio.Event)  # a file or folder may be growing; see `guessing`
-    tasks: list[asyncio.Task[None]] = field(default_factory=list)  # that go on until `stop`
-    spawned: set[asyncio.Task[None]] = field(default_factory=set)  # that end by themselves
+    writing: asyncio.Event = field(default_factory=asyncio.Event)  # wakes the speculative uploader
+    tasks: list[asyncio.Task[None]] = field(default_factory=list)  # run until `stop`
+    spawned: set[asyncio.Task[None]] = field(default_factory=set)  # end by themselves
     watching: asyncio.Lock = field(default_factory=asyncio.Lock)
     stopping: bool = False
-    began_seconds: float = field(default_factory=time.monotonic)  # a new member hears of what others recorded only now
+    began_seconds: float = field(default_factory=time.monotonic)  # a new node has seen no records before this
     preexisting: PreexistingFiles = field(default_factory=PreexistingFiles)
-    root_scanned: bool = False  # the first scan of this life is complete
-    unheard: dict[str, int] = field(default_factory=dict)  # by path, the mtime of what a dead member alone had recorded
-    troubles: dict[str, str] = field(default_factory=dict)  # by path, what was said last of a file not taken in
+    root_scanned: bool = False  # the first scan since the agent started is complete
+    unheard: dict[str, int] = field(default_factory=dict)  # mtimes of files that only a dead node recorded
+    troubles: dict[str, str] = field(default_factory=dict)  # the last failure logged for each path
     failures: Failures = field(default_factory=Failures)
-    changing: dict[str, None] = field(default_factory=dict)  # changed while they were read: read again in a moment
-    let_go: set[str] = field(default_factory=set)  # second names that were missing at the last look
+    changing: dict[str, None] = field(default_factory=dict)  # files that changed while read, awaiting a retry
+    let_go: set[str] = field(default_factory=set)  # the agent's hard links that were missing at the last check
     missing_due_seconds: float = 0.0
-    pace: open_logs.Pace = field(default_factory=open_logs.Pace)  # of files that stay open
-    put_at: float = 0.0  # when the last file or snapshot was taken in, by the wall clock
+    pace: open_logs.Pace = field(default_factory=open_logs.Pace)
+    put_at: float = 0.0  # the wall-clock time of the last ingestion
 
     def __post_init__(self) -> None:
         self.databases = Databases(self)
         self.folders = WholeFolders(self)
 
-    # --- life ---
-
     async def start(self) -> None:
         if self.manifest.scanned():
             note = self.manifest.fact(FACT)
             self.preexisting = PreexistingFiles.read(note)
-            if note is None:  # the first release left none, and went by these alone
+            if note is None:  # v0.1.0 saved none, and used only the explicit globs
                 self.preexisting.watched = {kind.name: list(kind.paths) for kind in self.fleet().kinds}
         else:  # the manifest is new or rebuilt
             self.preexisting = PreexistingFiles.all_there_is(time.time_ns())
@@ -134,7 +132,7 @@ class Ingestor:
         await self.watch()
 
     async def watch(self) -> None:
-        """(Re)start the watcher with the kinds of the hosts file in force; twice at once means one after the other."""
+        """Start or restart the watcher with the current hosts file. Concurrent calls run in sequence."""
         async with self.watching:
             await self._watch()
 
@@ -167,7 +165,7 @@ class Ingestor:
         await self.watcher.start()
 
     async def stop(self) -> None:
-        """Stop watching; what is being accepted is finished by the caller's flush or given up with the process."""
+        """Stop watching. The caller's final flush completes any running ingestion, or the exit abandons it."""
         self.stopping = True
         if self.watcher is not None:
             await self.watcher.stop()
@@ -180,10 +178,8 @@ class Ingestor:
         self.folders.close()
 
     def ended(self) -> list[str]:
-        """Which of the works begun at the start go on no more."""
+        """Return the names of the background tasks that have ended unexpectedly."""
         return [task.get_name() for task in self.tasks if task.done()]
-
-    # --- what the watcher says ---
 
     def found(self, found: Found) -> None:
         if found.is_open and not self.pace.is_due(found.path, found.size_bytes, self._interval_seconds()):
@@ -198,14 +194,14 @@ class Ingestor:
         return self.fleet().routing_for(self.node).auto_sync_interval_seconds
 
     def gone(self, path: Path) -> None:
-        """A watched file, or a folder with all that was in it, is gone: withdraw, never delete."""
+        """Handle a deleted or moved path: retract the local copies there, but delete no artifact."""
         self.queue.pop(path.as_posix(), None)
         self.databases.gone(path.as_posix())
         self.folders.remainders.pop(path.as_posix(), None)
         self.spawn(self._withdraw_missing(path.as_posix(), seen=True))
 
     async def _withdraw_missing(self, below: str = "", seen: bool = False) -> None:
-        """State that what is not there any more is not held: a path and all below it, or (below nothing) everywhere."""
+        """Retract the missing copies at and below a path, or everywhere if `below` is empty."""
         known = (self.manifest.place(path) for path in (below, f"{below}/")) if below else ()
         await self._withdraw_if_missing([place for place in known if place is not None], seen)
         after = f"{below}/" if below else ""
@@ -217,21 +213,21 @@ class Ingestor:
             after = page[-1].path
 
     async def _withdraw_if_missing(self, places: list[Place], seen: bool) -> None:
-        """`seen`: they went while we watched; what we took away ourselves is no user's deletion."""
+        """Retract those of `places` that are missing. `seen` means that an event reported the deletion."""
         loop = asyncio.get_running_loop()
         missing = await loop.run_in_executor(self.threads, self.blobstore.missing, places)
         for place in missing:
             ours, why = self.blobstore.took_away(place.path), f"{place.path} was deleted or moved by a user"
             if ours and is_held(place.path):
                 why = f"{place.path} was let go"
-                if place.path not in self.let_go:  # whoever does so says why; a word that got lost is made good later
+                if place.path not in self.let_go:  # the code that removed it posts the retraction; this is a fallback
                     self.let_go.add(place.path)
                     continue
             self.let_go.discard(place.path)
             self.post(Withdrawn(place, why, removed=seen and not ours))
 
     def is_known(self, path: str, status: os.stat_result) -> bool:
-        """Whether this very file (or folder, by a path that ends in "/") is already kept, or was published by us."""
+        """Return whether a file in this state, or a directory (path ending in "/"), is ingested or is a replica."""
         if is_folder_path(path):
             return self.blobstore.place_at(path) is not None
         known = self.blobstore.knows(path, stamp_of(status))
@@ -240,8 +236,7 @@ class Ingestor:
         return known
 
     def _scanned(self) -> None:
-        """The whole root was read: what it found and nobody knows yet is noted. What is missing is looked for now and
-        then."""
+        """After a full scan, record the pre-existing files and occasionally check for deleted ones."""
         assert self.watcher is not None, "it says that it has scanned"
         now = asyncio.get_running_loop().time()
         seen = self.watcher.liveness
@@ -290,8 +285,6 @@ class Ingestor:
         self.spawned.add(task)
         task.add_done_callback(self.spawned.discard)
 
-    # --- files ---
-
     async def _work(self) -> None:
         while True:
             batch = self._next_files()
@@ -302,14 +295,14 @@ class Ingestor:
             self.running.update(found.path for found in batch)
             try:
                 await self._accept(batch)
-            except Exception as error:  # as of a manifest that cannot be read now: these wait, and the others go on
+            except Exception as error:  # for example an unreadable manifest; retry this batch and continue
                 for found in batch:
                     self._not_accepted(found, error)
             finally:
                 self.running.difference_update(found.path for found in batch)
 
     def _next_files(self) -> list[Found]:
-        """What is taken in next: small files together, so that thousands of them cost no hop and no sync each."""
+        """Dequeue the next batch. Small files are batched, so that they share one thread call and one fsync."""
         batch: list[Found] = []
         space = TOGETHER_BYTES
         for path, found in self.queue.items():
@@ -339,14 +332,14 @@ class Ingestor:
                 known = not unheard and (found.live or self.is_new(name, found, taken.accepted))
                 self.put(name, taken, known)
                 if isinstance(taken.accepted.source, Referenced):
-                    await self.committed()  # until then it is not known, and whoever finds it would have it hashed anew
-                if self.queue.get(found.path) in (found, replace(found, live=False)):  # found once more meanwhile
+                    await self.committed()  # until the commit, a scan would find it unknown and hash it again
+                if self.queue.get(found.path) in (found, replace(found, live=False)):  # reported again in the meantime
                     del self.queue[found.path]
             else:
                 self._not_accepted(found, taken)
 
     def _request(self, found: Found) -> FileRequest | None:
-        """What a thread needs to know of a file; None for one that cannot be an artifact."""
+        """Build the request for a worker thread, or return None if the file cannot be an artifact."""
         kind = self.fleet().kind(found.kind)
         if kind is None:
             return None
@@ -363,7 +356,7 @@ class Ingestor:
         return FileRequest(name, found.path, stamp, orphaned, unheard, copy_max, versions, found.is_open, found.final)
 
     def _take_in(self, requests: list[FileRequest]) -> list[tuple[str, Taken | Exception]]:
-        """In a thread. One file that nobody expected must not end the taking in of the others."""
+        """Ingest a batch, in a thread. One file's exception does not affect the others."""
         answers: list[tuple[str, Taken | Exception]] = []
         for asked in requests:
             try:
@@ -399,17 +392,17 @@ class Ingestor:
             return Taken(accepted)
         kept = accepted.source.place.path if isinstance(accepted.source, PrivateCopy) else asked.path
         judged = self.databases.judge(asked.path, self.root / kept, asked.versions)
-        if not has_log(str(self.root / asked.path)):  # the file is the whole of it only while there is none
+        if not has_log(str(self.root / asked.path)):  # the main file is complete only while there is no WAL or journal
             return Taken(accepted, judged)
         match accepted.source:
             case PrivateCopy(place):
                 self.blobstore.unpin(place)
-            case Referenced(place) if is_held(place.path):  # else it is the user's own file
+            case Referenced(place) if is_held(place.path):  # otherwise it is the user's own file
                 self.blobstore.let_go(place.path)
         raise FileChangingError(f"the database {asked.path} was opened while it was read; it is accepted as a snapshot")
 
     def _not_accepted(self, found: Found, problem: Exception) -> None:
-        """Look at it again, soon or late; only what has vanished is forgotten. Nobody waits for it meanwhile."""
+        """Schedule a retry of a failed file, unless it was deleted. Nothing waits for it in the meantime."""
         if self.watcher is not None:
             self.watcher.liveness.held_up(found.path)
         match problem:
@@ -442,11 +435,11 @@ class Ingestor:
         self.report(Report(level, event, why))
 
     def is_new(self, name: str, found: Found, accepted: Accepted) -> bool:
-        """Of a file that nobody saw being written: whether it is a user's new one.
+        """Return whether a file that was not seen being written is a user's new file.
 
-        Yes if it replaces a file that the manifest knows, or if the first scan did not find it. No if a known version
-        has the same bytes: then we published it and died before the commit. At a path that
-        is not watched no scan tells of such a file before its version is dropped: there none is new.
+        It is new if it replaces a known file or is not pre-existing, unless a known version has the same digest: then
+        the agent placed it and crashed before the commit. An unwatched path is never new, because no scan would find
+        such a replica before its version is dropped.
         """
         if self.watcher is None or not self.watcher.watches(found.path, found.kind):
             return False
@@ -457,7 +450,7 @@ class Ingestor:
         return all(known.digest != accepted.digest for known in self.manifest.versions(name))
 
     def _claim_is_orphaned(self, found: Found) -> bool:
-        """A file that its claimer never made a record of, although it had time: we accept it instead."""
+        """Return whether the claimer of a file has had time to record it and did not, so this node takes over."""
         if time.time() - found.mtime_ns / 1e9 < CLAIM_PATIENCE_SECONDS:
             return False
         kind = self.fleet().kind(found.kind)
@@ -466,8 +459,8 @@ class Ingestor:
         return not self.manifest.versions(f"{kind.name}/{found.path}")
 
     def _is_unheard_of(self, found: Found, claimer: NodeId) -> bool:
-        """Whether no version of a file is known here under the name that its claimer gives it."""
-        with contextlib.suppress(InvalidNameError):  # a garbled claim names nobody
+        """Return whether this node knows no version of a file under the claimer's name for it."""
+        with contextlib.suppress(InvalidNameError):  # a corrupt claim has no valid node name
             return not self.manifest.versions(self.databases.name_of(found.kind, found.path, claimer))
         return False
 
@@ -500,7 +493,7 @@ class Ingestor:
         )
 
     def _answered(self, answered: asyncio.Future[Answer], name: str, accepted: Accepted) -> None:
-        """A private copy stays pinned until the put was committed or refused; mates wait for the former."""
+        """Unpin the private copy once the put is committed or refused, and tell shared-root peers about a commit."""
         if isinstance(accepted.source, PrivateCopy):
             self.blobstore.unpin(accepted.source.place)
         if answered.cancelled():
@@ -512,11 +505,11 @@ class Ingestor:
             self.spawn(self._record_claim(accepted.place))
 
     async def _record_claim(self, place: Place) -> None:
-        with contextlib.suppress(StoreError):  # then only the claimer replaces this file
+        with contextlib.suppress(StoreError):  # after a failure, only the claimer can replace this file
             await asyncio.get_running_loop().run_in_executor(self.threads, self.blobstore.recorded, place)
 
     async def wait_for_space(self) -> None:
-        """Back-pressure: while the WAL has no room, files wait on the disk where the user put them."""
+        """Apply backpressure: while the WAL is full, files wait where the user wrote them."""
         while not self.space() and not self.stopping:  # noqa: ASYNC110 - the WAL's room is no event
             await asyncio.sleep(WAL_WAIT_SECONDS)
 

@@ -1,7 +1,6 @@
-"""The kernel's notifications below one root: which folders are watched, and what happened in them.
+"""Manages the inotify watches below one root. Only this module imports the library, and only on the event loop.
 
-The one module that knows the inotify library. Folder paths are kept here rather than in the library, whose paths go
-stale when a folder is renamed. Used from the event loop's thread only.
+Directory paths are tracked here because the library's paths become stale when a directory is renamed.
 """
 
 from __future__ import annotations
@@ -25,41 +24,41 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-PROMPT_PAUSE_SECONDS = 0.001  # lets create, write and close of one small file become one batch
-PROMPT_BATCHES, PROMPT_WITHIN_SECONDS = 4, 0.02  # so many have that pause: no more wake-ups than with the next
-EVENT_PAUSE_SECONDS = 0.005  # then: many files, or many writes of one database, become one batch
-BUSY_PAUSE_SECONDS = 0.03  # where databases are written without end: fewer wake-ups, and still a prompt look at others
-EVENTS_PER_BATCH_MAX = 4096  # about 40 ms of work; then the loop serves others
-REFUSED_MAX = 10_000  # folders that cannot be watched, each named once in the log
-SAVED_MAX = 64  # files whose next save is told, the latest: a run has a few, and watches are for folders first
+PROMPT_PAUSE_SECONDS = 0.001  # batches the create, write and close events of one small file
+PROMPT_BATCHES, PROMPT_WITHIN_SECONDS = 4, 0.02  # how many batches get that short pause; bounds the wake-ups
+EVENT_PAUSE_SECONDS = 0.005  # the normal pause, which batches many files or many writes to one database
+BUSY_PAUSE_SECONDS = 0.03  # during continuous database writes: fewer wake-ups, yet other files are seen promptly
+EVENTS_PER_BATCH_MAX = 4096  # about 40 ms of work before other tasks run
+REFUSED_MAX = 10_000  # unwatchable directories that are each logged once
+SAVED_MAX = 64  # files watched for their next save; a run has only a few, and directories need the watches
 
 
 class Change(Enum):
-    """What happened to one name in one folder."""
+    """The type of a file system event."""
 
     WRITTEN = auto()  # closed after writing, or moved here
-    CREATED = auto()  # a new name or a new save: a link, or a file whose writer may still be at work
-    MODIFIED = auto()  # bytes written, the file still open
+    CREATED = auto()  # a new link, or a new or rewritten file that may still have a writer
+    MODIFIED = auto()  # written to, and still open
     GONE = auto()  # deleted or moved away
     FOLDER_NEW = auto()
-    FOLDER_MOVED = auto()  # away, with all that is in it; a deleted folder was emptied by notices of its own
-    UNWATCHED = auto()  # the folder itself was deleted, or its file system unmounted; told to nobody
-    OVERFLOW = auto()  # the kernel dropped events; only a scan can tell what
+    FOLDER_MOVED = auto()  # moved away with its contents; deleting a directory gives events for each file instead
+    UNWATCHED = auto()  # the directory was deleted or unmounted; handled internally
+    OVERFLOW = auto()  # the kernel dropped events, so a scan is needed
 
 
 @dataclass(frozen=True, slots=True)
 class FileEvent:
-    """One notification, made here and read by the watcher; `path` is relative to the root ("" for OVERFLOW)."""
+    """One event. `path` is relative to the root, and empty for `OVERFLOW`."""
 
     change: Change
     path: str
 
 
 class Watches:
-    """All inotify watches below one root. `available` is False where the kernel or platform gives none."""
+    """All inotify watches below one root. `available` is False if inotify cannot be used."""
 
     def __init__(self, root: str, is_own_link: Callable[[str], bool] = lambda path: False) -> None:
-        """`is_own_link`: whether the agent itself has just made a name, which is no news."""
+        """`is_own_link` returns whether the agent itself just created a path; such events are dropped."""
         self._root = root
         self._is_own_link = is_own_link
         self._woken: deque[float] = deque([float("-inf")] * PROMPT_BATCHES, PROMPT_BATCHES)
@@ -69,8 +68,8 @@ class Watches:
         self._saved: dict[int, tuple[str, Watch]] = {}  # by watch descriptor, the oldest first
         self._unfinished = False
         self._pause_seconds = EVENT_PAUSE_SECONDS
-        self._refused: set[str] = set()  # folders of which this was said
-        self.limited = False  # the kernel's limit of watches was reached: only rescans see the rest
+        self._refused: set[str] = set()  # unwatchable directories that were already logged
+        self.limited = False  # the kernel's watch limit was reached, so only scans cover the other directories
 
     @property
     def available(self) -> bool:
@@ -83,7 +82,7 @@ class Watches:
         self._inotify = _open_inotify()
 
     def watch(self, folder: str, *, modifications: bool) -> None:
-        """Watch a folder, or renew its watch; adding it before its entries are read leaves no gap between."""
+        """Add or renew a directory's watch. Call it before listing the directory, so that no file is missed."""
         if self._inotify is None:
             return
         try:
@@ -93,35 +92,34 @@ class Watches:
             return
         earlier = self._watches.get(folder)
         if earlier is not None and earlier.wd != watch.wd:
-            self._remove(earlier)  # another folder has taken the name
+            self._remove(earlier)  # another directory now has this path
         if self._folders.get(watch.wd, folder) != folder:
-            self._watches.pop(self._folders[watch.wd], None)  # the same folder has taken another name
+            self._watches.pop(self._folders[watch.wd], None)  # this directory was renamed
         self._folders[watch.wd], self._watches[folder] = folder, watch
 
     def watch_next_save(self, path: str, size_bytes: int) -> None:
-        """Tell once when a large file is written again. One that is saved in place gets no new name, and its folder
-        tells nothing before its close (IN_ONESHOT of inotify(7))."""
+        """Report the next write to a large file once. An in-place save otherwise gives no event until its close."""
         if self._inotify is None or size_bytes < SIZE_BYTES_MIN:
             return
         from asyncinotify import Mask
 
-        mask = Mask.MODIFY | Mask.ONESHOT | Mask.DONT_FOLLOW | Mask.MASK_CREATE  # no other watch is changed
+        mask = Mask.MODIFY | Mask.ONESHOT | Mask.DONT_FOLLOW | Mask.MASK_CREATE  # leaves existing watches alone
         try:
             watch = self._inotify.add_watch(os.path.join(self._root, path), mask)
         except OSError:
-            return  # it is watched already, or its next save travels after its close
+            return  # it is already watched, or its next save is simply sent after the close
         self._saved[watch.wd] = (path, watch)
         if len(self._saved) > SAVED_MAX:
             self._remove(self._saved.pop(next(iter(self._saved)))[1])
 
     def forget(self, folder: str) -> None:
-        """Drop the watches of a folder that moved away and of all below it: their paths are no longer true."""
+        """Remove the watches of a moved directory and its subdirectories, whose paths are now stale."""
         below = [path for path in self._watches if path == folder or path.startswith(folder + "/")]
         for path in below:
             self._remove(self._watches.pop(path))
 
     async def notices(self) -> list[FileEvent]:
-        """Wait for notifications and return a batch of them in their order; waits for ever when there are none."""
+        """Wait for events, and return a non-empty batch in order."""
         while True:
             if not self._unfinished:
                 await self._readable()
@@ -180,7 +178,7 @@ class Watches:
         if change is None or event.name is None:
             return None
         path = f"{folder}/{event.name}" if folder else str(event.name)
-        own = self._is_own_link(path)  # asked at every event: after any other, a new name is somebody else's
+        own = self._is_own_link(path)  # call it for every event, because any event ends the link's exemption
         return None if own and change is Change.CREATED else FileEvent(change, path)
 
     def _remove(self, watch: Watch) -> None:
@@ -189,11 +187,11 @@ class Watches:
             if self._inotify is not None:
                 self._inotify.rm_watch(watch)
         except OSError:
-            return  # the folder was deleted, and its watch with it
+            return  # the watch was deleted with its directory
 
     def _refuse(self, folder: str, error: OSError) -> None:
         if error.errno in (errno.ENOENT, errno.ENOTDIR):
-            return  # vanished since it was listed
+            return  # deleted since it was listed
         if error.errno != errno.ENOSPC:
             if folder not in self._refused and len(self._refused) < REFUSED_MAX:
                 self._refused.add(folder)
@@ -224,12 +222,12 @@ def _mask(modifications: bool) -> Mask:
     from asyncinotify import Mask
 
     wanted = Mask.CLOSE_WRITE | Mask.MOVE | Mask.CREATE | Mask.DELETE
-    if modifications:  # only where databases live: elsewhere every write of every file would wake us
+    if modifications:  # only in directories with databases; elsewhere every write would wake the agent
         wanted |= Mask.MODIFY
     return wanted | Mask.ONLYDIR | Mask.DONT_FOLLOW | Mask.EXCL_UNLINK
 
 
-@lru_cache(maxsize=256)  # few masks come, each thousands of times, and flags are slow to take apart
+@lru_cache(maxsize=256)  # there are few distinct masks, and decoding flags is slow
 def _change(mask: Mask) -> Change | None:
     from asyncinotify import Mask
 

@@ -32,7 +32,7 @@ class _Stopped(Exception):
 
 
 class InventoryTask:
-    """Runs on the event loop for as long as the intake does."""
+    """Runs on the event loop for as long as the ingestor does."""
 
     def __init__(self, ingestor: IngestContext) -> None:
         self._ingestor = ingestor

@@ -1,10 +1,8 @@
-"""Large files that are still being written: which there are, and their chunks as they stand now.
+"""Finds large files that are still being written, and reads their chunks for speculative upload.
 
-Only what would be an artifact once it is closed is looked at: a file of a watched kind, or one in a folder that is one
-artifact. What is read here proves nothing, for a writer may go back to any byte. Acceptance hashes all of it anew.
-
-Some writers give a file its whole size first and fill it from the front: `numpy.memmap`, and safetensors (`set_len`,
-see its pull request 764). The blocks that such a file takes tell how far its writer is.
+Only files that will become artifacts are considered. The chunks are unverified, because a writer may overwrite any
+byte; ingestion hashes the whole file again. Some writers preallocate a file and fill it from the front (`numpy.memmap`,
+and safetensors since its pull request 764), so the allocated blocks show their progress.
 """
 
 from __future__ import annotations
@@ -32,51 +30,51 @@ from storage.blobstore.safe_paths import open_below
 from storage.errors import StoreError
 from storage.files import FileLayer
 
-SIZE_BYTES_MIN = ALIGNED_BYTES  # a smaller file travels within a moment, and has no chunks of its own in a folder
-ENTRIES_MAX = 1_000  # looked at in one folder: a checkpoint's large files are few
-BLOCK_BYTES = 512  # of `st_blocks`, see stat(2)
-AHEAD_BYTES = 2 << 20  # of blocks that may be counted before they are filled: a huge page of a mapping
+SIZE_BYTES_MIN = ALIGNED_BYTES  # smaller files upload quickly, and have no chunks of their own in a directory artifact
+ENTRIES_MAX = 1_000  # read per directory; a checkpoint has few large files
+BLOCK_BYTES = 512  # the unit of `st_blocks`, see stat(2)
+AHEAD_BYTES = 2 << 20  # blocks may be allocated this far ahead of the data: one huge page of a mapping
 
 Identity = tuple[int, int]  # device and inode
 
 
 @dataclass(frozen=True, slots=True)
 class Sighting:
-    """A large file at one look. `top` is its own path, or that of the folder that is one artifact."""
+    """One observation of a large file. `top` is its own path, or that of its checkpoint directory."""
 
     top: str
     path: str
     identity: Identity
     size_bytes: int
-    empty_bytes: int = 0  # of these, what may be room that is still to be filled
+    empty_bytes: int = 0  # the part of `size_bytes` that may be preallocated and not written yet
 
     @property
     def filled_bytes(self) -> int:
         return self.size_bytes - self.empty_bytes
 
     def is_beyond(self, before: Sighting) -> bool:
-        """Whether its writer has gone on since."""
+        """Return whether the writer has made progress since `before`."""
         return self.size_bytes > before.size_bytes or self.filled_bytes > max(before.filled_bytes, SIZE_BYTES_MIN - 1)
 
 
 @dataclass(slots=True, eq=False)
 class Unfinished:
-    """One file that is guessed. The event loop follows it; `read` is called by a thread for each receiver."""
+    """A file that is uploaded speculatively. The event loop updates it, and one thread per receiver calls `read`."""
 
     number: int
     root: Path
     seen: Sighting
     name: str
     kind: Kind
-    held: Collection[Digest]  # chunks of artifacts that lie here: receivers are likely to have them, too
+    held: Collection[Digest]  # chunks of locally stored artifacts, which receivers probably have too
     grown_seconds: float
     seen_seconds: float
-    became: Digest = b""  # the artifact, once it is one
-    in_sight: bool = True  # the last look found it where it would be an artifact
-    appended: bool = False  # its size was seen to grow, and counts: ZFS tells of blocks late, and packs them
-    barred: bool = False  # it proved to be a database, or is much like the save before it
-    leaves: dict[int, Digest] = field(default_factory=dict)  # of the chunks that were read, at the first time
-    sent: dict[int, int] = field(default_factory=dict)  # how often each was
+    became: Digest = b""  # the artifact's digest, once it is ingested
+    in_sight: bool = True  # the last poll found it at a path where it would become an artifact
+    appended: bool = False  # it grew, so use its size: ZFS reports blocks late and compresses them
+    barred: bool = False  # it is a database, or is similar enough to the previous save for a delta
+    leaves: dict[int, Digest] = field(default_factory=dict)  # each chunk's digest when it was first read
+    sent: dict[int, int] = field(default_factory=dict)  # how often each chunk was sent
     _receivers: set[NodeId] = field(default_factory=set)
     _lock: threading.Lock = field(default_factory=threading.Lock)
 
@@ -86,7 +84,7 @@ class Unfinished:
 
     @property
     def settled(self) -> int:
-        """How many chunks its writer has left behind."""
+        """The number of leading chunks that the writer has finished."""
         written_bytes = self.seen.size_bytes if self.appended else self.seen.filled_bytes
         return written_bytes // CHUNK_BYTES if self.in_sight and not (self.finished or self.barred) else 0
 
@@ -101,13 +99,13 @@ class Unfinished:
         return first
 
     def account(self, final: Collection[Digest] = ()) -> tuple[int, int]:
-        """The bytes that were sent and are among these chunks, and those that were sent in vain."""
+        """Return the bytes sent that are among the `final` chunks, and the bytes wasted."""
         with self._lock:
             used = sum(times for index, times in self.sent.items() if self.leaves[index] in final)
             return used * CHUNK_BYTES, (sum(self.sent.values()) - used) * CHUNK_BYTES
 
     def read(self, index: int, view: memoryview) -> bool:
-        """Fill the view with a chunk; whether that is worth sending. Zeros are room that a writer has not filled."""
+        """Read a chunk into `view`, and return whether to send it. All-zero chunks count as not written yet."""
         try:
             if self.finished or self.barred or not self._read(index, view):
                 return False
@@ -122,7 +120,7 @@ class Unfinished:
             return worth
 
     def sample(self) -> bytes:
-        """A little of some of its first chunks; nothing when it cannot be read."""
+        """Return small samples of the first chunks, or nothing if the file cannot be read."""
         view, middle, taken = memoryview(bytearray(CHUNK_BYTES)), CHUNK_BYTES // 2, b""
         with suppress(StoreError, OSError):
             for index in range(1, SIZE_BYTES_MIN // CHUNK_BYTES, 4):
@@ -130,14 +128,14 @@ class Unfinished:
         return taken
 
     def heading(self) -> str:
-        """What tells it from other shards where its name does not: safetensors lists its tensors first."""
+        """Return a hash of the header, which identifies a shard: safetensors lists its tensors first."""
         view = memoryview(bytearray(CHUNK_BYTES))
         with suppress(StoreError, OSError):
             self._read(0, view)
         return chunk_digest(view[: min(8 + int.from_bytes(view[:8], "little"), SAMPLE_BYTES)]).hex()
 
     def _read(self, index: int, view: memoryview) -> bool:
-        """It is opened for each chunk: a descriptor that stayed would keep a removed file on the disk."""
+        """Read one chunk. The file is reopened each time, because an open descriptor would retain a deleted file."""
         files, seen = FileLayer(), self.seen
         fd, status = open_below(files, self.root, seen.path)
         try:
@@ -147,7 +145,7 @@ class Unfinished:
             if self.barred or os.preadv(fd, [view], index * CHUNK_BYTES) != CHUNK_BYTES:
                 return False
             if index % WRITE_BACK_CHUNKS == 0 and index not in self.leaves:
-                with suppress(OSError):  # acceptance syncs the file, and then has little left to wait for
+                with suppress(OSError):  # start writeback now, so that the fsync at ingestion is short
                     files.sync_file_range(fd, 0, (index + 1) * CHUNK_BYTES)
             return True
         finally:
@@ -155,7 +153,7 @@ class Unfinished:
 
 
 def sightings(root: Path, files: Collection[str], folders: Collection[str]) -> list[Sighting]:
-    """In a thread: the large ones among these files, and in these folders. None of them is opened."""
+    """Return the large files among `files` and in `folders`, without opening them. Blocks."""
     paths = [(path, path) for path in files]
     paths += [(top, path) for top in folders for path in islice(_below(root, top), ENTRIES_MAX)]
     found = []
@@ -174,7 +172,7 @@ def _empty_bytes(status: os.stat_result) -> int:
 
 
 def _may_be_guessed(root: Path, path: str) -> bool:
-    """Logs and databases have their own ways out while they are open."""
+    """Return False for logs and databases, which have their own mechanisms while they are open."""
     is_log = stays_open(path) or path.endswith(LOG_ENDINGS)
     return not is_log and sidecar_base(path) is None and not has_log(str(root / path))
 

@@ -1,7 +1,7 @@
-"""Files that a program keeps open for as long as it runs: logs, metrics, what TensorBoard reads, and folders of these.
+"""Copies files that stay open for a whole run, such as logs, metrics and TensorBoard events, and their directories.
 
-Nobody closes them before the end, which may never come. So they are copied as they are now and then: of text the whole
-lines. The copy is an artifact like any other; its path is left alone, since the program goes on with the file.
+They may never be closed, so they are copied periodically, text up to its last complete line. The copy is a normal
+artifact. The original is left alone, because its program is still writing it.
 """
 
 from __future__ import annotations
@@ -27,9 +27,9 @@ from storage.portable.link_targets import LinkTarget
 
 TEXT_ENDINGS = (".log", ".jsonl")
 LOG_ENDINGS = (*TEXT_ENDINGS, ".wandb")  # programs only ever append to these
-BYTES_PER_SECOND = 1_000_000  # of each, on average: a disk bears dozens of them, and only new chunks travel
-SOON_BYTES = 64 << 20  # up to this size it is copied whenever somebody asks whether all is safe: within a second
-PACED_MAX = 10_000  # files remembered; beyond, the oldest may be copied a little early
+BYTES_PER_SECOND = 1_000_000  # average copy rate per file; a disk sustains dozens, and only new chunks are sent
+SOON_BYTES = 64 << 20  # logs up to this size are copied at every safety check, which takes under a second
+PACED_MAX = 10_000  # beyond this, the oldest files may be copied a little early
 BLOCK_BYTES = 1 << 20
 
 Meta = tuple[tuple[str, str], ...]
@@ -37,18 +37,18 @@ META: Meta = (OPEN_MARK,)
 
 
 def stays_open(path: str) -> bool:
-    """Whether programs write such a file until they end, and what it has so far is of use."""
+    """Return whether a file is a log that stays open and is useful before it is complete."""
     return path.endswith(TEXT_ENDINGS) or "tfevents" in path.rpartition("/")[2]
 
 
 @dataclass(slots=True)
 class Pace:
-    """When each file may be copied again."""
+    """Limits how often each log is copied."""
 
     _due_seconds: dict[str, float] = field(default_factory=dict)
 
     def is_due(self, path: str, size_bytes: int, interval_seconds: float) -> bool:
-        """Whether a file may be copied now; then the next copy waits, the longer the larger it is."""
+        """Return whether a file may be copied now. If so, schedule the next copy, later for larger files."""
         now_seconds = time.monotonic()
         if now_seconds < self._due_seconds.get(path, now_seconds):
             return False
@@ -60,7 +60,7 @@ class Pace:
 
 
 def copied_so_far(blobstore: BlobStore, path: str, final: bool = False) -> Accepted:
-    """In a thread: what an open file has now. Its place says which state that was, and that no copy lies there.
+    """Copy an open file's current content. Its location records the stat but does not count as a copy. Blocks.
 
     A `final` copy of a plain log includes an unfinished last line, such as a progress bar. Half a JSON line is no use.
     """
@@ -75,16 +75,13 @@ def copied_so_far(blobstore: BlobStore, path: str, final: bool = False) -> Accep
             accepted = blobstore.accept_stream(_blocks(fd, end), status.st_mode)
     finally:
         files.close(fd)
-    state = stamp_of(status)._replace(size=accepted.size)  # with half a line more it is another: that is still to come
+    state = stamp_of(status)._replace(size=accepted.size)  # so that an omitted partial line still counts as a change
     meta = accepted.meta + umask_meta(blobstore.store.root, blobstore.store.root / path)
     return replace(accepted, place=place_of(path, accepted.digest, state).left_alone(), meta=meta)
 
 
 def folder_so_far(blobstore: BlobStore, path: str, tree: Tree, take_over: bool = False) -> Accepted:
-    """In a thread: copy a folder as `tree` lists it, because its program still writes it or its files are links.
-
-    Raises FileChangingError when a file in it that is no log was written meanwhile.
-    """
+    """Copy a directory that is still being written or has symlinks. Raises FileChangingError if a non-log changes."""
     layout = Layout(tree.listing)
     Claims(blobstore.store, FileLayer()).claim(path, layout.size, tree.mtime_ns, take_over)
     with sentences(f"copy {path}"):
@@ -104,7 +101,7 @@ def _archive(root: Path, path: str, tree: Tree, layout: Layout) -> Iterator[byte
 
 
 def _listed(root: Path, path: str, stamp: tuple[int, int, int], target: LinkTarget | None) -> Iterator[bytes]:
-    """A file as it was listed: inode, size, time. Of a log, what it had then."""
+    """Yield a file's content as listed in `stamp` (inode, size, mtime). A log may have grown since."""
     files = FileLayer()
     try:
         fd = target.open() if target else open_below(files, root, path)[0]
@@ -121,7 +118,7 @@ def _listed(root: Path, path: str, stamp: tuple[int, int, int], target: LinkTarg
 
 
 def _end_of_lines(fd: int, size: int) -> int:
-    """Where the last whole line ends."""
+    """Return the offset after the last complete line."""
     while size:
         start = max(0, size - BLOCK_BYTES)
         found = os.pread(fd, size - start, start).rfind(b"\n")

@@ -1,9 +1,8 @@
-"""Which kind a path below the root belongs to: the globs of the hosts file, compiled once.
+"""Maps a path below the root to its kind, using the globs of the hosts file.
 
-`*` and `?` stay within one part of the path, `**` as a whole part spans any number of folders (none included),
-`[a-z]` and `[!a-z]` are one character. As in a shell, a leading dot is matched only by a pattern that writes it: the
-temporary files of rsync and editors and folders such as `.git` are not artifacts by accident. Only the files without
-which nobody can read a checkpoint match like others. `.spore/` and `peers/` never match.
+`*`, `?`, `[a-z]` and `[!a-z]` match within one path component. `**` as a whole component matches zero or more
+directories. As in a shell, a leading dot must be matched explicitly, so `.git` and the temp files of rsync and editors
+are not ingested by accident. Dotfiles that checkpoints need are exempt. `.spore/` and `peers/` never match.
 """
 
 from __future__ import annotations
@@ -15,24 +14,23 @@ from functools import reduce
 from protocol.errors import Code, SporeError
 from protocol.names import OWN_FOLDER, PEERS_FOLDER
 
-SIDECAR_SUFFIXES = ("-wal", "-shm", "-journal")  # SQLite's own files beside a database, never artifacts
-# Of torch.distributed.checkpoint, and of Zarr, in which Orbax and Megatron write.
+SIDECAR_SUFFIXES = ("-wal", "-shm", "-journal")  # SQLite's auxiliary files, which are never artifacts
+# The exempt dotfiles belong to torch.distributed.checkpoint and to Zarr, which Orbax and Megatron use.
 _UNHIDDEN = r"(?!\.(?!(?:metadata|zarray|zattrs|zgroup)\Z))"
 _VISIBLE = rf"{_UNHIDDEN}[^/]+"
-_PIECE = re.compile(r"\*+|\?|\[!?.[^\]]*\]|.", re.DOTALL)  # an unclosed bracket is a plain character
+_PIECE = re.compile(r"\*+|\?|\[!?.[^\]]*\]|.", re.DOTALL)  # an unclosed bracket is a literal character
 
 NO_GLOBS: Mapping[str, Sequence[str]] = {}
 
 
 class InvalidPatternError(SporeError, ValueError):
-    """A glob that cannot be used; the message says why and what to do."""
+    """A glob is invalid."""
 
     code = Code.INVALID_CONFIG
 
 
 class KindPatterns:
-    """The globs of all kinds. When two kinds match one path, the one named first has it. Those of `usual` are for what
-    no other matches, match in any letter case, and never mean a draft."""
+    """The globs of all kinds; the first match wins. `usual` globs come last, ignore case and skip temp files."""
 
     def __init__(self, patterns: Mapping[str, Sequence[str]], usual: Mapping[str, Sequence[str]] = NO_GLOBS) -> None:
         self._stated, self._usual = (
@@ -50,18 +48,18 @@ class KindPatterns:
         self._folders = re.compile(f"{stated}|(?i:{others})")
 
     def kind_of(self, path: str) -> str | None:
-        """The kind of the file at this relative path, or None when it is not watched."""
+        """Return the kind of the file at this relative path, or None if it is not watched."""
         if reserved(path):
             return None
         return _first(self._stated, path) or (None if _is_temp_file(path) else _first(self._usual, path))
 
     def may_hold(self, folder: str) -> bool:
-        """Whether a file below this relative folder ("" is the root) could match; others need no look and no watch."""
+        """Return whether a file below this relative directory ("" is the root) could match."""
         return not reserved(folder) and bool(self._folders.fullmatch("/" + folder if folder else ""))
 
 
 def _is_temp_file(path: str) -> bool:
-    """Whether a file is hidden and has an ending: what a program is about to rename, as `.step-7.part`."""
+    """Return whether a file is hidden and has an extension, like `.step-7.part` before its rename."""
     file = path.rpartition("/")[2]
     return file.startswith(".") and "." in file[1:]
 
@@ -71,12 +69,12 @@ def _first(files: Sequence[tuple[str, re.Pattern[str]]], path: str) -> str | Non
 
 
 def reserved(path: str) -> bool:
-    """Our own folder, and what we publish for other nodes: never the user's files."""
+    """Return whether a path is in spore's own directory or among the replicas of other nodes' files."""
     return path.partition("/")[0] in (OWN_FOLDER, PEERS_FOLDER)
 
 
 def sidecar_base(path: str) -> str | None:
-    """The database that a sidecar belongs to, or None for any other file."""
+    """Return the path of the database that a sidecar belongs to, or None for any other file."""
     if not path.endswith(SIDECAR_SUFFIXES):
         return None
     suffix = next(suffix for suffix in SIDECAR_SUFFIXES if path.endswith(suffix))
@@ -95,7 +93,7 @@ def _parts(glob: str) -> list[str]:
 
 
 def _file_expression(parts: Sequence[str]) -> str:
-    """Each `**` swallows the slash behind it, so that it can stand for no folder at all."""
+    """Translate a glob to a regex. Each `**` includes its trailing slash, so that it can match zero directories."""
     pieces: list[str] = []
     for index, part in enumerate(parts):
         last = index == len(parts) - 1
@@ -103,13 +101,13 @@ def _file_expression(parts: Sequence[str]) -> str:
             pieces.append(_part_expression(part) + ("" if last else "/"))
         elif last:
             pieces.append(f"(?:{_VISIBLE}/)*{_VISIBLE}")
-        elif parts[index + 1] != "**":  # a run of `**` means one: repeated, it would backtrack exponentially
+        elif parts[index + 1] != "**":  # collapse repeated `**`, which would backtrack exponentially
             pieces.append(f"(?:{_VISIBLE}/)*")
     return "".join(pieces)
 
 
 def _folder_expression(parts: Sequence[str]) -> str:
-    """Every folder on the way to a match, as an expression over "/" + path: nested optional parts."""
+    """Return a regex over "/" + path that matches every directory on the way to a matching file."""
     if "**" in parts:
         fixed, tail = parts[: parts.index("**")], f"(?:/{_VISIBLE})*"
     else:

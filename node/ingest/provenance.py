@@ -1,9 +1,8 @@
-"""Was this file written while we watched, or did it lie here before? The rule that keeps old files from beating new.
+"""Decides whether a file is live (written while the agent watched) or pre-existing, so that old files never win.
 
-A file counts as live when an event showed it arriving, or when a scan finds it where an earlier complete scan of the
-same root, folder and file system did not. Whatever else a scan finds lay there before: it is remembered as such until
-it is known to the caller or changes, so that a second scan does not promote what the first one reported in vain.
-What cannot be taken in now is remembered as that, too: nobody waits for it.
+A file is live if an event reported it, or if an earlier complete scan of the same directory and file system did not see
+it. Other files are remembered as pre-existing until they are ingested or change, so that a second scan does not promote
+them. Those that cannot be ingested now are marked as blocked, and nothing waits for them.
 """
 
 from __future__ import annotations
@@ -15,19 +14,19 @@ from dataclasses import dataclass
 from node.ingest.stability import FileIdentity
 
 OLD_FILES_MAX = 100_000  # about 40 MB on a node without a manifest; beyond this, no scanned file counts as live
-UNREAD_FOLDERS_MAX = 10_000  # beyond, the scan does not count as complete
+UNREAD_FOLDERS_MAX = 10_000  # beyond this, the scan does not count as complete
 
 
 @dataclass(frozen=True, slots=True)
 class Baseline:
-    """What one complete scan covered. Made when it ends, compared with by the next one."""
+    """The coverage of the last complete scan."""
 
     root: tuple[int, int]
     devices: frozenset[int]
     unread: frozenset[str]
 
     def covered(self, path: str, device: int) -> bool:
-        """Whether the scan would have seen this file: its file system was there and its folders could be read."""
+        """Return whether the scan would have seen this file: its device was mounted and its directories readable."""
         if device not in self.devices:
             return False
         parts = path.split("/") if self.unread else ()
@@ -35,21 +34,21 @@ class Baseline:
 
 
 class Liveness:
-    """One per watcher: told of each scan's course, asked for each file."""
+    """Tracks the pre-existing files of one watcher across its scans."""
 
     def __init__(self, began_ns: int) -> None:
-        self._began_ns = began_ns  # what was written later was written while we watched
+        self._began_ns = began_ns  # files written later are live
         self._baseline: Baseline | None = None
         self._old: dict[str, FileIdentity] = {}
-        self._held_up: set[str] = set()  # of them, those that were looked at and cannot be taken in now
-        self._forgets = False  # the last scan found more old files than are remembered
-        self._forgot = False  # and so does the one under way
+        self._held_up: set[str] = set()  # the pre-existing files that cannot be ingested now
+        self._forgets = False  # the last scan exceeded `OLD_FILES_MAX`
+        self._forgot = False  # the current scan has exceeded it
         self._root = (0, 0)
         self._devices: set[int] = set()
-        self.unread: set[str] = set()  # folders that the scan under way, or else the last one, could not list
+        self.unread: set[str] = set()  # directories that the current or last scan could not list
 
     def begin_scan(self, root: os.stat_result) -> None:
-        """A root of another identity (an unmounted share, a replaced folder) was never scanned before."""
+        """Start a scan. A root with another inode (unmounted or replaced) counts as never scanned."""
         self._root = (root.st_dev, root.st_ino)
         if self._baseline is not None and self._baseline.root != self._root:
             self._baseline = None
@@ -59,7 +58,7 @@ class Liveness:
         self.unread.add(folder)
 
     def scanned(self, path: str, status: os.stat_result, *, remember: bool) -> bool:
-        """Whether this file, found by the scan under way, is live; if not, `remember` it as lying there before."""
+        """Return whether a scanned file is live. If it is not, `remember` records it as pre-existing."""
         self._devices.add(status.st_dev)
         baseline, identity = self._baseline, FileIdentity.of(status)
         covered = baseline is not None and not self._forgets and baseline.covered(path, status.st_dev)
@@ -74,35 +73,35 @@ class Liveness:
         return False
 
     def is_old(self, path: str, status: os.stat_result) -> bool:
-        """Whether an event concerns a file that has not changed since a scan found it lying there."""
+        """Return whether a file is unchanged since a scan recorded it as pre-existing."""
         return self._old.get(path) == FileIdentity.of(status) and status.st_mtime_ns < self._began_ns
 
     @property
     def old(self) -> Mapping[str, FileIdentity]:
-        """The files found lying there that the caller does not know yet."""
+        """The pre-existing files that are not ingested yet."""
         return self._old
 
     @property
     def remembers_all(self) -> bool:
-        """Whether `old` names all of them."""
+        """Whether `old` is complete."""
         return not self._forgets
 
     def undecided(self) -> list[str]:
-        """Of the old files those that may still be taken in at once."""
+        """Return the pre-existing files that are not blocked."""
         return [path for path in self._old if path not in self._held_up]
 
     def held_up(self, path: str) -> None:
-        """Somebody looked at this file, and it cannot be taken in now: another user's, an open one, no file at all."""
+        """Mark a file as blocked, for example because it is unreadable, open or not a regular file."""
         if path in self._old:
             self._held_up.add(path)
 
     def known(self, path: str) -> None:
-        """The caller knows the file, or it is gone: its past does not matter any more."""
+        """Forget a file that was ingested or deleted."""
         self._old.pop(path, None)
         self._held_up.discard(path)
 
     def end_scan(self) -> None:
-        """The scan reached its end; what it covered is the measure from now on."""
+        """Finish a scan. If it was complete, it becomes the baseline."""
         self._forgets = self._forgot
         complete = "" not in self.unread and len(self.unread) <= UNREAD_FOLDERS_MAX
         if complete:

@@ -1,8 +1,6 @@
-"""Look at the disk for the watcher: the entries of one folder, and the state of one candidate file.
+"""The watcher's blocking I/O: lists directories and examines candidate files. Paths are relative to the root.
 
-Everything here blocks and therefore runs in the watcher's threads; nothing here remembers anything. Paths are relative
-to the root, with `/`. A symlink is followed only to a regular file below the same root, and a symlinked folder never,
-so that neither loops nor other people's files come in.
+Symlinks are followed only to regular files below the same root, which excludes loops and other users' files.
 """
 
 from __future__ import annotations
@@ -24,13 +22,12 @@ from protocol.errors import Code, Reason, code_of, reason_of
 from protocol.names import NAME_BYTES_MAX, InvalidNameError, check_path
 from storage.blobstore.leases import OpenState
 
-BATCH_ENTRIES = 512  # looked at per hop to a thread: some milliseconds there, about one on the loop
+BATCH_ENTRIES = 512  # per call to a thread: a few milliseconds there, and about one on the event loop
 
 
 @dataclass(frozen=True, slots=True)
 class FileSeen:
-    """A file that matches a kind, as a folder listing shows it. `logged`: it has a write-ahead log, which may hold more
-    than it does."""
+    """A file that matches a kind. `logged` means that it has a WAL, which may contain newer data."""
 
     path: str
     kind: str
@@ -40,14 +37,14 @@ class FileSeen:
 
 @dataclass(frozen=True, slots=True)
 class FolderSeen:
-    """A folder that may hold such files."""
+    """A directory that may contain matching files."""
 
     path: str
 
 
 @dataclass(frozen=True, slots=True)
 class UnitSeen:
-    """A folder that is one artifact: nothing in it is one by itself."""
+    """A directory that is ingested as one artifact."""
 
     path: str
     status: os.stat_result
@@ -55,7 +52,7 @@ class UnitSeen:
 
 @dataclass(frozen=True, slots=True)
 class FolderUnread:
-    """A folder whose files could not be listed now: what lies below it is unknown, not gone."""
+    """A directory that could not be listed. Its files are unknown, and must not be treated as deleted."""
 
     path: str
     why: Reason
@@ -63,7 +60,7 @@ class FolderUnread:
 
 @dataclass(frozen=True, slots=True)
 class Refused:
-    """Something that matches and cannot be an artifact, with the sentence that says why."""
+    """A matching path that cannot become an artifact."""
 
     path: str
     why: Reason
@@ -75,11 +72,7 @@ Entry = FileSeen | FolderSeen | UnitSeen | FolderUnread | Refused
 
 @dataclass(frozen=True, slots=True)
 class State:
-    """One candidate at one moment.
-
-    Of an SQLite database, whose stability nobody waits for, `log_identity` is the write-ahead log while it holds
-    anything. `at_rest`: nobody has it open for writing, and the file is the whole of it.
-    """
+    """The state of a candidate. For a database, `log_identity` is its non-empty WAL and `at_rest` is as in `Found`."""
 
     status: os.stat_result
     writer: OpenState
@@ -90,7 +83,7 @@ class State:
 
 @dataclass(frozen=True, slots=True)
 class InUnit:
-    """The candidate lies in a folder that is one artifact."""
+    """The candidate is inside a checkpoint directory."""
 
     folder: str
     status: os.stat_result
@@ -98,13 +91,13 @@ class InUnit:
 
 @dataclass(frozen=True, slots=True)
 class Gone:
-    """There is nothing under the path any more."""
+    """The path no longer exists."""
 
 
 def read_folder(
     root: str, folder: str, patterns: KindPatterns, count: Count, units: Units
 ) -> Generator[Entry, None, None]:
-    """The entries of one folder that concern us; others are counted. One that vanishes meanwhile yields no more."""
+    """Yield a directory's relevant entries and count the others. A deleted directory yields nothing more."""
     try:
         known = count.begin(folder)
         if known.unchanged:
@@ -126,7 +119,7 @@ def read_folder(
                         known.take(entry.name)
         known.end()
     except (FileNotFoundError, NotADirectoryError) as error:
-        if not folder:  # a root that is away is not an empty root
+        if not folder:  # a missing root must not look like an empty one
             why = f"the root {root!r} cannot be listed ({error.strerror}); is it mounted?"
             yield FolderUnread(folder, Reason(Code.STORE_UNAVAILABLE, why))
     except OSError as error:
@@ -135,7 +128,7 @@ def read_folder(
 
 
 def folder_seen(root: str, path: str, units: Units) -> FolderSeen | UnitSeen:
-    """A folder to be read, or one that is an artifact itself."""
+    """Classify a directory as a checkpoint or as one to scan."""
     if path and units.at(path):
         with suppress(OSError):
             return UnitSeen(path, os.stat(os.path.join(root, path)))
@@ -143,8 +136,9 @@ def folder_seen(root: str, path: str, units: Units) -> FolderSeen | UnitSeen:
 
 
 def examine(root: str, path: str, unit: str | None = None) -> State | Gone | Refused | InUnit:
-    """One candidate file now: what it is, and whether somebody still writes it. `unit`: the folder around it that is
-    one artifact."""
+    """Return a candidate's type and whether it has a writer. `checkpoint` is the directory artifact around it, if
+    any.
+    """
     try:
         if unit is not None:
             return InUnit(unit, os.stat(os.path.join(root, unit)))
@@ -152,7 +146,7 @@ def examine(root: str, path: str, unit: str | None = None) -> State | Gone | Ref
         if isinstance(target, Refused):
             return target
         with untouched(os.stat(target)) as free:
-            if not free:  # only a database is ever copied in this way
+            if not free:  # a snapshot is running, so it is a database
                 return State(os.stat(target), OpenState.UNKNOWN, True, log_identity(target))
             status, writer, database = look(target)
         if not database:
@@ -166,8 +160,10 @@ def examine(root: str, path: str, unit: str | None = None) -> State | Gone | Ref
 
 
 def next_batch(entries: Iterator[Entry], stats_at: StatsAt) -> tuple[list[Entry], set[str]]:
-    """As many entries as one hop to a thread reads, and the paths of those files among them that are unchanged since
-    they were recorded. One look-up for the batch replaces one per file on the event loop."""
+    """Return the next entries, and the paths of those that match their recorded stat.
+
+    This is `same_file` for a whole batch: one manifest query here replaces one per file on the event loop.
+    """
     batch = list(islice(entries, BATCH_ENTRIES))
     files = [entry for entry in batch if isinstance(entry, FileSeen) and not entry.logged]
     recorded = stats_at([file.path for file in files]) if files else ()
@@ -176,7 +172,7 @@ def next_batch(entries: Iterator[Entry], stats_at: StatsAt) -> tuple[list[Entry]
 
 
 def examine_all(root: str, paths: Sequence[str], units: Units) -> list[State | Gone | Refused | InUnit]:
-    """Files of one folder come together: its writer is looked for once."""
+    """Examine a batch of candidates, matching each directory against the frameworks only once."""
     folders = {path.rpartition("/")[0]: path for path in paths}
     around = {folder: units.find(path) for folder, path in folders.items() if units.may_hold(folder)}
     return [examine(root, path, around.get(path.rpartition("/")[0])) for path in paths]
@@ -192,7 +188,7 @@ def _classified(
         elif patterns.kind_of(path) is not None:
             yield _unsupported(path, "is a folder and its pattern asks for a file; end the pattern in /**")
     elif _links_to_folder(entry) and patterns.may_hold(path):
-        if not _is_watched(root, os.path.realpath(entry.path)):  # such as `latest`: its target is checked by itself
+        if not _is_watched(root, os.path.realpath(entry.path)):  # such as `latest`, whose target is scanned separately
             yield _unsupported(path, "is a link to a folder and is not followed; watch the folder itself")
     elif (base := sidecar_base(path)) is not None and os.path.isfile(os.path.join(root, base)):
         yield from _logged(root, path, base, patterns)
@@ -201,7 +197,7 @@ def _classified(
 
 
 def _logged(root: str, path: str, base: str, patterns: KindPatterns) -> Iterator[Entry]:
-    """A database is looked at again for what its log holds. The other files beside it say nothing."""
+    """Yield the database that a non-empty WAL belongs to. Other sidecars are ignored."""
     kind = patterns.kind_of(base) if path.endswith("-wal") else None
     if kind is not None and log_identity(os.path.join(root, base)) is not None:
         with suppress(OSError):
@@ -212,7 +208,7 @@ def _links_to_folder(entry: os.DirEntry[str]) -> bool:
     try:
         return entry.is_symlink() and entry.is_dir()
     except OSError:
-        return False  # a link in a circle leads nowhere
+        return False  # a symlink loop
 
 
 def _matching(root: str, path: str, kind: str, entry: os.DirEntry[str]) -> Iterator[Entry]:
@@ -233,7 +229,7 @@ def _matching(root: str, path: str, kind: str, entry: os.DirEntry[str]) -> Itera
 
 def _named(path: str, seen: FileSeen | FolderSeen | UnitSeen) -> Entry:
     if path.isascii() and path.isprintable() and len(path) <= NAME_BYTES_MAX:
-        return seen  # what a folder listing gives has no other faults; the full check takes longer than the stat
+        return seen  # a listed name can have no other fault, and the full check is slower than the stat
     try:
         check_path(path)
     except InvalidNameError as refusal:
@@ -242,10 +238,7 @@ def _named(path: str, seen: FileSeen | FolderSeen | UnitSeen) -> Entry:
 
 
 def _regular_target(root: str, path: str) -> str | Refused:
-    """The absolute path to open: the file itself, or what a link below the root names below the root.
-
-    Raises OSError when there is nothing; a dangling link counts as nothing.
-    """
+    """Return the absolute path of a file or of its symlink target. Raises OSError, also for a dangling symlink."""
     full = os.path.join(root, path)
     status = os.lstat(full)
     if stat.S_ISLNK(status.st_mode):
@@ -259,7 +252,7 @@ def _regular_target(root: str, path: str) -> str | Refused:
 
 
 def _is_watched(root: str, target: str) -> bool:
-    """Whether a resolved absolute path is among the user's files below the root."""
+    """Return whether a resolved absolute path is among the user's files below the root."""
     inside = os.path.relpath(target, root)
     return not (inside == ".." or inside.startswith("../") or reserved(inside))
 

@@ -1,4 +1,4 @@
-"""One look at a file: whether it has a writer, whether it is a database, and how one state of it is recognised."""
+"""Inspects one file: whether it has a writer, whether it is a SQLite database, and its stat signature."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from storage.portable.sqlite_files import SQLITE_LOGS, SQLITE_MAGIC
 
 @dataclass(frozen=True, slots=True)
 class FileIdentity:
-    """One state of one file: while all four are equal, the bytes are taken to be the same."""
+    """A stat signature. While it is unchanged, the file's content is assumed to be unchanged."""
 
     device: int
     inode: int
@@ -26,16 +26,14 @@ class FileIdentity:
 
 
 def look(path: str) -> tuple[os.stat_result, OpenState, bool]:
-    """Stat the regular file at `path`, and say whether it has a writer and whether it is an SQLite database, all
-    through one descriptor.
+    """Return a regular file's stat, whether it has a writer, and whether it is a database, all from one descriptor.
 
-    Raises OSError as `open` does; a symlink raises ELOOP and anything but a regular file EINVAL. O_NONBLOCK keeps a
-    FIFO, or a file leased by somebody else, from holding us up.
+    Raises OSError: ELOOP for a symlink, EINVAL for other special files. It never blocks on a FIFO or a leased file.
     """
     try:
         descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW | os.O_CLOEXEC)
     except BlockingIOError:
-        return os.lstat(path), OpenState.PRESENT, False  # another process holds a write lease (a file server, say)
+        return os.lstat(path), OpenState.PRESENT, False  # another process, such as a file server, holds a write lease
     try:
         status = os.fstat(descriptor)
         if not stat.S_ISREG(status.st_mode):
@@ -50,12 +48,12 @@ def is_database(descriptor: int) -> bool:
 
 
 def has_log(database: str) -> bool:
-    """Whether SQLite has a log beside a database: then it is in use, or the file alone is not the whole of it."""
+    """Return whether a database has a WAL or journal, so that it is in use or its main file is incomplete."""
     return any(os.path.lexists(database + suffix) for suffix in SQLITE_LOGS)
 
 
 def log_identity(database: str) -> FileIdentity | None:
-    """The write-ahead log beside a database; None when there is none or nothing in it."""
+    """Return the stat signature of a database's WAL, or None if the WAL is missing or empty."""
     try:
         status = os.lstat(database + "-wal")
     except OSError:

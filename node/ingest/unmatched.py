@@ -1,7 +1,6 @@
-"""The files below the root that no kind takes: how many lie where, and which globs would match them.
+"""Counts the files below the root that match no kind, and suggests globs that would match them.
 
-Scans pass over them, and count them here on the way. What a folder holds is counted anew only when its names have
-changed, and now and then for the sizes, so that files which concern nobody cost next to nothing.
+To keep scans cheap, a directory is recounted only when its entries change, and occasionally to update the sizes.
 """
 
 from __future__ import annotations
@@ -18,40 +17,40 @@ from typing import Literal
 from node.ingest.patterns import SIDECAR_SUFFIXES, reserved, sidecar_base
 from storage.mounts import network_file_system
 
-FOLDERS_MAX = 10_000  # remembered, about 10 MB; the files of further ones are not counted
-CHECKED_FOLDERS_MAX = 200_000  # the same while a safety check runs: as many as a scan can queue
-GLOBS_MAX = 8  # of one folder; what they leave out is named once a kind takes the others
-AGAIN_MAX = 100  # names of one folder that are remembered as somebody's; where there are more, all are looked at
-BESIDE_MAX = 8  # folders side by side that are told apart
-SIZES_SECONDS = 600.0  # a file that grows does not change its folder
-SIZES_SHARE = 0.001  # of the time goes into counting a folder again that has not changed
-TICK_NS = 2_000_000_000  # some file systems stamp a folder with whole seconds: a later change could look the same
+FOLDERS_MAX = 10_000  # about 10 MB; files in further directories are not counted
+CHECKED_FOLDERS_MAX = 200_000  # the limit during a safety check: as many as a scan can queue
+GLOBS_MAX = 8  # suggested per directory; more are suggested once these are configured
+AGAIN_MAX = 100  # names rechecked per directory; with more, the whole directory is listed every time
+BESIDE_MAX = 8  # more sibling directories than this are reported as one group
+SIZES_SECONDS = 600.0  # recount interval, because a growing file does not change its directory's ctime
+SIZES_SHARE = 0.001  # the share of time spent recounting an unchanged directory
+TICK_NS = 2_000_000_000  # some file systems have whole-second timestamps, which could hide a later change
 
 IsKnown = Callable[[str, os.stat_result], bool]
 
 
-@dataclass(slots=True, eq=False)  # one that was not counted anew is the same
+@dataclass(slots=True, eq=False)  # compared by identity, so an unchanged directory equals its earlier entry
 class Folder:
-    """One folder as it was read last: the files right in it that no kind takes, and the folders below it."""
+    """The cached listing of one directory: its unmatched files and its subdirectories."""
 
     path: str
-    state: tuple[int, int, int]  # device, inode and ctime_ns, which no program sets back as `rsync -a` does the mtime
+    state: tuple[int, int, int]  # device, inode and ctime_ns; `rsync -a` can reset the mtime but not the ctime
     begun_ns: int
     begun_seconds: float
     files: int = 0
     size_bytes: int = 0
     example: str = ""
-    globs: dict[str, None] = field(default_factory=dict)  # that match these files
-    below: dict[str, None] = field(default_factory=dict)  # folders where a kind looks
-    aside: list[str] = field(default_factory=list)  # and where none does
-    taken: bool = False  # something in it is of a kind
-    again: set[str] = field(default_factory=set)  # names that each scan looks at, whether or not the folder changes
-    counted: bool = False  # what no kind takes: it is not counted again until the folder changes
-    unchanged: bool = False  # nor can there be other names in it
-    due_seconds: float = 0.0  # when it is counted again all the same
+    globs: dict[str, None] = field(default_factory=dict)  # globs that match the unmatched files
+    below: dict[str, None] = field(default_factory=dict)  # subdirectories that may contain matching files
+    aside: list[str] = field(default_factory=list)  # subdirectories that cannot
+    taken: bool = False  # an entry matches a kind
+    again: set[str] = field(default_factory=set)  # names that every scan rechecks, even if the directory is unchanged
+    counted: bool = False  # the counts are valid until the directory changes
+    unchanged: bool = False  # the set of names is certainly the same as at the last listing
+    due_seconds: float = 0.0  # when it is recounted even if unchanged
 
     def take(self, name: str) -> None:
-        """Something that a kind takes, or would."""
+        """Record an entry that matches a kind."""
         self.taken = True
         self.look_again(name)
 
@@ -60,7 +59,7 @@ class Folder:
             self.again.add(name)
 
     def end(self) -> None:
-        """All its entries were seen."""
+        """Record that the listing is complete."""
         if not self.counted:
             now_seconds = time.monotonic()
             pause_seconds = max(SIZES_SECONDS, (now_seconds - self.begun_seconds) / SIZES_SHARE)
@@ -69,26 +68,27 @@ class Folder:
 
 
 class Count:
-    """The folders of one reading of the root after the other. Each reading is one thread's."""
+    """Caches directory counts from one pass over the root to the next. Each pass runs in one thread at a time."""
 
     def __init__(self, root: str, is_known: IsKnown, link_found: Callable[[str], None]) -> None:
         self._root, self._is_known, self._link_found = root, is_known, link_found
-        self._device: int | None = None  # where a folder's time tells of each change: not of all that others make
+        self._device: int | None = None  # the local device, whose ctimes are reliable; None on a network file system
         self._next: dict[str, Folder] = {}
         self._stale_ns = 0  # directories that were counted before this are counted again
         self._checking_until = 0.0
-        self.folders: dict[str, Folder] = {}  # of the last complete reading
-        self.complete = True  # False: there were more than are remembered
+        self.folders: dict[str, Folder] = {}  # from the last complete pass
+        self.complete = True  # False if the directory limit was reached
 
     def recount(self, until: float) -> None:
-        """A safety check runs until this monotonic time. A file that is written in place does not change its directory,
-        so no earlier count will do."""
+        """Discard the counts for a safety check that runs until this monotonic time: in-place writes make them
+        stale.
+        """
         self._stale_ns, self._checking_until = time.time_ns(), max(until, self._checking_until)
 
     def begin(self, path: str) -> Folder:
-        """A folder that is about to be read: as it was, if it is `counted`. Raises OSError."""
+        """Return the entry for a directory that is about to be listed, cached if still valid. Raises OSError."""
         status = os.stat(os.path.join(self._root, path))
-        if not path:  # with the root a new reading begins
+        if not path:  # the root starts a new pass
             self._next = {}
             self._device = None if network_file_system(Path(self._root)) else status.st_dev
         state, now_seconds = (status.st_dev, status.st_ino, status.st_ctime_ns), time.monotonic()
@@ -103,7 +103,7 @@ class Count:
         return folder
 
     def _is_outdated(self, folder: Folder) -> bool:
-        """A file can become known without a change to its directory, as when the inventory finds it."""
+        """Return whether to recount. A file can become known without a directory change, as through the inventory."""
         if folder.begun_ns < self._stale_ns:
             return True
         if not (folder.counted and folder.example):
@@ -118,23 +118,23 @@ class Count:
         return len(self._next) >= (CHECKED_FOLDERS_MAX if time.monotonic() < self._checking_until else FOLDERS_MAX)
 
     def end(self) -> bool:
-        """All folders were read; whether anything changed."""
+        """Finish a pass, and return whether anything changed."""
         self.complete = not self.full
         before, self.folders, self._next = self.folders, self._next, {}
         return before != self.folders
 
     def passed_over(self, folder: Folder, entry: os.DirEntry[str]) -> None:
-        """No kind has anything to do with this entry."""
+        """Count an entry that matches no kind."""
         path = f"{folder.path}/{entry.name}" if folder.path else entry.name
         if folder.counted or reserved(path):
             return
         if entry.is_dir(follow_symlinks=False):
             folder.aside.append(path)
         elif entry.is_symlink():
-            folder.look_again(entry.name)  # what it leads to may come or go
+            folder.look_again(entry.name)  # its target may appear or disappear
             self.pass_link(path)
         elif path.endswith(SIDECAR_SUFFIXES) and self._is_sidecar(path):
-            folder.look_again(entry.name)  # a log may have something to say without a new name
+            folder.look_again(entry.name)  # a WAL can change without changing the directory
         else:
             self._add(folder, path, entry)
 
@@ -142,9 +142,9 @@ class Count:
         try:
             status = entry.stat(follow_symlinks=False)
         except OSError:
-            return  # it has just gone
+            return  # deleted in the meantime
         if self._is_known(path, status):
-            return  # a copy of what somebody put under this name
+            return  # a replica of an artifact that was put under this name
         folder.files += 1
         folder.size_bytes += status.st_size
         folder.example = folder.example or path
@@ -152,7 +152,7 @@ class Count:
             folder.globs[_glob_of(entry.name)] = None
 
     def pass_link(self, path: str) -> None:
-        """What a link names below the root is counted there; what it names elsewhere is not protected."""
+        """Report a symlink whose target is outside the root. A target inside is counted at its own path."""
         target = os.path.realpath(os.path.join(self._root, path))
         if not target.startswith(self._root + "/") and os.path.exists(target):
             self._link_found(path)
@@ -167,8 +167,7 @@ Extent = Literal["files", "tree", "folders"]
 
 @dataclass(slots=True)
 class Unmatched:
-    """Files that no kind takes: those right in a folder; those in the whole tree below it, where no kind takes any; or
-    those in many folders below it."""
+    """Unmatched files: directly in a directory (`files`), in a whole tree, or in many subdirectories (`folders`)."""
 
     folder: str
     extent: Extent
@@ -183,7 +182,7 @@ class Unmatched:
         self.globs |= other.globs
 
     def paths(self) -> list[str]:
-        """The globs of a kind that takes them, and leaves alone what another kind takes."""
+        """Return globs that match these files and not those of other kinds."""
         if self.extent == "tree":
             hidden = any(glob.startswith(".") for glob in self.globs)
             return [_below(self.folder, glob) for glob in ("**", *["**/.*"] * hidden)]
@@ -192,7 +191,7 @@ class Unmatched:
 
 
 def gathered(folders: Iterable[Folder]) -> list[Unmatched]:
-    """What is to be told of these folders: as little as says all."""
+    """Summarize the unmatched files in as few groups as possible."""
     known = list(folders)
     mixed = {""}
     for folder in known:
@@ -210,7 +209,7 @@ def gathered(folders: Iterable[Folder]) -> list[Unmatched]:
 
 
 def _joined(found: Iterable[Unmatched]) -> list[Unmatched]:
-    """Many folders side by side, such as one for each run, become one; the deepest first, never those at the top."""
+    """Merge many sibling directories, such as one per run, deepest first. Top-level directories stay separate."""
     by_depth: dict[int, dict[str, list[Unmatched]]] = {}
     for each in found:
         by_depth.setdefault(each.folder.count("/"), {}).setdefault(_above(each.folder), []).append(each)
@@ -228,7 +227,7 @@ def _joined(found: Iterable[Unmatched]) -> list[Unmatched]:
 
 
 def _top(path: str, mixed: set[str]) -> str:
-    """The highest folder above in which no kind takes anything. A hidden one stands for itself: `**` passes it over."""
+    """Return the highest ancestor without matching files. Stop at a hidden directory, which `**` would skip."""
     while path not in mixed and not path.rpartition("/")[2].startswith(".") and _above(path) not in mixed:
         path = _above(path)
     return path
@@ -239,7 +238,7 @@ def _above(path: str) -> str:
 
 
 def _glob_of(name: str) -> str:
-    """`*.log` for all that end so. A leading dot is matched only by a pattern that writes it."""
+    """Return a glob such as `*.log` for a name. A dotfile needs its literal name."""
     stem, _, ending = name.rpartition(".")
     return f"*.{_literal(ending)}" if stem and not name.startswith(".") else _literal(name)
 
@@ -248,7 +247,7 @@ def _below(folder: str, glob: str) -> str:
     return f"{_literal(folder)}/{glob}" if folder else glob
 
 
-@lru_cache(maxsize=1024)  # of a hundred thousand files most end alike
+@lru_cache(maxsize=1024)  # most files share a few extensions
 def _literal(text: str) -> str:
-    """As a glob that matches it: what has a meaning there, or cannot be written, is any one character."""
+    """Escape text for a glob, replacing special and unprintable characters with `?`."""
     return "".join("?" if character in "*?[]" or not character.isprintable() else character for character in text)

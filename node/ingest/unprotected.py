@@ -1,7 +1,7 @@
-"""What lies in the root and is not protected, and why: no kind takes it, or it is of one and cannot be taken in.
+"""Lists the files below the root that are not protected, because no kind matches them or they cannot be ingested.
 
-The watcher tells of each file that it, or the intake, looked at in vain; whether that still holds is looked up when
-somebody asks. Folders that no kind looks into are read in a thread of their own: nothing waits for them.
+The watcher reports each blocked file, and the entry is verified again when a caller asks. Directories that scans skip
+are read in a separate thread, so that they delay nothing.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ from node.ingest.unmatched import Count, Folder, IsKnown, Unmatched, gathered
 from protocol.errors import NO_REASON, Code, Reason, code_of
 from storage.blobstore.leases import OpenState
 
-HELD_UP_MAX = 5_000  # files of kinds remembered, about 2 MB; each is looked at when somebody asks: 0.1 s for all
-LOOK_SECONDS_MAX = 0.2  # for whoever waits for an answer
-TAKING_IN_SECONDS = 5.0  # what was found later than that is on its way
+HELD_UP_MAX = 5_000  # about 2 MB, and 0.1 s to verify them all
+LOOK_SECONDS_MAX = 0.2  # how long a caller waits for fresh results
+TAKING_IN_SECONDS = 5.0  # a file found more recently is probably being ingested, and is not listed
 
 Category = Literal["no kind", "open", "unreadable", "link", "waiting", "refused", "incomplete"]
 
@@ -38,32 +38,32 @@ EXTERNAL_LINK = Reason(Code.UNSUPPORTED_FILE, "is a link out of the watched root
 
 @dataclass(slots=True)
 class HeldUp:
-    """Something of a kind that was looked at, and is not known to be kept."""
+    """A file or directory that matches a kind and is not known to be ingested."""
 
-    since: float  # seconds since 1970
+    since: float  # Unix time
     why: Reason = NO_REASON
-    scans: int = 0  # that had ended when this was last said
-    files: int = 1  # more of a folder that is one artifact
-    size_bytes: int | None = None  # None: as its stat says now
+    scans: int = 0  # the number of finished scans when it was last reported
+    files: int = 1  # more for a checkpoint directory
+    size_bytes: int | None = None  # None means the file's current size
 
 
 @dataclass(slots=True)
 class Group:
-    """Files of one folder that are not protected for one reason. Made here, shown by `spore risk`."""
+    """The files in one directory that are unprotected for the same reason, as `spore risk` shows them."""
 
-    folder: str  # below the root; "" is the root itself
+    folder: str  # relative to the root, which is ""
     reason: Category
     why: Reason
-    example: str  # the path of one of them
+    example: str  # the path of one of the files
     files: int = 0
     size_bytes: int = 0
-    since: float | None = None  # seconds since 1970
-    whole: bool = False  # with those in the folders below
-    paths: tuple[str, ...] = ()  # the globs of a kind that would take them
+    since: float | None = None  # Unix time
+    whole: bool = False  # the group includes subdirectories
+    paths: tuple[str, ...] = ()  # globs that would match these files
 
 
 class Unprotected:
-    """One per watcher, whose `is_known` (of files) and `is_kept` (of folders) may be called from any thread."""
+    """The unprotected files of one watcher. `is_known` (files) and `is_kept` (directories) must be thread-safe."""
 
     def __init__(self, root: str, is_known: IsKnown, is_kept: Callable[[str], bool]) -> None:
         def knows(path: str, status: os.stat_result) -> bool:
@@ -71,35 +71,33 @@ class Unprotected:
 
         self._root, self._is_known, self._is_kept = root, knows, is_kept
         self._held_up: dict[str, HeldUp] = {}
-        self.count = Count(root, knows, self._link_found)  # of the folders that scans read
-        self._aside = Count(root, knows, self._link_found)  # of those where no kind looks
+        self.count = Count(root, knows, self._link_found)  # for the directories that scans read
+        self._aside = Count(root, knows, self._link_found)  # for the directories that scans skip
         self._unmatched: list[Group] = []
         self._changed = False
         self._scans, self._closed = 0, False
         self._scanned = asyncio.Event()
         self._thread = ThreadPoolExecutor(1, "spore-unprotected")
         self.running: set[Future[None]] = set()  # work in that thread, which may hold a directory open
-        self.groups: list[Group] = []  # as they were last looked at, the largest first
+        self.groups: list[Group] = []  # from the last refresh, largest first
 
     @property
     def complete(self) -> bool:
-        """Whether the groups have all there is."""
+        """Whether the groups include every unprotected file."""
         looked_at = self._scans > 0 and self.count.complete and self._aside.complete
         return looked_at and len(self._held_up) < HELD_UP_MAX
-
-    # What the watcher tells.
 
     def looked_at(self, path: str, state: State | Gone | Refused) -> None:
         match state:
             case Refused():
-                return  # `held_up` is told why
+                return  # the watcher calls `held_up` with the reason
             case State(database=False, writer=writer):
                 self.held_up(path, WAITING if writer is OpenState.NONE else OPEN)
-            case _:  # a database has snapshots, which tell of themselves
+            case _:  # the snapshot scheduler reports on databases
                 self.known(path)
 
     def held_up(self, path: str, why: Reason, files: int = 1, size_bytes: int | None = None) -> None:
-        why = Reason(why.code, why.replace(f"{path[:80]!r} ", "").replace(f"{path} ", ""))  # which is told beside it
+        why = Reason(why.code, why.replace(f"{path[:80]!r} ", "").replace(f"{path} ", ""))  # shown separately
         if path in self._held_up or len(self._held_up) < HELD_UP_MAX:
             held_up = self._held_up.setdefault(path, HeldUp(time.time()))
             held_up.why, held_up.scans = why, self._scans
@@ -113,10 +111,8 @@ class Unprotected:
         self._scans += 1
         self._scanned.set()
 
-    # After each scan.
-
     async def survey(self) -> None:
-        """Read the folders that no scan reads, and look at all."""
+        """Wait for a scan to end, then read the directories that it skipped and refresh the groups."""
         await self._scanned.wait()
         self._scanned.clear()
         await self._in_thread(self._survey)
@@ -156,8 +152,6 @@ class Unprotected:
     def _link_found(self, path: str) -> None:
         self.held_up(path, EXTERNAL_LINK)
 
-    # Whenever somebody asks.
-
     @property
     def files(self) -> int:
         return sum(group.files for group in self.groups)
@@ -167,8 +161,7 @@ class Unprotected:
         return sum(group.size_bytes for group in self.groups)
 
     async def now(self, rescan: Callable[[], Awaitable[None]] | None = None) -> Unprotected:
-        """With the groups as they are now or, where that takes too long, as they were last seen. New files that no kind
-        takes are in them only after a `rescan`."""
+        """Refresh the groups, or keep the old ones if that is slow. New unmatched files appear only with `rescan`."""
         await _ends_within(self._look_again(rescan, self._look), LOOK_SECONDS_MAX)
         return self
 
@@ -177,14 +170,14 @@ class Unprotected:
             count.recount(until)
 
     async def read_all(self, seconds: float, *, everywhere: bool = True) -> bool:
-        """Bring the groups up to date after a scan; with `everywhere`, also read the directories that scans skip.
-        Returns whether that ended in time."""
+        """Refresh the groups; with `everywhere`, also read skipped directories. Return whether that ended in time."""
         work = self._look_again(None, self._survey if everywhere else self._look)
         return await _ends_within(work, seconds) and not self._closed
 
     async def behind(self, asked_ns: int, unfinished: bool) -> dict[str, Reason]:
-        """By path, the files of a kind that were last changed before this time and are still not recorded, and why.
-        Files that a program has open are included only with `unfinished`; open logs are copied instead."""
+        """Return the matching files that were last changed before `asked_ns` and are not recorded yet, with reasons.
+        Open and incomplete ones are included only with `unfinished`, and open logs never.
+        """
         reasons = IN_PROGRESS if unfinished else ("waiting",)
         return await asyncio.to_thread(self._behind, asked_ns, reasons)
 
@@ -233,7 +226,7 @@ class Unprotected:
         return groups.values()
 
     def _now(self, path: str, held_up: HeldUp) -> tuple[Category, int] | None:
-        """What holds it up, and its size; None when it is gone or kept."""
+        """Return the category and size of a blocked file, or None if it was deleted or ingested."""
         full = os.path.join(self._root, path)
         try:
             status = os.lstat(full)
@@ -247,23 +240,23 @@ class Unprotected:
             return "link", 0
         if stat.S_ISDIR(status.st_mode) and held_up.size_bytes is not None:
             return "incomplete", held_up.size_bytes
-        if stat.S_ISDIR(status.st_mode):  # each scan says it again
+        if stat.S_ISDIR(status.st_mode):  # still blocked only if a recent scan reported it
             found = held_up.scans >= self._scans - 1
             return (_fault(full, os.R_OK | os.X_OK), 0) if found else None
         if held_up.why == WAITING and not status.st_size:
-            return None  # a database that is still to be made: its first write is seen
+            return None  # an empty file that will become a database; its first write is detected
         reasons: dict[str, Category] = {OPEN: "open", WAITING: "waiting"}
         return reasons.get(held_up.why) or _fault(full, os.R_OK), status.st_size
 
 
 async def _ends_within(work: Coroutine[None, None, None], seconds: float) -> bool:
     task = asyncio.create_task(work)
-    await asyncio.wait([task], timeout=seconds)  # a watcher that stops cancels it, and not its caller
+    await asyncio.wait([task], timeout=seconds)  # a stopping watcher cancels this task, and not the caller
     return not (task.cancel() or task.cancelled() or task.exception())
 
 
 def _is_text(path: str) -> bool:
-    """Whether it can be the path of an artifact: a name in another encoding than UTF-8 cannot."""
+    """Return whether a path is valid UTF-8, as artifact names must be."""
     try:
         path.encode()
     except UnicodeEncodeError:

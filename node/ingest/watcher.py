@@ -1,13 +1,10 @@
-"""Find the user's files: everything below the root that matches a kind and that nobody is writing any more.
+"""Finds the files below the root that match a kind and are no longer being written.
 
-Notifications make it fast and scans make it true: inotify sees no mmap writes, nothing another host writes to NFS, and
-has limits, so the whole root is read again at an interval whatever the notifications say. Both feed one queue of
-candidates; a candidate is reported when the kernel proves that it has no writer or, where it proves nothing, when two
-looks `settle_seconds` apart agree. SQLite databases, told by their first bytes, are reported on every change instead:
-whoever takes the snapshot gets a consistent state from SQLite.
+inotify gives low latency, but it has limits and misses mmap writes and other hosts' writes to NFS, so the root is also
+scanned periodically. Both feed one queue. A file is reported when the kernel proves that it has no writer or, failing
+that, when its stat is unchanged for `settle_seconds`. SQLite databases are reported on every change instead.
 
-The watcher remembers little: what is already kept is known to the caller (`is_known`), who is asked before each report
-and on whom all repeated reports are lost. All other callbacks run on the event loop's thread.
+The watcher keeps little state. It asks `is_known` before each report, and the caller must tolerate repeated reports.
 """
 
 from __future__ import annotations
@@ -56,30 +53,27 @@ from storage.blobstore.leases import OpenState
 
 log = logging.getLogger(__name__)
 
-FOLDERS_MAX = 200_000  # folders waiting in one scan, about 40 MB of paths; what is beyond waits for a tree less wide
-REFUSALS_MAX = 10_000  # paths whose refusal was said once; beyond, refusals are only counted
-LOG_MARKS_MAX = 10_000  # databases open for writing at once; beyond, scans alone tell of their changes
-UNIT_FOLDERS_MAX = 1_000  # watched in one artifact; scans see the rest
-OPEN_MAX = 10_000  # files being written that are known as such; others are waited for
-LIMITED_RESCAN_SECONDS_MAX = 10.0  # between scans where the kernel has no watches left for us
-SCAN_SHARE_MAX = 0.2  # of the time goes into scans: a tree that takes long to read is read less often
-STOP_SECONDS_MAX = 2.0  # for a batch under way in a thread, which takes milliseconds on a disk that answers
-RETRY_SECONDS = 1.0  # after an unexpected failure, so that a failure that repeats does not spin
+FOLDERS_MAX = 200_000  # directories queued in one scan, about 40 MB of paths; further ones are skipped
+REFUSALS_MAX = 10_000  # refused paths that are each logged once
+LOG_MARKS_MAX = 10_000  # open databases that are tracked; only scans detect changes to further ones
+UNIT_FOLDERS_MAX = 1_000  # subdirectories watched per checkpoint; scans cover the rest
+OPEN_MAX = 10_000  # files tracked as being written
+LIMITED_RESCAN_SECONDS_MAX = 10.0  # between scans when the kernel's watch limit is reached
+SCAN_SHARE_MAX = 0.2  # the share of time spent scanning; a slow tree is scanned less often
+STOP_SECONDS_MAX = 2.0  # to wait for a batch in a thread, which takes milliseconds on a healthy disk
+RETRY_SECONDS = 1.0  # after an unexpected failure, to avoid a busy loop
 
 Result = TypeVar("Result")
 Arguments = ParamSpec("Arguments")
 
 
 class Watcher:
-    """Watches the globs of each kind below `root`, from `start` to `stop`, both awaited on one event loop. `usual` ones
-    are for what no other matches.
+    """Watches the globs of each kind below `root`, from `start` to `stop`. `usual` globs apply if no other matches.
 
-    `is_known(path, status)` is asked before each report and, from other threads, of files that no kind takes. It must
-    answer quickly: true for what is already kept, is being accepted, or was published by us. `on_gone(path)` names a
-    file below the root that was deleted or moved away, or a folder that was moved away with all that is in it.
-    `stats_at` spares scans most of those calls: a file that matches its recorded stat goes to `on_unchanged` instead.
-    `units` tells which folders are one artifact each; `on_folder` that one changed, `on_open` that a file has a writer.
-    `on_scanned()` follows each scan of the whole root; `liveness` then has what lay there before and is not known yet.
+    `is_known` must quickly say whether a file is ingested, being ingested, or a replica. `stats_at` returns recorded
+    stats in bulk, and files that match go to `on_unchanged` instead. These two run in threads too; all other callbacks
+    run on the event loop. `on_gone` reports a deleted or moved path, `on_folder` a changed checkpoint directory,
+    `on_open` a file with a writer, and `on_scanned` the end of a full scan, after which `provenance` is up to date.
     """
 
     def __init__(
@@ -113,30 +107,30 @@ class Watcher:
         self._stats_at, self._on_unchanged = stats_at, on_unchanged
         self._is_known, self._snapshot_kinds, self._clock = is_known, snapshot_kinds, clock
         self.units, self._on_folder, self._on_open = units or Units(self._root), on_folder, on_open
-        self._in_use: set[str] = set()  # databases, and their folders: each write there may be a commit
+        self._in_use: set[str] = set()  # open databases and their directories, where any write may be a commit
         self._candidates = Candidates(settle_seconds, clock)
         self.liveness = Liveness(time.time_ns())
         self.unprotected = Unprotected(self._root, is_known, self.units.is_kept)
         self._watches = Watches(self._root, is_own_link)
-        self._threads = ThreadPoolExecutor(2, "spore-watcher")  # a slow scan and the looks do not wait for each other
+        self._threads = ThreadPoolExecutor(2, "spore-watcher")  # so that a slow scan does not delay examinations
         self._running, self._tasks = set[Future[Any]](), list[asyncio.Task[None]]()
         self._listings: set[Generator[Entry, None, None]] = set()  # each holds a directory open
         self._log_marks: dict[str, FileIdentity] = {}
-        self._reported_seconds: dict[str, float] = {}  # databases, latest last; older than the settling time fall out
-        self._open: dict[str, None] = {}  # files that a program was seen writing, until a look finds otherwise
+        self._reported_seconds: dict[str, float] = {}  # when each database was last reported, within the settle time
+        self._open: dict[str, None] = {}  # files that had a writer when they were last examined
         self._refused: set[str] = set()
         self._scans, self._scan_seconds = 0, 0.0
         self._scan_waiters: list[asyncio.Future[None]] = []
         self._scan_wanted = asyncio.Event()
 
     async def start(self) -> None:
-        """Begin to watch, and to read the root for the first time."""
+        """Start watching, and start the first scan."""
         self._watches.open()
         for step in (self._follow, self._look, self._scan_and_wait, self.unprotected.survey):
             self._tasks.append(asyncio.create_task(self._keep_on(step), name=f"watcher {step.__name__}"))
 
     async def stop(self) -> None:
-        """End all work; nothing is called back afterwards. A thread held up by a dead network share is left behind."""
+        """Stop all work; no callback runs afterwards. A thread that is stuck on a dead mount is abandoned."""
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
@@ -153,17 +147,14 @@ class Watcher:
             waiter.cancel()
 
     async def rescan(self) -> None:
-        """Read the whole root once more, beginning after this call; returns when that scan is done.
-
-        Files that are still being written, or wait for their second look, are reported when they are ready.
-        """
+        """Wait for a full scan that starts after this call. Files that are not ready yet are reported later."""
         waiter = asyncio.get_running_loop().create_future()
         self._scan_waiters.append(waiter)
         self._scan_wanted.set()
         await waiter
 
     async def look_at(self, path: str) -> None:
-        """Find one file or folder as a scan does: the event that tells of it may still be on its way."""
+        """Scan one file or directory now, because its event may not have arrived yet."""
         seen = await self._in_thread(folder_seen, self._root, path, self.units)
         if isinstance(seen, UnitSeen):
             self._enter_unit(seen, live=False)
@@ -175,20 +166,20 @@ class Watcher:
                 self._consider(FileSeen(path, kind, status, logged=True), live=False)
 
     def deciding(self) -> Iterator[str]:
-        """The files that were found and may still be reported soon: of open ones, those about to be looked at."""
+        """Yield the candidates that may be reported soon. Open files count only if they are about to be examined."""
         return (path for path in self._candidates if path not in self._open or self._candidates.is_next(path))
 
     @property
     def being_written(self) -> tuple[str, ...]:
-        """The files that a program had open for writing when they were last looked at."""
+        """The files that were open for writing when they were last examined."""
         return tuple(self._open)
 
     def look_again(self, found: Found) -> None:
-        """It could not be taken in as it was: report it as it is once nobody writes it."""
+        """Queue a file that could not be ingested, to report it again once it has no writer."""
         self._queue(Candidate(found.path, found.kind, found.live), hurry=True)
 
     def watches(self, path: str, kind: str) -> bool:
-        """Whether a scan finds a file at this path, or a folder, as one of this kind."""
+        """Return whether a scan would assign this kind to the file or directory at `path`."""
         return (self.units.found.get(path[:-1]) if path.endswith("/") else self._patterns.kind_of(path)) == kind
 
     @property
@@ -202,8 +193,6 @@ class Watcher:
             scan_seconds=self._scan_seconds,
             refused=len(self._refused),
         )
-
-    # Events: what the kernel says becomes candidates.
 
     async def _follow(self) -> None:
         for notice in await self._watches.notices():
@@ -229,7 +218,7 @@ class Watcher:
                 self._heed_file(change, path)
 
     def _heed_unit(self, notice: FileEvent, unit: str) -> None:
-        """Whatever happens in a folder that is one artifact concerns the whole of it."""
+        """Report any event inside a checkpoint directory as a change of the whole directory."""
         if notice.change is Change.FOLDER_NEW:
             self._watches.watch(notice.path, modifications=False)
         elif notice.change is Change.FOLDER_MOVED:
@@ -242,7 +231,7 @@ class Watcher:
     def _heed_file(self, change: Change, path: str) -> None:
         base = sidecar_base(path)
         if base is not None and not path.endswith("-wal"):
-            return  # of a database's own files only the write-ahead log tells of a commit
+            return  # among the sidecars, only the WAL indicates a commit
         kind = self._patterns.kind_of(base or path)
         if kind is None or not self._nameable(path):
             return
@@ -252,15 +241,13 @@ class Watcher:
         created = change is Change.CREATED and not database
         self._queue(Candidate(base or path, kind, live=True, created=created), hurry=change is not Change.MODIFIED)
 
-    # Scans: what lies on the disk becomes candidates.
-
     async def _scan_and_wait(self) -> None:
         waiters, self._scan_waiters = self._scan_waiters, []
         self._scan_wanted.clear()
         try:
             await self._scan()
         except BaseException:
-            self._scan_waiters[:0] = waiters  # the next scan answers them, or `stop` does
+            self._scan_waiters[:0] = waiters  # the next scan resolves them, or `stop` cancels them
             raise
         for waiter in waiters:
             if not waiter.done():
@@ -292,10 +279,10 @@ class Watcher:
         except TimeoutError:
             return
         if not self._scan_waiters:
-            await asyncio.sleep(pause_seconds)  # lost events, not a caller: they must not make us scan without end
+            await asyncio.sleep(pause_seconds)  # triggered by lost events, which must not cause continuous scans
 
     async def _read_tree(self, top: str, *, live: bool) -> bool:
-        """Watch and read a folder and all below it; False when the folder itself cannot be read."""
+        """Watch and scan a directory tree. Return False if `top` itself cannot be read."""
         first = await self._in_thread(folder_seen, self._root, top, self.units)
         if isinstance(first, UnitSeen):
             self._enter_unit(first, live)
@@ -353,7 +340,7 @@ class Watcher:
                 self._say_once(path, message)
 
     def _enter_unit(self, seen: UnitSeen, live: bool) -> None:
-        """A folder that is one artifact: what lies in it is looked at together."""
+        """Watch and report a checkpoint directory."""
         path = f"{seen.path}/"
         self._watches.watch(seen.path, modifications=False)
         known = self._is_known(path, seen.status)
@@ -363,7 +350,7 @@ class Watcher:
         self._tell(self._on_folder, FolderFound(seen.path, self.units.found.get(seen.path, ""), live))
 
     def watch_below(self, unit: str, folders: Iterable[str]) -> None:
-        """Watch the folders in one that is one artifact."""
+        """Watch the subdirectories of a checkpoint directory."""
         for folder in islice(folders, UNIT_FOLDERS_MAX):
             self._watches.watch(f"{unit}/{folder}", modifications=False)
 
@@ -375,8 +362,6 @@ class Watcher:
         if not known or seen.logged or seen.kind in self._snapshot_kinds:
             live = live or self.liveness.scanned(seen.path, seen.status, remember=not known)
             self._queue(Candidate(seen.path, seen.kind, live), hurry=seen.path in self._open)  # it may be closed by now
-
-    # Looks: candidates become reports.
 
     def _queue(self, candidate: Candidate, *, hurry: bool) -> None:
         if not self._candidates.add(candidate, hurry=hurry):
@@ -413,8 +398,8 @@ class Watcher:
                 self.liveness.held_up(candidate.path)  # not yet a database; its first write is seen
             case State(status, OpenState.NONE):
                 self._report(candidate, status)
-            case State(_, writer) if candidate.created:  # a writer may be at work: until its close, nothing is gained
-                if writer is OpenState.PRESENT:  # but of a name that was linked to an open file, no close is told
+            case State(_, writer) if candidate.created:  # its writer may still be active, so wait for the close event
+                if writer is OpenState.PRESENT:  # a new hard link to an open file gets no close event
                     self._candidates.again(candidate)
             case State(status, OpenState.PRESENT):
                 self._hold_up(candidate, status)
@@ -428,7 +413,7 @@ class Watcher:
             self._on_open()
 
     def _hold_up(self, candidate: Candidate, status: os.stat_result) -> None:
-        """A program is writing it: it waits, unless what it has so far is of use."""
+        """Record that a file has a writer, and report it anyway if it is a log."""
         self._note_open(candidate.path)
         self.liveness.held_up(candidate.path)
         if stays_open(candidate.path) and not self._is_known(candidate.path, status):
@@ -436,7 +421,7 @@ class Watcher:
             self._tell(self._on_found, found)
 
     def _compare_looks(self, candidate: Candidate, status: os.stat_result) -> None:
-        """Where the kernel says nothing about writers: ready when size and mtime stood still for the settling time."""
+        """Report a file once its stat is unchanged for the settle time. Used if the kernel cannot detect writers."""
         identity, now_seconds = FileIdentity.of(status), self._clock()
         if candidate.identity != identity:
             if candidate.identity is not None:
@@ -449,14 +434,14 @@ class Watcher:
 
     def _decide_database(self, candidate: Candidate, state: State) -> None:
         path, mark = candidate.path, state.log_identity
-        self.liveness.held_up(path)  # a file that has snapshots is never known itself
+        self.liveness.held_up(path)  # only its snapshots become known, never the file itself
         log_changed = mark is not None and self._log_marks.get(path) != mark
         if not log_changed and self._is_known(path, state.status):
             self.liveness.known(path)
             return
         now_seconds = self._clock()
         if now_seconds - self._reported_seconds.get(path, float("-inf")) < self._settle_seconds:
-            self._candidates.again(candidate)  # one report for all changes within the settling time
+            self._candidates.again(candidate)  # report at most once per settle time
             return
         self._remember_report(path, mark, now_seconds)
         if not state.at_rest:
@@ -488,8 +473,6 @@ class Watcher:
             live = candidate.live and not self.liveness.is_old(candidate.path, status)
             self._tell(self._on_found, found_at(candidate.path, candidate.kind, status, live=live))
 
-    # What all of it stands on.
-
     def _nameable(self, path: str) -> bool:
         try:
             check_path(path)
@@ -508,7 +491,7 @@ class Watcher:
             log.warning("%d paths were refused; further ones are not named here", REFUSALS_MAX)
 
     def _tell(self, callback: Callable[Arguments, None], *args: Arguments.args, **more: Arguments.kwargs) -> None:
-        """Call back; what one file makes fail must not keep the others from being reported."""
+        """Run a callback and log its exceptions, so that one file cannot block the others."""
         try:
             callback(*args, **more)
         except Exception:
@@ -523,7 +506,7 @@ class Watcher:
         return await asyncio.wrap_future(future)
 
     async def _keep_on(self, step: Callable[[], Coroutine[None, None, None]]) -> None:
-        """Repeat one of the works for ever; a failure is told and the work goes on."""
+        """Repeat a step until cancelled, logging its failures."""
         while True:
             try:
                 await step()

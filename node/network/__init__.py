@@ -1,6 +1,5 @@
-"""How nodes reach each other: one TCP port, and one kept WebSocket for each pair.
+"""Connections between nodes: one TCP port per node, and one persistent WebSocket per pair.
 
-`listener` accepts, reads the first message of TLS (`clienthello`) and hands the connection to `web`, to the bulk
-server or to the join endpoint. `sessions` keeps a `session` with each peer, dialled by whichever side can
-(`dialling`).
+`listener` reads the TLS `clienthello` and passes each connection to `web`, the bulk server or the join endpoint.
+`sessions` keeps one `session` per peer, which `dialer` opens from whichever side can.
 """

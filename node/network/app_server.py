@@ -1,4 +1,4 @@
-"""An aiohttp application without a port of its own: the listener hands it the connections that are for it."""
+"""An aiohttp application that has no port of its own and receives its connections from the listener."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from node.network.listener import ProtocolFactory
 
 
 class AppServer:
-    """`protocol` makes what serves one connection; `settings` are those of aiohttp's runner."""
+    """`protocol` creates the handler for one connection. `settings` are passed to aiohttp's runner."""
 
     def __init__(self, app: web.Application, **settings: Any) -> None:
         self._runner = web.AppRunner(app, access_log=None, **settings)

@@ -1,8 +1,6 @@
-"""The first message of a TLS connection, read just far enough to know where the connection belongs.
+"""Parses a TLS ClientHello (RFC 8446 section 4.1.2, RFC 7301, RFC 6066) just far enough to route the connection.
 
-One port serves sessions, bulk transfers and joins; which one a connection wants stands in the ALPN extension of its
-ClientHello (RFC 8446 section 4.1.2, RFC 7301, RFC 6066). Nothing here is trusted: whoever gets the connection completes
-and checks its own handshake over the same bytes. Pure functions over bytes; every length is checked before it is used.
+The result is untrusted: the handler that receives the connection performs its own handshake over the same bytes.
 """
 
 from __future__ import annotations
@@ -12,7 +10,7 @@ from dataclasses import dataclass
 
 from protocol.errors import Code, SporeError
 
-HELLO_BYTES_MAX = 16 << 10  # a hello with post-quantum key shares is 2 kB; beyond this it is no client of ours
+HELLO_BYTES_MAX = 16 << 10  # a hello with post-quantum key shares has 2 kB
 
 _RECORD_HANDSHAKE = 22
 _MESSAGE_CLIENT_HELLO = 1
@@ -25,7 +23,7 @@ _EXTENSION_ALPN = 16
 
 
 class HelloRejectedError(SporeError, ValueError):
-    """Bytes that do not open a TLS connection. `reason` is plaintext or garbage; the message is a sentence."""
+    """The bytes are not a TLS ClientHello, or it cannot be served. `reason` is a stable word for the log."""
 
     code = Code.PROTOCOL_ERROR
 
@@ -36,14 +34,14 @@ class HelloRejectedError(SporeError, ValueError):
 
 @dataclass(frozen=True, slots=True)
 class ClientHello:
-    """What a connection asks for; made by `parse`, read by the listener."""
+    """The fields of a ClientHello that the listener routes by."""
 
     server_name: str
     alpn: tuple[str, ...]
 
 
 def parse(peeked: bytes) -> ClientHello | None:
-    """The hello at the start of a connection, or None while more bytes are needed. Raises HelloRejectedError."""
+    """Parse the start of a connection. Return None if more bytes are needed. Raises HelloRejectedError."""
     if not peeked:
         return None
     if peeked[0] != _RECORD_HANDSHAKE:
@@ -66,7 +64,7 @@ def _not_tls(peeked: bytes) -> HelloRejectedError:
 
 
 def _hello_body(peeked: bytes) -> bytes | None:
-    """The ClientHello without its headers, joined from the records it may be split over; None while incomplete."""
+    """Reassemble the ClientHello's body from its records. Return None if it is incomplete."""
     message = b""
     for fragment in _fragments(peeked):
         message += fragment
@@ -83,7 +81,7 @@ def _hello_body(peeked: bytes) -> bytes | None:
 
 
 def _fragments(peeked: bytes) -> Iterator[bytes]:
-    """What the handshake records hold, the last one as far as it has come. A fragment is never empty."""
+    """Yield the non-empty payloads of the handshake records. The last one may be partial."""
     at = 0
     while len(peeked) - at >= _RECORD_HEADER_BYTES:
         length = int.from_bytes(peeked[at + 3 : at + 5], "big")
@@ -96,7 +94,7 @@ def _fragments(peeked: bytes) -> Iterator[bytes]:
 
 
 class _Reader:
-    """A cursor over bytes from the network; reading past the end is a refusal."""
+    """A cursor over untrusted bytes. Reading past the end raises HelloRejectedError."""
 
     def __init__(self, content: bytes) -> None:
         self._content = content
@@ -113,7 +111,7 @@ class _Reader:
         return int.from_bytes(self.take(width_bytes), "big")
 
     def vector(self, width_bytes: int) -> _Reader:
-        """The content behind a length of `width_bytes` bytes."""
+        """Read a field that is prefixed with its length in `width_bytes` bytes."""
         return _Reader(self.take(self.number(width_bytes)))
 
     def __bool__(self) -> bool:

@@ -1,7 +1,6 @@
-"""How many connections a node lets in, and from where: counted from accept until the socket is closed.
+"""Limits incoming connections, in total and per address, from accept until the socket is closed.
 
-The count hangs on the socket itself (`CountedSocket`), because a connection passes from the accept loop to TLS, to
-aiohttp or to a thread, and whoever ends it last closes the socket.
+The socket itself carries the count (`CountedSocket`), because its ownership passes to TLS, aiohttp or a thread.
 """
 
 from __future__ import annotations
@@ -14,20 +13,20 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class ConnectionLimits:
-    """What the listener lets in at once; every bound says why."""
+    """The listener's limits on concurrent connections."""
 
-    open_max: int = 1_024  # a fleet of 500 nodes with a session and a transfer each; below the usual 4,096 descriptors
-    open_per_address_max: int = 256  # fleets behind one NAT, and all agents of a demo, share an address
-    unproven_max: int = 256  # connections whose handshake is not over: strangers must not hold all the places
-    unproven_per_address_max: int = 64  # one stranger must not hold all of those; 64 handshakes take us 0.2 s of CPU
+    open_max: int = 1_024  # 500 nodes with a session and a transfer each; below the usual 4,096 descriptors
+    open_per_address_max: int = 256  # nodes behind one NAT, and all agents of a demo, share an address
+    unproven_max: int = 256  # unfinished handshakes, so that unauthenticated clients cannot take every slot
+    unproven_per_address_max: int = 64  # one client must not take all of those; 64 handshakes cost 0.2 s of CPU
     bulk_threads_max: int = 64  # each is a thread with 1 MiB buffers: 64 MiB in all
-    bulk_per_address_max: int = 32  # a stranger who only begins handshakes must not hold every thread
-    hello_seconds: float = 10.0  # a hello is one packet; ten seconds ride out two lost ones on a bad line
+    bulk_per_address_max: int = 32  # one client that stalls its handshakes must not occupy every thread
+    hello_seconds: float = 10.0  # a hello is one packet; this allows two retransmissions on a bad link
     handshake_seconds: float = 10.0  # two round trips and 5 ms of CPU, on a machine that may be busy training
 
 
 class CountedSocket(socket.socket):
-    """An accepted socket that says once when it is closed."""
+    """An accepted socket that calls `on_close` once."""
 
     on_close: Callable[[], None] | None = None
 
@@ -39,7 +38,7 @@ class CountedSocket(socket.socket):
 
 
 class ConnectionCount:
-    """Counts open and unproven connections, in all and per address."""
+    """Counts open connections and unfinished handshakes, in total and per address."""
 
     def __init__(self, limits: ConnectionLimits) -> None:
         self._limits = limits
@@ -51,7 +50,7 @@ class ConnectionCount:
         return self._open.total()
 
     def refusal(self, address: str) -> str:
-        """Why a connection from this address cannot be let in now, or nothing."""
+        """Return why a connection from this address must be rejected now, or ""."""
         limits = self._limits
         if self._open[address] >= limits.open_per_address_max:
             return f"it has {limits.open_per_address_max} connections open already"
@@ -64,7 +63,7 @@ class ConnectionCount:
         return ""
 
     def admit(self, accepted: socket.socket, address: str) -> CountedSocket:
-        """Count the connection as open and unproven until `proven`, and as open until it is closed."""
+        """Count a connection as open until it is closed, and as an unfinished handshake until `proven`."""
         counted = CountedSocket(accepted.family, accepted.type, accepted.proto, accepted.detach())
         counted.setblocking(False)
         self._open[address] += 1
@@ -73,11 +72,11 @@ class ConnectionCount:
         return counted
 
     def proven(self, address: str) -> None:
-        """The handshake is over, one way or the other."""
+        """Record that a handshake has succeeded or failed."""
         _subtract(self._unproven, address)
 
 
 def _subtract(counter: Counter[str], key: str) -> None:
     counter[key] -= 1
     if counter[key] <= 0:
-        del counter[key]  # addresses come and go: the counter holds only those that are here
+        del counter[key]  # keeps the counter bounded by the open connections

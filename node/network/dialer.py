@@ -1,4 +1,4 @@
-"""Dialling: from an address to a WebSocket with the very node we meant, or to one sentence that says why not."""
+"""Opens an authenticated WebSocket to a given node, and explains and records dial failures."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ from protocol.values import NodeId
 from protocol.wire.codec import MESSAGE_BYTES_MAX
 
 _CUT = (errno.ECONNRESET, errno.EPIPE)
-REASON_HEADER = "Spore-Reason"  # why a session is refused before it begins; the body of a refused upgrade is not read
-FRAME_BYTES_MAX = MESSAGE_BYTES_MAX + 1  # aiohttp refuses what reaches its bound, we what exceeds ours
+REASON_HEADER = "Spore-Reason"  # why a session was refused; clients do not read the body of a refused upgrade
+FRAME_BYTES_MAX = MESSAGE_BYTES_MAX + 1  # aiohttp's limit is exclusive, and ours is inclusive
 
 ClientSocket = aiohttp.ClientWebSocketResponse[Any]
 
 
 class DialError(SporeError):
-    """A dial that did not come to a session; the message says why. `reason`: as in HandshakeFault, where it is one."""
+    """A dial failed. `reason` is that of a `HandshakeFault`, or empty."""
 
     code = Code.PEER_UNREACHABLE
 
@@ -59,8 +59,8 @@ class Unreached:
 
 
 def new_client() -> aiohttp.ClientSession:
-    """The client all dials of a node share; made in a running loop. Every session has a connection of its own."""
-    connector = aiohttp.TCPConnector(limit=0, force_close=True)  # dials are bounded by one a peer
+    """Create the HTTP client for all dials of a node. Requires a running event loop."""
+    connector = aiohttp.TCPConnector(limit=0, force_close=True)  # the caller allows one dial per peer
     return aiohttp.ClientSession(connector=connector, timeout=aiohttp.ClientTimeout(total=None), trust_env=False)
 
 
@@ -71,7 +71,7 @@ async def open_socket(
     address: str,
     limits: SessionLimits,
 ) -> tuple[ClientSocket, bytes | None]:
-    """The connection and the certificate of `peer`. Nothing was sent to anybody else. Raises DialError."""
+    """Return a connection to `peer` and its certificate. No message is sent before the check. Raises DialError."""
     try:
         check_address(address)
         async with asyncio.timeout(limits.connect_seconds):
@@ -80,7 +80,7 @@ async def open_socket(
                 ssl=contexts.client(WEB_ALPN),
                 max_msg_size=FRAME_BYTES_MAX,
                 autoping=False,
-                compress=0,  # rows are mostly digests: they do not compress, and bombs need no defusing
+                compress=0,  # rows are mostly incompressible digests, and this rules out decompression bombs
                 timeout=aiohttp.ClientWSTimeout(ws_close=limits.close_seconds),
             )
     except TokenError as error:
@@ -98,7 +98,7 @@ async def _checked_certificate(
 ) -> bytes | None:
     certificate = shown_certificate(connection)
     if certificate is None:
-        raise DialError(f"{peer} was lost before its hello")  # a server without a certificate completes no handshake
+        raise DialError(f"{peer} was lost before its hello")  # a completed handshake always has a certificate
     try:
         contexts.check(certificate, expected_node=peer)
     except PeerRejectedError as refusal:
@@ -108,7 +108,7 @@ async def _checked_certificate(
 
 
 def explain_dial_error(problem: BaseException) -> HandshakeFault:
-    """A sentence from what aiohttp raises, which wraps TLS errors in several ways."""
+    """Explain an aiohttp exception, which may wrap a TLS error in several ways."""
     for cause in reversed(_causes(problem)):
         if isinstance(cause, ssl.SSLError):
             return explain_handshake_error(cause)
@@ -129,10 +129,10 @@ def _explain_other(problem: BaseException) -> str:
 
 
 def _causes(problem: BaseException) -> list[BaseException]:
-    """The error and what it wraps, outermost first."""
+    """Return an exception and its causes, outermost first."""
     found: list[BaseException] = []
     at: BaseException | None = problem
-    while at is not None and len(found) < 8:  # chains are two or three long; a cycle must not hold us
+    while at is not None and len(found) < 8:  # real chains have two or three links; the limit guards against cycles
         found.append(at)
         inner = getattr(at, "os_error", None)
         at = inner if isinstance(inner, BaseException) and inner is not at else at.__cause__

@@ -1,16 +1,15 @@
-"""The one TCP port of a node: accept, look at the hello, hand the connection to whom it belongs.
+"""A node's single TCP port: accepts connections and routes them by ALPN, without blocking the event loop.
 
-Fleets often map just one port into a machine, so sessions, bulk transfers, joins and `curl` share it. The ClientHello
-is read with MSG_PEEK, so that its bytes stay in the socket and the owner completes, and checks, its own handshake:
+Providers often map only one port into a machine, so all traffic shares it. The ClientHello is read with MSG_PEEK, which
+leaves it in the socket for the handler's own handshake:
 
-| ALPN | goes to |
+| ALPN | handler |
 |---|---|
-| `spore-bulk` | a blocking thread (`bulk_handler`); asyncio never sees its bytes |
-| `spore-join` | the join server, whose TLS asks for no certificate |
-| anything else | the web server, whose TLS asks for one |
+| `spore-bulk` | a blocking thread (`bulk_handler`) |
+| `spore-join` | the join server, which requires no client certificate |
+| anything else | the web server, which requires one |
 
-Everything before a finished handshake is a stranger's: it is bounded in number, bytes and time (`ConnectionLimits`),
-and a refusal is one rate-limited sentence in the log. Nothing here blocks the event loop.
+Unauthenticated connections are limited in number, bytes and time (`ConnectionLimits`), and so is logging about them.
 """
 
 from __future__ import annotations
@@ -32,27 +31,26 @@ from protocol.effects import Report
 from protocol.errors import Code, SporeError
 
 BULK_ALPN = "spore-bulk"
-BACKLOG = 256  # a whole fleet redials within a second when this node comes back
-SHUTDOWN_SECONDS = 2.0  # how long a closing TLS connection waits for the other side's goodbye
-BULK_END_SECONDS = 5.0  # how long `stop` waits for bulk threads once their sockets are shut
-ACCEPT_PAUSE_SECONDS = 1.0  # when the process is out of descriptors: accepting again at once would only spin
+BACKLOG = 256  # the whole cluster redials within a second when this node restarts
+SHUTDOWN_SECONDS = 2.0  # how long a closing TLS connection waits for the peer's close_notify
+BULK_END_SECONDS = 5.0  # how long `stop` waits for bulk threads after shutting down their sockets
+ACCEPT_PAUSE_SECONDS = 1.0  # avoids a busy loop when the process is out of descriptors
 
 ProtocolFactory = Callable[[], asyncio.Protocol]
-BulkHandler = Callable[[socket.socket, str], object]  # blocking; owns the socket from then on
+BulkHandler = Callable[[socket.socket, str], object]  # blocks, and takes ownership of the socket
 
 
 class ListenError(SporeError, OSError):
-    """The port cannot be listened on; the message says what to do."""
+    """The port cannot be bound."""
 
     code = Code.STARTUP_FAILED
 
 
 class Listener:
-    """Listens on one port and dispatches. `start` in a running loop, `stop` before the loop ends.
+    """Listens on one port and dispatches connections, between `start` and `stop`.
 
-    `web` and `join` make a server protocol per connection (aiohttp's); `bulk_handler` is called in a thread of its own
-    with the raw, blocking socket and the address as text, and must close the socket. It may be None: such connections
-    are closed, as joins are where the node is no issuer at that moment.
+    `web` and `join` create an aiohttp protocol per connection. `bulk_handler` runs in a new thread with the blocking
+    socket and the peer's address, and must close the socket. If it is None, bulk connections are rejected.
     """
 
     def __init__(
@@ -77,7 +75,7 @@ class Listener:
         self._socket: socket.socket | None = None
         self._accepting: asyncio.Task[None] | None = None
         self._opening: set[asyncio.Task[None]] = set()
-        self._bulk: dict[socket.socket, str] = {}  # a duplicate of each bulk thread's socket, to shut it by; its host
+        self._bulk: dict[socket.socket, str] = {}  # maps a duplicate of each bulk socket, for shutdown, to its host
         self._bulk_ended = asyncio.Event()
 
     @property
@@ -90,17 +88,17 @@ class Listener:
         return self._count.open
 
     async def start(self, host: str, port: int) -> None:
-        """Listen on `host` (empty: every address, IPv6 and IPv4) and `port` (0: any). Raises ListenError."""
+        """Listen on `host` (empty for all IPv6 and IPv4 addresses) and `port` (0 for any). Raises ListenError."""
         self._socket = await _bind(host, port)
         self._accepting = asyncio.create_task(self._accept(self._socket), name="listener")
 
     def ended(self) -> list[str]:
-        """The work that should go on until `stop`, where it did not."""
+        """Return the names of the background tasks that have ended unexpectedly."""
         accepting = self._accepting
         return [accepting.get_name()] if accepting is not None and accepting.done() else []
 
     async def stop(self) -> None:
-        """Accept nothing more, end what is still opening and every bulk connection. Web connections are aiohttp's."""
+        """Stop accepting, and close the opening and bulk connections. aiohttp closes the web connections."""
         tasks = [task for task in (self._accepting, *self._opening) if task is not None]
         for task in tasks:
             task.cancel()
@@ -109,15 +107,13 @@ class Listener:
             self._socket.close()
         await self._end_bulk()
 
-    # --- accepting ----------------------------------------------------------------------------------------------
-
     async def _accept(self, listening: socket.socket) -> None:
         loop = asyncio.get_running_loop()
         while True:
             try:
                 accepted, name = await loop.sock_accept(listening)
             except OSError as error:
-                if error.errno != errno.ECONNABORTED:  # that one was gone before we looked; the others stay a while
+                if error.errno != errno.ECONNABORTED:  # an aborted connection affects only itself; other errors persist
                     self._report(Report("error", "accept-failed", f"cannot accept connections: {error.strerror}"))
                     await asyncio.sleep(ACCEPT_PAUSE_SECONDS)
                 continue
@@ -134,7 +130,7 @@ class Listener:
         task.add_done_callback(self._opening.discard)
 
     async def _open(self, sock: CountedSocket, host: str, address: str) -> None:
-        """Take one connection from accept to its owner. Whatever fails before that closes it and says why."""
+        """Route one accepted connection. On failure, close it and log the reason."""
         try:
             try:
                 async with asyncio.timeout(self._limits.hello_seconds):
@@ -167,7 +163,7 @@ class Listener:
             await self._serve(sock, self._web, self._contexts.server(WEB_ALPN))
 
     async def _serve(self, sock: CountedSocket, factory: ProtocolFactory, context: ssl.SSLContext) -> None:
-        """Complete the handshake and leave the connection to aiohttp. Raises what the handshake raises."""
+        """Complete the TLS handshake and pass the connection to aiohttp. Handshake errors propagate."""
         await asyncio.get_running_loop().connect_accepted_socket(
             factory,
             sock,
@@ -175,8 +171,6 @@ class Listener:
             ssl_handshake_timeout=self._limits.handshake_seconds,
             ssl_shutdown_timeout=SHUTDOWN_SECONDS,
         )
-
-    # --- bulk ---------------------------------------------------------------------------------------------------
 
     def _start_bulk(self, sock: CountedSocket, host: str, address: str) -> None:
         hosts = tuple(self._bulk.values())
@@ -186,7 +180,7 @@ class Listener:
             )
         if hosts.count(host) >= self._limits.bulk_per_address_max:
             raise HelloRejectedError("crowded", f"it has {hosts.count(host)} bulk connections here already")
-        # TLS takes the descriptor out of the socket it wraps; the count goes with the duplicate, closed at the end.
+        # Wrapping a socket in TLS detaches its descriptor, so a duplicate carries the connection count until the end.
         duplicate = sock.dup()
         ended, sock.on_close = sock.on_close, None
         duplicate.on_close = ended
@@ -197,7 +191,7 @@ class Listener:
             target=self._run_bulk,
             args=(self._bulk_handler, raw, duplicate, address, asyncio.get_running_loop()),
             name=f"bulk-{address}",
-            daemon=True,  # a thread stuck in the kernel must not keep the process from leaving
+            daemon=True,  # a thread that is stuck in the kernel must not prevent the process from exiting
         )
         try:
             thread.start()
@@ -220,8 +214,8 @@ class Listener:
         except Exception as error:
             self._report(Report("error", "bulk-failed", f"serving {address} failed: {type(error).__name__} {error}"))
         finally:
-            sock.close()  # of no effect when the handler has closed or wrapped it
-            with contextlib.suppress(RuntimeError):  # the loop has ended: `stop` was over before this thread was
+            sock.close()  # does nothing if the handler has closed or wrapped it
+            with contextlib.suppress(RuntimeError):  # the event loop was closed before this thread ended
                 loop.call_soon_threadsafe(self._bulk_done, duplicate)
 
     def _bulk_done(self, duplicate: socket.socket) -> None:
@@ -240,20 +234,17 @@ class Listener:
 
 
 def _explain(problem: BaseException) -> HandshakeFault:
-    # asyncio reports a handshake that took too long as an aborted connection, with no other mark than its words.
+    # asyncio reports a handshake timeout as an aborted connection, which only its message identifies.
     if isinstance(problem, ConnectionAbortedError) and "handshake" in str(problem):
         problem = TimeoutError()
     return explain_handshake_error(problem)
 
 
 async def _peek_hello(sock: socket.socket) -> ClientHello | None:
-    """The ClientHello, left in the socket; None where the peer only looked whether the port is open.
-
-    Raises HelloRejectedError, EOFError when the peer closes in the middle of it, OSError.
-    """
+    """Peek at the ClientHello. Return None for a port probe. Raises HelloRejectedError, EOFError, OSError."""
     seen = 0
     while True:
-        # Unread bytes keep a socket readable; the low-water mark wakes us only when there is more than we have seen.
+        # Unread bytes keep a socket readable, so set the low-water mark to wake only on new data.
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, seen + 1)
         await _readable(sock)
         peeked = sock.recv(HELLO_BYTES_MAX, socket.MSG_PEEK)
@@ -294,7 +285,7 @@ async def _bind(host: str, port: int) -> socket.socket:
         raise ListenError(
             f"address {host!r} cannot be listened on ({error.strerror}): name an address of this machine"
         ) from error
-    # One socket: for every address the IPv6 one, which takes IPv4 too, else the first that the name stands for.
+    # Bind one socket: for all addresses the dual-stack IPv6 one, otherwise the host's first address.
     found.sort(key=lambda entry: entry[0] != socket.AF_INET6 if everywhere else 0)
     problem_seen: OSError | None = None
     for family, kind, protocol, _, name in found:
@@ -303,7 +294,7 @@ async def _bind(host: str, port: int) -> socket.socket:
         except OSError as error:
             problem_seen = problem_seen or error
             if error.errno == errno.EADDRINUSE:
-                break  # on IPv4 alone we might succeed, and be a node that half the fleet cannot reach
+                break  # binding only IPv4 might succeed, and leave the node unreachable over IPv6
     raise _listen_error(host, port, problem_seen) from problem_seen
 
 
@@ -333,5 +324,5 @@ def _listen_error(host: str, port: int, problem: OSError | None) -> ListenError:
 
 
 def _host_text(name: tuple[object, ...]) -> str:
-    """The peer's address as people write it: IPv4 that came through an IPv6 socket is shown as IPv4."""
+    """Return the peer's IP address, with an IPv4-mapped address in IPv4 form."""
     return str(name[0]).removeprefix("::ffff:")

@@ -1,7 +1,4 @@
-"""Metrics without TLS, on loopback alone: for a collector on the same machine that cannot show a certificate.
-
-Off unless the hosts file says `metrics_port`. A port that cannot be had is reported and stops nothing.
-"""
+"""Serves metrics without TLS on loopback, if `metrics_port` is set, for a local collector without a certificate."""
 
 from __future__ import annotations
 
@@ -16,7 +13,7 @@ TEXT = "text/plain; version=0.0.4; charset=utf-8"  # Prometheus' exposition form
 
 
 class MetricsPort:
-    """Serves `GET /metrics`. `start`, then `stop`; safe to stop without a start."""
+    """Serves `GET /metrics`. A bind failure is only logged. `stop` is safe without `start`."""
 
     def __init__(self, render: Callable[[], bytes], report: Callable[[Report], None]) -> None:
         self._render = render

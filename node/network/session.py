@@ -1,7 +1,6 @@
-"""One session: a WebSocket between two authenticated nodes, its queue, its pings and its end.
+"""One WebSocket session between two authenticated nodes: its send queue, pings and shutdown.
 
-`Sessions` decides which session a peer has; this is what happens on one. Two tasks serve it, a reader and a writer;
-whatever goes wrong in either calls `end`, and the first reason given stands. Nothing here emits events.
+A reader task and a writer task serve it. Either calls `end` on failure. This module emits no events.
 """
 
 from __future__ import annotations
@@ -24,44 +23,44 @@ from protocol.values import NodeId
 
 WebSocket = web.WebSocketResponse[Any] | aiohttp.ClientWebSocketResponse[Any]
 
-PING = struct.Struct(">Q")  # its number
+PING = struct.Struct(">Q")  # the ping's sequence number
 CODE_STOPPING = 1001  # RFC 6455 section 7.4: going away
 CODE_HANGUP = 4000  # 4000 and up are for applications
 CODE_REFUSED = 4001
 CODE_DUPLICATE = 4002
 CODE_TWIN = 4003
 REASON_BYTES_MAX = 120  # RFC 6455 section 5.5: a control frame holds 125 bytes, two are the code
-LOOK_SECONDS = 0.005  # between looks whether this node, or its peer, has caught up with what it was told
-READS_BEFORE_YIELD = 32  # messages taken before other tasks get a turn; a flood from one peer must not starve them
+LOOK_SECONDS = 0.005  # between checks whether this node or its peer has caught up
+READS_BEFORE_YIELD = 32  # messages read before other tasks run, so that one peer cannot starve them
 
 
 @dataclass(frozen=True, slots=True)
 class SessionLimits:
-    """What a session may take, in bytes and time; every bound says why."""
+    """The size and time limits of a session."""
 
     connect_seconds: float = 10.0  # TCP, TLS and the upgrade: four round trips, with two packets lost
     hello_seconds: float = 10.0  # one frame, from a peer that may be busy
-    heartbeat_seconds: float = 10.0  # 0.1 kB each way: nothing, and NAT tables keep the connection
-    unacknowledged_seconds: float = 20.0  # the kernel gives up on a peer that acknowledges nothing: two heartbeats
-    silent_seconds: float = 45.0  # a full message over 100 kB/s takes 40 s, and no ping overtakes it
-    stall_seconds: float = 45.0  # the same from the sending side
-    close_seconds: float = 2.0  # for the last frames and the goodbye; who hangs there is cut off
-    flush_seconds: float = 5.0  # for what is queued at a hangup
-    queue_messages_max: int = 4_096  # a burst of commits; beyond it the peer is too slow and resynchronises instead
-    queue_bytes_max: int = 64 << 20  # sixteen full messages; news is encoded once and shared by all queues
-    waiting_bytes: int = 1 << 20  # streams of rows pause above this, so that news is not stuck behind them
-    window_bytes: int = 512 << 10  # of a stream, until the peer has read them: kernels would buffer seconds of its work
-    strikes_max: int = 3  # unreadable messages in `strike_seconds` until a peer is left alone for `banned_seconds`
+    heartbeat_seconds: float = 10.0  # 0.1 kB each way, which keeps NAT mappings alive
+    unacknowledged_seconds: float = 20.0  # TCP_USER_TIMEOUT: two heartbeats
+    silent_seconds: float = 45.0  # a full message at 100 kB/s takes 40 s, and pings queue behind it
+    stall_seconds: float = 45.0  # the same bound for the sender
+    close_seconds: float = 2.0  # for the last frames and the close handshake
+    flush_seconds: float = 5.0  # for the queued messages at a hangup
+    queue_messages_max: int = 4_096  # a burst of commits; a slower peer is dropped and resynchronizes
+    queue_bytes_max: int = 64 << 20  # sixteen full messages; all queues share one encoding of a gossip message
+    waiting_bytes: int = 1 << 20  # snapshot sync pauses above this, so that gossip is not stuck behind it
+    window_bytes: int = 512 << 10  # snapshot bytes that the peer has not read; the kernels would buffer seconds' worth
+    strikes_max: int = 3  # unreadable messages within `strike_seconds` that ban a peer for `banned_seconds`
     strike_seconds: float = 60.0
     banned_seconds: float = 60.0
-    contest_seconds: float = 25.0  # longer than any dial lasts: a later dial means that the peer lost the session
-    challenge_seconds: float = 12.0  # a core that is well asks the older life for 1 s, one that is not for up to 9 s
-    yield_seconds: float = 3.0  # how long a peer's dial waits for ours, when ours is the one to be kept
+    contest_seconds: float = 25.0  # longer than any dial; a later dial means that the peer lost the session
+    challenge_seconds: float = 12.0  # the core probes the old instance for 1 s, or up to 9 s under load
+    yield_seconds: float = 3.0  # how long an incoming dial waits for this node's own, if that one would win
 
 
 @dataclass(frozen=True, slots=True)
 class SessionFacts:
-    """A session as `peers`, `status` and the metrics show it."""
+    """A session's statistics, for `peers`, `status` and the metrics."""
 
     peer: NodeId
     address: str
@@ -75,7 +74,7 @@ class SessionFacts:
 
 
 class Session:
-    """A session that stands: both hellos are read. `dialled` says that this node opened it."""
+    """An established session, after both Hellos. `dialled` means that this node opened it."""
 
     def __init__(
         self,
@@ -93,8 +92,8 @@ class Session:
         self.dialled = dialled
         self.address = address
         self.certificate = certificate
-        self.why = ""  # why it ended; empty while it stands
-        self.faulty = False  # it ended because of what the peer sent
+        self.why = ""  # why it ended; empty while it is up
+        self.faulty = False  # it ended because the peer sent something invalid
         self.over = asyncio.Event()
         self.closed = asyncio.Event()
         self.rtt_ms: float | None = None
@@ -110,18 +109,16 @@ class Session:
         self._pong: bytes | None = None
         self._ping_number = 0
         self._pinged_at = 0.0
-        self._answered = 0  # the last ping that came back
-        self._unread_bytes = 0  # of a stream, since the peer was last seen to have read it
+        self._answered = 0  # the number of the last answered ping
+        self._unread_bytes = 0  # bytes sent by `send_waiting` since the peer last caught up
         self._wake = asyncio.Event()
         self._drained = asyncio.Event()
         self._finishing = ""
         self._code = CODE_HANGUP
         _give_up_after(socket, limits.unacknowledged_seconds)
 
-    # --- sending ------------------------------------------------------------------------------------------------
-
     def send(self, frame: bytes) -> bool:
-        """Queue a frame. False when the session is over, or was ended just now because its queue is full."""
+        """Queue a frame. Return False if the session has ended. A full queue ends it."""
         if self.why or self._finishing:
             return False
         if len(self._queue) >= self._limits.queue_messages_max or self._queued_bytes >= self._limits.queue_bytes_max:
@@ -133,7 +130,7 @@ class Session:
         return True
 
     async def send_waiting(self, frame: bytes) -> bool:
-        """Queue a frame once most of what is queued has gone. False when the session is over."""
+        """Queue a frame once most of the queue is sent. Return False if the session has ended."""
         while not self.why and self._queued_bytes > self._limits.waiting_bytes:
             self._drained.clear()
             await self._drained.wait()
@@ -144,8 +141,7 @@ class Session:
         return self.send(frame)
 
     async def _read_by_peer(self) -> None:
-        """Wait until the peer has taken what is queued: a ping behind it comes back. Else what the peer is asked
-        meanwhile, and whether it lives, would stand behind all that the kernels hold."""
+        """Wait until the peer has read the queue, so that requests and probes do not wait behind kernel buffers."""
         gone = self.sent_bytes + self._queued_bytes
         while self.sent_bytes < gone and not self.why:  # noqa: ASYNC110 - a look costs less than an event each frame
             await asyncio.sleep(LOOK_SECONDS)
@@ -160,7 +156,7 @@ class Session:
         self._wake.set()
 
     async def write(self) -> None:
-        """Send what is queued until the session is over. Pings and pongs overtake messages."""
+        """Send queued frames until the session ends. Pings and pongs go first."""
         try:
             while True:
                 if not self._pending():
@@ -174,7 +170,7 @@ class Session:
         except TimeoutError:
             self.end(f"the peer took nothing for {self._limits.stall_seconds:.0f} s")
         except (OSError, aiohttp.ClientError, RuntimeError) as error:
-            # The reader sees the same end, often with the peer's own words for it; those are preferred.
+            # Wait a second, because the reader often receives the peer's own reason for closing.
             self._loop.call_later(1.0, self.end, f"the connection broke: {error}")
 
     def _pending(self) -> bool:
@@ -196,10 +192,8 @@ class Session:
             if self._queued_bytes <= self._limits.waiting_bytes:
                 self._drained.set()
 
-    # --- receiving ----------------------------------------------------------------------------------------------
-
     async def read(self, on_frame: Callable[[Session, bytes], None], behind: Callable[[], bool]) -> None:
-        """Give every frame to `on_frame` until the session is over; none while this node is `behind` with the last."""
+        """Pass every frame to `on_frame` until the session ends. Reading pauses while `behind` returns True."""
         taken = 0
         try:
             while not self.why:
@@ -209,7 +203,7 @@ class Session:
                 taken += 1
                 if taken % READS_BEFORE_YIELD == 0:
                     await asyncio.sleep(0)
-        except Exception as error:  # a fault of ours: the session ends with its name, and the peer may dial again
+        except Exception as error:  # a bug in this node; the peer may dial again
             self.end(f"this node failed at a message: {type(error).__name__}: {error}")
             raise
 
@@ -234,10 +228,8 @@ class Session:
             self.faulty = True
         self.end(ending(message))
 
-    # --- ending -------------------------------------------------------------------------------------------------
-
     def end(self, why: str, code: int = CODE_HANGUP) -> None:
-        """The session is over now; the first reason stands."""
+        """End the session now. Only the first reason is kept."""
         if self.why:
             return
         self.why, self._code = why, code
@@ -245,13 +237,13 @@ class Session:
         self._drained.set()
 
     def finish(self, why: str, code: int = CODE_HANGUP) -> None:
-        """The session is over once what is queued has been sent, or after a few seconds."""
+        """End the session once the queue is sent, or after `flush_seconds`."""
         self._finishing, self._code = why, code
         self._wake.set()
         self._loop.call_later(self._limits.flush_seconds, self.end, why, code)
 
     async def close(self) -> None:
-        """Say goodbye and close the connection; reader and writer have ended."""
+        """Close the connection. The reader and the writer must have ended."""
         try:
             await close_socket(self._socket, self._code, self.why, self._limits.close_seconds)
         finally:
@@ -273,7 +265,7 @@ class Session:
 
 
 async def close_socket(connection: WebSocket, code: int, why: str, seconds: float) -> None:
-    """Send a close frame with the reason, and close; within `seconds`, whatever the other side does."""
+    """Send a close frame with the reason and close the connection, within `seconds`."""
     reason = why.encode()[:REASON_BYTES_MAX].decode(errors="ignore").encode()
     with suppress(TimeoutError, OSError, aiohttp.ClientError, RuntimeError):
         async with asyncio.timeout(seconds):
@@ -281,7 +273,7 @@ async def close_socket(connection: WebSocket, code: int, why: str, seconds: floa
 
 
 def ending(message: aiohttp.WSMessage) -> str:
-    """Why a connection is at its end, from the message that says so."""
+    """Return why a connection ended, given its last message."""
     if message.type is aiohttp.WSMsgType.CLOSE:
         return f"the peer closed it: {message.extra or 'code ' + str(message.data)}"
     if message.type is aiohttp.WSMsgType.TEXT:
@@ -292,7 +284,7 @@ def ending(message: aiohttp.WSMessage) -> str:
 
 
 def _give_up_after(connection: WebSocket, seconds: float) -> None:
-    """Let the kernel end a connection whose peer acknowledges nothing, where it can (Linux, RFC 5482)."""
+    """Make the kernel drop a connection whose peer acknowledges nothing, if supported (Linux, RFC 5482)."""
     raw = told_by(connection, "socket")
     option = getattr(socket, "TCP_USER_TIMEOUT", None)
     if raw is not None and option is not None:

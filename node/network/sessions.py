@@ -1,16 +1,13 @@
-"""Sessions: one kept, bidirectional WebSocket for each peer, dialled by whichever side can.
+"""Keeps one bidirectional WebSocket session per peer, dialled by whichever side can.
 
-The dialler sends its Hello first; the acceptor answers with its own once it has decided to keep the session, and both
-then count it as up. So a session that is turned down was never up at either end.
+The dialler sends its Hello first. The acceptor replies only if it keeps the session, so a rejected session was never up
+at either end. If both sides dial at once, the session dialled by the smaller node id wins (`keeps_current`).
 
-When both dial at once, the session dialled by the smaller node id is kept. Both ends decide by `keeps_current` from the
-same facts. A session older than any dial can last is evidence of nothing: a peer that dials has lost it, or has begun
-a new life (another `instance`), and the new session replaces it. But a new life may also be another machine with a
-copy of the identity: while a session with the older life stands, the core is asked first (`Challenged`), and it asks
-the older life whether it is there.
+A later dial replaces the session, because the peer has lost it or restarted (a new `instance`). A new instance could
+also be another machine with a copy of the identity, so the core first probes the old one (`Challenged`).
 
-Events come in strict order for each peer: `SessionUp`, any number of `Received`, `SessionDown`. They are emitted from
-tasks of this module, never from within a call of `send`, `dial` or `hangup`: who calls these is not re-entered.
+Each peer's events are ordered: `SessionUp`, any number of `Received`, `SessionDown`. They come from this module's tasks
+and never from inside `send`, `dial` or `hangup`, so callers are not re-entered.
 """
 
 from __future__ import annotations
@@ -60,7 +57,7 @@ RELEASES_MAX = 10_000  # the largest cluster; ephemeral nodes would otherwise ac
 
 
 class _TurnedDown(Exception):
-    """A session that is not opened; the message goes to the peer and the log."""
+    """A new session is rejected. The message goes to the peer and to the log."""
 
     def __init__(self, code: int, why: str) -> None:
         super().__init__(why)
@@ -68,9 +65,9 @@ class _TurnedDown(Exception):
 
 
 def keeps_current(current: Session, hello: Hello, *, dialled: bool, own: NodeId, now: float, contest: float) -> bool:
-    """Whether a standing session outlives a new one with the same peer. Both ends come to the same answer.
+    """Return whether to keep the current session instead of a new one. Both ends reach the same result.
 
-    `dialled`: this node dialled the new one. `contest`: the age in seconds up to which two dials can have crossed.
+    `dialled` means that this node dialled the new one. Within `contest` seconds, two dials count as simultaneous.
     """
     if current.hello.instance != hello.instance or dialled == current.dialled or now - current.opened_at > contest:
         return False
@@ -78,7 +75,7 @@ def keeps_current(current: Session, hello: Hello, *, dialled: bool, own: NodeId,
 
 
 class Sessions:
-    """Every session of this node. Use it from one running loop; `start` first, `stop` at the end."""
+    """All sessions of this node. Use it on one event loop, between `start` and `stop`."""
 
     def __init__(
         self,
@@ -92,7 +89,7 @@ class Sessions:
         limits: SessionLimits | None = None,
         behind: Callable[[], bool] = lambda: False,
     ) -> None:
-        """`behind` says whether this node has not kept up with what it heard: then it listens to nobody."""
+        """`behind` returns whether this node has a backlog of received messages, which pauses all reads."""
         self._own = own
         self._behind = behind
         self._contexts = contexts
@@ -107,13 +104,13 @@ class Sessions:
         self._beating: asyncio.Task[None] | None = None
         self._sessions: dict[NodeId, Session] = {}
         self._dials: dict[NodeId, asyncio.Task[None]] = {}
-        self._greeting: set[WebSocket] = set()  # accepted, their hello not read yet
-        self._challenges: dict[tuple[NodeId, int], asyncio.Future[str]] = {}  # newcomers who wait for the core
-        self._living: set[Session] = set()  # standing, and those whose goodbye is under way
+        self._greeting: set[WebSocket] = set()  # accepted connections whose Hello has not arrived
+        self._challenges: dict[tuple[NodeId, int], asyncio.Future[str]] = {}  # new instances that await the core
+        self._living: set[Session] = set()  # sessions that are up or closing
         self._tasks: set[asyncio.Task[None]] = set()
-        self._strikes: dict[NodeId, deque[float]] = {}  # of nodes with a certificate of ours: as many as the fleet has
+        self._strikes: dict[NodeId, deque[float]] = {}  # bounded, because only authenticated nodes appear here
         self._banned_until: dict[NodeId, float] = {}
-        self._encoded: tuple[Message, bytes] | None = None  # news goes to every peer: it is encoded once
+        self._encoded: tuple[Message, bytes] | None = None  # caches the last frame, which gossip sends to every peer
         self._past_sent_bytes = 0
         self._past_received_bytes = 0
         self._stopping = False
@@ -124,7 +121,7 @@ class Sessions:
         self._tasks.add(self._beating)
 
     async def stop(self) -> None:
-        """Send what is queued, say goodbye to everybody, and leave no task and no socket behind."""
+        """Send the queued messages, close all sessions, and leave no task or socket behind."""
         self._stopping = True
         for session in self._sessions.values():
             session.finish("the node stops", CODE_STOPPING)
@@ -143,14 +140,12 @@ class Sessions:
             await self._client.close()
 
     def ended(self) -> list[str]:
-        """The work that should go on until `stop`, where it did not."""
+        """Return the names of the background tasks that have ended unexpectedly."""
         beating = self._beating
         return [beating.get_name()] if beating is not None and beating.done() else []
 
-    # --- what the core asks for ---------------------------------------------------------------------------------
-
     def dial(self, peer: NodeId, address: str) -> None:
-        """Begin to open a session, unless one stands or is being opened. Ends in `SessionUp` or `DialFailed`."""
+        """Start opening a session, unless one exists or is being opened. Results in `SessionUp` or `DialFailed`."""
         if self._stopping or peer in self._dials or self._standing(peer) is not None:
             return
         task = asyncio.create_task(self._dial(peer, address), name=f"dial-{peer}")
@@ -158,39 +153,37 @@ class Sessions:
         task.add_done_callback(lambda ended: self._dial_ended(peer, ended))
 
     def send(self, peer: NodeId, message: Message) -> bool:
-        """Queue a message; False when there is no session, or its queue is full (it is ended then)."""
+        """Queue a message. Return False if there is no session, or if its queue is full, which ends it."""
         session = self._standing(peer)
         return session is not None and session.send(self._frame(message))
 
     async def send_waiting(self, peer: NodeId, message: Message) -> bool:
-        """Queue a message once the peer has taken most of what is queued; False when the session is over."""
+        """Queue a message once the peer has read most of the queue. Return False if the session has ended."""
         session = self._standing(peer)
         return session is not None and await session.send_waiting(self._frame(message))
 
     def hangup(self, peer: NodeId, why: str) -> None:
-        """Close the session after what was sent; `SessionDown` follows."""
+        """Close a session after its queued messages. `SessionDown` follows."""
         session = self._standing(peer)
         if session is not None:
             session.finish(why)
 
     def admit(self, peer: NodeId, instance: int, refusal: str) -> None:
-        """The core's answer to `Challenged`: let this life of `peer` in, or turn it away with a sentence."""
+        """Answer `Challenged`: admit this instance of `peer` if `refusal` is empty, and reject it otherwise."""
         waiting = self._challenges.get((peer, instance))
         if waiting is not None and not waiting.done():
             waiting.set_result(refusal)
 
     def recheck(self) -> None:
-        """End the sessions of peers whose certificates are not good any more; to be called after a revocation."""
+        """End the sessions whose certificates are no longer valid. Call it after a revocation."""
         for session in tuple(self._sessions.values()):
             self._recheck(session)
-
-    # --- what can be seen ---------------------------------------------------------------------------------------
 
     def peers(self) -> tuple[NodeId, ...]:
         return tuple(sorted(peer for peer, session in self._sessions.items() if not session.why))
 
     def rtt_ms(self, peer: NodeId) -> float | None:
-        """The last measured round trip, or None."""
+        """Return the last measured round-trip time, or None."""
         session = self._standing(peer)
         return session.rtt_ms if session is not None else None
 
@@ -199,14 +192,12 @@ class Sessions:
 
     @property
     def sent_bytes(self) -> int:
-        """Of messages, over all sessions there have been."""
+        """The message bytes sent over all past and current sessions."""
         return self._past_sent_bytes + sum(session.sent_bytes for session in self._living)
 
     @property
     def received_bytes(self) -> int:
         return self._past_received_bytes + sum(session.received_bytes for session in self._living)
-
-    # --- opening ------------------------------------------------------------------------------------------------
 
     async def _dial(self, peer: NodeId, address: str) -> None:
         why = reason = ""
@@ -219,7 +210,7 @@ class Sessions:
             self._report(Report("error", "dial-failed", f"{peer}: {why}"))
         if why and self._standing(peer) is None:
             self.unreached.failed(peer, address, why, reason)
-            del self._dials[peer]  # before it is told: whoever hears of it may dial again at once
+            del self._dials[peer]  # before the event, whose handler may dial again at once
             self._on_event(DialFailed(peer, why))
 
     def _dial_ended(self, peer: NodeId, ended: asyncio.Task[None]) -> None:
@@ -228,7 +219,7 @@ class Sessions:
 
     async def _try_dial(self, peer: NodeId, address: str) -> None:
         assert self._client is not None, "start first"
-        await asyncio.sleep(0)  # whatever is refused at once is still told after `dial` has returned
+        await asyncio.sleep(0)  # report even an immediate failure only after `dial` has returned
         refusal = self._refusal(peer)
         if refusal:
             raise DialError(refusal)
@@ -237,7 +228,7 @@ class Sessions:
             hello = await self._greet(connection, peer)
             await self._challenge(peer, hello)
             self._judge(peer, hello, dialled=True)
-        except BaseException as error:  # also when this dial is cancelled: the connection must not stay
+        except BaseException as error:  # close the connection on cancellation too
             code = error.close_code if isinstance(error, _TurnedDown) else CODE_REFUSED
             why = str(error) or "the dial was given up"
             await close_socket(connection, code, why, self._limits.close_seconds)
@@ -258,7 +249,7 @@ class Sessions:
             raise DialError(f"{peer} was lost before its hello: {error}") from error
 
     async def accept(self, request: web.Request, facts: CertificateFacts) -> web.StreamResponse:
-        """Serve `GET /v1/session` of an authenticated peer until the session is over."""
+        """Serve `GET /v1/session` for an authenticated peer until the session ends."""
         peer = facts.node
         refusal = self._refusal(peer)
         if refusal:
@@ -277,13 +268,13 @@ class Sessions:
             await close_socket(connection, error.close_code, str(error), self._limits.close_seconds)
             return connection
         session = Session(connection, peer, hello, request.remote or "", certificate, self._limits, dialled=False)
-        session.send(wire.encode(self._hello()))  # before anything the core sends when it hears of the session
+        session.send(wire.encode(self._hello()))  # must precede the messages that the core sends on `SessionUp`
         self._install(session)
         await self._live(session)
         return connection
 
     async def _welcome(self, connection: WebSocket, peer: NodeId) -> Hello:
-        """The hello of a peer that dialled us. When our own dial is the one to be kept, it is given time first."""
+        """Read a dialling peer's Hello. If this node's own dial would win, wait briefly for that first."""
         self._greeting.add(connection)
         try:
             async with asyncio.timeout(self._limits.hello_seconds):
@@ -298,12 +289,12 @@ class Sessions:
             self._greeting.discard(connection)
 
     async def _read_hello(self, connection: WebSocket, peer: NodeId) -> Hello:
-        """The first frame. Raises _TurnedDown when it is anything but the hello of `peer` and our cluster."""
+        """Read the first frame. Raises _RejectedError unless it is a Hello from `peer` in this cluster."""
         message = await connection.receive()
         while message.type in (aiohttp.WSMsgType.PING, aiohttp.WSMsgType.PONG):  # pings overtake messages
             message = await connection.receive()
         if message.type is aiohttp.WSMsgType.CLOSE and message.data == CODE_TWIN:
-            self._refusals.refused("twin", peer, str(message.extra))  # here, too, somebody must read why nobody talks
+            self._refusals.refused("twin", peer, str(message.extra))  # log the duplicate identity on this side too
         if message.type is not aiohttp.WSMsgType.BINARY:
             raise _TurnedDown(CODE_REFUSED, ending(message))
         try:
@@ -321,7 +312,7 @@ class Sessions:
         return hello
 
     def _refusal(self, peer: NodeId) -> str:
-        """Why no session with this peer is opened now, or nothing."""
+        """Return why no session with this peer may be opened now, or ""."""
         now = asyncio.get_running_loop().time()
         if peer == self._own:
             return "that is this node itself: two machines use one name, or the address is our own"
@@ -332,7 +323,7 @@ class Sessions:
         return ""
 
     async def _challenge(self, peer: NodeId, hello: Hello) -> None:
-        """Let the core look whether the life we are connected to still answers. Raise _TurnedDown when it does."""
+        """Have the core probe the connected instance of `peer`. Raises _RejectedError if that instance responds."""
         current, key = self._standing(peer), (peer, hello.instance)
         if current is None or current.hello.instance == hello.instance:
             return
@@ -344,14 +335,14 @@ class Sessions:
                 self._on_event(Challenged(peer, hello.incarnation, hello.instance))
                 refusal = await answer
         except TimeoutError:
-            refusal = ""  # nobody is locked out for good because a core was slow to answer
+            refusal = ""  # a slow core must not lock a peer out
         finally:
             del self._challenges[key]
         if refusal:
             raise _TurnedDown(CODE_TWIN, refusal)
 
     def _judge(self, peer: NodeId, hello: Hello, *, dialled: bool) -> None:
-        """Raise _TurnedDown when the session we have with `peer` is to be kept instead of this one."""
+        """Raise _RejectedError if the current session with `peer` wins over the new one."""
         if self._stopping:
             raise _TurnedDown(CODE_STOPPING, "the node stops")
         current, now = self._standing(peer), asyncio.get_running_loop().time()
@@ -361,14 +352,14 @@ class Sessions:
             raise _TurnedDown(CODE_DUPLICATE, f"both sides dialled, and {min(self._own, peer)}'s session is kept")
 
     def _install(self, session: Session) -> None:
-        """From here on this is the session with its peer. The one it replaces goes down first."""
+        """Make this the session with its peer. The session that it replaces gets its `SessionDown` first."""
         old = self._sessions.get(session.peer)
         if old is not None:
             old.end("replaced by a new session", CODE_DUPLICATE)
             self._down(old)
         ours = self._dials.get(session.peer)
         if ours is not None and not session.dialled and session.peer < self._own:
-            ours.cancel()  # it would be turned down
+            ours.cancel()  # the peer would reject it
         self._sessions[session.peer] = session
         self.unreached.reached(session.peer)
         self._living.add(session)
@@ -378,20 +369,18 @@ class Sessions:
         session.ping()
         try:
             self._on_event(SessionUp(session.peer, session.hello))
-        except Exception as error:  # it must not stay without reader and writer: `_live` ends it, and says so
+        except Exception as error:  # do not leave it without a reader and writer: `_live` closes it and emits the event
             session.end(f"this node failed at its start: {type(error).__name__}: {error}")
             self._report(Report("error", "session-failed", f"session with {session.peer}: {session.why}"))
 
-    # --- living -------------------------------------------------------------------------------------------------
-
     async def _live(self, session: Session) -> None:
-        """Serve a session until it is over; tell, then say goodbye."""
+        """Serve a session until it ends, then emit `SessionDown` and close it."""
         reader = asyncio.create_task(session.read(self._on_frame, self._behind))
         writer = asyncio.create_task(session.write())
         try:
             await session.over.wait()
         finally:
-            session.end("this node stops", CODE_STOPPING)  # of no effect unless this task was cancelled
+            session.end("this node stops", CODE_STOPPING)  # has an effect only if this task was cancelled
             for task in (reader, writer):
                 task.cancel()
             problems = await asyncio.gather(reader, writer, return_exceptions=True)
@@ -418,7 +407,7 @@ class Sessions:
 
     def _on_frame(self, session: Session, frame: bytes) -> None:
         if session.why:
-            return  # it ended while this frame was on its way: after `SessionDown` nothing is received
+            return  # nothing may be received after `SessionDown`
         try:
             message = wire.decode(frame)
             if isinstance(message, Hello):
@@ -443,12 +432,12 @@ class Sessions:
             self._report(Report("warning", "peer-banned", why))
 
     async def _beat(self) -> None:
-        """Ping every session, end silent ones and those whose certificates are not good any more."""
+        """Ping every session periodically, and end those that are silent or have an invalid certificate."""
         loop, every = asyncio.get_running_loop(), self._limits.heartbeat_seconds
         due = loop.time() + every
         while True:
             await asyncio.sleep(max(0.0, due - loop.time()))
-            # When this loop itself was held up, what the peers sent meanwhile is not read yet: judge at the next beat.
+            # If this event loop was stalled, the peers' messages are still unread, so check silence next time.
             late, due = loop.time() - due > every / 2, loop.time() + every
             for session in tuple(self._sessions.values()):
                 silent = loop.time() - session.heard_at
@@ -463,8 +452,6 @@ class Sessions:
         except PeerRejectedError as refusal:
             self._refusals.refused(refusal.reason, session.peer, refusal.message)
             session.end(refusal.message, CODE_REFUSED)
-
-    # --- helpers ------------------------------------------------------------------------------------------------
 
     def _standing(self, peer: NodeId) -> Session | None:
         session = self._sessions.get(peer)

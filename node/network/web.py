@@ -1,21 +1,19 @@
-"""What a node answers over HTTPS to holders of a certificate: blobs, chunk lists, renewal, metrics, sessions.
+"""The HTTPS endpoints that a node serves to clients with a cluster certificate.
 
-| request | answer |
+| request | response |
 |---|---|
 | `GET /v1/blob/{digest}`, `HEAD` | the bytes, with single ranges and the digest as ETag; for `curl` and `aria2c` |
-| `GET /v1/chunks/{digest}?from=&count=` | chunk digests, 32 bytes each, 16,384 a page; `Spore-Chunks` counts all |
-| `GET /v1/session` | the WebSocket of `sessions.py` |
-| `POST /v1/renew` | on issuers: a new certificate for the node that asks, against a signing request |
-| `POST /v1/authority` | takes the key of the cluster's authority from an issuer |
-| `POST /v1/rows` | whether databases that lie here have a key, and how many rows: see `node.dbsearch` |
-| `POST /v1/safe` | this node's verdict, for `spore safe --with`: see `node.agent.safety.group` |
-| `POST /v1/trash`, `GET /v1/trash/{digest}` | a page of this node's trash; the bytes of an entry: see
-`node.agent.trash` |
+| `GET /v1/chunks/{digest}?from=&count=` | chunk digests, 32 bytes each, 16,384 a page; `Spore-Chunks` is the total |
+| `GET /v1/session` | the WebSocket of `sessions` |
+| `POST /v1/renew` | on issuers, a new certificate for the client's signing request |
+| `POST /v1/authority` | stores the CA key that an issuer sends |
+| `POST /v1/rows` | key lookups and row counts in local databases, for `node.dbsearch` |
+| `POST /v1/safe` | this node's verdict, for `spore safe --with` |
+| `POST /v1/trash`, `GET /v1/trash/{digest}` | a page of this node's trash; the bytes of one entry |
 | `GET /v1/healthz`, `GET /metrics` | a line of JSON; Prometheus text |
 
-Every request's certificate is checked again, so that revocation reaches connections that stand. A file that changes
-while it is sent ends the connection: the receiver sees a short body, never wrong bytes. Agents move bytes among
-themselves by `node.bulk`, which is faster; this is the same store behind an ordinary URL.
+The certificate is checked on every request, so revocation affects open connections. If a file changes while it is sent,
+the connection is aborted: the client sees a short body, never wrong bytes. Agents use the faster `node.bulk`.
 """
 
 from __future__ import annotations
@@ -48,13 +46,13 @@ from protocol.values import Digest
 from storage.blobstore.blobs import Blob
 from storage.errors import StoreError
 
-PIECE_BYTES = 1 << 20  # one read and one write; what a connection holds in memory at a time
-STREAMS_MAX = 32  # blobs sent at once, of two pieces each: 64 MiB; further ones wait
-STREAM_WAIT_SECONDS = 30.0  # then 503: a client that waits longer has mostly gone
-READ_THREADS = 4  # disks do not get faster with more; bulk has threads of its own
-STALL_SECONDS = 60.0  # for one piece: below 17 KiB/s a client only holds a stream that others wait for
-IDLE_SECONDS = 75.0  # a connection between requests, or in the middle of a request's head
-STOP_SECONDS = 2.0  # for requests under way when the agent stops
+PIECE_BYTES = 1 << 20  # the size of one read and write, which bounds a connection's memory
+STREAMS_MAX = 32  # concurrent downloads, with two pieces each: 64 MiB in all; further ones wait
+STREAM_WAIT_SECONDS = 30.0  # then 503, because most clients give up by then
+READ_THREADS = 4  # more do not make a disk faster; bulk has its own threads
+STALL_SECONDS = 60.0  # per piece; a client below 17 KiB/s only occupies a stream that others need
+IDLE_SECONDS = 75.0  # between requests, or within a request's headers
+STOP_SECONDS = 2.0  # for running requests when the agent stops
 
 NOT_STORED = "this node does not hold that digest: ask one that does (`spore where`)"
 _DIGEST = re.compile(r"[0-9a-f]{64}")
@@ -69,7 +67,7 @@ T = TypeVar("T")
 
 
 class BlobStore(Protocol):
-    """What of `storage.blobstore.blobstore.BlobStore` is read here; its methods block."""
+    """The blocking methods of the blob store that this module uses."""
 
     def open_blob(self, digest: Digest) -> Blob | None: ...
 
@@ -79,17 +77,16 @@ class BlobStore(Protocol):
 
 
 class RenewalRejectedError(SporeError):
-    """A certificate that is not renewed here; the message is a sentence for the asker."""
+    """The issuer refuses to renew a certificate. The message is sent to the client."""
 
     code = Code.CERTIFICATE_INVALID
 
 
 class Web(AppServer):
-    """The HTTPS side of a node. `start`, give `protocol` to the listener, `stop` when sessions and listener are.
+    """A node's HTTPS application. Start it before the listener, and stop it after the listener and the sessions.
 
-    `renew` blocks and may raise RenewalRejectedError; `pace` gives, for a peer, a transfer and a priority, what
-    blocks until
-    a piece may be sent and says how much of it (the egress budgets).
+    `renew` blocks and may raise RenewalRejectedError. `pace(peer, transfer, priority)` returns a rate limiter, which
+    blocks until data may be sent and returns how many bytes.
     """
 
     def __init__(
@@ -138,8 +135,6 @@ class Web(AppServer):
         await super().stop()
         self._threads.shutdown(wait=False, cancel_futures=True)
 
-    # --- who asks -----------------------------------------------------------------------------------------------
-
     @web.middleware
     async def _admit(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         if request.transport is None or request.transport.is_closing():
@@ -161,8 +156,6 @@ class Web(AppServer):
 
     async def _open_session(self, request: web.Request) -> web.StreamResponse:
         return await self._session(request, self._facts(request))
-
-    # --- small answers ------------------------------------------------------------------------------------------
 
     async def _healthz(self, request: web.Request) -> web.Response:
         identity = self._contexts.identity
@@ -191,8 +184,6 @@ class Web(AppServer):
         self._report(Report("info", "issuer", f"{facts.node} has sent the cluster's key: this node is an issuer now"))
         return _sentence(200, "this node is an issuer now")
 
-    # --- chunk lists --------------------------------------------------------------------------------------------
-
     async def _chunks(self, request: web.Request) -> web.StreamResponse:
         digest = _digest(request)
         first = _number(request, "from", 0)
@@ -205,8 +196,6 @@ class Web(AppServer):
             content_type="application/octet-stream",
             headers={"Spore-Chunks": str(len(leaves)), "ETag": _etag(digest)},
         )
-
-    # --- blobs --------------------------------------------------------------------------------------------------
 
     async def _blob(self, request: web.Request) -> web.StreamResponse:
         digest = _digest(request)
@@ -255,7 +244,7 @@ class Web(AppServer):
     async def _stream(
         self, request: web.Request, response: web.StreamResponse, blob: Blob, first: int, end: int
     ) -> web.StreamResponse:
-        """Send the pieces. Each was read from an unchanged file, or the connection is ended before it is sent."""
+        """Send a byte range, and abort the connection instead of sending a piece from a file that has changed."""
         allow = self._allowance(request)
         try:
             piece = await self._blocking(self._read, blob, first, end, allow)
@@ -272,8 +261,8 @@ class Web(AppServer):
                 piece = await self._blocking(self._read, blob, first, end, allow)
             await response.write_eof()
         except ConnectionError:
-            pass  # the client has gone, as download tools do when they have what they wanted
-        except (StoreError, OSError) as error:  # TimeoutError is an OSError, without words of its own
+            pass  # download tools disconnect once they have what they need
+        except (StoreError, OSError) as error:  # includes TimeoutError, whose message is empty
             why = str(error) or f"the receiver took less than {PIECE_BYTES} bytes in {STALL_SECONDS:.0f} s"
             self._report(Report("warning", "blob-broken", f"sending to {request.remote} was cut short: {why}"))
             if request.transport is not None:
@@ -286,7 +275,7 @@ class Web(AppServer):
         return self._pace(self._facts(request).node, id(request), request.headers.get(PRIORITY_HEADER, ""))
 
     def _read(self, blob: Blob, first: int, end: int, allow: Callable[[int], int]) -> bytearray:
-        """The next piece, when it may leave, in a thread. A buffer of its own: the transport may hold the last."""
+        """Wait for the rate limiter and read a piece, into a new buffer because the transport may hold the last one."""
         piece = bytearray(allow(min(PIECE_BYTES, end - first)) if first < end else 0)
         with memoryview(piece) as view:
             read_checked(blob, view, first)
@@ -310,10 +299,7 @@ def _sentence(status: int, message: str, headers: dict[str, str] | None = None) 
 
 
 def hung_up(request: web.Request) -> web.Response:
-    """For whoever has gone, killed or tired of waiting: nothing is sent.
-
-    aiohttp takes a ConnectionError that a handler raises for a fault of ours, and logs it with a traceback.
-    """
+    """Abort the connection of a client that disconnected. aiohttp would log a raised ConnectionError as a bug."""
     if request.transport is not None:
         request.transport.abort()
     return web.Response()

@@ -1,5 +1,5 @@
-"""Who may talk to whom: the cluster's authority, each node's certificate, and the ways to get, renew or lose one.
+"""The cluster's certificate authority (CA), node certificates, and mutual TLS.
 
-`certificates` alone knows the cryptography; `identity` keeps the folder `DIR/identity/`; `tls` and `admission` decide
-at each handshake. A newcomer comes by `tokens` and `join` to the `issuer`; `renewal` and `rotation` follow later.
+`certificates` has the cryptography, `identity` manages `DIR/identity/`, and `tls` and `admission` check handshakes.
+`tokens` lets new nodes join, `renewal` renews their certificates, and `rotation` replaces the CA.
 """

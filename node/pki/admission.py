@@ -1,8 +1,7 @@
-"""Admission: whether a peer's certificate is good enough, and why not, in a sentence fit for the log.
+"""Decides whether to accept a peer's certificate, and explains failed handshakes.
 
-OpenSSL has already checked that our authority signed what the peer shows (see `node/pki/tls.py`). Here the rest is
-decided: dates, revocation, cluster and name. Names are checked here and not by host name, because addresses move
-(clouds hand out new ones at each start, one port serves NATed nodes) while a node keeps its id.
+OpenSSL has already verified the CA's signature (see `tls`). This module checks the dates, revocation, cluster and node
+id. It checks the id and not the host name, because a node keeps its id while clouds and NAT change its address.
 """
 
 from __future__ import annotations
@@ -18,9 +17,9 @@ _NO_CERTIFICATE = "refused a peer that showed no certificate: it must join the c
 
 
 class PeerRejectedError(SporeError, ssl.SSLError):
-    """A peer that is not let in. `reason` is one of anonymous, foreign, expired, not_yet_valid, revoked, misnamed.
+    """A peer is rejected. `reason` is one of anonymous, foreign, expired, not_yet_valid, revoked, misnamed.
 
-    It is an SSLError because it is raised inside handshakes: asyncio and aiohttp then treat it as a failed handshake.
+    It is an SSLError so that asyncio and aiohttp treat it as a failed handshake.
     """
 
     def __init__(self, reason: str, message: str) -> None:
@@ -31,7 +30,7 @@ class PeerRejectedError(SporeError, ssl.SSLError):
 
 
 class HandshakeFault(NamedTuple):
-    """Why a handshake failed: a reason as in PeerRejectedError, or plaintext, protocol, closed, timeout, other."""
+    """Why a handshake failed. `reason` is as in PeerRejectedError, or plaintext, protocol, closed, timeout, other."""
 
     reason: str
     message: str
@@ -45,10 +44,10 @@ def check_peer(
     now: float,
     revocations: Mapping[str, int],
 ) -> CertificateFacts:
-    """The facts of an acceptable peer's certificate, or PeerRejectedError.
+    """Return the fields of an acceptable certificate, or raise PeerRejectedError.
 
-    `revocations` maps node id to unix seconds: whoever was admitted at or before that moment is out, whatever was
-    renewed since. `expected_node` is whom we meant to dial; a listener passes None and takes the name from the facts.
+    `revocations` maps node ids to Unix times. A node that joined at or before its time is rejected, even after a
+    renewal. `expected_node` is the node that was dialled, or None on the server side.
     """
     if not certificate:
         raise PeerRejectedError("anonymous", _NO_CERTIFICATE)
@@ -79,7 +78,7 @@ def _refusal(
     return None
 
 
-# X509_V_ERR_*, as OpenSSL's x509_vfy.h numbers them; every other verification failure counts as foreign.
+# X509_V_ERR_* from OpenSSL's x509_vfy.h. Every other verification failure counts as foreign.
 _VERIFY_NOT_YET_VALID = 9
 _VERIFY_EXPIRED = 10
 
@@ -109,7 +108,7 @@ _THEY_REFUSED = {
 
 
 def explain_handshake_error(error: BaseException) -> HandshakeFault:
-    """The reason of a failed handshake, and of the read after it: under TLS 1.3 a refused client learns of it there."""
+    """Explain an error from a handshake or the first read, where a rejected TLS 1.3 client learns of it."""
     if isinstance(error, PeerRejectedError):
         return HandshakeFault(error.reason, error.message)
     if isinstance(error, ssl.SSLCertVerificationError):

@@ -1,15 +1,13 @@
-"""Certificates: the one module that knows the `cryptography` package.
+"""Creates and parses certificates. Only this module imports `cryptography`. Keys are PEM bytes, times are Unix time.
 
-A cluster has one certificate authority, an ECDSA P-256 key of its own whose certificate names the cluster. It signs
-one certificate per node. The issuer decides every name in it; what a request asks for is ignored. A certificate says:
+The cluster's CA is an ECDSA P-256 key whose certificate names the cluster. The issuer sets all names in a node's
+certificate and ignores those in the request:
 
-- CN = the node id, OU = `persistent` or `ephemeral`,
-- the URI `spore://<cluster>/<node>`, which is what nodes check of each other,
-- the URI `spore-joined:<unix seconds>`: when the node was admitted. Renewal carries it forward unchanged, so that a
-  node that renews after it was revoked, at an issuer that has not heard of it yet, is still revoked,
-- the node id as DNS name where it is one, for tools such as curl.
-
-All certificates and keys enter and leave as PEM bytes; times are unix seconds and arguments.
+- CN is the node id, and OU is `persistent` or `ephemeral`.
+- The URI `spore://<cluster>/<node>` is what peers verify.
+- The URI `spore-joined:<time>` is when the node joined. Renewal preserves it, so a revoked node stays revoked even if
+  it renews at an issuer that has not learned of the revocation.
+- The node id is also a DNS name if it is valid as one, for tools such as curl.
 """
 
 from __future__ import annotations
@@ -31,16 +29,16 @@ from protocol.errors import Code, SporeError
 from protocol.names import InvalidNameError, check_node
 
 DAY_SECONDS = 24 * 3600
-AUTHORITY_SECONDS = 3650 * DAY_SECONDS  # replacing an authority means joining every node anew: rarely
-PERSISTENT_SECONDS = 90 * DAY_SECONDS  # shorter than the 120 days tombstones live: who is away longer joins anew
-EPHEMERAL_SECONDS = 7 * DAY_SECONDS  # a rented machine is forgotten within a week of its end
-BACKDATED_SECONDS = 15 * 60  # hosts' clocks differ: a jump of ten minutes back must not make new certificates invalid
+AUTHORITY_SECONDS = 3650 * DAY_SECONDS  # long, because replacing the CA involves every node
+PERSISTENT_SECONDS = 90 * DAY_SECONDS  # below the tombstones' 120 days, so a node that is down longer must rejoin
+EPHEMERAL_SECONDS = 7 * DAY_SECONDS  # a rented machine's certificate expires within a week
+BACKDATED_SECONDS = 15 * 60  # tolerates clock skew, such as a ten-minute step backwards
 CLUSTER_CHARACTERS_MAX = 64  # X.509 bounds a common name to 64
-REQUEST_BYTES_MAX = 16 << 10  # a P-256 request is 0.5 kB; a parser is not handed more than it can need
+REQUEST_BYTES_MAX = 16 << 10  # a P-256 request has 0.5 kB; this limits the parser's input
 CERTIFICATE_BYTES_MAX = 16 << 10  # a node's certificate is 1 kB
-KNOWN_MAX = 1_024  # certificates whose reading and signature are remembered: both are asked for at every request
+KNOWN_MAX = 1_024  # cached parses and signature checks; every request needs both
 
-AUTHORITIES_MAX = 2  # the one in use, and the one that replaces it or was replaced by it
+AUTHORITIES_MAX = 2  # the current CA, and its successor or predecessor
 
 _PEM_BLOCK = re.compile(rb"-----BEGIN CERTIFICATE-----.+?-----END CERTIFICATE-----", re.DOTALL)
 _NODE_SCHEME = "spore://"
@@ -50,14 +48,14 @@ _DNS_LABEL = re.compile(r"[a-z0-9](?:[a-z0-9-]*[a-z0-9])?")
 
 
 class CertificateError(SporeError, ValueError):
-    """A key, request or certificate that cannot be used; the message says why."""
+    """A key, signing request or certificate is invalid."""
 
     code = Code.CERTIFICATE_INVALID
 
 
 @dataclass(frozen=True, slots=True)
 class CertificateFacts:
-    """What a node's certificate says; made here, read by whoever admits peers, renews or logs."""
+    """The fields of a node's certificate."""
 
     node: str
     cluster: str
@@ -77,7 +75,7 @@ class CertificateFacts:
 
 @dataclass(frozen=True, slots=True)
 class AuthorityFacts:
-    """What a cluster authority's certificate says; `pin` is the SHA-256 of its public key, in hex."""
+    """The fields of a CA certificate. `pin` is the hexadecimal SHA-256 of its public key."""
 
     cluster: str
     pin: str
@@ -85,7 +83,7 @@ class AuthorityFacts:
 
 
 def create_ca(cluster: str, *, now: float) -> tuple[bytes, bytes]:
-    """A new cluster authority: (key PEM, certificate PEM). Raises CertificateError for an unusable cluster name."""
+    """Return the key and certificate of a new CA. Raises CertificateError for an invalid cluster name."""
     if not 1 <= len(cluster) <= CLUSTER_CHARACTERS_MAX or not cluster.isprintable():
         raise CertificateError(
             f"cluster name {cluster[:80]!r} is not usable: use 1 to {CLUSTER_CHARACTERS_MAX} printable characters"
@@ -99,7 +97,7 @@ def create_ca(cluster: str, *, now: float) -> tuple[bytes, bytes]:
 
 
 def create_csr(node: str, key_pem: bytes | None = None) -> tuple[bytes, bytes]:
-    """A signing request for `node`: (key PEM, request PEM); with a new key, or with the one given."""
+    """Return a key, new unless one is given, and a signing request for `node`."""
     key = ec.generate_private_key(ec.SECP256R1()) if key_pem is None else _load_key(key_pem)
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, check_node(node))])
     request = x509.CertificateSigningRequestBuilder().subject_name(name).sign(key, hashes.SHA256())
@@ -116,11 +114,9 @@ def issue(
     now: float,
     joined_at: int | None = None,
 ) -> bytes:
-    """A certificate for `node` over the key in the request; names in the request are ignored, its signature is checked.
+    """Issue a certificate for `node` with the key in a signed request. Raises CertificateError, InvalidNameError.
 
-    A renewal passes the `joined_at` of the certificate it renews. A join passes nothing, or, when the node was
-    revoked, a time above that revocation: the clocks of revoker and issuer may differ.
-    Raises CertificateError, InvalidNameError.
+    A renewal passes the old `joined_at`. A revoked node's join passes a time after the revocation, despite clock skew.
     """
     ca_key, ca = _load_key(ca_key_pem), _load_certificate(ca_pem)
     if ca_key.public_key() != ca.public_key():
@@ -144,10 +140,7 @@ def issue(
 
 @lru_cache(KNOWN_MAX)
 def describe(certificate: bytes) -> CertificateFacts:
-    """The facts of a node's certificate, PEM or DER. Signatures and dates are not judged here.
-
-    Raises CertificateError when it cannot be read or is not a node's certificate.
-    """
+    """Parse a node's PEM or DER certificate, without checking signatures or dates. Raises CertificateError."""
     parsed = _load_certificate(certificate)
     try:
         node, cluster, joined_at = _names(parsed)
@@ -170,7 +163,7 @@ def describe(certificate: bytes) -> CertificateFacts:
 
 
 def describe_ca(certificate: bytes) -> AuthorityFacts:
-    """The facts of a cluster authority's certificate, PEM or DER; raises CertificateError when it is none."""
+    """Parse a CA's PEM or DER certificate. Raises CertificateError."""
     parsed = _load_certificate(certificate)
     try:
         authority = parsed.extensions.get_extension_for_class(x509.BasicConstraints).value.ca
@@ -183,7 +176,7 @@ def describe_ca(certificate: bytes) -> AuthorityFacts:
 
 
 def split_pem(content: bytes, count_max: int) -> tuple[bytes, ...]:
-    """The certificates in a file or an answer, in their order. Raises CertificateError for none, or too many."""
+    """Split concatenated PEM certificates. Raises CertificateError if there are none or too many."""
     found = tuple(match[0] + b"\n" for match in _PEM_BLOCK.finditer(content[: count_max * CERTIFICATE_BYTES_MAX]))
     if not 1 <= len(found) <= count_max:
         raise CertificateError(f"it holds {len(found)} certificates, and 1 to {count_max} are expected")
@@ -191,23 +184,23 @@ def split_pem(content: bytes, count_max: int) -> tuple[bytes, ...]:
 
 
 def ca_pin(certificate: bytes) -> str:
-    """SHA-256 of the certificate's DER SubjectPublicKeyInfo, in hex: what a token pins."""
+    """Return the hexadecimal SHA-256 of a certificate's DER SubjectPublicKeyInfo, which tokens pin."""
     return _public_key_sha256(_load_certificate(certificate).public_key())
 
 
 def csr_key_sha256(csr_pem: bytes) -> str:
-    """SHA-256 of the request's DER public key, in hex: a join asked twice has it twice. Raises CertificateError."""
+    """Return the hexadecimal SHA-256 of a request's key, which identifies a retried join. Raises CertificateError."""
     return _public_key_sha256(_load_request(csr_pem))
 
 
 def key_matches(key_pem: bytes, certificate: bytes) -> bool:
-    """Whether the private key is the certificate's; raises CertificateError when either cannot be read."""
+    """Return whether a private key belongs to a certificate. Raises CertificateError if either is unreadable."""
     return _load_key(key_pem).public_key() == _load_certificate(certificate).public_key()
 
 
 @lru_cache(KNOWN_MAX)
 def issued_by(certificate: bytes, ca_certificate: bytes) -> bool:
-    """Whether the authority signed the certificate. Dates are not judged."""
+    """Return whether the CA signed the certificate, ignoring dates."""
     try:
         _load_certificate(certificate).verify_directly_issued_by(_load_certificate(ca_certificate))
     except (ValueError, TypeError, InvalidSignature):
@@ -216,7 +209,7 @@ def issued_by(certificate: bytes, ca_certificate: bytes) -> bool:
 
 
 def renewal_due(facts: CertificateFacts, now: float) -> bool:
-    """True from two thirds of the certificate's life on: the last third is there to ride out an issuer that is down."""
+    """Return whether two thirds of the lifetime have passed. The last third allows for an issuer's downtime."""
     return now >= facts.not_before + (facts.not_after - facts.not_before) * 2 / 3
 
 
@@ -241,7 +234,7 @@ def _leaf_extensions(ca: x509.Certificate, node: str, joined_at: int) -> list[tu
         x509.UniformResourceIdentifier(f"{_NODE_SCHEME}{quote(_common_name(ca), safe='')}/{node}"),
         x509.UniformResourceIdentifier(f"{_JOINED_SCHEME}{joined_at}"),
     ]
-    # A node id may hold '_' and '..', which no host name may; such a node has no DNS name and tools must not check one.
+    # A node id may contain '_' or '..', which host names cannot. Such a node has no DNS name for tools to check.
     if all(_DNS_LABEL.fullmatch(label) for label in node.split(".")):
         names.append(x509.DNSName(node))
     both_ends = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.CLIENT_AUTH, ExtendedKeyUsageOID.SERVER_AUTH])
@@ -269,7 +262,7 @@ def _key_usage(*, authority: bool) -> x509.KeyUsage:
 
 
 def _names(certificate: x509.Certificate) -> tuple[str, str, int | None]:
-    """(node, cluster, joined at) of a certificate that carries exactly one node URI which its CN agrees with."""
+    """Return the node, cluster and join time. The certificate must have exactly one node URI, matching its CN."""
     names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     uris = names.get_values_for_type(x509.UniformResourceIdentifier)
     nodes = [uri.removeprefix(_NODE_SCHEME) for uri in uris if uri.startswith(_NODE_SCHEME)]
@@ -305,7 +298,7 @@ def _load_certificate(content: bytes) -> x509.Certificate:
 
 
 def _load_request(csr_pem: bytes) -> ec.EllipticCurvePublicKey:
-    """The key of a signing request whose signature proves that the asker holds it."""
+    """Return the public key of a signing request, after verifying the request's signature."""
     if len(csr_pem) > REQUEST_BYTES_MAX:
         raise CertificateError(f"the signing request has {len(csr_pem)} bytes, above {REQUEST_BYTES_MAX}")
     try:
@@ -323,7 +316,7 @@ def _load_request(csr_pem: bytes) -> ec.EllipticCurvePublicKey:
 def _load_key(key_pem: bytes) -> ec.EllipticCurvePrivateKey:
     try:
         key = serialization.load_pem_private_key(key_pem, password=None)
-    except Exception as error:  # as above
+    except Exception as error:  # the parser raises several unrelated classes
         raise CertificateError("the private key cannot be read: it is damaged, encrypted or none") from error
     if not isinstance(key, ec.EllipticCurvePrivateKey) or not isinstance(key.curve, ec.SECP256R1):
         raise CertificateError("the private key must be an ECDSA P-256 key")
@@ -331,10 +324,10 @@ def _load_key(key_pem: bytes) -> ec.EllipticCurvePrivateKey:
 
 
 def sign_rs256(key_pem: bytes, content: bytes) -> bytes:
-    """As Google's service accounts sign (`node.objectstore.credentials`). Raises ValueError for what is no RSA key."""
+    """Sign with RS256, for Google service accounts. Raises ValueError if the key is not an RSA key."""
     try:
         key = serialization.load_pem_private_key(key_pem, None)
-    except TypeError as error:  # it has a password
+    except TypeError as error:  # the key is encrypted
         raise ValueError(error) from None
     if not isinstance(key, rsa.RSAPrivateKey):
         raise ValueError("this is no RSA key")

@@ -1,14 +1,13 @@
-"""The identity of a node: the folder `DIR/identity/` and every way it comes to be, changes or is refused.
+"""Creates, loads and renews a node's identity, which is stored in `DIR/identity/` (mode 0700, files 0600).
 
-    ca.pem       the cluster authority's certificate, the only one we trust; two while one authority replaces another
-    ca.key       the key of the one that signs; on issuers alone
-    ca.next.key  the key of the one that will sign; on issuers, while an authority is replaced (see `rotation`)
-    node.pem     our certificate
-    node.key     our key
+    ca.pem       the trusted CA certificate; two during a rotation
+    ca.key       the signing CA's key, on issuers only
+    ca.next.key  the next CA's key, on issuers during a rotation
+    node.pem     this node's certificate
+    node.key     this node's key
 
-The folder is 0700, its files 0600. It is built whole beside its place (`identity.new`, `identity.joining`) and renamed
-into it, so that a crash leaves no identity or a whole one. Renewal keeps the key and replaces `node.pem` alone: one
-rename, so key and certificate never disagree. A stolen key is answered by `spore revoke` and a new join.
+The directory is built under a temporary name and renamed, so a crash leaves a complete identity or none. Renewal keeps
+the key and replaces only `node.pem`, so the two always match. A stolen key requires `spore revoke` and a new join.
 """
 
 from __future__ import annotations
@@ -39,14 +38,14 @@ from protocol.names import check_node
 IDENTITY_FOLDER = "identity"
 CA_CERTIFICATE, CA_KEY, CA_NEXT_KEY = "ca.pem", "ca.key", "ca.next.key"
 NODE_CERTIFICATE, NODE_KEY = "node.pem", "node.key"
-_NEW_FOLDER = "identity.new"  # `spore init` at work
-_JOINING_FOLDER = "identity.joining"  # `spore join` at work; its key outlives a crash, so that the join can be repeated
-_OLD_FOLDER = "identity.old"  # what a new join replaced, until the new one is in place
+_NEW_FOLDER = "identity.new"  # used during `spore init`
+_JOINING_FOLDER = "identity.joining"  # used during `spore join`; its key survives a crash, so the join can be retried
+_OLD_FOLDER = "identity.old"  # the replaced identity, until the new one is in place
 _CODES = {"exists": Code.CONFLICT, "permissions": Code.PERMISSION_DENIED}
 
 
 class IdentityError(SporeError):
-    """An identity that cannot be used or made. `reason`: missing, exists, permissions, damaged, mismatch, expired."""
+    """An identity is unusable. `reason` is one of missing, exists, permissions, damaged, mismatch, expired."""
 
     def __init__(self, reason: str, message: str) -> None:
         super().__init__(message)
@@ -56,13 +55,13 @@ class IdentityError(SporeError):
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """A checked identity; made by `load`, read by the agent and the CLI. Private keys stay in their files."""
+    """A validated identity. Private keys stay in their files."""
 
     folder: Path
     cluster: str
     node: str
-    ca_pem: bytes  # every authority we trust
-    authority_pem: bytes  # the one that signs, on an issuer; on others the one that signed our certificate
+    ca_pem: bytes  # all trusted CAs
+    authority_pem: bytes  # on an issuer the signing CA, otherwise the CA that signed this node's certificate
     certificate_pem: bytes
     facts: CertificateFacts
     issuer: bool
@@ -77,7 +76,7 @@ class Identity:
 
     @property
     def ca_pin(self) -> str:
-        """Of the authority that signs."""
+        """The pin of `authority_pem`."""
         return ca_pin(self.authority_pem)
 
     @property
@@ -86,10 +85,7 @@ class Identity:
 
     @classmethod
     def load(cls, directory: Path, *, now: float, cluster: str | None = None, node: str | None = None) -> Identity:
-        """The identity in `directory`, checked; `cluster` and `node` are what the hosts file says, if it is at hand.
-
-        Raises IdentityError with one sentence that says what to do.
-        """
+        """Load and validate an identity, against `cluster` and `node` if they are given. Raises IdentityError."""
         folder = directory / IDENTITY_FOLDER
         _check_folder(folder, directory)
         identity = _read(folder, directory)
@@ -112,11 +108,11 @@ class Identity:
         return identity
 
     def renewal_csr(self) -> bytes:
-        """A signing request for our next certificate, over the key we have."""
+        """Return a signing request for the existing key."""
         return create_csr(self.node, _read_file(self.key_path))[1]
 
     def issue(self, csr_pem: bytes, node: str, *, ephemeral: bool, now: float, joined_at: int | None = None) -> bytes:
-        """As an issuer: a certificate for `node` (see `certificates.issue`). Raises IdentityError on other nodes."""
+        """Issue a certificate for `node` (see `certificates.issue`). Raises IdentityError unless this is an issuer."""
         if not self.issuer:
             raise IdentityError(
                 "missing", f"{self.node!r} holds no authority key: ask a host marked `issuer: true` in the hosts file"
@@ -126,10 +122,7 @@ class Identity:
 
 
 def init_identity(directory: Path, cluster: str, node: str, *, now: float) -> Identity:
-    """Begin a cluster: a new authority and the first node's certificate. Refuses a folder that has an identity.
-
-    Raises IdentityError, InvalidNameError, CertificateError, OSError.
-    """
+    """Create a CA and the first node's identity. Raises IdentityError, InvalidNameError, CertificateError, OSError."""
     check_node(node)
     _refuse_existing(directory)
     ca_key, ca_pem = create_ca(cluster, now=now)
@@ -137,7 +130,7 @@ def init_identity(directory: Path, cluster: str, node: str, *, now: float) -> Id
     certificate = issue(ca_key, ca_pem, csr, node, ephemeral=False, now=now)
     make_node_folder(directory)
     staged = directory / _NEW_FOLDER
-    make_private_folder(staged)  # perhaps left by an init that was killed: every file in it is written again
+    make_private_folder(staged)  # an interrupted init may have left it; every file is rewritten
     for name, content in {CA_CERTIFICATE: ca_pem, CA_KEY: ca_key, NODE_KEY: key, NODE_CERTIFICATE: certificate}.items():
         replace_file(staged / name, content)
     _move_into_place(staged, directory)
@@ -145,9 +138,9 @@ def init_identity(directory: Path, cluster: str, node: str, *, now: float) -> Id
 
 
 def begin_join(directory: Path, node: str, *, anew: bool = False) -> bytes:
-    """The signing request of a join. Repeated after a crash it has the same key, so that no second use is taken.
+    """Return the signing request for a join. A retry reuses the key, so that it consumes no second use of the token.
 
-    `anew` allows a folder that has an identity, which the join will replace (it expired or was revoked).
+    `anew` allows replacing an existing identity that has expired or was revoked.
     """
     check_node(node)
     _refuse_existing(directory, anew=anew)
@@ -158,7 +151,7 @@ def begin_join(directory: Path, node: str, *, anew: bool = False) -> bytes:
     with contextlib.suppress(FileNotFoundError, CertificateError):
         return create_csr(node, key_path.read_bytes())[1]
     key, csr = create_csr(node)
-    replace_file(key_path, key)  # durable before it is sent: what the token bought must not be lost in a crash
+    replace_file(key_path, key)  # durable before the request is sent, so that a crash cannot waste the token
     return csr
 
 
@@ -172,7 +165,7 @@ def install_identity(
     now: float,
     anew: bool = False,
 ) -> Identity:
-    """End a join: check what the issuer returned against the token's pin, our key and our name, and put it in place."""
+    """Complete a join: check the issuer's response against the pin, the key and the node id, and install it."""
     _refuse_existing(directory, anew=anew)
     staged = directory / _JOINING_FOLDER
     _check_returned(_split_returned(ca_pem), certificate_pem, node, pin, now)
@@ -185,12 +178,11 @@ def install_identity(
 
 
 def replace_certificate(identity: Identity, answer_pem: bytes, *, now: float) -> Identity:
-    """Take a renewed certificate, and the authorities that the issuer trusts, which follow it.
+    """Install a renewed certificate and the issuer's CAs, which follow it in `answer_pem`.
 
-    It must be for our name and key, from an authority that both of us trust, and last as long as ours (two of one
-    second do) unless another authority signed it. What is trusted is widened before, and narrowed after, our own
-    certificate changes: whenever we die, it is of an authority in `ca.pem`. The key of an authority that is trusted no
-    longer, which a former issuer may have, goes with it.
+    It must match this node's id and key, come from a CA that both sides trust, and expire no earlier than the current
+    one unless the CA changed. CAs are added before the certificate changes and removed afterwards, so `ca.pem` covers
+    it after any crash. The key of a removed CA is deleted too.
     """
     certificate_pem, authorities = _split_answer(identity, answer_pem)
     signer = _check_returned(authorities, certificate_pem, identity.node, None, now)
@@ -211,7 +203,7 @@ def replace_certificate(identity: Identity, answer_pem: bytes, *, now: float) ->
 
 
 def _remove_keys(folder: Path, authorities: tuple[bytes, ...]) -> None:
-    """Those that are of none of these authorities."""
+    """Delete the CA keys that belong to none of these CAs."""
     for path in (folder / CA_KEY, folder / CA_NEXT_KEY):
         if path.exists() and not any(key_matches(path.read_bytes(), authority) for authority in authorities):
             path.unlink()
@@ -226,7 +218,7 @@ def _split_returned(pem: bytes, count_max: int = AUTHORITIES_MAX) -> tuple[bytes
 
 
 def _split_answer(identity: Identity, answer_pem: bytes) -> tuple[bytes, tuple[bytes, ...]]:
-    """A renewal's certificate and the authorities after it; an issuer of an older version sends none."""
+    """Split a renewal response into the certificate and the CAs. Older issuers send no CAs."""
     first, *others = _split_returned(answer_pem, 1 + AUTHORITIES_MAX)
     authorities = tuple(others) or identity.authorities
     known = {ca_pin(trusted) for trusted in identity.authorities}
@@ -238,7 +230,7 @@ def _split_answer(identity: Identity, answer_pem: bytes) -> tuple[bytes, tuple[b
 def _check_returned(
     authorities: tuple[bytes, ...], certificate_pem: bytes, node: str, pin: str | None, now: float
 ) -> bytes:
-    """Check what an issuer returned; which of the authorities signed it. With a `pin`, that one must have it."""
+    """Validate an issuer's response and return the CA that signed it, which must match `pin` if that is given."""
     try:
         facts = describe(certificate_pem)
         signer = next((ca for ca in authorities if issued_by(certificate_pem, ca)), None)
@@ -271,13 +263,13 @@ def _refuse_existing(directory: Path, *, anew: bool = False) -> None:
 
 
 def _move_into_place(staged: Path, directory: Path) -> None:
-    """Rename a whole staged folder to `identity`. A replaced one is kept aside until the new one is there."""
+    """Rename a staged directory to `identity`, keeping the old one until the new one is in place."""
     place, aside = directory / IDENTITY_FOLDER, directory / _OLD_FOLDER
     if place.exists() and any(place.iterdir()):
         if aside.exists():
             shutil.rmtree(aside)
         place.rename(aside)
-    # A crash here leaves no `identity`; `identity.joining` still has the key, and the same join can be asked again.
+    # A crash here leaves no `identity`, but `identity.joining` still has the key, so the join can be retried.
     staged.rename(place)
     fsync_folder(directory)
     if aside.exists():

@@ -1,7 +1,4 @@
-"""One small HTTPS question to an issuer, with the standard library: the CLI uses it before any agent runs.
-
-Blocking, bounded in bytes, with a time limit for each step. (aiohttp would cost the CLI 0.4 s of import.)
-"""
+"""Blocking HTTPS requests for joins and renewals. Uses http.client, because importing aiohttp costs the CLI 0.4 s."""
 
 from __future__ import annotations
 
@@ -22,7 +19,7 @@ STEP_SECONDS = 10.0  # for connecting, and for each read
 
 
 class IssuerRequestError(SporeError):
-    """No answer; the message says why. `distrusted`: somebody answered, and is not the one who should."""
+    """A request failed. `distrusted` means that the server is not the expected node."""
 
     code = Code.ISSUER_UNAVAILABLE
 
@@ -64,10 +61,7 @@ def ask(
     check: Callable[[bytes | None], object] | None = None,
     seconds: float = STEP_SECONDS,
 ) -> Answered:
-    """Ask over a connection of its own. `check` sees the peer's certificate before anything is sent to it.
-
-    Raises IssuerRequestError, with `distrusted` for a certificate that context or check refuse.
-    """
+    """Send one request, after `check` has accepted the peer's certificate. Raises IssuerRequestError."""
     host, _, port = address.rpartition(":")
     connection = http.client.HTTPSConnection(host.strip("[]"), int(port), context=context, timeout=seconds)
     with _explained(address), contextlib.closing(connection):

@@ -1,4 +1,4 @@
-"""Who a node is, by the files of its folder: for an agent that starts or reloads, and for commands that find none."""
+"""Loads a node's identity and hosts file from its data directory, for the agent and for offline commands."""
 
 from __future__ import annotations
 
@@ -12,7 +12,9 @@ from protocol.fleet import Fleet
 
 
 def load_node(directory: Path) -> tuple[Identity, Fleet]:
-    """Identity and hosts file, as far as they go together. Raises StartupError, IdentityError, ConfigError."""
+    """Load the identity and the hosts file, and check that they agree. Raises StartupError, IdentityError,
+    ConfigError.
+    """
     fleet = load_fleet(directory / HOSTS_FILE_NAME)
     identity = Identity.load(directory, now=time.time(), cluster=fleet.cluster)
     if identity.node not in fleet.hosts and not identity.facts.ephemeral:
@@ -24,14 +26,13 @@ def load_node(directory: Path) -> tuple[Identity, Fleet]:
 
 
 def shut_out(directory: Path) -> str:
-    """Why no agent can start there any more, though one could: its certificate has expired, or the hosts file has lost
-    it."""
+    """Return why a former member cannot start (an expired certificate, or removal from the hosts file), or ""."""
     try:
         load_node(directory)
     except StartupError as error:
         return str(error)
     except IdentityError as error:
         return str(error) if error.reason == "expired" else ""
-    except Exception:  # what is wrong besides, `spore agent` says
+    except Exception:  # `spore agent` reports all other problems
         return ""
     return ""

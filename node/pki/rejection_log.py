@@ -1,4 +1,4 @@
-"""The log of refused peers: every refusal says who and why, and no stranger can fill the disk with such sentences."""
+"""Logs rejected peers with a rate limit, so that an unauthenticated client cannot fill the disk."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from dataclasses import dataclass
 
 from protocol.effects import Report
 
-REPEAT_SECONDS = 60.0  # one sentence a minute for each reason and peer is enough to be seen and too little to drown in
-REMEMBERED_MAX = 1_024  # (reason, peer) pairs; a scan from more addresses than this is told of more often, that is all
+REPEAT_SECONDS = 60.0  # one line a minute per reason and peer is noticeable without flooding the log
+REMEMBERED_MAX = 1_024  # (reason, peer) pairs; a scan from more addresses is only logged more often
 _QUIET = frozenset({"closed", "timeout"})  # logged as info: port scanners and load balancers cause these all day
 
 
@@ -20,17 +20,17 @@ class _Told:
 
 
 class RefusalLog:
-    """Reports refusals, at most one a minute for the same reason and peer. Called from the event loop and threads."""
+    """Logs at most one rejection a minute per reason and peer. Thread-safe."""
 
     def __init__(self, report: Callable[[Report], None], *, clock: Callable[[], float]) -> None:
-        """`clock` gives seconds that never run backwards."""
+        """`clock` must be monotonic."""
         self._report = report
         self._clock = clock
         self._lock = threading.Lock()
         self._told: dict[tuple[str, str], _Told] = {}
 
     def refused(self, reason: str, peer: str, message: str) -> None:
-        """`peer` is an address without its port, or a node: what the same stranger keeps from try to try."""
+        """Log a rejection. `peer` is a node, or an address without the port, which changes at each attempt."""
         suppressed = self._suppressed((reason, peer))
         if suppressed is None:
             return
@@ -39,7 +39,7 @@ class RefusalLog:
         self._report(Report(level, f"refused-{reason}", f"peer {peer}: {message}{more}"))
 
     def _suppressed(self, key: tuple[str, str]) -> int | None:
-        """How many refusals like this went unsaid, or None when this one is to go unsaid too."""
+        """Return how many such rejections were suppressed before this one, or None to suppress this one too."""
         with self._lock:
             now, told = self._clock(), self._told.get(key)
             if told is not None and now - told.at < REPEAT_SECONDS:
@@ -47,6 +47,6 @@ class RefusalLog:
                 return None
             self._told.pop(key, None)
             if len(self._told) >= REMEMBERED_MAX:
-                self._told.pop(next(iter(self._told)))  # the one told longest ago
+                self._told.pop(next(iter(self._told)))  # the oldest entry
             self._told[key] = _Told(now)
             return told.unsaid if told is not None else 0

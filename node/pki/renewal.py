@@ -1,4 +1,4 @@
-"""Renewal: a node's next certificate, asked of an issuer over mutual TLS, taken without a restart."""
+"""Renews a node's certificate at an issuer over mutual TLS, without a restart."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from protocol.errors import Code, SporeError
 
 
 class RenewalFailedError(SporeError):
-    """No issuer renewed our certificate; the message says why for each."""
+    """No issuer renewed the certificate. The message gives the reason for each."""
 
     code = Code.ISSUER_UNAVAILABLE
 
@@ -20,10 +20,10 @@ class RenewalFailedError(SporeError):
 def renew_certificate(
     contexts: IdentityContexts, issuers: Sequence[tuple[str, str]], *, now: float, marked: bool = True
 ) -> Identity:
-    """Ask the issuers, given as (node, address), in turn; every context uses the new certificate afterwards. Blocks.
+    """Try each (node, address) in `issuers`, and load the new certificate into all contexts. Blocks.
 
-    An issuer signs its own. Who has the key and is not `marked` as an issuer any more asks the others: its key may be
-    of an authority that they have replaced. Raises RenewalFailedError; the old certificate stays in use then.
+    An issuer signs its own certificate, unless it is no longer `marked` as one: its CA key may have been replaced.
+    Raises RenewalFailedError, in which case the old certificate stays in use.
     """
     identity = contexts.identity
     csr = identity.renewal_csr()

@@ -1,16 +1,11 @@
-"""Replacing the cluster's authority while the cluster runs: on an issuer, in three steps.
+"""Replaces the CA of a running cluster in three steps on an issuer. A crash at any point leaves a valid identity.
 
-    begin    a second authority is made; both are trusted, the first one still signs
-    switch   the second one signs, this node's own certificate first; both are trusted
-    end      only the second one is trusted
+1. `begin` creates a second CA. Both are trusted, and the first still signs.
+2. `switch` makes the second CA sign, starting with this node's certificate. Both are trusted.
+3. `end` stops trusting the first CA.
 
-Between two steps every node renews its certificate (`spore renew`), which brings it the authorities that its issuer
-trusts, and, after `switch`, a certificate of the new one. A node that missed a step finds no authority in common with
-the others and joins anew; so each says in a record which authorities it has, and `spore rotate` names who is behind:
-
-    spore/renewed/NODE   meta authorities=<beginnings of their pins, first that of its certificate>
-
-Each step is one rename, or several of which each leaves an identity that is whole.
+Between steps, every node runs `spore renew` to receive the issuer's CAs. A node that misses a step must rejoin, so each
+publishes its CAs in the record `spore/renewed/NODE`, and `spore rotate` lists the nodes that are behind.
 """
 
 from __future__ import annotations
@@ -24,7 +19,7 @@ from protocol.fleet import RESERVED_KIND
 
 
 def begin(directory: Path, *, now: float) -> Identity:
-    """Make the second authority. Repeated, it changes nothing. Raises IdentityError, OSError."""
+    """Create the second CA. Idempotent. Raises IdentityError, OSError."""
     identity = _issuer(directory, now)
     if len(identity.authorities) > 1:
         return identity
@@ -35,7 +30,7 @@ def begin(directory: Path, *, now: float) -> Identity:
 
 
 def switch(directory: Path, *, now: float) -> Identity:
-    """Sign with the second authority from now on. Repeated, it changes nothing."""
+    """Sign with the second CA from now on. Idempotent."""
     identity = _issuer(directory, now)
     following = identity.folder / CA_NEXT_KEY
     if following.exists():
@@ -50,7 +45,7 @@ def switch(directory: Path, *, now: float) -> Identity:
 
 
 def end(directory: Path, *, now: float) -> Identity:
-    """Trust only the authority that signs."""
+    """Trust only the signing CA."""
     identity = _issuer(directory, now)
     if (identity.folder / CA_NEXT_KEY).exists():
         raise IdentityError("exists", "the second authority does not sign yet: run `spore rotate switch` first")
@@ -60,12 +55,12 @@ def end(directory: Path, *, now: float) -> Identity:
     return _issuer(directory, now)
 
 
-PIN_CHARACTERS = 16  # of a pin: enough to tell authorities apart
+PIN_CHARACTERS = 16  # a pin prefix that is long enough to distinguish CAs
 STEPS = {"begin": begin, "switch": switch, "end": end}
 
 
 def state(identity: Identity) -> dict[str, object]:
-    """Where a roll-over is, as `spore rotate --json` prints it."""
+    """Return the state of the rotation, as `spore rotate --json` prints it."""
     return {
         "signing": identity.ca_pin,
         "certificate": next(ca_pin(ca) for ca in identity.authorities if issued_by(identity.certificate_pem, ca)),
@@ -75,19 +70,19 @@ def state(identity: Identity) -> dict[str, object]:
 
 
 def renewed_name(node: str) -> str:
-    """The name of the record in which a node says what its last renewal brought it."""
+    """Return the name of the record in which a node publishes its CAs."""
     return f"{RESERVED_KIND}/renewed/{node}"
 
 
 def known_authorities(identity: Identity) -> str:
-    """What that record says."""
+    """Return that record's value: the pin prefixes of the trusted CAs, with the certificate's signer first."""
     pins = [ca_pin(ca) for ca in identity.authorities]
     signer = next(ca_pin(ca) for ca in identity.authorities if issued_by(identity.certificate_pem, ca))
     return " ".join(pin[:PIN_CHARACTERS] for pin in sorted(pins, key=lambda pin: (pin != signer, pin)))
 
 
 def behind(identity: Identity, said: dict[str, str]) -> list[str]:
-    """Which nodes have not renewed since the last step of this issuer, by what each says."""
+    """Return the nodes whose records show that they have not renewed since this issuer's last step."""
     if len(identity.authorities) == 1:
         return []
     pins = {ca_pin(ca)[:PIN_CHARACTERS] for ca in identity.authorities}
@@ -103,7 +98,7 @@ def _issuer(directory: Path, now: float) -> Identity:
 
 
 def _reissue(identity: Identity, now: float) -> Identity:
-    """This issuer's own certificate, by the authority that signs."""
+    """Reissue this issuer's own certificate with the signing CA, if necessary."""
     if issued_by(identity.certificate_pem, identity.authority_pem):
         return identity
     facts = identity.facts

@@ -1,8 +1,7 @@
-"""A second issuer: a node that has the cluster's key sends it to one that the operator names.
+"""Copies the CA key from an issuer to a node that the operator names.
 
-It is sent and cannot be asked for: a token lets a stranger take the name of a marked host that is not there yet, and
-must not bring the key along. The receiver takes only the key of the authority that it trusts already, so that whoever
-sends it gains nothing.
+The key can only be pushed, never requested: anyone with a token could join under the name of a planned issuer. The
+receiver accepts only the key of a CA that it already trusts, so a malicious sender gains nothing.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ from node.pki.tls import IdentityContexts
 
 
 def send_key(identity: Identity, node: str, address: str, *, clock: Callable[[], float]) -> None:
-    """From an issuer to `node`, and to nobody else. Blocks. Raises IssuerRequestError, IdentityError."""
+    """Send the CA key to `node`. Blocks. Raises IssuerRequestError, IdentityError."""
     if not identity.issuer:
         raise IdentityError("missing", f"{identity.node!r} holds no authority key: run this on an issuer")
     if len(identity.authorities) > 1:
@@ -30,7 +29,7 @@ def send_key(identity: Identity, node: str, address: str, *, clock: Callable[[],
 
 
 def take_key(contexts: IdentityContexts, key_pem: bytes) -> None:
-    """On the node that becomes an issuer. Raises IdentityError, OSError."""
+    """Store a received CA key, which makes this node an issuer. Raises IdentityError, OSError."""
     identity = contexts.identity
     try:
         ours = any(key_matches(key_pem, authority) for authority in identity.authorities)

@@ -1,14 +1,11 @@
-"""TLS between nodes: version 1.3, our authority and no other, a certificate on both sides.
+"""TLS contexts for connections between nodes: TLS 1.3, mutual authentication, and only the cluster's CA.
 
-Every context here checks the peer inside the handshake, by `admission.check_peer`: a caller cannot forget it, and
-asyncio, aiohttp and blocking sockets all see a refused peer as a failed handshake whose error says who and why. For
-that sentence OpenSSL is told to leave the dates to us: it would end the handshake before anybody could read the name.
-The authority's own dates are not checked by OpenSSL either then; `Identity.load` and the issuer do that work.
+Every context runs `admission.check_peer` inside the handshake, so callers cannot forget it, and a rejected peer appears
+as a handshake error with its name and the reason. OpenSSL's date checks are disabled, because they would fail before
+the name can be read. That includes the CA's dates, which `Identity.load` and the issuer check instead.
 
-Host names are not checked (`check_hostname`): addresses move, ids stay; `check_peer` compares the id.
-
-One port serves all. The join endpoint, which must be reachable without a certificate, is a context of its own that
-speaks ALPN `spore-join` and nothing else; its handler must see that protocol negotiated before it answers.
+Host names are not checked, because addresses change; `check_peer` compares node ids. The join endpoint needs no client
+certificate. It has its own context for ALPN `spore-join`, and its handler must verify the negotiated protocol.
 """
 
 from __future__ import annotations
@@ -32,13 +29,13 @@ PeerCheck = Callable[[bytes | None], object]  # raises PeerRejectedError
 
 
 class _Connection(Protocol):
-    """What of asyncio's and aiohttp's connections tells of the transport below."""
+    """An asyncio or aiohttp object that exposes its transport's details."""
 
     def get_extra_info(self, name: str, default: Any = None) -> Any: ...
 
 
 def told_by(connection: _Connection, name: str) -> Any:
-    """`get_extra_info`, or None when the connection is over: asyncio's TLS transports fail at it once closed."""
+    """Call `get_extra_info`, or return None if the connection is closed, where asyncio's TLS transports raise."""
     try:
         return connection.get_extra_info(name)
     except AttributeError:
@@ -46,7 +43,7 @@ def told_by(connection: _Connection, name: str) -> Any:
 
 
 def shown_certificate(connection: _Connection) -> bytes | None:
-    """The certificate that the other side showed, DER; None when it showed none, or when the connection is over."""
+    """Return the peer's DER certificate, or None if it sent none or the connection is closed."""
     tls = told_by(connection, "ssl_object")
     shown: bytes | None = tls.getpeercert(binary_form=True) if tls is not None else None
     return shown
@@ -71,10 +68,10 @@ def _check(connection: ssl.SSLSocket | ssl.SSLObject) -> None:
 
 
 class CheckedContext(ssl.SSLContext):
-    """A context whose handshakes end with a check of ours, and whose certificate can be renewed while in use.
+    """A context that runs `peer_check` after each handshake, and whose certificate can be replaced while in use.
 
-    OpenSSL copies the certificate into each new connection without a lock, and Python lets other threads run
-    meanwhile; so connections are made, and certificates loaded, one at a time. Handshakes are outside that lock.
+    OpenSSL copies the certificate into a new connection without a lock, while Python releases the GIL. A lock therefore
+    serializes creating connections and loading certificates. Handshakes run outside it.
     """
 
     peer_check: PeerCheck
@@ -91,7 +88,7 @@ class CheckedContext(ssl.SSLContext):
         server_hostname: str | bytes | None = None,
         session: ssl.SSLSession | None = None,
     ) -> ssl.SSLSocket:
-        """As the ssl module's, for connected sockets; wrapping takes the socket over, so a refusal closes it."""
+        """Wrap a connected socket. This takes ownership of it, so a failed handshake closes it."""
         with self._changing:
             wrapped = super().wrap_socket(sock, server_side, False, suppress_ragged_eofs, server_hostname, session)
         if do_handshake_on_connect:
@@ -114,10 +111,7 @@ class CheckedContext(ssl.SSLContext):
             return super().wrap_bio(incoming, outgoing, server_side, server_hostname, session)
 
     def use(self, identity: Identity) -> None:
-        """Show the identity's certificate in every handshake from now on, and ask for one of its authorities.
-
-        OpenSSL forgets no authority that it was once told: one that was retired is refused by the check of ours.
-        """
+        """Use this identity's certificate and CAs. OpenSSL cannot unload a CA, so `peer_check` rejects retired ones."""
         with self._changing:
             self.load_cert_chain(identity.certificate_path, identity.key_path)
             if self.verify_mode == ssl.CERT_REQUIRED:
@@ -125,7 +119,7 @@ class CheckedContext(ssl.SSLContext):
 
 
 def _context(protocol: int, alpn: Sequence[str], peer_check: PeerCheck) -> CheckedContext:
-    """What all contexts share; it asks the peer for nothing yet."""
+    """Create a context with the common settings, before any peer verification is configured."""
     context = CheckedContext(protocol)
     context._changing = threading.Lock()
     context.peer_check = peer_check
@@ -133,12 +127,12 @@ def _context(protocol: int, alpn: Sequence[str], peer_check: PeerCheck) -> Check
     context.check_hostname = False
     context.set_alpn_protocols(list(alpn))
     if protocol == ssl.PROTOCOL_TLS_SERVER:
-        context.num_tickets = 0  # sessions are kept open, not resumed: a ticket would only outlive a revocation
+        context.num_tickets = 0  # sessions are never resumed, and a ticket could outlive a revocation
     return context
 
 
 def _verifying(protocol: int, ca_pem: bytes, alpn: Sequence[str], peer_check: PeerCheck) -> CheckedContext:
-    """A context that demands a certificate of this authority, and of `peer_check`'s liking."""
+    """Create a context that requires a certificate that this CA signed and that `peer_check` accepts."""
     context = _context(protocol, alpn, peer_check)
     context.verify_mode = ssl.CERT_REQUIRED
     context.verify_flags = ssl.VerifyFlags(context.verify_flags | ssl.VERIFY_X509_STRICT | _NO_CHECK_TIME)
@@ -147,32 +141,32 @@ def _verifying(protocol: int, ca_pem: bytes, alpn: Sequence[str], peer_check: Pe
 
 
 def server_context(identity: Identity, alpn: Sequence[str], peer_check: PeerCheck) -> CheckedContext:
-    """For listening: the peer must show a certificate of our cluster that `peer_check` accepts."""
+    """Create a server context that requires a cluster certificate that `peer_check` accepts."""
     context = _verifying(ssl.PROTOCOL_TLS_SERVER, identity.ca_pem, alpn, peer_check)
     context.use(identity)
     return context
 
 
 def client_context(identity: Identity, alpn: Sequence[str], peer_check: PeerCheck) -> CheckedContext:
-    """For dialling: as `server_context`. Whom one meant to dial is compared by the caller, once connected."""
+    """Create the matching client context. After connecting, the caller must check which node it reached."""
     context = _verifying(ssl.PROTOCOL_TLS_CLIENT, identity.ca_pem, alpn, peer_check)
     context.use(identity)
     return context
 
 
 def join_server_context(identity: Identity) -> CheckedContext:
-    """For those who have no certificate yet: shows ours, asks for none, speaks `spore-join` alone."""
+    """Create the join endpoint's context, which requires no client certificate and offers only `spore-join`."""
     context = _context(ssl.PROTOCOL_TLS_SERVER, [JOIN_ALPN], _anybody)
     context.use(identity)
     return context
 
 
 def _anybody(certificate: bytes | None) -> None:
-    """The check of the join endpoint, where the token's secret is what counts."""
+    """Accept any peer. The join endpoint authenticates by the token's secret."""
 
 
 def unverified_join_context() -> ssl.SSLContext:
-    """For the first step of a join alone: fetch the authority's certificate, send nothing. Anybody may answer."""
+    """Create a context that verifies nothing. Use it only to fetch the CA certificate, and send no secret over it."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = False
@@ -182,10 +176,9 @@ def unverified_join_context() -> ssl.SSLContext:
 
 
 def pinned_join_context(ca_pem: bytes, pin: str, issuer: str, clock: Callable[[], float]) -> CheckedContext:
-    """For the second step: only the node that made the token, under the pinned authority, is spoken to.
+    """Create a context that accepts only the token's issuer under the pinned CA.
 
-    Raises PeerRejectedError("foreign", …) when the fetched authority is not the pinned one: the secret must not be
-    sent.
+    Raises PeerRejectedError if the fetched CA does not match the pin. The secret must not be sent in that case.
     """
     pinned = [authority for authority in split_pem(ca_pem, AUTHORITIES_MAX) if ca_pin(authority) == pin]
     if not pinned:
@@ -203,20 +196,17 @@ def pinned_join_context(ca_pem: bytes, pin: str, issuer: str, clock: Callable[[]
 
 
 class IdentityContexts:
-    """Every context of a running node, made once and kept, so that a renewed certificate reaches all of them.
-
-    `revocations` is read at each handshake: the agent keeps the mapping it passes up to date.
-    """
+    """Caches a node's TLS contexts, so that a renewal updates them all. Each handshake reads `revocations` afresh."""
 
     def __init__(self, identity: Identity, *, clock: Callable[[], float], revocations: Mapping[str, int]) -> None:
         self.identity = identity
         self._clock = clock
         self._revocations = revocations
-        self._contexts: dict[tuple[str, tuple[str, ...]], CheckedContext] = {}  # one per use in the code: a handful
-        self._changing = threading.Lock()  # a context is made for a first session while another thread renews all
+        self._contexts: dict[tuple[str, tuple[str, ...]], CheckedContext] = {}  # a handful: one per role and ALPN
+        self._changing = threading.Lock()  # one thread may create a context while another reloads them all
 
     def check(self, certificate: bytes | None, expected_node: str | None = None) -> CertificateFacts:
-        """`admission.check_peer` with this node's cluster, clock and revocations, and the authorities of now."""
+        """Run `admission.check_peer` with this node's cluster, clock and revocations, and reject retired CAs."""
         facts = check_peer(
             certificate,
             expected_node=expected_node,
@@ -240,7 +230,7 @@ class IdentityContexts:
         return self._kept("join", [JOIN_ALPN], lambda: join_server_context(self.identity))
 
     def reload(self) -> Identity:
-        """Show the certificate now on disk in every new connection. Raises IdentityError, and then keeps the old."""
+        """Use the certificate on disk for all new connections. On IdentityError, the old one stays in use."""
         fresh = Identity.load(
             self.identity.folder.parent,
             now=self._clock(),

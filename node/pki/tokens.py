@@ -1,12 +1,9 @@
-"""Join tokens: one word that lets a machine into the cluster, some times, for some time.
+"""Join tokens, which admit a limited number of machines to the cluster for a limited time.
 
-`parse_token` and `Token.encode` are the word itself: where the issuer listens, the pin of the cluster's authority (so
-that a joiner knows whom it talks to before it sends the secret), an id, the secret, and what the token is good for.
-
-`TokenStore` is the issuer's memory, a JSON file in its identity folder. It holds no secret, only what checks one.
-A use is taken durably before the certificate is handed out, and not at all where the join is refused. If the answer is
-lost then, the same joiner (same token, node and key) may ask again without taking another use. The CLI and the agent
-may use the book at the same time.
+A token encodes the issuer's addresses, an id, a secret, and the CA's pin, with which the joiner authenticates the
+issuer before it sends the secret. `TokenStore` is the issuer's JSON file of salted hashes, which the CLI and the agent
+may use concurrently. A use is recorded durably before the certificate is returned, and never for a rejected join. If
+the response is lost, the same joiner (token, node and key) can retry without consuming another use.
 """
 
 from __future__ import annotations
@@ -31,30 +28,30 @@ from protocol.errors import Code, SporeError
 from protocol.names import check_node
 
 TOKEN_PREFIX = "spore1-"  # noqa: S105 - the version of the format, no secret
-QUOTES = "\"'`\u201c\u201d\u2018\u2019"  # as shells, configuration files and chats have them around a word
+QUOTES = "\"'`\u201c\u201d\u2018\u2019"  # that shells, config files and chat programs put around a token
 TOKEN_CHARACTERS_MAX = 4096  # eight addresses of 262 characters and the rest in base64
 TOKEN_ID_BYTES = 8
 SECRET_BYTES = 32
 PIN_BYTES = 32
-CHECKSUM_BYTES = 4  # finds a word cut or mistyped while copying; it is no defence and need not be one
-ADDRESSES_MAX = 8  # one machine has a few addresses at most: public, private, tailnet
+CHECKSUM_BYTES = 4  # detects copying mistakes; not a security measure
+ADDRESSES_MAX = 8  # a machine has only a few: public, private, tailnet
 ADDRESS_CHARACTERS_MAX = 262  # a host name of 253, brackets and a port
-TTL_SECONDS_MAX = 30 * 24 * 3600  # a token is for the joins at hand; one that outlives them is a key under the mat
-USES_MAX = 10_000  # no fleet is larger; the book keeps one line per use
-TOKENS_MAX = 1000  # expired ones are forgotten first; the whole book is read at each use
-REMEMBERED_SECONDS = 7 * 24 * 3600  # for so long an expired token is answered "expired" and not "unknown"
+TTL_SECONDS_MAX = 30 * 24 * 3600  # a token that outlives its planned joins is a security risk
+USES_MAX = 10_000  # no cluster is larger, and the store keeps one entry per use
+TOKENS_MAX = 1000  # every use reads the whole store; expired tokens are dropped first
+REMEMBERED_SECONDS = 7 * 24 * 3600  # for this long, an expired token is reported as "expired" and not "unknown"
 BOOK_FILE = "tokens.json"
 _EPHEMERAL_FLAG = 1
 
 
 class TokenError(SporeError, ValueError):
-    """A token that cannot be read or made; the message says what to do."""
+    """A token cannot be parsed or created."""
 
     code = Code.TOKEN_INVALID
 
 
 class TokenRejectedError(SporeError):
-    """A join that is not granted. `reason` is one of unknown, wrong_secret, expired, used_up, unlisted."""
+    """The issuer rejects a token. `reason` is one of unknown, wrong_secret, expired, used_up, unlisted."""
 
     code = Code.TOKEN_INVALID
 
@@ -64,14 +61,14 @@ class TokenRejectedError(SporeError):
 
 
 class TokenStoreDamagedError(SporeError):
-    """The book cannot be read; nothing is granted until an operator has looked."""
+    """The token store is unreadable. No join is granted until an operator repairs it."""
 
     code = Code.DATA_DAMAGED
 
 
 @dataclass(frozen=True, slots=True)
 class Token:
-    """What a token says; made by the issuer, read by the joiner. `issuer` is the node that can redeem it."""
+    """The content of a token. `issuer` is the only node that can redeem it."""
 
     addresses: tuple[str, ...]
     ca_pin: str
@@ -83,7 +80,7 @@ class Token:
     ephemeral: bool
 
     def encode(self) -> str:
-        """The token as one word, safe in shells, URLs and chat."""
+        """Return the token as one word that is safe in shells, URLs and chat."""
         body = struct.pack(
             f">B{TOKEN_ID_BYTES}s{SECRET_BYTES}s{PIN_BYTES}sQ",
             _EPHEMERAL_FLAG if self.ephemeral else 0,
@@ -100,7 +97,7 @@ class Token:
 
 
 def parse_token(text: str) -> Token:
-    """The token in `text`; spaces, line breaks and quotes that copying put in are forgiven. Raises TokenError."""
+    """Parse a token, ignoring whitespace and surrounding quotes. Raises TokenError."""
     word = "".join(text.split()).strip(QUOTES)
     if not word.startswith(TOKEN_PREFIX):
         raise TokenError(f"this is no token: a token begins with {TOKEN_PREFIX!r}; make one with `spore token`")
@@ -118,7 +115,7 @@ def parse_token(text: str) -> Token:
 
 
 def check_address(address: str) -> str:
-    """`host:port`, or `[v6]:port`; returned unchanged. Raises TokenError."""
+    """Return `address` if it is `host:port` or `[v6]:port`. Raises TokenError."""
     host, colon, port = address.rpartition(":")
     plain = host.removeprefix("[").removesuffix("]")
     usable = bool(colon and plain) and address.isascii() and address.isprintable() and not set(address) & set(" /@")
@@ -160,7 +157,7 @@ def _checksum(body: bytes) -> bytes:
 
 @dataclass(frozen=True, slots=True)
 class TokenGrant:
-    """A join that is granted. `repeated`: the same joiner asked again, no use was taken."""
+    """A granted join. `repeated` means that the same joiner retried, which consumed no use."""
 
     ephemeral: bool
     repeated: bool
@@ -168,7 +165,7 @@ class TokenGrant:
 
 @dataclass(frozen=True, slots=True)
 class _Entry:
-    """One token as the book keeps it; `joins` are (node, SHA-256 of its key) of those it let in."""
+    """A stored token. `joins` lists each admitted node with the SHA-256 of its key."""
 
     salt: str
     check: str
@@ -179,7 +176,7 @@ class _Entry:
 
 
 class TokenStore:
-    """The tokens an issuer has given out. Calls block on a file lock and on fsync: keep them off the event loop."""
+    """The tokens that an issuer has created. Calls block on a file lock and fsync, so keep them off the event loop."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -196,8 +193,7 @@ class TokenStore:
         issuer: str,
         now: float,
     ) -> str:
-        """A new token, durable in the book before it is returned. Raises TokenError, TokenStoreDamagedError,
-        OSError."""
+        """Create a token and store it durably. Raises TokenError, TokenStoreDamagedError, OSError."""
         _check_terms(ttl_seconds, uses, addresses)
         check_node(issuer)
         secret, salt = secrets.token_bytes(SECRET_BYTES), secrets.token_bytes(16)
@@ -218,11 +214,10 @@ class TokenStore:
     def redeem(
         self, token_id: str, secret: bytes, node: str, key_sha256: str, *, listed: bool, now: float
     ) -> Iterator[TokenGrant]:
-        """Take a use of the token for `node`, durably, when the body ends; none if it raises. Only then may what the
-        body has issued be handed out.
+        """Consume one use durably when the block exits without an exception. Return the certificate only after that.
 
-        `key_sha256` is `certificates.csr_key_sha256` of the request, `listed` whether the hosts file has the node.
-        Raises TokenRejectedError, TokenStoreDamagedError, OSError (then no use was taken).
+        `key_sha256` is the request's `csr_key_sha256`, and `listed` is whether the hosts file has the node. Raises
+        TokenRejectedError, TokenStoreDamagedError or OSError, in which case no use was consumed.
         """
         with self._locked():
             entries = self._read()
@@ -279,7 +274,7 @@ def _check_terms(ttl_seconds: float, uses: int, addresses: Sequence[str]) -> Non
 
 
 def _checked_entry(entry: _Entry | None, secret: bytes, now: float) -> _Entry:
-    """The entry when the secret is its own and it still lives. Only who knows the secret learns what became of it."""
+    """Return the entry if the secret matches and it is unexpired. Expiry is revealed only with the right secret."""
     if entry is None:
         raise TokenRejectedError(
             "unknown", "this issuer does not know the token: make a new one with `spore token` here"
@@ -292,12 +287,12 @@ def _checked_entry(entry: _Entry | None, secret: bytes, now: float) -> _Entry:
 
 
 def _secret_check(salt: bytes, secret: bytes) -> str:
-    # The secret has 256 random bits: nobody guesses it from this, so a slow password hash would gain nothing.
+    # The secret has 256 random bits, so a slow password hash would add nothing.
     return hmac.new(salt, secret, hashlib.sha256).hexdigest()
 
 
 def _entry(fields: dict[str, Any]) -> _Entry:
-    """One token as read from the file; raises ValueError, TypeError or KeyError when it is not one we wrote."""
+    """Parse a stored token. Raises ValueError, TypeError or KeyError if it is malformed."""
     bytes.fromhex(fields["salt"])
     for name, kind in (("check", str), ("uses_left", int), ("expires_at", int), ("ephemeral", bool)):
         if not isinstance(fields[name], kind):

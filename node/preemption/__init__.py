@@ -1,8 +1,5 @@
-"""Notices: how a machine learns that it will be taken away, one file for each way.
+"""Detects that the provider is about to reclaim this machine.
 
-`detection` says where we are, from DMI data and the environment alone; nothing is ever asked over the network to find
-that out. A *source* (`aws`, `gcp`, `azure`, `hooks`; signals are in `node.daemon`) is a value with an
-`interval_seconds`
-and a blocking `look() -> Seen`; `watching` runs each in a thread of its own and hands what it saw to the agent.
-`ending` decides when to go.
+Each source (`aws`, `gcp`, `azure`, `hooks`) has a blocking `poll`. `monitor` runs the sources in threads, and
+`schedule` decides when to shut down. `node.daemon` handles signals. The provider is never detected over the network.
 """

@@ -1,13 +1,11 @@
-"""AWS: the instance metadata service, version 2, asked every five seconds.
+"""Polls the AWS instance metadata service (IMDSv2) every five seconds.
 
-`spot/instance-action` is 404 until two minutes before the end; a rebalance recommendation may come earlier, and says
-that the end is likelier than before, not when. Every request carries a token, which is asked for with a PUT and lives
-six hours; 401 means that it does not any more. A hibernated instance begins to sleep at once, and its processes go on
-when it wakes: an agent that had ended would not be there. See "Spot Instance interruption notices", "EC2 instance
-rebalance recommendations" and "Hibernate interrupted Spot Instances" in the EC2 user guide.
+`spot/instance-action` is 404 until two minutes before the interruption. A rebalance recommendation may come earlier and
+has no deadline. Nor does hibernation: processes resume afterwards, so the agent must not exit. See "Spot Instance
+interruption notices", "EC2 instance rebalance recommendations" and "Hibernate interrupted Spot Instances".
 
-The answer to that PUT may make one hop by default, and into a container there are two: it never arrives ("Configure the
-Instance Metadata Service options").
+Each request needs a token from a PUT, and 401 means that it has expired. By default the PUT's response has a hop limit
+of 1, so it never reaches a container ("Configure the Instance Metadata Service options").
 """
 
 from __future__ import annotations
@@ -18,8 +16,8 @@ from dataclasses import dataclass, field
 from node.preemption.metadata import Answer, Metadata
 from node.preemption.seen import Coming, Seen, SourceError, read_time
 
-TOKEN_SECONDS = 21_600  # the longest there is
-ASK_SECONDS_MAX = 4.0  # a service that does not answer is asked again before the next five seconds are over
+TOKEN_SECONDS = 21_600  # the maximum that AWS allows
+ASK_SECONDS_MAX = 4.0  # shorter than the polling interval
 TOKEN_PATH = "/latest/api/token"  # noqa: S105 - a path
 ACTION_PATH = "/latest/meta-data/spot/instance-action"
 REBALANCE_PATH = "/latest/meta-data/events/recommendations/rebalance"
@@ -35,10 +33,9 @@ class Aws:
     metadata: Metadata = field(default_factory=Metadata)
     interval_seconds: float = 5.0
     _token: str = ""
-    _spot: str | None = None  # None: not asked yet
+    _spot: str | None = None  # None until the first poll
 
     def look(self) -> Seen:
-        """Raises SourceError."""
         if self._spot is None:
             life = self._get(LIFE_PATH)
             self._spot = "AWS calls it a spot instance" if life.status == 200 and life.text.strip() == "spot" else ""
@@ -60,7 +57,7 @@ class Aws:
         )
 
     def _read(self, path: str) -> dict[str, object] | None:
-        """The JSON object at a path, None when there is none."""
+        """Return the JSON object at a path, or None for 404."""
         answer = self._get(path)
         if answer.status == 404:
             return None
@@ -73,7 +70,7 @@ class Aws:
         return found
 
     def _get(self, path: str) -> Answer:
-        """With the token we have; with a new one when that is refused."""
+        """Send a GET with the current token, and retry once with a new token after 401."""
         for _ in range(2):
             self._token = self._token or self._new_token()
             answer = self.metadata.ask("GET", path, {"X-aws-ec2-metadata-token": self._token}, ASK_SECONDS_MAX)

@@ -1,10 +1,8 @@
-"""Azure: Scheduled Events, asked every second.
+"""Polls Azure's Scheduled Events every second. See "Scheduled Events for Linux VMs" in the Azure documentation.
 
-An event names the machines it concerns and the moment before which nothing happens: 30 s ahead at least where a spot
-machine is evicted (`Preempt`), 5 to 15 min where one is deleted (`Terminate`), 10 min, and up to days, where one is
-moved to other hardware without its temporary disk (`Redeploy`). `Freeze` and `Reboot` leave the disks. The first
-request of a machine switches the service on and may take two minutes: hence its patience. Events are not approved,
-which would only hasten them. See "Scheduled Events for Linux VMs" in the Azure documentation.
+The notice is at least 30 s for `Preempt`, 5 to 15 min for `Terminate`, and 10 min to days for `Redeploy`, which loses
+the temporary disk. `Freeze` and `Reboot` keep the disks. A machine's first request enables the service and may take two
+minutes. Events are never approved, because that would only start them sooner.
 """
 
 from __future__ import annotations
@@ -23,8 +21,8 @@ ENDS = {
     "Redeploy": "Azure moves this machine to other hardware, without its temporary disk",
     "Terminate": "Azure deletes this machine",
 }
-NOTICE_SECONDS = 30.0  # where the event does not say when
-NEAR_SECONDS = 120.0  # what is further off is a danger: until then the node goes on as before
+NOTICE_SECONDS = 30.0  # assumed if the event has no time
+NEAR_SECONDS = 120.0  # a more distant event is reported without a deadline
 FIRST_SECONDS_MAX = 150.0
 ASK_SECONDS_MAX = 5.0
 HEADERS = {"Metadata": "true"}
@@ -38,13 +36,12 @@ class Azure:
     metadata: Metadata = field(default_factory=Metadata)
     interval_seconds: float = 1.0
     clock: Callable[[], float] = time.time
-    _name: str = ""  # ours, as events name machines
+    _name: str = ""  # this machine's name in events
     _spot: str = ""
     _answered: bool = False
-    _at: dict[str, float] = field(default_factory=dict)  # by event: when, where it does not say so itself
+    _at: dict[str, float] = field(default_factory=dict)  # the deadline of each event
 
     def look(self) -> Seen:
-        """Raises SourceError."""
         if not self._name:
             self._name = self._get(NAME_PATH, ASK_SECONDS_MAX).text.strip()
             priority = self._get(PRIORITY_PATH, ASK_SECONDS_MAX).text.strip()
@@ -68,7 +65,7 @@ class Azure:
         return Coming(at if near else None, f"{ENDS[kind]}: its {kind} event is scheduled")
 
     def _time(self, event: dict[str, Any]) -> float:
-        """An event that has started says no time any more: what it said before holds, or 30 s from now."""
+        """Return an event's deadline. A started event has none, so use its earlier one, or 30 s from now."""
         stated = read_time(str(event.get("NotBefore", "")))
         return stated or self._at.get(_key(event)) or self.clock() + NOTICE_SECONDS
 

@@ -1,7 +1,7 @@
-"""When to go: what follows from notices, with the time that is left.
+"""Schedules the shutdown from the preemption notices received.
 
-A notice begins the plan (the core pushes what is at risk first, and goes on accepting); the last flush begins shortly
-before the end, so that what training writes until then is saved too. SIGTERM begins it at once, and has what is left.
+On a notice, the core prioritizes under-replicated data and keeps ingesting. The final flush starts shortly before the
+deadline, so that late writes are saved too. SIGTERM starts it at once, with the time that remains.
 """
 
 from __future__ import annotations
@@ -12,17 +12,16 @@ from dataclasses import dataclass, field, replace
 from node.preemption.seen import Coming
 from protocol.errors import Code, Reason
 
-LAST_SHARE = 0.25  # of a notice is kept for the last flush,
-LAST_SECONDS_MIN, LAST_SECONDS_MAX = 4.0, 30.0  # but not less, and not more: some come an hour before
-OVERDUE_SECONDS = 60.0  # after its announced end a machine that still runs goes on: it hibernated, or was spared
-SPARE_SECONDS = 1.0  # between our end and the machine's
-HURRY_SECONDS = 60.0  # what is pending is pushed within this when the end is only likelier than before
+LAST_SHARE = 0.25  # the share of the notice period reserved for the final flush
+LAST_SECONDS_MIN, LAST_SECONDS_MAX = 4.0, 30.0  # its bounds; some notices come an hour ahead
+OVERDUE_SECONDS = 60.0  # a machine that still runs this long after its deadline was hibernated or spared
+SPARE_SECONDS = 1.0  # between the agent's exit and the deadline
+HURRY_SECONDS = 60.0  # the time to push pending data after a notice without a deadline
 
 
 @dataclass(slots=True)
 class Ending:
-    """`begin_plan(seconds_left, why)`, `hurry(why)`, `withdrawn(why)` and `go_in(seconds)` are the agent's. Times are
-    those of the wall clock, in seconds since 1970."""
+    """Tracks the notices of all sources. The callbacks belong to the agent. Deadlines are in Unix time."""
 
     clock: Callable[[], float]
     begin_plan: Callable[[float, str], None]
@@ -32,7 +31,7 @@ class Ending:
     _coming: dict[str, Coming] = field(default_factory=dict)  # by source
 
     def noticed(self, source: str, coming: Coming | None) -> None:
-        """A source says something new."""
+        """Handle a source's new or changed notice, or with None its withdrawal."""
         if coming is None:
             self._gone(source)
             return
@@ -54,11 +53,11 @@ class Ending:
 
     @property
     def end(self) -> float | None:
-        """When the machine will be taken away, as far as is known."""
+        """The earliest known deadline."""
         return min((coming.at for coming in self._coming.values() if coming.at is not None), default=None)
 
     def budget_seconds(self, flush_seconds: float) -> float:
-        """How long the last flush may take, begun now."""
+        """Return how long the final flush may take if it starts now."""
         if self.end is None:
             return flush_seconds
         return max(0.5, min(flush_seconds, self.end - SPARE_SECONDS - self.clock()))

@@ -1,7 +1,7 @@
-"""Notices of everything else: a file that somebody writes, or a command that says yes.
+"""Preemption notices from a user's file or command.
 
-The file's first line, and the command's, may be the seconds that are left; without it the default holds. A file that
-exists and a command that ends with 0 mean that the end is coming; a command that ends with 1 means that it is not.
+A notice is active while the file exists, or while the command exits with 0; exit code 1 means no notice. The first line
+of the file or of the output may give the remaining seconds, which overrides the default.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ from node.preemption.seen import Coming, Seen, SourceError
 
 LINE_BYTES_MAX = 200
 COMMAND_SECONDS_MAX = 30.0
-NOT_COMING = 1  # the exit code of a command that saw nothing
+NOT_COMING = 1  # the command's exit code when there is no notice
 SECONDS_MAX = 30 * 86_400.0
 
 
 @dataclass(slots=True)
 class _Hook:
-    """Remembers when the end was first announced: later looks do not move it."""
+    """Keeps the deadline from the first poll, so that later polls do not postpone it."""
 
     seconds: float
     clock: Callable[[], float]
@@ -45,7 +45,7 @@ def _seconds(line: str, otherwise: float) -> float:
 
 @dataclass(slots=True)
 class FileHook:
-    """`SPORE_NOTICE_FILE`: the file exists."""
+    """Gives a notice while the file `SPORE_NOTICE_FILE` exists."""
 
     path: Path
     seconds: float
@@ -54,12 +54,11 @@ class FileHook:
     _hook: _Hook | None = field(default=None)
 
     def look(self) -> Seen:
-        """Raises SourceError."""
         try:
             with self.path.open("rb") as file:
                 line = file.readline(LINE_BYTES_MAX).decode(errors="replace")
         except FileNotFoundError:
-            self._hook = None  # removed again: the notice is withdrawn
+            self._hook = None  # deleting the file withdraws the notice
             return Seen()
         except OSError as error:
             raise SourceError(f"the notice file {self.path} cannot be read: {error.strerror}") from error
@@ -69,7 +68,7 @@ class FileHook:
 
 @dataclass(slots=True)
 class CommandHook:
-    """`SPORE_NOTICE_COMMAND`: a shell command ends with 0."""
+    """Gives a notice while the shell command `SPORE_NOTICE_COMMAND` exits with 0."""
 
     command: str
     seconds: float
@@ -78,11 +77,10 @@ class CommandHook:
     _hook: _Hook | None = field(default=None)
 
     def look(self) -> Seen:
-        """Raises SourceError."""
         try:
             done = subprocess.run(
                 ["/bin/sh", "-c", self.command],
-                env=os.environ,  # without what the agent has set for itself (node/host/tuning.py)
+                env=os.environ,  # excludes the variables that node/host/tuning.py sets for the agent itself
                 stdin=subprocess.DEVNULL,
                 capture_output=True,
                 timeout=COMMAND_SECONDS_MAX,

@@ -1,4 +1,4 @@
-"""Asking a provider's metadata service: plain HTTP on a link-local address, without proxies and redirects."""
+"""A client for cloud metadata services: plain HTTP to a link-local address, without proxies or redirects."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from urllib.parse import urlsplit
 from node.host.http_request import http_request
 from node.preemption.seen import SourceError
 
-LINK_LOCAL_URL = "http://169.254.169.254"  # of AWS, GCP and Azure alike
-ANSWER_BYTES_MAX = 256 << 10  # a document of scheduled events of a large scale set
+LINK_LOCAL_URL = "http://169.254.169.254"  # the same on AWS, GCP and Azure
+ANSWER_BYTES_MAX = 256 << 10  # enough for the scheduled events of a large scale set
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,12 +23,10 @@ class Answer:
 
 @dataclass(frozen=True, slots=True)
 class Metadata:
-    """The metadata service at `url`."""
-
     url: str = LINK_LOCAL_URL
 
     def ask(self, method: str, path: str, headers: Mapping[str, str], seconds_max: float) -> Answer:
-        """One request on a connection of its own. Raises SourceError when there is no whole answer in time."""
+        """Send one request on a new connection. Raises SourceError unless a complete response arrives in time."""
         parts = urlsplit(self.url)
         connection = HTTPConnection(parts.hostname or "", parts.port or 80, timeout=seconds_max)
         try:

@@ -1,7 +1,6 @@
-"""Watches the sources of notices that apply to this machine, each in a thread of its own.
+"""Polls each source of preemption notices in its own thread, and reports changes.
 
-Threads are daemons: a metadata service that does not answer must not hold up the end of the process. What a source says
-is handed over when it changes; trouble is reported once, and when it is over.
+The threads are daemons, so that an unresponsive metadata service cannot delay the process's exit.
 """
 
 from __future__ import annotations
@@ -25,23 +24,23 @@ from protocol.errors import NO_REASON, Reason, reason_of
 
 METADATA_URL, NOTICE_FILE, NOTICE_COMMAND = "SPORE_METADATA_URL", "SPORE_NOTICE_FILE", "SPORE_NOTICE_COMMAND"
 NOTICE_SECONDS = "SPORE_NOTICE_SECONDS"
-NOTICE_SECONDS_DEFAULT = 60.0  # what Slurm's --signal means when no time is given
-TROUBLE_SECONDS = 5.0  # after a failure a source is asked again not before this
+NOTICE_SECONDS_DEFAULT = 60.0  # the default of Slurm's --signal
+TROUBLE_SECONDS = 5.0  # the minimum pause after a failed poll
 
 
 class Source(Protocol):
-    """One way to learn of the end."""
+    """A source of preemption notices."""
 
     @property
     def interval_seconds(self) -> float: ...
 
     def look(self) -> Seen:
-        """What is known now. May block for minutes. Raises SourceError."""
+        """Return the current state. May block for minutes. Raises SourceError."""
         ...
 
 
 def notice_seconds(environment: Mapping[str, str]) -> float:
-    """How long before the end a notice without a time comes. Raises ValueError with one sentence."""
+    """Return the notice period to assume if a notice has no deadline. Raises BadValueError."""
     text = environment.get(NOTICE_SECONDS, "").strip()
     try:
         seconds = float(text) if text else NOTICE_SECONDS_DEFAULT
@@ -53,7 +52,7 @@ def notice_seconds(environment: Mapping[str, str]) -> float:
 
 
 def sources_for(provider: str, environment: Mapping[str, str]) -> dict[str, Source]:
-    """The sources for a provider, and for the hooks that the environment names. Raises ValueError."""
+    """Return the sources for a provider and for the hooks in the environment. Raises BadValueError."""
     metadata = Metadata(environment.get(METADATA_URL, "").strip() or LINK_LOCAL_URL)
     sources: dict[str, Source] = {}
     if provider == "aws":
@@ -72,13 +71,13 @@ def sources_for(provider: str, environment: Mapping[str, str]) -> dict[str, Sour
 
 @dataclass(slots=True)
 class NoticePoller:
-    """Runs the sources. The callbacks are called from their threads."""
+    """Polls the sources. The callbacks run in the polling threads."""
 
     sources: Mapping[str, Source]
     on_coming: Callable[[str, Coming | None], None]
     on_spot: Callable[[str], None]
     on_report: Callable[[Report], None]
-    blind: dict[str, Reason] = field(default_factory=dict)  # by source: why it cannot be read now
+    blind: dict[str, Reason] = field(default_factory=dict)  # the sources that cannot be read now
     _stop: threading.Event = field(default_factory=threading.Event)
 
     def start(self) -> None:
@@ -110,7 +109,7 @@ class NoticePoller:
             self.on_coming(name, now.coming)
 
     def _report_change(self, name: str, now: Reason) -> None:
-        """Once when it begins, once when it is over: a service that is away is asked thousands of times."""
+        """Log only the start and the end of a failure, because an unavailable source is polled thousands of times."""
         before = self.blind.get(name, "")
         if now:
             self.blind[name] = now

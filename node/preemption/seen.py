@@ -1,4 +1,4 @@
-"""What a source of notices says."""
+"""The values that sources of preemption notices return."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from protocol.errors import Code, SporeError
 
 
 class SourceError(SporeError):
-    """A source could not be read; one sentence. It is asked again."""
+    """A source could not be read. The poller retries it."""
 
     code = Code.METADATA_UNAVAILABLE
 
 
 @dataclass(frozen=True, slots=True)
 class Coming:
-    """The machine will be taken away. `at` is seconds since 1970, None when only the danger is known, not the time."""
+    """A preemption notice. `at` is the deadline in Unix time, or None if preemption is only more likely."""
 
     at: float | None
     why: str
@@ -25,14 +25,14 @@ class Coming:
 
 @dataclass(frozen=True, slots=True)
 class Seen:
-    """One look: what is coming, if anything is; and, from sources that know it, whether the machine is a spot one."""
+    """The result of one poll: the current notice, if any, and whether the machine is a spot instance."""
 
     coming: Coming | None = None
-    spot: str = ""  # the sentence that says so; "" when it is none, or the source does not know
+    spot: str = ""  # the evidence that it is one; empty if it is not or the source cannot tell
 
 
 def read_time(text: str) -> float | None:
-    """Seconds since 1970 of an ISO 8601 or an HTTP date; None when it is neither."""
+    """Parse an ISO 8601 or HTTP date to Unix time. Return None if it is neither."""
     for read in (datetime.fromisoformat, parsedate_to_datetime):
         try:
             moment = read(text.strip())

@@ -1,4 +1,4 @@
-"""What the files of a folder tell, whoever wrote it: which are open, which are logs, and whether it was saved anew."""
+"""Framework-independent checks of a directory's files: open files, logs, symlinks and the time of the save."""
 
 from __future__ import annotations
 
@@ -18,22 +18,22 @@ from storage.blobstore.leases import writer_of as open_by
 from storage.errors import LEFT_BEHIND
 from storage.portable.link_targets import WEIGHTS
 
-RECENT_SECONDS = 60.0  # a file that was not written for so long has no writer worth asking for
+RECENT_SECONDS = 60.0  # older files are not checked for writers
 
 
 def _is_log(path: str) -> bool:
-    """In a folder, lines of JSON may be its data, of which half will not do."""
+    """Return whether a file is a log. In a directory, `.jsonl` may be data, which must be complete."""
     return stays_open(path) and not path.endswith(".jsonl")
 
 
 def mark_without_logs(tree: Tree, settle_seconds: float) -> int:
-    """A number that changes with any file but a log; 0 while one of them was written lately."""
+    """Return a change token of all files except logs, or 0 if one of them has not settled yet."""
     stamps = tuple(tree.stamp(index) for index, entry in enumerate(tree.listing.entries) if not _is_log(entry.path))
     return hash(stamps) if all(mtime_ns / 1e9 <= time.time() - settle_seconds for *_, mtime_ns in stamps) else 0
 
 
 def saved_before(tree: Tree, versions: Sequence[Record]) -> tuple[tuple[str, int], ...]:
-    """A checkpoint to which an evaluation adds its results is no newer than it was."""
+    """Return a meta field that keeps the earlier save time if only small files, such as eval results, were added."""
     if not versions or versions[0].state is not State.LIVE:
         return ()
     entries, since_ns = tree.listing.entries, modified_ns(versions[0])
@@ -58,7 +58,7 @@ def save_time_ns(tree: Tree) -> int:
 
 
 def broken_link(tree: Tree, is_checkpoint: bool) -> str:
-    """Describe the first link without which a directory is incomplete: any in a checkpoint, else one to weights."""
+    """Describe the first symlink that makes a directory incomplete: any in a checkpoint, otherwise one to weights."""
     for path, why in tree.left_out.items():
         if why != NO_FILE and (is_checkpoint or path.endswith(WEIGHTS)):
             return f"{path[:80]!r} {why}; copy its target into the folder, or remove it"
@@ -66,14 +66,14 @@ def broken_link(tree: Tree, is_checkpoint: bool) -> str:
 
 
 def left_out_of(left_out: dict[str, str]) -> str:
-    """What a folder is kept without, in words that follow its name."""
+    """Describe the entries omitted from an artifact, as text to follow the directory's name."""
     path, why = next(iter(left_out.items()))
     others = f", and {len(left_out) - 1} more" if len(left_out) > 1 else ""
     return f"is kept without {path[:80]!r}, which {why}{others}; copy into the folder what belongs to it"
 
 
 def open_file(folder: Path, tree: Tree, logs: bool) -> str:
-    """The first log, or the first other file, that a program has open for writing, in words."""
+    """Describe the first file that is open for writing, among the logs or among the other files."""
     recent_ns = time.time_ns() - int(RECENT_SECONDS * 1e9)
     for index, entry in enumerate(tree.listing.entries):
         recent = entry.type == "file" and tree.mtimes_ns[index] >= recent_ns
@@ -94,7 +94,7 @@ def _is_open(path: Path) -> bool:
 
 
 def database_in(paths: list[str]) -> str:
-    """A database with its log beside it is in use, or was left by a program that was killed."""
+    """Describe the first database that has a sidecar, which means that it is in use or its program was killed."""
     names = set(paths)
     logs = (path for path in paths if path.endswith(SQLITE_SIDECARS))
     base = next((path for path in logs if path.rpartition("-")[0] in names), None)

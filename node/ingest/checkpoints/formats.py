@@ -1,7 +1,7 @@
-"""Whether a file that a trainer wrote is whole, told by its own format: by a few reads, whatever its size.
+"""Checks whether a checkpoint file is complete according to its format, with a few reads whatever its size.
 
-Nothing in a file is run or believed: what it names is never imported, what it says of lengths is checked against what
-is there. Whatever is wrong is said in words that follow the name of the file, as in "model.safetensors is cut off".
+Files are untrusted: nothing that they name is imported, and every length is checked. Problems are returned as text to
+follow the file name, as in "model.safetensors is cut off".
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from typing import Any
 from node.ingest.checkpoints import pickles
 from protocol.errors import Code, SporeError
 
-PARSED_BYTES_MAX = 64 << 20  # of what is read whole; the history in a long run's trainer_state.json takes some 10 MB
+PARSED_BYTES_MAX = 64 << 20  # for files read whole; a long run's trainer_state.json has about 10 MB
 SAFETENSORS_HEADER_MAX = 100_000_000  # safetensors/src/tensor.rs, MAX_HEADER_SIZE
 ZIP_END_BYTES = 22  # APPNOTE.TXT, 4.3.16
 CUT = "is cut off"
@@ -32,14 +32,14 @@ UNREADABLE = "cannot be read"
 
 
 class Damaged(SporeError):
-    """A file is not what its name says. The text follows its name."""
+    """A file is not valid in its format. The message is meant to follow the file name."""
 
     code = Code.DATA_DAMAGED
 
 
 @contextmanager
 def opened(path: Path) -> Iterator[FileIO]:
-    """A regular file, and nothing else: no link is followed, and a pipe does not hold us up. Raises Damaged."""
+    """Open a regular file without following a symlink or blocking on a FIFO. Raises DamagedError."""
     try:
         descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW | os.O_CLOEXEC)
         with open(descriptor, "rb", buffering=0) as file:
@@ -53,7 +53,7 @@ def opened(path: Path) -> Iterator[FileIO]:
 
 
 def read_whole(path: Path, bytes_max: int = PARSED_BYTES_MAX) -> bytes:
-    """Raises Damaged, for a file that is longer too."""
+    """Read a whole file. Raises DamagedError, also if it exceeds `bytes_max`."""
     with opened(path) as file:
         size = os.fstat(file.fileno()).st_size
         content = file.read(size) if size <= bytes_max else b""
@@ -63,10 +63,7 @@ def read_whole(path: Path, bytes_max: int = PARSED_BYTES_MAX) -> bytes:
 
 
 def damage_of(path: Path, size: int, suffix: str = "") -> str:
-    """What is wrong with a file that had this size a moment ago: "" when it is whole, or of a format not known here.
-
-    `suffix` names the format where the path does not, as in the Hugging Face cache.
-    """
+    """Return the problem of a file listed with this size, or "" if it is intact or its format is unknown."""
     check = _CHECKS.get(suffix or path.suffix)
     if check is None:
         return ""
@@ -81,7 +78,7 @@ def damage_of(path: Path, size: int, suffix: str = "") -> str:
 
 
 def _check_safetensors(file: FileIO, size: int) -> None:
-    """Eight bytes say how long the header is, and the header where each tensor ends; the last one ends the file."""
+    """Check that the last tensor ends the file. The first eight bytes give the length of the JSON header."""
     length = int.from_bytes(file.read(8), "little")
     if size < 8 or 8 + length > size:
         raise Damaged(CUT)
@@ -98,13 +95,12 @@ def _check_safetensors(file: FileIO, size: int) -> None:
 
 
 def _check_torch(file: FileIO, size: int) -> None:
-    """`torch.save` writes a zip, whose end comes last. Before 1.6 it wrote pickles, which say nothing of their length;
-    and others use these endings for formats of their own."""
+    """Check the end of a `torch.save` zip. Pickles (before torch 1.6) and other formats cannot be checked."""
     if not size:
         raise Damaged("is empty")
     if file.read(4) == b"PK\x03\x04":
         file.seek(max(0, size - ZIP_END_BYTES))
-        if file.read(4) != b"PK\x05\x06" and not zipfile.is_zipfile(file):  # with a comment the end is longer
+        if file.read(4) != b"PK\x05\x06" and not zipfile.is_zipfile(file):  # a zip comment moves the end record
             raise Damaged(CUT)
 
 
@@ -115,11 +111,11 @@ _CHECKS: dict[str, Callable[[FileIO, int], None]] = {
     ".ckpt": _check_torch,
     ".bin": _check_torch,
 }
-CHECKED = tuple(_CHECKS)  # how the names of files end that `damage_of` knows
+CHECKED = tuple(_CHECKS)  # the extensions that `damage_of` knows
 
 
 def parse_json(content: bytes) -> dict[str, Any]:
-    """An object. Raises Damaged for anything else."""
+    """Parse a JSON object. Raises DamagedError for anything else."""
     try:
         parsed = json.loads(content)
     except (ValueError, RecursionError):
@@ -129,12 +125,8 @@ def parse_json(content: bytes) -> dict[str, Any]:
     return parsed
 
 
-# --- pickles ---
-
-
 def read_shards(path: Path) -> dict[str, int]:
-    """The files that a `.metadata` of torch.distributed.checkpoint names, and how long each is at least. Raises
-    Damaged."""
+    """Return the minimum size of each shard in a torch.distributed.checkpoint `.metadata`. Raises DamagedError."""
     shards = _told(path).get("shards")
     if not isinstance(shards, dict):
         raise Damaged(GARBLED)
@@ -142,7 +134,7 @@ def read_shards(path: Path) -> dict[str, int]:
 
 
 def read_ranks(path: Path) -> tuple[int, int]:
-    """On how many ranks DeepSpeed divided an optimizer, and a model; 0 where this file of it does not say that."""
+    """Return DeepSpeed's optimizer and model partition counts, or 0 for a count that this file does not state."""
     try:
         told = _told(path)
     except Damaged:
@@ -151,7 +143,7 @@ def read_ranks(path: Path) -> tuple[int, int]:
 
 
 def _told(path: Path) -> dict[str, Any]:
-    """Raises Damaged."""
+    """Run `pickles` on a file in a subprocess. Raises DamagedError."""
     with opened(path) as file:
         if not os.fstat(file.fileno()).st_size:
             raise Damaged("is empty")
@@ -166,18 +158,15 @@ def _told(path: Path) -> dict[str, Any]:
     return dict(told)
 
 
-# --- the log of a wandb run ---
-
-_LOG_BLOCK = 32_768  # a record never begins in one block's last bytes, and each block begins with one
-_LOG_RECORD = struct.Struct("<IHB")  # checksum, length, and whether it is whole (1) or a first, middle or last part
+_LOG_BLOCK = 32_768  # in wandb's log, each block starts with a record header, and no header spans two blocks
+_LOG_RECORD = struct.Struct("<IHB")  # checksum, length, type: whole (1), first (2), middle (3) or last (4) fragment
 _LOG_START = b":W&B"
 _VARINT = re.compile(rb"[\x80-\xff]{0,9}[\x00-\x7f]")
 _EXIT_FIELD = 18  # wandb/proto/wandb_internal.proto, Record.exit
 
 
 def has_exit_record(path: Path, size: int) -> bool:
-    """Whether the log of a wandb run says that the run ended. It is among the last records, so only these are read
-    (LevelDB's log format: wandb/sdk/internal/datastore.py). Raises Damaged."""
+    """Return whether a wandb log ends with an exit record (wandb/sdk/internal/datastore.py). Raises DamagedError."""
     with opened(path) as file:
         if file.read(len(_LOG_START)) != _LOG_START:
             raise Damaged(GARBLED if size else "is empty")
@@ -188,7 +177,7 @@ def has_exit_record(path: Path, size: int) -> bool:
 
 
 def log_records(log: bytes, at: int) -> Iterator[bytes]:
-    """The whole records in a log, from a place on where a part of one begins."""
+    """Yield the complete records of a log in LevelDB's format, starting at the header at offset `at`."""
     parts: list[bytes] = []
     while True:
         left = _LOG_BLOCK - at % _LOG_BLOCK
@@ -200,7 +189,7 @@ def log_records(log: bytes, at: int) -> Iterator[bytes]:
         at += _LOG_RECORD.size
         if kind in (1, 2):
             parts = [b""]
-        parts += [log[at : at + length]] if parts else []  # what began before is passed over
+        parts += [log[at : at + length]] if parts else []  # skip fragments of a record that began earlier
         at += length
         if kind in (1, 4) and parts and at <= len(log):
             yield b"".join(parts)
@@ -208,7 +197,7 @@ def log_records(log: bytes, at: int) -> Iterator[bytes]:
 
 
 def _fields(message: bytes) -> set[int]:
-    """The numbers of the fields in a protocol buffer."""
+    """Return the field numbers in a protocol buffer."""
     found: set[int] = set()
     at = 0
     while at < len(message):
@@ -230,7 +219,7 @@ def _fields(message: bytes) -> set[int]:
 
 
 def _varint(message: bytes, at: int) -> tuple[int, int]:
-    """A number of variable length (Protocol Buffers, "Base 128 Varints"), and where it ends."""
+    """Return a protocol buffer varint and the offset after it."""
     match = _VARINT.match(message, at)
     if match is None:
         return 0, len(message)

@@ -1,8 +1,7 @@
-"""When is the folder that a trainer writes complete? A table of writers, with the rule of each.
+"""Rules that decide whether a training framework has finished writing a checkpoint directory.
 
-Half a checkpoint is worse than none: a restart fails on it. Each framework says in its own way that it has finished,
-and each way has a trap; where a rule relies on how a framework writes, it names the place in its source. Whether
-somebody has a file open, or files still change, is asked elsewhere: a rule only tells what a folder at rest lacks.
+A restart fails on a partial checkpoint, and each framework signals completion differently. Rules that depend on a
+framework's behavior cite its source. A rule only says what is missing; the caller checks for open and changing files.
 """
 
 from __future__ import annotations
@@ -31,39 +30,39 @@ from node.ingest.checkpoints.formats import (
 from protocol.errors import Code, SporeError
 from storage.archive.tree import Tree
 
-CLOCKS_DIFFER_NS = 2_000_000_000  # between nodes that write one folder on a shared file system, and the file system's
-SILENT_SECONDS = 600  # after which a wandb run without an end is taken for dead; a live one writes every 15 seconds
-PAUSE_SECONDS = 300  # no writer waits longer between two files of one checkpoint; who changes an old one is a user
+CLOCKS_DIFFER_NS = 2_000_000_000  # clock skew between nodes that write one directory on a shared file system
+SILENT_SECONDS = 600  # a wandb run that is silent this long is assumed dead; a live one writes every 15 seconds
+PAUSE_SECONDS = 300  # the longest pause between two files of one checkpoint; later changes come from a user
 
 _TEMPORARY = re.compile(
     r"(?:.*[-_.])?tmp(?:[-_.].*)?"  # tmp-checkpoint-500, step1000-tmp, 100.orbax-checkpoint-tmp, checkpoint_tmp_a1b2
-    r"|tmp[a-z0-9_]{8}|\.tmp[a-z0-9]{6}"  # as Python's `tempfile` names them, and Rust's, with which safetensors saves
+    r"|tmp[a-z0-9_]{8}|\.tmp[a-z0-9]{6}"  # Python's `tempfile`, and Rust's, which safetensors uses
     r"|.*[-_.](?:incomplete|unfinished)",
     re.IGNORECASE | re.DOTALL,
 )
 
 
 class Incomplete(SporeError):
-    """Raised by a rule. The text says what is missing or broken, as in "trainer_state.json is missing"."""
+    """Raised by a rule. The message says what is missing or broken, as in "trainer_state.json is missing"."""
 
     code = Code.CHECKPOINT_INCOMPLETE
 
 
 def is_temp_file(name: str) -> bool:
-    """Whether the own name of a folder, or a file, says that it is temporary: its writer renames it when it is done."""
+    """Return whether a file or directory name is a temporary one that its writer will rename."""
     return _TEMPORARY.fullmatch(name) is not None
 
 
 @dataclass(frozen=True)
 class Checkpoint:
-    """A folder that may be complete: the watcher reads its listing once, and the rules ask."""
+    """A directory listing, with the queries that the rules need."""
 
     path: Path  # absolute
     tree: Tree
 
     @cached_property
     def folders(self) -> dict[str, dict[str, int]]:
-        """Each folder in it that has files, "" for itself: their names, and where they stand in the listing."""
+        """Maps each directory with files ("" is the top) to its file names and their indexes in the listing."""
         found: dict[str, dict[str, int]] = defaultdict(dict)
         for index, entry in enumerate(self.tree.listing.entries):
             if entry.type != "folder":
@@ -73,11 +72,11 @@ class Checkpoint:
 
     @cached_property
     def names(self) -> frozenset[str]:
-        """Of files and folders right in it."""
+        """The names of the top-level files and directories."""
         return frozenset(entry.path.partition("/")[0] for entry in self.tree.listing.entries)
 
     def has(self, path: str) -> bool:
-        """Whether a file is there, or a link that stays inside."""
+        """Return whether a file or an internal symlink exists."""
         parent, _, name = path.rpartition("/")
         return name in self.folders.get(parent, {})
 
@@ -86,40 +85,39 @@ class Checkpoint:
         return self.tree.file_path(self.path, path)
 
     def size_of(self, path: str) -> int:
-        """Raises Incomplete when it is not there."""
+        """Return a file's size. Raises IncompleteError if it is missing."""
         parent, _, name = path.rpartition("/")
         if not self.has(path):
             raise Incomplete(f"{path} is missing")
         return self.tree.listing.entries[self.folders[parent][name]].size
 
     def mtime_ns(self, path: str) -> int:
-        """Of a file that is there."""
         parent, _, name = path.rpartition("/")
         return self.tree.mtimes_ns[self.folders[parent][name]]
 
     def read(self, path: str) -> bytes:
-        """A small file. Raises Incomplete when it is not there, or not readable."""
+        """Read a small file. Raises IncompleteError if it is missing or unreadable."""
         self.size_of(path)
         with named(path):
             return read_whole(self.file(path))
 
     def json(self, path: str) -> dict[str, Any]:
-        """Raises Incomplete for anything but a JSON object."""
+        """Read a JSON object. Raises IncompleteError for anything else."""
         content = self.read(path)
         with named(path):
             return parse_json(content)
 
     @property
     def is_at_rest(self) -> bool:
-        """Whether nothing in it was written for longer than a writer pauses."""
+        """Whether nothing in the directory was written for `PAUSE_SECONDS`."""
         return self.tree.mtime_ns < time.time_ns() - PAUSE_SECONDS * 10**9
 
     def lies_beside(self, name: str) -> bool:
-        """Whether the parent folder has this name."""
+        """Return whether the parent directory has an entry with this name."""
         return os.path.lexists(self.path.with_name(name))
 
     def read_beside(self, name: str) -> str:
-        """The text of a small file in the parent folder; "" when there is none, or it cannot be read."""
+        """Return the text of a small file in the parent directory, or "" if it cannot be read."""
         try:
             return read_whole(self.path.with_name(name), bytes_max=4096).decode(errors="replace").strip()
         except Damaged:
@@ -128,25 +126,25 @@ class Checkpoint:
 
 @contextmanager
 def named(path: str) -> Iterator[None]:
-    """What `formats` says of a file, said with its name."""
+    """Convert a DamagedError to an IncompleteError that names the file."""
     try:
         yield
     except Damaged as damage:
         raise Incomplete(f"{path} {damage}") from None
 
 
-# --- what any checkpoint can lack ---
+# Rules for all checkpoints
 
 Rule = Callable[[Checkpoint], None]  # raises Incomplete
-Files = dict[str, int]  # the names in one folder, and where they stand in the listing
+Files = dict[str, int]  # the file names in one directory, and their indexes in the listing
 
-SHARDS_READ_MAX = 32 << 20  # of a `.metadata`, some 250,000 pieces of tensors; a longer one is not asked for sizes
+SHARDS_READ_MAX = 32 << 20  # about 250,000 tensor chunks; shard sizes are not checked against a larger `.metadata`
 _MARKERS = (".incomplete", "checkpoint-is-incomplete.txt")  # NeMo Automodel; Kubeflow Trainer
 _WEIGHTS = r"(?:\w+_)?model(?:-\d+-of-\d+)?\.(?:safetensors|bin)"
 _WEIGHTS_PART = re.compile(r"((?:\w+_)?model)-\d{5}-of-\d{5}(\.safetensors|\.bin)")
 _OPTIMIZER = re.compile(r"((?:bf16_)?zero_pp_rank_)\d+(_mp_rank_\d+_optim_states\.pt)")
 _MODEL = re.compile(r"(?:zero_pp_rank_\d+_)?mp_rank_(\d+)_model_states\.pt")
-_PARTS = (  # files of which each says how many there are
+_PARTS = (  # file names that state the total number of parts
     # save_pretrained; datasets
     re.compile(r"(?P<before>.*)-\d{5}-of-(?P<all>\d{5})(?P<after>\..*)"),
     # verl/utils/checkpoint/fsdp_checkpoint_manager.py
@@ -155,7 +153,7 @@ _PARTS = (  # files of which each says how many there are
 
 
 def whole(checkpoint: Checkpoint) -> None:
-    """Every known format in it is whole, and every file that another one tells of is there."""
+    """Check that every file of a known format is intact, and that every file named by an index exists."""
     marker = next((name for name in _MARKERS if checkpoint.has(name)), "")
     if marker:
         raise Incomplete(f"{marker} is still in it")
@@ -177,7 +175,7 @@ def whole(checkpoint: Checkpoint) -> None:
 
 
 def _check_last(checkpoint: Checkpoint) -> None:
-    """A temporary file that is the newest one was not finished; others were left by a writer that died long before."""
+    """Check that the newest file is not a temp file. Older temp files are leftovers from a crashed writer."""
     names = [entry.path.rpartition("/")[2] for entry in checkpoint.tree.listing.entries]
     times = checkpoint.tree.mtimes_ns
     last = max(range(len(names)), key=lambda index: (times[index], not is_temp_file(names[index])))
@@ -196,7 +194,7 @@ def _check_parts(above: str, files: Files) -> None:
 
 
 def _check_index(checkpoint: Checkpoint, above: str, files: Files) -> None:
-    """Weights in several files have an index, written last (transformers/modeling_utils.py, save_pretrained)."""
+    """Check sharded weights against their index, written last (transformers/modeling_utils.py, save_pretrained)."""
     indexes = [name for name in files if name.endswith(".index.json")]
     for index in indexes:
         weights = checkpoint.json(above + index).get("weight_map")
@@ -208,11 +206,10 @@ def _check_index(checkpoint: Checkpoint, above: str, files: Files) -> None:
 
 
 def _check_shards(checkpoint: Checkpoint, above: str, files: Files) -> None:
-    """torch.distributed.checkpoint: `.metadata` gets its name when all ranks have written, and names their files.
+    """torch.distributed.checkpoint: `.metadata` lists the shards and is renamed into place after all ranks finish.
 
-    Saving again into the same folder rewrites them in place while the old one stays: then it is older than they are
-    (torch/distributed/checkpoint/filesystem.py, _FileSystemWriter.write_data and finish). Where ranks save on their
-    own, each has a `__0.metadata`.
+    A second save rewrites the shards in place, so the old `.metadata` is older than they are (filesystem.py,
+    _FileSystemWriter.write_data and finish). Ranks that save independently each write a file like `__0.metadata`.
     """
     shards = {name for name in files if name.endswith(".distcp")}
     indexes = [name for name in files if re.fullmatch(r"(?:__\d+)?\.metadata", name)]
@@ -238,7 +235,7 @@ def _check_shards(checkpoint: Checkpoint, above: str, files: Files) -> None:
 
 
 def _check_partitions(checkpoint: Checkpoint, above: str, files: Files) -> None:
-    """DeepSpeed: each rank writes its parts of the model and of the optimizer, which say how many there are."""
+    """DeepSpeed: each rank writes model and optimizer partitions, which state the partition count."""
     models = {match[1]: name for name in sorted(files) if (match := _MODEL.fullmatch(name))}
     if models and len(models) < (ranks := read_ranks(checkpoint.file(above + min(models.values())))[1]):
         raise Incomplete(f"only {len(models)} of {ranks} files {above}mp_rank_*_model_states.pt are there")
@@ -254,11 +251,11 @@ def _check_partitions(checkpoint: Checkpoint, above: str, files: Files) -> None:
             raise Incomplete(f"only {len(parts)} of {total} files {above}{name} are there")
 
 
-# --- what single writers leave when they are done ---
+# Rules for specific frameworks
 
 
 def numbered(template: str) -> Rule:
-    """Each rank writes one of these. Where a number is left out, a rank has not written yet."""
+    """Return a rule that per-rank files are numbered without gaps."""
     pattern = re.compile(re.escape(template).replace(r"\{\}", r"(\d+)"))
 
     def rule(checkpoint: Checkpoint) -> None:
@@ -271,10 +268,10 @@ def numbered(template: str) -> Rule:
 
 
 def tracked(tracker: str) -> Rule:
-    """A file beside all checkpoints names the newest complete one: this one, or a later.
+    """Return a rule that a tracker file in the parent directory names this checkpoint or a later one.
 
-    It is written last (deepspeed/runtime/engine.py and megatron/training/checkpointing.py, save_checkpoint). A run that
-    died just before that never writes it, and DeepSpeed has `save_latest=False`: of a folder at rest its files tell.
+    It is written last (deepspeed/runtime/engine.py, megatron/training/checkpointing.py: save_checkpoint). A crash or
+    DeepSpeed's `save_latest=False` can omit it, so the rule does not apply to a directory at rest.
     """
 
     def rule(checkpoint: Checkpoint) -> None:
@@ -290,13 +287,13 @@ def tracked(tracker: str) -> Rule:
 
 
 def _number(name: str) -> int:
-    """The step that a name ends with; -1 for one without, as `release` or `best`."""
+    """Return the step number at the end of a name, or -1 for a name like `release` or `best`."""
     match = re.search(r"\d+$", name)
     return int(match[0]) if match else -1
 
 
 def run_ended(checkpoint: Checkpoint) -> None:
-    """wandb: the log of the run has an exit record. A run that was killed has none, and is silent."""
+    """wandb: the run's log has an exit record, or has been silent for long because the run was killed."""
     _, run = re.split(r"_\d{6}-", checkpoint.path.name, maxsplit=1)
     log = f"run-{run}.wandb"
     size = checkpoint.size_of(log)
@@ -307,9 +304,10 @@ def run_ended(checkpoint: Checkpoint) -> None:
 
 
 def committed(checkpoint: Checkpoint) -> None:
-    """Orbax: the time of the commit is written after all data, and then either the folder gets its name, or
-    `commit_success.txt` its text (orbax/checkpoint/_src/path/atomicity.py, finalize of both classes). Releases before
-    0.12.3 wrote that file only where folders cannot be renamed, and the oldest no metadata: there the name decided."""
+    """Orbax: the commit time is written after all data. Then the directory is renamed or `commit_success.txt` is
+    written (orbax/checkpoint/_src/path/atomicity.py, finalize). Releases before 0.12.3 wrote that file only where
+    renames are impossible, and the oldest wrote no metadata, so the name decides.
+    """
     metadata = "_CHECKPOINT_METADATA"
     if checkpoint.has("commit_success.txt") or not checkpoint.has(metadata):
         return
@@ -321,8 +319,9 @@ _OF_TRAINER = re.compile(rf"(?:generation_)?config\.json|{_WEIGHTS}|(?:optimizer
 
 
 def trainer_state(checkpoint: Checkpoint) -> None:
-    """Hugging Face Trainer: written last (transformers/trainer.py, _save_checkpoint). A run that is begun anew saves
-    into the folders of the one before, where the old file says for long that all is there."""
+    """Hugging Face Trainer: `trainer_state.json` is written last (transformers/trainer.py, _save_checkpoint). A
+    restarted run overwrites earlier directories, where the old state file remains until the save ends.
+    """
     state = "trainer_state.json"
     if checkpoint.json(state).get("global_step") != _number(checkpoint.path.name):
         raise Incomplete(f"{state} is of another step")
@@ -333,36 +332,38 @@ def trainer_state(checkpoint: Checkpoint) -> None:
 
 
 def verl(checkpoint: Checkpoint) -> None:
-    """verl saves one role after the other, and then names the step beside it (verl/trainer/ppo/ray_trainer.py,
-    _save_checkpoint). The first checkpoint has nothing beside it yet, and with `async_save` none has."""
+    """verl: saves one role after another, then writes the step to a tracker file (verl/trainer/ppo/ray_trainer.py,
+    _save_checkpoint). There is no tracker before the first checkpoint, or with `async_save`.
+    """
     tracker = "latest_checkpointed_iteration.txt"
     said = checkpoint.read_beside(tracker) if "actor" in checkpoint.names else ""
     if said and not checkpoint.is_at_rest and _number(said) < _number(checkpoint.path.name):
         raise Incomplete(f"{tracker} beside it still says {said[:80]}")
 
 
-_ACCELERATE = re.compile(  # accelerate/utils/constants.py; the model comes first, and FSDP gathers for long after it
+_ACCELERATE = re.compile(  # accelerate/utils/constants.py; FSDP gathers for long after the model is written
     r"(?:pytorch_model|optimizer|scheduler|sampler)(?:_\d+)?\.bin|model(?:_\d+)?\.safetensors|pytorch_model(?:_fsdp_\d+)?"
 )
 
 
 def random_states(checkpoint: Checkpoint) -> None:
-    """Accelerate: each rank writes its own last (accelerate/checkpointing.py, save_accelerator_state). A folder of
-    this name with a `config.json`, or without a file that Accelerate writes, is somebody else's."""
+    """Accelerate: each rank writes its random states last (accelerate/checkpointing.py, save_accelerator_state). A
+    directory with a `config.json`, or without any of Accelerate's files, comes from another program.
+    """
     if "config.json" not in checkpoint.names and any(map(_ACCELERATE.fullmatch, checkpoint.names)):
         checkpoint.size_of("random_states_0.pkl")
 
 
 def lightning_metadata(checkpoint: Checkpoint) -> None:
-    """PyTorch Lightning: `meta.pt` follows the shards (lightning/fabric/strategies/fsdp.py, save_checkpoint). With
-    DeepSpeed there is none."""
+    """Lightning FSDP: `meta.pt` follows the shards (lightning/fabric/strategies/fsdp.py). DeepSpeed saves have none."""
     if checkpoint.has(".metadata"):
         checkpoint.size_of("meta.pt")
 
 
 def megatron(checkpoint: Checkpoint) -> None:
-    """Megatron-LM: `metadata.json` is written when all else is (megatron/core/dist_checkpointing/serialization.py,
-    save). Its older format has a folder for each rank and no such file, and its other formats are those of torch."""
+    """Megatron-LM: `metadata.json` is written last (megatron/core/dist_checkpointing/serialization.py, save). The
+    legacy format has one directory per rank and no such file. The other formats are those of torch.
+    """
     if any(name.startswith("mp_rank_") for name in checkpoint.names):
         tracked("latest_checkpointed_iteration.txt")(checkpoint)
     elif checkpoint.has("common.pt"):
@@ -377,19 +378,16 @@ def needs(*paths: str) -> Rule:
     return rule
 
 
-# --- the table ---
-
-
 @dataclass(frozen=True)
 class Writer:
-    """A program that writes folders which are worth something only as a whole."""
+    """A program whose output directories are useful only as a whole."""
 
     name: str
     rules: tuple[Rule, ...]
-    folder: str = ""  # a pattern of the names that it gives them
-    holds: tuple[str, ...] = ()  # patterns of what lies right in them: for each there is something
-    goes_on: bool = False  # a log of a run: what it has so far is of use, and is copied now and then until its end
-    last: str = ""  # a pattern of what it writes when all else is there: then nothing has to stand still first
+    folder: str = ""  # a regex for its directory names
+    holds: tuple[str, ...] = ()  # regexes that must each match a top-level entry
+    goes_on: bool = False  # it writes a run log, which is useful before the end and is copied periodically
+    last: str = ""  # a regex for its completion marker, which makes the settle time unnecessary
 
     def made(self, name: str, names: Collection[str]) -> bool:
         if self.folder and re.fullmatch(self.folder, name):
@@ -397,7 +395,7 @@ class Writer:
         return bool(self.holds) and all(any(re.fullmatch(held, each) for each in names) for held in self.holds)
 
     def has_ended(self, checkpoint: Checkpoint) -> bool:
-        """Whether it left the file that it leaves last. One with an older time was copied here, in any order."""
+        """Return whether the completion marker exists. One with an old mtime was copied here, so it proves nothing."""
         writer = writer_of(checkpoint.path.name, checkpoint.names) or self
         try:
             last = [(checkpoint.path / name).lstat() for name in checkpoint.names if re.fullmatch(writer.last, name)]
@@ -406,16 +404,15 @@ class Writer:
         return any(status.st_ctime - status.st_mtime < 1 for status in last)
 
     def lacks(self, checkpoint: Checkpoint) -> str:
-        """What is missing or broken, in words that follow "is incomplete: "; "" when the folder is complete."""
-        # Its first file may have told less than what lies there now: diffusers saves with Accelerate into the
-        # `checkpoint-500` of a Trainer.
+        """Return what is missing or broken, as text to follow "is incomplete: ", or "" if nothing is."""
+        # Match again, now that more files exist: diffusers uses Accelerate with Trainer names like `checkpoint-500`.
         writer = writer_of(checkpoint.path.name, checkpoint.names) or self
         try:
             if not checkpoint.folders:
                 raise Incomplete("no file is in it")
             for rule in writer.rules:
                 rule(checkpoint)
-        except Incomplete as lacking:  # names come from anybody: a line break in one is written as `\n`
+        except Incomplete as lacking:  # file names are untrusted, so escape control characters
             return "".join(each if each.isprintable() else ascii(each)[1:-1] for each in str(lacking))
         return ""
 
@@ -423,13 +420,13 @@ class Writer:
 _COUNTED = r"(?:global_?step|step|iter|iteration|epoch|ep|ba|checkpoint|ckpt)s?[-_]?\d+"
 _STEP = rf"{_COUNTED}(?:[-_]{_COUNTED})*|.*[-_](?:checkpoint|ckpt)[-_]?\d+|(?:.*-)?(?:step|epoch)=\d+.*"
 
-# The first that fits. What only one writer leaves in a folder says more than a name that several give.
+# The first match wins. Files unique to one framework are better evidence than a name that several use.
 WRITERS = (
     Writer("wandb", (run_ended,), folder=r"(?:offline-)?run-\d{8}_\d{6}-.+", goes_on=True),
     Writer(
         "Orbax",
         (committed, whole),
-        folder=r".+\.orbax-checkpoint",  # with "-tmp" behind it, until it is complete
+        folder=r".+\.orbax-checkpoint",  # followed by "-tmp" until it is complete
         holds=(r"_(?:CHECKPOINT_)?METADATA|commit_success\.txt|manifest\.ocdbt",),
         last=r"_CHECKPOINT_METADATA|commit_success\.txt",
     ),
@@ -464,20 +461,19 @@ WRITERS = (
         "Hugging Face Trainer",
         (trainer_state, numbered("rng_state_{}.pth"), whole),
         folder=r"checkpoint-\d+",
-        last=r"rng_state\.pth",  # of one process; with several, another may write after `trainer_state.json`
+        last=r"rng_state\.pth",  # single process only; with several, one may write after `trainer_state.json`
     ),
     Writer("save_pretrained", (whole,), holds=(r"(?:adapter_)?config\.json", _WEIGHTS)),
     Writer("a trainer", (verl, whole), folder=_STEP),
 )
 
 
-# Of thousands of names in a folder few tell anything: these.
+# Selects the few names that identify a framework among thousands.
 _TELLING = re.compile("|".join([_STEP, *(held for writer in WRITERS for held in writer.holds)]))
 
 
 def writer_of(name: str, names: Collection[str]) -> Writer | None:
-    """Which writer makes folders with this name, or with these files and folders right in them; None for a folder
-    that only groups others, or holds loose files."""
+    """Return the framework for a directory with this name and these entries, or None if it is not a checkpoint."""
     telling = [each for each in names if _TELLING.fullmatch(each)]
     groups = holds_others(telling)
     for writer in WRITERS:
@@ -487,7 +483,7 @@ def writer_of(name: str, names: Collection[str]) -> Writer | None:
 
 
 def holds_others(names: Collection[str]) -> bool:
-    """Whether a checkpoint lies right in a folder with these names."""
+    """Return whether one of a directory's entries is named like a checkpoint."""
     return any(re.fullmatch(_STEP, each) for each in names)
 
 
@@ -495,6 +491,6 @@ _TEMPORARY_PART = re.compile(r"^tmp[-_.]|[-_.]tmp(?:[-_.].*)?$", re.IGNORECASE |
 
 
 def will_be_renamed(name: str, names: Collection[str]) -> bool:
-    """Whether a folder with a temporary name is a checkpoint that gets its own name when all is there."""
+    """Return whether a directory is a checkpoint under a temporary name."""
     own = _TEMPORARY_PART.sub("", name)
     return own != name and writer_of(own, ()) is not None and writer_of(own, names) is not None

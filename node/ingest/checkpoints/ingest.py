@@ -1,11 +1,11 @@
-"""The intake of folders that are one artifact each: a checkpoint is taken in when it is complete, whole, or not at all.
+"""Ingests each checkpoint directory as one artifact, once it is complete.
 
-A look reads the whole folder. What its writer still lacks is waited for, and named; so is a file that a program has
-open. Where the writer leaves no mark that says it is done, the folder must have stood still from one look to the next.
-One that is never completed is kept as `NAME~incomplete` after ten minutes without a change: our rules may be wrong
-about it, and its name shall never mean half a checkpoint. One from which files were only taken away is no new version:
-it is being deleted, or whoever did that died. The folder of a run that logs into it is no checkpoint: until the run
-ends, what it has so far is copied now and then, as an open log is. So is a complete folder with an open log in it.
+A directory waits while files are missing or open. Without a completion marker, it must also be unchanged between two
+inspections. The special cases are:
+
+* A directory that stays incomplete for ten minutes is kept as `NAME~incomplete`, in case the rules are wrong.
+* A directory that only lost files is not a new version: it is being deleted, or its deletion was interrupted.
+* A running job's log directory, or a complete directory with an open log, is copied periodically.
 """
 
 from __future__ import annotations
@@ -47,68 +47,68 @@ from storage.archive.tree import Tree, read_tree, with_link_targets
 from storage.blobstore.claims import UNHEARD_SECONDS
 from storage.errors import ClaimedElsewhereError, FileChangingError, FileGoneError, StoreError
 
-WORKERS = 4  # folders pinned, read and hashed at once: a large one must not keep others waiting to be pinned
-LOOK_SECONDS_MIN = 0.1  # between two looks at one folder, and at least four times as long as a look takes
-INCOMPLETE_SECONDS = 600.0  # no writer pauses for so long in the middle of a checkpoint
+WORKERS = 4  # directories pinned and hashed concurrently, so that a large one does not delay pinning the others
+LOOK_SECONDS_MIN = 0.1  # between inspections of one directory; also at least four times the duration of one
+INCOMPLETE_SECONDS = 600.0  # no framework pauses this long in the middle of a checkpoint
 RETRY_SECONDS = 30.0  # after a failure
-UNCHANGED_SECONDS = 600.0  # a known folder of which no change was told is read again after this
-FLEET_SECONDS = 5.0  # between looks whether all members know folders
-OWN_LINKS = {"logs/debug-core.log"}  # wandb links its own log in the user's cache into every run: no result
+UNCHANGED_SECONDS = 600.0  # a known directory without events is inspected again after this
+FLEET_SECONDS = 5.0  # between checks whether all members support directory artifacts
+OWN_LINKS = {"logs/debug-core.log"}  # wandb links its debug log from the user's cache into every run
 
 Result = TypeVar("Result")
 
 
 @dataclass(slots=True)
 class Waiting:
-    """A folder to be looked at, or looked at again."""
+    """A directory that is queued for inspection."""
 
     found: FolderFound
     due: float = 0.0
-    mark: int = 0  # as the last look saw it
+    mark: int = 0  # its change token at the last inspection
     looked_at: float = 0.0
-    why: Reason = NO_REASON  # what it lacks
-    copied: float = 0.0  # when it was, as far as its program had written it; until somebody asks, the next has time
-    taken: tuple[int, float] = (0, 0.0)  # `Look.without_logs` of the last copy, and when its logs are due again
-    had_writer: bool = False  # `Look.has_writer` of the last look
-    asked: bool = False  # somebody waits to hear whether that is still so
-    claimed: bool = False  # by another member of the sharing group
-    orphaned: bool = False  # and that one did not accept it, although it had time
+    why: Reason = NO_REASON  # why it is not ingested yet
+    copied: float = 0.0  # when it was last copied while still being written
+    taken: tuple[int, float] = (0, 0.0)  # `Inspection.without_logs` of the last copy, and when its logs are due again
+    had_writer: bool = False  # at the last inspection
+    asked: bool = False  # a caller is waiting for the next inspection
+    claimed: bool = False  # by another node on the shared root
+    orphaned: bool = False  # that node did not ingest it in time
 
 
 @dataclass(frozen=True, slots=True)
 class Look:
-    """What one look at a folder found."""
+    """The result of inspecting a directory."""
 
     tree: Tree
-    folders: tuple[str, ...]  # in it, to be watched
+    folders: tuple[str, ...]  # its subdirectories, which need watches
     known: bool = False
-    lacks: str = ""  # what its writer, or a program that has a file open, is still to do
+    lacks: str = ""  # why it is incomplete, or empty
     has_writer: bool = False  # a program has a file in it open for writing
-    marked: bool = False  # its writer left the mark that it leaves last
-    goes_on: bool = False  # its program does, and what it has so far is of use
-    without_logs: int = 0  # of a complete folder with an open log: a mark of its other files
-    grouping: bool = False  # checkpoints were saved into it, beside a model: each is an artifact, and it is none
-    rest_of: Digest | None = None  # a version that has all its files, and had more
+    marked: bool = False  # the framework's completion marker is present
+    goes_on: bool = False  # its program is still running, and the partial content is useful
+    without_logs: int = 0  # for a complete directory with an open log, a change token of the other files
+    grouping: bool = False  # it contains checkpoints, which are separate artifacts, so it is not one itself
+    rest_of: Digest | None = None  # the version that it was before it lost files
 
 
 class WholeFolders:
-    """Of one intake; all methods run on the event loop."""
+    """Ingests the checkpoint directories of one root. Methods run on the event loop unless they say otherwise."""
 
     def __init__(self, ingestor: IngestContext) -> None:
         self._ingestor = ingestor
         self._threads = ThreadPoolExecutor(WORKERS, "folders")
-        self._reading = threading.Lock()  # side by side, thousands of short calls take several times as long
+        self._reading = threading.Lock()  # concurrent listings of thousands of files are several times slower
         self._waiting: dict[str, Waiting] = {}
         self._busy: set[str] = set()
         self.remainders: dict[str, Digest] = {}  # directories that lost some files, and the version that they were
-        self._settled: dict[str, float] = {}  # known folders, and when they were read
-        self._asked = 0.0  # when somebody last wanted to know whether all is safe
-        self._apart: set[str] = set()  # artifacts that too few members can hold
-        self._given_up: dict[str, int] = {}  # no artifacts any more, with the marks that they had
+        self._settled: dict[str, float] = {}  # known directories, and when they were last inspected
+        self._asked = 0.0  # the time of the latest safety check
+        self._apart: set[str] = set()  # directory artifacts that too few members support
+        self._given_up: dict[str, int] = {}  # the change tokens of directories that are no longer artifacts
         self._wake = asyncio.Event()
 
     def units(self) -> Units:
-        """Which folders of the root are one artifact, by the hosts file in force."""
+        """Return a matcher for the current hosts file."""
         kinds = self._ingestor.fleet().kinds
         units = Units(
             os.path.realpath(self._ingestor.root),
@@ -120,18 +120,18 @@ class WholeFolders:
         return units
 
     def _mark_of(self, path: str) -> int | None:
-        """Of a folder that is kept as one artifact."""
+        """Return the change token of a directory artifact, or None if the path is not one."""
         place = self._ingestor.blobstore.place_at(path) if path not in self._apart else None
         return place.inode if place is not None and place.inode != self._given_up.get(path) else None
 
     def _follow_fleet(self) -> None:
-        """While a member is there that knows no folders, each file goes by itself, and so do those of a folder that is
-        not safe yet."""
+        """While a member lacks directory support, ingest file by file, also in under-replicated directories."""
         watcher, together = self._ingestor.watcher, not self._ingestor.without_folders()
         if watcher is None or watcher.units.together == together:
             return
         units = watcher.units
-        kept = {path for path in list(units.found) if together or self._is_safe(path)}  # asked before anything changes
+        # reads the manifest, so it may raise
+        kept = {path for path in list(units.found) if together or self._is_safe(path)}
         units.together = together
         self._apart = {f"{path}/" for path in list(units.found) if not together and path not in kept}
         for path in self._apart:
@@ -148,7 +148,7 @@ class WholeFolders:
         self._threads.shutdown(wait=False, cancel_futures=True)
 
     def found(self, found: FolderFound) -> None:
-        """Something happened in a folder, or a scan came across it."""
+        """Queue a directory that an event or a scan reported."""
         settled = self._settled.get(found.path)
         if not found.live and settled is not None and time.monotonic() - settled < UNCHANGED_SECONDS:
             return
@@ -156,7 +156,7 @@ class WholeFolders:
         waiting = self._waiting.setdefault(found.path, Waiting(found))
         waiting.found = replace(found, live=found.live or waiting.found.live)
         if waiting.copied > self._asked:
-            if found.live:  # its program may have ended; a look copies nothing before that or the next interval
+            if found.live:  # its program may have exited; until then, an inspection copies nothing before the interval
                 waiting.due = min(waiting.due, waiting.copied + max(LOOK_SECONDS_MIN, self._settle_seconds))
                 self._wake.set()
             return
@@ -165,7 +165,7 @@ class WholeFolders:
         self._wake.set()
 
     def look_closely(self) -> None:
-        """The next scan is to read every folder, whether or not a change was told."""
+        """Make the next scan inspect every directory, even those without events."""
         self._settled.clear()
         self._asked = time.monotonic()
         for waiting in self._waiting.values():
@@ -174,25 +174,25 @@ class WholeFolders:
         self._wake.set()
 
     def taking_in(self) -> Iterator[str]:
-        """Folders that may still be taken in soon: not those that lack something."""
+        """Yield the directories that may be ingested soon, which excludes those known to be incomplete."""
         yield from self._busy
         waiting = (each for each in self._waiting.values() if each.asked or not (each.why or each.claimed))
         yield from (each.found.path for each in waiting if each.copied <= self._asked)
 
     def being_written(self) -> Iterator[tuple[str, str]]:
-        """Folders that are not taken in yet, with their kinds: not those of runs, which are copied now and then."""
+        """Yield the path and kind of each directory not yet ingested, except those that are copied periodically."""
         kinds = self._ingestor.watcher.units.found if self._ingestor.watcher is not None else {}
         for path in dict.fromkeys([*self._busy, *self._waiting]):
             if kinds.get(path) and not (path in self._waiting and self._waiting[path].copied):
                 yield path, kinds[path]
 
     def incomplete(self) -> dict[str, Reason]:
-        """Folders that are not taken in, and what each lacks."""
+        """Return the incomplete directories, with the reason for each."""
         return {path: waiting.why for path, waiting in self._waiting.items() if waiting.why}
 
     async def run(self) -> None:
         while True:
-            with suppress(sqlite3.Error):  # the manifest cannot be read now: it is asked again soon
+            with suppress(sqlite3.Error):  # the next iteration retries
                 self._follow_fleet()
             now = time.monotonic()
             due = [path for path, waiting in self._waiting.items() if waiting.due <= now and path not in self._busy]
@@ -230,7 +230,7 @@ class WholeFolders:
             self._again(path, replace(waiting, due=time.monotonic() + LOOK_SECONDS_MIN, mark=0))
         except (FileGoneError, FileNotFoundError):
             self._gone(path)
-        except Exception as error:  # whatever it is: this folder waits, and the others go on
+        except Exception as error:  # one directory's failure must not stop the others
             why = f"{error}" if isinstance(error, StoreError | InvalidNameError | OSError) else repr(error)
             failure = Reason(code_of(error), f"{path} was not accepted: {why}")
             self._ingestor.say_once(path, "error", "not_accepted", failure)
@@ -242,8 +242,8 @@ class WholeFolders:
             self._wake.set()
 
     def _leave_to(self, path: str, waiting: Waiting, claim: ClaimedElsewhereError) -> None:
-        """The claimer accepts it; one that has not done so after a long time died, and we do."""
-        if waiting.orphaned:  # it has: only what was not recorded can be taken over
+        """Leave a directory to the node that claimed it, and take over if that node does not ingest it in time."""
+        if waiting.orphaned:  # the takeover failed, so the claimer has recorded it
             self._known(path)
             return
         if self._ingestor.watcher is not None:
@@ -253,7 +253,7 @@ class WholeFolders:
         self._again(path, replace(waiting, due=due, claimed=True, orphaned=left_seconds <= 0))
 
     def _again(self, path: str, waiting: Waiting) -> None:
-        """What was heard of it meanwhile counts, too."""
+        """Queue a directory again, keeping an earlier due time from an event that arrived meanwhile."""
         newer = self._waiting.get(path)
         self._waiting[path] = replace(waiting, due=min(waiting.due, newer.due)) if newer is not None else waiting
 
@@ -270,7 +270,7 @@ class WholeFolders:
             self._ingestor.watcher.unprotected.known(path)
 
     def _take_apart(self, path: str, why: str) -> None:
-        """What lies in it is looked at by itself from now on."""
+        """Stop treating a directory as one artifact, so that its contents are ingested separately."""
         place = self._ingestor.manifest.place(f"{path}/")
         if place is not None:
             self._ingestor.post(Withdrawn(place, why))
@@ -283,7 +283,7 @@ class WholeFolders:
             self._ingestor.spawn(self._ingestor.watcher.rescan())
 
     def _is_kept_as_half(self, found: FolderFound) -> bool:
-        """Whether what its user has there is kept as an incomplete folder only: what completes it may lie beside it."""
+        """Return whether a directory is kept only as incomplete. A file next to it may complete it later."""
         manifest = self._ingestor.manifest
         place = manifest.place(f"{found.path}/")
         if place is None or place.published:
@@ -293,12 +293,12 @@ class WholeFolders:
         return bool(records) and all(OPEN_MARK in record.meta for record in records)
 
     def _is_taken(self, path: str, look: Look) -> bool:
-        """Whether it was taken in just as it is now."""
+        """Return whether a directory was already ingested in its current state."""
         place = self._ingestor.manifest.place(f"{path}/")
         return place is not None and place.inode == look.tree.mark
 
     def _is_safe_rest(self, path: str, look: Look) -> bool:
-        """Whether it is the rest of a version that other nodes have. Here that is not held any more."""
+        """Return whether a directory is the remainder of a durable version. Retracts the local copy of that version."""
         if look.rest_of is None:
             return False
         self.remainders[path] = look.rest_of
@@ -307,15 +307,13 @@ class WholeFolders:
             self._ingestor.post(Withdrawn(place, f"files were removed from {path}"))
         return self._ingestor.is_durable(look.rest_of)
 
-    # Whether it is complete.
-
     def _look(self, path: str, half: bool, versions: Sequence[Record]) -> Look | None:
-        """In a thread. None when it is gone. `half`: it is kept as an incomplete one. `versions`: of its name."""
+        """Inspect a directory, in a thread. Return None if it is gone. `half` means that it is kept as incomplete."""
         folder = self._ingestor.root / path
         try:
             with self._reading:
                 tree, broken = _read(folder)
-                mark = tree.mark  # of thousands of files, and the loop asks for it, too
+                mark = tree.mark  # cache it here: it is slow for thousands of files, and the loop reads it
         except (FileNotFoundError, NotADirectoryError):
             return None
         paths = [entry.path for entry in tree.listing.entries]
@@ -361,7 +359,7 @@ class WholeFolders:
         return self._ingestor.fleet().routing_for(self._ingestor.node).settle_seconds
 
     def _rest_of(self, tree: Tree, versions: Sequence[Record]) -> Digest | None:
-        """The version that it was until files were removed, if nothing in it was written since."""
+        """Return the version that a directory was before it lost files, if nothing in it was written since."""
         since = (each.digest for each in versions if each.state is State.LIVE and tree.mtime_ns <= modified_ns(each))
         return next((digest for digest in since if self._ingestor.blobstore.trees.is_rest_of(digest, tree)), None)
 
@@ -370,13 +368,13 @@ class WholeFolders:
         return holds_others(names) and watcher is not None and not watcher.units.is_stated(path)
 
     def _marker(self, path: str) -> str | None:
-        """The file that the hosts file waits for."""
+        """Return the name of the completion marker that the hosts file sets for this directory's kind."""
         units = self._ingestor.watcher.units if self._ingestor.watcher is not None else None
         kind = self._ingestor.fleet().kind(units.found.get(path, "") if units is not None else "")
         return kind.complete if kind is not None else None
 
     def _is_kept_by_file(self, path: str, tree: Tree) -> bool:
-        """Whether each file in it is an artifact of its own already, as an older release made them: they stay so."""
+        """Return whether an older release already ingested every file separately. Such directories stay that way."""
         blobstore, files = self._ingestor.blobstore, 0
         for index, entry in enumerate(tree.listing.entries):
             if entry.type == "file":
@@ -387,7 +385,7 @@ class WholeFolders:
         return files > 0
 
     def _decide(self, path: str, waiting: Waiting, look: Look, began: float) -> float | None:
-        """When it is looked at again; None when it is to be taken in now."""
+        """Return when to inspect a directory again, or None to ingest it now."""
         now, watcher = time.monotonic(), self._ingestor.watcher
         if watcher is not None:
             watcher.watch_below(path, look.folders)
@@ -410,10 +408,8 @@ class WholeFolders:
             return None
         return max(now + pause, waiting.looked_at + settle)
 
-    # Taking it in.
-
     async def _copy(self, waiting: Waiting, look: Look, began: float) -> None:
-        """Of a run that goes on, what there is by now, unless it has not changed; then it is looked at again."""
+        """Copy a running job's directory if it has changed and is due, and schedule the next inspection."""
         path = waiting.found.path
         interval = self._ingestor.fleet().routing_for(self._ingestor.node).auto_sync_interval_seconds
         pause, taken = max(interval, look.tree.size_bytes / BYTES_PER_SECOND), waiting.taken
@@ -427,15 +423,15 @@ class WholeFolders:
         elif not is_due:
             pause = max(LOOK_SECONDS_MIN, taken[1] - time.monotonic())
         self._known(path)
-        if look.without_logs:  # new weights do not wait for the pace of its log
+        if look.without_logs:  # new weights must not wait for the log's interval
             pause = max(LOOK_SECONDS_MIN, self._settle_seconds)
-        if path in self._waiting:  # something happened during this look
+        if path in self._waiting:  # an event arrived during this inspection
             pause = min(pause, max(LOOK_SECONDS_MIN, self._settle_seconds))
         due = time.monotonic() + (pause if began > self._asked else 0.0)
         self._waiting[path] = Waiting(waiting.found, due, copied=began, taken=taken, had_writer=look.has_writer)
 
     def _name(self, found: FolderFound) -> str:
-        """Of its record; empty for one that no kind takes."""
+        """Return the artifact name, or "" if no kind matches."""
         kind = self._ingestor.fleet().kind(found.kind)
         per_node = kind is not None and kind.namespace == "node"
         return folder_name(name_of(kind.name, found.path, self._ingestor.node, per_node)) if kind is not None else ""
@@ -443,10 +439,10 @@ class WholeFolders:
     async def _accept(self, found: FolderFound, look: Look, take_over: bool) -> None:
         ingestor, path = self._ingestor, f"{found.path}/"
         name = self._name(found)
-        if not name:  # it was put, and published here: what its user makes of it is no artifact
+        if not name:  # a modified replica of a directory that was put is not an artifact
             self._take_apart(found.path, f"{path} was changed")
             return
-        status = await self._in_thread(os.stat, ingestor.root / path)  # afterwards its trainer may have deleted it
+        status = await self._in_thread(os.stat, ingestor.root / path)  # stat first: the trainer may delete it later
         seen = found_at(path, found.kind, status)
         accept = partial(ingestor.blobstore.accept_folder, take_over=take_over)
         if look.goes_on or look.tree.linked:
@@ -459,10 +455,11 @@ class WholeFolders:
             name = name_apart(name, INCOMPLETE)
             why = f"{found.path} is incomplete ({look.lacks}), and is kept as {name}"
             ingestor.report(Report("warning", "incomplete", why))
-        await ingestor.wait_for_space()  # its files have names of ours by now
+        await ingestor.wait_for_space()  # its files are already hard-linked or copied
         known = found.live or ingestor.is_new(name, seen, accepted)
         meta = ((OPEN_MARK,) if look.lacks else ()) + saved_before(look.tree, ingestor.manifest.versions(name))
-        if look.tree.linked:  # the user's folder stays as it is, and our copy may be evicted as replicas are
+        # the user's directory is left as it is, and the private copy may be evicted like a replica
+        if look.tree.linked:
             meta += (LINK_MARK, ROTATED_MARK)
         saved_ns = 0 if look.lacks else save_time_ns(look.tree)
         ingestor.put(name, Taken(accepted, meta=meta, saved_ns=saved_ns), known)
@@ -477,9 +474,9 @@ def _incomplete(lacks: str, code: Code = Code.CHECKPOINT_INCOMPLETE) -> Reason:
 
 
 def _read(folder: Path) -> tuple[Tree, str]:
-    """Return a folder's tree with the files that its links lead to, and the link that makes it incomplete, if any.
+    """Return a directory's tree with its symlink targets, and the symlink that makes it incomplete, if any.
 
-    A run's links are not followed: wandb links the checkpoints into it, which would be copied with each new log line.
+    A run's symlinks are not followed: wandb links checkpoints into it, which would be copied with each new log line.
     """
     tree, by_name = read_tree(folder), writer_of(folder.name, ())
     if by_name is not None and by_name.goes_on:

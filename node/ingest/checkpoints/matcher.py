@@ -1,8 +1,6 @@
-"""Which folders are one artifact each: those that the hosts file names, those that a known writer of checkpoints makes,
-and those that we keep or have published as one already.
+"""Decides which directories are ingested as one artifact. The files in them are not ingested separately.
 
-What lies in such a folder is nobody's candidate by itself. The names of a folder are enough to tell the first and the
-last; the second show by their own name or by what lies in them, as soon as the first file does.
+A directory qualifies if the hosts file names it, a known framework writes it, or it is already a directory artifact.
 """
 
 from __future__ import annotations
@@ -15,11 +13,11 @@ from node.ingest.checkpoints.frameworks import is_temp_file, will_be_renamed, wr
 from node.ingest.patterns import NO_GLOBS, KindPatterns, reserved
 from storage.archive.tree import read_tree
 
-NAMES_MAX = 1_000  # looked at in a folder: its writer's own files are among the first thousand, or it is no checkpoint
+NAMES_MAX = 1_000  # entries read per directory; a framework's own files are among the first thousand
 
 
 class Units:
-    """Of one root. `at` reads folders and is called from the watcher's threads; `around` reads nothing."""
+    """Matches the directories of one root. `at` and `find` do I/O and run in threads; `around` does no I/O."""
 
     def __init__(
         self,
@@ -28,19 +26,19 @@ class Units:
         usual: Mapping[str, Sequence[str]] = NO_GLOBS,
         mark_of: Callable[[str], int | None] = lambda path: None,
     ) -> None:
-        """`mark_of` tells the mark of a folder that is kept as one artifact."""
+        """`mark_of` returns the change token of an existing directory artifact, or None."""
         self._root = root
         self._stated, self._usual = KindPatterns(stated), KindPatterns(NO_GLOBS, usual)
         self._mark_of = mark_of
-        self.together = False  # whether the fleet can hold folders: until then each file goes by itself
-        self.found: dict[str, str] = {}  # folder → kind, as far as it was looked at
+        self.together = False  # whether all members support directory artifacts; otherwise files go separately
+        self.found: dict[str, str] = {}  # the kind of each directory that has matched so far
 
     def may_hold(self, folder: str) -> bool:
-        """Whether such a folder could lie below this one, or be it."""
+        """Return whether this directory or one below it could match."""
         return any(known.may_hold(folder) or known.kind_of(folder) for known in (self._stated, self._usual))
 
     def around(self, path: str) -> str | None:
-        """The folder that a path lies in, or is, if that was found to be one artifact."""
+        """Return the already matched directory that contains or equals a path."""
         if not self.found:
             return None
         parts = path.split("/")
@@ -48,7 +46,7 @@ class Units:
         return next((folder for folder in above if folder in self.found), None)
 
     def at(self, folder: str) -> bool:
-        """Whether a folder is one artifact; remembered if it is."""
+        """Return whether a directory matches, and remember it if so."""
         if folder in self.found:
             return True
         kind = None if reserved(folder) else self._kind_at(folder)
@@ -58,22 +56,21 @@ class Units:
         return True
 
     def find(self, path: str) -> str | None:
-        """The folder that a file lies in, if it is one artifact: the highest one."""
+        """Return the outermost matching directory that contains a file."""
         parts = path.split("/")
         above = ("/".join(parts[:count]) for count in range(1, len(parts)))
         return next((folder for folder in above if self.at(folder)), None)
 
     def is_stated(self, folder: str) -> bool:
-        """Whether the hosts file names it, whatever lies in it."""
+        """Return whether the hosts file names this directory explicitly."""
         return self._stated.kind_of(folder) is not None
 
     def is_kept(self, folder: str) -> bool:
-        """Whether it is an artifact just as it lies there now. Raises OSError."""
+        """Return whether a directory is already an artifact in its current state. Raises OSError."""
         mark = self._mark_of(f"{folder}/")
         return mark is not None and read_tree(os.path.join(self._root, folder)).mark == mark
 
     def forget(self, folder: str) -> None:
-        """It is gone, or goes file by file after all."""
         self.found.pop(folder, None)
 
     def _kind_at(self, folder: str) -> str | None:
@@ -93,4 +90,4 @@ class Units:
             with os.scandir(os.path.join(self._root, folder)) as names:
                 return [name.name for name in islice(names, NAMES_MAX)]
         except OSError:
-            return None  # a file, or gone, or not ours to read
+            return None  # not a directory, deleted or unreadable

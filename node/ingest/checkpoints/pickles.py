@@ -1,9 +1,7 @@
-"""What the pickles in a checkpoint tell of its other files, read in a process of its own.
+"""Extracts shard information from a checkpoint's pickles. Runs as a subprocess: `python -I -S pickles.py < FILE`.
 
-A pickle is a program. Nothing that it names is imported or run here; still, a few bytes of one can ask for any amount
-of memory, or for years of hashing. So this process has limits, and the agent goes on when it dies of them.
-
-    python -I -S pickles.py < FILE        prints what `told` returns, as JSON
+Nothing that a pickle names is imported or run, but a few bytes can still demand unlimited memory or CPU time. This
+process therefore has resource limits, and the agent survives its death. It prints the result of `extract` as JSON.
 """
 
 from __future__ import annotations
@@ -16,18 +14,18 @@ import zipfile
 from io import BytesIO
 from typing import Any, BinaryIO
 
-MEMORY_BYTES_MAX = 1 << 30  # a `.metadata` of 32 MiB takes half of it
-PROCESSOR_SECONDS_MAX = 60  # and that one takes ten
-ANSWER_BYTES_MAX = 16 << 20  # files in a checkpoint are counted in thousands
-SAVED_BYTES_MAX = 64 << 20  # what `torch.save` wrote, without the tensors
+MEMORY_BYTES_MAX = 1 << 30  # a `.metadata` of 32 MiB needs half of this
+PROCESSOR_SECONDS_MAX = 60  # the same file needs ten seconds
+ANSWER_BYTES_MAX = 16 << 20  # a checkpoint has at most thousands of files
+SAVED_BYTES_MAX = 64 << 20  # the pickle inside a `torch.save` file, without the tensors
 
 Told = dict[str, Any]
 
 
 class _Stub:
-    """Stands for whatever a pickle names, takes what is done to it, and does nothing."""
+    """Replaces every class that a pickle names, and ignores all operations."""
 
-    __slots__ = ()  # there are several for each piece of a tensor
+    __slots__ = ()  # there are several instances per tensor chunk
 
     def __init__(self, *_args: object, **_named: object) -> None:
         pass
@@ -43,7 +41,7 @@ class _Stub:
 
 
 class _Reader(pickle.Unpickler):
-    """Imports and runs nothing that a pickle names."""
+    """An unpickler that imports and runs nothing."""
 
     def __init__(self, content: bytes, stubs: dict[str, type[_Stub]]) -> None:
         super().__init__(BytesIO(content))
@@ -53,14 +51,13 @@ class _Reader(pickle.Unpickler):
         return self._stubs.get(name, _Stub)
 
     def persistent_load(self, _name: object) -> None:
-        """Where `torch.save` stands for the numbers of a tensor."""
+        """Ignore a reference to tensor data."""
 
 
 def shards(content: bytes) -> dict[str, int]:
-    """The files that a `.metadata` of torch.distributed.checkpoint names, and how long each is at least.
+    """Return the minimum size of each shard that a torch.distributed.checkpoint `.metadata` names.
 
-    In it stands a `_StorageInfo` for each piece of a tensor: a file, an offset and a length
-    (torch/distributed/checkpoint/filesystem.py). All else in it is passed over.
+    It has a `_StorageInfo` with file, offset and length per tensor chunk (torch/distributed/checkpoint/filesystem.py).
     """
     ends: dict[Any, Any] = {}
 
@@ -79,10 +76,10 @@ def shards(content: bytes) -> dict[str, int]:
 
 
 def ranks(content: bytes) -> Told:
-    """On how many ranks DeepSpeed divided an optimizer and a model, as each of its files says; 0 where it does not.
+    """Return DeepSpeed's optimizer and model partition counts, or 0 for a count that the file does not state.
 
-    The first is a number, or one for each group of parameters, of which the largest counts
-    (deepspeed/utils/zero_to_fp32.py, parse_optim_states; deepspeed/runtime/engine.py, _save_checkpoint).
+    The optimizer may have one count per parameter group, of which the largest applies (deepspeed/utils/zero_to_fp32.py,
+    parse_optim_states; deepspeed/runtime/engine.py, _save_checkpoint).
     """
     saved = _Reader(content, {}).load()
     if not isinstance(saved, dict):
@@ -98,7 +95,7 @@ def ranks(content: bytes) -> Told:
 
 
 def told(file: BinaryIO) -> Told:
-    """`shards` of a `.metadata`, or what `ranks` says of a file of `torch.save`. Raises nearly anything."""
+    """Return `shards` of a `.metadata`, or `ranks` of a `torch.save` file. Bad input can raise any exception."""
     if not zipfile.is_zipfile(file):
         file.seek(0)
         return {"shards": shards(file.read())}
@@ -109,7 +106,7 @@ def told(file: BinaryIO) -> Told:
 
 
 def answer(file: BinaryIO) -> str:
-    """`told`, as JSON; null for garbage, which makes an unpickler raise nearly anything. Raises MemoryError."""
+    """Return the result of `extract` as JSON, or null for bad input. Raises MemoryError."""
     try:
         said = json.dumps(told(file))
     except MemoryError:

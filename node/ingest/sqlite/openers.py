@@ -1,10 +1,8 @@
-"""Whether a process of this host has a database open.
+"""Detects whether a process on this host has a database open.
 
-SQLite forbids that processes on two hosts use one database at a time, however carefully each locks: a write-ahead log
-is shared through memory, and what one of them maps, cuts off or resets is pulled from under the other. So on a root
-that other hosts use as well, a live database may be opened only where its own program runs. Linux tells of it in two
-places: every lock in `/proc/locks`, whoever holds it (a connection with a write-ahead log always holds one), and every
-open file below `/proc/<pid>/fd`, for those processes whose files we may see.
+SQLite does not support processes on two hosts using one database, because the WAL index is shared memory. On a shared
+root, only the host that runs the database's program may therefore open it. The evidence is `/proc/locks`, which shows
+the locks of all users (a WAL connection always holds one), and the readable entries of `/proc/<pid>/fd`.
 """
 
 from __future__ import annotations
@@ -20,13 +18,13 @@ _LOCK = re.compile(r"^\d+:\s(?:-> )?\S+\s+\S+\s+\S+\s+(-?\d+)\s+([0-9a-f]+):([0-
 
 
 def opened_here(database: Path, proc: Path = PROC) -> bool:
-    """Whether another process of this host certainly has it open. False where that cannot be seen."""
+    """Return whether another process on this host certainly has the database open."""
     files = _identities(database)
     return not files.isdisjoint(_locked(proc)) or not files.isdisjoint(_opened(proc, database.name))
 
 
 def _identities(database: Path) -> set[tuple[int, int]]:
-    """Device and inode of the database and of the files that SQLite keeps beside it."""
+    """Return the device and inode of the database and of its sidecar files."""
     found = set()
     for suffix in ("", "-wal", "-shm", "-journal"):
         try:
@@ -38,7 +36,7 @@ def _identities(database: Path) -> set[tuple[int, int]]:
 
 
 def _locked(proc: Path) -> Iterator[tuple[int, int]]:
-    """Files with a lock of another process (proc_locks(5)); the device numbers are in hexadecimal."""
+    """Yield the files that other processes have locked (proc_locks(5)). Device numbers are hexadecimal."""
     try:
         with (proc / "locks").open("rb") as locks:
             text = locks.read(LOCKS_BYTES_MAX).decode(errors="replace")
@@ -50,7 +48,7 @@ def _locked(proc: Path) -> Iterator[tuple[int, int]]:
 
 
 def _opened(proc: Path, name: str) -> Iterator[tuple[int, int]]:
-    """Files of this name, or beginning with it, that processes have open whose descriptors we may read."""
+    """Yield the files whose names start with `name` and that other visible processes have open."""
     for process in _entries(proc):
         if not process.isdecimal() or int(process) == os.getpid():
             continue
@@ -61,11 +59,11 @@ def _opened(proc: Path, name: str) -> Iterator[tuple[int, int]]:
                     status = os.stat(folder / descriptor)
                     yield status.st_dev, status.st_ino
             except OSError:
-                continue  # closed meanwhile
+                continue  # closed in the meantime
 
 
 def _entries(folder: Path) -> list[str]:
     try:
         return os.listdir(folder)
     except OSError:
-        return []  # another user's process, or one that has ended
+        return []  # the process belongs to another user, or has exited

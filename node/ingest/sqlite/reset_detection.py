@@ -1,9 +1,8 @@
-"""Whether a database goes on or was begun anew, and which earlier versions therefore stay under names of their own.
+"""Detects that a database was deleted and recreated, and keeps its earlier versions under separate names.
 
-Versions of a database are dropped since each holds what the older ones held. One that was deleted and made anew does
-not. So every version notes some of its rows (`rows`) in its record, where a new machine with the old one's name finds
-them too; an earlier version of which the new one has no row at all is set apart as `NAME~<its time>`. Each version is
-looked at once: the record also notes which ones were known by then.
+Retention drops old versions because newer ones contain their rows, which is false after a reset. Each record therefore
+carries a row sample (`row_sample`), which a replacement machine can read too. An earlier version that shares no sampled
+row with the new one is kept as `NAME~<its time>`. The record also lists the versions already compared.
 """
 
 from __future__ import annotations
@@ -20,8 +19,8 @@ from protocol.names import name_apart
 from protocol.replication.lineage import KNOWN_HEX, NOTE, compared_with
 from protocol.values import Digest, Record, State
 
-KNOWN_MAX = 16  # versions in a record's note; a kind that keeps more versions has the older ones looked at again
-APART_MAX = 3  # names made within an hour without one version that goes on: the rows themselves are being rewritten
+KNOWN_MAX = 16  # compared versions listed in a record; older ones are compared again
+APART_MAX = 3  # this many consecutive resets within an hour mean that the application rewrites its rows
 APART_SECONDS = 3600.0
 
 Apart = tuple[tuple[Record, str], ...]
@@ -29,7 +28,7 @@ Apart = tuple[tuple[Record, str], ...]
 
 @dataclass(frozen=True, slots=True)
 class Judged:
-    """What a new version's record and its put say of those before it; `sentence` is for the log, if there is news."""
+    """The result of a check: meta fields for the new record, versions to keep separately, and a log message."""
 
     note: tuple[tuple[str, str], ...] = ()
     apart: Apart = ()
@@ -38,15 +37,15 @@ class Judged:
 
 @dataclass(slots=True)
 class Lineage:
-    """Of one database. `judge` runs in a thread, one call at a time."""
+    """Checks one database. `judge` runs in a thread, one call at a time."""
 
-    private: Callable[[Digest], Path]  # where a version's own copy would lie
+    private: Callable[[Digest], Path]  # returns the path that a version's private copy would have
     clock: Callable[[], float] = time.monotonic
-    _made_seconds: list[float] = field(default_factory=list)  # when names were made, since a version last went on
+    _made_seconds: list[float] = field(default_factory=list)  # the times of the consecutive resets
     _rewritten: bool = False
 
     def judge(self, copy: Path, versions: Sequence[Record], stop: Callable[[], bool] = lambda: False) -> Judged:
-        """Compare a copy at rest with the versions that this writer made before, the newest first."""
+        """Compare a snapshot with this writer's earlier versions, which are given newest first."""
         live = [version for version in versions if version.state is State.LIVE]
         left = self._left(copy, live, not self._rewritten, stop)
         note = _note(_sampled(copy, stop), live)
@@ -64,7 +63,7 @@ class Lineage:
         return Judged(note, apart, message)
 
     def _left(self, copy: Path, versions: Sequence[Record], scan: bool, stop: Callable[[], bool]) -> list[Record]:
-        """The versions of which the copy has nothing, without those that a later one of them has looked at."""
+        """Return the versions that share no row with the copy, except those that a later version was compared with."""
         left: list[Record] = []
         looked_at: set[str] = set()
         for version in versions:
@@ -74,7 +73,7 @@ class Lineage:
                 if noted is not None and not _goes_on(copy, noted, scan, stop):
                     left.append(version)
                 elif noted is None and version is versions[0] and not _has_note(version) and not private.exists():
-                    left.append(version)  # of an older release, and its bytes lie elsewhere: it may be all there was
+                    left.append(version)  # from an older release and stored elsewhere: it may be the only data
             looked_at.update(_read(version)[1])
         return left
 
@@ -83,14 +82,14 @@ def _goes_on(copy: Path, earlier: Sample, scan: bool, stop: Callable[[], bool]) 
     try:
         return continues(copy, earlier, scan=scan, stop=stop)
     except sqlite3.Error:
-        return False  # one name too many is no loss
+        return False  # keeping an extra version is harmless
 
 
 def _sampled(copy: Path, stop: Callable[[], bool]) -> Sample | None:
     try:
         return sample(copy, stop)
     except sqlite3.Error:
-        return None  # no such copy, or no database
+        return None  # the copy is missing or is not a database
 
 
 def _note(rows: Sample | None, versions: Sequence[Record]) -> tuple[tuple[str, str], ...]:
@@ -99,7 +98,7 @@ def _note(rows: Sample | None, versions: Sequence[Record]) -> tuple[tuple[str, s
 
 
 def _read(version: Record) -> tuple[Sample | None, list[str]]:
-    """The note in a record. Empty for a version of an older release, or of a database without rows."""
+    """Return a record's row sample and compared versions. Older releases and empty databases have no sample."""
     note = next((value for key, value in version.meta if key == NOTE and isinstance(value, str)), "")
     return Sample.read(note.partition("/")[0]), compared_with(version)
 
@@ -113,6 +112,6 @@ def _short(version: Record) -> str:
 
 
 def _label(version: Record) -> str:
-    """The time of a version, as it stands in the name that it gets; of a file that a scan found, of its last write."""
+    """Return the time for the name of a kept version. For a pre-existing file this is its mtime."""
     seconds = version.hlc if version.hlc < SCANNED_MAX else stamp_ms(version.hlc) / 1000
     return time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(seconds))

@@ -1,8 +1,7 @@
-"""Sixteen rows of a database, by which a later copy of it is known again.
+"""Samples 16 rows of a database, to recognize later whether a snapshot continues it or is a new database.
 
-Neither the inode nor a counter in its header tells whether a database goes on or was begun anew under the same name, so
-its rows do. Those of the largest table are noted by their content; where each stood is only a hint, since VACUUM may
-number them anew. All that is read here are copies that nobody writes.
+Neither the inode nor a header counter shows a reset, so rows of the largest table are compared by content hash. Their
+rowids are only hints, because VACUUM may renumber them. This module reads only immutable copies.
 """
 
 from __future__ import annotations
@@ -21,11 +20,11 @@ from pathlib import Path
 from node.ingest.sqlite.checks import load_schema
 from node.ingest.sqlite.snapshot import connect_at_rest
 
-OPENING = 5  # rows that only count together
+OPENING = 5  # the first sampled rows count only if all of them match, because two databases may start alike
 SAMPLED = 16
-BETWEEN = 6  # of them; the others are from both ends: old rows are deleted at one, new ones appended at the other
-COUNTED_MAX = 4096  # rows of a table that are counted to find the largest; the widest range of numbers decides beyond
-VALUE_BYTES_MAX = 64 << 10  # of a blob; its length counts as well
+BETWEEN = 6  # rows from the middle; the rest come from both ends, where rows are deleted and appended
+COUNTED_MAX = 4096  # rows counted to find the largest table; beyond this, the widest rowid range wins
+VALUE_BYTES_MAX = 64 << 10  # the hashed prefix of a blob; its length is hashed too
 HASH_BYTES = 8
 _NOTE = re.compile(r"([0-9a-f]{16})\.([1-9]\d{0,4})\.((?:-?[0-9a-f]{0,16}:[0-9a-f]{16},){1,16})")
 _ROWID_WORDS = ("rowid", "_rowid_", "oid")
@@ -40,12 +39,11 @@ Values = tuple[object, ...]
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """Made of one copy of a database, looked for in the next. `columns` is how many a row had: later ones are added
-    behind them."""
+    """A row sample. `columns` is the column count at the time, because later migrations append columns."""
 
-    table: str  # a hash of its name, which may be long
+    table: str  # a hash of the table name, which may be long
     columns: int
-    rows: tuple[tuple[int | None, str], ...]  # row number, where the table has such, and hash of the values
+    rows: tuple[tuple[int | None, str], ...]  # the rowid, if the table has one, and the hash of the values
 
     def text(self) -> str:
         rows = "".join(f"{'' if rowid is None else format(rowid, 'x')}:{content}," for rowid, content in self.rows)
@@ -53,7 +51,7 @@ class Sample:
 
     @classmethod
     def read(cls, text: str) -> Sample | None:
-        """As `text` wrote it; None for anything else, as a node of another release may have written."""
+        """Parse the output of `text`. Return None for anything else, such as another release's format."""
         found = _NOTE.fullmatch(text)
         if found is None:
             return None
@@ -61,13 +59,12 @@ class Sample:
         try:
             return cls(found[1], int(found[2]), tuple((int(r, 16) if r else None, content) for r, content in rows))
         except ValueError:
-            return None  # a minus without a number
+            return None  # a minus sign without digits
 
 
 @dataclass(frozen=True, slots=True)
 class _Table:
-    """A table of an opened copy; names are quoted. `rowid`: what its row numbers go by, "" where it has none. `keyed`:
-    they are a column of their own, so that nothing numbers the rows anew."""
+    """A table, with quoted names. `rowid` is "" if there is none. `keyed` rowids are a column, so VACUUM keeps them."""
 
     connection: sqlite3.Connection
     name: str
@@ -77,7 +74,7 @@ class _Table:
     keyed: bool
 
     def read(self, columns: int, condition: str = "", *parameters: int) -> Iterator[tuple[int | None, Values]]:
-        """Rows with their first columns; of a long blob only its length and its beginning."""
+        """Yield rows with their first `columns` values. A long blob is reduced to its length and prefix."""
         names = self.columns[:columns]
         long = [f"typeof({name}) = 'blob' AND length({name}) > {VALUE_BYTES_MAX}" for name in names]
         values = [f"CASE WHEN {is_long} THEN NULL ELSE {name} END" for name, is_long in zip(names, long, strict=True)]
@@ -102,7 +99,7 @@ class _Table:
             return blob.read(VALUE_BYTES_MAX)
 
     def ends(self) -> tuple[int, int]:
-        """The lowest and the highest row number."""
+        """Return the lowest and the highest rowid."""
         lowest, highest = (
             self.connection.execute(f"SELECT {end}({self.rowid}) FROM {self.name}").fetchone()[0]  # noqa: S608
             for end in ("min", "max")
@@ -110,7 +107,7 @@ class _Table:
         return int(lowest), int(highest)
 
     def size(self) -> tuple[int, int]:
-        """Rows, as far as they are counted, and the range of their numbers."""
+        """Return the row count, capped at `COUNTED_MAX`, and the rowid range."""
         counted = f"SELECT count(*) FROM (SELECT 1 FROM {self.name} LIMIT {COUNTED_MAX})"  # noqa: S608
         count = int(self.connection.execute(counted).fetchone()[0])
         if count < COUNTED_MAX or not self.rowid:
@@ -119,9 +116,9 @@ class _Table:
         return count, highest - lowest
 
     def spread(self) -> Iterator[tuple[int | None, Values]]:
-        """Rows from both ends and from between."""
+        """Yield rows from both ends and from the middle."""
         columns, between = len(self.columns), BETWEEN if self.rowid else 0
-        if not self.key:  # all names of the row number are taken by columns
+        if not self.key:  # columns shadow every alias of the rowid
             yield from self.read(columns, f"LIMIT {SAMPLED}")
             return
         ends = (SAMPLED - between) // 2
@@ -135,7 +132,7 @@ class _Table:
 
 
 def sample(database: Path, stop: Callable[[], bool] = lambda: False) -> Sample | None:
-    """Rows spread over the largest table of a copy; None when it has no rows. Raises sqlite3.Error."""
+    """Sample the largest table of a copy. Return None if there are no rows. Raises sqlite3.Error."""
     with closing(_opened(database, stop)) as connection:
         table = _largest(connection)
         if table is None:
@@ -145,8 +142,7 @@ def sample(database: Path, stop: Callable[[], bool] = lambda: False) -> Sample |
 
 
 def continues(database: Path, earlier: Sample, *, scan: bool = True, stop: Callable[[], bool] = lambda: False) -> bool:
-    """Whether a copy has any of these rows: where they stood or, with `scan`, anywhere in their table. Of the first
-    ones it has to have all, since two databases may begin alike. Raises sqlite3.Error."""
+    """Return whether a copy has a sampled row, at its old rowid or, with `scan`, anywhere. Raises sqlite3.Error."""
     with closing(_opened(database, stop)) as connection:
         named = (table for table in _tables(connection) if _short(table.name) == earlier.table)
         table = next(named, None) or _largest(connection)
@@ -167,7 +163,7 @@ def continues(database: Path, earlier: Sample, *, scan: bool = True, stop: Calla
 
 def _opened(database: Path, stop: Callable[[], bool]) -> sqlite3.Connection:
     connection = connect_at_rest(database, stop)
-    connection.text_factory = bytes  # a text need not be one
+    connection.text_factory = bytes  # text values may be invalid UTF-8
     try:
         load_schema(connection)
     except sqlite3.Error:
@@ -177,9 +173,9 @@ def _opened(database: Path, stop: Callable[[], bool]) -> sqlite3.Connection:
 
 
 def _tables(connection: sqlite3.Connection) -> Iterator[_Table]:
-    """The ordinary tables that users made, with their stored columns."""
+    """Yield the ordinary user tables, with their stored columns."""
     for (name,) in connection.execute(_TABLES).fetchall():
-        with suppress(UnicodeDecodeError):  # no statement could name it
+        with suppress(UnicodeDecodeError):  # a statement cannot refer to a name that is not UTF-8
             described = connection.execute(_COLUMNS, (name.decode(),)).fetchall()
             columns = tuple(quoted(column.decode()) for column, _, _ in described)
             key = tuple(quoted(column.decode()) for column, place, _ in sorted(described, key=itemgetter(1)) if place)
@@ -189,7 +185,7 @@ def _tables(connection: sqlite3.Connection) -> Iterator[_Table]:
 
 
 def _rowid_of(connection: sqlite3.Connection, table: str, columns: Sequence[str]) -> str:
-    """The first name of the row number that is not a column's own; "" where there is none."""
+    """Return the first rowid alias that no column shadows, or "" if there is none."""
     taken = {column.lower() for column in columns}
     word = next((word for word in _ROWID_WORDS if quoted(word) not in taken), "")
     try:
@@ -200,14 +196,14 @@ def _rowid_of(connection: sqlite3.Connection, table: str, columns: Sequence[str]
 
 
 def _largest(connection: sqlite3.Connection) -> _Table | None:
-    """The table with the most rows, as far as a quick look tells; None when all are empty."""
+    """Return the table with approximately the most rows, or None if all are empty."""
     ranked = [(table.size(), table.name, table) for table in _tables(connection)]
     (count, _), _, table = max(ranked, key=itemgetter(0, 1), default=((0, 0), "", None))
     return table if count else None
 
 
 def _hash(values: Values) -> str:
-    """Of the values and their types; texts are bytes here, since a text need not be one."""
+    """Hash a row's values and their types. Text values arrive as bytes."""
     content = blake2b(digest_size=HASH_BYTES)
     for value in values:
         if isinstance(value, bytes):
@@ -224,7 +220,7 @@ def _short(name: str) -> str:
 
 
 def quoted(name: str) -> str:
-    """The name of a table or a column as it may stand in a statement."""
+    """Quote a table or column name for use in a statement."""
     return '"' + name.replace('"', '""') + '"'
 
 

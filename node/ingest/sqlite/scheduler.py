@@ -1,11 +1,8 @@
-"""Watched SQLite databases: when each gets its next snapshot, and what becomes of it.
+"""Schedules snapshots of the watched SQLite databases and ingests them. A locked database does not delay the others.
 
-A snapshot is accepted like any artifact. Databases wait for nobody but themselves: one that its writers keep locked is
-tried again after the others.
-
-On a root that other hosts use as well, a live database is opened only where one of its own processes runs, or where the
-hosts file says so (`openers`). What nobody here has open is copied without opening it, once it is quiet, by the host
-that copied it last, else by the first of the group.
+On a shared root, a live database is opened only on the host where its program runs (`openers`) or on the configured
+`snapshot_host`. Otherwise its files are copied once they stop changing, by the host that copied them last or else by
+the first host of the group.
 """
 
 from __future__ import annotations
@@ -38,38 +35,38 @@ from storage.blobstore.access import umask_meta
 from storage.errors import StoreError
 from storage.mounts import network_file_system
 
-AT_ONCE = 2  # snapshots under way, in threads of their own: a locked one holds up neither the disk's nor the others
-SLOW_SECONDS = 1.0  # a copy that takes longer keeps no quick one waiting
-SHARE_MAX = 0.1  # of the time goes into snapshots of one database: then they are stretched
-LOOK_SECONDS = 0.1  # between looks for a database that is due
-LOCKED_BUSY_SECONDS = 1.0  # how long one that was locked last time may hold up a thread
+AT_ONCE = 2  # concurrent snapshots, in dedicated threads so that a locked database blocks no other work
+SLOW_SECONDS = 1.0  # a database whose copy takes longer must not delay the quick ones
+SHARE_MAX = 0.1  # the share of time spent on snapshots of one database; the interval is stretched to keep it
+LOOK_SECONDS = 0.1  # between checks for a database that is due
+LOCKED_BUSY_SECONDS = 1.0  # how long to wait for a database that was locked at the last attempt
 LOCKED_AGAIN_SECONDS = 5.0
-LEFT_SECONDS = 600.0  # a host that has not copied a change for so long may be dead
+LEFT_SECONDS = 600.0  # a host that has not copied a change for this long may be dead
 
 
 @dataclass(slots=True)
 class Database:
-    """One watched database: when it last had a snapshot, and whether it changed since."""
+    """The snapshot state of one watched database."""
 
     kind: str
     path: str
     live: bool
     facts: SnapshotFacts | None = None
-    taken_at: float = 0.0  # the last snapshot, as people read the time
+    taken_at: float = 0.0  # the wall-clock time of the last snapshot
     digest: Digest = b""  # of the last snapshot
     due_seconds: float = 0.0
-    asked_seconds: float = 0.0  # somebody wants to know that all committed before is safe
-    looked_seconds: float = -1.0  # when the last look that has ended began
-    cost_seconds: float = 0.0  # of the last look at it: waiting for its writers costs nothing
+    asked_seconds: float = 0.0  # when a caller last asked for all earlier commits to be saved
+    looked_seconds: float = -1.0  # when the last finished attempt began
+    cost_seconds: float = 0.0  # the duration of the last attempt, without the time spent waiting for writers
     wanted: bool = True
     running: bool = False
-    elsewhere: bool = False  # another host's to copy: whether it does is looked at again, though nothing changes here
-    locked: bool = False  # by its writers, at the last try
-    trouble: Reason = NO_REASON  # why what changed since the last snapshot is not safe
+    elsewhere: bool = False  # another host must copy it; this node keeps checking that it does
+    locked: bool = False  # its writers had it locked at the last attempt
+    trouble: Reason = NO_REASON  # why the changes since the last snapshot are not saved
 
     @property
     def taken(self) -> str:
-        """When it had its last snapshot, for people."""
+        """The time of the last snapshot, for messages."""
         return time.strftime("%H:%M:%S", time.localtime(self.taken_at))
 
     @property
@@ -85,27 +82,28 @@ class Database:
 
     @property
     def is_slow(self) -> bool:
-        """Whether its next look is expected to hold up a thread."""
+        """Whether the next attempt is expected to occupy a thread for long."""
         return self.locked or (self.facts is not None and self.facts.seconds > SLOW_SECONDS)
 
 
 class Databases:
-    """All of one root. On the event loop, except for `_take`."""
+    """Schedules all databases of one root. Runs on the event loop, except `_take` and `judge`."""
 
     def __init__(self, ingestor: IngestContext) -> None:
         self._ingestor = ingestor
         self._known: dict[str, Database] = {}
-        self._found = asyncio.Event()  # while none is known nothing is due, and nobody wakes to look
-        self._lineages: dict[str, Lineage] = {}  # by path: they outlive a database that is deleted and made anew
-        self.until_seconds = math.inf  # by then a snapshot must have ended
+        self._found = asyncio.Event()  # lets `run` sleep while there is no database
+        self._lineages: dict[str, Lineage] = {}  # by path; kept when a database is deleted
+        self.until_seconds = math.inf  # the loop time by which every snapshot must have ended
         self._threads = ThreadPoolExecutor(AT_ONCE, thread_name_prefix="snapshot")
 
     def __contains__(self, path: str) -> bool:
         return path in self._known
 
     def takes(self, found: Found) -> bool:
-        """Whether a database goes by snapshots. One at rest is accepted as the file that it is, unless its kind says
-        otherwise, or its last version was a snapshot: then the file would be sent once more with other bytes."""
+        """Return whether a database is ingested as snapshots. One at rest is ingested as a plain file, unless its kind
+        requires snapshots or its last version was one, in which case the file would be sent again with other bytes.
+        """
         kind = self._ingestor.fleet().kind(found.kind)
         if not found.at_rest or found.path in self._known or (kind is not None and kind.snapshot is not None):
             return True
@@ -122,19 +120,18 @@ class Databases:
         self._known.pop(path, None)
 
     def ask(self, path: str = "") -> float:
-        """Look at all of them (or one) at once: a look that begins from now on answers everybody who asked before."""
+        """Request an immediate attempt for all databases, or the one at `path`. Return the time of the request."""
         now = asyncio.get_running_loop().time()
         for database in self._at(path):
             database.asked_seconds = now
         return now
 
     def unanswered(self, asked_seconds: float, path: str = "") -> list[str]:
-        """Which of them have not been looked at since; one that failed has been."""
+        """Return the databases with no finished attempt since the request. A failed attempt counts as finished."""
         return [database.path for database in self._at(path) if database.looked_seconds < asked_seconds]
 
     async def unsaved(self) -> dict[str, Reason]:
-        """By the name of the artifact: why the latest changes of a database are not safe. Two stats each tell that it
-        has changed since its last snapshot; nothing is opened."""
+        """Return, by artifact name, why a database's latest changes are not saved. Costs two stats per database."""
         known = [database for database in self._known.values() if database.facts is not None]
         changed = await asyncio.to_thread(lambda: [database for database in known if self.has_changed(database.path)])
         since = {self.name_of(d.kind, d.path): d.changed for d in changed}
@@ -143,27 +140,26 @@ class Databases:
         return since | first | self.troubles()
 
     def has_changed(self, path: str) -> bool:
-        """Whether a database may hold more than its last snapshot."""
+        """Return whether a database may have changed since its last snapshot."""
         facts = self._known[path].facts if path in self._known else None
         return facts is None or not facts.unchanged_since(self._ingestor.root / path)
 
     def snapshots(self) -> list[Digest]:
-        """The digest of each database's latest snapshot."""
+        """Return the digest of each database's latest snapshot."""
         return [database.digest for database in self._known.values() if database.digest]
 
     def troubles(self, path: str = "") -> dict[str, Reason]:
-        """Why changes are not safe, by the name of the artifact."""
+        """Return the snapshot failures by artifact name."""
         return {self.name_of(d.kind, d.path): d.trouble for d in self._at(path) if d.trouble}
 
     def _at(self, path: str) -> list[Database]:
-        """All of them, or the one at a path."""
         return [database for database in self._known.values() if path in ("", database.path)]
 
     def close(self) -> None:
         self._threads.shutdown(wait=False, cancel_futures=True)
 
     async def run(self) -> None:
-        """Take the snapshots that are due, for ever."""
+        """Take snapshots as they become due, until cancelled."""
         async with asyncio.TaskGroup() as under_way:
             while True:
                 for database in self._due():
@@ -175,7 +171,7 @@ class Databases:
                 await asyncio.sleep(LOOK_SECONDS)
 
     def _due(self) -> list[Database]:
-        """As many as may begin now. One thread is kept for those that are quick: they wait for no large one."""
+        """Return the databases to snapshot now. One thread is reserved for quick ones."""
         now = asyncio.get_running_loop().time()
         running = [database for database in self._known.values() if database.running]
         due = [d for d in self._known.values() if not d.running and d.is_due(now) and not self._is_too_late(d, now)]
@@ -186,7 +182,7 @@ class Databases:
         return begun + slow[: min(free - len(begun), AT_ONCE - 1 - sum(d.is_slow for d in running))]
 
     def _is_too_late(self, database: Database, now: float) -> bool:
-        """Whether a copy would not end before this agent does: then it is not begun, and said to be missing."""
+        """Return whether a snapshot would not end before the agent stops, and if so record it as missing."""
         expected = database.facts.seconds if database.facts is not None else 0.0
         if now + expected <= self.until_seconds:
             return False
@@ -207,13 +203,13 @@ class Databases:
             if taken is not None:
                 old = not database.live and await loop.run_in_executor(self._threads, self._lay_here, database.path)
                 self._put(database, taken, known=not old)
-        except Exception as error:  # a database that cannot be copied must not end the snapshots of the others
+        except Exception as error:  # one database's failure must not stop the snapshots of the others
             locked = isinstance(error, SourceBusyError)
             database.wanted = True
             database.cost_seconds = 0 if locked else loop.time() - started
             self._failed(database, error)
         finally:
-            # Nothing new came of a transaction that is under way: what it commits is still to come.
+            # An unchanged snapshot may mean an open transaction that will commit soon, so retry early.
             brief = locked or (not database.trouble and database.digest == before)
             pause = LOCKED_AGAIN_SECONDS if brief else self._interval()
             database.due_seconds = loop.time() + max(pause, database.cost_seconds * (1 / SHARE_MAX - 1))
@@ -222,7 +218,7 @@ class Databases:
     def _put(self, database: Database, taken: Taken, known: bool) -> None:
         self._ingestor.put(self.name_of(database.kind, database.path), taken, known)
         before = self._ingestor.manifest.place(database.path)
-        if before is not None:  # from when it was at rest, and accepted as the file that it was
+        if before is not None:  # it was ingested as a plain file while it was at rest
             self._ingestor.post(Withdrawn(before, f"the database {database.path} was opened and changed"))
 
     def _failed(self, database: Database, problem: Exception) -> None:
@@ -241,7 +237,7 @@ class Databases:
         return name_of(kind, path, node or self._ingestor.node, known is not None and known.namespace == "node")
 
     def _lay_here(self, path: str) -> bool:
-        """Whether a database is as the first scan found it. With a write-ahead log its own file does not tell."""
+        """Return whether a database is pre-existing. The WAL is checked too, because commits go there first."""
         late, now_ns = self._ingestor.preexisting, time.time_ns()
         with contextlib.suppress(OSError):
             log = log_identity(str(self._ingestor.root / path))
@@ -252,13 +248,13 @@ class Databases:
         return True
 
     def _stands(self, database: Database) -> bool:
-        """Whether the last snapshot became a version (a disk that failed may have lost it), or was deleted since."""
+        """Return whether the last snapshot became a version (a disk failure may have lost it) or was deleted since."""
         versions = self._ingestor.manifest.versions(self.name_of(database.kind, database.path))
         deleted = bool(versions) and versions[0].state is not State.LIVE
         return deleted or any(version.digest == database.digest for version in versions)
 
     def versions(self, kind: str, path: str) -> list[Record]:
-        """What the hosts of this root have made of a database, the newest first."""
+        """Return the versions of a database from all hosts that share this root, newest first."""
         group = self._group()
         names = dict.fromkeys(self.name_of(kind, path, member) for member in group)
         versions = [version for name in names for version in self._ingestor.manifest.versions(name)]
@@ -268,24 +264,22 @@ class Databases:
         return self._ingestor.fleet().nfs_members(self._ingestor.node) or (self._ingestor.node,)
 
     def _named(self) -> NodeId | None:
-        """The host that is to copy the databases of this root. A name that is stated for all roots may be no host of
-        this one: then nobody would."""
+        """Return the configured `snapshot_host`, unless it does not share this root and so could not copy anything."""
         named = self._ingestor.fleet().routing_for(self._ingestor.node).snapshot_host
         return named if named in self._group() else None
 
     def _turn(self, versions: Sequence[Record]) -> NodeId:
-        """Who copies a database of a shared root that no process of its own host has open."""
+        """Return the host that copies a database on a shared root if no local process has it open."""
         return self._named() or (versions[0].origin if versions else self._group()[0])
 
     def judge(self, path: str, copy: Path, versions: Sequence[Record]) -> Judged:
-        """In a thread: whether a copy at rest of this database goes on with its earlier versions."""
+        """Check whether the database was reset since its earlier versions. Runs in a thread."""
         store = self._ingestor.blobstore.store
         lineage = self._lineages.setdefault(path, Lineage(lambda digest: store.root / store.private_path(digest)))
         return lineage.judge(copy, versions, self._stopping)
 
     def _take(self, database: Database, versions: Sequence[Record], stands: bool, turn: NodeId) -> Taken | None:
-        """In a thread: a snapshot into a draft, accepted like any artifact; None when nothing changed, or where another
-        host copies it."""
+        """Take a snapshot and store it. Return None if nothing changed or another host copies it. Runs in a thread."""
         source = (self._ingestor.root / database.path).resolve()  # the WAL is next to the file, not its symlink
         database.cost_seconds = 0.0
         if stands and database.facts is not None and database.facts.unchanged_since(source):
@@ -315,7 +309,7 @@ class Databases:
         return self._ingestor.stopping
 
     def _may_open(self, source: Path) -> bool:
-        """Whether SQLite may open it here: no process on another host has it open, or that is the user's word."""
+        """Return whether SQLite may open the database here: the root is local, or this host runs or is assigned it."""
         fleet, node = self._ingestor.fleet(), self._ingestor.node
         if not (self._ingestor.blobstore.store.shared or fleet.nfs_members(node) or network_file_system(source)):
             return True
@@ -324,13 +318,15 @@ class Databases:
 
 
 def _require_copied(source: Path, turn: NodeId, versions: Sequence[Record]) -> None:
-    """Raises SnapshotError when the log has long held what no version has: who is alive is not known here, and nobody
-    else would tell. Closing a database changes its own file as well, which therefore proves nothing."""
+    """Raise SnapshotError if the WAL has old changes that the responsible host has not copied; nothing else would
+    report this. The main file's mtime proves nothing, because closing a database changes it.
+    """
     log = log_identity(str(source))
     if log is None or time.time() - log.mtime_ns / 1e9 < LEFT_SECONDS:
         return
     newest = versions[0].hlc if versions else SCANNED_MAX
-    if newest >= SCANNED_MAX and stamp_ms(newest) < log.mtime_ns // 1_000_000:  # a scanned one does not tell its time
+    # a pre-existing version has no timestamp
+    if newest >= SCANNED_MAX and stamp_ms(newest) < log.mtime_ns // 1_000_000:
         raise SnapshotError(
             f"{source} has changes that {turn}, whose turn it is, has not copied; start the agent there, or, if that "
             "host is gone for good, name another with snapshot_host in the hosts file"

@@ -1,19 +1,16 @@
-"""Copy a live SQLite database into an immutable file, through SQLite's backup API, leaving the source as it is.
+"""Copies a live SQLite database to an immutable file with SQLite's backup API, without modifying the source.
 
-The source is opened read-only: such a connection never checkpoints, never rolls back and never removes a sidecar, not
-even when it is the last to close. How long its writers are held up depends on the journal of the database:
+The source is opened read-only, so the connection never checkpoints, rolls back or removes a sidecar. By journal mode:
 
-* write-ahead log: one read transaction is held over the whole copy. Writers go on; only the log grows meanwhile.
-* rollback journal: a reader blocks every commit, so the copy goes in steps that release the lock in between. SQLite
-  starts over when another process wrote in between, for ever if it never pauses; after a few restarts all is copied
-  under one lock, which holds the writers up for as long as the disk takes to read the file once.
-* write-ahead log, but no log there: the last user closed it. Opening it the ordinary way would leave fresh sidecars
-  that belong to the agent's user and may shut out the owner; it is read as an immutable file instead, and the copy
-  counts only if the file did not change meanwhile.
+* WAL: one read transaction spans the whole copy. Writers continue, and the WAL grows meanwhile.
+* Rollback journal: a reader blocks commits, so the copy releases its lock between steps. SQLite restarts it after any
+write. After a few restarts the file is copied under one lock, which blocks writers for one read of the file.
+* WAL mode without a WAL file: a normal open would create sidecars owned by the agent's user, which could lock out the
+owner. The source is read as an immutable file, and the copy is valid only if the file did not change.
 
-POSIX record locks belong to the process: whoever in the agent opens and closes a source while it is being copied drops
-the locks of the copy. So one copy of a source runs at a time, and whoever else looks into one asks `untouched` first.
-Not all do: a copy whose log went away, which our locks forbid, is thrown away and taken again.
+POSIX locks belong to the process, so closing any descriptor of the source drops the copy's locks. Only one copy of a
+source runs at a time, and other code checks `untouched` before opening one. Not all code can: if the WAL disappears
+during a copy, the locks were lost, and the copy is discarded and retried.
 """
 
 from __future__ import annotations
@@ -36,18 +33,18 @@ from node.ingest.stability import FileIdentity, log_identity
 from protocol.errors import Code, SporeError
 from storage.portable.sqlite_files import SQLITE_MAGIC, remove_database
 
-PAGES_PER_STEP = 1024  # 4 MiB at the usual page size: some milliseconds of lock, and as often a look at `stop`
-BUSY_SECONDS = 10.0  # without any progress; twice the time-out that writers use by default
-RESTARTS_MAX = 3  # each costs one reading of the file; a writer that was not quiet for so long will not be soon
-STEP_WAIT_SECONDS = 0.05  # SQLite waits so long for a lock before it lets us look at `stop`
-CROSSINGS_MAX = 5  # meeting a writer in the same microseconds so often in a row is no accident: the error is real
-QUIET_TRIES = 3  # a database that is opened and closed that often is in use, and is read as one in use
-TICK_NS = 20_000_000  # kernels stamp files with a clock that ticks every 1 to 10 ms; two writes in one tick look alike
-PROGRESS_INSTRUCTIONS = 1000  # of SQLite's machine between looks at `stop`; reading the tree's pages counts as one
+PAGES_PER_STEP = 1024  # 4 MiB at the usual page size: a few milliseconds per lock and per check of `stop`
+BUSY_SECONDS = 10.0  # without progress; twice the default busy timeout of writers
+RESTARTS_MAX = 3  # each rereads the file, and a writer that has not paused by then is unlikely to pause soon
+STEP_WAIT_SECONDS = 0.05  # how long SQLite waits for a lock before `stop` is checked
+CROSSINGS_MAX = 5  # an error that repeats this often is real, and not a race with a writer
+QUIET_TRIES = 3  # a database that is opened and closed this often is treated as in use
+TICK_NS = 20_000_000  # file timestamps advance every 1 to 10 ms, so two writes in one tick look the same
+PROGRESS_INSTRUCTIONS = 1000  # VM instructions between checks of `stop`; reading a b-tree counts as one
 HEADER_BYTES = 100
 _BUSY_CODES = (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED)
-# A reader that may not repair cannot tell a journal or log that is just vanishing from one that a crash left: SQLite
-# calls a journal hot that was deleted between two of its questions, and hopes to find out by rolling it back.
+# A read-only connection cannot distinguish a journal or WAL that is being deleted from one left by a crash. It then
+# fails with one of these codes, and a retry succeeds.
 _CROSSING_CODES = (
     sqlite3.SQLITE_READONLY_ROLLBACK,
     sqlite3.SQLITE_READONLY_RECOVERY,
@@ -55,55 +52,55 @@ _CROSSING_CODES = (
     sqlite3.SQLITE_CANTOPEN,
     sqlite3.SQLITE_PROTOCOL,
 )
-_sources: set[tuple[int, int]] = set()  # being copied or looked into now, by device and inode; threads bound it
+_sources: set[tuple[int, int]] = set()  # device and inode of files being copied or inspected; one per thread
 _sources_lock = threading.Lock()
 
 
 class SnapshotError(SporeError):
-    """No snapshot was taken; the message is one sentence that says why and what to do. Nothing is left behind."""
+    """No snapshot was taken, and no file was left behind."""
 
     code = Code.IO_ERROR
 
 
 class NotADatabaseError(SnapshotError):
-    """The source is no SQLite database, or not yet one."""
+    """The source is not a SQLite database, or is still empty."""
 
     code = Code.UNSUPPORTED_FILE
 
 
 class SourceBusyError(SnapshotError):
-    """Writers kept the source locked, or it is being copied already; later it may work."""
+    """Writers kept the source locked, or it is already being copied. A retry may succeed."""
 
     code = Code.FILE_IN_USE
 
 
 class SourceDamagedError(SnapshotError):
-    """The source is corrupt, or was left by a crash in a state that only its own program may repair."""
+    """The source is corrupt, or a crash left it in a state that only its own program may repair."""
 
     code = Code.DATA_DAMAGED
 
 
 class SnapshotStoppedError(SnapshotError):
-    """The caller's `stop` said so."""
+    """The caller's `stop` callback returned True."""
 
     code = Code.CANCELLED
 
 
 class SnapshotFailedError(SnapshotError):
-    """The disk or the permissions do not allow it."""
+    """An I/O or permission error prevented the snapshot."""
 
 
 class _LocksLostError(SourceBusyError):
-    """The log went away under the copy, which may hold pages from before and after."""
+    """The WAL disappeared during the copy, which may therefore be inconsistent."""
 
 
 class _RestartedTooOften(Exception):
-    """The stepwise copy of a rollback-journal database does not come to an end."""
+    """Writers keep restarting the stepwise copy of a rollback-journal database."""
 
 
 @dataclass(frozen=True, slots=True)
 class SourceState:
-    """What a source looked like before it was copied. `settled` is False when a later write could look the same."""
+    """The stat signatures of a source before a copy. `settled` is False if a later write could keep them equal."""
 
     database: FileIdentity
     log: FileIdentity | None
@@ -112,10 +109,8 @@ class SourceState:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotFacts:
-    """One snapshot taken: made by `snapshot_database`, kept by the caller for `unchanged_since`.
-
-    `change_counter` is the source's own (its header, bytes 24 to 27) before the copy; with a write-ahead log it moves
-    only at checkpoints. `restarts` counts copies begun anew because of a writer. `seconds` is without waiting for one.
+    """Describes a snapshot. `change_counter` is the source's (header bytes 24 to 27); in WAL mode it changes only at
+    checkpoints. `restarts` counts restarts caused by writers. `seconds` excludes the time spent waiting for them.
     """
 
     size_bytes: int
@@ -125,7 +120,7 @@ class SnapshotFacts:
     source: SourceState
 
     def unchanged_since(self, source: Path) -> bool:
-        """Whether the database is certainly what this snapshot holds; costs two stats and opens nothing."""
+        """Return whether the database is certainly unchanged since this snapshot. Uses two stats and opens nothing."""
         try:
             now = state_of(source)
         except OSError:
@@ -141,10 +136,10 @@ def snapshot_database(
     busy_seconds: float = BUSY_SECONDS,
     stop: Callable[[], bool] = lambda: False,
 ) -> SnapshotFacts:
-    """Copy `source` as of one moment into the new file `destination`, checked and fsynced. Blocks; for a thread.
+    """Write a consistent, checked and fsynced copy of `source` to the new file `destination`. Blocks.
 
-    The copy is no write-ahead-log database, whatever the source is, so that its readers never create sidecars. Two
-    copies of one unchanged source have the same bytes. Raises a SnapshotError; then there is no destination.
+    The copy is never in WAL mode, so readers create no sidecars. Copies of an unchanged source are byte-identical.
+    Raises SnapshotError, in which case `destination` does not exist.
     """
     begun_seconds = time.monotonic()
     source = Path(os.path.realpath(source))
@@ -161,11 +156,7 @@ def snapshot_database(
 
 
 def connect_at_rest(path: Path, stop: Callable[[], bool] = lambda: False) -> sqlite3.Connection:
-    """A connection to a database file that nobody writes, which touches nothing beside it.
-
-    A database may come from anywhere, so no function or view of its schema is trusted, and `stop` ends what it makes
-    long.
-    """
+    """Open an immutable database without touching sidecars. Its schema is untrusted, and `stop` interrupts queries."""
     connection = sqlite3.connect(_uri(path, "mode=ro&immutable=1"), uri=True)
     connection.set_progress_handler(lambda: int(stop()), PROGRESS_INSTRUCTIONS)
     for setting in ("trusted_schema=OFF", "cell_size_check=ON"):
@@ -174,10 +165,7 @@ def connect_at_rest(path: Path, stop: Callable[[], bool] = lambda: False) -> sql
 
 
 def quick_check(path: Path, *, stop: Callable[[], bool] = lambda: False) -> str | None:
-    """The first thing wrong with a database file nobody writes, or None. Opens nothing but the file itself.
-
-    Raises OSError when there is no such file, and SnapshotStoppedError when `stop` said so.
-    """
+    """Return the first problem in an immutable database, or None. Raises OSError, SnapshotStoppedError."""
     if not path.stat().st_size:
         return "the file is empty"
     try:
@@ -194,7 +182,7 @@ def quick_check(path: Path, *, stop: Callable[[], bool] = lambda: False) -> str 
 
 @dataclass(slots=True)
 class _Copy:
-    """One copy under way. `held_up_since` is when SQLite last let us go on, `waited` how long it did not, in all."""
+    """One running copy. `held_up_since_seconds` is the time of the last progress, `waited_seconds` the total wait."""
 
     source: Path
     destination: Path
@@ -208,7 +196,7 @@ class _Copy:
     waited_seconds: float = 0.0
 
     def take(self) -> tuple[SourceState, int]:
-        """The source's state and change counter from before the copy; the destination is complete when this returns."""
+        """Complete the copy, and return the source's state and change counter from before it."""
         for _ in range(CROSSINGS_MAX):
             with suppress(_LocksLostError):
                 return self._take_once()
@@ -229,7 +217,7 @@ class _Copy:
         return state, int.from_bytes(header[24:28], "big")
 
     def _copy_at_rest(self, header: bytes) -> SourceState | None:
-        """Copy a write-ahead-log database that nobody has open, without opening it the ordinary way."""
+        """Copy a WAL-mode database that no process has open, as an immutable file. Return None if it is in use."""
         for _ in range(QUIET_TRIES):
             if not _has_log_mode(header) or _log_exists(self.source):
                 return None
@@ -251,7 +239,7 @@ class _Copy:
         return state
 
     def _backup(self, how: str, *, held: bool) -> None:
-        """Copy all pages, trying again where an error may come from a writer that began or ended in that moment."""
+        """Copy all pages, and retry errors that may come from a race with a writer."""
         for _ in range(CROSSINGS_MAX):
             try:
                 return self._back_up_once(how, held)
@@ -263,13 +251,13 @@ class _Copy:
         return self._back_up_once(how, held)
 
     def _back_up_once(self, how: str, held: bool) -> None:
-        """One run of the backup API; `held` keeps one read transaction open, so that no writer can restart it."""
+        """Run the backup API once. `held` keeps a read transaction open, so that no writer can restart the copy."""
         self.remaining_pages, self.held_up_since_seconds = sys.maxsize, time.monotonic()
-        os.truncate(self.destination, 0)  # what an earlier run left unfinished has no journal to be undone from
+        os.truncate(self.destination, 0)  # an earlier partial run has no journal to roll back
         with closing(_connect(self.source, how)) as reader, closing(_connect(self.destination, "mode=rw")) as writer:
             reader.execute("PRAGMA query_only=ON")
             for setting in ("locking_mode=EXCLUSIVE", "journal_mode=OFF", "synchronous=OFF"):
-                writer.execute(f"PRAGMA {setting}").fetchall()  # a copy that fails is thrown away; we fsync at the end
+                writer.execute(f"PRAGMA {setting}").fetchall()  # a failed copy is discarded; `_finish` fsyncs
             if held:
                 self._hold(reader)
             log = _log_inode(self.source)
@@ -293,7 +281,7 @@ class _Copy:
                 time.sleep(STEP_WAIT_SECONDS)
 
     def _stepped(self, held: bool, code: int, remaining_pages: int, _total_pages: int) -> None:
-        """Called by SQLite after each step; raising ends the copy."""
+        """Handle SQLite's progress callback. An exception aborts the copy."""
         if self.stop():
             raise SnapshotStoppedError(f"the snapshot of {self.source} was stopped before its end")
         now_seconds = time.monotonic()
@@ -333,7 +321,7 @@ class _Copy:
 
 @contextmanager
 def untouched(status: os.stat_result) -> Iterator[bool]:
-    """Whether a file may be opened: not while it is being copied. No copy of it begins while this is entered."""
+    """Yield whether a file may be opened, which is False during a copy. No copy of it starts inside the block."""
     identity = (status.st_dev, status.st_ino)
     with _sources_lock:
         free = identity not in _sources
@@ -348,8 +336,7 @@ def untouched(status: os.stat_result) -> Iterator[bool]:
 
 
 def close_between_copies(fd: int, status: os.stat_result) -> None:
-    """Close a file that was opened without `untouched`. Should it have become a database of which a copy is under way,
-    that ends first: any close of a file takes all locks of this process on it away (fcntl(2))."""
+    """Close a file opened without `untouched`, after any copy of it ends: a close drops the copy's locks (fcntl(2))."""
     while True:
         with _sources_lock:
             if (status.st_dev, status.st_ino) not in _sources:
@@ -360,7 +347,7 @@ def close_between_copies(fd: int, status: os.stat_result) -> None:
 
 @contextmanager
 def _alone(source: Path) -> Iterator[None]:
-    """One copy of a source at a time in this process, whatever name it is given by."""
+    """Allow one copy of a source at a time in this process, under whichever path."""
     with untouched(os.stat(source)) as free:
         if not free:
             raise SourceBusyError(f"{source} is being copied already; wait for that snapshot")
@@ -368,7 +355,7 @@ def _alone(source: Path) -> Iterator[None]:
 
 
 def _header(source: Path) -> bytes:
-    """The first bytes of the source. Closing this descriptor drops the process's locks, hence never during a copy."""
+    """Read the database header. Never call this during a copy: closing the descriptor drops the process's locks."""
     descriptor = os.open(source, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
     try:
         status = os.fstat(descriptor)
@@ -398,7 +385,7 @@ def _log_inode(source: Path) -> int | None:
 
 
 def state_of(source: Path) -> SourceState:
-    """How a database and its log look now, for `unchanged_since`."""
+    """Return the current stat signatures of a database and its WAL."""
     path = os.path.realpath(source)
     status = os.stat(path)
     log = log_identity(path)
@@ -411,12 +398,12 @@ def _connect(path: Path, how: str) -> sqlite3.Connection:
 
 
 def _uri(path: Path, how: str) -> str:
-    """A URI in which no character of the path means anything to SQLite."""
+    """Return a SQLite URI with the path escaped."""
     return f"file://{quote(os.fsencode(os.path.abspath(path)))}?{how}"
 
 
 def _explained(source: Path, error: sqlite3.Error) -> SnapshotError:
-    """SQLite's error as one sentence of ours."""
+    """Translate a SQLite error to a SnapshotError."""
     code, name = getattr(error, "sqlite_errorcode", 0), getattr(error, "sqlite_errorname", "unknown")
     if code & 0xFF in _BUSY_CODES:
         return SourceBusyError(f"{source} is locked by its writers; try again later")

@@ -9,9 +9,9 @@ import pytest
 from click.testing import CliRunner
 from hypothesis import given, seed, settings
 from hypothesis import strategies as st
+from node.cli.cmd.setup import CLUSTER_DEFAULT
 
 from node.cli.app import spore
-from node.cli.cmd.setup import CLUSTER_DEFAULT
 from node.config import converted, inspect_fleet, parse_fleet
 from protocol.fleet import Bandwidth, ExternalStorage, Ssh
 
