@@ -92,7 +92,7 @@ def inspect_file(path: str | os.PathLike[str]) -> Inspection:
     try:
         place = place / HOSTS_FILE_NAME if place.is_dir() else place
         if place.exists() and not place.is_file():
-            return _refusal(str(place), "it is no regular file", "Name a hosts file or a node's folder.")
+            return _refusal(str(place), "it is not a regular file", "Name a hosts file or a node's folder.")
         with place.open("rb") as stream:
             content = stream.read(FILE_BYTES_MAX + 1)
     except (OSError, ValueError) as error:  # ValueError: a NUL byte in the path
@@ -240,7 +240,7 @@ def _read_tree(text: str | bytes, findings: Findings) -> dict[str, object] | Non
         if root is None:
             raise _RefusedError(1, "it is empty", "Write at least cluster: and hosts:.")
         if not isinstance(root, yaml.MappingNode):
-            raise _RefusedError(1, "it is no list of settings", "Begin with a line such as cluster: my-fleet.")
+            raise _RefusedError(1, "it is not a mapping of settings", "Begin with a line such as cluster: my-fleet.")
         lines: dict[Path, int] = {(): root.start_mark.line + 1}
         findings.lines = lines
         tree = _Tree(lines, findings).value(root, ())
@@ -255,7 +255,7 @@ def _read_tree(text: str | bytes, findings: Findings) -> dict[str, object] | Non
 def _compose(text: str | bytes) -> yaml.Node | None:
     """Return the root node. Raises _RefusedError unless the text is a single plain YAML document."""
     if len(text) > FILE_BYTES_MAX:
-        raise _RefusedError(0, f"it is larger than {FILE_BYTES_MAX:,} bytes", "A hosts file never is.")
+        raise _RefusedError(0, f"it is larger than {FILE_BYTES_MAX:,} bytes", "Check that this is a hosts file.")
     try:
         decoded = text.decode("utf-8-sig") if isinstance(text, bytes) else text
         decoded.encode()  # rejects lone surrogates
@@ -274,7 +274,7 @@ def _compose(text: str | bytes) -> yaml.Node | None:
         raise _RefusedError(mark.line + 1 if mark else 0, message, hint) from None
     except (yaml.YAMLError, ValueError, OverflowError, RecursionError):
         # PyYAML lets some built-in errors escape, for example for "\U99999999".
-        raise _RefusedError(0, "this is not YAML that can be read", "Look for escapes in quoted text.") from None
+        raise _RefusedError(0, "the YAML cannot be parsed", "Look for escapes in quoted text.") from None
 
 
 @dataclass(slots=True)
@@ -313,4 +313,4 @@ class _Tree:
         """Reject a duplicate key, which would silently win in other YAML readers."""
         what = {"hosts": "host", "kinds": "kind"}.get(str(path[0]), "key") if len(path) == 2 else "key"
         first = f"The first is on line {self.lines[path]}; remove or rename one."
-        self.findings.error(path, f"the {what} {shown(path[-1])} stands here twice", first, path[-1], line)
+        self.findings.error(path, f"the {what} {shown(path[-1])} appears twice", first, path[-1], line)

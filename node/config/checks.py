@@ -77,7 +77,7 @@ def routing_stated(settings: SharedSettings, path: Path, findings: Findings) -> 
     """Return the `Routing` fields that a section sets or implies."""
     if {"bandwidth_limit", "bandwidth_limit_mbps"} <= settings.model_fields_set:
         here = (*path, "bandwidth_limit_mbps")
-        findings.error(here, "bandwidth_limit is stated too", "Keep one of the two.")
+        findings.error(here, "bandwidth_limit is also set", "Keep one of the two.")
     found = stated(settings, Routing)
     if "allowed_external_storage" in found:
         found["allowed_external_storage"] = read_storages(found["allowed_external_storage"], path, findings)
@@ -114,7 +114,7 @@ def _entries(content: object, section: str, findings: Findings) -> dict[str, obj
         return {}
     if isinstance(content, dict):
         return content
-    findings.error((section,), "named entries belong here", f"Write {section}:, then `name: {{…}}` lines.", content)
+    findings.error((section,), "expected named entries", f"Write {section}:, then `name: {{…}}` lines.", content)
     return {}
 
 
@@ -173,8 +173,8 @@ def _kind(name: str, content: object, findings: Findings) -> Kind:
         findings.error(path, f"the kind {RESERVED_KIND} is reserved", "Choose another name.", name)
     settings = read_section(KindSettings, content, path, findings)
     if settings.scope == "peers":
-        hint = "Remove the line: cluster is the only scope honoured."
-        findings.error((*path, "scope"), "the scope peers is reserved and would not be kept", hint, "peers")
+        hint = "Remove the line: cluster is the only supported scope."
+        findings.error((*path, "scope"), "the scope peers is reserved and not implemented", hint, "peers")
     if settings.strategy == "pull" and settings.roles:
         hint = "Remove roles, or use hybrid."
         findings.warning((*path, "roles"), "roles have no effect where the strategy is pull", hint)
@@ -197,7 +197,7 @@ def _read_targets(content: object, findings: Findings) -> dict[str, Target]:
         reached = bool(target.ssh.host and not target.node) if target.ssh else bool(target.node)
         if not reached and len(findings.errors) == before:
             hint = "Write either node: NAME or ssh: {host: NAME}."
-            findings.error(("targets", name), "a target lies on a node or behind SSH", hint)
+            findings.error(("targets", name), "a target must be either on a node or behind SSH", hint)
     return targets
 
 
@@ -205,7 +205,7 @@ def _check_targets(fleet: Fleet, findings: Findings) -> None:
     for name, target in fleet.targets.items():
         if target.node and target.node not in fleet.hosts:
             hint = did_you_mean(target.node, fleet.hosts, "It will apply to a node that joins under this name.")
-            findings.warning(("targets", name, "node"), f"{target.node} is no listed host", hint, target.node)
+            findings.warning(("targets", name, "node"), f"{target.node} is not a listed host", hint, target.node)
     for kind in fleet.kinds:
         for index, name in enumerate(kind.send_to):
             here: Path = ("kinds", kind.name, "send_to", index)
@@ -254,14 +254,16 @@ def _check_groups(fleet: Fleet, names: tuple[str, ...], routing: SyncRoutingSett
     for index, group in enumerate(routing.nfs_sharing_groups or ()):
         here: Path = ("sync_routing", "nfs_sharing_groups", index)
         if len(group) < 2:
-            findings.error(here, "one host shares with nobody", "Name all hosts that mount the root, or remove it.")
+            findings.error(
+                here, "a sharing group needs at least two hosts", "Name all hosts that mount the root, or remove it."
+            )
         for position, name in enumerate(group):
             if name not in names:
                 hint = did_you_mean(name, names, "List it below hosts:.")
-                findings.error((*here, position), f"{name} is no listed host", hint, name)
+                findings.error((*here, position), f"{name} is not a listed host", hint, name)
             if name in seen:
                 hint = "Name every host once; a root is one store."
-                findings.error((*here, position), f"{name} stands in two groups or twice in one", hint, name)
+                findings.error((*here, position), f"{name} is in two groups or twice in one", hint, name)
             seen[name] = index
         _check_group_members([fleet.hosts[name] for name in group if name in fleet.hosts], here, findings)
 
@@ -271,7 +273,7 @@ def _check_group_members(members: list[Host], here: Path, findings: Findings) ->
     domains = sorted({host.domain for host in members if host.domain} or {host.own_domain for host in members})
     if len(domains) > 1:
         hint = f"Give all the same domain, such as domain: {domains[0]}."
-        findings.error(here, f"one shared root lies in the domains {', '.join(domains)}", hint)
+        findings.error(here, f"one shared root spans the domains {', '.join(domains)}", hint)
     if len({host.ephemeral for host in members}) > 1:
         hint = "Put the ephemeral hosts in no group, or mark all of it ephemeral."
         findings.error(here, "the group mixes ephemeral and persistent hosts", hint)
@@ -286,7 +288,9 @@ def _check_snapshot_hosts(fleet: Fleet, names: tuple[str, ...], findings: Findin
     stated += [(("hosts", h.name, "snapshot_host"), h.overrides.get("snapshot_host")) for h in fleet.hosts.values()]
     for here, name in stated:
         if name is not None and name not in names:
-            findings.error(here, f"{name} is no listed host", did_you_mean(name, names, "List it below hosts:."), name)
+            findings.error(
+                here, f"{name} is not a listed host", did_you_mean(name, names, "List it below hosts:."), name
+            )
 
 
 def _check_globs(fleet: Fleet, findings: Findings) -> None:
@@ -312,7 +316,7 @@ def _check_receive(fleet: Fleet, findings: Findings) -> None:
     for kind in fleet.kinds:
         refused = any(host.receive.get(kind.name) is False for host in fleet.hosts.values())
         if len(fleet.hosts) > 1 and refused and not any(fleet.receives(name, kind.name) for name in fleet.hosts):
-            message = f"no host receives the kind {kind.name}: its artifacts would stay at risk for ever"
+            message = f"no host receives the kind {kind.name}: its artifacts would stay at risk forever"
             findings.error(("kinds", kind.name), message, "Let some host receive it, or exclude fewer hosts.")
 
 
@@ -340,7 +344,7 @@ def _check_addresses(fleet: Fleet, findings: Findings) -> None:
             hint = f"Correct one of them; {owners[address]} has it too."
             findings.error(("hosts", name, "address"), f"{address} belongs to two hosts", hint, address)
     if len(fleet.hosts) > 1 and not owners:
-        hint = "Write `address` for those that can be dialled, or let their agents say it with SPORE_ADVERTISE."
+        hint = "Write `address` for those that can be dialled, or set SPORE_ADVERTISE for their agents."
         findings.warning(("hosts",), "no host has an address, and hosts that cannot dial each other copy nothing", hint)
     local = sorted(name for address, name in owners.items() if _is_loopback(address))
     if 0 < len(local) < len(owners):
@@ -387,6 +391,6 @@ def _check_stores(fleet: Fleet, findings: Findings) -> None:
     if len(stores) == 2 and not fleet.min_copies_stated:
         return  # one remote copy is the default for two stores
     if len(fleet.hosts) > 1 and len(stores) - 1 < fleet.routing.min_copies:
-        message = f"{fleet.routing.min_copies} copies besides the origin's want more than {len(stores)} stores"
+        message = f"{fleet.routing.min_copies} copies besides the origin's need more than {len(stores)} stores"
         hint = "Artifacts stay at risk until more hosts join; or lower min_copies."
         findings.warning(("sync_routing", "min_copies"), message, hint)

@@ -67,9 +67,9 @@ def translated(tree: Tree, findings: Findings) -> Former:
         made.tree["hosts"] = _hosts(tree, gone, made)
     findings.lines = made.lines
     names = sorted({dotted((*path[:1], *path[-1:]) if len(path) > 1 else path) for path in made.left_out})
-    message = "this is written for the system that spore replaces, and read as far as it means the same"
+    message = "this file has the format of the system that spore replaces; equivalent settings are translated"
     hint = f" Left out: {', '.join(names)}." if names else ""
-    findings.warning((), message, f"`spore check --convert` writes it in our words.{hint}")
+    findings.warning((), message, f"`spore check --convert` converts it to spore's format.{hint}")
     return made
 
 

@@ -70,28 +70,32 @@ class Section(BaseModel):
 class ExternalSettings(Section):
     """One entry of `allowed_external_storage`."""
 
-    host: Annotated[str | None, _reads(values.read_host_name)] = _setting("host name", "the machine outside the fleet")
-    path: FilePath = _setting("path", "the folder on it")
+    host: Annotated[str | None, _reads(values.read_host_name)] = _setting(
+        "host name", "the backup host, outside the cluster"
+    )
+    path: FilePath = _setting("path", "the backup directory on that host")
     schedule: Annotated[str, _reads(values.read_schedule)] = Field(
         "0 */6 * * *",
-        description="when copies are due, as cron writes it, in UTC; `live`: a bucket gets every version at once",
+        description="when to back up, in UTC; `live` uploads every version to a bucket immediately",
         json_schema_extra={"unit": "cron"},
     )
-    ssh: "SshSettings | None" = _setting("section", "how SSH reaches it; `key` and `host_key` are needed")
+    ssh: "SshSettings | None" = _setting("section", "SSH settings; `key` and `host_key` are required")
     url: Annotated[str | None, _reads(values.read_bucket_url)] = _setting(
         "s3://, gs://, az://", "a bucket and a prefix, instead of `host` and `path`"
     )
-    kinds: list[Role] | None = _setting("list of kinds", "what goes to the bucket; all unless said", max_length=64)
+    kinds: list[Role] | None = _setting("list of kinds", "the kinds to upload; all by default", max_length=64)
     folder: Annotated[str | None, _reads(values.read_root_folder)] = _setting(
-        "path below the root", "only this folder goes there, with every file in it; `live` unless said"
+        "path below the root", "upload only this directory, with all its files; the schedule defaults to `live`"
     )
-    link: FilePath = _setting("path", "made on each node to lead to that folder, as `/outputs`; `~` is the workspace")
+    link: FilePath = _setting(
+        "path", "a symlink to `folder` that each node creates, such as `/outputs`; `~` is the workspace"
+    )
     endpoint: Annotated[str | None, _reads(values.read_endpoint)] = _setting(
-        "URL", "where the store answers, when it is not Amazon's, Google's or Microsoft's own"
+        "URL", "the object store's endpoint, unless it is AWS, Google Cloud or Azure"
     )
     region: Label = _setting("name", "the bucket's region")
-    profile: Text = _setting("name", "the profile in `~/.aws` that has its credentials")
-    provider: Label = _setting("name", "whose store it is, for prices; without an `endpoint` aws, gcp or azure")
+    profile: Text = _setting("name", "the profile in `~/.aws` to take credentials from")
+    provider: Label = _setting("name", "the provider, for egress prices; without `endpoint` it is aws, gcp or azure")
 
     @model_validator(mode="before")
     @classmethod
@@ -102,24 +106,24 @@ class ExternalSettings(Section):
 class AllowedSettings(Section):
     """One entry of `allowed_paths`."""
 
-    path: Folder = Field(description="a folder that other nodes may read", json_schema_extra={"unit": "path"})
-    writable: Flag = _setting("true, false", "they may write there, too")
+    path: Folder = Field(description="a directory that other nodes may read", json_schema_extra={"unit": "path"})
+    writable: Flag = _setting("true, false", "whether other nodes may also write to it")
 
 
 class SharedSettings(Section):
     """The settings of `sync_routing` that a host's entry can override."""
 
     auto_sync_interval_seconds: Annotated[float | None, _seconds(0.1, DAY_SECONDS)] = _setting(
-        "seconds", "rescan, look at what is pending, and take at most one snapshot of each changed database"
+        "seconds", "the interval for rescans, checks of pending replication, and snapshots of changed databases"
     )
     gossip_interval_seconds: Annotated[float | None, _seconds(0.1, DAY_SECONDS)] = _setting(
-        "seconds", "the upper bound between digests exchanged when nothing happens"
+        "seconds", "the longest interval between digest exchanges in an idle cluster"
     )
     max_concurrent_syncs: Annotated[int | None, _count(1, 64)] = _setting(
-        "count", "transfers of large artifacts at one time, in each direction"
+        "count", "concurrent transfers of large artifacts, in each direction"
     )
     max_relays: Annotated[int | None, _count(0, 64)] = _setting(
-        "count", "artifacts carried at one time for nodes that cannot reach each other; 0: none"
+        "count", "concurrent artifacts relayed for nodes that cannot reach each other; 0 disables relaying"
     )
     bandwidth_limit_mbps: Annotated[Bandwidth | None, _reads(values.read_bandwidth_mbps)] = _setting(
         "megabytes per second", "the egress limit in payload bytes; or write `bandwidth_limit`"
@@ -128,71 +132,71 @@ class SharedSettings(Section):
         "rate with unit", "the egress limit with its unit, such as `400 Mbit/s`, or `none`"
     )
     provider_limits: dict[Provider, Rate] | None = _setting(
-        "section of rates", "egress budgets towards all hosts of a provider together, as `vast: 50 MB/s`"
+        "section of rates", "a shared egress limit to all hosts of a provider, such as `vast: 50 MB/s`"
     )
     peer_limits: dict[Pattern, Rate] | None = _setting(
-        "section of rates", "egress budgets towards each host that a pattern matches, as `runpod-*: 100 Mbit/s`"
+        "section of rates", "an egress limit to each host that matches a pattern, such as `runpod-*: 100 Mbit/s`"
     )
     max_disk_usage_percent: Percent = _setting(
-        "percent", "used / (used + available), as df prints it, above which nothing is held for others"
+        "percent", "the disk usage, as df prints it, above which the node accepts no replicas"
     )
     min_free_disk_percent: Percent = _setting(
-        "percent", "the same bound from the other side; stated alone, the other follows; of two the stricter wins"
+        "percent", "the same limit as free space; if both are set, the stricter one applies"
     )
     min_free_bytes: Annotated[int | None, _bytes(0)] = _setting(
-        "size", "below this much free space the node's own new artifacts are refused too"
+        "size", "the free space below which the node also refuses its own new artifacts"
     )
     max_bytes: Annotated[int | None, _bytes(0)] = _setting(
-        "size", "at most this much is held for others, whatever the disk's size"
+        "size", "the most space used for other nodes' replicas, whatever the disk's size"
     )
     emergency_disk_percent: Percent = _setting(
-        "percent", "above it (and above the cap) copies that enough other nodes confirm make room"
+        "percent", "above this usage and the disk limit, evict copies that enough other nodes confirm"
     )
     min_copies: Annotated[int | None, _count(1, 16)] = _setting(
-        "count", "receipts from other stores before an artifact is durable"
+        "count", "remote copies that must be confirmed before an artifact is durable"
     )
-    dial_seconds_max: Annotated[float | None, _seconds(0.1, 300)] = _setting(
-        "seconds", "how long a connection may take to be made"
-    )
+    dial_seconds_max: Annotated[float | None, _seconds(0.1, 300)] = _setting("seconds", "the connection timeout")
     settle_seconds: Annotated[float | None, _seconds(0, 300)] = _setting(
-        "seconds", "a file is finished when unchanged this long, where the kernel cannot tell"
+        "seconds", "how long a file must stay unchanged if the kernel cannot report its writers"
     )
     snapshot_seconds_min: Annotated[float | None, _seconds(0, DAY_SECONDS)] = _setting(
-        "seconds", "the least time between two snapshots of one database"
+        "seconds", "the minimum time between two snapshots of one database"
     )
     snapshot_host: Annotated[str | None, _reads(values.read_node)] = _setting(
-        "host", "who copies the live databases of a shared root, where no agent sees whose process has them open"
+        "host", "the host that snapshots a shared root's databases if agents cannot see which host uses them"
     )
     linger_seconds: Annotated[float | None, _seconds(0, 600)] = _setting(
         "seconds",
-        "how long a stopping agent waits for a last file, unless its machine ends: then it has all of flush_seconds",
+        "how long a stopping agent waits for a last file; a preempted one waits for all of flush_seconds",
     )
     flush_seconds: Annotated[float | None, _seconds(0, 600)] = _setting(
         "seconds",
-        "how long a stopping agent pushes what is at risk before it exits; unless stated, the provider decides",
+        "how long a stopping agent uploads at-risk data; the default depends on the provider",
     )
     copy_max: Annotated[int | None, _bytes(0)] = _setting(
-        "size", "up to this size a file is copied to accept it; above, it is accepted by reference"
+        "size", "files up to this size are copied at ingestion; larger ones are ingested by reference"
     )
     wal_bytes_max: Annotated[int | None, _bytes(MIB)] = _setting(
-        "size", "the write-ahead log's bound; at it, new artifacts wait"
+        "size", "the size limit of the write-ahead log; new artifacts wait while it is full"
     )
     scrub_days: Annotated[float | None, _seconds(0, 3650)] = _setting(
-        "days", "all that is held is read again within so many days; 0: only by `spore verify`"
+        "days", "the period in which all stored data is reverified; 0 leaves it to `spore verify`"
     )
     staging_bytes_max: Annotated[int | None, _bytes(MIB)] = _setting(
-        "size", "the bound of all unfinished incoming transfers together"
+        "size", "the total size limit of unfinished incoming transfers"
     )
     metrics_port: Annotated[int | None, _count(1, 65535)] = _setting(
-        "port", "shows metrics without TLS on loopback too; only the node's own port does unless said"
+        "port", "a loopback port that serves metrics without TLS; off by default"
     )
     allowed_external_storage: list[ExternalSettings] | None = _setting(
-        "list", "places outside the fleet that may receive backups", max_length=64
+        "list", "backup destinations outside the cluster", max_length=64
     )
-    workspace: FilePath = _setting("path", "the folder that mirrors may always read and write, and that `~` means")
+    workspace: FilePath = _setting(
+        "path", "the directory that mirrors may always read and write, and that `~` refers to"
+    )
     allowed_paths: dict[str, AllowedSettings] | None = _setting(
         "section",
-        "further folders for mirrors, each under a name; the longest that a path lies in counts",
+        "more directories for mirrors, by name; the longest matching path applies",
         max_length=64,
     )
 
@@ -201,16 +205,18 @@ class SyncRoutingSettings(SharedSettings):
     """The section `sync_routing`."""
 
     exclude_from_sync: list[Pattern] | None = _setting(
-        "list of patterns", "hosts that never hold copies; they still send, gossip and get", max_length=LIST_MAX
+        "list of patterns",
+        "hosts that never store replicas; they still upload, gossip and download",
+        max_length=LIST_MAX,
     )
     nfs_sharing_groups: list[list[Node]] | None = _setting(
-        "list of lists of hosts", "hosts that share one root: one store, one copy", max_length=LIST_MAX
+        "list of lists of hosts", "hosts that share one root, which counts as one copy", max_length=LIST_MAX
     )
     ephemeral_hosts: list[Pattern] | None = _setting(
-        "list of patterns", "hosts that can vanish without notice", max_length=LIST_MAX
+        "list of patterns", "hosts that can be lost without notice", max_length=LIST_MAX
     )
     egress_prices: dict[Provider, Annotated[float, _reads(values.read_price)]] | None = _setting(
-        "section of prices", "what a GB costs that leaves a provider, as `aws: 0.09`"
+        "section of prices", "each provider's egress price per GB, such as `aws: 0.09`"
     )
 
 
@@ -218,27 +224,29 @@ class KindSettings(Section):
     """One entry of `kinds`. For a default kind, unset fields keep their defaults."""
 
     paths: list[Glob] | None = _setting(
-        "list of globs", "the files of this kind below the root; `**` is any number of folders", max_length=64
+        "list of globs", "the files of this kind below the root; `**` matches any number of directories", max_length=64
     )
     folders: list[FolderGlob] | None = _setting(
-        "list of globs", "folders of this kind below the root, each one artifact: `checkpoints/*/`", max_length=64
+        "list of globs", "directories that are one artifact each, such as `checkpoints/*/`", max_length=64
     )
     complete: Annotated[str | None, _reads(values.read_file_name)] = _setting(
-        "file name", "the file whose presence in such a folder says that it is complete"
+        "file name", "the marker file that shows that such a directory is complete"
     )
     namespace: Annotated[str | None, _choice("cluster", "node")] = _setting(
-        "cluster, node", "`node`: every node has its own names; `cluster`: one name, one artifact"
+        "cluster, node", "whether artifact names are shared by the cluster or separate for each node"
     )
     strategy: Annotated[str | None, _choice("hybrid", "broadcast", "pull")] = _setting(
-        "hybrid, broadcast, pull", "to `min_copies` and the roles; to every eligible host; or on request"
+        "hybrid, broadcast, pull", "replicate to `min_copies` hosts and the roles, to all hosts, or on request"
     )
-    roles: list[Role] | None = _setting("list of roles", "the roles that want it; none: no restriction", max_length=64)
-    versions: Annotated[int | None, _count(1, 1000)] = _setting("count", "durable versions that are kept")
+    roles: list[Role] | None = _setting(
+        "list of roles", "the roles of the hosts that want this kind; empty means no restriction", max_length=64
+    )
+    versions: Annotated[int | None, _count(1, 1000)] = _setting("count", "how many durable versions to keep")
     snapshot: Annotated[str | None, _choice("sqlite")] = _setting(
-        "sqlite", "take snapshots of SQLite databases at rest too; those in use get them whatever their kind"
+        "sqlite", "snapshot closed databases too; open ones always get snapshots, whatever their kind"
     )
     scope: Annotated[str | None, _choice("cluster", "peers")] = _setting(
-        "cluster", "who is concerned; `peers` is reserved"
+        "cluster", "the replication scope; `peers` is reserved"
     )
     min_copies: Annotated[int | None, _count(1, 16)] = _setting("count", "as in `sync_routing`, for this kind")
     copy_max: Annotated[int | None, _bytes(0)] = _setting("size", "as in `sync_routing`, for this kind")
@@ -249,22 +257,22 @@ class KindSettings(Section):
         "true, false", "let `expire_after` and `spore rm --expire` delete the newest checkpoint of a series too"
     )
     delete: Annotated[str | None, _choice("ignore", "propagate")] = _setting(
-        "ignore, propagate", "what it means that a user deletes a watched file: nothing, or as `spore rm`"
+        "ignore, propagate", "whether deleting a watched file is ignored or acts like `spore rm`"
     )
     priority: Annotated[Priority | None, _choice("low", "normal", "high", "critical")] = _setting(
-        "low, normal, high, critical", "what goes first when not everything can, as before an ephemeral host ends"
+        "low, normal, high, critical", "the upload order when time is short, such as before a preemption"
     )
     handover: Flag = _setting(
-        "true, false", "one run goes on from host to host: its newest version replaces those of other hosts, too"
+        "true, false", "for a run that moves between hosts: a new version also replaces those from other hosts"
     )
     keep: Annotated[int | None, _count(1, 1000)] = _setting(
-        "count", "of files that differ in their last number, as `step-500`: so many of the newest have all copies"
+        "count", "how many of the newest in a series, such as `step-500`, keep all their copies"
     )
     send_to: list[Node] | None = _setting(
-        "list of targets", "who gets each artifact once it is complete", max_length=16
+        "list of targets", "the targets that receive each complete artifact", max_length=16
     )
     rows: Annotated[str | None, _reads(values.read_rows)] = _setting(
-        "table.column", "where its databases have the id of a single row, as `games.id`"
+        "table.column", "the column that identifies a row in its databases, such as `games.id`"
     )
 
 
@@ -272,24 +280,26 @@ class SshSettings(Section):
     """SSH access to a host, for deployment and for agents that cannot reach its port."""
 
     host: Annotated[str | None, _reads(values.read_host_name)] = _setting(
-        "host name", "where SSH reaches it, when that is not the host of its address"
+        "host name", "the SSH host, if it differs from the host in `address`"
     )
-    user: Annotated[str | None, _reads(values.read_user)] = _setting("name", "the login")
+    user: Annotated[str | None, _reads(values.read_user)] = _setting("name", "the SSH user")
     port: Annotated[int | None, _count(1, 65535)] = _setting("port", "the SSH port")
     key: FilePath = _setting("path", "a private key file on the machine that connects")
-    host_key: Text = _setting("public key", "the host's own key, pinned; agents use no SSH without it")
+    host_key: Text = _setting("public key", "the pinned host key; agents do not use SSH without it")
     command: Text = _setting("command", "how `spore` is run there, for agents that fetch over rsync")
-    dir: FilePath = _setting("path", "the node's folder there, when it is not the default of that login")
+    dir: FilePath = _setting("path", "the node's data directory, if it is not that user's default")
 
 
 class TargetSettings(Section):
     """One entry of `targets`."""
 
-    node: Annotated[str | None, _reads(values.read_node)] = _setting("host", "the node on which it lies")
-    ssh: SshSettings | None = _setting("section", "or how SSH reaches it; `send_to` needs `key` and `host_key`")
-    path: FilePath = _setting("path", "the project's folder there")
+    node: Annotated[str | None, _reads(values.read_node)] = _setting("host", "the node that has the target directory")
+    ssh: SshSettings | None = _setting(
+        "section", "SSH settings, instead of `node`; `send_to` needs `key` and `host_key`"
+    )
+    path: FilePath = _setting("path", "the project directory on the target")
     paths: dict[FileName, Folder] | None = _setting(
-        "section of paths", "first folders of the project that lie elsewhere there, as `wandb: /data/wandb`"
+        "section of paths", "top-level directories that go to other paths on the target, such as `wandb: /data/wandb`"
     )
 
 
@@ -297,47 +307,49 @@ class HostSettings(SharedSettings):
     """One entry of `hosts`: the node's own settings, and its overrides of `sync_routing`."""
 
     address: Address = _setting(
-        "host:port", "where others dial it; without one it only dials out; port 7946 unless said"
+        "host:port", "the address that peers dial, by default on port 7946; without one the node only dials out"
     )
-    provider: Label = _setting("name", "whose machine it is; decides domain and bandwidth")
-    region: Label = _setting("name", "where the provider runs it; part of the domain")
+    provider: Label = _setting("name", "the cloud provider, which sets the default failure domain and bandwidth")
+    region: Label = _setting("name", "the provider's region, which is part of the failure domain")
     domain: Label = _setting("name", "the failure domain, instead of provider and region")
-    role: Annotated[str | None, _reads(values.read_role)] = _setting("name", "what it does, as kinds name it")
+    role: Annotated[str | None, _reads(values.read_role)] = _setting(
+        "name", "the node's role, which kinds refer to in `roles`"
+    )
     root: FilePath = _setting(
-        "path", "the folder of users' files; `files` unless said. A relative path begins at the node's folder"
+        "path", "the watched directory, absolute or relative to the data directory; `files` by default"
     )
     listen: Annotated[str | None, _reads(partial(values.read_address, binds=True))] = _setting(
-        "host:port", "what it binds; every interface at the address's port unless said"
+        "host:port", "the address to bind; by default all interfaces, on the port of `address`"
     )
-    advertise: Address = _setting("host:port", "where others dial it, when that differs from `address`")
+    advertise: Address = _setting("host:port", "the address that peers dial, if it differs from `address`")
     sync_priority: Annotated[Priority | None, _choice("low", "normal", "high", "critical")] = _setting(
         "low, normal, high, critical", "the order in which hosts are served"
     )
     ephemeral: Flag = _setting("true, false", "overrides the patterns of `ephemeral_hosts`")
     excluded: Flag = _setting("true, false", "overrides the patterns of `exclude_from_sync`")
     receive: dict[Role, Annotated[bool, _reads(values.read_flag)]] | None = _setting(
-        "kind: true, false", "kinds that it holds or, with false, never becomes a holder of; the others it holds"
+        "kind: true, false", "whether the node stores replicas of a kind; true for unlisted kinds"
     )
-    issuer: Flag = _setting("true, false", "it keeps the cluster's CA key and admits nodes")
+    issuer: Flag = _setting("true, false", "whether the node has the CA key and admits new nodes")
     downlink: Annotated[Bandwidth | None, _reads(values.read_bandwidth)] = _setting(
-        "rate with unit", "what its line receives at most; used only to estimate `spore broadcast`"
+        "rate with unit", "the download bandwidth; used only to estimate `spore broadcast`"
     )
     egress_price: Annotated[float | None, _reads(values.read_price)] = _setting(
-        "price", "what a GB costs that leaves it, instead of its provider's price"
+        "price", "the egress price per GB, instead of the provider's"
     )
-    ssh: SshSettings | None = _setting("section", "how it is reached over SSH")
+    ssh: SshSettings | None = _setting("section", "the SSH settings for this node")
 
 
 class FileSettings(Section):
     """The top level. Sections are validated separately, so that an error in one does not hide the others."""
 
     cluster: Annotated[str | None, _reads(values.read_cluster)] = _setting(
-        "name", "the cluster's name; `fleet` unless said"
+        "name", "the cluster's name; `fleet` by default"
     )
-    sync_routing: Any = _setting("section", "how nodes sync, unless their entries say otherwise")
+    sync_routing: Any = _setting("section", "replication settings, which each host's entry can override")
     kinds: Any = _setting("section", "the kinds of artifacts, beside or instead of the default ones")
     hosts: Any = _setting("section", "every listed node by its id (required)")
-    targets: Any = _setting("section", "named places for finished runs")
+    targets: Any = _setting("section", "named destinations for finished runs")
 
 
 @dataclass(frozen=True, slots=True)
@@ -435,9 +447,7 @@ def read_section(model: type[M], content: object, path: Path, findings: Findings
     """Validate a section, recording and omitting invalid fields. All fields of `model` must be optional."""
     if not isinstance(content, dict):
         if content is not None:  # a section whose lines are all commented out is empty
-            findings.error(
-                path, "a section of `key: value` lines belongs here", "Indent the settings below it.", content
-            )
+            findings.error(path, "expected a section of `key: value` lines", "Indent the settings below it.", content)
         content = {}
     try:
         return model.model_validate(content)
@@ -463,9 +473,9 @@ def _note(problem: ErrorDetails, model: type[Section], path: Path, findings: Fin
     elif problem["type"] == "too_long":
         findings.error(where, "this list is too long", "Use patterns instead of single names.")
     elif problem["type"] == "list_type":
-        findings.error(where, f"{shown(value)} stands where a list belongs", f"Write {key}: [first, second].", value)
+        findings.error(where, f"expected a list, found {shown(value)}", f"Write {key}: [first, second].", value)
     else:
-        findings.error(where, "a section of `key: value` lines belongs here", "Indent its settings.", value)
+        findings.error(where, "expected a section of `key: value` lines", "Indent its settings.", value)
 
 
 def _instead(key: str, model: type[Section], loc: tuple[int | str, ...], path: Path) -> str:
@@ -480,8 +490,8 @@ def _instead(key: str, model: type[Section], loc: tuple[int | str, ...], path: P
         return FORM_IN_A_HOST[key]
     elsewhere = [name for name, other in SECTION_MODELS.items() if key in other.model_fields]
     if elsewhere and len(loc) == 1:
-        return f"It stands under {elsewhere[0]}."
-    listing = f"Known here are {', '.join(sorted(here.model_fields))}."
+        return f"It belongs under {elsewhere[0]}."
+    listing = f"Valid keys are {', '.join(sorted(here.model_fields))}."
     return did_you_mean(key, here.model_fields, listing if len(listing) < 120 else "Remove it, or see the manual.")
 
 

@@ -31,9 +31,9 @@ def _behind_ssh(place: ExternalSettings, here: Path, findings: Findings) -> Exte
         if key not in place.model_fields_set:
             findings.error((*here, key), "this key is missing", f"Add {key}; or url, for a bucket.")
     for key in sorted(place.model_fields_set.intersection(OF_BUCKETS)):
-        findings.error((*here, key), "this is a setting of buckets", "Remove it, or name a bucket with url.")
+        findings.error((*here, key), "this setting applies only to buckets", "Remove it, or name a bucket with url.")
     if place.schedule == LIVE:
-        findings.error((*here, "schedule"), "only a bucket takes copies at once", "Write it as cron does: 0 * * * *.")
+        findings.error((*here, "schedule"), "only a bucket supports live", "Use a cron schedule: 0 * * * *.")
     ssh = Ssh(**stated(place.ssh, Ssh)) if place.ssh is not None else None
     return ExternalStorage(place.host or "", place.path or "", place.schedule, ssh)
 
@@ -46,9 +46,11 @@ def _bucket(place: ExternalSettings, here: Path, findings: Findings) -> External
     said = {key: value for key, value in stated(place, ExternalStorage).items() if key in OF_BUCKETS}
     said["kinds"] = tuple(sorted(set(place.kinds or ())))
     if place.kinds == []:
-        findings.error((*here, "kinds"), "no kind is named, so nothing would be copied", "Remove the line: all are.")
+        findings.error(
+            (*here, "kinds"), "no kind is named, so nothing would be copied", "Remove the line to copy all kinds."
+        )
     if place.link and not place.folder:
-        findings.error((*here, "link"), "there is no folder to which it could lead", "Add folder: outputs.")
+        findings.error((*here, "link"), "link needs a folder to point to", "Add folder: outputs.")
     schedule = LIVE if place.folder and "schedule" not in place.model_fields_set else place.schedule
     return ExternalStorage(f"{scheme}://{bucket}", prefix, schedule, **said)
 

@@ -47,9 +47,9 @@ def starter_text(cluster: str, node: str, address: str, others: Mapping[str, str
     own = [entry for entry in settings if entry.section == "hosts" and entry.name not in ("address", "issuer", "role")]
     return "\n".join(
         [
-            "# The fleet: one file for agents, the Ansible inventory and the simulator.",
-            "# A line that begins with # shows a setting with its default, or an example where there is none.",
-            "# `spore check` names every mistake; docs/configuration.md explains every setting.",
+            "# The cluster configuration, shared by the agents, the Ansible inventory and the simulator.",
+            "# Commented settings show their default, or an example if they have none.",
+            "# Validate this file with `spore check`. See docs/reference/configuration.md for all settings.",
             "",
             f"cluster: {quoted(cluster)}",
             "",
@@ -57,21 +57,21 @@ def starter_text(cluster: str, node: str, address: str, others: Mapping[str, str
             f"  {quoted(node)}:",
             f"    address: {json.dumps(address)}",
             "    role: worker",
-            "    issuer: true  # keeps the cluster's CA key and admits nodes",
+            "    issuer: true  # has the cluster's CA key and admits new nodes",
             *_commented(own, "    "),
-            "    # Whatever stands under sync_routing can be stated here too, for this host alone.",
+            "    # Settings from sync_routing can be overridden here for this host.",
             *[
                 f"  {quoted(name)}: {{address: {json.dumps(there)}, role: worker{', issuer: true' * (number == 0)}}}"
                 for number, (name, there) in enumerate(others.items())  # a second issuer, in case the first is lost
             ],
             "",
             "sync_routing:",
-            "  # Egress in megabytes per second where neither host nor environment states a limit:",
+            "  # Default egress limits in megabytes per second, unless the host or the environment sets one:",
             f"  # {provider_line()}",
             *shared,
             "",
             "kinds:",
-            "  # What is stated here changes these; other names add kinds. Roles restrict who wants copies.",
+            "  # The default kinds. Use these names to change them, or other names to add kinds.",
             *[f"  # {kind_line(kind)}" for kind in DEFAULT_KINDS],
             "",
         ]

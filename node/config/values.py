@@ -52,7 +52,7 @@ def read_quantity(text: str, units: Mapping[str, float], example: str) -> float:
         folded = {known.lower(): known for known in units if known}
         close = folded.get(unit.lower())
         hint = f"Did you mean {close}?" if close else did_you_mean(unit, folded, f"Write it like {example}.")
-        raise BadValueError(f"{shown(unit)} is not a unit known here" if unit else "the unit is missing", hint)
+        raise BadValueError(f"{shown(unit)} is not a known unit" if unit else "the unit is missing", hint)
     return float(number) * units[unit]
 
 
@@ -116,7 +116,7 @@ def read_flag(text: str) -> bool:
 def read_choice(text: str, choices: tuple[str, ...]) -> str:
     if text not in choices:
         allowed = f"Use {', '.join(choices)}."
-        raise BadValueError(f"{shown(text)} is not a choice here", did_you_mean(text, choices, allowed))
+        raise BadValueError(f"{shown(text)} is not a valid choice", did_you_mean(text, choices, allowed))
     return text
 
 
@@ -153,7 +153,7 @@ def read_address(text: str, binds: bool = False) -> str:
     ipv6, name, port = match.groups()
     host = _read_address_host(ipv6 or name, text)
     if not 1 <= int(port or PORT_DEFAULT) <= 65535:
-        raise BadValueError(f"{shown(text)} has no such port", "Use a port from 1 to 65535.")
+        raise BadValueError(f"{shown(text)} has an invalid port", "Use a port from 1 to 65535.")
     if not binds and host in ("0.0.0.0", "::"):  # noqa: S104 (this refuses it)
         hint = "Write the address others dial here; write this one as listen."
         raise BadValueError(f"{shown(text)} can be bound but not dialled", hint)
@@ -165,7 +165,7 @@ def _read_address_host(host: str, text: str) -> str:
     if _is_ip(host):
         return str(ip_address(host))
     if HOST_NAME.fullmatch(host) is None or re.fullmatch(r"[0-9.]+", host):
-        raise BadValueError(f"{shown(text)} names no host", "Write host:port, such as 10.0.0.5:7946.")
+        raise BadValueError(f"{shown(text)} has an invalid host", "Write host:port, such as 10.0.0.5:7946.")
     return host.lower()
 
 
@@ -203,7 +203,7 @@ def read_glob(text: str) -> str:
     if any("**" in part and part != "**" for part in parts):
         raise BadValueError(f"{shown(text)} has ** beside other characters", "Write ** alone between slashes.")
     if parts[0] in RESERVED_FOLDERS or parts[0].startswith(".spore"):
-        raise BadValueError(f"{shown(text)} lies in a folder that is ours", "Choose another folder.")
+        raise BadValueError(f"{shown(text)} is in a folder that is reserved for spore", "Choose another folder.")
     return text
 
 
@@ -224,7 +224,7 @@ def read_schedule(text: str) -> str:
     if text.strip().lower() == LIVE:
         return LIVE
     if len(text.split()) != 5:
-        raise BadValueError(f"{shown(text)} has not five fields", hint)
+        raise BadValueError(f"{shown(text)} does not have five fields", hint)
     try:
         from node.config.cron import check_schedule
     except ImportError:
@@ -247,7 +247,9 @@ def read_price(text: str) -> float:
     """Parse a price per gigabyte, such as `0.09`, `$0.09` or `0.09/GB`."""
     match = re.fullmatch(rf"\s*[$€£]?\s*{NUMBER}\s*(?:/\s*GB)?\s*", text, re.ASCII)
     if match is None:
-        raise BadValueError(f"{shown(text)} is not a price", "Write what a GB costs with a point, such as 0.09.")
+        raise BadValueError(
+            f"{shown(text)} is not a price", "Write the price per GB with a decimal point, such as 0.09."
+        )
     return _within(float(match[1]), 0, PRICE_MAX, text, " for a GB")
 
 
@@ -256,7 +258,7 @@ def read_bucket_url(text: str) -> str:
     match = BUCKET_URL.fullmatch(text.strip())
     if match is None:
         hint = "Write s3://BUCKET/PREFIX, gs://… or az://CONTAINER/…; credentials come from the environment."
-        raise BadValueError("this names no bucket", hint)
+        raise BadValueError("this is not a bucket URL", hint)
     prefix = (match[3] or "").rstrip("/")
     odd = {"", ".", ".."}.intersection(prefix.split("/")) or "?" in prefix or not prefix.isprintable()
     if prefix and (odd or len(prefix.encode()) > PREFIX_BYTES_MAX):
@@ -269,7 +271,7 @@ def read_endpoint(text: str) -> str:
     """Parse an object store's endpoint URL. Errors omit the text, because it may contain a secret."""
     if not ENDPOINT.fullmatch(text.strip()):
         hint = "Write it like https://storage.example.com, without a login or a query."
-        raise BadValueError("this is no address of a store", hint)
+        raise BadValueError("this is not an endpoint URL", hint)
     return text.strip().rstrip("/")
 
 
@@ -288,7 +290,7 @@ def scalar(read: Callable[[str], object]) -> Callable[[object], object]:
             raise BadValueError("the value is missing", "Write one, or remove the line.")
         if not isinstance(value, str):
             found = "a section" if isinstance(value, dict) else "a list"
-            raise BadValueError(f"{found} stands where one value belongs", "Write a single value.")
+            raise BadValueError(f"expected one value, found {found}", "Write a single value.")
         return read(value)
 
     return read_scalar

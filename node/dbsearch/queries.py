@@ -143,4 +143,4 @@ def _looked(row: object) -> Looked:
         case ["done" | "skipped" | "failed" as state, bool(has_key), int() | None as rows, str(why), *_]:
             code = Code.NOT_FOUND if state == "skipped" else Code.TIMEOUT if why == TIME_IS_UP else Code.UNAVAILABLE
             return Looked(state, has_key, rows, Reason(code, why[:WHY_CHARACTERS_MAX]))
-    return Looked("failed", why=Reason(Code.PROTOCOL_ERROR, "its answer is not understood"))
+    return Looked("failed", why=Reason(Code.PROTOCOL_ERROR, "its response is invalid"))

@@ -191,7 +191,7 @@ class JoinServer(AppServer):
         """Require ALPN `spore-join`, apply the timeout, and allow one request per connection."""
         tls = told_by(request, "ssl_object")
         if tls is None or tls.selected_alpn_protocol() != JOIN_ALPN:
-            raise web.HTTPForbidden(text="joining speaks ALPN spore-join\n")
+            raise web.HTTPForbidden(text="joining requires ALPN spore-join\n")
         try:
             async with asyncio.timeout(REQUEST_SECONDS):
                 response = await handler(request)
@@ -218,8 +218,8 @@ class JoinServer(AppServer):
             self._refusals.refused(f"join-{refusal.reason}", address, f"a join was refused: {refusal}")
             return _refusal(403, refusal.reason, str(refusal))
         except (OSError, UnicodeDecodeError) as error:
-            self._report(Report("error", "join-failed", f"a join failed here: {error}"))
-            return _refusal(500, "issuer", "the issuer failed at its own files: its log says at which")
+            self._report(Report("error", "join-failed", f"serving a join failed: {error}"))
+            return _refusal(500, "issuer", "the issuer could not access its own files: see its log")
         self._admitted(asked.node)
         self._report(Report("info", "joined", f"{asked.node} joined from {address}"))
         return web.json_response(

@@ -122,13 +122,13 @@ def _ask_issuer(token: Token, node: str, csr: bytes, clock: Callable[[], float])
 def _ask_at(address: str, token: Token, node: str, csr: bytes, clock: Callable[[], float]) -> _Granted:
     fetched = ask(address, unverified_join_context(), "GET", "/v1/ca")
     if fetched.status != 200:
-        raise IssuerRequestError(f"{address} is no issuer: it answered {fetched.status}")
+        raise IssuerRequestError(f"{address} is not an issuer: it answered {fetched.status}")
     try:
         context = pinned_join_context(fetched.body, token.ca_pin, token.issuer, clock)
     except PeerRejectedError as refusal:
         raise IssuerRequestError(f"{address}: {refusal.message}", distrusted=True) from refusal
     except (CertificateError, UnicodeDecodeError) as error:
-        raise IssuerRequestError(f"{address} is no issuer: {error}") from error
+        raise IssuerRequestError(f"{address} is not an issuer: {error}") from error
     question = {"token_id": token.token_id, "secret": token.secret.hex(), "node": node, "csr": csr.decode()}
     return _read_grant(address, ask(address, context, "POST", "/v1/join", json.dumps(question).encode()))
 

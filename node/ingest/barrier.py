@@ -58,7 +58,7 @@ async def _not_taken_in(ingestor: Ingestor, until_seconds: float, path: str, unf
 def being_written(ingestor: Ingestor) -> dict[str, Reason]:
     """Return the files that cannot be ingested until their programs close them."""
     open_files = _to_be_closed(ingestor.watcher) if ingestor.watcher is not None else ()
-    return dict.fromkeys(open_files, Reason(Code.FILE_IN_USE, "a program is writing it; end that first"))
+    return dict.fromkeys(open_files, Reason(Code.FILE_IN_USE, "a program is writing it; stop that program first"))
 
 
 def _incomplete(ingestor: Ingestor, asked: str) -> dict[str, Reason]:
@@ -72,7 +72,7 @@ async def _read(ingestor: Ingestor, path: str) -> Watcher:
     while True:
         async with ingestor.watching:
             watcher = ingestor.watcher
-        assert watcher is not None, "the intake has started"
+        assert watcher is not None, "the ingestor has started"
         ingestor.folders.look_closely()
         try:
             await (watcher.look_at(path) if path else watcher.rescan())
@@ -100,7 +100,7 @@ def _to_be_closed(watcher: Watcher) -> Iterator[str]:
 
 async def _copy_open(ingestor: Ingestor, asked: str, whatever_size: bool) -> None:
     """Queue a copy of each open log. Large logs keep their own schedule unless `whatever_size` is set."""
-    assert ingestor.watcher is not None, "the intake has started"
+    assert ingestor.watcher is not None, "the ingestor has started"
     paths = [path for path in ingestor.watcher.being_written if asked in ("", path) and stays_open(path)]
     for path, status in (await _statuses(ingestor, paths)).items():
         kind = ingestor.fleet().kind_of_path(path)

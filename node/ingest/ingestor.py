@@ -126,7 +126,7 @@ class Ingestor:
         else:  # the manifest is new or rebuilt
             self.preexisting = PreexistingFiles.all_there_is(time.time_ns())
         for worker in range(WORKERS):
-            self.tasks.append(asyncio.create_task(self._work(), name=f"intake {worker}"))
+            self.tasks.append(asyncio.create_task(self._work(), name=f"ingestor {worker}"))
         self.tasks.append(asyncio.create_task(self.databases.run(), name="snapshots"))
         self.tasks.append(asyncio.create_task(self.folders.run(), name="folders"))
         await self.watch()
@@ -219,7 +219,7 @@ class Ingestor:
         for place in missing:
             ours, why = self.blobstore.took_away(place.path), f"{place.path} was deleted or moved by a user"
             if ours and is_held(place.path):
-                why = f"{place.path} was let go"
+                why = f"{place.path} was released by the agent"
                 if place.path not in self.let_go:  # the code that removed it posts the retraction; this is a fallback
                     self.let_go.add(place.path)
                     continue
@@ -237,7 +237,7 @@ class Ingestor:
 
     def _scanned(self) -> None:
         """After a full scan, record the pre-existing files and occasionally check for deleted ones."""
-        assert self.watcher is not None, "it says that it has scanned"
+        assert self.watcher is not None, "only the watcher calls this"
         now = asyncio.get_running_loop().time()
         seen = self.watcher.liveness
         self.preexisting.scanned(seen.old, seen.unread, seen.remembers_all, time.time_ns())
@@ -510,7 +510,7 @@ class Ingestor:
 
     async def wait_for_space(self) -> None:
         """Apply backpressure: while the WAL is full, files wait where the user wrote them."""
-        while not self.space() and not self.stopping:  # noqa: ASYNC110 - the WAL's room is no event
+        while not self.space() and not self.stopping:  # noqa: ASYNC110 - no event signals free WAL space
             await asyncio.sleep(WAL_WAIT_SECONDS)
 
     def _again(self, found: Found, seconds: float = RETRY_SECONDS) -> None:

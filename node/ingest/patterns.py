@@ -86,9 +86,7 @@ def _parts(glob: str) -> list[str]:
     if not glob or any(part in ("", ".", "..") for part in parts):
         raise InvalidPatternError(f"the pattern {glob!r} must be a plain path below the root, as in games/**/*.db")
     if reserved(glob):
-        raise InvalidPatternError(
-            f"the pattern {glob!r} lies in a folder that spore keeps for itself; name another one"
-        )
+        raise InvalidPatternError(f"the pattern {glob!r} is in a folder that is reserved for spore; choose another one")
     return parts
 
 

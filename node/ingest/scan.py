@@ -186,7 +186,7 @@ def _classified(
         if patterns.may_hold(path) or units.may_hold(path) or units.at(path):
             yield _named(path, folder_seen(root, path, units))
         elif patterns.kind_of(path) is not None:
-            yield _unsupported(path, "is a folder and its pattern asks for a file; end the pattern in /**")
+            yield _unsupported(path, "is a folder but its pattern matches files; end the pattern in /**")
     elif _links_to_folder(entry) and patterns.may_hold(path):
         if not _is_watched(root, os.path.realpath(entry.path)):  # such as `latest`, whose target is scanned separately
             yield _unsupported(path, "is a link to a folder and is not followed; watch the folder itself")
@@ -247,7 +247,7 @@ def _regular_target(root: str, path: str) -> str | Refused:
             return _unsupported(path, "is a link to a file outside the watched root; copy the file instead")
         status = os.lstat(full)
     if not stat.S_ISREG(status.st_mode):
-        return _unsupported(path, "is not a regular file; only regular files are kept")
+        return _unsupported(path, "is not a regular file; only regular files are replicated")
     return full
 
 

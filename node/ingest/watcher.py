@@ -205,7 +205,7 @@ class Watcher:
             return
         match notice.change:
             case Change.OVERFLOW:
-                log.info("more happened below %s than the kernel could queue; reading all of it again", self._root)
+                log.info("the inotify queue overflowed for %s; rescanning", self._root)
                 self._scan_wanted.set()
             case Change.FOLDER_NEW:
                 if self._may_hold(path) and self._nameable(path):
@@ -488,14 +488,14 @@ class Watcher:
         self._refused.add(path)
         log.warning("%s", message)
         if len(self._refused) == REFUSALS_MAX:
-            log.warning("%d paths were refused; further ones are not named here", REFUSALS_MAX)
+            log.warning("%d paths were refused; further ones are not logged", REFUSALS_MAX)
 
     def _tell(self, callback: Callable[Arguments, None], *args: Arguments.args, **more: Arguments.kwargs) -> None:
         """Run a callback and log its exceptions, so that one file cannot block the others."""
         try:
             callback(*args, **more)
         except Exception:
-            log.exception("the watcher goes on although %r failed", callback)
+            log.exception("watcher callback %r failed; continuing", callback)
 
     async def _in_thread(
         self, work: Callable[Arguments, Result], *args: Arguments.args, **more: Arguments.kwargs
@@ -511,5 +511,5 @@ class Watcher:
             try:
                 await step()
             except Exception:
-                log.exception("the watcher goes on although its step %s failed", step.__name__)
+                log.exception("watcher step %s failed; retrying", step.__name__)
                 await asyncio.sleep(RETRY_SECONDS)

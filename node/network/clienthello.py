@@ -69,7 +69,7 @@ def _hello_body(peeked: bytes) -> bytes | None:
     for fragment in _fragments(peeked):
         message += fragment
         if message[0] != _MESSAGE_CLIENT_HELLO:
-            raise HelloRejectedError("garbage", "its first TLS message is no hello")
+            raise HelloRejectedError("garbage", "its first TLS message is not a ClientHello")
         if len(message) < _MESSAGE_HEADER_BYTES:
             continue
         end = _MESSAGE_HEADER_BYTES + int.from_bytes(message[1:4], "big")

@@ -57,9 +57,9 @@ class ConnectionCount:
         if self._unproven[address] >= limits.unproven_per_address_max:
             return f"it has {limits.unproven_per_address_max} unfinished handshakes already"
         if self._open.total() >= limits.open_max:
-            return f"this node has {limits.open_max} connections open, which is all it takes"
+            return f"this node has {limits.open_max} connections open, which is its limit"
         if self._unproven.total() >= limits.unproven_max:
-            return f"this node has {limits.unproven_max} unfinished handshakes, which is all it takes"
+            return f"this node has {limits.unproven_max} unfinished handshakes, which is its limit"
         return ""
 
     def admit(self, accepted: socket.socket, address: str) -> CountedSocket:

@@ -98,7 +98,7 @@ async def _checked_certificate(
 ) -> bytes | None:
     certificate = shown_certificate(connection)
     if certificate is None:
-        raise DialError(f"{peer} was lost before its hello")  # a completed handshake always has a certificate
+        raise DialError(f"{peer} disconnected before its hello")  # a completed handshake always has a certificate
     try:
         contexts.check(certificate, expected_node=peer)
     except PeerRejectedError as refusal:

@@ -157,7 +157,7 @@ class Listener:
             self._start_bulk(sock, host, address)
         elif JOIN_ALPN in hello.alpn:
             if not self._contexts.identity.issuer:
-                raise HelloRejectedError("not-issuer", "it asks to join, and this node is no issuer")
+                raise HelloRejectedError("not-issuer", "it asks to join, and this node is not an issuer")
             await self._serve(sock, self._join, self._contexts.join_server())
         else:
             await self._serve(sock, self._web, self._contexts.server(WEB_ALPN))
@@ -175,9 +175,7 @@ class Listener:
     def _start_bulk(self, sock: CountedSocket, host: str, address: str) -> None:
         hosts = tuple(self._bulk.values())
         if self._bulk_handler is None or len(hosts) >= self._limits.bulk_threads_max:
-            raise HelloRejectedError(
-                "crowded", f"this node serves {len(hosts)} bulk connections, which is all it takes"
-            )
+            raise HelloRejectedError("crowded", f"this node serves {len(hosts)} bulk connections, which is its limit")
         if hosts.count(host) >= self._limits.bulk_per_address_max:
             raise HelloRejectedError("crowded", f"it has {hosts.count(host)} bulk connections here already")
         # Wrapping a socket in TLS detaches its descriptor, so a duplicate carries the connection count until the end.
@@ -318,7 +316,7 @@ def _listen_error(host: str, port: int, problem: OSError | None) -> ListenError:
     if problem is not None and problem.errno == errno.EADDRINUSE:
         return ListenError(f"{where} is in use: stop the program that has it, or give this host another port")
     if problem is not None and problem.errno == errno.EACCES:
-        return ListenError(f"{where} may not be listened on: use a port above 1023")
+        return ListenError(f"{where} needs privileges: use a port above 1023")
     reason = problem.strerror if problem is not None else "no address found"
     return ListenError(f"{where} cannot be listened on ({reason}): name an address of this machine")
 

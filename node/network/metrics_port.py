@@ -29,7 +29,7 @@ class MetricsPort:
             await web.TCPSite(self._runner, LOOPBACK, port).start()
         except OSError as error:
             reason = error.strerror or error
-            self._report(Report("error", "metrics_port", f"metrics are not shown on {LOOPBACK}:{port}: {reason}"))
+            self._report(Report("error", "metrics_port", f"cannot serve metrics on {LOOPBACK}:{port}: {reason}"))
 
     async def stop(self) -> None:
         if self._runner is not None:

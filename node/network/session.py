@@ -143,7 +143,7 @@ class Session:
     async def _read_by_peer(self) -> None:
         """Wait until the peer has read the queue, so that requests and probes do not wait behind kernel buffers."""
         gone = self.sent_bytes + self._queued_bytes
-        while self.sent_bytes < gone and not self.why:  # noqa: ASYNC110 - a look costs less than an event each frame
+        while self.sent_bytes < gone and not self.why:  # noqa: ASYNC110 - cheaper than an event per frame
             await asyncio.sleep(LOOK_SECONDS)
         self.ping()
         number = self._ping_number
@@ -168,7 +168,7 @@ class Session:
                 async with asyncio.timeout(self._limits.stall_seconds):
                     await self._write_next()
         except TimeoutError:
-            self.end(f"the peer took nothing for {self._limits.stall_seconds:.0f} s")
+            self.end(f"the peer read nothing for {self._limits.stall_seconds:.0f} s")
         except (OSError, aiohttp.ClientError, RuntimeError) as error:
             # Wait a second, because the reader often receives the peer's own reason for closing.
             self._loop.call_later(1.0, self.end, f"the connection broke: {error}")
@@ -198,13 +198,13 @@ class Session:
         try:
             while not self.why:
                 self._take(await self._socket.receive(), on_frame)
-                while behind() and not self.why:  # noqa: ASYNC110 - that the disk has caught up is no event
+                while behind() and not self.why:  # noqa: ASYNC110 - no event signals that the disk has caught up
                     await asyncio.sleep(LOOK_SECONDS)
                 taken += 1
                 if taken % READS_BEFORE_YIELD == 0:
                     await asyncio.sleep(0)
         except Exception as error:  # a bug in this node; the peer may dial again
-            self.end(f"this node failed at a message: {type(error).__name__}: {error}")
+            self.end(f"internal error while handling a message: {type(error).__name__}: {error}")
             raise
 
     def _take(self, message: aiohttp.WSMessage, on_frame: Callable[[Session, bytes], None]) -> None:
@@ -277,7 +277,7 @@ def ending(message: aiohttp.WSMessage) -> str:
     if message.type is aiohttp.WSMsgType.CLOSE:
         return f"the peer closed it: {message.extra or 'code ' + str(message.data)}"
     if message.type is aiohttp.WSMsgType.TEXT:
-        return "the peer sent text, which is no message of ours"
+        return "the peer sent text instead of a binary frame"
     if message.type is aiohttp.WSMsgType.ERROR:
         return f"the connection broke: {message.data}"
     return "the connection was lost"

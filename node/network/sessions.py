@@ -124,9 +124,9 @@ class Sessions:
         """Send the queued messages, close all sessions, and leave no task or socket behind."""
         self._stopping = True
         for session in self._sessions.values():
-            session.finish("the node stops", CODE_STOPPING)
+            session.finish("the node is stopping", CODE_STOPPING)
         goodbyes = [
-            close_socket(greeted, CODE_STOPPING, "the node stops", self._limits.close_seconds)
+            close_socket(greeted, CODE_STOPPING, "the node is stopping", self._limits.close_seconds)
             for greeted in self._greeting
         ]
         with suppress(TimeoutError):
@@ -206,7 +206,7 @@ class Sessions:
         except (DialError, _TurnedDown) as error:
             why, reason = str(error), getattr(error, "reason", "")
         except Exception as error:
-            why = f"this node failed at dialling: {type(error).__name__}: {error}"
+            why = f"internal error while dialling: {type(error).__name__}: {error}"
             self._report(Report("error", "dial-failed", f"{peer}: {why}"))
         if why and self._standing(peer) is None:
             self.unreached.failed(peer, address, why, reason)
@@ -230,7 +230,7 @@ class Sessions:
             self._judge(peer, hello, dialled=True)
         except BaseException as error:  # close the connection on cancellation too
             code = error.close_code if isinstance(error, _TurnedDown) else CODE_REFUSED
-            why = str(error) or "the dial was given up"
+            why = str(error) or "the dial was cancelled"
             await close_socket(connection, code, why, self._limits.close_seconds)
             raise
         session = Session(connection, peer, hello, address, certificate, self._limits, dialled=True)
@@ -246,7 +246,7 @@ class Sessions:
         except TimeoutError:
             raise DialError(f"{peer} did not answer our hello within {self._limits.hello_seconds:.0f} s") from None
         except (OSError, aiohttp.ClientError) as error:
-            raise DialError(f"{peer} was lost before its hello: {error}") from error
+            raise DialError(f"{peer} disconnected before its hello: {error}") from error
 
     async def accept(self, request: web.Request, facts: CertificateFacts) -> web.StreamResponse:
         """Serve `GET /v1/session` for an authenticated peer until the session ends."""
@@ -304,11 +304,9 @@ class Sessions:
         if not isinstance(hello, Hello):
             raise _TurnedDown(CODE_REFUSED, f"the first message must be a Hello, not a {type(hello).__name__}")
         if hello.cluster != self._contexts.identity.cluster:
-            raise _TurnedDown(CODE_REFUSED, f"the hello is of cluster {hello.cluster!r}, which is another one")
+            raise _TurnedDown(CODE_REFUSED, f"the hello is from another cluster, {hello.cluster!r}")
         if hello.member.node != peer:
-            raise _TurnedDown(
-                CODE_REFUSED, f"the hello is of node {hello.member.node!r} and the certificate of {peer!r}"
-            )
+            raise _TurnedDown(CODE_REFUSED, f"the hello names {hello.member.node!r}, the certificate {peer!r}")
         return hello
 
     def _refusal(self, peer: NodeId) -> str:
@@ -317,7 +315,7 @@ class Sessions:
         if peer == self._own:
             return "that is this node itself: two machines use one name, or the address is our own"
         if self._stopping:
-            return "this node stops"
+            return "this node is stopping"
         if self._banned_until.get(peer, 0.0) > now:
             return f"too many unreadable messages from {peer}: try again in {self._banned_until[peer] - now:.0f} s"
         return ""
@@ -328,7 +326,7 @@ class Sessions:
         if current is None or current.hello.instance == hello.instance:
             return
         if key in self._challenges:
-            raise _TurnedDown(CODE_DUPLICATE, "this life is at the door already")
+            raise _TurnedDown(CODE_DUPLICATE, "this instance is already connecting")
         answer = self._challenges[key] = asyncio.get_running_loop().create_future()
         try:
             async with asyncio.timeout(self._limits.challenge_seconds):
@@ -344,7 +342,7 @@ class Sessions:
     def _judge(self, peer: NodeId, hello: Hello, *, dialled: bool) -> None:
         """Raise _RejectedError if the current session with `peer` wins over the new one."""
         if self._stopping:
-            raise _TurnedDown(CODE_STOPPING, "the node stops")
+            raise _TurnedDown(CODE_STOPPING, "the node is stopping")
         current, now = self._standing(peer), asyncio.get_running_loop().time()
         if current is not None and keeps_current(
             current, hello, dialled=dialled, own=self._own, now=now, contest=self._limits.contest_seconds
@@ -370,7 +368,7 @@ class Sessions:
         try:
             self._on_event(SessionUp(session.peer, session.hello))
         except Exception as error:  # do not leave it without a reader and writer: `_live` closes it and emits the event
-            session.end(f"this node failed at its start: {type(error).__name__}: {error}")
+            session.end(f"internal error at session start: {type(error).__name__}: {error}")
             self._report(Report("error", "session-failed", f"session with {session.peer}: {session.why}"))
 
     async def _live(self, session: Session) -> None:
@@ -380,7 +378,7 @@ class Sessions:
         try:
             await session.over.wait()
         finally:
-            session.end("this node stops", CODE_STOPPING)  # has an effect only if this task was cancelled
+            session.end("this node is stopping", CODE_STOPPING)  # has an effect only if this task was cancelled
             for task in (reader, writer):
                 task.cancel()
             problems = await asyncio.gather(reader, writer, return_exceptions=True)

@@ -166,7 +166,7 @@ class Web(AppServer):
 
     async def _answer_renewal(self, request: web.Request) -> web.Response:
         if not self._contexts.identity.issuer:
-            return _sentence(403, "this node is no issuer: ask a host marked `issuer: true` in the hosts file")
+            return _sentence(403, "this node is not an issuer: ask a host marked `issuer: true` in the hosts file")
         csr, facts = await request.read(), self._facts(request)  # 413 above `client_max_size`
         try:
             certificate = await self._blocking(self._renew, facts, csr)
@@ -181,7 +181,7 @@ class Web(AppServer):
             await self._blocking(take_key, self._contexts, key)
         except (IdentityError, OSError) as error:
             return _sentence(403, str(error))
-        self._report(Report("info", "issuer", f"{facts.node} has sent the cluster's key: this node is an issuer now"))
+        self._report(Report("info", "issuer", f"{facts.node} has sent the CA key: this node is an issuer now"))
         return _sentence(200, "this node is an issuer now")
 
     async def _chunks(self, request: web.Request) -> web.StreamResponse:
@@ -235,7 +235,9 @@ class Web(AppServer):
             async with asyncio.timeout(STREAM_WAIT_SECONDS):
                 await self._streams.acquire()
         except TimeoutError:
-            return _sentence(503, "this node sends as many blobs as it can: try again soon", {"Retry-After": "10"})
+            return _sentence(
+                503, "this node is at its limit of concurrent downloads: try again soon", {"Retry-After": "10"}
+            )
         try:
             return await self._stream(request, response, blob, first, end)
         finally:
@@ -291,7 +293,7 @@ async def _answer_json(
     try:
         return web.json_response(await answer(await request.read()))
     except (ValueError, RecursionError) as error:
-        return _sentence(400, f"this is no question about {subject}: {error}")
+        return _sentence(400, f"invalid request about {subject}: {error}")
 
 
 def _sentence(status: int, message: str, headers: dict[str, str] | None = None) -> web.Response:

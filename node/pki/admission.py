@@ -65,12 +65,12 @@ def _refusal(
     facts: CertificateFacts, expected_node: str | None, cluster: str, now: float, revocations: Mapping[str, int]
 ) -> HandshakeFault | None:
     if facts.cluster != cluster:
-        return HandshakeFault("foreign", f"it is of another cluster than {cluster!r}")
+        return HandshakeFault("foreign", f"it belongs to another cluster than {cluster!r}")
     revoked_at = revocations.get(facts.node)
     if revoked_at is not None and facts.joined_at <= revoked_at:
-        return HandshakeFault("revoked", "the node was revoked after it joined; it must join anew")
+        return HandshakeFault("revoked", "the node was revoked after it joined; it must rejoin")
     if now > facts.not_after:
-        return HandshakeFault("expired", "it has expired; the node must join anew")
+        return HandshakeFault("expired", "it has expired; the node must rejoin")
     if now < facts.not_before:
         return HandshakeFault("not_yet_valid", "it is not valid yet; compare the clocks of both hosts")
     if expected_node is not None and facts.node != expected_node:
@@ -92,11 +92,11 @@ _WE_REFUSED = {
 }
 _THEY_REFUSED = {
     "TLSV13_ALERT_CERTIFICATE_REQUIRED": ("anonymous", "asks for a certificate: run `spore join` first"),
-    "TLSV1_ALERT_UNKNOWN_CA": ("foreign", "does not know our authority: it is of another cluster"),
+    "TLSV1_ALERT_UNKNOWN_CA": ("foreign", "does not know our authority: it belongs to another cluster"),
     "SSLV3_ALERT_CERTIFICATE_UNKNOWN": ("foreign", "does not accept our certificate"),
     "SSLV3_ALERT_BAD_CERTIFICATE": ("foreign", "does not accept our certificate"),
     "SSLV3_ALERT_UNSUPPORTED_CERTIFICATE": ("foreign", "does not accept our certificate"),
-    "TLSV1_ALERT_DECRYPT_ERROR": ("foreign", "cannot verify our certificate: it is of another cluster"),
+    "TLSV1_ALERT_DECRYPT_ERROR": ("foreign", "cannot verify our certificate: it belongs to another cluster"),
     "SSLV3_ALERT_CERTIFICATE_EXPIRED": (
         "expired",
         "says that our certificate has expired: run `spore join TOKEN --anew`",
@@ -118,7 +118,7 @@ def explain_handshake_error(error: BaseException) -> HandshakeFault:
     if isinstance(error, ConnectionError | ssl.SSLEOFError | ssl.SSLZeroReturnError | EOFError):
         return HandshakeFault(
             "closed",
-            "the other side closed the connection, as a node does that refuses a certificate: its log says why",
+            "the other side closed the connection, perhaps because it refuses our certificate: its log says why",
         )
     return _explain_alert(str(getattr(error, "reason", None) or ""), error)
 
@@ -140,5 +140,5 @@ def _explain_verification(error: ssl.SSLCertVerificationError) -> HandshakeFault
     return HandshakeFault(
         "foreign",
         f"refused a peer whose certificate our cluster's authority did not issue ({error.verify_message}): "
-        "it belongs to another cluster, or one of us was away while the authority was replaced",
+        "it belongs to another cluster, or one side was down while the authority was replaced",
     )

@@ -124,7 +124,7 @@ def issue(
     public_key = _load_request(csr_pem)
     issued, ca_end = int(now), int(ca.not_valid_after_utc.timestamp())
     if issued >= ca_end:
-        raise CertificateError(f"the cluster authority expired on {_date(ca_end)}: begin a new cluster")
+        raise CertificateError(f"the cluster authority expired on {_date(ca_end)}: create a new cluster")
     kind, life = (_EPHEMERAL, EPHEMERAL_SECONDS) if ephemeral else (_PERSISTENT, PERSISTENT_SECONDS)
     subject = x509.Name(
         [
@@ -159,7 +159,7 @@ def describe(certificate: bytes) -> CertificateFacts:
     except (ValueError, x509.ExtensionNotFound) as error:
         if isinstance(error, CertificateError):
             raise
-        raise CertificateError(f"the certificate is not one of a node: {error}") from error
+        raise CertificateError(f"the certificate is not a node certificate: {error}") from error
 
 
 def describe_ca(certificate: bytes) -> AuthorityFacts:
@@ -169,9 +169,9 @@ def describe_ca(certificate: bytes) -> AuthorityFacts:
         authority = parsed.extensions.get_extension_for_class(x509.BasicConstraints).value.ca
         name = _common_name(parsed)
     except (ValueError, x509.ExtensionNotFound) as error:
-        raise CertificateError("the certificate is not one of a cluster authority") from error
+        raise CertificateError("the certificate is not a CA certificate") from error
     if not authority:
-        raise CertificateError("the certificate is not one of a cluster authority")
+        raise CertificateError("the certificate is not a CA certificate")
     return AuthorityFacts(name, ca_pin(certificate), int(parsed.not_valid_after_utc.timestamp()))
 
 
@@ -268,14 +268,16 @@ def _names(certificate: x509.Certificate) -> tuple[str, str, int | None]:
     nodes = [uri.removeprefix(_NODE_SCHEME) for uri in uris if uri.startswith(_NODE_SCHEME)]
     joins = [uri.removeprefix(_JOINED_SCHEME) for uri in uris if uri.startswith(_JOINED_SCHEME)]
     if len(nodes) != 1 or len(joins) > 1:
-        raise CertificateError("the certificate is not one of a node: it must hold one spore:// name")
+        raise CertificateError("the certificate is not a node certificate: it must hold one spore:// name")
     cluster, _, node = nodes[0].partition("/")
     try:
         check_node(node)
     except InvalidNameError as error:
-        raise CertificateError(f"the certificate is not one of a node: {error}") from error
+        raise CertificateError(f"the certificate is not a node certificate: {error}") from error
     if _common_name(certificate) != node:
-        raise CertificateError("the certificate is not one of a node: its common name and its spore:// name differ")
+        raise CertificateError(
+            "the certificate is not a node certificate: its common name and its spore:// name differ"
+        )
     return node, unquote(cluster), int(joins[0]) if joins else None
 
 
@@ -294,7 +296,7 @@ def _load_certificate(content: bytes) -> x509.Certificate:
             return x509.load_pem_x509_certificate(content)
         return x509.load_der_x509_certificate(content)
     except (ValueError, TypeError) as error:
-        raise CertificateError("the certificate cannot be read: it is damaged or no certificate") from error
+        raise CertificateError("the certificate cannot be read: it is damaged or not a certificate") from error
 
 
 def _load_request(csr_pem: bytes) -> ec.EllipticCurvePublicKey:
@@ -305,7 +307,7 @@ def _load_request(csr_pem: bytes) -> ec.EllipticCurvePublicKey:
         request = x509.load_pem_x509_csr(csr_pem)
         key, signed = request.public_key(), request.is_signature_valid
     except Exception as error:  # the parser raises several unrelated classes for hostile input
-        raise CertificateError("the signing request cannot be read: it is damaged or none") from error
+        raise CertificateError("the signing request cannot be read: it is damaged or not a request") from error
     if not isinstance(key, ec.EllipticCurvePublicKey) or not isinstance(key.curve, ec.SECP256R1):
         raise CertificateError("the signing request must be for an ECDSA P-256 key")
     if not signed:
@@ -317,7 +319,7 @@ def _load_key(key_pem: bytes) -> ec.EllipticCurvePrivateKey:
     try:
         key = serialization.load_pem_private_key(key_pem, password=None)
     except Exception as error:  # the parser raises several unrelated classes
-        raise CertificateError("the private key cannot be read: it is damaged, encrypted or none") from error
+        raise CertificateError("the private key cannot be read: it is damaged, encrypted or not a key") from error
     if not isinstance(key, ec.EllipticCurvePrivateKey) or not isinstance(key.curve, ec.SECP256R1):
         raise CertificateError("the private key must be an ECDSA P-256 key")
     return key
@@ -330,7 +332,7 @@ def sign_rs256(key_pem: bytes, content: bytes) -> bytes:
     except TypeError as error:  # the key is encrypted
         raise ValueError(error) from None
     if not isinstance(key, rsa.RSAPrivateKey):
-        raise ValueError("this is no RSA key")
+        raise ValueError("the PEM data contains no RSA key")
     return key.sign(content, padding.PKCS1v15(), hashes.SHA256())
 
 

@@ -93,7 +93,7 @@ class Identity:
             raise IdentityError(
                 "expired",
                 f"our {identity.facts} has expired: run `spore join TOKEN {directory} --anew` with a new "
-                "token of `spore token` on an issuer",
+                "token from `spore token` on an issuer",
             )
         if cluster is not None and identity.cluster != cluster:
             raise IdentityError(
@@ -103,7 +103,7 @@ class Identity:
             )
         if node is not None and identity.node != node:
             raise IdentityError(
-                "mismatch", f"{folder} is of node {identity.node!r}, not of {node!r}: use that node's own folder"
+                "mismatch", f"{folder} belongs to node {identity.node!r}, not to {node!r}: use that node's own folder"
             )
         return identity
 
@@ -190,7 +190,7 @@ def replace_certificate(identity: Identity, answer_pem: bytes, *, now: float) ->
         raise IdentityError("mismatch", "the issuer returned a certificate for another key: ask again")
     shorter = describe(certificate_pem).not_after < max(now, identity.facts.not_after)
     if shorter and signer == identity.authority_pem and authorities == identity.authorities:
-        raise IdentityError("mismatch", "the issuer returned a certificate that ends before ours: ask again")
+        raise IdentityError("mismatch", "the issuer returned a certificate that expires before ours: ask again")
     before, path = identity.authorities, identity.folder / CA_CERTIFICATE
     trusted = tuple(dict.fromkeys((*before, *authorities)))[:AUTHORITIES_MAX]
     if trusted != before:
@@ -223,7 +223,7 @@ def _split_answer(identity: Identity, answer_pem: bytes) -> tuple[bytes, tuple[b
     authorities = tuple(others) or identity.authorities
     known = {ca_pin(trusted) for trusted in identity.authorities}
     if not known & {ca_pin(trusted) for trusted in authorities}:
-        raise IdentityError("mismatch", "the issuer trusts none of our authorities: join anew")
+        raise IdentityError("mismatch", "the issuer trusts none of our authorities: rejoin the cluster")
     return first, authorities
 
 
@@ -258,7 +258,7 @@ def _refuse_existing(directory: Path, *, anew: bool = False) -> None:
         )
     if not anew:
         raise IdentityError(
-            "exists", f"{directory} already has an identity: use another folder, or remove {folder} to join anew"
+            "exists", f"{directory} already has an identity: use another folder, or remove {folder} to rejoin"
         )
 
 
@@ -287,8 +287,8 @@ def _check_folder(folder: Path, directory: Path) -> None:
     except FileNotFoundError:
         raise IdentityError(
             "missing",
-            f"{directory} has no identity: run `spore init {directory}` to begin a cluster, "
-            f"or `spore join TOKEN {directory}` to enter one",
+            f"{directory} has no identity: run `spore init {directory}` to create a cluster, "
+            f"or `spore join TOKEN {directory}` to join one",
         ) from None
     except OSError as error:
         raise _unreadable(folder, error) from error
@@ -308,7 +308,7 @@ def _read(folder: Path, directory: Path) -> Identity:
         )
     except CertificateError as error:
         raise IdentityError(
-            "damaged", f"{folder} is damaged, {error}: restore it, or run `spore join TOKEN {directory}` anew"
+            "damaged", f"{folder} is damaged, {error}: restore it, or run `spore join TOKEN {directory}` again"
         ) from error
     if not whole:
         raise IdentityError(
@@ -319,7 +319,7 @@ def _read(folder: Path, directory: Path) -> Identity:
     if ours is None or signing is None or clusters != {facts.cluster}:
         raise IdentityError(
             "mismatch",
-            f"{NODE_CERTIFICATE} in {folder} is not of the authority in {CA_CERTIFICATE}: restore the right one",
+            f"{NODE_CERTIFICATE} in {folder} was not signed by a CA in {CA_CERTIFICATE}: restore the right one",
         )
     return Identity(folder, facts.cluster, facts.node, ca_pem, signing, certificate_pem, facts, issuer)
 
@@ -328,7 +328,7 @@ def _read_file(path: Path) -> bytes:
     try:
         return path.read_bytes()
     except FileNotFoundError:
-        raise IdentityError("damaged", f"{path} is missing: restore it, or join anew with `spore join`") from None
+        raise IdentityError("damaged", f"{path} is missing: restore it, or rejoin with `spore join`") from None
     except OSError as error:
         raise _unreadable(path, error) from error
 

@@ -71,7 +71,7 @@ def ask(
             check(connection.sock.getpeercert(binary_form=True))
         status, _, answer = http_request(connection, method, path, ANSWER_BYTES_MAX + 1, body=body)
         if len(answer) > ANSWER_BYTES_MAX:
-            raise IssuerRequestError(f"{address} answered more than {ANSWER_BYTES_MAX} bytes: that is no issuer")
+            raise IssuerRequestError(f"{address} answered more than {ANSWER_BYTES_MAX} bytes: it is not an issuer")
         return Answered(status, answer)
 
 

@@ -36,7 +36,7 @@ def switch(directory: Path, *, now: float) -> Identity:
     if following.exists():
         key = following.read_bytes()
         if not any(key_matches(key, authority) for authority in identity.authorities):
-            raise IdentityError("mismatch", f"{following} is of no authority in {CA_CERTIFICATE}: begin again")
+            raise IdentityError("mismatch", f"{following} matches no CA in {CA_CERTIFICATE}: begin again")
         following.rename(identity.folder / CA_KEY)
         fsync_folder(identity.folder)
     elif len(identity.authorities) == 1:

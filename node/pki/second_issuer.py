@@ -20,11 +20,11 @@ def send_key(identity: Identity, node: str, address: str, *, clock: Callable[[],
     if not identity.issuer:
         raise IdentityError("missing", f"{identity.node!r} holds no authority key: run this on an issuer")
     if len(identity.authorities) > 1:
-        raise IdentityError("exists", "the authority is being replaced: end that first, see `spore rotate`")
+        raise IdentityError("exists", "the authority is being replaced: finish that first, see `spore rotate`")
     contexts = IdentityContexts(identity, clock=clock, revocations={})
     answered = post_to_node(contexts, node, address, "/v1/authority", (identity.folder / CA_KEY).read_bytes())
     if answered.status == 404:
-        raise IssuerRequestError(f"{node} runs an older release, which takes no key: upgrade it first")
+        raise IssuerRequestError(f"{node} runs an older release, which cannot receive the key: upgrade it first")
     answered.checked_body()
 
 
@@ -34,7 +34,7 @@ def take_key(contexts: IdentityContexts, key_pem: bytes) -> None:
     try:
         ours = any(key_matches(key_pem, authority) for authority in identity.authorities)
     except CertificateError as error:
-        raise IdentityError("damaged", f"what was sent is no key: {error}") from error
+        raise IdentityError("damaged", f"the received key is invalid: {error}") from error
     if not ours:
         raise IdentityError("mismatch", "this is not the key of the authority that this node trusts")
     if not identity.issuer:

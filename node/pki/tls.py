@@ -185,7 +185,7 @@ def pinned_join_context(ca_pem: bytes, pin: str, issuer: str, clock: Callable[[]
         raise PeerRejectedError(
             "foreign",
             f"the authority at this address (pin {ca_pin(ca_pem)[:16]}…) is not the token's ({pin[:16]}…): "
-            "somebody else answers there, or the token is of another cluster",
+            "another server answers there, or the token belongs to another cluster",
         )
     authority = describe_ca(pinned[0])
 
@@ -216,7 +216,7 @@ class IdentityContexts:
         )
         if certificate and not any(issued_by(certificate, authority) for authority in self.identity.authorities):
             raise PeerRejectedError(
-                "foreign", f"refused {facts}: the authority that signed it was retired; it must join anew"
+                "foreign", f"refused {facts}: the authority that signed it was retired; it must rejoin"
             )
         return facts
 

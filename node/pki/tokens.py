@@ -27,7 +27,7 @@ from node.host.atomic_files import FILE_MODE, replace_file
 from protocol.errors import Code, SporeError
 from protocol.names import check_node
 
-TOKEN_PREFIX = "spore1-"  # noqa: S105 - the version of the format, no secret
+TOKEN_PREFIX = "spore1-"  # noqa: S105 - a format version, not a secret
 QUOTES = "\"'`\u201c\u201d\u2018\u2019"  # that shells, config files and chat programs put around a token
 TOKEN_CHARACTERS_MAX = 4096  # eight addresses of 262 characters and the rest in base64
 TOKEN_ID_BYTES = 8
@@ -100,9 +100,9 @@ def parse_token(text: str) -> Token:
     """Parse a token, ignoring whitespace and surrounding quotes. Raises TokenError."""
     word = "".join(text.split()).strip(QUOTES)
     if not word.startswith(TOKEN_PREFIX):
-        raise TokenError(f"this is no token: a token begins with {TOKEN_PREFIX!r}; make one with `spore token`")
+        raise TokenError(f"this is not a token: a token begins with {TOKEN_PREFIX!r}; make one with `spore token`")
     if len(word) > TOKEN_CHARACTERS_MAX:
-        raise TokenError(f"this is no token: it has {len(word)} characters, above {TOKEN_CHARACTERS_MAX}")
+        raise TokenError(f"this is not a token: it has {len(word)} characters, above {TOKEN_CHARACTERS_MAX}")
     try:
         body = _unwrap(word.removeprefix(TOKEN_PREFIX))
         token = _unpack(body)

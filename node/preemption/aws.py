@@ -4,8 +4,8 @@
 has no deadline. Nor does hibernation: processes resume afterwards, so the agent must not exit. See "Spot Instance
 interruption notices", "EC2 instance rebalance recommendations" and "Hibernate interrupted Spot Instances".
 
-Each request needs a token from a PUT, and 401 means that it has expired. By default the PUT's response has a hop limit
-of 1, so it never reaches a container ("Configure the Instance Metadata Service options").
+Each request needs a token from a PUT, and 401 means that it has expired. By default the PUT's response may make only one
+hop, so it never reaches a container ("Configure the Instance Metadata Service options").
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ ACTION_PATH = "/latest/meta-data/spot/instance-action"
 REBALANCE_PATH = "/latest/meta-data/events/recommendations/rebalance"
 HOP_LIMIT = (
     "in a container this means a hop limit of 1: `aws ec2 modify-instance-metadata-options --instance-id ID "
-    "--http-put-response-hop-limit 2` lets it answer"
+    "--http-put-response-hop-limit 2` fixes that"
 )
 LIFE_PATH = "/latest/meta-data/instance-life-cycle"
 
@@ -38,7 +38,9 @@ class Aws:
     def look(self) -> Seen:
         if self._spot is None:
             life = self._get(LIFE_PATH)
-            self._spot = "AWS calls it a spot instance" if life.status == 200 and life.text.strip() == "spot" else ""
+            self._spot = (
+                "AWS reports that it is a spot instance" if life.status == 200 and life.text.strip() == "spot" else ""
+            )
         return Seen(self._action() or self._rebalance(), self._spot)
 
     def _action(self) -> Coming | None:
@@ -47,13 +49,13 @@ class Aws:
             return None
         action, at = found.get("action", "end"), read_time(str(found.get("time", "")))
         if action == "hibernate":
-            return Coming(None, "AWS hibernates this instance; all its processes go on when it wakes")
+            return Coming(None, "AWS will hibernate this instance; its processes resume when it wakes")
         return Coming(at, f"AWS will {action} this instance at {found.get('time', 'an unknown time')}")
 
     def _rebalance(self) -> Coming | None:
         found = self._read(REBALANCE_PATH)
         return (
-            None if found is None else Coming(None, "AWS recommends to rebalance: this instance may soon be taken away")
+            None if found is None else Coming(None, "AWS recommends a rebalance: this instance may be reclaimed soon")
         )
 
     def _read(self, path: str) -> dict[str, object] | None:
@@ -77,7 +79,7 @@ class Aws:
             if answer.status != 401:
                 return answer
             self._token = ""
-        raise SourceError("AWS refuses the token it has just given")
+        raise SourceError("AWS rejects the token that it has just issued")
 
     def _new_token(self) -> str:
         lifetime = {"X-aws-ec2-metadata-token-ttl-seconds": str(TOKEN_SECONDS)}

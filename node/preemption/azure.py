@@ -17,9 +17,9 @@ from node.preemption.metadata import Answer, Metadata
 from node.preemption.seen import Coming, Seen, SourceError, read_time
 
 ENDS = {
-    "Preempt": "Azure evicts this machine",
-    "Redeploy": "Azure moves this machine to other hardware, without its temporary disk",
-    "Terminate": "Azure deletes this machine",
+    "Preempt": "Azure will evict this machine",
+    "Redeploy": "Azure will move this machine to other hardware, without its temporary disk",
+    "Terminate": "Azure will delete this machine",
 }
 NOTICE_SECONDS = 30.0  # assumed if the event has no time
 NEAR_SECONDS = 120.0  # a more distant event is reported without a deadline
@@ -45,7 +45,7 @@ class Azure:
         if not self._name:
             self._name = self._get(NAME_PATH, ASK_SECONDS_MAX).text.strip()
             priority = self._get(PRIORITY_PATH, ASK_SECONDS_MAX).text.strip()
-            self._spot = "Azure calls it a spot machine" if priority.lower() in ("spot", "low") else ""
+            self._spot = "Azure reports that it is a spot VM" if priority.lower() in ("spot", "low") else ""
         answer = self._get(EVENTS_PATH, ASK_SECONDS_MAX if self._answered else FIRST_SECONDS_MAX)
         self._answered = True
         return Seen(self._coming(answer), self._spot)

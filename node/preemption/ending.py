@@ -48,7 +48,7 @@ class Ending:
     def _gone(self, source: str) -> None:
         before = self._coming.pop(source, None)
         if before is not None and before.at is not None and self.end is None:
-            self.withdrawn(f"the notice of {source} was withdrawn")
+            self.withdrawn(f"the preemption notice from {source} was withdrawn")
             self.go_in(None)
 
     @property

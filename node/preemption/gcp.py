@@ -39,7 +39,7 @@ class Gcp:
         """Wait up to `wait_seconds` for a change. Raises SourceError."""
         if self._spot is None:
             preemptible = self._get(PREEMPTIBLE_PATH)
-            self._spot = "GCP calls it preemptible" if preemptible.text.strip() == "TRUE" else ""
+            self._spot = "GCP reports that it is preemptible" if preemptible.text.strip() == "TRUE" else ""
             return Seen(self._coming(self._get(PREEMPTED_PATH)) or self._maintenance(), self._spot)
         wait = f"?wait_for_change=true&timeout_sec={self.wait_seconds}" + (
             f"&last_etag={self._etag}" * bool(self._etag)
@@ -51,7 +51,7 @@ class Gcp:
         if answer.text.strip() != "TRUE":
             return None
         self._at = self._at or self.clock() + NOTICE_SECONDS
-        return Coming(self._at, f"GCP preempts this instance: it ends in about {NOTICE_SECONDS:.0f} s")
+        return Coming(self._at, f"GCP will preempt this instance in about {NOTICE_SECONDS:.0f} s")
 
     def _maintenance(self) -> Coming | None:
         """Return a maintenance notice, if any. Some clusters' metadata servers hide this value, which is no error."""
@@ -66,5 +66,5 @@ class Gcp:
         if answer.status != 200:
             raise SourceError(f"GCP answered {answer.status} for {path.partition('?')[0]}")
         if answer.headers.get("metadata-flavor") != "Google":
-            raise SourceError(f"what answers at {self.metadata.url} is not the metadata server of GCP")
+            raise SourceError(f"the server at {self.metadata.url} is not the metadata server of GCP")
         return answer

@@ -1,7 +1,7 @@
 """Preemption notices from a user's file or command.
 
-A notice is active while the file exists, or while the command exits with 0; exit code 1 means no notice. The first line
-of the file or of the output may give the remaining seconds, which overrides the default.
+A notice is active while the file exists, or while the command exits with 0; exit code 1 means no notice. The file's or
+output's first line may give the remaining seconds, which overrides the default.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ class FileHook:
         except OSError as error:
             raise SourceError(f"the notice file {self.path} cannot be read: {error.strerror}") from error
         self._hook = self._hook or _Hook(self.seconds, self.clock)
-        return Seen(self._hook.coming(line, f"{self.path} says that this machine will be taken away"))
+        return Seen(self._hook.coming(line, f"{self.path} says that this machine will be preempted"))
 
 
 @dataclass(slots=True)
@@ -87,12 +87,12 @@ class CommandHook:
                 check=False,
             )
         except (OSError, subprocess.TimeoutExpired) as error:
-            raise SourceError(f"the notice command did not end: {error}"[:300]) from error
+            raise SourceError(f"the notice command failed or timed out: {error}"[:300]) from error
         if done.returncode == NOT_COMING:
             self._hook = None
             return Seen()
         if done.returncode:
-            raise SourceError(f"the notice command ended with {done.returncode}; it should with 0 or 1")
+            raise SourceError(f"the notice command exited with {done.returncode}; expected 0 or 1")
         self._hook = self._hook or _Hook(self.seconds, self.clock)
         line = done.stdout[:LINE_BYTES_MAX].decode(errors="replace").partition("\n")[0]
-        return Seen(self._hook.coming(line, "the notice command says that this machine will be taken away"))
+        return Seen(self._hook.coming(line, "the notice command says that this machine will be preempted"))

@@ -116,6 +116,6 @@ class NoticePoller:
         else:
             self.blind.pop(name, None)
         if now and not before:
-            self.on_report(Report("warning", "notices_blind", f"notices of {name} cannot be read: {now}"))
+            self.on_report(Report("warning", "notices_blind", f"preemption notices from {name} cannot be read: {now}"))
         elif before and not now:
-            self.on_report(Report("info", "notices_seen", f"notices of {name} can be read again"))
+            self.on_report(Report("info", "notices_seen", f"preemption notices from {name} can be read again"))

@@ -1,4 +1,4 @@
-"""Short hosts files, and what is said of them."""
+"""Helpers that build short hosts files and return their errors and warnings."""
 
 from node.config import inspect_fleet
 

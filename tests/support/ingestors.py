@@ -1,4 +1,4 @@
-"""The intake of one node over a real root, through any number of lives of its agent; the core is a list of puts."""
+"""Runs one node's ingestor over a real root, across any number of agent restarts. A list of puts replaces the core."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ async def _no_places(after: str, limit: int) -> list[Place]:
 
 
 class Node:
-    """One node over a root: `live` is a life of its agent, during which everything that is put is kept."""
+    """One node and its root. Each call of `live` is one run of its agent, and records all puts."""
 
     def __init__(self, folder: Path, name: str = "here", fleet: Fleet = FLEET, shared: bool = False) -> None:
         self.name, self.fleet = name, fleet
@@ -88,16 +88,16 @@ class Node:
         self.root = self.bench.root
         self.memory = Memory()
         self.withdrawn: list[str] = []
-        self.troubles: dict[str, str] = {}  # of databases, at the end of the last life
+        self.troubles: dict[str, str] = {}  # database failures at the end of the last run
         self.puts: dict[str, Put] = {}
         self.reports: list[Report] = []
         self.root_known = 0
-        self.without_folders: tuple[str, ...] = ()  # members that would refuse a folder
+        self.without_folders: tuple[str, ...] = ()  # members without support for directory artifacts
         self.is_durable: Callable[[Digest], bool] = lambda digest: True
-        self.ingestor: Ingestor | None = None  # of this life
+        self.ingestor: Ingestor | None = None  # of the current run
 
     def lacks(self, folder: str) -> str:
-        """What a folder still lacks, as its intake sees it."""
+        """Return why the ingestor considers a directory incomplete."""
         return self.ingestor.folders.incomplete().get(folder, "") if self.ingestor is not None else ""
 
     def old(self, path: str, content: bytes = b"old") -> Path:
@@ -108,8 +108,9 @@ class Node:
     def live(
         self, *wanted: str, known: bool = True, trouble: str = "", until_then: Callable[[], bool] = lambda: True
     ) -> None:
-        """Until these names were put, the first scan counts as ended and (unless not `known`) the core was told; and
-        there is trouble with the database of that name; and `until_then`, which is asked again and again, is true."""
+        """Run until these names are put and the first scan has ended. Also wait for `RootKnown` unless `known` is
+        False, for a failure of the database named `trouble`, and for `until_then` to return True.
+        """
         self.puts.clear()
         self.root_known = 0
 

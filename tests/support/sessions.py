@@ -1,4 +1,4 @@
-"""What tests of sessions ask of both ends, and a peer that writes its frames by hand."""
+"""Assertions about both ends of a session, and a peer that sends raw frames."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def is_up(node: Node, peer: str) -> bool:
 
 
 def check_order(events: list[Event]) -> None:
-    """For each peer: up, received, down, and never two ups without a down."""
+    """Check that each peer's events are up, received, down, and never two ups in a row."""
     standing: set[str] = set()
     for event in events:
         if isinstance(event, SessionUp):
@@ -50,7 +50,7 @@ def goodbye(number: int) -> Goodbye:
 
 @asynccontextmanager
 async def raw_session(node: Node, identity: Identity) -> AsyncIterator[aiohttp.ClientWebSocketResponse[Any]]:
-    """A peer that sends whatever the test likes."""
+    """A peer that sends arbitrary frames."""
     client, speaker = new_client(), Node(identity)
     async with (
         client,

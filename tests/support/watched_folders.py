@@ -1,4 +1,4 @@
-"""A watcher on a real folder, and what stands in for the agent that it tells."""
+"""Runs a watcher on a real directory, with a fake agent that records its reports."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ PATIENCE_SECONDS = 60.0  # only a failing test waits so long
 
 
 class Agent:
-    """What the tests see in place of the agent: it keeps every file it is told of, and knows it from then on."""
+    """A fake agent that records every reported file and treats it as known from then on."""
 
     def __init__(self) -> None:
         self.found: list[Found] = []
@@ -91,7 +91,7 @@ async def until(condition: Callable[[], bool]) -> None:
 
 
 async def quiet(watcher: Watcher, root: Path, agent: Agent) -> None:
-    """Everything done so far has been seen: a marker written after it, and a whole scan, have come through."""
+    """Wait until all earlier changes are processed, by waiting for a new marker file and a full scan."""
     marker = root / "training" / f"marker-{agent.scans}-{len(agent.found)}.npz"
     marker.write_bytes(b"marker")
     await until(lambda: bool(agent.reports(f"training/{marker.name}")))

@@ -69,7 +69,7 @@ def left_out_of(left_out: dict[str, str]) -> str:
     """Describe the entries omitted from an artifact, as text to follow the directory's name."""
     path, why = next(iter(left_out.items()))
     others = f", and {len(left_out) - 1} more" if len(left_out) > 1 else ""
-    return f"is kept without {path[:80]!r}, which {why}{others}; copy into the folder what belongs to it"
+    return f"is kept without {path[:80]!r}, which {why}{others}; copy what it needs into the folder"
 
 
 def open_file(folder: Path, tree: Tree, logs: bool) -> str:

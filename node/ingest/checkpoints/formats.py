@@ -44,7 +44,7 @@ def opened(path: Path) -> Iterator[FileIO]:
         descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW | os.O_CLOEXEC)
         with open(descriptor, "rb", buffering=0) as file:
             if not stat.S_ISREG(os.fstat(descriptor).st_mode):
-                raise Damaged("is no regular file")
+                raise Damaged("is not a regular file")
             yield file
     except FileNotFoundError:
         raise Damaged("is missing") from None

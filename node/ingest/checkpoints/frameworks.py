@@ -324,7 +324,7 @@ def trainer_state(checkpoint: Checkpoint) -> None:
     """
     state = "trainer_state.json"
     if checkpoint.json(state).get("global_step") != _number(checkpoint.path.name):
-        raise Incomplete(f"{state} is of another step")
+        raise Incomplete(f"{state} belongs to another step")
     saved_ns = checkpoint.mtime_ns(state)
     for name in filter(_OF_TRAINER.fullmatch, sorted(checkpoint.folders[""])):
         if checkpoint.mtime_ns(name) > max(saved_ns + CLOCKS_DIFFER_NS, time.time_ns() - PAUSE_SECONDS * 10**9):
@@ -409,7 +409,7 @@ class Writer:
         writer = writer_of(checkpoint.path.name, checkpoint.names) or self
         try:
             if not checkpoint.folders:
-                raise Incomplete("no file is in it")
+                raise Incomplete("it has no files")
             for rule in writer.rules:
                 rule(checkpoint)
         except Incomplete as lacking:  # file names are untrusted, so escape control characters

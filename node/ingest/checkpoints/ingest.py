@@ -335,7 +335,7 @@ class WholeFolders:
         writer, temp_file = writer_of(folder.name, names), will_be_renamed(folder.name, names)
         if writer is None and not temp_file and self._groups_others(path, names):
             return Look(tree, folders, grouping=True)
-        lacks = "its name is a temporary one" if temp_file else broken
+        lacks = "its name is temporary" if temp_file else broken
         writing = open_file(folder, tree, logs=False)
         lacks = lacks or writing or database_in(paths)
         marker = self._marker(path)

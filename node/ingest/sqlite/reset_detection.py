@@ -58,8 +58,8 @@ class Lineage:
         self._rewritten = len(self._made_seconds) >= APART_MAX
         apart = tuple((version, _label(version)) for version in left)
         stays = name_apart(left[0].name, apart[0][1])
-        why = f"; its rows are being rewritten, for it is time {APART_MAX} within an hour: no more such names are made"
-        message = f"{left[0].name} was begun anew, and what it held before stays as {stays}{why * self._rewritten}"
+        why = f"; after {APART_MAX} resets in an hour, its rows are being rewritten, so no more such copies are kept"
+        message = f"{left[0].name} was recreated; its previous content is kept as {stays}{why * self._rewritten}"
         return Judged(note, apart, message)
 
     def _left(self, copy: Path, versions: Sequence[Record], scan: bool, stop: Callable[[], bool]) -> list[Record]:

@@ -328,6 +328,6 @@ def _require_copied(source: Path, turn: NodeId, versions: Sequence[Record]) -> N
     # a pre-existing version has no timestamp
     if newest >= SCANNED_MAX and stamp_ms(newest) < log.mtime_ns // 1_000_000:
         raise SnapshotError(
-            f"{source} has changes that {turn}, whose turn it is, has not copied; start the agent there, or, if that "
-            "host is gone for good, name another with snapshot_host in the hosts file"
+            f"{source} has changes that the responsible host {turn} has not copied; start the agent there, or, if that "
+            "host is lost, set snapshot_host to another one in the hosts file"
         )

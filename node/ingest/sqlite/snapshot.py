@@ -149,7 +149,7 @@ def snapshot_database(
             state, change_counter = copy.take()
     except OSError as error:
         raise SnapshotFailedError(
-            f"{source} cannot be copied ({error.strerror}); check the disk and its rights"
+            f"{source} cannot be copied ({error.strerror}); check the disk and the permissions"
         ) from error
     seconds = time.monotonic() - begun_seconds - copy.waited_seconds
     return SnapshotFacts(destination.stat().st_size, change_counter, seconds, copy.restarts, state)
@@ -175,7 +175,7 @@ def quick_check(path: Path, *, stop: Callable[[], bool] = lambda: False) -> str 
             found = findings(connection, "quick_check", 1)
     except sqlite3.Error as error:
         if getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_INTERRUPT:
-            raise SnapshotStoppedError(f"the check of {path} was stopped before its end") from error
+            raise SnapshotStoppedError(f"the check of {path} was cancelled") from error
         return str(error)
     return " ".join(found[0].split()) if found else None
 
@@ -283,7 +283,7 @@ class _Copy:
     def _stepped(self, held: bool, code: int, remaining_pages: int, _total_pages: int) -> None:
         """Handle SQLite's progress callback. An exception aborts the copy."""
         if self.stop():
-            raise SnapshotStoppedError(f"the snapshot of {self.source} was stopped before its end")
+            raise SnapshotStoppedError(f"the snapshot of {self.source} was cancelled")
         now_seconds = time.monotonic()
         if code & 0xFF in _BUSY_CODES:
             self.held_up = True
@@ -304,7 +304,7 @@ class _Copy:
             flags = os.O_CREAT | os.O_EXCL | os.O_WRONLY | os.O_CLOEXEC
             os.close(os.open(self.destination, flags, 0o600))  # private until it is published
         except FileExistsError as error:
-            why = f"the snapshot's destination {self.destination} exists already; name a new file"
+            why = f"the snapshot's destination {self.destination} already exists; choose a new file"
             raise SnapshotFailedError(why) from error
 
     def _finish(self) -> None:
@@ -415,7 +415,5 @@ def _explained(source: Path, error: sqlite3.Error) -> SnapshotError:
         why = "was left in the middle of a transaction by a crash; open it once with the program that writes it"
         return SourceDamagedError(f"{source} {why}")
     if code & 0xFF == sqlite3.SQLITE_FULL:
-        return SnapshotFailedError(
-            f"there is no room for a snapshot of {source}; free disk space in the staging folder"
-        )
-    return SnapshotFailedError(f"{source} cannot be copied ({error}, {name}); check the disk and its rights")
+        return SnapshotFailedError(f"there is no space for a snapshot of {source}; free some disk space")
+    return SnapshotFailedError(f"{source} cannot be copied ({error}, {name}); check the disk and the permissions")

@@ -1,4 +1,4 @@
-"""Reading the hosts file and the environment: what is accepted, and the sentence for everything that is not."""
+"""Tests parsing of the hosts file and the environment, and the error messages for invalid input."""
 
 import os
 import re
@@ -57,7 +57,7 @@ def test_the_example_of_the_repository_loads_without_a_warning() -> None:
     assert (model.roles, model.strategy, model.versions) == (("training", "selfplay"), "broadcast", 3)
 
 
-def test_the_starter_file_is_usable_and_means_the_defaults() -> None:
+def test_the_starter_file_is_valid_and_equals_the_defaults() -> None:
     found = inspect_fleet(starter_hosts_file("my-fleet", "gpu-1", "10.0.0.5"))
     hosts = {"gpu-1": Host("gpu-1", "10.0.0.5:7946", issuer=True)}
     assert found.fleet == Fleet("my-fleet", hosts=hosts, min_copies_stated=False)
@@ -71,7 +71,7 @@ def test_every_commented_setting_of_the_starter_file_can_be_uncommented() -> Non
     for index in lines:
         changed = starter.splitlines()
         changed[index] = changed[index].replace("# ", "", 1)
-        unknown = [line for line in errors("\n".join(changed)) if "is no listed host" not in line]
+        unknown = [line for line in errors("\n".join(changed)) if "is not a listed host" not in line]
         assert unknown == [], changed[index]
 
 
@@ -87,7 +87,7 @@ def test_a_starter_file_is_refused_for_names_that_could_not_be_read_back() -> No
     assert [problem.path for problem in caught.value.problems] == ["cluster", "node", "address"]
 
 
-def test_all_mistakes_are_told_at_once_with_their_lines() -> None:
+def test_all_errors_are_reported_at_once_with_their_lines() -> None:
     text = (
         "clustr: c\nsync_routing:\n  min_copys: 3\n  min_free_bytes: 5 Gb\nhosts:\n"
         "  a: {adress: 10.0.0.1}\n  b: {address: 10.0.0.1, role: [x]}\n  a: {}\n"
@@ -96,10 +96,10 @@ def test_all_mistakes_are_told_at_once_with_their_lines() -> None:
         "f:1: cluster is missing. Add a line such as cluster: my-fleet.",
         "f:1: clustr: this key is unknown. Did you mean cluster?",
         "f:3: sync_routing.min_copys: this key is unknown. Did you mean min_copies?",
-        "f:4: sync_routing.min_free_bytes: 'Gb' is not a unit known here. Did you mean GB?",
+        "f:4: sync_routing.min_free_bytes: 'Gb' is not a known unit. Did you mean GB?",
         "f:6: hosts.a.adress: this key is unknown. Did you mean address?",
-        "f:7: hosts.b.role: a list stands where one value belongs. Write a single value.",
-        "f:8: hosts.a: the host 'a' stands here twice. The first is on line 6; remove or rename one.",
+        "f:7: hosts.b.role: expected one value, found a list. Write a single value.",
+        "f:8: hosts.a: the host 'a' appears twice. The first is on line 6; remove or rename one.",
     ]
 
 
@@ -116,14 +116,14 @@ def test_the_error_carries_every_problem_with_line_path_and_value() -> None:
     [
         ("", "it is empty"),
         ("# only a comment\n", "it is empty"),
-        ("- a\n", "it is no list of settings"),
-        ("just words", "it is no list of settings"),
+        ("- a\n", "it is not a mapping of settings"),
+        ("just words", "it is not a mapping of settings"),
         ("cluster: c\n", "hosts lists no host"),
         ("cluster: c\nhosts: {}\n", "hosts lists no host"),
-        ("cluster: c\nhosts: [a]\n", "named entries belong here"),
+        ("cluster: c\nhosts: [a]\n", "expected named entries"),
         ("cluster:\nhosts: {a: }\n", "cluster: the value is missing"),
-        ("cluster: c\nhosts: {a: 5}\n", "hosts.a: a section of `key: value` lines belongs here"),
-        ("cluster: c\ncluster: d\nhosts: {a: }\n", "the key 'cluster' stands here twice"),
+        ("cluster: c\nhosts: {a: 5}\n", "hosts.a: expected a section of `key: value` lines"),
+        ("cluster: c\ncluster: d\nhosts: {a: }\n", "the key 'cluster' appears twice"),
         ("cluster: c\nhosts: {a: }\n---\ncluster: d\n", "this is not YAML"),
         ("cluster: c\n\thosts: {}\n", "this is not YAML"),
         ("cluster: [\n", "this is not YAML"),
@@ -146,11 +146,11 @@ def test_a_file_of_the_wrong_shape_is_refused(text: str | bytes, expected: str) 
     assert any(expected in line for line in errors(text)), errors(text)
 
 
-def test_a_byte_order_mark_is_nobodys_fault() -> None:
+def test_a_byte_order_mark_is_accepted() -> None:
     assert parse_fleet(b"\xef\xbb\xbfcluster: c\nhosts: {a: }\n").cluster == "c"
 
 
-def test_a_flood_of_mistakes_is_cut() -> None:
+def test_the_number_of_reported_errors_is_limited() -> None:
     text = "cluster: c\nhosts: {a: {" + ", ".join(f"k{index}: 1" for index in range(3000)) + "}}\n"
     assert len(inspect_fleet(text).errors) == PROBLEMS_MAX
 
@@ -182,7 +182,7 @@ def test_sizes_are_bytes_or_carry_a_unit(text: str, size_bytes: int) -> None:
         ("bandwidth_limit: none", None),
     ],
 )
-def test_mbps_means_megabytes_and_other_rates_say_their_unit(line: str, bytes_per_second: int | None) -> None:
+def test_mbps_means_megabytes_and_other_rates_need_a_unit(line: str, bytes_per_second: int | None) -> None:
     assert parse_fleet(sync(f"  {line}\n")).egress_bytes_per_second("a") == bytes_per_second
     own = parse_fleet(host(f"{line}, provider: lambda"))
     assert own.host("a").bandwidth_limit == Bandwidth(bytes_per_second)
@@ -192,14 +192,14 @@ def test_mbps_means_megabytes_and_other_rates_say_their_unit(line: str, bytes_pe
 @pytest.mark.parametrize(
     ("line", "expected"),
     [
-        ("gossip_interval_seconds: 5min", "'min' is not a unit known here"),
+        ("gossip_interval_seconds: 5min", "'min' is not a known unit"),
         ("gossip_interval_seconds: -5", "'-5' is not a number with a unit"),
         ("gossip_interval_seconds: .inf", "is not a number with a unit"),
         ("gossip_interval_seconds: 1e3", "'1e3' is not a number with a unit"),
         ("gossip_interval_seconds: 0", "'0' is out of range. Use 0.1 to 86400 seconds."),
         ("gossip_interval_seconds:", "the value is missing"),
         ("min_free_bytes: 1 gib", "Did you mean GiB?"),
-        ("min_free_bytes: 400 Mbit/s", "is not a unit"),
+        ("min_free_bytes: 400 Mbit/s", "is not a known unit"),
         ("wal_bytes_max: 1", "is out of range"),
         ("max_disk_usage_percent: 0", "is out of range"),
         ("max_disk_usage_percent: 100", "is out of range"),
@@ -210,23 +210,23 @@ def test_mbps_means_megabytes_and_other_rates_say_their_unit(line: str, bytes_pe
         ("bandwidth_limit: 50 mbit/s", "Did you mean Mbit/s?"),
         ("bandwidth_limit_mbps: 0", "is not a rate in megabytes per second"),
         ("bandwidth_limit_mbps: 400 Mbit/s", "is not a rate in megabytes per second"),
-        ("exclude_from_sync: mac", "'mac' stands where a list belongs. Write exclude_from_sync: [first, second]."),
+        ("exclude_from_sync: mac", "expected a list, found 'mac'. Write exclude_from_sync: [first, second]."),
         ("exclude_from_sync: [A B]", "is not a pattern of node ids"),
-        ("nfs_sharing_groups: [a, b]", "stands where a list belongs"),
+        ("nfs_sharing_groups: [a, b]", "expected a list"),
         ("allowed_external_storage: [{hst: x, path: /y}]", "Did you mean host?"),
         ("allowed_external_storage: [{host: x, path: /../y}]", "is not a usable path"),
-        ("allowed_external_storage: [x]", "a section of `key: value` lines belongs here"),
+        ("allowed_external_storage: [x]", "expected a section of `key: value` lines"),
         ("hosts: {}", "this key is unknown"),
-        ("versions: 3", "It stands under kinds."),
+        ("versions: 3", "It belongs under kinds."),
     ],
 )
-def test_a_bad_setting_is_told_with_what_to_write(line: str, expected: str) -> None:
+def test_a_bad_setting_is_reported_with_a_suggestion(line: str, expected: str) -> None:
     found = errors(sync(f"  {line}\n"))
     assert any(expected in message for message in found), found
     assert all(message.startswith("f:7: sync_routing.") for message in found)
 
 
-def test_an_unprintable_value_cannot_move_the_terminal() -> None:
+def test_control_characters_in_a_value_are_escaped() -> None:
     for line in errors('cluster: "\\e[2J\\r"\nhosts: {"\\e[2J": {}}\n'):
         assert line.isprintable()
 
@@ -235,8 +235,8 @@ def test_a_section_whose_lines_are_all_comments_is_an_empty_one() -> None:
     assert parse_fleet("cluster: c\nsync_routing:\n  # x: 1\nkinds:\nhosts: {a: }\n").routing == Routing()
 
 
-def test_a_kind_that_is_stated_keeps_all_copies_unless_it_says_otherwise() -> None:
-    """A hosts file of an earlier release goes on to mean what it meant."""
+def test_a_configured_kind_keeps_all_copies_unless_it_sets_keep() -> None:
+    """A hosts file written for an earlier release keeps its meaning."""
     for stated, kept in (("", 3), ("checkpoint: {versions: 3}", 0), ("checkpoint: {keep: 5}", 5)):
         kind = parse_fleet(f"cluster: c\nhosts: {{a: }}\nkinds: {{{stated}}}\n").kind("checkpoint")
         assert kind is not None
@@ -245,7 +245,7 @@ def test_a_kind_that_is_stated_keeps_all_copies_unless_it_says_otherwise() -> No
     assert "Use 1 to 1000" in found
 
 
-def test_the_hash_covers_the_meaning_and_not_the_wording() -> None:
+def test_the_config_hash_depends_on_values_and_not_on_formatting() -> None:
     first = parse_fleet("cluster: c\nsync_routing: {gossip_interval_seconds: 60}\nhosts: {a: , b: }\n")
     second = parse_fleet(
         "# a comment\nhosts:\n  b: {}\n  a: {role: worker}\ncluster: 'c'\nsync_routing: {gossip_interval_seconds: 1m}\n"
@@ -268,7 +268,7 @@ def test_the_hash_is_the_same_in_every_process() -> None:
     assert len(set(runs)) == 1
 
 
-def test_a_nodes_folder_stands_for_its_hosts_file(tmp_path: Path) -> None:
+def test_a_data_directory_is_accepted_in_place_of_its_hosts_file(tmp_path: Path) -> None:
     (tmp_path / "distributed_hosts.yaml").write_text("cluster: c\nhosts: {a: }\n")
     assert load_fleet(tmp_path).cluster == "c"
     assert check_report(tmp_path).endswith(
@@ -285,13 +285,13 @@ def test_a_report_lists_findings_then_the_verdict(tmp_path: Path) -> None:
     assert lines[2] == f"{path}: 1 error; not usable."
 
 
-def test_a_file_that_cannot_be_read_is_a_sentence_too(tmp_path: Path) -> None:
+def test_an_unreadable_file_is_reported_as_a_config_error(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="it cannot be read: No such file or directory"):
         load_fleet(tmp_path / "missing.yaml")
     with pytest.raises(ConfigError, match="it cannot be read"):
         load_fleet("a\0b")
     os.mkfifo(tmp_path / "pipe")
-    with pytest.raises(ConfigError, match="it is no regular file"):
+    with pytest.raises(ConfigError, match="it is not a regular file"):
         load_fleet(tmp_path / "pipe")
 
 
@@ -329,7 +329,7 @@ def test_configuration_needs_no_heavy_package() -> None:
 
 
 def only_config_errors(text: str | bytes) -> None:
-    """Read the text; anything raised but ConfigError fails the test, and so does an error without a sentence."""
+    """Parse the text. Fail on any exception other than ConfigError, and on an error without a message."""
     problems: tuple[Problem, ...] = ()
     try:
         parse_fleet(text)
@@ -392,8 +392,8 @@ def test_any_tree_of_settings_raises_nothing_but_a_configuration_error(tree: dic
     only_config_errors(json.dumps(tree))
 
 
-def test_the_starter_file_proposes_no_glob_that_takes_drafts() -> None:
-    """Hidden files beside a checkpoint are taken by default, drafts are not; a glob that is stated takes both."""
+def test_the_starter_file_suggests_no_glob_that_matches_temp_files() -> None:
+    """The default globs match a checkpoint's dotfiles but not temp files. An explicit glob would match both."""
     proposed = [glob for kind in DEFAULT_KINDS for glob in yaml.safe_load(kind_line(kind))[kind.name]["paths"]]
     assert proposed != []
     assert [glob for glob in proposed if glob.rpartition("/")[2].startswith(".")] == []

@@ -29,7 +29,7 @@ def test_a_bucket_is_named_by_its_url() -> None:
 @pytest.mark.parametrize(
     ("entry", "said"),
     [
-        ("{url: 'https://b1.s3.amazonaws.com'}", "this names no bucket"),
+        ("{url: 'https://b1.s3.amazonaws.com'}", "this is not a bucket URL"),
         ("{url: 's3://key:secret@b1/x'}", "credentials come from the environment"),
         ("{url: 'az://b1/x?sig=secret'}", "the prefix cannot be used"),
         ("{url: s3://b1/a//b}", "the prefix cannot be used"),
@@ -41,12 +41,12 @@ def test_a_bucket_is_named_by_its_url() -> None:
         ("{url: s3://b1, folder: 'out*'}", "Name one folder"),
         ("{url: s3://b1, link: /outputs}", "Add folder"),
         ("s3://b1/x, s3://b1/x/", "s3://b1/x is listed twice"),
-        ("{host: x, path: /y, schedule: live}", "only a bucket takes copies at once"),
-        ("{host: x, path: /y, kinds: [model]}", "a setting of buckets"),
+        ("{host: x, path: /y, schedule: live}", "only a bucket supports live"),
+        ("{host: x, path: /y, kinds: [model]}", "applies only to buckets"),
         ("{host: x}", "Add path"),
     ],
 )
-def test_a_mistake_is_named_and_no_secret_shown(entry: str, said: str) -> None:
+def test_a_bucket_error_is_reported_without_showing_secrets(entry: str, said: str) -> None:
     (found,) = errors(places(entry))
     assert said in found
     assert "secret" not in found
@@ -63,15 +63,15 @@ def test_all_files_of_a_folder_have_a_kind_and_checkpoints_keep_theirs() -> None
     assert patterns.kind_of("Out1/a") is None
 
 
-def test_the_sender_pays_and_nothing_within_a_region() -> None:
+def test_the_sender_pays_egress_except_within_a_region() -> None:
     hosts = "hosts:\n  a: {provider: aws, region: r1}\n  b: {provider: aws, egress_price: 0.01}\n  c: {provider: x}\n"
     fleet = parse_fleet(sync("  egress_prices: {aws: $0.09/GB}\n", hosts))
     near, foreign = bucket_site("s3://b1", region="r1"), bucket_site("s3://b1", "https://x", "r1")
     assert [price(fleet, fleet.host(node), near) for node in "abc"] == [0, 0.01, None]
     assert price(fleet, fleet.host("a"), foreign) == price_from(fleet, near, Site("x")) == 0.09
-    assert price_from(fleet, Site("aws"), Site("aws")) == 0.09  # nobody said that it is one region
+    assert price_from(fleet, Site("aws"), Site("aws")) == 0.09  # the regions are unknown
     assert [money(cost(size, 0.09) or 0) for size in (0, 1, 2 * 10**13)] == ["0.00", "less than 0.01", "1,800.00"]
-    assert "Write what a GB costs with a point" in errors(host("egress_price: '0,09'"))[0]
+    assert "Write the price per GB with a decimal point" in errors(host("egress_price: '0,09'"))[0]
 
 
 @pytest.mark.parametrize("rows", ["games", "games.id; drop", "a.b.c", "1a.b", "spiele.ü"])
@@ -80,7 +80,7 @@ def test_rows_are_a_table_and_a_column(rows: str) -> None:
     assert parse_fleet(sync("kinds: {game: {rows: Games.game_id}}\n")).kinds[0].rows == "Games.game_id"
 
 
-def test_a_file_without_them_has_the_hash_that_the_first_release_gives_it(released_code: Path) -> None:
+def test_a_file_without_bucket_settings_keeps_its_released_config_hash(released_code: Path) -> None:
     place = "allowed_external_storage: [{host: x, path: /y}]"
     text = sync(f"  {place}\n", f"hosts:\n  a: {{{place}}}\n")
     code = "import sys; from node.config import parse_fleet; print(parse_fleet(sys.argv[1]).hash)"

@@ -1,4 +1,4 @@
-"""Hosts and kinds in the hosts file: what their entries and patterns mean, and which contradict each other."""
+"""Tests the host and kind entries of the hosts file, and the cross-checks between them."""
 
 import pytest
 
@@ -29,7 +29,7 @@ def warnings(text: str) -> list[str]:
         ('"[::1]"', "[::1]:7946"),
     ],
 )
-def test_addresses_have_one_form(text: str, canonical: str) -> None:
+def test_addresses_are_normalized(text: str, canonical: str) -> None:
     assert parse_fleet(host(f"address: {text}")).host("a").address == canonical
 
 
@@ -37,28 +37,28 @@ def test_addresses_have_one_form(text: str, canonical: str) -> None:
     ("entry", "expected"),
     [
         ('address: "::1"', "Write [::1]:7946."),
-        ("address: 10.0.0.5:0", "has no such port"),
-        ("address: 10.0.0.5:65536", "has no such port"),
-        ("address: 10.0.0.999", "names no host"),
+        ("address: 10.0.0.5:0", "has an invalid port"),
+        ("address: 10.0.0.5:65536", "has an invalid port"),
+        ("address: 10.0.0.999", "has an invalid host"),
         ("address: 0.0.0.0:1", "can be bound but not dialled"),
         ("address: https://x", "is not an address"),
-        ("address: -x:1", "names no host"),
+        ("address: -x:1", "has an invalid host"),
         ("provider: Nebius", "'Nebius' is not a name. Write nebius."),
         ("issuer: maybe", "is neither true nor false"),
         ("sync_priority: urgent", "Use low, normal, high, critical."),
         ("sync_priority: hihg", "Did you mean high?"),
         ("root: ../x", "is not a usable path"),
         ("ssh: {usr: root}", "hosts.a.ssh.usr: this key is unknown. Did you mean user?"),
-        ("ssh: root", "a section of `key: value` lines belongs here"),
+        ("ssh: root", "expected a section of `key: value` lines"),
         ("ssh: {port: 0}", "Use 1 to 65535."),
         ("exclude_from_sync: true", "Write excluded: true in the host's entry."),
         ("ephemeral_hosts: true", "Write ephemeral: true in the host's entry."),
-        ("cluster: c", "It stands under the top level."),
+        ("cluster: c", "It belongs under the top level."),
         ("bandwidth_limit: none, bandwidth_limit_mbps: 3", "Keep one of the two."),
         ("issuer: true, ephemeral: true", "an ephemeral host cannot be an issuer"),
     ],
 )
-def test_a_bad_host_entry_is_told_with_what_to_write(entry: str, expected: str) -> None:
+def test_a_bad_host_entry_is_reported_with_a_suggestion(entry: str, expected: str) -> None:
     assert any(expected in line for line in errors(host(entry))), errors(host(entry))
 
 
@@ -67,7 +67,7 @@ def test_bad_node_ids_are_refused(name: str) -> None:
     assert any("is not a node id" in line for line in errors(f"cluster: c\nhosts:\n  {name}: {{}}\n"))
 
 
-def test_whatever_stands_under_sync_routing_can_stand_in_a_hosts_entry() -> None:
+def test_a_host_entry_can_override_every_shared_setting() -> None:
     own = parse_fleet(host("min_copies: 3, copy_max: 1 MiB, flush_seconds: 2m, max_disk_usage_percent: 50%"))
     routing = own.routing_for("a")
     assert (routing.min_copies, routing.copy_max_bytes, routing.flush_seconds) == (3, MIB, 120)
@@ -103,13 +103,13 @@ THREE = "hosts: {a: {provider: x}, b: {provider: x}, v: {provider: x, ephemeral:
 @pytest.mark.parametrize(
     ("groups", "expected"),
     [
-        ("[[a, zz]]", "zz is no listed host"),
-        ("[[a]]", "one host shares with nobody"),
-        ("[[]]", "one host shares with nobody"),
-        ("[[a, a]]", "a stands in two groups or twice in one"),
-        ("[[a, b], [b, w]]", "b stands in two groups or twice in one"),
+        ("[[a, zz]]", "zz is not a listed host"),
+        ("[[a]]", "needs at least two hosts"),
+        ("[[]]", "needs at least two hosts"),
+        ("[[a, a]]", "a is in two groups or twice in one"),
+        ("[[a, b], [b, w]]", "b is in two groups or twice in one"),
         ("[[a, v]]", "the group mixes ephemeral and persistent hosts"),
-        ("[[a, w]]", "one shared root lies in the domains x, y"),
+        ("[[a, w]]", "one shared root spans the domains x, y"),
     ],
 )
 def test_a_contradictory_nfs_group_is_refused(groups: str, expected: str) -> None:
@@ -117,7 +117,7 @@ def test_a_contradictory_nfs_group_is_refused(groups: str, expected: str) -> Non
     assert any(expected in line for line in found), found
 
 
-def test_a_domain_stated_by_one_member_holds_for_its_group() -> None:
+def test_a_domain_set_on_one_member_applies_to_its_group() -> None:
     hosts = "hosts: {a: {provider: x, domain: hall}, b: {provider: y}, c: {provider: z}}\n"
     fleet = parse_fleet(sync("  nfs_sharing_groups: [[b, a]]\n", hosts))
     assert (fleet.domain("a"), fleet.domain("b"), fleet.domain("c")) == ("hall", "hall", "z")
@@ -128,7 +128,7 @@ def test_a_group_that_shares_with_an_excluded_host_is_warned_about() -> None:
     assert any("mixes excluded hosts and others" in line for line in warnings(text))
 
 
-def test_a_place_outside_the_fleet_is_listed_once() -> None:
+def test_a_duplicate_backup_destination_is_refused() -> None:
     night, noon = (f'{{host: h, path: /b, schedule: "0 {hour} * * *"}}' for hour in (3, 12))
     found = errors(sync(f"  allowed_external_storage: [{night}, {noon}]\n", THREE))
     assert any("h:/b is listed twice" in line for line in found), found
@@ -149,7 +149,7 @@ def test_two_hosts_at_one_address_are_refused(hosts: str) -> None:
     ))  # fmt: skip
 
 
-def test_one_machine_may_serve_several_ports_and_an_advertised_address_frees_the_other() -> None:
+def test_hosts_may_share_an_ip_with_other_ports_or_an_advertised_address() -> None:
     hosts = "hosts: {a: {address: 10.0.0.1:1}, b: {address: 10.0.0.1:2}, c: {address: 10.0.0.1:1, advertise: x:3}}\n"
     assert warnings(sync("", hosts)) == []
 
@@ -160,30 +160,30 @@ def test_a_loopback_address_among_others_is_warned_about() -> None:
     assert any("cannot dial a loopback address" in line for line in found)
 
 
-def test_a_fleet_in_which_nobody_can_be_dialled_is_warned_about() -> None:
+def test_a_cluster_without_any_address_is_warned_about() -> None:
     found = warnings(sync("", "hosts: {a: {domain: x}, b: {domain: y}}\n"))
     assert any("no host has an address" in line for line in found)
     found = warnings(sync("", "hosts: {a: {domain: x}, b: {advertise: 'b.example.com:7946'}}\n"))
     assert not any("no host has an address" in line for line in found)
 
 
-def test_disk_bounds_that_contradict_each_other_are_settled_aloud() -> None:
+def test_contradictory_disk_limits_give_a_warning_and_the_stricter_applies() -> None:
     text = sync("  max_disk_usage_percent: 90\n  min_free_disk_percent: 30\n")
     assert any("The stricter wins: 70 percent used at most." in line for line in warnings(text))
     assert parse_fleet(text).routing.disk_cap_percent == 70
 
 
-def test_one_disk_bound_carries_the_other() -> None:
+def test_one_disk_limit_implies_the_other() -> None:
     assert parse_fleet(sync("  max_disk_usage_percent: 90\n")).routing.disk_cap_percent == 90
     assert parse_fleet(sync("  min_free_disk_percent: 5\n")).routing.disk_cap_percent == 95
 
 
 def test_more_copies_than_stores_are_warned_about() -> None:
     text = f"cluster: c\n{TWO}sync_routing: {{min_copies: 2}}\n"
-    assert any("2 copies besides the origin's want more than 2 stores" in line for line in warnings(text))
+    assert any("2 copies besides the origin's need more than 2 stores" in line for line in warnings(text))
 
 
-def test_a_default_kind_changes_only_what_is_stated_and_others_stay() -> None:
+def test_configuring_a_default_kind_changes_only_the_given_settings() -> None:
     fleet = parse_fleet(kinds("  extra: {paths: [x/*]}\n  model: {versions: 9}\n"))
     assert [kind.name for kind in fleet.kinds] == ["extra", "model", "game", "npz", "checkpoint"]
     model = fleet.kind("model")
@@ -192,7 +192,7 @@ def test_a_default_kind_changes_only_what_is_stated_and_others_stay() -> None:
     assert fleet.kind_of_path("models/run/best.pt") == model
 
 
-def test_a_kind_whose_paths_are_stated_takes_these_alone() -> None:
+def test_explicit_paths_replace_a_kinds_default_globs() -> None:
     fleet = parse_fleet(kinds("  model: {paths: [weights/*]}\n  own: {paths: [checkpoints/**]}\n"))
     found = [fleet.kind_of_path(path) for path in ("weights/a", "models/a.pth", "models/a.pt", "checkpoints/a/b")]
     assert [kind and kind.name for kind in found] == ["model", None, None, "own"]
@@ -209,21 +209,21 @@ def test_a_kind_whose_paths_are_stated_takes_these_alone() -> None:
         ("x: {paths: [a//b]}", "has an empty part"),
         ('x: {paths: [""]}', "has an empty part"),
         ("x: {paths: [a**/b]}", "has ** beside other characters"),
-        ("x: {paths: [.spore/x]}", "lies in a folder that is ours"),
-        ("x: {paths: [peers/**]}", "lies in a folder that is ours"),
+        ("x: {paths: [.spore/x]}", "is in a folder that is reserved"),
+        ("x: {paths: [peers/**]}", "is in a folder that is reserved"),
         ("x: {paths: ['a\\b']}", "is not a pattern of files"),
-        ("x: {paths: games/*}", "stands where a list belongs"),
+        ("x: {paths: games/*}", "expected a list"),
         ("x: {namespace: global}", "Use cluster, node."),
         ("x: {strategy: pul}", "Did you mean pull?"),
-        ("x: {scope: peers}", "reserved and would not be kept"),
+        ("x: {scope: peers}", "reserved and not implemented"),
         ("x: {versions: 0}", "is out of range"),
-        ("x: {snapshot: mysql}", "is not a choice here"),
-        ("x: {min_free_bytes: 1}", "It stands under sync_routing."),
+        ("x: {snapshot: mysql}", "is not a valid choice"),
+        ("x: {min_free_bytes: 1}", "It belongs under sync_routing."),
         ("x: {paths: ['games/**/*.db']}", "the kinds x and game both claim games/**/*.db"),
-        ("x: 5", "a section of `key: value` lines belongs here"),
+        ("x: 5", "expected a section of `key: value` lines"),
     ],
 )
-def test_a_bad_kind_is_told_with_what_to_write(entry: str, expected: str) -> None:
+def test_a_bad_kind_is_reported_with_a_suggestion(entry: str, expected: str) -> None:
     found = errors(kinds(f"  {entry}\n"))
     assert any(expected in line for line in found), found
 
@@ -249,7 +249,7 @@ def test_an_excluded_coordinator_is_normal() -> None:
     assert warnings(kinds("  npz: {roles: [training]}\n", hosts)) == []
 
 
-def test_a_role_that_no_host_has_is_warned_about_with_the_closest() -> None:
+def test_an_unused_role_gives_a_warning_with_the_closest_name() -> None:
     hosts = "hosts: {a: {role: training}, b: {role: training}}\n"
     found = warnings(kinds("  npz: {roles: [trainning]}\n", hosts))
     assert any("no listed host has the role trainning. Did you mean training?" in line for line in found)
@@ -259,7 +259,7 @@ def test_roles_of_a_pulled_kind_are_warned_about() -> None:
     assert any("roles have no effect" in line for line in warnings(kinds("  x: {strategy: pull, roles: [worker]}\n")))
 
 
-def test_budgets_towards_providers_and_peers_keep_their_order_and_can_be_overridden() -> None:
+def test_provider_and_peer_limits_keep_their_order_and_can_be_overridden() -> None:
     text = """
 cluster: c
 sync_routing:

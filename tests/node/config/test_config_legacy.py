@@ -1,4 +1,4 @@
-"""Hosts files of the system that spore replaces: read as far as they mean the same, and written in our words."""
+"""Tests reading and converting the hosts files of the legacy system."""
 
 from __future__ import annotations
 
@@ -18,17 +18,17 @@ from protocol.fleet import Bandwidth, ExternalStorage, Ssh
 FORMER = """\
 sync_routing:
   replication_target: 1
-  excluded_hosts: [desk]
+  excluded_hosts: [lab]
   priority_hosts: [trainer, old-pod]
   allowed_external_storage:
-  - {host: desk, path: /backup, receive_games: true}
+  - {host: lab, path: /backup, receive_games: true}
 auto_sync:
   interval_seconds: 90
   min_games_to_sync: 10
   host_bandwidth_overrides: {vast-*: 40}
 p2p_voters: [trainer]
 hosts:
-  desk: {issuer: true, ssh_host: 10.0.0.5, ssh_user: me, ssh_key: ~/.ssh/id, cpus: 14,
+  lab: {issuer: true, ssh_host: 10.0.0.5, ssh_user: me, ssh_key: ~/.ssh/id, cpus: 14,
     storage_paths: {games: /d/g, models: /d/m}}
   vast-7: {ssh_host: ssh6.example.net, ssh_port: 19528, gpu: 8x 4090, status: ready}
   trainer: {ssh_host: root@192.0.2.7, tailscale_ip: 100.64.0.7, role: nn_training, issuer: true}
@@ -36,17 +36,17 @@ hosts:
 """
 
 
-def test_what_means_the_same_is_understood_and_the_rest_is_named() -> None:
+def test_equivalent_settings_are_translated_and_the_rest_are_listed() -> None:
     found = inspect_fleet(FORMER)
     fleet = found.fleet
     assert fleet is not None, found.errors
-    assert (fleet.cluster, sorted(fleet.hosts)) == (CLUSTER_DEFAULT, ["desk", "trainer", "vast-7"])
-    desk, trainer, rented = (fleet.host(name) for name in ("desk", "trainer", "vast-7"))
-    assert (desk.address, desk.root, desk.excluded) == ("10.0.0.5:7946", "/d", True)
-    assert desk.ssh == Ssh(user="me", key="~/.ssh/id")
+    assert (fleet.cluster, sorted(fleet.hosts)) == (CLUSTER_DEFAULT, ["lab", "trainer", "vast-7"])
+    lab, trainer, rented = (fleet.host(name) for name in ("lab", "trainer", "vast-7"))
+    assert (lab.address, lab.root, lab.excluded) == ("10.0.0.5:7946", "/d", True)
+    assert lab.ssh == Ssh(user="me", key="~/.ssh/id")
     assert (trainer.address, trainer.ssh) == ("100.64.0.7:7946", Ssh("192.0.2.7", "root"))
     assert (trainer.role, trainer.sync_priority) == ("nn_training", "high")
-    # Its SSH port is that of a proxy, behind which ours is not: it only dials out.
+    # Its SSH port belongs to a proxy that does not forward spore's port, so it only dials out.
     assert (rented.address, rented.provider, rented.ssh) == (None, "vast", Ssh("ssh6.example.net", port=19528))
     routing = fleet.routing
     assert (routing.min_copies, routing.auto_sync_interval_seconds) == (1, 90)
@@ -64,26 +64,26 @@ def test_what_means_the_same_is_understood_and_the_rest_is_named() -> None:
     ("usual", "typed"),
     [
         ("status: retired", "status: Retired"),
-        ("excluded_hosts: [desk]", "excluded_hosts: desk"),
-        ("excluded_hosts: [desk]", "excluded_hosts: [{name: desk, reason: a laptop}]"),
+        ("excluded_hosts: [lab]", "excluded_hosts: lab"),
+        ("excluded_hosts: [lab]", "excluded_hosts: [{name: lab, reason: a laptop}]"),
         ("priority_hosts: [trainer, old-pod]", "priority_hosts: trainer"),
     ],
 )
-def test_other_ways_to_say_it_mean_the_same(usual: str, typed: str) -> None:
+def test_alternative_legacy_spellings_are_equivalent(usual: str, typed: str) -> None:
     assert parse_fleet(FORMER.replace(usual, typed)) == parse_fleet(FORMER)
 
 
-def test_what_else_is_said_of_an_excluded_host_becomes_a_comment() -> None:
-    text = FORMER.replace("[desk]", "[{name: desk, receive_models: true}]")
+def test_extra_fields_of_an_excluded_host_become_comments() -> None:
+    text = FORMER.replace("[lab]", "[{name: lab, receive_models: true}]")
     assert "  # excluded_hosts.0.receive_models: true\n" in converted(text)
 
 
-def test_a_mistake_in_such_a_file_has_its_line() -> None:
+def test_an_error_in_a_legacy_file_has_its_line_number() -> None:
     (problem,) = inspect_fleet(FORMER.replace("interval_seconds: 90", "interval_seconds: soon")).errors
     assert (problem.line, problem.path) == (8, "sync_routing.auto_sync_interval_seconds")
 
 
-def test_it_is_written_in_our_words_with_a_comment_for_each_thing_left_out(tmp_path: Path) -> None:
+def test_conversion_writes_a_comment_for_each_omitted_setting(tmp_path: Path) -> None:
     (tmp_path / "old.yaml").write_text(FORMER)
     done = CliRunner().invoke(spore, ["check", "--convert", str(tmp_path / "old.yaml")])
     assert done.exit_code == 0
@@ -99,7 +99,7 @@ def test_it_is_written_in_our_words_with_a_comment_for_each_thing_left_out(tmp_p
     assert converted(done.stdout) == done.stdout
 
 
-def test_a_file_without_a_cluster_says_which_name_it_took() -> None:
+def test_a_file_without_a_cluster_name_reports_the_default() -> None:
     found = inspect_fleet("hosts: {a: {address: 10.0.0.1}}")
     assert found.fleet == parse_fleet(f"cluster: {CLUSTER_DEFAULT}\nhosts: {{a: {{address: 10.0.0.1}}}}")
     assert [problem.message for problem in found.warnings] == ["cluster is missing, so it is called fleet"]
@@ -133,7 +133,7 @@ FILES = st.fixed_dictionaries(
 @seed(23)
 @settings(max_examples=150)
 @given(FILES)
-def test_whatever_such_a_file_holds_it_means_the_same_once_it_is_converted(content: dict[str, object]) -> None:
+def test_conversion_preserves_the_meaning_of_any_legacy_file(content: dict[str, object]) -> None:
     text = json.dumps(content, ensure_ascii=False).replace("\x7f", "\\x7f")
     before = inspect_fleet(text)
     if before.fleet is not None:
@@ -142,5 +142,5 @@ def test_whatever_such_a_file_holds_it_means_the_same_once_it_is_converted(conte
 
 
 @pytest.mark.parametrize("key", ["ssh_hst", "excluded"])
-def test_a_key_that_neither_knows_is_still_a_mistake(key: str) -> None:
+def test_a_key_unknown_to_both_formats_is_an_error(key: str) -> None:
     assert inspect_fleet(f"cluster: c\nsync_routing: {{{key}: x}}\nhosts: {{a: }}").errors

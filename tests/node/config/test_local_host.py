@@ -1,4 +1,4 @@
-"""This node's own entry: the hosts file, then the machine, then the environment; what is stated stands."""
+"""Tests how the hosts file, machine detection and the environment combine into this node's effective entry."""
 
 import pytest
 
@@ -21,12 +21,12 @@ def own(node: str, machine: Machine = NOTHING, **env: str) -> Host:
     return on_this_machine(FLEET, node, env, machine).host(node)
 
 
-def test_what_the_machine_says_counts_where_the_file_is_silent() -> None:
+def test_detected_values_fill_in_unset_fields() -> None:
     found = own("a", VAST)
     assert (found.provider, found.ephemeral, found.ephemeral_by) == ("vast", True, VAST.ephemeral)
 
 
-def test_what_an_entry_states_stands() -> None:
+def test_detection_never_overrides_the_hosts_file() -> None:
     found = own("b", VAST)
     assert (found.provider, found.ephemeral, found.ephemeral_by) == ("gcp", False, "its entry in the hosts file")
 
@@ -36,11 +36,11 @@ def test_a_pattern_and_a_token_are_named_as_reasons() -> None:
     assert own("unlisted").ephemeral_by == "it joined with an ephemeral token"
 
 
-def test_the_node_that_keeps_the_cluster_key_is_never_called_ephemeral() -> None:
+def test_an_issuer_is_never_detected_as_ephemeral() -> None:
     assert not own("k", VAST).ephemeral
 
 
-def test_the_environment_says_what_only_the_machine_knows() -> None:
+def test_the_environment_can_set_host_fields() -> None:
     found = own("unlisted", SPORE_ADVERTISE="203.0.113.7:40001", SPORE_LISTEN="0.0.0.0:8000", SPORE_PROVIDER="nebius")
     assert (found.dial_address, found.listen_address, found.provider) == ("203.0.113.7:40001", "0.0.0.0:8000", "nebius")
     told = own("a", SPORE_EPHEMERAL="true")
@@ -56,20 +56,22 @@ def test_a_variable_that_cannot_be_read_is_named() -> None:
     ("machine", "env", "seconds"),
     [(RUNPOD, {}, 4.0), (RUNPOD, {"SPORE_FLUSH_SECONDS": "3"}, 3.0), (Machine("gcp"), {}, 25.0), (Machine(), {}, 8.0)],
 )
-def test_the_environment_budget_goes_before_the_machines(machine: Machine, env: dict[str, str], seconds: float) -> None:
+def test_the_environments_flush_time_overrides_the_detected_one(
+    machine: Machine, env: dict[str, str], seconds: float
+) -> None:
     assert on_this_machine(FLEET, "a", env, machine).flush_seconds("a") == seconds
 
 
-def test_a_budget_that_the_file_states_is_not_detected_otherwise() -> None:
+def test_a_configured_flush_time_overrides_the_detected_one() -> None:
     stated = parse_fleet("cluster: x\nsync_routing: {flush_seconds: 20}\nhosts: {a: {address: a}}")
     assert on_this_machine(stated, "a", {}, RUNPOD).flush_seconds("a") == 20
 
 
-def test_the_core_plans_with_the_limit_of_the_environment() -> None:
+def test_the_core_plans_with_the_environments_bandwidth_limit() -> None:
     assert own("a", SPORE_SYNC_BANDWIDTH_MBPS="3").bandwidth_limit == Bandwidth(3_000_000)
 
 
-def test_the_hash_stays_that_of_the_file_and_reasons_are_no_part_of_it() -> None:
+def test_local_overrides_do_not_change_the_config_hash() -> None:
     assert on_this_machine(FLEET, "a", {"SPORE_PROVIDER": "x"}, VAST).hash == FLEET.hash
     plain = Fleet("x", hosts={"a": Host("a", ephemeral=True)})
     assert Fleet("x", hosts={"a": Host("a", ephemeral=True, ephemeral_by="a reason")}).hash == plain.hash

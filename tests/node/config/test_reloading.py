@@ -40,7 +40,7 @@ def test_another_interface_or_a_new_sharing_group_needs_a_restart() -> None:
     assert needing_restart(fleet(), fleet((["a", "b"],)), "a") == ["nfs_sharing_groups"]
 
 
-def test_other_changes_need_none() -> None:
+def test_other_changes_need_no_restart() -> None:
     assert needing_restart(fleet(), fleet(address="192.0.2.9:7000", root="files", min_copies=1, role="x"), "a") == []
 
 

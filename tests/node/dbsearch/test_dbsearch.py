@@ -1,4 +1,4 @@
-"""Looking into one database: which keys are found, what is never opened, and what another node may send."""
+"""Tests queries on one database: key matching, files that must not be opened, and untrusted requests."""
 
 from __future__ import annotations
 
@@ -71,22 +71,22 @@ def test_a_key_is_found_as_programs_store_it(
     assert look(path, None) == Looked("done", False, 2)
 
 
-def test_names_are_never_read_as_statements(tmp_path: Path) -> None:
+def test_table_and_column_names_cannot_inject_sql(tmp_path: Path) -> None:
     path = database(tmp_path / "a.db", 'CREATE TABLE "a"" b;" ("order")', rows=("x",), into='"a"" b;"')
     assert look(path, "x", 'a" b;', "order") == Looked("done", True, 1)
     assert look(path, "x", "sqlite_schema --", "name").state == "skipped"
-    # SQLite takes a quoted name that is no column for a text, which would equal the key.
+    # SQLite treats an unknown quoted name as a string, which would equal the key.
     assert look(path, "id", 'a" b;', "id") == Looked("skipped", why='its table a" b; has no column id')
 
 
-def test_a_view_and_what_is_no_database_are_passed_over(tmp_path: Path) -> None:
+def test_views_and_non_databases_are_skipped(tmp_path: Path) -> None:
     endless = "CREATE VIEW games AS WITH RECURSIVE n(id) AS (SELECT 1 UNION SELECT id + 1 FROM n) SELECT id FROM n"
     assert look(database(tmp_path / "a.db", endless), "x") == Looked("skipped", why="it has no table games")
     (tmp_path / "b.db").write_text("{}")
     assert look(tmp_path / "b.db", "x") == Looked("skipped", why="it is not a SQLite database")
 
 
-def test_a_damaged_copy_is_not_taken_for_one_without_the_key(tmp_path: Path) -> None:
+def test_a_damaged_copy_fails_instead_of_reporting_the_key_as_absent(tmp_path: Path) -> None:
     path = database(tmp_path / "a.db", "CREATE TABLE games (id)", rows=("x",))
     path.write_bytes(path.read_bytes()[:4096] + b"\xff" * 4096)
     assert look(path, "x").state == "failed"
@@ -102,7 +102,7 @@ def test_a_database_in_use_is_not_opened_and_one_at_rest_gets_no_sidecars(tmp_pa
         assert look(path, "y") == Looked("failed", why="its copy cannot be read: a program has it open")
 
 
-def test_another_file_at_the_same_path_does_not_answer_for_a_digest(tmp_path: Path) -> None:
+def test_a_replaced_file_is_not_queried_under_the_old_digest(tmp_path: Path) -> None:
     path = database(tmp_path / "a.db", "CREATE TABLE games (id)", rows=("x",))
 
     def replaced(path: Path) -> Blob:
@@ -113,7 +113,7 @@ def test_another_file_at_the_same_path_does_not_answer_for_a_digest(tmp_path: Pa
     assert look(path, "x", opening=replaced).state == "failed"
 
 
-def test_a_count_is_made_once_and_a_failure_is_not_remembered(tmp_path: Path) -> None:
+def test_row_counts_are_cached_and_failures_are_not(tmp_path: Path) -> None:
     path = database(tmp_path / "a.db", "CREATE TABLE games (id)", rows=("x",))
     copies, question = copies_of(path), Question("games", "id")
     assert asyncio.run(copies.look([DIGEST], question, -1)) == [Looked("failed", why=TIME_IS_UP)]
@@ -122,7 +122,7 @@ def test_a_count_is_made_once_and_a_failure_is_not_remembered(tmp_path: Path) ->
     assert asyncio.run(copies.look([DIGEST], question, 60)) == [Looked("done", False, 1)]
 
 
-def test_whatever_a_node_sends_is_understood_or_refused(tmp_path: Path) -> None:
+def test_any_message_from_a_peer_is_parsed_or_refused(tmp_path: Path) -> None:
     copies = copies_of(database(tmp_path / "a.db", "CREATE TABLE games (id)", rows=("x",)))
     good = {"table": "games", "column": "id", "key": "x", "digests": [DIGEST.hex()], "seconds": 60}
     odd = [None, True, -1, 1e99, float("nan"), "", "\0", "\ud800", "x" * 300, [], [1], ["00"], {}, [DIGEST.hex()] * 65]

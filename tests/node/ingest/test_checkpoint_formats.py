@@ -1,4 +1,4 @@
-"""Whether a file of a checkpoint is whole, and what it tells of others: by its own format, whatever is in it."""
+"""Tests the format checks of checkpoint files, including malformed and hostile input."""
 
 from contextlib import suppress
 from io import BytesIO
@@ -14,7 +14,7 @@ from node.ingest.checkpoints.pickles import answer
 from tests.support.checkpoints import EXIT, REAL_METADATA, lacks, safetensors, saved, wandb_log, write_checkpoint
 
 
-def test_what_torch_wrote_is_read(tmp_path: Path) -> None:
+def test_files_written_by_torch_are_parsed(tmp_path: Path) -> None:
     (tmp_path / ".metadata").write_bytes(REAL_METADATA)
     assert read_shards(tmp_path / ".metadata") == {"__0_0.distcp": 1577, "__1_0.distcp": 1577}
 
@@ -22,13 +22,13 @@ def test_what_torch_wrote_is_read(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "content",
     [
-        b"\x80\x04Nr\x00\x00\x00\x80.",  # remembers something as number 2**31: the list for that takes 32 GiB
+        b"\x80\x04Nr\x00\x00\x00\x80.",  # memo index 2**31, for which the unpickler allocates 32 GiB
         b"\x80\x04}" + b")" + 60 * b"2\x86" + b"Ns.",  # a key that hashes 2**60 tuples
         b"\x80\x04" + b"\x8f" * (8 << 20),  # eight million sets
     ],
     ids=["memory", "time", "many"],
 )
-def test_a_pickle_that_asks_for_too_much_is_refused_and_harms_nobody(
+def test_a_pickle_that_exceeds_the_resource_limits_is_refused(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, content: bytes
 ) -> None:
     reader = Path(pickles.__file__).read_text()
@@ -55,14 +55,14 @@ def test_nothing_that_a_pickle_names_runs(tmp_path: Path) -> None:
         ([8], 0),
     ],
 )
-def test_the_count_of_an_optimizers_parts(tmp_path: Path, content: object, count: int) -> None:
+def test_optimizer_partition_counts_are_read(tmp_path: Path, content: object, count: int) -> None:
     (tmp_path / "a.pt").write_bytes(saved(content))
     assert read_ranks(tmp_path / "a.pt") == (count, 0)
 
 
 @pytest.mark.parametrize("before", [0, 100, *range(32_735, 32_757), 70_000, 200_000])
 def test_the_exit_of_a_run_is_found_at_the_end_of_its_log(tmp_path: Path, before: int) -> None:
-    """Wherever the border of a block falls; what another record has inside is not taken for one."""
+    """The block boundary may fall anywhere, and data inside another record must not look like an exit record."""
     inside = EXIT * (before // len(EXIT)) + bytes(before % len(EXIT))
     other = bytes([0x12, before & 0x7F | 0x80, before >> 7 & 0x7F | 0x80, before >> 14]) + inside
     for records, ended in (((other, EXIT, b"\x08\x47"), True), ((other, b"\x08\x46"), False)):
@@ -72,7 +72,7 @@ def test_the_exit_of_a_run_is_found_at_the_end_of_its_log(tmp_path: Path, before
 
 
 @pytest.mark.parametrize("ending", ["pt", "pth", "ckpt", "bin"])
-def test_an_old_pickle_is_no_zip_and_is_fine(tmp_path: Path, ending: str) -> None:
+def test_a_pre_zip_torch_file_is_accepted(tmp_path: Path, ending: str) -> None:
     path = tmp_path / f"a.{ending}"
     path.write_bytes(b"\x80\x02\x8a\nl\xfc\x9cF\xf9 j\xa8P\x19.")  # how torch.save began before 1.6
     assert damage_of(path, path.stat().st_size) == ""
@@ -83,7 +83,7 @@ quick = settings(max_examples=100, deadline=None, derandomize=True)
 
 @quick
 @given(st.dictionaries(st.text(max_size=5), st.integers(0, 50), max_size=4), st.data())
-def test_a_safetensors_file_that_was_cut_is_broken(
+def test_a_truncated_safetensors_file_is_damaged(
     tmp_path_factory: pytest.TempPathFactory, tensors: dict[str, int], data: st.DataObject
 ) -> None:
     path = tmp_path_factory.getbasetemp() / "cut.safetensors"
@@ -97,13 +97,13 @@ def test_a_safetensors_file_that_was_cut_is_broken(
 
 @quick
 @given(st.integers(0, len(REAL_METADATA) - 1))
-def test_metadata_that_was_cut_is_broken(length: int) -> None:
+def test_truncated_metadata_is_damaged(length: int) -> None:
     assert answer(BytesIO(REAL_METADATA[:length])) == "null"
 
 
 @quick
 @given(st.binary(max_size=200), st.sampled_from([b"", b"\x80\x04", b"PK\x03\x04", b":W&B\xe1\xbe\x00", b"{"]))
-def test_random_bytes_are_only_ever_damaged(
+def test_random_bytes_raise_only_damaged_errors(
     tmp_path_factory: pytest.TempPathFactory, tail: bytes, start: bytes
 ) -> None:
     content = start + tail

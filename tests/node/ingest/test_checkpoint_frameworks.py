@@ -1,4 +1,4 @@
-"""When a folder that a trainer writes is complete, and what it lacks otherwise."""
+"""Tests the rules that decide whether a framework's checkpoint directory is complete."""
 
 import os
 import time
@@ -24,7 +24,7 @@ from tests.support.checkpoints import (
 from tests.support.folders import write_folder
 
 
-def test_every_writer_of_the_table_has_a_layout_here() -> None:
+def test_every_framework_has_a_test_layout() -> None:
     assert list(COMPLETE) == [writer.name for writer in WRITERS]
 
 
@@ -66,7 +66,7 @@ def test_a_complete_folder_lacks_nothing(tmp_path: Path, writer: str) -> None:
         ("a trainer", "actor/model_world_size_2_rank_0.pt", "only 1 of 2 parts of actor/model.pt are there"),
     ],
 )
-def test_a_file_that_is_not_written_yet_is_named(tmp_path: Path, writer: str, file: str, missing: str) -> None:
+def test_a_missing_file_is_named(tmp_path: Path, writer: str, file: str, missing: str) -> None:
     folder = write_checkpoint(tmp_path, writer)
     (folder / file).unlink()
     assert lacks(folder) == missing
@@ -89,7 +89,7 @@ def test_a_file_that_is_not_written_yet_is_named(tmp_path: Path, writer: str, fi
             "Hugging Face Trainer",
             "trainer_state.json",
             b'{"global_step": 400}',
-            "trainer_state.json is of another step",
+            "trainer_state.json belongs to another step",
         ),
         ("Hugging Face Trainer", "trainer_state.json", b"", "trainer_state.json is empty"),
         ("Hugging Face Trainer", "trainer_state.json", b"[500]", "trainer_state.json is garbled"),
@@ -99,7 +99,7 @@ def test_a_file_that_is_not_written_yet_is_named(tmp_path: Path, writer: str, fi
         ("a trainer", "../global_step_100-unfinished", b"", "global_step_100-unfinished is still beside it"),
     ],
 )
-def test_a_file_that_is_half_or_in_the_way_is_named(
+def test_a_partial_file_or_an_unfinished_marker_is_named(
     tmp_path: Path, writer: str, file: str, content: bytes, broken: str
 ) -> None:
     folder = write_checkpoint(tmp_path, writer)
@@ -107,10 +107,10 @@ def test_a_file_that_is_half_or_in_the_way_is_named(
     assert lacks(folder) == broken
 
 
-# --- the traps ---
+# Framework pitfalls
 
 
-def test_shards_that_are_written_again_are_newer_than_the_metadata(tmp_path: Path) -> None:
+def test_shards_newer_than_their_metadata_are_incomplete(tmp_path: Path) -> None:
     folder = write_checkpoint(tmp_path, "torch.distributed.checkpoint")
     saved_at = time.time() - 60
     for name in os.listdir(folder):
@@ -121,16 +121,14 @@ def test_shards_that_are_written_again_are_newer_than_the_metadata(tmp_path: Pat
 
 
 @pytest.mark.parametrize(("first", "content"), [("config.json", b"{}"), ("model.safetensors", WEIGHTS)])
-def test_a_trainer_that_saves_again_into_a_folder_has_not_finished_with_its_first_file(
-    tmp_path: Path, first: str, content: bytes
-) -> None:
-    """A run begun anew: `trainer_state.json` and much else are of the run before."""
+def test_a_directory_that_a_trainer_is_overwriting_is_incomplete(tmp_path: Path, first: str, content: bytes) -> None:
+    """After a restart, `trainer_state.json` and other files still belong to the previous run."""
     folder = write_checkpoint(tmp_path, "Hugging Face Trainer")
     for name in os.listdir(folder):
         os.utime(folder / name, (time.time() - 3600, time.time() - 3600))
     (folder / first).write_bytes(content)
     assert lacks(folder) == f"{first} was written after trainer_state.json"
-    os.utime(folder / first, (time.time() - 600, time.time() - 600))  # by a user, who is done
+    os.utime(folder / first, (time.time() - 600, time.time() - 600))  # an old change, made by a user
     assert lacks(folder) == ""
 
 
@@ -158,7 +156,7 @@ def test_an_older_iteration_stays_complete_when_the_tracker_moves_on(tmp_path: P
     assert lacks(folder) == ""
 
 
-def test_the_older_format_of_megatron_is_complete_when_the_tracker_says_it(tmp_path: Path) -> None:
+def test_a_legacy_megatron_checkpoint_is_complete_when_the_tracker_names_it(tmp_path: Path) -> None:
     folder = write_folder(tmp_path / "iter_0001000", {"mp_rank_00/model_optim_rng.pt": STATE})
     tracker = tmp_path / "latest_checkpointed_iteration.txt"
     assert lacks(folder) == "latest_checkpointed_iteration.txt beside it is missing"
@@ -169,8 +167,8 @@ def test_the_older_format_of_megatron_is_complete_when_the_tracker_says_it(tmp_p
 
 
 @pytest.mark.parametrize("said", ["global_step50", ""])
-def test_a_run_that_died_before_it_named_its_last_step_leaves_it_complete(tmp_path: Path, said: str) -> None:
-    """What was never written beside it is waited for until the folder has been at rest, and its files are whole."""
+def test_a_checkpoint_is_complete_if_its_run_died_before_updating_the_tracker(tmp_path: Path, said: str) -> None:
+    """A missing tracker is awaited only until the directory is at rest and its files are intact."""
     folder = write_checkpoint(tmp_path, "DeepSpeed")
     (folder.parent / "latest").write_text(said)
     set_back(folder, 200)
@@ -181,7 +179,7 @@ def test_a_run_that_died_before_it_named_its_last_step_leaves_it_complete(tmp_pa
     assert lacks(folder).startswith("only 1 of 2 files ")
 
 
-def test_a_part_of_the_model_that_a_rank_of_deepspeed_never_wrote_is_missed(tmp_path: Path) -> None:
+def test_a_missing_deepspeed_model_partition_is_detected(tmp_path: Path) -> None:
     part = saved({"module": {}, "mp_world_size": 2})
     folder = write_folder(tmp_path / "global_step5", {"mp_rank_00_model_states.pt": part})
     set_back(folder, 400)
@@ -191,7 +189,7 @@ def test_a_part_of_the_model_that_a_rank_of_deepspeed_never_wrote_is_missed(tmp_
     assert lacks(folder) == ""
 
 
-def test_a_folder_of_orbax_without_a_commit_is_complete_when_its_metadata_has_the_time(tmp_path: Path) -> None:
+def test_an_orbax_checkpoint_is_complete_when_its_metadata_has_a_commit_time(tmp_path: Path) -> None:
     """Releases before 0.12.3 wrote no `commit_success.txt` where a folder can be renamed."""
     folder = write_checkpoint(tmp_path, "Orbax")
     (folder / "commit_success.txt").unlink()
@@ -200,8 +198,8 @@ def test_a_folder_of_orbax_without_a_commit_is_complete_when_its_metadata_has_th
     assert lacks(folder) == "commit_success.txt is missing"
 
 
-def test_the_oldest_folders_of_orbax_are_complete_by_their_name(tmp_path: Path) -> None:
-    """Up to 0.5.0 there is no word of a commit in them, and without OCDBT no manifest."""
+def test_the_oldest_orbax_checkpoints_are_complete_by_their_name(tmp_path: Path) -> None:
+    """Up to 0.5.0 they have no commit marker, and without OCDBT no manifest."""
     files = {"_METADATA": b"{}", "checkpoint": b"tree", "w/.zarray": b"{}", "w/0": b"data"}
     folder = write_folder(tmp_path / "100/default", files)
     assert (named_writer(folder), lacks(folder)) == ("Orbax", "")
@@ -215,7 +213,7 @@ def test_a_wandb_run_that_was_killed_is_complete_once_it_is_silent(tmp_path: Pat
     assert lacks(folder) == ""
 
 
-def test_what_lies_in_a_folder_now_says_more_than_its_first_file(tmp_path: Path) -> None:
+def test_the_framework_is_matched_again_as_files_appear(tmp_path: Path) -> None:
     """diffusers saves with Accelerate into folders that are named as a Trainer's."""
     folder = tmp_path / "checkpoint-500"
     trainer = writer_of(folder.name, ["pytorch_lora_weights.safetensors"])
@@ -227,20 +225,20 @@ def test_what_lies_in_a_folder_now_says_more_than_its_first_file(tmp_path: Path)
     assert trainer.lacks(Checkpoint(folder, read_tree(folder))) == ""
 
 
-def test_the_model_that_accelerate_writes_first_is_not_all(tmp_path: Path) -> None:
+def test_an_accelerate_checkpoint_with_only_the_model_is_incomplete(tmp_path: Path) -> None:
     folder = write_folder(tmp_path / "checkpoint_3", {"model.safetensors": WEIGHTS})
     assert lacks(folder) == "random_states_0.pkl is missing"
 
 
 @pytest.mark.parametrize("files", [{"model.pt": STATE}, {"config.json": b"{}", "model.safetensors": WEIGHTS}])
-def test_a_folder_that_is_only_named_as_one_of_accelerate_needs_nothing_of_it(
+def test_a_directory_that_only_has_an_accelerate_name_needs_no_accelerate_files(
     tmp_path: Path, files: dict[str, bytes]
 ) -> None:
     assert lacks(write_folder(tmp_path / "checkpoint_3", files)) == ""
 
 
 def test_a_temporary_file_counts_while_it_is_the_newest(tmp_path: Path) -> None:
-    """safetensors saves under a name as `.tmpAb3xYz`; one that died there leaves it."""
+    """safetensors writes to a name like `.tmpAb3xYz`, which a crash leaves behind."""
     folder = write_folder(tmp_path / "checkpoint_3", {".tmphgMGjo": b"half"})
     assert lacks(folder) == ".tmphgMGjo is still being written"
     os.utime(folder / ".tmphgMGjo", (time.time() - 60, time.time() - 60))
@@ -265,14 +263,14 @@ def test_lightning_with_deepspeed_has_no_metadata_of_its_own(tmp_path: Path) -> 
         *("step1000-tmp", "checkpoint_tmp_5f3a", "tmp8x_k2abc", "tmp", "last.tmp", "model-unfinished", "TMP_x"),
     ],
 )
-def test_a_temporary_name(name: str) -> None:
+def test_temporary_names_are_recognized(name: str) -> None:
     assert is_temp_file(name)
 
 
 @pytest.mark.parametrize(
     "name", ["checkpoint-500", "step_1000", "tmpfs", "template", "run-temp-0.7", "lora-partial", "atmp", ""]
 )
-def test_a_name_that_stays(name: str) -> None:
+def test_final_names_are_not_temporary(name: str) -> None:
     assert not is_temp_file(name)
 
 
@@ -291,7 +289,7 @@ def test_a_name_that_stays(name: str) -> None:
         *((name, "a trainer") for name in ("gpt2-ckpt-7", "llama--val_loss=2.30-epoch=0-last", "global_step_100")),
     ],
 )
-def test_a_name_is_enough_when_its_first_file_is_there(name: str, writer: str) -> None:
+def test_a_directory_name_identifies_the_framework_from_the_first_file(name: str, writer: str) -> None:
     found = writer_of(name, ["a-file"])
     assert found is not None
     assert found.name == writer
@@ -314,7 +312,7 @@ def test_a_name_is_enough_when_its_first_file_is_there(name: str, writer: str) -
         ("lr=0.1,max_epoch=10", ["outputs"]),  # Hydra names a run by its settings
     ],
 )
-def test_a_folder_that_groups_others_or_holds_loose_files_is_nobodys(name: str, names: list[str]) -> None:
+def test_a_directory_of_checkpoints_or_loose_files_matches_no_framework(name: str, names: list[str]) -> None:
     assert writer_of(name, names) is None
 
 
@@ -324,24 +322,24 @@ def test_a_folder_that_groups_others_or_holds_loose_files_is_nobodys(name: str, 
         ("tmp-checkpoint-500", [], True),
         ("step1000-tmp", ["train"], True),
         ("100.orbax-checkpoint-tmp", [], True),
-        ("tmp", ["checkpoint-500"], False),  # a run that its user calls so
+        ("tmp", ["checkpoint-500"], False),  # a run that its user named "tmp"
         ("tmp-ckpt-7", ["checkpoint-500"], False),
         ("checkpoint-500", [], False),
     ],
 )
-def test_a_checkpoint_under_a_temporary_name(name: str, names: list[str], will: bool) -> None:
+def test_a_checkpoint_under_a_temporary_name_is_recognized(name: str, names: list[str], will: bool) -> None:
     assert will_be_renamed(name, names) is will
 
 
-# --- whatever lies there ---
+# Unusual directory contents
 
 
 def test_a_folder_without_a_file_is_not_complete(tmp_path: Path) -> None:
     (tmp_path / "step-5" / "empty").mkdir(parents=True)
-    assert lacks(tmp_path / "step-5") == "no file is in it"
+    assert lacks(tmp_path / "step-5") == "it has no files"
 
 
-def test_a_file_that_went_away_or_grew_since_the_listing_is_said(tmp_path: Path) -> None:
+def test_a_file_that_changed_since_the_listing_is_reported(tmp_path: Path) -> None:
     folder = write_folder(tmp_path / "step-5", {"a.pt": STATE})
     checkpoint = Checkpoint(folder, read_tree(folder))
     writer = writer_of(folder.name, checkpoint.names)
@@ -354,10 +352,10 @@ def test_a_file_that_went_away_or_grew_since_the_listing_is_said(tmp_path: Path)
     assert writer.lacks(checkpoint) == "a.pt cannot be read"
     (folder / "a.pt").unlink()
     os.mkfifo(folder / "a.pt")
-    assert writer.lacks(checkpoint) == "a.pt is no regular file"
+    assert writer.lacks(checkpoint) == "a.pt is not a regular file"
 
 
-def test_a_file_that_may_not_be_read_is_not_taken_for_complete(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_unreadable_file_makes_a_checkpoint_incomplete(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     folder = write_checkpoint(tmp_path, "Hugging Face Trainer")
     opened = os.open
 
@@ -370,7 +368,7 @@ def test_a_file_that_may_not_be_read_is_not_taken_for_complete(tmp_path: Path, m
     assert lacks(folder) == "optimizer.pt cannot be read"
 
 
-def test_a_line_break_and_bytes_that_are_no_text_are_escaped_in_what_is_said(tmp_path: Path) -> None:
+def test_line_breaks_and_invalid_bytes_are_escaped_in_the_reason(tmp_path: Path) -> None:
     folder = write_folder(tmp_path / "step-5", {"a\nb/c.pt": b""})
     assert lacks(folder) == r"a\nb/c.pt is empty"
     (folder / "a\nb/c.pt").unlink()
@@ -378,7 +376,7 @@ def test_a_line_break_and_bytes_that_are_no_text_are_escaped_in_what_is_said(tmp
     assert lacks(folder) == r"\udcff.pt is empty"
 
 
-def test_thousands_of_files_are_judged_at_once(tmp_path: Path) -> None:
+def test_thousands_of_files_are_checked_quickly(tmp_path: Path) -> None:
     shards = {f"__{rank}_0.distcp": bytes(20) for rank in range(4000)}
     folder = write_folder(tmp_path / "step-5", shards | {".metadata": metadata(dict.fromkeys(shards, 20))})
     checkpoint = Checkpoint(folder, read_tree(folder))
@@ -389,7 +387,7 @@ def test_thousands_of_files_are_judged_at_once(tmp_path: Path) -> None:
     assert time.process_time() - begun < 1.5  # 0.2 s on an idle machine
 
 
-def test_a_last_file_that_was_copied_with_its_time_may_have_come_first(tmp_path: Path) -> None:
+def test_a_completion_marker_with_an_old_mtime_is_not_trusted(tmp_path: Path) -> None:
     (tmp_path / "_CHECKPOINT_METADATA").write_text("{}")
     writer = writer_of("500", ["_CHECKPOINT_METADATA"])
     assert writer.has_ended(Checkpoint(tmp_path, read_tree(tmp_path)))

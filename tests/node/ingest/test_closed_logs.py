@@ -27,13 +27,13 @@ def hourly(fleet: Fleet) -> Fleet:
 
 
 def close_after_first_copy(node: Node, name: str, log: BinaryIO, last: bytes) -> None:
-    """Run the intake until it has copied the open log, then close the log, and run until there is another version."""
+    """Run the ingestor until it has copied the open log, close the log, and run until there is another version."""
 
     def has_second_version() -> bool:
         assert node.ingestor is not None
         folders = node.ingestor.folders
         is_idle = not folders._busy and all(each.due > time.monotonic() + 600 for each in folders._waiting.values())
-        if is_idle and not log.closed:  # only the close can cause another look now
+        if is_idle and not log.closed:  # only the close can trigger another check now
             log.write(last)
             log.close()
         return len(node.memory.versions(name)) == 2

@@ -1,4 +1,4 @@
-"""SQLite databases in watched folders, whatever their kind: what is put of them, and by which host."""
+"""Tests which versions of a watched SQLite database are ingested, and by which host."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def node(tmp_path: Path) -> Node:
 
 
 def games_put(node: Node, folder: Path, name: str = NAME) -> int:
-    """How many games the snapshot holds that was put last."""
+    """Return the number of games in the latest snapshot."""
     put = node.puts[name]
     assert SNAPSHOT_MARK in put.meta
     assert isinstance(put.source, Inline)
@@ -45,7 +45,7 @@ def games_put(node: Node, folder: Path, name: str = NAME) -> int:
     return games_in(copy)
 
 
-def test_a_database_goes_as_the_file_that_it_is_until_a_program_opens_it(node: Node, tmp_path: Path) -> None:
+def test_a_database_is_ingested_as_a_plain_file_until_a_program_opens_it(node: Node, tmp_path: Path) -> None:
     with writing(node.root / STUDY, "wal") as writer:
         writer.tell("play")
         writer.end("leave")
@@ -59,11 +59,11 @@ def test_a_database_goes_as_the_file_that_it_is_until_a_program_opens_it(node: N
         assert node.withdrawn == [STUDY]
         writer.tell("play")
         writer.end("leave")
-    node.live(NAME)  # at rest again: the same games would travel once more as other bytes
+    node.live(NAME)  # at rest again; ingesting the file would resend the same games as other bytes
     assert games_put(node, tmp_path) == 3
 
 
-def test_a_large_database_that_is_opened_while_it_is_hashed_keeps_no_second_name(
+def test_a_large_database_opened_during_hashing_leaves_no_hard_link(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node = Node(tmp_path, fleet=replace(FLEET, kinds=(Kind("run", paths=("runs/**",), copy_max_bytes=1),)))
@@ -90,7 +90,7 @@ def test_a_large_database_that_is_opened_while_it_is_hashed_keeps_no_second_name
 
 
 @pytest.mark.parametrize("in_use", [False, True])
-def test_what_a_database_held_before_it_was_begun_anew_stays(node: Node, in_use: bool) -> None:
+def test_the_content_of_a_recreated_database_is_kept(node: Node, in_use: bool) -> None:
     for games in (2, 1):
         (node.root / STUDY).unlink(missing_ok=True)
         with writing(node.root / STUDY, "delete") as writer:
@@ -105,7 +105,7 @@ def test_what_a_database_held_before_it_was_begun_anew_stays(node: Node, in_use:
 
 
 @pytest.mark.parametrize("journal", ["wal", "delete"])
-def test_what_a_killed_program_had_committed_is_put_whole(node: Node, tmp_path: Path, journal: str) -> None:
+def test_the_commits_of_a_killed_program_are_ingested(node: Node, tmp_path: Path, journal: str) -> None:
     with writing(node.root / STUDY, journal) as writer:
         writer.tell("play")
         writer.tell("play")
@@ -120,7 +120,7 @@ def test_what_a_killed_program_had_committed_is_put_whole(node: Node, tmp_path: 
     }
 
 
-def test_a_commit_that_stands_in_the_log_alone_is_seen_although_the_file_is_known(node: Node, tmp_path: Path) -> None:
+def test_a_commit_that_is_only_in_the_wal_is_detected(node: Node, tmp_path: Path) -> None:
     with writing(node.root / STUDY, "wal") as writer:
         writer.tell("play")
         writer.end("leave")
@@ -128,20 +128,18 @@ def test_a_commit_that_stands_in_the_log_alone_is_seen_although_the_file_is_know
     with closing(sqlite3.connect(node.root / STUDY)) as reader:
         reader.execute("SELECT * FROM games").fetchall()
         node.live()
-        assert node.puts == {}  # a reader leaves an empty log, which says nothing
+        assert node.puts == {}  # a reader leaves an empty WAL, which is not a change
         with writing(node.root / STUDY, "wal") as writer:
             writer.tell("play")
             node.live(NAME)
             assert games_put(node, tmp_path) == 2
 
 
-def test_what_a_long_transaction_commits_is_taken_up_soon_though_it_was_looked_at_meanwhile(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A look during the transaction finds nothing new, and must not count as the snapshot of this interval."""
+def test_a_long_transaction_is_ingested_soon_after_its_commit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """An attempt during the transaction finds nothing new, and must not count as this interval's snapshot."""
     node, looks, take = Node(tmp_path), ["begin", "commit"], scheduler.Databases._take
     (node.root / "runs").mkdir()
-    intervals = iter([0.2])  # after the first snapshot; the next one is not to wait at all
+    intervals = iter([0.2])  # after the first snapshot; the next one must not wait
     monkeypatch.setattr(scheduler.Databases, "_interval", lambda _self: next(intervals, 1_000.0))
     monkeypatch.setattr(scheduler, "LOCKED_AGAIN_SECONDS", 0.2)
     with writing(node.root / STUDY, "delete") as writer:
@@ -175,13 +173,13 @@ def test_a_live_database_of_a_shared_root_is_left_to_the_host_that_has_it_open(t
     with writing(first.root / STUDY, "wal") as writer:
         writer.tell("play")
         first.live(trouble=NAME)
-        assert "snapshot_host" in first.troubles[NAME]  # the first of the group tells; nobody else need
+        assert "snapshot_host" in first.troubles[NAME]  # only the first host of the group reports it
         second.live()
         assert (first.puts, second.puts, second.troubles) == ({}, {}, {})
 
 
 @pytest.mark.usefixtures("_opened_elsewhere")
-def test_what_nobody_has_open_on_a_shared_root_is_copied_unopened_by_one_of_its_hosts(
+def test_a_closed_database_on_a_shared_root_is_copied_by_one_host_without_opening_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(scheduler, "copy_quiet", partial(offline_copy.copy_quiet, quiet_seconds=0.1))
@@ -198,14 +196,12 @@ def test_what_nobody_has_open_on_a_shared_root_is_copied_unopened_by_one_of_its_
     with writing(first.root / STUDY, "wal") as writer:
         writer.tell("play")
         writer.end("die")
-    second.live(NAME)  # it copied the last version, so it goes on
+    second.live(NAME)  # it copied the last version, so it stays responsible
     assert games_put(second, tmp_path) == 2
 
 
 @pytest.mark.parametrize("named", ["b", "c"])
-def test_the_host_that_the_hosts_file_names_copies_and_no_other(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, named: str
-) -> None:
+def test_only_the_configured_snapshot_host_copies(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, named: str) -> None:
     monkeypatch.setattr(scheduler, "opened_here", lambda _path: named == "b")
     fleet = replace(GROUP, routing=replace(GROUP.routing, snapshot_host=named))
     nodes = {name: Node(tmp_path, name, fleet, shared=True) for name in ("b", "c")}
@@ -219,7 +215,7 @@ def test_the_host_that_the_hosts_file_names_copies_and_no_other(
         assert nodes[other].puts == nodes[other].troubles == {}
 
 
-def test_a_host_that_is_named_for_another_root_is_not_waited_for(tmp_path: Path) -> None:
+def test_a_snapshot_host_of_another_root_is_ignored(tmp_path: Path) -> None:
     fleet = replace(GROUP, hosts=GROUP.hosts | {"a": Host("a")}, routing=replace(GROUP.routing, snapshot_host="a"))
     node = Node(tmp_path, "b", fleet, shared=True)
     (node.root / "runs").mkdir()
@@ -230,7 +226,7 @@ def test_a_host_that_is_named_for_another_root_is_not_waited_for(tmp_path: Path)
 
 
 @pytest.mark.usefixtures("_opened_elsewhere")
-def test_what_a_dead_host_has_left_uncopied_on_a_shared_root_is_told_by_the_others(tmp_path: Path) -> None:
+def test_changes_that_a_dead_host_did_not_copy_are_reported_by_the_others(tmp_path: Path) -> None:
     survivor = Node(tmp_path, "c", GROUP, shared=True)
     (survivor.root / "runs").mkdir()
     with writing(survivor.root / STUDY, "wal") as writer:
@@ -238,13 +234,13 @@ def test_what_a_dead_host_has_left_uncopied_on_a_shared_root_is_told_by_the_othe
         writer.end("die")
     os.utime(survivor.root / f"{STUDY}-wal", (LONG_AGO, LONG_AGO))
     survivor.live(trouble=NAME)
-    assert "that b, whose turn it is, has not copied" in survivor.troubles[NAME]
+    assert "that the responsible host b has not copied" in survivor.troubles[NAME]
     copied = Record(NAME, int(LONG_AGO + 1) * 1000 << 16, "b", b"d" * 32, b"b" * 32, 1, 0o644)
     scheduler._require_copied(survivor.root / STUDY, "b", [copied])
 
 
 @pytest.mark.usefixtures("_opened_elsewhere")
-def test_a_dead_host_is_told_of_although_nothing_changes_any_more(
+def test_a_dead_snapshot_host_is_reported_without_further_changes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(scheduler, "LEFT_SECONDS", 2.5)

@@ -1,4 +1,4 @@
-"""The intake: what the watcher finds becomes puts, many small files at a time."""
+"""Tests how the ingestor turns found files into puts, in batches."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ FILES = 3 * TOGETHER_MAX
 
 
 class Empty:
-    """A manifest that knows nothing yet."""
+    """An empty manifest."""
 
     def __init__(self) -> None:
         self.queries = SimpleNamespace(places=self._places)
@@ -57,7 +57,7 @@ class Empty:
 
 
 class Counting(ThreadPoolExecutor):
-    """Threads that count what they are asked to do."""
+    """An executor that counts its calls."""
 
     def __init__(self) -> None:
         super().__init__(2)
@@ -68,7 +68,7 @@ class Counting(ThreadPoolExecutor):
         return super().submit(call, *args, **more)
 
 
-def test_small_files_are_taken_in_together_and_one_that_fails_holds_up_no_other(tmp_path: Path) -> None:
+def test_small_files_are_batched_and_one_failure_does_not_block_the_others(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     for number in range(FILES):
         bench.write(f"runs/{number % 7}/{number}", b"%d" % number)
@@ -113,13 +113,13 @@ def test_small_files_are_taken_in_together_and_one_that_fails_holds_up_no_other(
     ]
 
 
-def test_what_only_a_dead_member_had_recorded_is_taken_in_and_outranks_nothing(
+def test_a_file_that_only_a_dead_peer_recorded_is_ingested_as_preexisting(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(ingestor, "UNHEARD_SECONDS", 0.0)
     group = replace(ingestors.FLEET, hosts={name: Host(name, nfs_group="b") for name in ("b", "c")})
     survivor, dead = (ingestors.Node(tmp_path, name, group, shared=True) for name in ("b", "c"))
-    survivor.live()  # so that the file is a new one to it
+    survivor.live()  # so that the file is new to this node
     dead.old("runs/best")
     dead.live("run/runs/best")
     accepted = dead.puts["run/runs/best"].place
@@ -132,7 +132,7 @@ def test_what_only_a_dead_member_had_recorded_is_taken_in_and_outranks_nothing(
 
 
 def idle(bench: Bench, events: list[Event], threads: ThreadPoolExecutor) -> Ingestor:
-    """An intake that does what it is told, and watches nothing."""
+    """Return an ingestor without a watcher, which the test drives directly."""
     answer: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
     return Ingestor(
         *("here", bench.root, lambda: FLEET, bench.blobstore, cast(Manifest, Empty()), threads),
@@ -150,7 +150,7 @@ def idle(bench: Bench, events: list[Event], threads: ThreadPoolExecutor) -> Inge
         ({"kind": "model"}, True),
     ],
 )
-def test_a_file_that_is_found_once_more_while_it_is_taken_in_is_not_taken_in_again(
+def test_a_file_reported_again_during_ingestion_is_ingested_once(
     tmp_path: Path, again: dict[str, Any], stays: bool
 ) -> None:
     bench, events = Bench(tmp_path), list[Event]()
@@ -168,7 +168,7 @@ def test_a_file_that_is_found_once_more_while_it_is_taken_in_is_not_taken_in_aga
     assert [type(event) for event in events] == [Put]
 
 
-def test_nor_is_a_large_file_that_is_found_while_its_record_is_on_its_way_to_the_disk(
+def test_a_large_file_reported_again_before_its_commit_is_ingested_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("storage.blobstore.ingest.try_reflink", lambda *_: False)
@@ -195,7 +195,7 @@ def test_nor_is_a_large_file_that_is_found_while_its_record_is_on_its_way_to_the
     run(story)
 
 
-def test_what_was_not_taken_in_is_taken_when_it_is_found_again(tmp_path: Path) -> None:
+def test_a_failed_file_is_ingested_when_it_is_reported_again(tmp_path: Path) -> None:
     bench, events = Bench(tmp_path), list[Event]()
 
     async def story() -> None:
@@ -210,7 +210,7 @@ def test_what_was_not_taken_in_is_taken_when_it_is_found_again(tmp_path: Path) -
     assert events == []
 
 
-def test_a_second_name_that_was_let_go_is_withdrawn_though_the_word_of_who_did_it_was_lost(tmp_path: Path) -> None:
+def test_a_removed_hard_link_is_retracted_even_if_its_event_was_lost(tmp_path: Path) -> None:
     bench, events = Bench(tmp_path), list[Event]()
     held = Place(held_path(b"d" * 32, "here", 1), b"d" * 32, 1, 1, 1, 1)
     bench.blobstore.let_go(held.path)
@@ -219,8 +219,8 @@ def test_a_second_name_that_was_let_go_is_withdrawn_though_the_word_of_who_did_i
         with ThreadPoolExecutor(1) as threads:
             taking = idle(bench, events, threads)
             await taking._withdraw_if_missing([held], seen=True)
-            assert events == []  # whoever let it go says why
+            assert events == []  # the code that removed it normally posts the event
             await taking._withdraw_if_missing([held], seen=True)
 
     run(story)
-    assert events == [Withdrawn(held, f"{held.path} was let go", removed=False)]
+    assert events == [Withdrawn(held, f"{held.path} was released by the agent", removed=False)]

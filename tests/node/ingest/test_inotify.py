@@ -1,5 +1,4 @@
-"""Watches of folders: what cannot be watched is said once, however often scans come by; what we publish is no
-news."""
+"""Tests the inotify watches: unwatchable directories, the agent's own links, and one-shot watches of large files."""
 
 import errno
 
@@ -10,13 +9,13 @@ from tests.support.net import run
 
 
 class Refusing:
-    """An inotify that may watch nothing."""
+    """An inotify instance that refuses every watch."""
 
     def add_watch(self, path, mask):
         raise PermissionError(errno.EACCES, "Permission denied", path)
 
 
-def test_a_folder_that_cannot_be_watched_is_named_once(tmp_path, caplog):
+def test_an_unwatchable_directory_is_logged_once(tmp_path, caplog):
     watches = Watches(tmp_path)
     watches._inotify = Refusing()
     for folder in ("private", "private", "theirs", "private"):
@@ -24,7 +23,7 @@ def test_a_folder_that_cannot_be_watched_is_named_once(tmp_path, caplog):
     assert [record.args[0] for record in caplog.records] == ["private", "theirs"]
 
 
-def test_a_name_that_we_gave_is_no_news_but_all_that_a_user_does_there_is(tmp_path):
+def test_the_agents_own_links_are_ignored_and_user_events_are_not(tmp_path):
     bench = Bench(tmp_path)
     theirs, ours = bench.write("theirs", b"a user's"), bench.root / "best.pth"
 
@@ -45,7 +44,7 @@ def test_a_name_that_we_gave_is_no_news_but_all_that_a_user_does_there_is(tmp_pa
     run(story)
 
 
-def test_of_the_latest_large_files_the_beginning_of_the_next_save_is_told_once(tmp_path):
+def test_the_next_write_to_a_recent_large_file_is_reported_once(tmp_path):
     names = [f"{number}.pt" for number in range(SAVED_MAX + 1)]
 
     async def story():

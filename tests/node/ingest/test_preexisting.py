@@ -1,4 +1,4 @@
-"""What lay in the root before a node first looked: it alone stays old, and nobody waits for it."""
+"""Tests that files from before the first scan, and only those, stay pre-existing, and that they block nothing."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ def _empty_database(node: Node) -> None:
 
 @pytest.fixture
 def _denied(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What is named `private` belongs to somebody else, also where the tests run as root."""
+    """Make paths named `private` unreadable, even if the tests run as root."""
     look, scandir = scan.look, os.scandir
 
     def denying(path: str) -> None:
@@ -88,20 +88,20 @@ TROUBLES = (
 
 @pytest.mark.usefixtures("_denied")
 @pytest.mark.parametrize("trouble", TROUBLES)
-def test_whatever_lies_there_a_change_made_while_the_agent_is_down_is_new(
+def test_a_change_while_the_agent_is_down_is_new_despite_blocked_files(
     node: Node, trouble: Callable[[Node], None]
 ) -> None:
     node.old("runs/epoch-1")
     trouble(node)
     node.live("run/runs/epoch-1")
-    assert not node.puts["run/runs/epoch-1"].known  # nobody knows what it replaces
+    assert not node.puts["run/runs/epoch-1"].known  # it is unknown which version it replaces
     node.bench.write("runs/epoch-1", b"newer")
     node.old("runs/epoch-2", b"moved here")
     node.live("run/runs/epoch-1", "run/runs/epoch-2")
     assert all(put.known for put in node.puts.values())
 
 
-def test_a_file_open_at_the_first_scan_is_new_once_it_was_written_and_else_old(node: Node) -> None:
+def test_a_file_open_at_the_first_scan_is_new_only_if_it_is_written_later(node: Node) -> None:
     node.old("runs/log")
     node.old("runs/lock")
     with (node.root / "runs/log").open("ab") as log, (node.root / "runs/lock").open("ab"):
@@ -114,10 +114,10 @@ def test_a_file_open_at_the_first_scan_is_new_once_it_was_written_and_else_old(n
 
 
 @pytest.mark.usefixtures("_denied")
-def test_what_was_hidden_at_the_first_scan_stays_old_when_it_shows(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_file_unreadable_at_the_first_scan_stays_preexisting(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     node.old("runs/private/old")
     node.live()
-    node.live()  # what waits is known by name through any number of starts
+    node.live()  # the list of pre-existing files survives restarts
     monkeypatch.undo()
     node.bench.write("runs/private/new", b"written since")
     node.live("run/runs/private/old", "run/runs/private/new")
@@ -128,7 +128,7 @@ def test_what_was_hidden_at_the_first_scan_stays_old_when_it_shows(node: Node, m
     assert node.puts["run/runs/private/late"].known
 
 
-def test_a_locked_database_waits_alone_and_is_new_with_its_next_commit(node: Node) -> None:
+def test_a_locked_database_blocks_nothing_and_is_new_after_its_next_commit(node: Node) -> None:
     node.old("runs/epoch-1")
     (node.root / "games").mkdir()
     for name in ("left.db", "used.db"):
@@ -161,7 +161,7 @@ def test_a_file_saved_during_the_first_scan_is_new(node: Node, monkeypatch: pyte
     assert node.puts["run/runs/epoch-1"].known
 
 
-def test_more_old_files_than_are_remembered_are_told_by_their_times(
+def test_preexisting_files_beyond_the_limit_are_recognized_by_mtime(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(provenance, "OLD_FILES_MAX", 3)
@@ -177,7 +177,7 @@ def test_more_old_files_than_are_remembered_are_told_by_their_times(
     assert [put.known for put in node.puts.values()] == [True, True]
 
 
-def test_what_a_new_kind_brings_under_watch_is_old_unless_it_was_written_since(node: Node) -> None:
+def test_files_matched_by_a_new_kind_are_preexisting_unless_written_since(node: Node) -> None:
     node.old("runs/epoch-1")
     node.old("data/set")
     node.live("run/runs/epoch-1")
@@ -191,18 +191,18 @@ def test_what_a_new_kind_brings_under_watch_is_old_unless_it_was_written_since(n
     assert node.puts["data/data/moved"].known
 
 
-def test_what_an_upgrade_brings_under_watch_is_old(node: Node) -> None:
+def test_files_matched_only_after_an_upgrade_are_preexisting(node: Node) -> None:
     node.old("models/best.pth")
     node.old("models/best.pt")
-    node.memory.facts["scanned"] = "1"  # all that the first release notes of a scan
+    node.memory.facts["scanned"] = "1"  # v0.1.0 records nothing else about a scan
     node.fleet = replace(FLEET, kinds=DEFAULT_KINDS)
     node.live("model/models/best.pth", "model/models/best.pt")
     assert node.puts["model/models/best.pth"].known  # moved there while no agent ran
     assert not node.puts["model/models/best.pt"].known
 
 
-def test_a_file_that_cannot_be_taken_in_is_told_of_once(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Though the disk has another number of free bytes at each try."""
+def test_a_file_that_cannot_be_ingested_is_logged_once(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The message differs at each attempt, because the free space changes."""
     free = count(1)
 
     def full(path: str, *asked: object, **more: object) -> None:
@@ -216,9 +216,7 @@ def test_a_file_that_cannot_be_taken_in_is_told_of_once(node: Node, monkeypatch:
     assert [report.message for report in node.reports] == ["runs/epoch-1 was not accepted: the disk has 1 bytes free"]
 
 
-def test_a_manifest_that_cannot_be_read_for_a_moment_ends_no_taking_in(
-    node: Node, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_transient_manifest_error_does_not_stop_ingestion(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     problems = [sqlite3.OperationalError("disk I/O error")]
     place, ended = node.memory.place, list[str]()
 
@@ -234,7 +232,7 @@ def test_a_manifest_that_cannot_be_read_for_a_moment_ends_no_taking_in(
     assert (problems, ended) == ([], [])
 
 
-def test_a_file_that_cannot_be_looked_up_now_is_looked_at_again(tmp_path: Path) -> None:
+def test_a_file_whose_lookup_fails_stays_undecided(tmp_path: Path) -> None:
     def is_known(path: str, status: os.stat_result) -> bool:
         raise sqlite3.OperationalError("disk I/O error")
 
@@ -243,19 +241,19 @@ def test_a_file_that_cannot_be_looked_up_now_is_looked_at_again(tmp_path: Path) 
     assert [path for path in ("a", "gone") if ingestor.Ingestor._is_known_or_gone(fake, path)] == ["gone"]
 
 
-def test_a_folder_that_was_read_is_noted_at_once_though_a_file_of_it_still_waits() -> None:
+def test_a_newly_readable_directory_is_saved_at_once_although_a_file_is_pending() -> None:
     late = PreexistingFiles.all_there_is(5)
     late.scanned({}, ["private"], True, 8)
     late.noted = late.to_note()
     late.scanned({"private/old": FileIdentity(1, 1, 1, 1)}, [], True, 8)
-    assert late.worth_noting()  # else what is moved there while the agent is down would count as old
+    assert late.worth_noting()  # otherwise a file moved there while the agent is down would count as pre-existing
     late.noted = late.to_note()
     assert not late.worth_noting()
 
 
-def test_a_file_that_a_thread_finds_taken_in_while_the_note_is_written_does_not_break_it() -> None:
+def test_saving_the_state_tolerates_a_concurrent_removal() -> None:
     class State(tuple[int, int]):
-        """Another thread has its turn while this one is noted."""
+        """Simulates another thread that runs while the state is serialized."""
 
         def __iter__(self) -> Iterator[int]:
             late.taken_in("a")
@@ -272,7 +270,7 @@ STATES = st.builds(FileIdentity, st.just(1), st.just(1), TIMES, TIMES)
 
 
 @given(st.dictionaries(PATHS, STATES), st.sets(PATHS), st.booleans(), st.dictionaries(PATHS, STATES))
-def test_a_note_tells_the_next_life_what_this_one_knew(
+def test_the_saved_state_round_trips(
     old: dict[str, FileIdentity], unread: set[str], complete: bool, asked: dict[str, FileIdentity]
 ) -> None:
     late = PreexistingFiles.all_there_is(5)
@@ -290,5 +288,5 @@ def test_a_note_tells_the_next_life_what_this_one_knew(
 
 
 @given(st.text())
-def test_a_note_of_anything_else_names_nobody(text: str) -> None:
+def test_an_invalid_saved_state_is_read_as_empty(text: str) -> None:
     assert not PreexistingFiles.read(text).include("a", 1, 1, 2) or text.startswith("[")

@@ -1,4 +1,4 @@
-"""Whether a database goes on or was begun anew: told by sixteen of its rows."""
+"""Tests how a sample of 16 rows distinguishes a continued database from a recreated one."""
 
 from __future__ import annotations
 
@@ -43,13 +43,13 @@ def changed(path: Path, *statements: str) -> Path:
 
 
 def goes_on(path: Path, *statements: str) -> bool:
-    """Whether a database is known again after this."""
+    """Return whether the database is still recognized after a change."""
     noted = sample(path)
     assert noted is not None
     return continues(changed(path, *statements), noted)
 
 
-NUMBERED = "CREATE TABLE games(moves BLOB)"  # without a key of its own: VACUUM numbers its rows anew
+NUMBERED = "CREATE TABLE games(moves BLOB)"  # no explicit key, so VACUUM renumbers its rows
 KEYED = "CREATE TABLE games(moves BLOB PRIMARY KEY, n) WITHOUT ROWID"
 NAMED = "CREATE TABLE games(rowid TEXT, _rowid_ TEXT, moves BLOB)"
 HIDDEN = "CREATE TABLE games(rowid TEXT, _rowid_ TEXT, oid TEXT, moves BLOB)"
@@ -67,11 +67,11 @@ HIDDEN = "CREATE TABLE games(rowid TEXT, _rowid_ TEXT, oid TEXT, moves BLOB)"
         ("CREATE TABLE more(a)", "INSERT INTO more SELECT moves FROM games", "INSERT INTO more SELECT a FROM more"),
     ],
 )
-def test_a_database_that_was_changed_goes_on(tmp_path: Path, table: str, statements: tuple[str, ...]) -> None:
+def test_a_modified_database_is_recognized(tmp_path: Path, table: str, statements: tuple[str, ...]) -> None:
     assert goes_on(made(tmp_path / "a", table, rows=400), *statements)
 
 
-def test_one_that_was_copied_by_vacuum_and_moved_into_place_goes_on(tmp_path: Path) -> None:
+def test_a_database_replaced_by_its_vacuumed_copy_is_recognized(tmp_path: Path) -> None:
     made(tmp_path / "a", NUMBERED, rows=400)
     noted = sample(tmp_path / "a")
     assert noted is not None
@@ -80,14 +80,14 @@ def test_one_that_was_copied_by_vacuum_and_moved_into_place_goes_on(tmp_path: Pa
 
 
 @pytest.mark.parametrize("table", [TABLE, NUMBERED, KEYED, NAMED, HIDDEN])
-def test_one_that_was_begun_anew_does_not(tmp_path: Path, table: str) -> None:
+def test_a_recreated_database_is_not_recognized(tmp_path: Path, table: str) -> None:
     noted = sample(made(tmp_path / "a", table, rows=400))
     assert noted is not None
     for rows in (0, 3, 5000):
         assert not continues(made(tmp_path / "a", table, rows=rows, seed=2), noted)
 
 
-def test_rows_that_say_little_are_there_by_chance(tmp_path: Path) -> None:
+def test_rows_with_little_content_can_match_by_chance(tmp_path: Path) -> None:
     table = "CREATE TABLE games(id INTEGER PRIMARY KEY, moves INTEGER)"
     won = "UPDATE games SET moves = id % 2"
     noted = sample(changed(made(tmp_path / "a", table, rows=5000), won))
@@ -97,19 +97,19 @@ def test_rows_that_say_little_are_there_by_chance(tmp_path: Path) -> None:
     assert continues(changed(made(tmp_path / "d", table, rows=5001), won, "DELETE FROM games WHERE id > 5"), noted)
 
 
-def test_the_largest_table_counts_and_not_one_that_every_new_database_has(tmp_path: Path) -> None:
+def test_the_largest_table_is_sampled(tmp_path: Path) -> None:
     openings = ("CREATE TABLE openings(name TEXT)", "INSERT INTO openings VALUES ('Sicilian'), ('French')")
     noted = sample(made(tmp_path / "a", TABLE, *openings, rows=5000))
     assert noted is not None
     assert not continues(made(tmp_path / "a", TABLE, *openings, rows=100, seed=2), noted)
 
 
-def test_a_database_without_rows_has_nothing_to_know_it_by(tmp_path: Path) -> None:
+def test_a_database_without_rows_has_no_sample(tmp_path: Path) -> None:
     assert sample(made(tmp_path / "a")) is None
     assert sample(changed(tmp_path / "a", "DROP TABLE games")) is None
 
 
-def test_long_blobs_are_told_apart_without_reading_all_of_them(tmp_path: Path) -> None:
+def test_long_blobs_are_distinguished_without_reading_them_whole(tmp_path: Path) -> None:
     checkpoint = "INSERT INTO games(moves) VALUES (randomblob(300000))"
     noted = sample(changed(made(tmp_path / "a"), *[checkpoint] * 3))
     assert noted is not None
@@ -130,7 +130,7 @@ def quoted(name: str) -> str:
 
 
 @given(NAMES, NAMES, st.dictionaries(KEYS, VALUES, max_size=40), st.randoms(use_true_random=False))
-def test_whatever_its_names_and_values_any_row_that_is_left_is_found(
+def test_any_remaining_sampled_row_is_found_whatever_its_names_and_values(
     tmp_path_factory: pytest.TempPathFactory, table: str, column: str, rows: dict[int, object], chance: Random
 ) -> None:
     path = tmp_path_factory.getbasetemp() / f"property-{next(numbers)}"
@@ -148,20 +148,20 @@ def test_whatever_its_names_and_values_any_row_that_is_left_is_found(
         database.execute(f"DELETE FROM {quoted(table)} WHERE _rowid_ != ?", (left,))
         assert continues(path, noted)
         database.execute(f"UPDATE {quoted(table)} SET _rowid_ = 5, unlike = unlike || ''")
-        assert continues(path, noted)  # under another number
+        assert continues(path, noted)  # under another rowid
         database.execute(f"UPDATE {quoted(table)} SET unlike = 'another'")
         assert not continues(path, noted)
     path.unlink()
 
 
 @given(st.text("0123456789abcdef.:,-/", max_size=80))
-def test_a_note_is_read_as_it_was_written_or_not_at_all(text: str) -> None:
+def test_a_sample_round_trips_and_invalid_text_is_rejected(text: str) -> None:
     read = Sample.read(text)
     assert read is None or read.text() == text
 
 
 class Story:
-    """Versions of one name as an agent makes them; `kept` has the labels of those that were set apart."""
+    """Creates versions of one name as an agent does. `kept` has the labels of those kept under separate names."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -171,7 +171,7 @@ class Story:
         self.began()
 
     def began(self) -> None:
-        """A life of the agent."""
+        """Simulate a restart of the agent."""
         self.lineage = Lineage(lambda digest: self.folder / digest.hex(), lambda: self.seconds)
 
     def snapshot(self, database: Path, kept_here: bool = True, noted: bool = True) -> Judged:
@@ -194,7 +194,7 @@ def story(tmp_path: Path) -> Story:
     return Story(tmp_path / "versions")
 
 
-def test_the_last_version_of_a_database_that_was_begun_anew_stays_under_its_time(story: Story, tmp_path: Path) -> None:
+def test_the_last_version_before_a_reset_is_kept_under_its_time(story: Story, tmp_path: Path) -> None:
     old, new = made(tmp_path / "old", rows=50), made(tmp_path / "new", rows=5, seed=2)
     for _ in range(2):
         assert story.snapshot(changed(old, "INSERT INTO games(moves) VALUES ('e4')")).apart == ()
@@ -204,7 +204,7 @@ def test_the_last_version_of_a_database_that_was_begun_anew_stays_under_its_time
     assert [story.snapshot(new).apart for _ in range(3)] == [(), (), ()]
 
 
-def test_a_new_machine_with_the_old_name_knows_the_versions_by_their_records(story: Story, tmp_path: Path) -> None:
+def test_a_replacement_machine_detects_a_reset_from_the_records(story: Story, tmp_path: Path) -> None:
     old = made(tmp_path / "old", rows=50)
     for _ in range(2):
         story.snapshot(old, kept_here=False)
@@ -213,7 +213,7 @@ def test_a_new_machine_with_the_old_name_knows_the_versions_by_their_records(sto
     assert list(story.kept.values()) == ["2"]
 
 
-def test_versions_of_a_released_agent_are_known_by_their_copies(story: Story, tmp_path: Path) -> None:
+def test_versions_from_an_older_release_are_sampled_from_their_copies(story: Story, tmp_path: Path) -> None:
     old, new = made(tmp_path / "old", rows=50), made(tmp_path / "new", rows=5, seed=2)
     story.snapshot(old, noted=False)
     story.snapshot(new, noted=False)
@@ -221,8 +221,8 @@ def test_versions_of_a_released_agent_are_known_by_their_copies(story: Story, tm
     assert list(story.kept.values()) == ["1"]
 
 
-def test_of_a_released_agent_whose_machine_is_gone_the_last_version_stays(story: Story, tmp_path: Path) -> None:
-    """Its rows were not noted, and its bytes lie on other nodes: nothing here can tell whether they go on."""
+def test_an_older_releases_last_version_is_kept_if_it_has_no_local_copy(story: Story, tmp_path: Path) -> None:
+    """It has no row sample and its bytes are on other nodes, so it cannot be compared."""
     old, new = made(tmp_path / "old", rows=50), made(tmp_path / "new", rows=5, seed=2)
     for _ in range(2):
         story.snapshot(old, kept_here=False, noted=False)
@@ -233,7 +233,7 @@ def test_of_a_released_agent_whose_machine_is_gone_the_last_version_stays(story:
     assert list(story.kept.values()) == ["2"]
 
 
-def test_versions_that_are_heard_of_late_are_still_compared(story: Story, tmp_path: Path) -> None:
+def test_versions_that_arrive_late_are_still_compared(story: Story, tmp_path: Path) -> None:
     story.snapshot(made(tmp_path / "old", rows=50), kept_here=False)
     heard_late, story.versions = story.versions, []
     new = made(tmp_path / "new", rows=5, seed=2)
@@ -244,19 +244,19 @@ def test_versions_that_are_heard_of_late_are_still_compared(story: Story, tmp_pa
     assert len(story.kept) == 1
 
 
-def test_rows_that_are_always_rewritten_make_three_names_and_one_sentence(story: Story, tmp_path: Path) -> None:
+def test_constantly_rewritten_rows_keep_only_three_versions_and_warn_once(story: Story, tmp_path: Path) -> None:
     database = made(tmp_path / "state", "CREATE TABLE games(moves)", rows=3)
     rewrite = "UPDATE games SET moves = randomblob(9)"
     judged = [story.snapshot(changed(database, rewrite)) for _ in range(200)]  # for hours
     assert len(story.kept) == APART_MAX
     assert [bool(one.message) for one in judged[:5]] == [False, True, True, True, False]
-    assert sum("no more such names" in one.message for one in judged) == 1
-    story.snapshot(database)  # it went on once: whatever comes now is taken seriously again
+    assert sum("no more such copies" in one.message for one in judged) == 1
+    story.snapshot(database)  # one continuation makes later resets count again
     story.snapshot(made(tmp_path / "new", rows=5, seed=2))
     assert len(story.kept) == APART_MAX + 1
 
 
-def test_a_worker_that_begins_anew_again_and_again_loses_nothing(story: Story, tmp_path: Path) -> None:
+def test_a_worker_that_recreates_its_database_repeatedly_loses_nothing(story: Story, tmp_path: Path) -> None:
     for seed in range(9):
         for _ in range(2):
             story.snapshot(made(tmp_path / "games", rows=5, seed=seed))
@@ -265,7 +265,7 @@ def test_a_worker_that_begins_anew_again_and_again_loses_nothing(story: Story, t
 
 
 @given(st.integers(2**62, 2**63 - 1))
-def test_a_note_fits_into_a_record_beside_what_else_stands_there(seed: int) -> None:
+def test_a_sample_fits_into_a_record_with_its_other_meta_fields(seed: int) -> None:
     sampled = Sample("f" * 16, 32767, tuple((-(2**63) + n, "f" * 16) for n in range(SAMPLED)))
     known = ",".join(["f" * 12] * 16)
     others = (("snapshot", "sqlite"), ("copies", 16), ("sibling_of", "n" * NAME_BYTES_MAX))

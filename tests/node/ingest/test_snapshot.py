@@ -1,4 +1,4 @@
-"""Snapshots of databases that another process is writing: whole, consistent, in order, and harmless to their source."""
+"""Tests that snapshots of a database under concurrent writes are consistent and leave the source unchanged."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def destination(tmp_path: Path, source: Path) -> Path:
 
 
 @pytest.mark.parametrize("journal", ["wal", "delete"])
-def test_fifty_snapshots_under_constant_writes_are_whole_and_in_order(
+def test_fifty_snapshots_under_constant_writes_are_consistent_and_in_order(
     source: Path, tmp_path: Path, journal: str
 ) -> None:
     with writing(source, journal) as writer:
@@ -61,7 +61,7 @@ def test_fifty_snapshots_under_constant_writes_are_whole_and_in_order(
         assert counts[-1] > counts[0], "the writer was never let through"
 
 
-def test_writers_of_a_write_ahead_log_go_on_during_a_snapshot(source: Path, destination: Path) -> None:
+def test_wal_writers_continue_during_a_snapshot(source: Path, destination: Path) -> None:
     with writing(source, "wal") as writer:
         writer.tell("fill")
         answers: list[str] = []
@@ -74,12 +74,10 @@ def test_writers_of_a_write_ahead_log_go_on_during_a_snapshot(source: Path, dest
         assert len(answers) > 20
         assert set(answers) == {"done"}
         assert facts.restarts == 0
-        assert games_in(destination) == 2000  # the moment it began, whatever was written meanwhile
+        assert games_in(destination) == 2000  # the state at its start, whatever was written since
 
 
-def test_a_rollback_journal_writer_that_never_pauses_is_held_up_only_after_some_restarts(
-    source: Path, destination: Path
-) -> None:
+def test_a_busy_rollback_journal_writer_is_blocked_only_after_several_restarts(source: Path, destination: Path) -> None:
     with writing(source, "delete") as writer:
         writer.tell("fill")
         answers: list[str] = []
@@ -97,9 +95,7 @@ def test_a_rollback_journal_writer_that_never_pauses_is_held_up_only_after_some_
         assert writer.tell("play") == "done"
 
 
-def test_a_copy_whose_locks_were_lost_when_the_program_closed_the_database_is_taken_again(
-    source: Path, destination: Path
-) -> None:
+def test_a_copy_that_lost_its_locks_is_retried(source: Path, destination: Path) -> None:
     with writing(source, "wal") as writer:
         writer.tell("fill")
         looks = 0
@@ -108,7 +104,7 @@ def test_a_copy_whose_locks_were_lost_when_the_program_closed_the_database_is_ta
             nonlocal looks
             looks += 1
             if looks == 5:
-                source.open("rb").close()  # as another part of the agent may: it drops all locks of this process
+                source.open("rb").close()  # other agent code may do this, which drops the process's locks
                 writer.tell("fill")
                 writer.end("leave")
             return False
@@ -118,20 +114,20 @@ def test_a_copy_whose_locks_were_lost_when_the_program_closed_the_database_is_ta
     assert sorted(path.name for path in source.parent.iterdir()) == [source.name]
 
 
-def test_a_write_ahead_log_left_by_a_crash_is_read_and_left_as_it_is(source: Path, destination: Path) -> None:
+def test_a_wal_left_by_a_crash_is_read_and_not_modified(source: Path, destination: Path) -> None:
     with writing(source, "wal") as writer:
         writer.tell("fill")
         writer.end("die")
     before = folder_state(source.parent)
     assert set(before) == {"live.db", "live.db-shm", "live.db-wal"}
     assert before["live.db-wal"][1] > 0
-    snapshot_database(source, destination)  # ours is the only, hence the last, connection to close
+    snapshot_database(source, destination)  # this is the only connection, and so the last to close
     assert folder_state(source.parent) == before
     assert games_in(destination) == 2000
 
 
 @pytest.mark.parametrize("journal", ["wal", "delete"])
-def test_a_database_at_rest_gets_no_sidecars_from_us(source: Path, destination: Path, journal: str) -> None:
+def test_a_snapshot_creates_no_sidecars_for_a_database_at_rest(source: Path, destination: Path, journal: str) -> None:
     with writing(source, journal) as writer:
         writer.tell("fill")
         writer.end("leave")
@@ -155,7 +151,7 @@ def test_two_snapshots_of_one_state_have_the_same_bytes(source: Path, tmp_path: 
     assert games_in(copies[2]) == 2000
 
 
-# What is unchanged is not copied again.
+# Change detection
 
 
 @pytest.mark.parametrize("journal", ["wal", "delete"])
@@ -175,7 +171,7 @@ def test_an_unchanged_database_is_recognised_and_a_changed_one_too(source: Path,
         assert (later.change_counter > facts.change_counter) == (journal == "delete")
         writer.end("leave")
         if journal == "wal":
-            assert not later.unchanged_since(source)  # the log was folded into the database
+            assert not later.unchanged_since(source)  # the WAL was checkpointed
     source.unlink()
     assert not later.unchanged_since(source)
 
@@ -190,11 +186,11 @@ def test_a_source_written_in_the_same_clock_tick_is_never_called_unchanged(sourc
     assert not facts.unchanged_since(source)
 
 
-# What cannot be copied.
+# Sources that cannot be copied
 
 
 def refused(source: Path, destination: Path, **more: float) -> SnapshotError:
-    """The refusal, which is one sentence that names the source and leaves nothing behind."""
+    """Return the error, after checking that it names the source and leaves no file behind."""
     before = folder_state(source.parent)
     with pytest.raises(SnapshotError) as refusal:
         snapshot_database(source, destination, **more)  # type: ignore[arg-type]
@@ -205,7 +201,7 @@ def refused(source: Path, destination: Path, **more: float) -> SnapshotError:
     return refusal.value
 
 
-def test_what_is_not_a_database_is_refused(source: Path, destination: Path) -> None:
+def test_a_file_that_is_not_a_database_is_refused(source: Path, destination: Path) -> None:
     source.write_bytes(b"")
     assert "empty and not yet a database" in str(refused(source, destination))
     for content in (b"short", b"x" * 8192, b"SQLite format 3\0" + b"\xff" * 8192):
@@ -236,7 +232,7 @@ def test_a_damaged_database_is_refused(source: Path, destination: Path) -> None:
     assert isinstance(refused(source, destination), SourceDamagedError)
 
 
-def test_a_transaction_cut_by_a_crash_is_left_for_its_own_program(source: Path, destination: Path) -> None:
+def test_a_hot_journal_is_left_for_its_own_program(source: Path, destination: Path) -> None:
     with writing(source, "delete") as writer:
         writer.tell("fill")
         writer.tell("spill")
@@ -247,9 +243,7 @@ def test_a_transaction_cut_by_a_crash_is_left_for_its_own_program(source: Path, 
     assert "open it once with the program that writes it" in str(refusal)
 
 
-def test_a_crashed_transaction_that_its_program_repairs_meanwhile_is_no_obstacle(
-    source: Path, destination: Path
-) -> None:
+def test_a_snapshot_succeeds_if_the_program_recovers_its_journal_meanwhile(source: Path, destination: Path) -> None:
     with writing(source, "delete") as writer:
         writer.tell("fill")
         writer.tell("spill")
@@ -266,7 +260,9 @@ def test_a_crashed_transaction_that_its_program_repairs_meanwhile_is_no_obstacle
 
 
 @pytest.mark.parametrize("journal", ["wal", "delete", "truncate", "persist"])
-def test_a_writer_that_opens_and_closes_all_the_time_is_no_obstacle(source: Path, tmp_path: Path, journal: str) -> None:
+def test_a_snapshot_succeeds_while_a_writer_keeps_reopening_the_database(
+    source: Path, tmp_path: Path, journal: str
+) -> None:
     with writing(source, journal) as writer:
         writer.tell("fill")
         assert writer.tell("reopen for ever") == "done"
@@ -278,7 +274,7 @@ def test_a_writer_that_opens_and_closes_all_the_time_is_no_obstacle(source: Path
         assert counts == sorted(counts)
 
 
-def test_a_locked_database_is_given_up_after_the_bound(source: Path, destination: Path) -> None:
+def test_a_snapshot_of_a_locked_database_times_out(source: Path, destination: Path) -> None:
     with writing(source, "delete") as writer:
         writer.tell("lock")
         refusal = refused(source, destination, busy_seconds=0.1)
@@ -297,7 +293,7 @@ def test_a_snapshot_can_be_stopped_at_each_step(source: Path, destination: Path,
             assert list(destination.parent.iterdir()) == []
 
 
-def test_one_source_is_copied_once_at_a_time_under_whatever_name(
+def test_concurrent_copies_of_one_source_are_refused_under_any_path(
     source: Path, destination: Path, tmp_path: Path
 ) -> None:
     alias = tmp_path / "alias.db"
@@ -324,7 +320,7 @@ def test_an_existing_destination_is_never_overwritten(source: Path, destination:
     with writing(source, "delete") as writer:
         writer.end("leave")
     destination.write_bytes(b"precious")
-    with pytest.raises(SnapshotFailedError, match="exists already"):
+    with pytest.raises(SnapshotFailedError, match="already exists"):
         snapshot_database(source, destination)
     assert destination.read_bytes() == b"precious"
 
@@ -341,7 +337,7 @@ except SnapshotFailedError as error:
 """
 
 
-def test_a_destination_that_cannot_grow_is_removed_with_a_sentence(source: Path, destination: Path) -> None:
+def test_a_destination_that_cannot_grow_is_removed_and_reported(source: Path, destination: Path) -> None:
     with writing(source, "wal") as writer:
         writer.tell("fill")
         command = [sys.executable, "-c", TOO_SMALL, str(source), str(destination)]
@@ -350,7 +346,7 @@ def test_a_destination_that_cannot_grow_is_removed_with_a_sentence(source: Path,
     assert list(destination.parent.iterdir()) == []
 
 
-def test_paths_that_mean_something_in_a_uri_are_taken_literally(source: Path, tmp_path: Path) -> None:
+def test_uri_characters_in_paths_are_escaped(source: Path, tmp_path: Path) -> None:
     for name in ("a?mode=memory.db", "100%20.db", "#1.db", "a&b=c.db", "späte 'Züge'.db"):
         odd = source.with_name(name)
         with writing(odd, "wal") as writer:
@@ -361,16 +357,16 @@ def test_paths_that_mean_something_in_a_uri_are_taken_literally(source: Path, tm
     assert len(list((tmp_path / "staging").iterdir())) == 5
 
 
-# What a receiver checks.
+# The receiver's check
 
 
-def test_the_receivers_check_finds_what_is_wrong_and_creates_nothing(source: Path, destination: Path) -> None:
+def test_quick_check_finds_damage_and_creates_no_files(source: Path, destination: Path) -> None:
     with writing(source, "wal") as writer:
         writer.tell("fill")
         snapshot_database(source, destination)
         writer.end("leave")
     assert quick_check(destination) is None
-    assert quick_check(source) is None  # marked for a write-ahead log, and still none is made
+    assert quick_check(source) is None  # in WAL mode, and still no WAL is created
     good = destination.read_bytes()
     wrong = [b"", b"no database", good[:-4096], good[: len(good) // 2], good[:8192] + b"\xa5" * 4096 + good[12288:]]
     for content in wrong:

@@ -1,4 +1,4 @@
-"""What lies in the root and is not protected is named, with the reason, and with what would protect it."""
+"""Tests that unprotected files are listed with a reason and with globs that would protect them."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from node.ingest.unprotected import Group
 from node.ingest.watcher import Watcher
 from tests.support.watched_folders import Agent, agent_fixture, root_fixture, until, watching  # noqa: F401 - fixtures
 
-TICK_SECONDS = 0.02  # above that of any clock that stamps local files
+TICK_SECONDS = 0.02  # longer than the timestamp granularity of local file systems
 HOSTS = "cluster: fleet\nhosts: {a: {issuer: true}}\n"
 
 
@@ -36,7 +36,7 @@ def written(root: Path, *paths: str, size: int = 10) -> None:
 
 
 def told(root: Path, agent: Agent, meanwhile: Callable[[Watcher], Awaitable[None]] | None = None) -> list[Group]:
-    """What a watcher says is not protected, after a scan and whatever happens `meanwhile`."""
+    """Return the unprotected files after a scan and after `meanwhile` has run."""
     found: list[Group] = []
 
     async def story() -> None:
@@ -55,11 +55,11 @@ def summed(groups: Sequence[Group]) -> list[tuple[str, str, int, int]]:
 
 @pytest.fixture(autouse=True)
 def patient(monkeypatch: pytest.MonkeyPatch) -> None:
-    """On a busy machine a look may take long; none of these tests is about that."""
+    """Lift the time limit of a refresh, which a busy machine could exceed."""
     monkeypatch.setattr("node.ingest.unprotected.LOOK_SECONDS_MAX", 60.0)
 
 
-def test_files_of_no_kind_are_told_by_folder_and_those_of_a_kind_are_not(root: Path, agent: Agent) -> None:
+def test_only_unmatched_files_are_listed_grouped_by_directory(root: Path, agent: Agent) -> None:
     written(root, "runs/a/log.txt", "runs/b/log.txt", "models/best.pth", "models/best.json", "notes")
     groups = told(root, agent)
     assert summed(groups) == [
@@ -70,13 +70,13 @@ def test_files_of_no_kind_are_told_by_folder_and_those_of_a_kind_are_not(root: P
     assert [(group.folder, group.whole) for group in groups] == [("models", False), ("", False), ("runs", True)]
 
 
-def test_what_is_ours_or_came_from_others_is_not_told(root: Path, agent: Agent) -> None:
+def test_spores_own_files_and_replicas_are_not_listed(root: Path, agent: Agent) -> None:
     written(root, ".spore/versions/x", "peers/b/models/x.pth", "published/elsewhere.bin", "own.bin")
     agent.known["published/elsewhere.bin"] = FileIdentity.of((root / "published/elsewhere.bin").stat())
     assert summed(told(root, agent)) == [("own.bin", "no kind", 1, 10)]
 
 
-def test_a_database_s_own_files_are_not_told_beside_it(root: Path, agent: Agent) -> None:
+def test_database_sidecars_are_not_listed(root: Path, agent: Agent) -> None:
     with closing(sqlite3.connect(root / "study.db", isolation_level=None)) as database:
         database.execute("PRAGMA journal_mode=WAL")
         database.execute("CREATE TABLE trials(value)")
@@ -84,7 +84,7 @@ def test_a_database_s_own_files_are_not_told_beside_it(root: Path, agent: Agent)
         assert [(group.example, group.files) for group in told(root, agent)] == [("study.db", 1)]
 
 
-def test_a_file_that_is_written_is_told_until_it_is_taken_in(root: Path, agent: Agent) -> None:
+def test_an_open_file_is_listed_until_it_is_ingested(root: Path, agent: Agent) -> None:
     async def story() -> None:
         async with watching(root, agent) as watcher:
             with (root / "models/growing.pth").open("wb") as file:
@@ -102,7 +102,7 @@ def test_a_file_that_is_written_is_told_until_it_is_taken_in(root: Path, agent: 
     asyncio.run(story())
 
 
-def test_what_was_found_and_is_not_taken_in_is_told_after_a_while(
+def test_a_found_file_that_is_not_ingested_is_listed_after_a_delay(
     root: Path,
     agent: Agent,
     monkeypatch: pytest.MonkeyPatch,
@@ -114,7 +114,7 @@ def test_what_was_found_and_is_not_taken_in_is_told_after_a_while(
     assert summed(told(root, agent)) == [("models/waits.pth", "waiting", 1, 10)]
 
 
-def test_links_out_of_the_root_are_told_and_those_within_are_not(root: Path, agent: Agent, tmp_path: Path) -> None:
+def test_only_symlinks_that_leave_the_root_are_listed(root: Path, agent: Agent, tmp_path: Path) -> None:
     written(root, "data/x", "training/deep/x.npz")
     for link, target in {
         "models/out.pth": tmp_path / "outside.pth",
@@ -137,7 +137,7 @@ def test_links_out_of_the_root_are_told_and_those_within_are_not(root: Path, age
 
 @pytest.fixture
 def closed(monkeypatch: pytest.MonkeyPatch) -> set[str]:
-    """Names of what belongs to somebody else, also where the tests run as root."""
+    """The names of files to make unreadable, even if the tests run as root."""
     names: set[str] = set()
     look, scandir, access = scan.look, os.scandir, os.access
 
@@ -152,7 +152,7 @@ def closed(monkeypatch: pytest.MonkeyPatch) -> set[str]:
     return names
 
 
-def test_other_users_files_are_told_until_they_can_be_read(root: Path, agent: Agent, closed: set[str]) -> None:
+def test_unreadable_files_are_listed_until_they_become_readable(root: Path, agent: Agent, closed: set[str]) -> None:
     written(root, "models/private.pth", "training/closed/x.npz", "hidden/x")
     closed |= {"private.pth", "closed", "hidden"}
 
@@ -172,7 +172,7 @@ def test_other_users_files_are_told_until_they_can_be_read(root: Path, agent: Ag
     assert summed(told(root, agent, opened)) == [("hidden/x", "no kind", 1, 10)]
 
 
-def test_who_asks_while_the_watcher_stops_is_told_what_it_saw_last(
+def test_a_query_during_shutdown_returns_the_last_result(
     root: Path,
     agent: Agent,
     monkeypatch: pytest.MonkeyPatch,
@@ -191,7 +191,7 @@ def test_who_asks_while_the_watcher_stops_is_told_what_it_saw_last(
     asyncio.run(story())
 
 
-# What would protect them.
+# Suggested globs
 
 
 ODD = [
@@ -202,7 +202,7 @@ ODD = [
 ]  # fmt: skip
 
 
-def test_with_the_lines_that_are_told_every_file_is_of_a_kind_and_none_changes_its_own(
+def test_the_suggested_globs_match_every_file_and_change_no_files_kind(
     root: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -215,7 +215,7 @@ def test_with_the_lines_that_are_told_every_file_is_of_a_kind_and_none_changes_i
         return told(root, Agent()), kinds
 
     groups, before = left(own)
-    assert ("runs", 20) in [(group.folder, group.files) for group in groups]  # side by side, and told as one
+    assert ("runs", 20) in [(group.folder, group.files) for group in groups]  # sibling directories form one group
     none, after = left("\n  ".join([own.rstrip(), *kind_lines(groups, list(before))]) + "\n")
     assert none == []
     for path in ODD:
@@ -223,7 +223,7 @@ def test_with_the_lines_that_are_told_every_file_is_of_a_kind_and_none_changes_i
         assert now == was or was is None, path
 
 
-# What it costs.
+# Cost
 
 
 def test_a_folder_that_has_not_changed_is_not_read_again(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -255,7 +255,7 @@ def test_a_folder_that_has_not_changed_is_not_read_again(root: Path, monkeypatch
     assert (files(), listed) == (51, [])
 
 
-def test_in_a_folder_that_has_not_changed_scans_see_what_is_of_a_kind_and_what_may_become_so(
+def test_scans_still_recheck_matching_files_in_an_unchanged_directory(
     root: Path,
     agent: Agent,
     monkeypatch: pytest.MonkeyPatch,
@@ -285,7 +285,7 @@ def test_in_a_folder_that_has_not_changed_scans_see_what_is_of_a_kind_and_what_m
     asyncio.run(story())
 
 
-def test_more_folders_than_are_remembered_are_said_to_be_more(
+def test_exceeding_the_directory_limit_marks_the_result_incomplete(
     root: Path,
     agent: Agent,
     monkeypatch: pytest.MonkeyPatch,
@@ -295,7 +295,7 @@ def test_more_folders_than_are_remembered_are_said_to_be_more(
 
     async def story() -> None:
         async with watching(root, agent) as watcher:
-            assert len(set(agent.paths())) == 20  # what is of a kind is found all the same
+            assert len(set(agent.paths())) == 20  # matching files are still found
             found = await watcher.unprotected.now(watcher.rescan)
             assert not found.complete
             assert 0 < found.files <= 5
@@ -303,8 +303,8 @@ def test_more_folders_than_are_remembered_are_said_to_be_more(
     asyncio.run(story())
 
 
-def test_a_reading_that_does_not_end_in_time_says_so(root: Path, agent: Agent) -> None:
-    """`spore safe` must not answer from the count before."""
+def test_a_survey_that_times_out_returns_false(root: Path, agent: Agent) -> None:
+    """`spore safe` must not use stale counts."""
 
     async def meanwhile(watcher: Watcher) -> None:
         written(root, "far/below/new.txt")

@@ -32,7 +32,7 @@ from tests.support.watched_folders import (  # noqa: F401 - fixtures
     watching,
 )
 
-# What is reported, and when.
+# Files
 
 
 async def _a_closed_file(root: Path, agent: Agent) -> None:
@@ -56,12 +56,12 @@ async def _a_closed_file(root: Path, agent: Agent) -> None:
         )
 
 
-def test_a_closed_file_is_found_live_and_one_that_lay_there_is_not(root: Path, agent: Agent) -> None:
+def test_a_new_file_is_live_and_a_preexisting_file_is_not(root: Path, agent: Agent) -> None:
     asyncio.run(_a_closed_file(root, agent))
     assert agent.threads == {threading.get_ident()}, "a callback ran outside the loop's thread"
 
 
-def test_a_file_is_not_found_while_somebody_writes_it(root: Path, agent: Agent) -> None:
+def test_a_file_is_not_reported_while_it_has_a_writer(root: Path, agent: Agent) -> None:
     async def scenario() -> None:
         async with watching(root, agent) as watcher:
             with (root / "models" / "slow.pth").open("wb") as file:
@@ -83,7 +83,7 @@ def test_a_file_mapped_for_writing_waits_for_the_mapping_to_end(root: Path, agen
             descriptor = os.open(root / "models" / "mapped.pth", os.O_RDWR | os.O_CREAT)
             os.ftruncate(descriptor, 4096)
             mapping = mmap.mmap(descriptor, 4096)
-            os.close(descriptor)  # the last close the kernel reports; the writing goes on
+            os.close(descriptor)  # the last close that the kernel reports; writes continue
             await quiet(watcher, root, agent)
             assert not agent.reports("models/mapped.pth")
             mapping[:4] = b"late"
@@ -119,7 +119,7 @@ def test_every_file_of_a_fast_nested_mkdir_is_found(root: Path, agent: Agent) ->
     asyncio.run(scenario())
 
 
-def test_a_folder_moved_in_and_out_takes_its_files_along(root: Path, agent: Agent, tmp_path: Path) -> None:
+def test_moving_a_directory_in_and_out_reports_its_files(root: Path, agent: Agent, tmp_path: Path) -> None:
     async def scenario() -> None:
         outside = tmp_path / "outside"
         (outside / "deep").mkdir(parents=True)
@@ -157,7 +157,7 @@ def test_a_deleted_file_is_reported_gone_and_a_replaced_one_found_again(root: Pa
     asyncio.run(scenario())
 
 
-def test_what_the_agent_knows_is_not_reported_again(root: Path, agent: Agent) -> None:
+def test_known_files_are_not_reported_again(root: Path, agent: Agent) -> None:
     async def scenario() -> None:
         published = root / "models" / "published.pth"
         async with watching(root, agent) as watcher:
@@ -194,7 +194,7 @@ def test_a_database_is_reported_at_each_change_while_it_stays_open(root: Path, a
                 settled = len(agent.reports("games/live.db"))
                 await watcher.rescan()
                 await until(lambda: watcher.facts.candidates == 0)
-                assert len(agent.reports("games/live.db")) == settled  # nothing changed, so nothing is said
+                assert len(agent.reports("games/live.db")) == settled  # nothing changed, so nothing is reported
             finally:
                 database.close()
 
@@ -213,7 +213,7 @@ def test_many_changes_of_a_database_are_one_report_per_settling_time(root: Path,
                 for number in range(100):
                     database.execute("INSERT INTO games VALUES (?)", (number,))
                 await quiet(watcher, root, agent)
-                assert len(agent.reports("games/live.db")) == 1  # the watcher's time stands still
+                assert len(agent.reports("games/live.db")) == 1  # the watcher's clock is frozen
                 now_seconds[0] += 1
                 await until(lambda: len(agent.reports("games/live.db")) == 2)
             finally:
@@ -262,10 +262,10 @@ def test_sqlite_sidecars_are_never_artifacts(root: Path, agent: Agent, caplog: p
     assert "'checkpoints/training-journal'" in caplog.text
 
 
-# How it lives and ends.
+# Failures and shutdown
 
 
-def test_a_callback_that_fails_for_one_file_does_not_keep_the_others(
+def test_a_callback_failure_for_one_file_does_not_block_the_others(
     root: Path, agent: Agent, caplog: pytest.LogCaptureFixture
 ) -> None:
     def poisoned(found: Found) -> None:
@@ -288,14 +288,14 @@ def test_a_callback_that_fails_for_one_file_does_not_keep_the_others(
 
     with caplog.at_level(logging.ERROR):
         asyncio.run(scenario())
-    assert "the watcher goes on" in caplog.text
+    assert "failed; continuing" in caplog.text
 
 
 def watched_descriptors(root: Path) -> list[str]:
-    """What this process has open below the root, and its inotify instances; the test runner's own do not count."""
+    """Return this process's descriptors below the root, and its inotify instances."""
     names = []
     for descriptor in os.listdir("/proc/self/fd"):
-        with suppress(OSError):  # the one that lists them
+        with suppress(OSError):  # the descriptor of this listing is already closed
             names.append(os.readlink(f"/proc/self/fd/{descriptor}"))
     return sorted(name for name in names if name.startswith(str(root)) or "inotify" in name)
 
@@ -312,7 +312,7 @@ def test_stopping_leaves_no_descriptor_task_or_caller_behind(root: Path, agent: 
             await watcher.start()
             await until(lambda: bool(agent.found))  # in the middle of its first scan
             waiting = asyncio.create_task(watcher.rescan())
-            await asyncio.sleep(0)  # it has asked, and no scan can have answered yet
+            await asyncio.sleep(0)  # the request is queued, and no scan can have finished yet
             await watcher.stop()
             found = len(agent.found)
             with pytest.raises(asyncio.CancelledError):
@@ -397,8 +397,8 @@ def test_a_scan_that_fails_closes_its_listing(root: Path, agent: Agent, caplog: 
     asyncio.run(scenario())
 
 
-def test_a_file_that_is_linked_in_while_open_is_not_open_for_ever(root: Path, agent: Agent) -> None:
-    """As copies of other nodes get their names: the close is told under the name by which it was opened."""
+def test_a_file_hard_linked_while_open_is_eventually_reported(root: Path, agent: Agent) -> None:
+    """Replicas are placed this way. inotify reports the close under the name by which the file was opened."""
 
     async def scenario() -> None:
         async with watching(root, agent) as watcher:
@@ -412,8 +412,8 @@ def test_a_file_that_is_linked_in_while_open_is_not_open_for_ever(root: Path, ag
 
 
 @pytest.mark.parametrize("whole", [False, True])
-def test_who_asks_waits_for_a_file_that_was_open_at_the_last_look(root: Path, agent: Agent, whole: bool) -> None:
-    """Its close may not have been told yet; here it never is. While it is open, nobody waits for it."""
+def test_a_barrier_rechecks_a_file_that_was_last_seen_open(root: Path, agent: Agent, whole: bool) -> None:
+    """Its close event may not have arrived, and here never does. While it really is open, nothing waits for it."""
 
     async def scenario() -> None:
         async with watching(root, agent, settle_seconds=3600) as watcher:

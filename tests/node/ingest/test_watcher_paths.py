@@ -1,4 +1,4 @@
-"""Which paths the watcher takes: names, links and folders that it refuses, and the globs of a kind."""
+"""Tests which paths the watcher accepts: refused names, symlinks and directories, and glob matching."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ from tests.support.watched_folders import (  # noqa: F401 - fixtures
     watching,
 )
 
-# What is refused.
+# Refused paths
 
 
-def test_our_own_and_the_peers_folders_are_never_entered(root: Path, agent: Agent) -> None:
+def test_reserved_directories_are_never_scanned(root: Path, agent: Agent) -> None:
     async def scenario() -> None:
         (root / "peers" / "other" / "models" / "theirs.pth").write_bytes(b"theirs")
         everything = {"any": ["**"], "model": ["models/*.pth"]}
@@ -108,10 +108,10 @@ def test_names_that_cannot_be_artifacts_are_refused_once_each(
     assert sum("not valid UTF-8" in message for message in sentences) == 2
     assert sum("1024 bytes" in message for message in sentences) == 2
     assert sum("not a regular file" in message for message in sentences) == 2
-    assert sum("its pattern asks for a file" in message for message in sentences) == 2
+    assert sum("its pattern matches files" in message for message in sentences) == 2
 
 
-def test_an_unreadable_file_is_refused_with_what_to_do(
+def test_an_unreadable_file_is_refused_with_advice(
     root: Path, agent: Agent, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     def denied(path: str) -> Any:
@@ -155,7 +155,7 @@ def test_globs_match_as_in_a_shell(glob: str, matching: list[str], others: list[
         assert all(patterns.may_hold("/".join(folders[:depth])) for depth in range(len(folders) + 1)), path
 
 
-def test_folders_that_cannot_hold_a_match_are_left_alone() -> None:
+def test_directories_that_cannot_contain_a_match_are_skipped() -> None:
     patterns = KindPatterns(PATTERNS)
     assert all(patterns.may_hold(folder) for folder in ("", "models", "games/a/b", "training/run"))
     others = ("models/deep", "other", ".spore", "peers", "games/.git", "checkpoints/a")
@@ -165,7 +165,7 @@ def test_folders_that_cannot_hold_a_match_are_left_alone() -> None:
 
 
 @pytest.mark.parametrize("glob", ["", "/abs/*", "a/../b", "a//b", "./a", ".spore/*", "peers/**", "a[z-a]"])
-def test_a_glob_that_cannot_be_meant_is_refused_with_a_sentence(glob: str) -> None:
+def test_an_invalid_glob_is_refused(glob: str) -> None:
     with pytest.raises(InvalidPatternError, match="pattern"):
         KindPatterns({"kind": [glob]})
 

@@ -1,4 +1,4 @@
-"""The watcher's scans: they find what the kernel does not tell, and what is old stays old."""
+"""Tests that scans find the changes that inotify misses, and that pre-existing files never become live."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ from storage.blobstore.leases import OpenState
 from tests.support.paths import ROOT
 from tests.support.watched_folders import PATIENCE_SECONDS, Agent, agent_fixture, root_fixture, until, watching  # noqa: F401 - fixtures
 
-# Where the kernel cannot tell.
+# Without help from the kernel
 
 
-def test_without_leases_a_file_is_ready_when_two_looks_agree(
+def test_without_leases_a_file_is_ready_when_its_stat_has_settled(
     root: Path, agent: Agent, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     now_seconds, sizes_seen = [0.0], [0]
@@ -44,12 +44,12 @@ def test_without_leases_a_file_is_ready_when_two_looks_agree(
             for size in range(1, 6):
                 path.write_bytes(b"x" * size)
                 await until(lambda size=size: sizes_seen[-1] == size)
-                for _ in range(2):  # looks that agree, but too soon
+                for _ in range(2):  # equal stats, but too close together
                     looks = len(sizes_seen)
                     path.open("ab").close()
                     await until(lambda looks=looks: len(sizes_seen) > looks)
                 await watcher.rescan()
-                assert not agent.found  # within the settling time, and it grew since the look before
+                assert not agent.found  # within the settle time, and it grew since the previous check
                 now_seconds[0] += 0.9
             await until(a_second_later)
             assert agent.found[0].size_bytes == 5
@@ -61,7 +61,7 @@ def test_without_leases_a_file_is_ready_when_two_looks_agree(
     ("number", "expected"),
     [(errno.EAGAIN, OpenState.PRESENT), (errno.EACCES, OpenState.UNKNOWN), (errno.EINVAL, OpenState.UNKNOWN)],
 )
-def test_a_refused_lease_is_read_as_the_kernel_means_it(
+def test_a_refused_lease_is_interpreted_by_its_errno(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number: int, expected: OpenState
 ) -> None:
     path = tmp_path / "file"
@@ -79,7 +79,7 @@ NFS = 0x6969
 
 
 def a_share_without_delegations(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As an NFS client answers where the server never delegates: no lease for anybody."""
+    """Refuse every lease, as an NFS client does if the server grants no delegations."""
 
     def no_lease(descriptor: int, command: int, argument: int = 0) -> int:
         if command == fcntl.F_SETLEASE:
@@ -90,7 +90,7 @@ def a_share_without_delegations(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(storage.blobstore.leases, "file_system_of", lambda _descriptor: NFS)
 
 
-def test_a_share_that_gives_nobody_a_lease_has_its_files_taken_when_they_stand_still(
+def test_files_on_a_share_without_leases_are_reported_once_they_settle(
     root: Path, agent: Agent, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scenario() -> None:
@@ -103,7 +103,7 @@ def test_a_share_that_gives_nobody_a_lease_has_its_files_taken_when_they_stand_s
     asyncio.run(scenario())
 
 
-def test_a_log_on_such_a_share_that_never_stands_still_is_copied_as_it_is(
+def test_a_growing_log_on_a_share_without_leases_is_copied(
     root: Path, agent: Agent, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     log = root / "checkpoints" / "train.log"
@@ -139,7 +139,7 @@ while True:
 """
 
 
-def test_a_writer_that_comes_during_the_lease_check_does_not_end_the_agent(tmp_path: Path) -> None:
+def test_a_writer_during_the_lease_check_does_not_kill_the_agent(tmp_path: Path) -> None:
     path = tmp_path / "file"
     path.write_bytes(b"x")
     with subprocess.Popen([sys.executable, "-c", OPEN_AND_CLOSE, str(path)]) as writer:
@@ -179,7 +179,7 @@ def test_without_inotify_scans_find_everything(
     assert "found by scans only" in caplog.text
 
 
-def test_the_limit_of_watches_is_said_once_and_scans_go_on_faster(
+def test_the_watch_limit_is_logged_once_and_scans_become_more_frequent(
     root: Path, agent: Agent, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     def no_watch(*_: object) -> None:
@@ -198,22 +198,22 @@ def test_the_limit_of_watches_is_said_once_and_scans_go_on_faster(
     assert caplog.text.count("fs.inotify.max_user_watches") == 1
 
 
-def test_events_the_kernel_dropped_are_made_up_for_by_a_scan(root: Path, agent: Agent) -> None:
+def test_a_scan_recovers_events_that_the_kernel_dropped(root: Path, agent: Agent) -> None:
     queue = int(Path("/proc/sys/fs/inotify/max_queued_events").read_text())
     if queue > 20_000:
         pytest.skip("the kernel's event queue is too long here to be filled in a test")
 
     async def scenario() -> None:
         async with watching(root, agent):
-            for number in range(queue // 2 + 500):  # each file is two events at least, and nobody reads meanwhile
+            for number in range(queue // 2 + 500):  # each file causes at least two events, and none is read yet
                 os.close(os.open(root / "training" / f"{number}.npz", os.O_WRONLY | os.O_CREAT))
             await until(lambda: len(set(agent.paths())) == queue // 2 + 500)
-            await until(lambda: agent.scans >= 2)  # the scan that found the last of them may go on for a moment
+            await until(lambda: agent.scans >= 2)  # the scan that found the last file may still be running
 
     asyncio.run(scenario())
 
 
-# Old never beats new.
+# Pre-existing files
 
 
 def test_an_old_file_that_was_not_accepted_stays_old_in_later_scans(root: Path, agent: Agent) -> None:
@@ -235,7 +235,7 @@ def test_an_old_file_that_was_not_accepted_stays_old_in_later_scans(root: Path, 
     asyncio.run(scenario())
 
 
-def test_a_root_that_goes_away_loses_nothing_and_returns_as_old(
+def test_files_of_a_root_that_was_unavailable_are_not_gone_and_not_live(
     root: Path, agent: Agent, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def scenario() -> None:
@@ -257,7 +257,7 @@ def test_a_root_that_goes_away_loses_nothing_and_returns_as_old(
     assert caplog.text.count("is it mounted?") == 1
 
 
-def test_files_of_a_folder_that_could_not_be_read_are_old_when_it_can(
+def test_files_in_a_previously_unreadable_directory_are_preexisting(
     root: Path, agent: Agent, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     real = os.scandir

@@ -1,4 +1,4 @@
-"""The intake of checkpoint folders: each is taken in when it is complete, whole, or not at all."""
+"""Tests that a checkpoint directory is ingested as one artifact, and only once it is complete."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def test_a_complete_folder_is_one_artifact_and_none_of_its_files_is(node: Node) 
     assert node.puts[NAME].place.path == f"{STEP}/"
 
 
-def test_what_is_written_while_we_watch_is_taken_when_its_last_file_is_there(node: Node) -> None:
+def test_a_new_checkpoint_is_ingested_when_its_last_file_appears(node: Node) -> None:
     last = "trainer_state.json"
 
     def write() -> bool:
@@ -55,7 +55,7 @@ def test_what_is_written_while_we_watch_is_taken_when_its_last_file_is_there(nod
 
     node.live(until_then=write)
     assert list(node.puts) == [NAME]
-    assert node.puts[NAME].known  # it was written while we watched: it outranks what the cluster has
+    assert node.puts[NAME].known  # it is live, so it outranks the cluster's versions
 
 
 def test_a_checkpoint_beside_an_older_model_is_an_artifact_of_its_own(node: Node) -> None:
@@ -82,14 +82,12 @@ def test_a_checkpoint_beside_an_older_model_is_an_artifact_of_its_own(node: Node
         ("100.orbax-checkpoint-tmp-12", "checkpoints/100", "default/manifest.ocdbt"),
     ],
 )
-def test_nothing_is_taken_from_a_folder_that_is_renamed_when_it_is_complete(
-    node: Node, temp_file: str, path: str, inside: str
-) -> None:
+def test_a_directory_with_a_temporary_name_is_not_ingested(node: Node, temp_file: str, path: str, inside: str) -> None:
     writer = "Orbax" if "orbax" in temp_file else "Hugging Face Trainer"
     half = write_folder(node.root / "checkpoints" / temp_file, COMPLETE[writer][1] | {inside: STATE})
 
     def rename() -> bool:
-        if half.exists() and node.lacks(f"checkpoints/{temp_file}") == "is incomplete: its name is a temporary one":
+        if half.exists() and node.lacks(f"checkpoints/{temp_file}") == "is incomplete: its name is temporary":
             half.rename(node.root / path)
         return folder_name(f"checkpoint/{path}") in node.puts
 
@@ -97,13 +95,13 @@ def test_nothing_is_taken_from_a_folder_that_is_renamed_when_it_is_complete(
     assert list(node.puts) == [folder_name(f"checkpoint/{path}")]
 
 
-def test_an_incomplete_folder_is_named_with_what_it_lacks_and_nothing_of_it_is_taken(node: Node) -> None:
+def test_an_incomplete_directory_is_reported_with_its_reason_and_not_ingested(node: Node) -> None:
     write_folder(node.root / STEP, {path: FILES[path] for path in FILES if path != "trainer_state.json"})
     node.live(until_then=lambda: node.lacks(STEP) == "is incomplete: trainer_state.json is missing")
     assert node.puts == {}
 
 
-def test_one_that_is_never_completed_is_kept_under_a_name_that_says_so(
+def test_a_directory_that_stays_incomplete_is_kept_with_an_incomplete_suffix(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(ingest, "INCOMPLETE_SECONDS", 0.2)
@@ -113,7 +111,9 @@ def test_one_that_is_never_completed_is_kept_under_a_name_that_says_so(
     assert "is incomplete (trainer_state.json is missing), and is kept as" in node.reports[-1].message
 
 
-def test_one_that_a_file_beside_it_completes_gets_its_own_name(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_directory_completed_by_its_tracker_file_gets_its_normal_name(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(ingest, "INCOMPLETE_SECONDS", 0.2)
     monkeypatch.setattr(ingest, "UNCHANGED_SECONDS", 0.0)
     step, name = "checkpoints/global_step200", folder_name("checkpoint/checkpoints/global_step200")
@@ -126,7 +126,7 @@ def test_one_that_a_file_beside_it_completes_gets_its_own_name(node: Node, monke
     assert node.puts[name].digest == half.digest
 
 
-def test_checkpoints_that_are_saved_into_a_model_we_keep_have_names_of_their_own(node: Node) -> None:
+def test_checkpoints_saved_into_an_ingested_model_directory_are_separate_artifacts(node: Node) -> None:
     run = write_folder(node.root / "checkpoints/run", {"config.json": b"{}", "model.safetensors": WEIGHTS})
     node.live(folder_name("checkpoint/checkpoints/run"))
     node.puts.clear()
@@ -136,7 +136,7 @@ def test_checkpoints_that_are_saved_into_a_model_we_keep_have_names_of_their_own
     assert node.withdrawn == ["checkpoints/run/"]
 
 
-def test_a_folder_that_an_older_release_has_kept_file_by_file_stays_so(node: Node) -> None:
+def test_a_directory_that_an_older_release_ingested_file_by_file_stays_that_way(node: Node) -> None:
     write_folder(node.root / STEP, FILES)
     node.without_folders = ("old",)
     files = {f"checkpoint/{STEP}/{path}" for path in FILES}
@@ -146,21 +146,21 @@ def test_a_folder_that_an_older_release_has_kept_file_by_file_stays_so(node: Nod
     assert node.puts == {}
 
 
-def test_while_a_member_knows_no_folders_each_file_goes_by_itself(node: Node) -> None:
+def test_files_are_ingested_separately_while_a_member_lacks_directory_support(node: Node) -> None:
     write_folder(node.root / STEP, FILES)
     node.without_folders = ("old",)
     node.live(*(f"checkpoint/{STEP}/{path}" for path in FILES))
     assert NAME not in node.puts
 
 
-def test_a_manifest_that_cannot_be_read_for_a_moment_does_not_end_the_taking_in_of_folders(
+def test_a_transient_manifest_error_does_not_stop_directory_ingestion(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     asked: list[None] = []
 
     def without_folders(node: Node) -> tuple[str, ...]:
         asked.append(None)
-        if len(asked) == 2:  # first the watcher asks, at the start
+        if len(asked) == 2:  # the first call is the watcher's, at startup
             raise sqlite3.OperationalError("disk I/O error")
         return ()
 
@@ -176,7 +176,7 @@ def test_a_manifest_that_cannot_be_read_for_a_moment_does_not_end_the_taking_in_
     assert (ended, list(node.puts)) == ([], [NAME])
 
 
-def test_a_folder_that_too_few_can_hold_goes_file_by_file_as_well(node: Node) -> None:
+def test_an_under_replicated_directory_is_also_ingested_file_by_file(node: Node) -> None:
     write_folder(node.root / STEP, FILES)
     files = {f"checkpoint/{STEP}/{path}" for path in FILES}
 
@@ -189,7 +189,7 @@ def test_a_folder_that_too_few_can_hold_goes_file_by_file_as_well(node: Node) ->
     assert NAME in node.puts
 
 
-def test_what_its_user_deletes_is_withdrawn(node: Node) -> None:
+def test_a_deleted_directory_is_retracted(node: Node) -> None:
     write_folder(node.root / STEP, FILES)
 
     def delete() -> bool:
@@ -226,8 +226,8 @@ def test_a_checkpoint_that_is_half_deleted_is_no_new_version(node: Node, killed:
     assert node.puts[NAME].digest == whole
 
 
-def test_what_its_trainer_deletes_while_it_is_read_is_kept(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It lay there at the start, and `save_total_limit=1` takes it away: by then its files have names of ours."""
+def test_a_checkpoint_deleted_during_ingestion_is_kept(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It is pre-existing, and `save_total_limit=1` deletes it after its files have been hard-linked."""
 
     def accept(blobstore: BlobStore, path: str, found: Tree, *, take_over: bool) -> Accepted:
         accepted = accept_folder(blobstore, path, found, take_over=take_over)
@@ -249,15 +249,15 @@ def test_a_change_inside_makes_a_new_version_of_the_whole(node: Node) -> None:
     assert node.puts[NAME].digest != before
 
 
-def test_what_a_folder_is_kept_without_is_said(node: Node) -> None:
+def test_entries_omitted_from_a_directory_are_logged(node: Node) -> None:
     os.mkfifo(write_folder(node.root / STEP, FILES) / "control")
     node.live(NAME)
     said = [report.message for report in node.reports if report.event == "left_out"]
-    assert said == [f"{STEP} is kept without 'control', which is no file; copy into the folder what belongs to it"]
+    assert said == [f"{STEP} is kept without 'control', which is no file; copy what it needs into the folder"]
 
 
-def test_a_run_that_logs_into_its_folder_has_copies_until_it_ends(node: Node) -> None:
-    """Its log grows all the time; a machine that dies takes only the last lines."""
+def test_a_run_directory_is_copied_periodically_until_the_run_ends(node: Node) -> None:
+    """Its log grows constantly, so a machine failure loses only the last lines."""
     path, files = COMPLETE["wandb"]
     name, folder = folder_name(f"checkpoint/{path}"), node.root / path
     log = folder / next(file for file in files if file.endswith(".wandb"))
@@ -275,11 +275,11 @@ def test_a_run_that_logs_into_its_folder_has_copies_until_it_ends(node: Node) ->
 
     node.live(until_then=go_on)
     assert [OPEN_MARK in put.meta for put in seen] == [True, True, False]
-    assert [put.known for put in seen[1:]] == [True, True]  # each goes on from the one before
+    assert [put.known for put in seen[1:]] == [True, True]  # each version supersedes the previous one
     assert (node.withdrawn, node.reports) == ([], [])
 
 
-def test_a_run_that_was_killed_is_taken_in_once_it_has_been_silent(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_killed_run_is_ingested_once_it_has_been_silent(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(frameworks, "SILENT_SECONDS", 1.5)
     path, files = COMPLETE["wandb"]
     name = folder_name(f"checkpoint/{path}")
@@ -289,7 +289,7 @@ def test_a_run_that_was_killed_is_taken_in_once_it_has_been_silent(node: Node, m
     node.live(until_then=lambda: name in node.puts and OPEN_MARK not in node.puts[name].meta)
 
 
-def test_what_a_running_program_has_written_is_copied_when_somebody_asks(node: Node) -> None:
+def test_a_barrier_copies_a_running_programs_directory(node: Node) -> None:
     path, files = COMPLETE["wandb"]
     node.fleet = replace(FOLDERS, routing=replace(FOLDERS.routing, auto_sync_interval_seconds=3600))
     log = write_folder(node.root / path, files | {"run-1pyrmq9e.wandb": wandb_log(b"\x08\x01")}) / "output.log"
@@ -317,7 +317,7 @@ def test_what_a_running_program_has_written_is_copied_when_somebody_asks(node: N
 
 
 @pytest.mark.parametrize("writer", COMPLETE)
-def test_the_folders_of_each_writer_are_taken_whole(node: Node, writer: str) -> None:
+def test_the_checkpoints_of_every_framework_are_ingested_whole(node: Node, writer: str) -> None:
     folder, files = COMPLETE[writer]
     folder = folder if folder.startswith(("checkpoints/", "wandb/", "models/")) else f"checkpoints/{folder}"
     write_folder(node.root / folder, files)
@@ -326,7 +326,7 @@ def test_the_folders_of_each_writer_are_taken_whole(node: Node, writer: str) -> 
     assert read_folder(node.root / folder).keys() == {path for path in files if not path.startswith("../")}
 
 
-def test_what_a_member_of_the_group_claims_is_left_to_it_unless_it_died(
+def test_a_directory_claimed_by_a_peer_is_taken_over_only_if_the_peer_died(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     group = replace(FOLDERS, hosts={name: Host(name, nfs_group="b") for name in ("b", "c")})
@@ -340,7 +340,7 @@ def test_what_a_member_of_the_group_claims_is_left_to_it_unless_it_died(
     survivor.live(NAME)
 
 
-def test_a_folder_that_the_hosts_file_names_is_taken_when_its_marker_is_there(node: Node) -> None:
+def test_a_configured_directory_is_ingested_when_its_marker_appears(node: Node) -> None:
     run = Kind("run", folders=("runs/*",), complete="DONE")
     node.fleet = replace(FOLDERS, kinds=(run, *FOLDERS.kinds))
     (node.root / "runs").mkdir(parents=True)

@@ -1,4 +1,4 @@
-"""The hello parser: what real TLS clients send is read, everything else is refused or waited for."""
+"""Tests the ClientHello parser with real, partial and invalid input."""
 
 from __future__ import annotations
 
@@ -34,13 +34,13 @@ def in_records(hello: bytes, size: int) -> bytes:
 HELLO = real_hello("spore-bulk", server_name="node.example")
 
 
-def test_a_real_hello_tells_its_protocols_and_its_server_name() -> None:
+def test_alpn_and_server_name_are_parsed_from_a_real_hello() -> None:
     assert parse(HELLO) == ClientHello("node.example", ("spore-bulk",))
     assert parse(real_hello("h2", "http/1.1")) == ClientHello("", ("h2", "http/1.1"))
     assert parse(real_hello()) == ClientHello("", ())
 
 
-def test_every_beginning_of_a_hello_waits_for_more() -> None:
+def test_every_prefix_of_a_hello_needs_more_bytes() -> None:
     for length in range(len(HELLO)):
         assert parse(HELLO[:length]) is None
 
@@ -52,7 +52,7 @@ def test_a_hello_split_over_records_is_read(size: int) -> None:
     assert parse(split[:-1]) is None
 
 
-def test_what_follows_the_hello_is_left_alone() -> None:
+def test_bytes_after_the_hello_are_ignored() -> None:
     assert parse(HELLO + b"early bytes of any kind") == ClientHello("node.example", ("spore-bulk",))
 
 
@@ -71,7 +71,7 @@ def test_what_follows_the_hello_is_left_alone() -> None:
         (b"\x16\x03\x01\x00\x04\x01\x00\x00\x00", "garbage"),
     ],
 )
-def test_other_openings_are_refused_with_a_reason(opening: bytes, reason: str) -> None:
+def test_non_tls_input_is_refused_with_a_reason(opening: bytes, reason: str) -> None:
     with pytest.raises(HelloRejectedError) as refusal:
         parse(opening)
     assert refusal.value.reason == reason
@@ -86,7 +86,7 @@ def test_a_hello_that_never_ends_is_refused_at_the_bound() -> None:
 
 @given(st.binary(max_size=600))
 @example(HELLO)
-def test_any_bytes_are_a_hello_or_refused_or_waited_for(content: bytes) -> None:
+def test_arbitrary_bytes_are_parsed_refused_or_incomplete(content: bytes) -> None:
     for opening in (content, b"\x16\x03\x01" + len(content).to_bytes(2, "big") + content):
         try:
             found = parse(opening)
@@ -96,7 +96,7 @@ def test_any_bytes_are_a_hello_or_refused_or_waited_for(content: bytes) -> None:
 
 
 @given(st.integers(0, len(HELLO) - 1), st.integers(0, 255))
-def test_a_hello_with_any_byte_changed_breaks_nothing(position: int, value: int) -> None:
+def test_a_corrupted_hello_raises_no_unexpected_error(position: int, value: int) -> None:
     changed = bytearray(HELLO)
     changed[position] = value
     try:

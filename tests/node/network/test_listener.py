@@ -1,4 +1,4 @@
-"""The one port, over real TLS on loopback: who is let in and where to, who is not and what the log says of it."""
+"""Tests the listener over real TLS on loopback: routing, rejections and their log lines."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def careless(identity: Identity | None = None, alpn: list[str] | None = None) ->
 
 
 def what_a_stranger_gets(port: int, context: ssl.SSLContext) -> bytes:
-    """Under TLS 1.3 a refused client learns of it when it reads: so this one asks, and reads to the end."""
+    """Send a request and read to the end, because a TLS 1.3 client sees its rejection only on a read."""
     with contextlib.suppress(ssl.SSLError, ConnectionError), plain_socket(port) as raw, over(raw, context) as tls:
         tls.sendall(b"GET /v1/healthz HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")
         return read_to_end(tls)
@@ -60,7 +60,7 @@ def over(raw: socket.socket, context: ssl.SSLContext) -> ssl.SSLSocket:
 # --- dispatch -------------------------------------------------------------------------------------------------------
 
 
-def test_one_port_leads_to_web_bulk_and_join_by_alpn(a: Identity, b: Identity) -> None:
+def test_one_port_routes_to_web_bulk_and_join_by_alpn(a: Identity, b: Identity) -> None:
     def bulk(sock: socket.socket, address: str) -> None:
         with node.contexts.server([BULK_ALPN]).wrap_socket(sock, server_side=True) as tls:
             tls.sendall(f"bulk for {address.partition(':')[0]}".encode())
@@ -156,10 +156,10 @@ def test_stopping_ends_bulk_threads_that_wait_for_their_peer(a: Identity, b: Ide
     run(story)
 
 
-# --- strangers ------------------------------------------------------------------------------------------------------
+# Unauthenticated clients
 
 
-def test_strangers_get_nothing_and_the_log_says_who_and_why(a: Identity, b: Identity, tmp_path: Path) -> None:
+def test_unauthenticated_clients_are_rejected_and_logged(a: Identity, b: Identity, tmp_path: Path) -> None:
     foreign = issuer_identity(tmp_path / "foreign", "b")  # the same cluster name and node name, another authority
     old = joined(tmp_path / "old", a, "old", now=NOW - 80 * DAY_SECONDS)
     revoked = joined(tmp_path / "revoked", a, "revoked")
@@ -191,10 +191,10 @@ def test_strangers_get_nothing_and_the_log_says_who_and_why(a: Identity, b: Iden
     run(story)
 
 
-def test_plain_http_and_garbage_are_closed_with_a_sentence(a: Identity) -> None:
+def test_plain_http_and_garbage_are_closed_and_logged(a: Identity) -> None:
     def say(port: int, words: bytes) -> bytes:
         with plain_socket(port) as raw:
-            with contextlib.suppress(ConnectionError):  # it may be closed before all of it has gone
+            with contextlib.suppress(ConnectionError):  # the server may close before everything is sent
                 raw.sendall(words)
             return read_to_end(raw)
 
@@ -211,7 +211,7 @@ def test_plain_http_and_garbage_are_closed_with_a_sentence(a: Identity) -> None:
     run(story)
 
 
-def test_a_refused_stranger_who_keeps_trying_is_told_of_once(a: Identity) -> None:
+def test_repeated_rejections_of_one_client_are_logged_once(a: Identity) -> None:
     async def story() -> None:
         async with Node(a) as node:
             for _ in range(5):
@@ -222,7 +222,7 @@ def test_a_refused_stranger_who_keeps_trying_is_told_of_once(a: Identity) -> Non
     run(story)
 
 
-def test_the_refusal_log_counts_what_it_did_not_say_and_stays_small() -> None:
+def test_the_refusal_log_counts_suppressed_lines_and_is_bounded() -> None:
     told: list[Report] = []
     now = [0.0]
     log = RefusalLog(told.append, clock=lambda: now[0])
@@ -244,7 +244,7 @@ def test_the_refusal_log_counts_what_it_did_not_say_and_stays_small() -> None:
 
 
 @pytest.mark.parametrize("sent", [b"", b"\x16\x03\x01"], ids=["silent", "half-a-hello"])
-def test_who_sends_no_hello_in_time_is_closed(a: Identity, sent: bytes) -> None:
+def test_a_connection_without_a_hello_times_out(a: Identity, sent: bytes) -> None:
     def wait_for_the_end(port: int) -> bytes:
         with plain_socket(port) as raw:
             raw.sendall(sent)
@@ -258,7 +258,7 @@ def test_who_sends_no_hello_in_time_is_closed(a: Identity, sent: bytes) -> None:
     run(story)
 
 
-def test_who_only_looks_whether_the_port_is_open_is_no_line_in_the_log(a: Identity) -> None:
+def test_a_port_probe_is_not_logged(a: Identity) -> None:
     async def story() -> None:
         async with Node(a) as node:
             await asyncio.to_thread(lambda: plain_socket(node.listener.port).close())
@@ -269,7 +269,7 @@ def test_who_only_looks_whether_the_port_is_open_is_no_line_in_the_log(a: Identi
     run(story)
 
 
-def test_who_does_not_finish_the_handshake_in_time_is_closed(a: Identity, b: Identity) -> None:
+def test_an_unfinished_handshake_times_out(a: Identity, b: Identity) -> None:
     def stall(port: int) -> None:
         outgoing = ssl.MemoryBIO()
         with pytest.raises(ssl.SSLWantReadError):
@@ -330,7 +330,7 @@ def test_bulk_threads_are_bounded(a: Identity, b: Identity) -> None:
     run(story)
 
 
-def test_a_port_in_use_is_one_sentence(a: Identity, b: Identity) -> None:
+def test_a_port_in_use_gives_a_clear_error(a: Identity, b: Identity) -> None:
     async def story() -> None:
         async with Node(a) as node:
             second = Listener(
@@ -392,7 +392,7 @@ def test_a_renewal_that_no_issuer_grants_keeps_the_old_certificate(a: Identity, 
             free = f"127.0.0.1:{other.listener.port}"
             for issuers, words in [
                 ([], "no issuer is known"),
-                ([("c", free)], "this node is no issuer"),
+                ([("c", free)], "this node is not an issuer"),
                 ([("a", free)], "the node expected at this address is 'a'"),
             ]:
                 with pytest.raises(RenewalFailedError, match=words):
@@ -405,7 +405,7 @@ def test_a_renewal_that_no_issuer_grants_keeps_the_old_certificate(a: Identity, 
     run(story)
 
 
-def test_a_signing_request_that_is_none_or_too_long_is_refused(a: Identity, b: Identity) -> None:
+def test_an_invalid_or_oversized_signing_request_is_refused(a: Identity, b: Identity) -> None:
     async def story() -> None:
         async with Node(a) as node:
             for body, status in [(b"nonsense", 403), (b"", 403), (bytes(100_000), 413)]:
@@ -417,7 +417,7 @@ def test_a_signing_request_that_is_none_or_too_long_is_refused(a: Identity, b: I
     run(story)
 
 
-def test_a_node_that_is_no_issuer_closes_joins(a: Identity, b: Identity) -> None:
+def test_a_non_issuer_closes_join_connections(a: Identity, b: Identity) -> None:
     async def story() -> None:
         async with Node(b) as node:
             got = await asyncio.to_thread(what_a_stranger_gets, node.listener.port, careless(alpn=[JOIN_ALPN]))

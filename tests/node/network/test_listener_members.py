@@ -1,4 +1,4 @@
-"""What members get at the one port: blobs by range, chunk lists and metrics, with curl and aria2c, too."""
+"""Tests the HTTPS endpoints for members: blob ranges, chunk lists and metrics, also with curl and aria2c."""
 
 from __future__ import annotations
 
@@ -25,8 +25,6 @@ from tests.support.net import (  # noqa: F401 - fixtures
     run,
     until,
 )
-
-# --- what members get -----------------------------------------------------------------------------------------------
 
 CONTENT = hashlib.shake_128(b"content").digest(2 * CHUNK_BYTES + 12345)
 
@@ -68,7 +66,7 @@ def test_a_blob_is_served_whole_or_by_one_range(
     run(story)
 
 
-def test_blob_requests_that_cannot_be_met_are_answered_with_a_sentence(a: Identity, b: Identity) -> None:
+def test_invalid_blob_requests_get_an_error_message(a: Identity, b: Identity) -> None:
     async def story() -> None:
         async with Node(a) as node:
             digest = node.store.add(b"twelve bytes")
@@ -111,7 +109,7 @@ def test_a_file_that_changes_while_it_is_sent_is_cut_short_and_never_wrong(
         async with Node(a) as node:
             digest = node.store.add(CONTENT)
             node.store.changes_at[digest] = offset
-            if offset == 0:  # nothing is sent yet: there is time for an answer
+            if offset == 0:  # nothing is sent yet, so an error response is still possible
                 assert (await ask(node, f"/v1/blob/{digest.hex()}", client(b))).status == 503
             else:
                 head, _, body = (await asyncio.to_thread(fetch, node.listener.port, digest)).partition(b"\r\n\r\n")
@@ -124,7 +122,7 @@ def test_a_file_that_changes_while_it_is_sent_is_cut_short_and_never_wrong(
     run(story)
 
 
-def test_blobs_are_paced_by_what_the_node_may_send(a: Identity, b: Identity) -> None:
+def test_blob_downloads_are_rate_limited(a: Identity, b: Identity) -> None:
     asked: list[tuple[str, str]] = []
     paced: list[int] = []
 
@@ -179,7 +177,7 @@ def test_metrics_and_health_are_for_members(a: Identity, b: Identity) -> None:
     run(story)
 
 
-def test_a_connection_that_stands_is_refused_from_the_revocation_on(a: Identity, b: Identity) -> None:
+def test_an_open_connection_is_refused_after_a_revocation(a: Identity, b: Identity) -> None:
     def converse(node: Node) -> tuple[bytes, bytes]:
         request = b"GET /v1/healthz HTTP/1.1\r\nHost: x\r\n\r\n"
         with plain_socket(node.listener.port) as raw, client(b).wrap_socket(raw, server_hostname="x") as tls:

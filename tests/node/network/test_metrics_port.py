@@ -1,4 +1,4 @@
-"""Metrics on loopback, for a collector without a certificate: shown there alone, and never in the agent's way."""
+"""Tests the loopback metrics port, for collectors without a certificate."""
 
 import asyncio
 import socket
@@ -17,9 +17,9 @@ def fetch(port: int, path: str = "/metrics") -> bytes:
         return bytes(answer.read())
 
 
-def test_metrics_are_shown_and_nothing_else() -> None:
+def test_the_port_serves_only_metrics() -> None:
     async def story() -> None:
-        (port,) = free_ports(1)  # none that an outgoing connection may take
+        (port,) = free_ports(1)  # outside the range of ephemeral ports
         shown = MetricsPort(lambda: b"spore_accepting 1.0\n", lambda report: None)
         await shown.start(port)
         assert await asyncio.to_thread(fetch, port) == b"spore_accepting 1.0\n"
@@ -44,4 +44,4 @@ def test_a_port_that_is_taken_is_reported_and_stops_nothing() -> None:
 
     (report,) = asyncio.run(story())
     assert (report.level, report.event) == ("error", "metrics_port")
-    assert "metrics are not shown on 127.0.0.1:" in report.message
+    assert "cannot serve metrics on 127.0.0.1:" in report.message

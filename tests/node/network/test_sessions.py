@@ -1,4 +1,4 @@
-"""Sessions between real nodes over real TLS: who dials, which of two sessions stays, and what both ends are told."""
+"""Tests sessions over real TLS: dialling, simultaneous dials, and the events at both ends."""
 
 from __future__ import annotations
 
@@ -95,7 +95,7 @@ def test_when_both_dial_at_once_one_session_stays_and_both_ends_use_the_same(
             await until(lambda: is_up(first, "b") and is_up(second, "a"))
             (at_first,), (at_second,) = first.sessions.facts(), second.sessions.facts()
             assert at_first.dialled != at_second.dialled
-            # What is sent on it now arrives: it is one session, and it stands.
+            # Messages now arrive, so both ends use the same session.
             assert first.sessions.send("b", goodbye(1))
             assert second.sessions.send("a", goodbye(2))
             await until(
@@ -107,9 +107,7 @@ def test_when_both_dial_at_once_one_session_stays_and_both_ends_use_the_same(
     run(story)
 
 
-def test_a_crossing_dial_of_the_larger_name_is_turned_down_by_the_session_of_the_smaller(
-    a: Identity, b: Identity
-) -> None:
+def test_a_simultaneous_dial_from_the_larger_id_is_rejected(a: Identity, b: Identity) -> None:
     async def story() -> None:
         async with Node(a) as first, Node(b) as second:
             first.sessions.dial("b", second.address)
@@ -124,7 +122,7 @@ def test_a_crossing_dial_of_the_larger_name_is_turned_down_by_the_session_of_the
     run(story)
 
 
-def test_a_crossing_dial_of_the_smaller_name_replaces_the_session_of_the_larger(a: Identity, b: Identity) -> None:
+def test_a_simultaneous_dial_from_the_smaller_id_replaces_the_session(a: Identity, b: Identity) -> None:
     async def story() -> None:
         async with Node(a) as first, Node(b) as second:
             second.sessions.dial("a", first.address)
@@ -138,7 +136,7 @@ def test_a_crossing_dial_of_the_smaller_name_replaces_the_session_of_the_larger(
     run(story)
 
 
-def test_a_peer_in_a_new_life_replaces_its_half_open_session(a: Identity, b: Identity) -> None:
+def test_a_restarted_peer_replaces_its_half_open_session(a: Identity, b: Identity) -> None:
     async def story() -> None:
         async with Node(a) as first, Node(b) as second:
             first.sessions.dial("b", second.address)
@@ -157,7 +155,7 @@ def test_a_peer_in_a_new_life_replaces_its_half_open_session(a: Identity, b: Ide
     run(story)
 
 
-def test_a_newcomer_whose_older_life_answers_is_turned_away_and_both_ends_log_why(a: Identity, b: Identity) -> None:
+def test_a_new_instance_is_rejected_and_logged_if_the_old_one_responds(a: Identity, b: Identity) -> None:
     why = "another machine runs as b and answers"
 
     async def story() -> None:
@@ -180,7 +178,7 @@ def test_a_newcomer_whose_older_life_answers_is_turned_away_and_both_ends_log_wh
     run(story)
 
 
-def test_a_newcomer_that_is_turned_away_leaves_the_older_session_alone(a: Identity, b: Identity) -> None:
+def test_a_rejected_new_instance_leaves_the_old_session_up(a: Identity, b: Identity) -> None:
     async def story() -> None:
         async with Node(b, turns_away=lambda event: "it answers") as second, raw_session(second, a) as older:
             await older.send_bytes(hello_frame("a", boot=1))
@@ -194,7 +192,7 @@ def test_a_newcomer_that_is_turned_away_leaves_the_older_session_alone(a: Identi
     run(story)
 
 
-def test_a_newcomer_is_let_in_when_the_core_gives_no_answer(a: Identity, b: Identity) -> None:
+def test_a_new_instance_is_admitted_if_the_core_does_not_answer(a: Identity, b: Identity) -> None:
     async def story() -> None:
         limits = SessionLimits(challenge_seconds=0.1)
         async with Node(a, session_limits=limits) as first:
@@ -280,9 +278,7 @@ def test_a_node_does_not_dial_itself(a: Identity) -> None:
     run(story)
 
 
-def test_a_node_found_at_an_address_that_is_not_the_one_dialled_hears_nothing(
-    a: Identity, b: Identity, tmp_path: Path
-) -> None:
+def test_a_node_other_than_the_dialled_one_receives_nothing(a: Identity, b: Identity, tmp_path: Path) -> None:
     c = joined(tmp_path / "c", a, "c")
 
     async def story() -> None:

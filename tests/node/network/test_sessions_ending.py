@@ -1,4 +1,4 @@
-"""What ends a session: revoked or silent peers, broken frames, full queues and a stopping node."""
+"""Tests how sessions end: revoked or silent peers, invalid frames, full queues and shutdown."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def test_the_heartbeat_ends_the_session_of_a_certificate_that_expired_meanwhile(
     run(story)
 
 
-def test_a_silent_peer_is_given_up(a: Identity, b: Identity) -> None:
+def test_a_silent_peer_is_disconnected(a: Identity, b: Identity) -> None:
     limits = SessionLimits(heartbeat_seconds=0.1, silent_seconds=0.5, close_seconds=0.2)
 
     async def story() -> None:
@@ -87,7 +87,7 @@ def test_a_silent_peer_is_given_up(a: Identity, b: Identity) -> None:
     ("frame", "why"),
     [
         (hello_frame(cluster="other"), "cluster 'other'"),
-        (hello_frame("c"), "the hello is of node 'c' and the certificate of 'b'"),
+        (hello_frame("c"), "the hello names 'c', the certificate 'b'"),
         (wire.encode(goodbye(1)), "the first message must be a Hello"),
         (b"", "cannot be decoded"),
         (b"\xc1\xff\x00", "cannot be decoded"),
@@ -100,7 +100,7 @@ def test_a_silent_peer_is_given_up(a: Identity, b: Identity) -> None:
 def test_a_session_begins_with_the_right_hello_or_not_at_all(
     a: Identity, b: Identity, frame: bytes | None, why: str
 ) -> None:
-    limits = replace(QUICK, hello_seconds=0.3) if frame is None else QUICK  # whoever speaks may be slow to
+    limits = replace(QUICK, hello_seconds=0.3) if frame is None else QUICK  # allow more time if a frame is sent
 
     async def story() -> None:
         async with Node(a, session_limits=limits) as first, raw_session(first, b) as stranger:
@@ -191,7 +191,7 @@ def test_text_frames_and_a_second_hello_end_the_session(a: Identity, b: Identity
     run(story)
 
 
-def test_three_unreadable_messages_in_a_minute_and_the_peer_is_left_alone(a: Identity, b: Identity) -> None:
+def test_three_unreadable_messages_in_a_minute_ban_the_peer(a: Identity, b: Identity) -> None:
     async def story() -> None:
         async with Node(a) as first, Node(b) as second:
             for _ in range(3):
@@ -211,9 +211,7 @@ def test_three_unreadable_messages_in_a_minute_and_the_peer_is_left_alone(a: Ide
     run(story)
 
 
-def test_who_cannot_be_reached_is_named_once_with_the_address_dialled_until_it_is_there(
-    a: Identity, b: Identity
-) -> None:
+def test_an_unreachable_peer_is_logged_once_with_its_address_until_it_connects(a: Identity, b: Identity) -> None:
     async def story() -> None:
         async with Node(a) as first, Node(b) as second:
             with socket.create_server(("127.0.0.1", 0)) as unused:
@@ -246,7 +244,7 @@ def test_a_peer_that_does_not_read_loses_its_session_and_the_node_its_queue(a: I
             sent = [first.sessions.send("b", big_rows(number)) for number in range(80)]
             assert sent[:50] == [True] * 50
             assert not sent[-1]
-            assert kinds(first.events) == ["SessionUp"]  # told later, never from within `send`
+            assert kinds(first.events) == ["SessionUp"]  # emitted later, never from within `send`
             await until(lambda: kinds(first.events) == ["SessionUp", "SessionDown"])
             assert "too slow" in first.events[1].why  # type: ignore[union-attr]
 
@@ -292,9 +290,7 @@ def test_a_stream_of_rows_waits_for_a_slow_peer_instead_of_overflowing(a: Identi
     run(story)
 
 
-def test_a_node_that_is_behind_with_what_it_heard_takes_nothing_more_until_it_has_caught_up(
-    a: Identity, b: Identity
-) -> None:
+def test_a_node_with_a_backlog_pauses_reading_until_it_has_caught_up(a: Identity, b: Identity) -> None:
     async def story() -> None:
         limits = SessionLimits(queue_bytes_max=8 << 20, waiting_bytes=1 << 20)
         async with Node(a, session_limits=limits) as first, Node(b) as second:
@@ -302,10 +298,10 @@ def test_a_node_that_is_behind_with_what_it_heard_takes_nothing_more_until_it_ha
             await until(lambda: is_up(first, "b") and is_up(second, "a"))
             second.is_behind = True
             stream = asyncio.create_task(sending(first, 60))
-            await asyncio.sleep(0.5)  # in which much of it would come
+            await asyncio.sleep(0.5)  # long enough for much of the stream to arrive otherwise
             first.sessions.send("b", goodbye(1))
-            assert not stream.done()  # who sends waits, too
-            assert len(heard(second)) <= 1  # the one that it was waiting for, unless that was a ping
+            assert not stream.done()  # the sender waits too
+            assert len(heard(second)) <= 1  # the read that was already pending, unless it got a ping
             second.is_behind = False
             await stream
             await until(lambda: len(heard(second)) == 61)
@@ -342,7 +338,7 @@ def test_a_stream_of_rows_ends_when_the_session_does(a: Identity, b: Identity) -
     run(story)
 
 
-def test_an_agent_that_fails_at_a_message_ends_that_session_and_says_so(a: Identity, b: Identity) -> None:
+def test_a_handler_exception_ends_the_session_and_is_logged(a: Identity, b: Identity) -> None:
     seen: list[Event] = []
 
     def fail_at_messages(event: Event) -> None:
@@ -362,7 +358,7 @@ def test_an_agent_that_fails_at_a_message_ends_that_session_and_says_so(a: Ident
     run(story)
 
 
-def test_stopping_says_goodbye_and_refuses_newcomers(a: Identity, b: Identity) -> None:
+def test_stopping_closes_sessions_cleanly_and_refuses_new_ones(a: Identity, b: Identity) -> None:
     async def story() -> None:
         async with Node(b) as second:
             async with Node(a) as first:
@@ -374,14 +370,14 @@ def test_stopping_says_goodbye_and_refuses_newcomers(a: Identity, b: Identity) -
                 await until(lambda: isinstance(second.events[-1], SessionDown))
                 second.sessions.dial("a", first.address)
                 await until(lambda: isinstance(second.events[-1], DialFailed))
-                assert "this node stops" in second.events[-1].why  # type: ignore[union-attr]
+                assert "this node is stopping" in second.events[-1].why  # type: ignore[union-attr]
             assert second.events[1:101] == [Received("a", goodbye(number)) for number in range(100)]
-            assert second.events[101] == SessionDown("a", "the peer closed it: the node stops")
+            assert second.events[101] == SessionDown("a", "the peer closed it: the node is stopping")
 
     run(story)
 
 
-def test_a_peer_that_vanishes_without_a_word_is_down_at_once(a: Identity, b: Identity) -> None:
+def test_a_peer_that_drops_its_connection_is_down_at_once(a: Identity, b: Identity) -> None:
     async def story() -> None:
         async with Node(a) as first, raw_session(first, b) as peer:
             await peer.send_bytes(hello_frame())
@@ -394,7 +390,7 @@ def test_a_peer_that_vanishes_without_a_word_is_down_at_once(a: Identity, b: Ide
     run(story)
 
 
-def test_a_peer_that_is_killed_right_after_its_hello_is_no_fault_of_ours(
+def test_a_peer_killed_after_its_hello_is_not_logged_as_an_internal_error(
     a: Identity, b: Identity, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def story() -> None:

@@ -1,4 +1,4 @@
-"""The identity folder and the certificates in it: made, checked, joined, renewed, refused."""
+"""Tests creating, validating, joining and renewing identities and certificates."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ def test_renewal_is_due_from_two_thirds_of_life_and_keeps_the_time_of_joining() 
     assert renewed.serial != facts.serial
 
 
-def test_node_ids_that_are_no_host_names_get_a_certificate_without_one() -> None:
+def test_a_node_id_that_is_not_a_host_name_gets_no_dns_name() -> None:
     ca_key, ca_pem = create_ca("fleet", now=NOW)
     for node in ("gpu_7", "a..b", "a-.b"):
         certificate = issue(ca_key, ca_pem, create_csr(node)[1], node, ephemeral=False, now=NOW)
@@ -97,7 +97,7 @@ def test_an_unusable_node_name_is_never_certified(node: str) -> None:
 
 
 @pytest.mark.parametrize("csr", [b"", b"junk", b"-----BEGIN CERTIFICATE REQUEST-----\nAAAA\n", b"x" * 20_000])
-def test_a_broken_request_is_refused_in_one_sentence(csr: bytes) -> None:
+def test_a_broken_signing_request_is_refused(csr: bytes) -> None:
     ca_key, ca_pem = create_ca("fleet", now=NOW)
     with pytest.raises(CertificateError, match="signing request"):
         issue(ca_key, ca_pem, csr, "a1", ephemeral=False, now=NOW)
@@ -119,13 +119,13 @@ def test_an_authority_with_the_wrong_key_issues_nothing() -> None:
         issue(other_key, ca_pem, create_csr("a1")[1], "a1", ephemeral=False, now=NOW)
 
 
-def test_what_is_no_node_certificate_is_not_described_as_one() -> None:
+def test_describe_rejects_anything_but_a_node_certificate() -> None:
     for content in (b"", b"junk", create_ca("fleet", now=NOW)[1], b"x" * 20_000):
         with pytest.raises(CertificateError):
             describe(content)
 
 
-def test_a_signature_tells_a_namesake_authority_apart() -> None:
+def test_the_signature_distinguishes_two_cas_with_the_same_name() -> None:
     ca_key, ca_pem = create_ca("fleet", now=NOW)
     namesake = create_ca("fleet", now=NOW)[1]
     key, csr = create_csr("a1")
@@ -191,7 +191,7 @@ def test_a_missing_identity_names_both_ways_to_get_one(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("name", "mode"), [("", 0o750), ("node.key", 0o640), ("ca.key", 0o604)])
-def test_an_identity_open_to_others_is_refused_with_the_command_that_mends_it(
+def test_an_identity_readable_by_others_is_refused_with_the_chmod_command(
     issuer: Identity, name: str, mode: int
 ) -> None:
     (issuer.folder / name).chmod(mode)
@@ -217,7 +217,7 @@ def test_a_missing_file_of_an_identity_is_named(issuer: Identity, name: str) -> 
 
 
 @pytest.mark.parametrize("name", ["node.key", "ca.key", "ca.pem"])
-def test_files_that_do_not_belong_together_are_refused(tmp_path: Path, issuer: Identity, name: str) -> None:
+def test_mismatched_identity_files_are_refused(tmp_path: Path, issuer: Identity, name: str) -> None:
     other = init_identity(tmp_path / "other", "fleet", "a1", now=NOW)
     (issuer.folder / name).write_bytes((other.folder / name).read_bytes())
     with pytest.raises(IdentityError, match="right one") as refused:
@@ -225,7 +225,7 @@ def test_files_that_do_not_belong_together_are_refused(tmp_path: Path, issuer: I
     assert refused.value.reason == "mismatch"
 
 
-def test_an_expired_identity_is_refused_and_sent_to_join_anew(issuer: Identity) -> None:
+def test_an_expired_identity_is_refused_with_advice_to_rejoin(issuer: Identity) -> None:
     with pytest.raises(IdentityError, match="has expired: run `spore join") as refused:
         Identity.load(issuer.folder.parent, now=NOW + 91 * DAY_SECONDS)
     assert refused.value.reason == "expired"
@@ -236,11 +236,11 @@ def test_an_identity_of_another_cluster_or_node_than_the_hosts_file_says_is_refu
     assert Identity.load(directory, now=NOW, cluster="fleet", node="a1") == issuer
     with pytest.raises(IdentityError, match="belongs to cluster 'fleet' and the hosts file to 'fleet2'"):
         Identity.load(directory, now=NOW, cluster="fleet2")
-    with pytest.raises(IdentityError, match="is of node 'a1', not of 'a2'"):
+    with pytest.raises(IdentityError, match="belongs to node 'a1', not to 'a2'"):
         Identity.load(directory, now=NOW, node="a2")
 
 
-def test_a_join_ends_with_an_identity_that_is_no_issuer(tmp_path: Path, issuer: Identity) -> None:
+def test_a_join_creates_a_non_issuer_identity(tmp_path: Path, issuer: Identity) -> None:
     joined = join(tmp_path / "b", issuer, "b1")
     assert (joined.node, joined.cluster, joined.issuer) == ("b1", "fleet", False)
     assert sorted(path.name for path in (tmp_path / "b").iterdir()) == ["identity"]
@@ -256,7 +256,7 @@ def test_a_join_repeated_after_a_crash_has_the_same_key(tmp_path: Path) -> None:
     assert csr_key_sha256(begin_join(tmp_path, "b1")) != csr_key_sha256(first)
 
 
-def test_what_the_issuer_returns_is_checked_against_pin_key_and_name(tmp_path: Path, issuer: Identity) -> None:
+def test_the_issuers_response_is_checked_against_pin_key_and_name(tmp_path: Path, issuer: Identity) -> None:
     csr = begin_join(tmp_path / "b", "b1")
     right = issuer.issue(csr, "b1", ephemeral=False, now=NOW)
     other = init_identity(tmp_path / "other", "fleet", "a1", now=NOW)
@@ -279,9 +279,7 @@ def test_what_the_issuer_returns_is_checked_against_pin_key_and_name(tmp_path: P
     install(issuer.ca_pem, right)
 
 
-def test_joining_anew_replaces_an_identity_only_when_asked_to_and_never_an_issuer(
-    tmp_path: Path, issuer: Identity
-) -> None:
+def test_rejoining_replaces_an_identity_only_on_request_and_never_an_issuers(tmp_path: Path, issuer: Identity) -> None:
     first = join(tmp_path / "b", issuer, "b1")
     with pytest.raises(IdentityError, match="already has an identity"):
         begin_join(tmp_path / "b", "b1")
@@ -292,7 +290,7 @@ def test_joining_anew_replaces_an_identity_only_when_asked_to_and_never_an_issue
         begin_join(issuer.folder.parent, "a1", anew=True)
 
 
-def test_joining_anew_survives_a_crash_between_its_two_renames(
+def test_rejoining_survives_a_crash_between_its_two_renames(
     tmp_path: Path, issuer: Identity, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     join(tmp_path / "b", issuer, "b1")
@@ -324,13 +322,13 @@ def test_a_renewed_certificate_takes_the_place_of_the_old(tmp_path: Path, issuer
     assert fresh.facts.joined_at == joined.facts.joined_at
 
 
-def test_a_renewal_that_is_not_ours_or_no_later_is_refused_and_the_old_kept(tmp_path: Path, issuer: Identity) -> None:
+def test_a_foreign_or_shorter_renewal_is_refused_and_the_old_certificate_kept(tmp_path: Path, issuer: Identity) -> None:
     joined = join(tmp_path / "b", issuer, "b1")
     csr, later = joined.renewal_csr(), NOW + 100
     cases = [
         (issuer.issue(csr, "b2", ephemeral=False, now=later), "not for 'b1'"),
         (issuer.issue(create_csr("b1")[1], "b1", ephemeral=False, now=later), "another key"),
-        (issuer.issue(csr, "b1", ephemeral=False, now=NOW - 5), "ends before ours"),
+        (issuer.issue(csr, "b1", ephemeral=False, now=NOW - 5), "expires before ours"),
         (b"", "unusable"),
     ]
     for certificate, message in cases:
@@ -340,7 +338,7 @@ def test_a_renewal_that_is_not_ours_or_no_later_is_refused_and_the_old_kept(tmp_
 
 
 @pytest.mark.parametrize("failing", ["open", "fsync", "rename", "fchmod"])
-def test_a_failed_replacement_leaves_the_old_file_whole_and_nothing_beside_it(
+def test_a_failed_replacement_keeps_the_old_file_and_leaves_no_temp_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, failing: str
 ) -> None:
     path = tmp_path / "node.pem"
@@ -357,7 +355,7 @@ def test_a_failed_replacement_leaves_the_old_file_whole_and_nothing_beside_it(
     assert [entry.name for entry in tmp_path.iterdir()] == ["node.pem"]
 
 
-def test_a_replacement_is_synced_before_it_is_named_and_its_folder_after(
+def test_a_replacement_syncs_the_file_before_the_rename_and_the_directory_after(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     order: list[str] = []

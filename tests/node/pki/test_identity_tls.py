@@ -1,7 +1,6 @@
-"""Real handshakes over loopback: who gets in, who does not, and what each side can say about it.
+"""Tests real handshakes over loopback: which peers are accepted, and the error at each end.
 
-Under TLS 1.3 a client whose certificate is refused sees its own handshake succeed and learns the truth when it reads:
-every client here reads.
+A rejected TLS 1.3 client sees its handshake succeed and gets the error on its first read, so every client here reads.
 """
 
 from __future__ import annotations
@@ -68,7 +67,7 @@ Outcome = bytes | OSError
 
 @dataclass
 class Meeting:
-    """What came of one connection: at each end the bytes read, or the error; and whom each end saw."""
+    """The outcome of one connection at each end: the bytes read or the error, and the peer's identity."""
 
     server: Outcome
     client: Outcome
@@ -88,7 +87,7 @@ class Meeting:
 
 
 def meet(server: ssl.SSLContext, client: ssl.SSLContext | bytes) -> Meeting:
-    """One connection on which both ends handshake, send four bytes and read four; a client of bytes sends them bare."""
+    """Connect, handshake and exchange four bytes. A client given as bytes sends them without TLS."""
     meeting = Meeting(b"", b"")
 
     def listen(listener: socket.socket) -> None:
@@ -126,7 +125,7 @@ def meet(server: ssl.SSLContext, client: ssl.SSLContext | bytes) -> Meeting:
     return meeting
 
 
-def test_two_nodes_of_a_cluster_meet_and_know_each_other(a: Node, b: Node) -> None:
+def test_two_nodes_of_a_cluster_authenticate_each_other(a: Node, b: Node) -> None:
     meeting = meet(a.contexts.server(ALPN), b.contexts.client(ALPN))
     assert (meeting.server, meeting.client, meeting.alpn) == (b"tome", b"from", "spore-bulk")
     assert a.contexts.check(meeting.seen_by_server, "b").node == "b"
@@ -134,7 +133,7 @@ def test_two_nodes_of_a_cluster_meet_and_know_each_other(a: Node, b: Node) -> No
 
 
 def test_a_node_of_another_cluster_is_foreign_to_both_ends(tmp_path: Path, a: Node) -> None:
-    stranger = Node(init_identity(tmp_path / "x", "fleet", "b", now=NOW))  # even one of the same names
+    stranger = Node(init_identity(tmp_path / "x", "fleet", "b", now=NOW))  # even with the same names
     meeting = meet(a.contexts.server(ALPN), stranger.contexts.client(ALPN))
     assert meeting.client_says[0] == "foreign"
 
@@ -174,9 +173,7 @@ def test_a_certificate_from_the_future_is_refused_but_ten_minutes_of_clock_error
     assert "compare the clocks" in message
 
 
-def test_a_revoked_node_is_refused_from_the_next_handshake_on_and_may_join_anew(
-    tmp_path: Path, a: Node, b: Node
-) -> None:
+def test_a_revoked_node_is_refused_from_the_next_handshake_and_may_rejoin(tmp_path: Path, a: Node, b: Node) -> None:
     server = a.contexts.server(ALPN)
     assert meet(server, b.contexts.client(ALPN)).server == b"tome"
     a.revocations["b"] = NOW
@@ -195,7 +192,7 @@ def test_a_revoked_node_is_refused_from_the_next_handshake_on_and_may_join_anew(
     assert meet(server, again.contexts.client(ALPN)).server == b"tome"
 
 
-def test_a_listener_that_is_not_who_was_dialled_is_misnamed(a: Node, b: Node) -> None:
+def test_a_listener_other_than_the_dialled_node_is_misnamed(a: Node, b: Node) -> None:
     meeting = meet(a.contexts.server(ALPN), b.contexts.client(ALPN))
     with pytest.raises(PeerRejectedError, match="the node expected at this address is 'c'") as refused:
         b.contexts.check(meeting.seen_by_client, "c")
@@ -211,7 +208,7 @@ def test_a_client_without_a_certificate_is_anonymous(a: Node) -> None:
     assert meeting.client_says[0] in ("anonymous", "closed")
 
 
-def test_a_certificate_that_is_no_nodes_is_foreign_although_our_authority_signed_it(a: Node) -> None:
+def test_a_non_node_certificate_is_foreign_although_our_ca_signed_it(a: Node) -> None:
     with pytest.raises(PeerRejectedError) as refused:
         a.contexts.check(a.identity.ca_pem)
     assert refused.value.reason == "foreign"
@@ -221,7 +218,7 @@ def test_a_certificate_that_is_no_nodes_is_foreign_although_our_authority_signed
 
 
 @pytest.mark.parametrize("request_bytes", [b"GET / HTTP/1.1\r\nHost: a\r\n\r\n", b"POST /join HTTP/1.1\r\n\r\n"])
-def test_plain_http_is_told_apart_and_gets_nothing(a: Node, request_bytes: bytes) -> None:
+def test_plain_http_is_recognized_and_gets_no_response(a: Node, request_bytes: bytes) -> None:
     meeting = meet(a.contexts.server(ALPN), request_bytes)
     assert meeting.server_says[0] == "plaintext"
     assert "plain HTTP" in meeting.server_says[1]
@@ -295,7 +292,7 @@ def test_a_joiner_fetches_the_authority_then_speaks_only_to_the_pinned_issuer(tm
     pinned = pinned_join_context(a.identity.ca_pem, a.identity.ca_pin, "a", lambda: NOW)
     assert meet(a.contexts.join_server(), pinned).server == b"tome"
 
-    # A node of the cluster that is not the issuer, and somebody who only knows the authority's public certificate.
+    # A member that is not the issuer, and an outsider who has only the CA's public certificate.
     assert meet(b.contexts.join_server(), pinned).client_says[0] == "misnamed"
     other = Node(init_identity(tmp_path / "x", "fleet", "a", now=NOW))
     assert meet(other.contexts.join_server(), pinned).client_says[0] == "foreign"
@@ -304,7 +301,7 @@ def test_a_joiner_fetches_the_authority_then_speaks_only_to_the_pinned_issuer(tm
     assert refused.value.reason == "foreign"
 
 
-def test_asyncio_sees_a_refused_peer_as_a_failed_handshake_with_the_whole_sentence(a: Node, b: Node) -> None:
+def test_asyncio_sees_a_refused_peer_as_a_failed_handshake_with_the_full_message(a: Node, b: Node) -> None:
     a.revocations["b"] = NOW
 
     async def accept(serve: Callable[[asyncio.StreamReader, asyncio.StreamWriter], None]) -> BaseException:
@@ -406,7 +403,7 @@ def test_renewal_while_other_threads_connect_disturbs_none_of_them(a: Node, b: N
         (PeerRejectedError("revoked", "because"), "revoked"),
     ],
 )
-def test_every_failure_of_a_handshake_gets_a_reason_and_a_sentence(error: OSError, reason: str) -> None:
+def test_every_handshake_failure_gets_a_reason_and_a_message(error: OSError, reason: str) -> None:
     fault = explain_handshake_error(error)
     assert fault.reason == reason
     assert fault.message

@@ -1,4 +1,4 @@
-"""Join tokens: the word itself, and the issuer's book of them, from making to refusing."""
+"""Tests the encoding of join tokens and the issuer's token store."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def refusal(book: TokenStore, token: Token, node: str = "b1", **terms: object) -
     return refused.value.reason
 
 
-def test_a_token_is_one_word_that_says_everything_a_joiner_needs(book: TokenStore) -> None:
+def test_a_token_encodes_everything_a_joiner_needs_in_one_word(book: TokenStore) -> None:
     addresses = ("10.0.0.5:7946", "[fd00::1]:7946", "gpu-7.example.com:1")
     token = create(book, ephemeral=True, addresses=addresses)
     word = token.encode()
@@ -73,7 +73,7 @@ def test_a_token_is_one_word_that_says_everything_a_joiner_needs(book: TokenStor
     assert len(create(book).encode()) < 200
 
 
-def test_spaces_line_breaks_and_quotes_from_copying_are_forgiven(book: TokenStore) -> None:
+def test_whitespace_and_quotes_around_a_token_are_ignored(book: TokenStore) -> None:
     token = create(book)
     word = token.encode()
     assert parse_token(f"  {word[:80]}\n  {word[80:]}\r\n") == token
@@ -97,13 +97,13 @@ def test_a_cut_or_mistyped_token_is_refused_at_every_place(book: TokenStore) -> 
 
 
 @given(st.text())
-def test_arbitrary_text_is_no_token_and_raises_nothing_else(text: str) -> None:
+def test_arbitrary_text_raises_only_token_errors(text: str) -> None:
     for word in (text, "spore1-" + text):
         with pytest.raises(TokenError):
             parse_token(word)
 
 
-def test_a_joiner_with_a_hostile_word_gets_no_unusable_address(book: TokenStore) -> None:
+def test_a_token_with_an_invalid_address_is_refused(book: TokenStore) -> None:
     good = create(book)
     for address in ("", "host", "host:0", "host:70000", "ho st:1", "fe80::1:7946", "u@h:1", "h/x:1", "x" * 300 + ":1"):
         hostile = Token((address,), good.ca_pin, good.token_id, good.secret, "c", "a1", NOW, False)
@@ -111,7 +111,7 @@ def test_a_joiner_with_a_hostile_word_gets_no_unusable_address(book: TokenStore)
             parse_token(hostile.encode())
 
 
-def test_a_token_lets_in_as_often_as_it_says_and_no_more(book: TokenStore) -> None:
+def test_a_token_admits_exactly_its_number_of_uses(book: TokenStore) -> None:
     token = create(book, uses=2)
     assert redeem(book, token, "b1") == (False, False)
     assert redeem(book, token, "b2") == (False, False)
@@ -144,7 +144,7 @@ def test_a_name_outside_the_hosts_file_needs_an_ephemeral_token_and_takes_no_use
     assert redeem(book, create(book, ephemeral=True), "vast-1", listed=False) == (True, False)
 
 
-def test_the_book_survives_a_restart_and_holds_no_secret(tmp_path: Path, book: TokenStore) -> None:
+def test_the_token_store_survives_a_restart_and_holds_no_secret(tmp_path: Path, book: TokenStore) -> None:
     token = create(book, uses=2)
     redeem(book, token, "b1")
     path = tmp_path / BOOK_FILE
@@ -156,7 +156,7 @@ def test_the_book_survives_a_restart_and_holds_no_secret(tmp_path: Path, book: T
     assert refusal(reopened, token, "b3") == "used_up"
 
 
-def test_a_use_that_cannot_be_written_down_is_not_granted_and_not_taken(
+def test_a_use_that_cannot_be_saved_is_neither_granted_nor_consumed(
     book: TokenStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     token = create(book)
@@ -209,7 +209,7 @@ def test_expired_tokens_are_forgotten_after_a_week_and_the_number_is_bounded(
         ({"addresses": ("nonsense",)}, "write host:port"),
     ],
 )
-def test_unreasonable_terms_make_no_token(book: TokenStore, terms: dict[str, object], message: str) -> None:
+def test_invalid_token_parameters_are_refused(book: TokenStore, terms: dict[str, object], message: str) -> None:
     with pytest.raises(TokenError, match=message):
         create(book, **terms)  # type: ignore[arg-type]
 
@@ -217,14 +217,14 @@ def test_unreasonable_terms_make_no_token(book: TokenStore, terms: dict[str, obj
 @pytest.mark.parametrize(
     "content", ["", "{}", "[]", '{"tokens": {"a": {}}}', '{"tokens": {"a": 1}}', '{"tokens": []}', "\x00\xff"]
 )
-def test_a_damaged_book_grants_nothing_and_says_so(tmp_path: Path, book: TokenStore, content: str) -> None:
+def test_a_damaged_token_store_grants_nothing_and_raises(tmp_path: Path, book: TokenStore, content: str) -> None:
     token = create(book)
     (tmp_path / BOOK_FILE).write_text(content)
     with pytest.raises(TokenStoreDamagedError, match="is damaged: remove it"):
         redeem(book, token)
 
 
-def test_a_book_with_a_field_of_the_wrong_kind_is_damaged(tmp_path: Path, book: TokenStore) -> None:
+def test_a_token_store_with_a_mistyped_field_is_damaged(tmp_path: Path, book: TokenStore) -> None:
     token = create(book)
     path = tmp_path / BOOK_FILE
     for name, value in (("uses_left", "9"), ("ephemeral", "yes"), ("salt", "zz"), ("check", 1), ("joins", [1])):
@@ -235,7 +235,7 @@ def test_a_book_with_a_field_of_the_wrong_kind_is_damaged(tmp_path: Path, book: 
             redeem(TokenStore(tmp_path / "copy.json"), token)
 
 
-def test_the_whole_way_from_token_to_identity_is_crash_safe_for_the_joiner(tmp_path: Path) -> None:
+def test_joining_is_crash_safe_for_the_joiner(tmp_path: Path) -> None:
     issuer = init_identity(tmp_path / "a", "my-fleet", "a1", now=NOW)
     book = TokenStore(issuer.folder / BOOK_FILE)
     word = book.create(

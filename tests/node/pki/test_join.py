@@ -1,4 +1,4 @@
-"""Joining over real TLS: one token, one call; and everybody who must not get a certificate, or a secret."""
+"""Tests joining over real TLS, and that impostors get neither a certificate nor the secret."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def test_a_token_and_an_empty_folder_become_a_member_that_holds_sessions(a: Iden
     run(story)
 
 
-def test_an_ephemeral_token_lets_in_a_machine_the_hosts_file_does_not_know(a: Identity, tmp_path: Path) -> None:
+def test_an_ephemeral_token_admits_an_unlisted_machine(a: Identity, tmp_path: Path) -> None:
     async def story() -> None:
         async with Node(a) as issuer:
             assert "not in the hosts file" in await refused(issuer.token(), tmp_path / "b", "spot-1")
@@ -103,7 +103,7 @@ def test_a_refused_join_takes_no_use_of_its_token(a: Identity, tmp_path: Path) -
     run(story)
 
 
-def test_every_refusal_of_the_issuer_is_a_sentence_and_leaves_no_identity(a: Identity, tmp_path: Path) -> None:
+def test_every_rejection_by_the_issuer_has_a_message_and_leaves_no_identity(a: Identity, tmp_path: Path) -> None:
     async def story() -> None:
         async with Node(a) as issuer:
             issuer.listed |= {"b", "c", "d"}
@@ -137,7 +137,7 @@ def test_every_refusal_of_the_issuer_is_a_sentence_and_leaves_no_identity(a: Ide
     run(story)
 
 
-def test_what_is_wrong_here_is_said_before_anything_is_sent(a: Identity, tmp_path: Path) -> None:
+def test_local_problems_are_reported_before_anything_is_sent(a: Identity, tmp_path: Path) -> None:
     async def story() -> None:
         async with Node(a) as issuer:
             issuer.listed.add("b")
@@ -174,7 +174,7 @@ def test_a_join_cut_short_can_be_repeated_without_another_use(
     run(story)
 
 
-def test_another_hosts_file_that_was_there_is_kept_aside(a: Identity, tmp_path: Path) -> None:
+def test_a_different_existing_hosts_file_is_backed_up(a: Identity, tmp_path: Path) -> None:
     async def story() -> None:
         async with Node(a) as issuer:
             issuer.listed.add("b")
@@ -187,7 +187,7 @@ def test_another_hosts_file_that_was_there_is_kept_aside(a: Identity, tmp_path: 
     run(story)
 
 
-def test_a_revoked_node_that_joins_anew_is_let_in_again(a: Identity, tmp_path: Path) -> None:
+def test_a_revoked_node_that_rejoins_is_admitted(a: Identity, tmp_path: Path) -> None:
     async def story() -> None:
         async with Node(a) as issuer:
             issuer.listed.add("b")
@@ -273,7 +273,7 @@ def test_another_member_of_the_cluster_is_not_the_issuer_and_never_sees_the_secr
 
 
 def check_unheard(token: str, heard: list[bytes], *, asked: int) -> None:
-    """The impostor saw the question for the authority and nothing after it."""
+    """Check that the impostor received only the request for the CA certificate."""
     secret = parse_token(token).secret
     everything = b"".join(heard)
     assert sum(piece.startswith(b"GET /v1/ca") for piece in heard) == asked
@@ -299,16 +299,16 @@ def test_the_next_address_is_tried_after_an_impostor(a: Identity, tmp_path: Path
 @pytest.mark.parametrize(
     "answer", [b"", b"nonsense", b"-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n"]
 )
-def test_an_endpoint_that_is_no_issuer_is_named_as_such(a: Identity, tmp_path: Path, answer: bytes) -> None:
+def test_an_endpoint_that_is_not_an_issuer_is_reported(a: Identity, tmp_path: Path, answer: bytes) -> None:
     async def story() -> None:
         async with Node(a) as issuer:
             with impostor(a, answer) as (address, _):
-                assert "is no issuer" in await refused(issuer.token(addresses=[address]), tmp_path / "b")
+                assert "is not an issuer" in await refused(issuer.token(addresses=[address]), tmp_path / "b")
 
     run(story)
 
 
-# --- strangers at the join endpoint ---------------------------------------------------------------------------------
+# Unauthenticated clients of the join endpoint
 
 
 def good_body(token: str, request: bytes, **changed: Any) -> bytes:
@@ -317,7 +317,7 @@ def good_body(token: str, request: bytes, **changed: Any) -> bytes:
     return json.dumps({**fields, **changed}).encode()
 
 
-def test_malformed_requests_are_refused_with_a_sentence(a: Identity) -> None:
+def test_malformed_requests_are_refused_with_a_message(a: Identity) -> None:
     _, csr = create_csr("b")
 
     async def story() -> None:
@@ -347,7 +347,7 @@ def test_malformed_requests_are_refused_with_a_sentence(a: Identity) -> None:
     run(story)
 
 
-def test_guessing_is_slowed_down_and_the_right_secret_waits_too(a: Identity) -> None:
+def test_failed_joins_are_rate_limited_even_for_the_right_secret(a: Identity) -> None:
     _, csr = create_csr("b")
 
     async def story() -> None:
@@ -364,7 +364,7 @@ def test_guessing_is_slowed_down_and_the_right_secret_waits_too(a: Identity) -> 
     run(story)
 
 
-def test_without_the_secret_nobody_learns_which_names_are_taken(a: Identity) -> None:
+def test_names_in_use_are_not_revealed_without_the_secret(a: Identity) -> None:
     _, csr = create_csr("b")
 
     async def story() -> None:
@@ -386,12 +386,12 @@ def test_without_the_secret_nobody_learns_which_names_are_taken(a: Identity) -> 
     ],
     ids=["half a head", "half a body"],
 )
-def test_a_joiner_who_says_nothing_is_closed(
+def test_a_silent_joiner_is_disconnected(
     a: Identity, monkeypatch: pytest.MonkeyPatch, bound: str, said: bytes, answer: bytes
 ) -> None:
     monkeypatch.setattr(
         f"node.enrollment.issuer.{bound}", 0.2
-    )  # one at a time: a head that comes late is no half a body
+    )  # one at a time, because late headers are not a partial body
 
     def wait_for_the_end(port: int) -> bytes:
         with plain_socket(port) as raw, unverified_join_context().wrap_socket(raw) as tls:
@@ -406,7 +406,7 @@ def test_a_joiner_who_says_nothing_is_closed(
     run(story)
 
 
-def test_a_damaged_book_grants_nothing_and_says_so(a: Identity, tmp_path: Path) -> None:
+def test_a_damaged_token_store_grants_nothing_and_is_reported(a: Identity, tmp_path: Path) -> None:
     async def story() -> None:
         async with Node(a) as issuer:
             issuer.listed.add("b")
@@ -426,7 +426,7 @@ def test_an_issuer_whose_disk_fails_says_so_and_takes_no_use_of_the_token(a: Ide
             issuer.listed.add("b")
             token = issuer.token()
             whole, issuer.hosts_file = issuer.hosts_file, fail
-            assert "the issuer failed at its own files" in await refused(token, tmp_path / "b")
+            assert "the issuer could not access its own files" in await refused(token, tmp_path / "b")
             assert "Input/output error" in issuer.told("join-failed")[0]
             issuer.hosts_file = whole
             assert (await join(token, tmp_path / "c")).identity.node == "b"
@@ -434,7 +434,7 @@ def test_an_issuer_whose_disk_fails_says_so_and_takes_no_use_of_the_token(a: Ide
     run(story)
 
 
-def test_the_issuer_decides_alone_with_its_book_and_its_clock(a: Identity, tmp_path: Path) -> None:
+def test_the_issuer_needs_only_its_token_store_and_clock(a: Identity, tmp_path: Path) -> None:
     book = TokenStore(tmp_path / "book.json")
     token = parse_token(
         book.create(
@@ -454,7 +454,7 @@ def test_the_issuer_decides_alone_with_its_book_and_its_clock(a: Identity, tmp_p
     csr = begin_join(tmp_path / "b", "b")
     request = JoinRequest(token.token_id, token.secret, "b", csr)
     assert issuer.join(request)
-    assert issuer.join(request)  # asked again with the same key: the same join
+    assert issuer.join(request)  # a retry with the same key is the same join
     other = JoinRequest(token.token_id, token.secret, "b", create_csr("b")[1])
     with pytest.raises(JoinRejectedError, match="no uses left"):
         issuer.join(other)

@@ -1,4 +1,4 @@
-"""A node's folder on a machine with several accounts: strangers read nothing in it and lock nothing."""
+"""Tests that other accounts on the machine can neither read nor lock anything in a node's data directory."""
 
 from __future__ import annotations
 
@@ -33,14 +33,14 @@ def modes_in(folder: Path) -> dict[str, int]:
     return {path.name: mode(path) for path in folder.iterdir()}
 
 
-def test_a_new_folder_lets_others_pass_and_neither_list_nor_write(tmp_path: Path, umask: int) -> None:
+def test_other_users_can_traverse_a_new_directory_but_not_list_or_write_it(tmp_path: Path, umask: int) -> None:
     init_identity(tmp_path / "first", "fleet", "a", now=NOW)
     begin_join(tmp_path / "second", "b")
     assert {mode(tmp_path / name) for name in ("first", "second")} == {0o751 & ~umask}
     assert mode(tmp_path / "first/identity") == 0o700
 
 
-def test_the_manifest_and_what_sqlite_has_beside_it_are_private(tmp_path: Path) -> None:
+def test_the_manifest_and_its_sidecars_are_private(tmp_path: Path) -> None:
     path = tmp_path / "manifest.db"
 
     async def modes() -> dict[str, int]:
@@ -57,7 +57,7 @@ def test_the_manifest_and_what_sqlite_has_beside_it_are_private(tmp_path: Path) 
     assert mode(path) == 0o600
 
 
-def test_a_lock_that_others_could_open_is_closed_to_them(tmp_path: Path) -> None:
+def test_a_world_readable_lock_file_is_made_private(tmp_path: Path) -> None:
     (tmp_path / "lock").touch()
     for path in (tmp_path / "lock", tmp_path / "new"):
         with open_lock(path):

@@ -1,4 +1,4 @@
-"""Whoever was away for longer than deletes are remembered joins anew: nothing rises from its grave, nothing is lost."""
+"""Tests that a node that was down longer than tombstones last can rejoin without resurrecting or losing data."""
 
 from __future__ import annotations
 
@@ -28,12 +28,12 @@ DAY_MS = 24 * 3600 * 1000
 GONE, KEPT, LATE = "model/gone.pth", "model/kept.pth", "npz/late.npz"
 
 
-# --- in virtual time: four nodes, of which one is away for 125 days ---
+# In virtual time: four nodes, one of which is down for 125 days
 
 
 @pytest.fixture
 def world() -> World:
-    """Both artifacts are everywhere; then the last node is cut off, accepts something, and dies."""
+    """Replicate both artifacts everywhere. The last node is then partitioned, ingests another one, and dies."""
     options = Options(nodes=4, operations=0)
     world = World(options, invent_fleet(Random(1), 4, Shape()), 1)
     for node in world.nodes.values():
@@ -69,18 +69,18 @@ def away_node(world: World) -> SimNode:
 
 
 def after_125_days(world: World) -> None:
-    """Everybody else has been restarted meanwhile, as clocks move in this simulator."""
+    """Advance the time, which in this simulator restarts all other nodes."""
     for node in world.nodes.values():
         node.clock_offset_ms += 125 * DAY_MS
         if node is not away_node(world):
             node.crash(power=False)
             node.start()
     world.schedule.run_until(world.schedule.now_ms + 60_000)
-    assert all(versions(node, GONE) == () for node in world.nodes.values() if node.up)  # the tombstone has gone, too
+    assert all(versions(node, GONE) == () for node in world.nodes.values() if node.up)  # the tombstone has expired too
     world.around.network.partition({})
 
 
-def test_a_node_that_joins_anew_brings_nothing_back_to_life_and_delivers_what_it_owed(world: World) -> None:
+def test_a_rejoining_node_resurrects_nothing_and_replicates_its_pending_artifacts(world: World) -> None:
     after_125_days(world)
     away_node(world).disk.forget_cluster()
     away_node(world).start()
@@ -98,8 +98,8 @@ def test_a_node_that_joins_anew_brings_nothing_back_to_life_and_delivers_what_it
     assert world.oracle.violations == []
 
 
-def test_without_joining_anew_what_was_deleted_would_rise(world: World) -> None:
-    """Or the test above proves nothing."""
+def test_without_rejoining_a_deleted_artifact_would_reappear(world: World) -> None:
+    """This is the control for the previous test."""
     after_125_days(world)
     away_node(world).start()
     world.schedule.run_until(world.schedule.now_ms + 60_000)
@@ -110,7 +110,7 @@ def test_without_joining_anew_what_was_deleted_would_rise(world: World) -> None:
 
 
 def manifest_rows(folder: Path, node: NodeId) -> tuple[Place, ...]:
-    """Write a manifest with rows of all kinds; the places in it."""
+    """Write a manifest with rows of every type, and return its locations."""
     place = Place("models/a.pth", b"d" * 32, 1, 2, 3, 4)
     own = Record("model/a.pth", 7 << 16, node, b"d" * 32, b"b" * 32, 3)
     gone = replace(own, name="model/b.pth", state=State.DELETED)
@@ -135,7 +135,7 @@ def check_forgotten(folder: Path, node: NodeId, places: tuple[Place, ...]) -> No
             assert manifest.members() == ()
             assert manifest.sketch().fold() == (0, 0)
             assert manifest.places(b"d" * 32) == places
-            assert manifest.last_hlc() == 8 << 16  # nothing new is said below what was once said
+            assert manifest.last_hlc() == 8 << 16  # new timestamps never fall below earlier ones
             assert manifest.boot == 2
             assert not manifest.scanned()
             assert (await manifest.queries.totals()).kinds == ()
@@ -146,13 +146,13 @@ def check_forgotten(folder: Path, node: NodeId, places: tuple[Place, ...]) -> No
 
 
 @pytest.mark.parametrize("node", ["b", "copy-of-b"])
-def test_a_manifest_forgets_the_cluster_and_keeps_its_disk_under_whatever_name(tmp_path: Path, node: NodeId) -> None:
+def test_forgetting_the_cluster_keeps_local_locations_under_any_node_name(tmp_path: Path, node: NodeId) -> None:
     places = manifest_rows(tmp_path, "b")
     assert forget_cluster(tmp_path / "manifest.db", node) == 2
     check_forgotten(tmp_path, node, places)
 
 
-def test_where_there_is_no_manifest_there_is_nothing_to_forget(tmp_path: Path) -> None:
+def test_forgetting_the_cluster_without_a_manifest_does_nothing(tmp_path: Path) -> None:
     assert forget_cluster(tmp_path / "manifest.db", "b") == 0
     assert list(tmp_path.iterdir()) == []
 

@@ -1,4 +1,4 @@
-"""The authority is replaced while the cluster runs: whoever keeps up with the steps meets all others at all times."""
+"""Tests CA rotation: nodes that renew after each step can always connect to each other."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.node.pki.test_identity_tls import ALPN, NOW, Node, joined, meet
 
 
 class Fleet:
-    """An issuer and two members; `renew` is what a renewal does, without the network."""
+    """An issuer and two members. `renew` performs a renewal without the network."""
 
     def __init__(self, folder: Path) -> None:
         from node.pki.identity import init_identity
@@ -60,7 +60,7 @@ def fleet(tmp_path: Path) -> Fleet:
     return Fleet(tmp_path)
 
 
-def test_all_nodes_meet_at_every_moment_and_in_the_end_only_the_new_authority_counts(fleet: Fleet) -> None:
+def test_all_nodes_connect_throughout_and_finally_trust_only_the_new_ca(fleet: Fleet) -> None:
     old = fleet.identity("a").ca_pin
     for step in ("begin", "switch", "end"):
         fleet.step(step)
@@ -75,7 +75,7 @@ def test_all_nodes_meet_at_every_moment_and_in_the_end_only_the_new_authority_co
     assert describe(fleet.identity("b").certificate_pem).joined_at == NOW
 
 
-def test_whoever_missed_the_switch_is_refused_by_all_at_the_end(fleet: Fleet) -> None:
+def test_a_node_that_missed_the_switch_is_refused_after_the_end(fleet: Fleet) -> None:
     fleet.step("begin")
     fleet.renew("b", "c")
     fleet.step("switch")
@@ -85,10 +85,10 @@ def test_whoever_missed_the_switch_is_refused_by_all_at_the_end(fleet: Fleet) ->
     fleet.renew("b")
     meeting = meet(fleet.contexts("b").server(ALPN), fleet.contexts("c").client(ALPN))
     assert meeting.server_says[0] == "foreign"
-    assert "was retired; it must join anew" in meeting.server_says[1]
+    assert "was retired; it must rejoin" in meeting.server_says[1]
 
 
-def test_whoever_missed_the_beginning_trusts_no_authority_of_the_answer(fleet: Fleet) -> None:
+def test_a_node_that_missed_the_beginning_trusts_none_of_the_returned_cas(fleet: Fleet) -> None:
     own = fleet.identity("c")
     for step in ("begin", "switch", "end"):
         fleet.step(step)
@@ -101,7 +101,7 @@ def test_whoever_missed_the_beginning_trusts_no_authority_of_the_answer(fleet: F
     assert fleet.contexts("c").reload() == own
 
 
-def test_an_authority_that_comes_without_one_we_trust_is_not_taken(fleet: Fleet, tmp_path: Path) -> None:
+def test_a_new_ca_without_an_already_trusted_one_is_refused(fleet: Fleet, tmp_path: Path) -> None:
     own, stranger = fleet.identity("b"), Fleet(tmp_path / "other").identity("a")
     renewed = stranger.issue(own.renewal_csr(), "b", ephemeral=False, now=NOW + 60)
     with pytest.raises(IdentityError, match="trusts none"):
@@ -110,7 +110,7 @@ def test_an_authority_that_comes_without_one_we_trust_is_not_taken(fleet: Fleet,
         replace_certificate(own, renewed, now=NOW + 60)
 
 
-def test_the_steps_come_in_their_order_and_each_may_be_repeated(fleet: Fleet) -> None:
+def test_the_steps_are_ordered_and_idempotent(fleet: Fleet) -> None:
     directory = fleet.identity("a").folder.parent
     with pytest.raises(IdentityError, match="spore rotate begin"):
         rotation.switch(directory, now=NOW)
@@ -130,12 +130,12 @@ def test_the_steps_come_in_their_order_and_each_may_be_repeated(fleet: Fleet) ->
     assert not rotation.state(fleet.identity("a"))["next"]
 
 
-def test_a_member_cannot_begin_it(fleet: Fleet) -> None:
+def test_a_non_issuer_cannot_begin_a_rotation(fleet: Fleet) -> None:
     with pytest.raises(IdentityError, match="run this on an issuer"):
         rotation.begin(fleet.identity("b").folder.parent, now=NOW)
 
 
-def test_who_joins_during_a_roll_over_gets_both_authorities(fleet: Fleet, tmp_path: Path) -> None:
+def test_a_node_that_joins_during_a_rotation_gets_both_cas(fleet: Fleet, tmp_path: Path) -> None:
     fleet.step("begin")
     fleet.renew("b", "c")
     fleet.nodes["d"] = Node(joined(tmp_path / "d", fleet.identity("a"), "d"))
@@ -158,9 +158,9 @@ def test_a_token_pins_the_authority_that_signs(fleet: Fleet) -> None:
 def test_a_crash_between_the_files_of_a_renewal_leaves_a_whole_identity(
     fleet: Fleet, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The authorities are widened, the certificate replaced, the authorities narrowed: cut off before each.
+    """Crash before each step: adding CAs, replacing the certificate, and removing CAs.
 
-    The node was an issuer once: the key that it kept goes with the old authority.
+    The node is a former issuer, so its old CA key must be deleted with the old CA.
     """
     from node.pki import identity as module
 

@@ -1,4 +1,4 @@
-"""Notices of the end: each provider's service is asked as it wants to be, and what it says becomes one value."""
+"""Tests the sources of preemption notices against mock metadata services, and the shutdown schedule."""
 
 import threading
 from collections.abc import Iterator
@@ -35,9 +35,9 @@ def aws() -> Iterator[tuple[AwsService, Aws]]:
         yield service, Aws(Metadata(url))
 
 
-def test_aws_says_nothing_until_there_is_something_to_say(aws: tuple[AwsService, Aws]) -> None:
+def test_aws_gives_no_notice_by_default(aws: tuple[AwsService, Aws]) -> None:
     _, source = aws
-    assert source.look() == Seen(None, "AWS calls it a spot instance")
+    assert source.look() == Seen(None, "AWS reports that it is a spot instance")
 
 
 def test_aws_names_the_action_and_its_time(aws: tuple[AwsService, Aws]) -> None:
@@ -47,13 +47,13 @@ def test_aws_names_the_action_and_its_time(aws: tuple[AwsService, Aws]) -> None:
     assert seen == Coming(NOON, "AWS will terminate this instance at 2026-09-21T14:13:20Z")
 
 
-def test_a_machine_that_hibernates_goes_on_and_so_does_its_agent(aws: tuple[AwsService, Aws]) -> None:
+def test_hibernation_is_a_notice_without_a_deadline(aws: tuple[AwsService, Aws]) -> None:
     service, source = aws
     service.put(ACTION, '{"action": "hibernate", "time": "2026-09-21T14:13:20Z"}')
-    assert source.look().coming == Coming(None, "AWS hibernates this instance; all its processes go on when it wakes")
+    assert source.look().coming == Coming(None, "AWS will hibernate this instance; its processes resume when it wakes")
 
 
-def test_a_rebalance_recommendation_of_aws_has_no_time(aws: tuple[AwsService, Aws]) -> None:
+def test_an_aws_rebalance_recommendation_has_no_deadline(aws: tuple[AwsService, Aws]) -> None:
     service, source = aws
     service.put(REBALANCE, '{"noticeTime": "2026-09-21T14:13:20Z"}')
     seen = source.look().coming
@@ -61,7 +61,7 @@ def test_a_rebalance_recommendation_of_aws_has_no_time(aws: tuple[AwsService, Aw
     assert seen.at is None
 
 
-def test_one_token_of_aws_serves_many_questions_and_a_refused_one_is_replaced(aws: tuple[AwsService, Aws]) -> None:
+def test_an_aws_token_is_reused_and_replaced_when_rejected(aws: tuple[AwsService, Aws]) -> None:
     service, source = aws
     for _ in range(3):
         source.look()
@@ -72,21 +72,21 @@ def test_one_token_of_aws_serves_many_questions_and_a_refused_one_is_replaced(aw
     assert {method for method, path in service.asked if path.endswith("token")} == {"PUT"}
 
 
-def test_an_instance_of_aws_that_is_no_spot_one_is_not_called_one(aws: tuple[AwsService, Aws]) -> None:
+def test_an_on_demand_aws_instance_is_not_reported_as_spot(aws: tuple[AwsService, Aws]) -> None:
     service, source = aws
     service.put("/latest/meta-data/instance-life-cycle", "on-demand")
     assert source.look().spot == ""
 
 
 @pytest.mark.parametrize("text", ["<html>", "[]", '"x"', ""])
-def test_what_aws_says_unreadably_is_trouble_and_no_notice(aws: tuple[AwsService, Aws], text: str) -> None:
+def test_an_unreadable_aws_response_is_an_error_and_not_a_notice(aws: tuple[AwsService, Aws], text: str) -> None:
     service, source = aws
     service.put(ACTION, text)
     with pytest.raises(SourceError, match="cannot be read"):
         source.look()
 
 
-def test_a_service_that_fails_or_is_gone_is_trouble() -> None:
+def test_a_failing_or_absent_service_is_an_error() -> None:
     service = AwsService()
     with serving(service) as url:
         source = Aws(Metadata(url))
@@ -98,7 +98,7 @@ def test_a_service_that_fails_or_is_gone_is_trouble() -> None:
         source.look()
 
 
-def test_a_service_that_is_slow_is_trouble_and_not_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_slow_service_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("node.preemption.aws.ASK_SECONDS_MAX", 0.2)
     service = AwsService()
     service.delay_seconds = 3.0
@@ -125,12 +125,12 @@ def gcp() -> Iterator[tuple[GcpService, Gcp]]:
         yield service, Gcp(Metadata(url), wait_seconds=20, clock=lambda: NOON)
 
 
-def test_gcp_answers_at_once_when_first_asked(gcp: tuple[GcpService, Gcp]) -> None:
+def test_the_first_gcp_poll_returns_at_once(gcp: tuple[GcpService, Gcp]) -> None:
     _, source = gcp
-    assert source.look() == Seen(None, "GCP calls it preemptible")
+    assert source.look() == Seen(None, "GCP reports that it is preemptible")
 
 
-def test_gcp_is_waited_for_until_it_changes(gcp: tuple[GcpService, Gcp]) -> None:
+def test_later_gcp_polls_wait_for_a_change(gcp: tuple[GcpService, Gcp]) -> None:
     service, source = gcp
     source.look()
     threading.Timer(0.3, service.put, (PREEMPTED, "TRUE")).start()
@@ -139,17 +139,17 @@ def test_gcp_is_waited_for_until_it_changes(gcp: tuple[GcpService, Gcp]) -> None
     assert coming.at == NOON + 30
     (path,) = [asked for _, asked in service.asked if "wait_for_change" in asked]
     assert "wait_for_change=true" in path
-    assert f"last_etag={service.etag(PREEMPTED)}" not in path  # it named the one before
+    assert f"last_etag={service.etag(PREEMPTED)}" not in path  # it passed the previous ETag
 
 
-def test_a_change_of_gcp_between_two_questions_is_not_missed(gcp: tuple[GcpService, Gcp]) -> None:
+def test_a_gcp_change_between_two_polls_is_not_missed(gcp: tuple[GcpService, Gcp]) -> None:
     service, source = gcp
     source.look()
     service.put(PREEMPTED, "TRUE")
     assert source.look().coming is not None
 
 
-def test_the_end_does_not_move_when_gcp_repeats_itself(gcp: tuple[GcpService, Gcp]) -> None:
+def test_a_repeated_gcp_notice_keeps_its_deadline(gcp: tuple[GcpService, Gcp]) -> None:
     service, source = gcp
     service.put(PREEMPTED, "TRUE")
     first = source.look().coming
@@ -158,7 +158,7 @@ def test_the_end_does_not_move_when_gcp_repeats_itself(gcp: tuple[GcpService, Gc
     assert source.look().coming == first
 
 
-def test_a_wait_without_change_ends_and_says_nothing(gcp: tuple[GcpService, Gcp]) -> None:
+def test_a_gcp_poll_without_a_change_returns_no_notice(gcp: tuple[GcpService, Gcp]) -> None:
     _, source = gcp
     source.look()
     source.wait_seconds = 1
@@ -166,7 +166,7 @@ def test_a_wait_without_change_ends_and_says_nothing(gcp: tuple[GcpService, Gcp]
 
 
 def test_gcp_stops_a_machine_with_gpus_for_host_maintenance(gcp: tuple[GcpService, Gcp]) -> None:
-    """Within an hour: the moment is not known."""
+    """It happens within an hour, at an unknown time."""
     service, source = gcp
     service.put(MAINTENANCE, "TERMINATE_ON_HOST_MAINTENANCE")
     coming = source.look().coming
@@ -176,13 +176,13 @@ def test_gcp_stops_a_machine_with_gpus_for_host_maintenance(gcp: tuple[GcpServic
 
 
 @pytest.mark.parametrize("value", ["MIGRATE_ON_HOST_MAINTENANCE", None])
-def test_a_machine_of_gcp_that_moves_while_it_runs_stays(gcp: tuple[GcpService, Gcp], value: str | None) -> None:
+def test_a_gcp_live_migration_is_not_a_notice(gcp: tuple[GcpService, Gcp], value: str | None) -> None:
     service, source = gcp
     service.put(MAINTENANCE, value)
     assert source.look().coming is None
 
 
-def test_who_answers_without_the_flavour_is_not_gcp(gcp: tuple[GcpService, Gcp]) -> None:
+def test_a_response_without_the_flavor_header_is_rejected(gcp: tuple[GcpService, Gcp]) -> None:
     service, source = gcp
     service.flavour = "Vanilla"
     with pytest.raises(SourceError, match="not the metadata server"):
@@ -199,16 +199,16 @@ def azure() -> Iterator[tuple[AzureService, Azure]]:
         yield service, Azure(Metadata(url), clock=lambda: NOON)
 
 
-def test_azure_says_when_it_evicts_this_machine(azure: tuple[AzureService, Azure]) -> None:
+def test_an_azure_eviction_has_its_deadline(azure: tuple[AzureService, Azure]) -> None:
     service, source = azure
-    assert source.look() == Seen(None, "Azure calls it a spot machine")
+    assert source.look() == Seen(None, "Azure reports that it is a spot VM")
     service.preempt("gpu_7", not_before="Mon, 21 Sep 2026 14:13:20 GMT")
     seen = source.look().coming
     assert seen is not None
     assert seen.at == NOON
 
 
-def test_what_azure_does_to_other_machines_and_other_events_are_no_notice(azure: tuple[AzureService, Azure]) -> None:
+def test_azure_events_for_other_machines_and_harmless_events_are_ignored(azure: tuple[AzureService, Azure]) -> None:
     service, source = azure
     service.preempt("gpu_8", not_before="Mon, 21 Sep 2026 14:13:20 GMT")
     service.preempt("gpu_7", not_before="Mon, 21 Sep 2026 14:13:20 GMT", EventType="Freeze")
@@ -216,8 +216,8 @@ def test_what_azure_does_to_other_machines_and_other_events_are_no_notice(azure:
 
 
 @pytest.mark.parametrize("kind", ["Redeploy", "Terminate"])
-def test_azure_ends_a_disk_or_a_machine_in_other_ways_too(azure: tuple[AzureService, Azure], kind: str) -> None:
-    """Announced minutes or days before: a danger at first, an end when it is near."""
+def test_azure_redeploy_and_terminate_events_are_notices(azure: tuple[AzureService, Azure], kind: str) -> None:
+    """They are announced minutes or days ahead, and get a deadline only when they are near."""
     service, source = azure
     service.preempt("gpu_7", not_before="Mon, 21 Sep 2026 14:23:20 GMT", EventType=kind)
     first = source.look().coming
@@ -228,7 +228,7 @@ def test_azure_ends_a_disk_or_a_machine_in_other_ways_too(azure: tuple[AzureServ
     assert source.look().coming == Coming(NOON + 600, first.why)
 
 
-def test_the_first_of_several_events_of_azure_decides(azure: tuple[AzureService, Azure]) -> None:
+def test_the_earliest_azure_event_decides(azure: tuple[AzureService, Azure]) -> None:
     service, source = azure
     service.preempt("gpu_7", not_before="Mon, 21 Sep 2026 14:23:20 GMT", EventId="A2", EventType="Redeploy")
     service.preempt("gpu_7", not_before="Mon, 21 Sep 2026 14:13:50 GMT")
@@ -237,7 +237,7 @@ def test_the_first_of_several_events_of_azure_decides(azure: tuple[AzureService,
     assert seen.at == NOON + 30
 
 
-def test_an_event_of_azure_that_has_started_keeps_the_time_it_named(azure: tuple[AzureService, Azure]) -> None:
+def test_a_started_azure_event_keeps_its_deadline(azure: tuple[AzureService, Azure]) -> None:
     service, source = azure
     service.preempt("gpu_7", not_before="Mon, 21 Sep 2026 14:13:20 GMT")
     source.look()
@@ -247,7 +247,7 @@ def test_an_event_of_azure_that_has_started_keeps_the_time_it_named(azure: tuple
     assert seen.at == NOON
 
 
-def test_an_event_of_azure_without_a_time_leaves_thirty_seconds(azure: tuple[AzureService, Azure]) -> None:
+def test_an_azure_event_without_a_time_gets_thirty_seconds(azure: tuple[AzureService, Azure]) -> None:
     service, source = azure
     service.preempt("gpu_7", not_before="")
     first = source.look().coming
@@ -255,16 +255,16 @@ def test_an_event_of_azure_without_a_time_leaves_thirty_seconds(azure: tuple[Azu
     assert first == source.look().coming == Coming(NOON + 30, first.why if first else "")
 
 
-def test_the_first_question_to_azure_has_patience(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_first_azure_request_has_a_long_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     """It switches the service on, and may take two minutes."""
     monkeypatch.setattr("node.preemption.azure.ASK_SECONDS_MAX", 0.3)
     service = AzureService()
     service.first_seconds = 1.0
     with serving(service) as url:
-        assert Azure(Metadata(url), _name="gpu_7").look().coming is None  # asked for its events alone
+        assert Azure(Metadata(url), _name="gpu_7").look().coming is None  # only the events are requested
 
 
-def test_a_document_of_azure_that_is_none_is_trouble(azure: tuple[AzureService, Azure]) -> None:
+def test_an_invalid_azure_document_is_an_error(azure: tuple[AzureService, Azure]) -> None:
     service, source = azure
     service.events.append({"EventType": "Preempt"})
     with pytest.raises(SourceError, match="cannot be read"):
@@ -274,14 +274,14 @@ def test_a_document_of_azure_that_is_none_is_trouble(azure: tuple[AzureService, 
 # --- hooks ---
 
 
-def test_a_file_says_that_the_end_is_coming_and_how_soon(tmp_path: Path) -> None:
+def test_a_notice_file_gives_a_notice_and_its_remaining_time(tmp_path: Path) -> None:
     path = tmp_path / "notice"
     hook = FileHook(path, 60.0, clock=lambda: NOON)
     assert hook.look() == Seen()
     path.write_text("90\n")
-    assert hook.look().coming == Coming(NOON + 90, f"{path} says that this machine will be taken away")
+    assert hook.look().coming == Coming(NOON + 90, f"{path} says that this machine will be preempted")
     hook.clock = lambda: NOON + 30
-    assert hook.look().coming == Coming(NOON + 90, f"{path} says that this machine will be taken away")
+    assert hook.look().coming == Coming(NOON + 90, f"{path} says that this machine will be preempted")
     path.unlink()
     assert hook.look() == Seen()
 
@@ -295,19 +295,19 @@ def test_a_file_without_a_time_means_the_default(tmp_path: Path, text: str) -> N
 
 
 @pytest.mark.parametrize(("command", "left"), [("exit 0", 60), ("echo 25; echo more", 25)])
-def test_a_command_that_ends_with_0_says_that_the_end_is_coming(command: str, left: float) -> None:
+def test_a_command_that_exits_with_0_gives_a_notice(command: str, left: float) -> None:
     coming = CommandHook(command, 60.0, clock=lambda: NOON).look().coming
     assert coming is not None
     assert coming.at == NOON + left
 
 
-def test_a_command_that_ends_with_1_says_nothing_and_any_other_end_is_trouble() -> None:
+def test_exit_code_1_gives_no_notice_and_other_codes_are_errors() -> None:
     assert CommandHook("exit 1", 60.0).look() == Seen()
     with pytest.raises(SourceError, match="ended with 7"):
         CommandHook("exit 7", 60.0).look()
 
 
-# --- where we are ---
+# Provider detection
 
 
 def firmware(folder: Path, **files: str) -> Path:
@@ -331,14 +331,14 @@ def firmware(folder: Path, **files: str) -> Path:
         ({}, {}, "", None),
     ],
 )
-def test_firmware_and_environment_say_where_we_are(
+def test_the_provider_is_detected_from_firmware_and_environment(
     tmp_path: Path, files: dict[str, str], environment: dict[str, str], provider: str, seconds: float | None
 ) -> None:
     found = detect(environment, firmware(tmp_path, **files))
     assert (found.provider, found.flush_seconds) == (provider, seconds)
 
 
-def test_what_can_vanish_by_itself_is_known_with_the_reason(tmp_path: Path) -> None:
+def test_ephemeral_machines_are_detected_with_a_reason(tmp_path: Path) -> None:
     assert "RUNPOD_POD_ID" in detect({"RUNPOD_POD_ID": "x"}, tmp_path).ephemeral
     assert "VAST_" in detect({"VAST_CONTAINERLABEL": "C.1"}, tmp_path).ephemeral
     assert "SLURM_JOB_ID" in detect({"SLURM_JOB_ID": "9"}, tmp_path).ephemeral
@@ -359,7 +359,7 @@ def test_a_service_is_asked_only_where_its_provider_is_known() -> None:
     assert list(sources_for("vast", hooks)) == ["file", "command"]
 
 
-def test_a_time_that_is_none_is_refused_with_a_sentence() -> None:
+def test_an_invalid_notice_period_is_refused() -> None:
     with pytest.raises(ValueError, match="SPORE_NOTICE_SECONDS='soon'"):
         notice_seconds({"SPORE_NOTICE_SECONDS": "soon"})
 
@@ -370,11 +370,11 @@ def test_both_forms_of_dates_are_read(text: str) -> None:
     assert read_time("whenever") is None
 
 
-# --- watching ---
+# Polling
 
 
 class Script:
-    """A source that says one thing after the other, then waits."""
+    """A source that returns scripted results and then blocks."""
 
     def __init__(self, *steps: Seen | str) -> None:
         self.steps = list(steps)
@@ -406,13 +406,13 @@ def watched(monkeypatch: pytest.MonkeyPatch, *steps: Seen | str) -> tuple[list[o
     return coming, spots, reports
 
 
-def test_what_a_source_says_is_handed_over_when_it_changes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_changes_of_a_source_are_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     soon, later = Coming(NOON, "soon"), Coming(NOON + 9, "later")
     coming, _, _ = watched(monkeypatch, Seen(), Seen(soon), Seen(soon), Seen(later), Seen())
     assert coming == [soon, later, None]
 
 
-def test_trouble_is_reported_once_and_so_is_its_end(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_failure_and_its_recovery_are_each_logged_once(monkeypatch: pytest.MonkeyPatch) -> None:
     _, _, reports = watched(monkeypatch, Seen(), "it is away", "it is away", "it is still away", Seen())
     assert [(report.level, report.event) for report in reports] == [
         ("warning", "notices_blind"),
@@ -420,7 +420,7 @@ def test_trouble_is_reported_once_and_so_is_its_end(monkeypatch: pytest.MonkeyPa
     ]
 
 
-def test_what_cannot_be_read_is_known_while_it_lasts(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_unreadable_source_is_listed_until_it_recovers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(monitor, "TROUBLE_SECONDS", 0.0)
     script = Script(Seen(), "it is away", Seen())
     told: list[dict[str, str]] = []
@@ -438,7 +438,7 @@ def test_a_notice_outlives_the_service_that_gave_it(monkeypatch: pytest.MonkeyPa
     assert spots == ["spot"]
 
 
-# --- when to go ---
+# The shutdown schedule
 
 
 class Told:
@@ -460,14 +460,14 @@ class Told:
 
 
 @pytest.mark.parametrize(("left", "goes_in"), [(3600, 3569.0), (120, 89.0), (30, 21.5), (5, 0.0)])
-def test_the_plan_begins_at_once_and_the_last_flush_shortly_before_the_end(left: float, goes_in: float) -> None:
+def test_a_notice_starts_the_plan_at_once_and_the_final_flush_before_the_deadline(left: float, goes_in: float) -> None:
     told = Told()
     told.ending.noticed("aws", Coming(NOON + left, "soon"))
     assert (told.plans, told.going) == ([left - 1], [goes_in])
     assert told.ending.budget_seconds(110) == min(110, left - 1)
 
 
-def test_the_earliest_of_several_ends_decides() -> None:
+def test_the_earliest_deadline_decides() -> None:
     told = Told()
     told.ending.noticed("aws", Coming(NOON + 120, "soon"))
     told.ending.noticed("file", Coming(NOON + 20, "sooner"))
@@ -479,15 +479,15 @@ def test_the_earliest_of_several_ends_decides() -> None:
     assert told.going[-1] is None
 
 
-def test_a_danger_without_a_time_hurries_and_ends_nothing() -> None:
+def test_a_notice_without_a_deadline_speeds_up_replication_but_stops_nothing() -> None:
     told = Told()
-    told.ending.noticed("aws", Coming(None, "it may end"))
-    assert (told.hurries, told.plans, told.going) == (["it may end"], [], [])
+    told.ending.noticed("aws", Coming(None, "preemption is likely"))
+    assert (told.hurries, told.plans, told.going) == (["preemption is likely"], [], [])
     assert told.ending.budget_seconds(110) == 110
 
 
-def test_a_machine_that_outlives_its_announced_end_goes_on() -> None:
-    """It hibernated and woke, or was spared: an agent that is started then stays, and has its whole budget later."""
+def test_a_machine_that_outlives_its_deadline_keeps_running() -> None:
+    """After hibernation or a reprieve, a new agent keeps running and has its full flush time later."""
     told = Told()
     told.ending.noticed("aws", Coming(NOON - 3_600, "it ended"))
     assert (told.hurries, told.plans, told.going) == (["it ended"], [], [])

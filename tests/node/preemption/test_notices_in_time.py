@@ -6,7 +6,7 @@ from tests.support.metadata_servers import GcpService, serving
 
 
 def test_gcp_is_asked_for_maintenance_several_times_within_its_sixty_seconds() -> None:
-    """The question comes after each wait for a preemption."""
+    """The maintenance request follows each long poll for a preemption."""
     service = GcpService()
     with serving(service) as url:
         source = Gcp(Metadata(url))
