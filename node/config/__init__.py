@@ -16,7 +16,7 @@ import yaml
 
 from node.config.checks import build_fleet, few_issuers, routing_stated
 from node.config.errors import BadValueError, ConfigError, Findings, Path, Problem, shown
-from node.config.legacy import is_former, translated, written
+from node.config.legacy import is_legacy, translated, written
 from node.config.schema import ENVIRONMENT, HOST_ENVIRONMENT, HostSettings, M, SharedSettings, read_section, stated
 from node.config.template import starter_text
 from node.config.values import read_address, read_cluster, read_node
@@ -105,7 +105,7 @@ def inspect_fleet(text: str | bytes, filename: str = HOSTS_FILE_NAME) -> Inspect
     """Validate the text of a hosts file. Never raises."""
     findings = Findings()
     tree = _read_tree(text, findings)
-    if tree is not None and is_former(tree):
+    if tree is not None and is_legacy(tree):
         tree = translated(tree, findings).tree
     fleet = build_fleet(tree, findings) if tree is not None else None
     return Inspection(
@@ -120,7 +120,7 @@ def converted(text: str | bytes) -> str:
     """Convert a legacy hosts file to spore's format. Any other text is returned unchanged."""
     findings = Findings()
     tree = _read_tree(text, findings)
-    if tree is not None and is_former(tree):
+    if tree is not None and is_legacy(tree):
         return written(translated(tree, findings))
     return text.decode("utf-8-sig") if isinstance(text, bytes) else text
 
@@ -151,10 +151,10 @@ def apply_environment(routing: Routing, env: Mapping[str, str]) -> Routing:
 
 def apply_host_environment(host: Host, env: Mapping[str, str]) -> Host:
     """Apply the environment's overrides to a node's own entry. Raises ConfigError."""
-    told = stated(_read_environment(HostSettings, HOST_ENVIRONMENT, env), Host)
-    if "ephemeral" in told:
-        told["ephemeral_by"] = "SPORE_EPHEMERAL"
-    return replace(host, **told)
+    values_set = stated(_read_environment(HostSettings, HOST_ENVIRONMENT, env), Host)
+    if "ephemeral" in values_set:
+        values_set["ephemeral_by"] = "SPORE_EPHEMERAL"
+    return replace(host, **values_set)
 
 
 def _read_environment(model: type[M], variables: Mapping[str, str], env: Mapping[str, str]) -> M:

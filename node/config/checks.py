@@ -179,10 +179,10 @@ def _kind(name: str, content: object, findings: Findings) -> Kind:
         hint = "Remove roles, or use hybrid."
         findings.warning((*path, "roles"), "roles have no effect where the strategy is pull", hint)
     default = next((kind for kind in DEFAULT_KINDS if kind.name == name), Kind(name))
-    said = stated(settings, Kind)
-    if "paths" in said:
+    given = stated(settings, Kind)
+    if "paths" in given:
         default = replace(default, usual=(), usual_folders=())
-    return replace(default, usual_keep=0, **said)  # a configured kind thins out old checkpoints only if it sets `keep`
+    return replace(default, usual_keep=0, **given)  # a configured kind thins out old checkpoints only if it sets `keep`
 
 
 def _read_targets(content: object, findings: Findings) -> dict[str, Target]:
@@ -190,10 +190,10 @@ def _read_targets(content: object, findings: Findings) -> dict[str, Target]:
     for name, entry in _entries(content, "targets", findings).items():
         _read_name(read_node, name, "targets", findings)
         before = len(findings.errors)
-        said = stated(read_section(TargetSettings, entry, ("targets", name), findings), Target)
-        if "ssh" in said:
-            said["ssh"] = Ssh(**stated(said["ssh"], Ssh))
-        target = targets[name] = Target(**said)
+        given = stated(read_section(TargetSettings, entry, ("targets", name), findings), Target)
+        if "ssh" in given:
+            given["ssh"] = Ssh(**stated(given["ssh"], Ssh))
+        target = targets[name] = Target(**given)
         reached = bool(target.ssh.host and not target.node) if target.ssh else bool(target.node)
         if not reached and len(findings.errors) == before:
             hint = "Write either node: NAME or ssh: {host: NAME}."

@@ -34,7 +34,7 @@ GONE = frozenset({"retired", "terminated"})  # values of `status` for hosts that
 
 
 @dataclass(slots=True)
-class Former:
+class LegacyConfig:
     """A translated file. `left_out` has the settings without an equivalent, by their original path."""
 
     tree: Tree = field(default_factory=dict)
@@ -42,7 +42,7 @@ class Former:
     lines: dict[Path, int] = field(default_factory=dict)
 
 
-def is_former(tree: Mapping[str, object]) -> bool:
+def is_legacy(tree: Mapping[str, object]) -> bool:
     """Return whether a file has any legacy-only setting."""
     hosts = _section(tree.get("hosts")).values()
     return (
@@ -52,25 +52,25 @@ def is_former(tree: Mapping[str, object]) -> bool:
     )
 
 
-def translated(tree: Tree, findings: Findings) -> Former:
+def translated(tree: Tree, findings: Findings) -> LegacyConfig:
     """Translate a legacy file, and record a warning that lists the omitted settings."""
-    made = Former(lines=dict(findings.lines))
+    legacy = LegacyConfig(lines=dict(findings.lines))
     hosts = _section(tree.get("hosts"))
     gone = {name for name, entry in hosts.items() if str(_section(entry).get("status")).lower() in GONE}
     for key, value in tree.items():
         if key in FileSettings.model_fields:
-            made.tree[key] = value
+            legacy.tree[key] = value
         elif key != "auto_sync":
-            made.left_out[(key,)] = value
-    made.tree["sync_routing"] = _routing(tree, gone, made)
+            legacy.left_out[(key,)] = value
+    legacy.tree["sync_routing"] = _routing(tree, gone, legacy)
     if isinstance(tree.get("hosts"), dict):
-        made.tree["hosts"] = _hosts(tree, gone, made)
-    findings.lines = made.lines
-    names = sorted({dotted((*path[:1], *path[-1:]) if len(path) > 1 else path) for path in made.left_out})
+        legacy.tree["hosts"] = _hosts(tree, gone, legacy)
+    findings.lines = legacy.lines
+    names = sorted({dotted((*path[:1], *path[-1:]) if len(path) > 1 else path) for path in legacy.left_out})
     message = "this file has the format of the system that spore replaces; equivalent settings are translated"
     hint = f" Left out: {', '.join(names)}." if names else ""
     findings.warning((), message, f"`spore check --convert` converts it to spore's format.{hint}")
-    return made
+    return legacy
 
 
 def _section(content: object) -> Mapping[str, object]:
@@ -84,20 +84,20 @@ def _names(content: object) -> list[object]:
     return [content] if content else []
 
 
-def _excluded(routing: Mapping[str, object], made: Former) -> list[object]:
+def _excluded(routing: Mapping[str, object], legacy: LegacyConfig) -> list[object]:
     """Return the excluded hosts. A legacy entry is a name, or a section with `name` and exceptions."""
     entries = _names(routing.get("excluded_hosts"))
     for number, entry in enumerate(entries):
         here = ("sync_routing", "excluded_hosts", number)
-        made.left_out |= {(*here, key): value for key, value in _section(entry).items() if key != "name"}
+        legacy.left_out |= {(*here, key): value for key, value in _section(entry).items() if key != "name"}
     return [_section(entry).get("name", entry) for entry in entries]
 
 
-def _routing(tree: Tree, gone: set[str], made: Former) -> Tree:
+def _routing(tree: Tree, gone: set[str], legacy: LegacyConfig) -> Tree:
     """Merge `sync_routing` and `auto_sync`."""
     routing, automatic = _section(tree.get("sync_routing")), _section(tree.get("auto_sync"))
     found: Tree = {}
-    excluded = [*_excluded(routing, made), *_names(automatic.get("exclude_hosts"))]
+    excluded = [*_excluded(routing, legacy), *_names(automatic.get("exclude_hosts"))]
     if kept := [name for name in dict.fromkeys(map(str, excluded)) if name not in gone]:
         found["exclude_from_sync"] = kept
     if limits := _section(automatic.get("host_bandwidth_overrides")):
@@ -110,20 +110,20 @@ def _routing(tree: Tree, gone: set[str], made: Former) -> Tree:
         for key, value in content.items():
             ours, here = renamed.get(key, key), (section, key)
             if ours == "allowed_external_storage" and isinstance(value, list):
-                found[ours] = [_storage(place, tree, (*here, number), made) for number, place in enumerate(value)]
+                found[ours] = [_storage(place, tree, (*here, number), legacy) for number, place in enumerate(value)]
             elif ours in SyncRoutingSettings.model_fields:
                 found[ours] = value
-                made.lines["sync_routing", ours] = made.lines.get(here, 0)
+                legacy.lines["sync_routing", ours] = legacy.lines.get(here, 0)
             elif key not in understood:
-                made.left_out[here] = value
+                legacy.left_out[here] = value
     return found
 
 
-def _storage(place: object, tree: Tree, here: Path, made: Former) -> object:
+def _storage(place: object, tree: Tree, here: Path, legacy: LegacyConfig) -> object:
     """Translate a backup destination, which the legacy file lists as a host, to an entry with its own SSH settings."""
     if not isinstance(place, dict):
         return place
-    made.left_out |= {(*here, key): value for key, value in place.items() if key not in ExternalSettings.model_fields}
+    legacy.left_out |= {(*here, key): value for key, value in place.items() if key not in ExternalSettings.model_fields}
     found = {key: value for key, value in place.items() if key in ExternalSettings.model_fields}
     ssh = _ssh(_section(_section(tree.get("hosts")).get(str(place.get("host")))))
     if "host" in ssh:
@@ -132,20 +132,20 @@ def _storage(place: object, tree: Tree, here: Path, made: Former) -> object:
     return found
 
 
-def _hosts(tree: Tree, gone: set[str], made: Former) -> Tree:
+def _hosts(tree: Tree, gone: set[str], legacy: LegacyConfig) -> Tree:
     first = _names(_section(tree.get("sync_routing")).get("priority_hosts"))
     found: Tree = {}
     for name, entry in _section(tree["hosts"]).items():
         if name in gone:
-            made.left_out["hosts", name] = entry
+            legacy.left_out["hosts", name] = entry
         else:
-            found[name] = _host(name, entry, made) if isinstance(entry, dict) else entry
+            found[name] = _host(name, entry, legacy) if isinstance(entry, dict) else entry
             if name in first and isinstance(entry, dict):
                 found[name] = {"sync_priority": "high", **_section(found[name])}
     return found
 
 
-def _host(name: str, entry: Tree, made: Former) -> Tree:
+def _host(name: str, entry: Tree, legacy: LegacyConfig) -> Tree:
     """Translate a host. As in the legacy system, its address is its Tailscale IP, or else its SSH host."""
     ssh = _ssh(entry)
     mapped = ssh.get("port", "22") != "22"  # a proxy or a container mapping, which does not forward spore's port
@@ -165,9 +165,9 @@ def _host(name: str, entry: Tree, made: Former) -> Tree:
         ours = RENAMED_HOST.get(key, key)
         if ours in HostSettings.model_fields:
             found[ours] = value
-            made.lines["hosts", name, ours] = made.lines.get(("hosts", name, key), 0)
+            legacy.lines["hosts", name, ours] = legacy.lines.get(("hosts", name, key), 0)
         elif key not in HOST and key != "status":
-            made.left_out["hosts", name, key] = value
+            legacy.left_out["hosts", name, key] = value
     return found
 
 
@@ -186,26 +186,26 @@ def _common_folder(paths: object) -> str:
     return common if common != "/" else ""
 
 
-def written(made: Former) -> str:
+def written(legacy: LegacyConfig) -> str:
     """Render a translated file as YAML, with the omitted settings as comments."""
     lines = [
         "# Written by `spore check --convert`. Settings in comments have no counterpart here.",
         "",
-        _line("cluster", made.tree.get("cluster", CLUSTER_DEFAULT)),
+        _line("cluster", legacy.tree.get("cluster", CLUSTER_DEFAULT)),
     ]
-    lines += ["", "sync_routing:", *_settings(_section(made.tree.get("sync_routing")), "  ")]
-    lines += [_comment(path[1:], value, "  ") for path, value in made.left_out.items() if path[0] == "sync_routing"]
-    lines += [_comment(path, value, "  ") for path, value in made.left_out.items() if path[0] == "auto_sync"]
-    if kinds := _section(made.tree.get("kinds")):
+    lines += ["", "sync_routing:", *_settings(_section(legacy.tree.get("sync_routing")), "  ")]
+    lines += [_comment(path[1:], value, "  ") for path, value in legacy.left_out.items() if path[0] == "sync_routing"]
+    lines += [_comment(path, value, "  ") for path, value in legacy.left_out.items() if path[0] == "auto_sync"]
+    if kinds := _section(legacy.tree.get("kinds")):
         lines += ["", "kinds:", *_settings(kinds, "  ")]
     lines += ["", "hosts:  # mark two with `issuer: true`: they admit nodes and renew certificates"]
-    for name, entry in _section(made.tree.get("hosts")).items():
+    for name, entry in _section(legacy.tree.get("hosts")).items():
         lines += [f"  {_flow(name)}:", *_settings(_section(entry), "    ")]
-        own = {path[2:]: value for path, value in made.left_out.items() if path[:2] == ("hosts", name)}
+        own = {path[2:]: value for path, value in legacy.left_out.items() if path[:2] == ("hosts", name)}
         lines += [_comment(path, value, "    ") for path, value in own.items()]
-    whole = {path: value for path, value in made.left_out.items() if path[0] == "hosts" and len(path) == 2}
+    whole = {path: value for path, value in legacy.left_out.items() if path[0] == "hosts" and len(path) == 2}
     lines += [_comment(path[1:], value, "  ") for path, value in whole.items()]
-    lines += [""] + [_comment(path, value, "") for path, value in made.left_out.items() if len(path) == 1]
+    lines += [""] + [_comment(path, value, "") for path, value in legacy.left_out.items() if len(path) == 1]
     return "\n".join(lines).rstrip("\n") + "\n"
 
 

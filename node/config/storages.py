@@ -43,8 +43,8 @@ def _bucket(place: ExternalSettings, here: Path, findings: Findings) -> External
         findings.error((*here, key), "a bucket is named by its url alone", f"Remove {key}, or url.")
     scheme, _, rest = (place.url or "").partition("://")
     bucket, _, prefix = rest.partition("/")
-    said = {key: value for key, value in stated(place, ExternalStorage).items() if key in OF_BUCKETS}
-    said["kinds"] = tuple(sorted(set(place.kinds or ())))
+    given = {key: value for key, value in stated(place, ExternalStorage).items() if key in OF_BUCKETS}
+    given["kinds"] = tuple(sorted(set(place.kinds or ())))
     if place.kinds == []:
         findings.error(
             (*here, "kinds"), "no kind is named, so nothing would be copied", "Remove the line to copy all kinds."
@@ -52,7 +52,7 @@ def _bucket(place: ExternalSettings, here: Path, findings: Findings) -> External
     if place.link and not place.folder:
         findings.error((*here, "link"), "link needs a folder to point to", "Add folder: outputs.")
     schedule = LIVE if place.folder and "schedule" not in place.model_fields_set else place.schedule
-    return ExternalStorage(f"{scheme}://{bucket}", prefix, schedule, **said)
+    return ExternalStorage(f"{scheme}://{bucket}", prefix, schedule, **given)
 
 
 def with_outputs(fleet: Fleet) -> Fleet:

@@ -78,21 +78,21 @@ class Search:
         """Query the current `record` of each database. Return those for which every holder failed."""
         for database in databases:
             database.looked = self._copies.counted(database.record.digest, database.question)
-        while self._seconds > 0 and (turns := self._turns(databases)):
-            await asyncio.gather(*(self._ask(node, question, its) for (node, question), its in turns.items()))
+        while self._seconds > 0 and (assignments := self._assign(databases)):
+            await asyncio.gather(*(self._ask(node, question, its) for (node, question), its in assignments.items()))
         await asyncio.gather(*(self._fetched(database) for database in databases if database.looked is None))
         return [database for database in databases if database.looked is None]
 
-    def _turns(self, databases: Sequence[Database]) -> dict[tuple[NodeId, Question], list[Database]]:
+    def _assign(self, databases: Sequence[Database]) -> dict[tuple[NodeId, Question], list[Database]]:
         """Assign each database to this node if possible, and otherwise to the least loaded holder."""
-        turns: defaultdict[tuple[NodeId, Question], list[Database]] = defaultdict(list)
+        assignments: defaultdict[tuple[NodeId, Question], list[Database]] = defaultdict(list)
         load = Counter[NodeId]()
         for database in databases:
             if database.looked is None and (nodes := self._candidates(database)):
                 node = self._context.node if self._context.node in nodes else min(nodes, key=load.__getitem__)
                 load[node] += database.record.size
-                turns[node, database.question].append(database)
-        return turns
+                assignments[node, database.question].append(database)
+        return assignments
 
     def _candidates(self, database: Database) -> list[NodeId]:
         """Return the untried holders, or else the origin, which may have the version only in its WAL."""
@@ -102,11 +102,11 @@ class Search:
 
     def _left(self, database: Database, nodes: list[NodeId]) -> list[NodeId]:
         for node in nodes:
-            if node not in database.tried and (why := self.not_asked.get(node) or self._hindrance(node)):
+            if node not in database.tried and (why := self.not_asked.get(node) or self._obstacle(node)):
                 database.tried[node] = self.not_asked[node] = why
         return [node for node in nodes if node not in database.tried]
 
-    def _hindrance(self, node: NodeId) -> Reason:
+    def _obstacle(self, node: NodeId) -> Reason:
         if node == self._context.node:
             return NO_REASON
         if not self._context.core.members.is_alive(node):

@@ -26,7 +26,7 @@ from node.network.web import RenewalRejectedError, hung_up
 from node.pki.certificates import CertificateError, CertificateFacts, csr_key_sha256
 from node.pki.identity import Identity, IdentityError
 from node.pki.rejection_log import RefusalLog
-from node.pki.tls import JOIN_ALPN, told_by
+from node.pki.tls import JOIN_ALPN, extra_info
 from node.pki.tokens import TokenRejectedError, TokenStore, TokenStoreDamagedError
 from protocol.effects import Report
 from protocol.errors import Code, SporeError
@@ -76,7 +76,7 @@ class Issuer:
     def __init__(
         self,
         identity: Callable[[], Identity],
-        book: TokenStore,
+        tokens: TokenStore,
         *,
         standing: Callable[[str], Standing],
         revocations: Mapping[str, int],
@@ -84,8 +84,8 @@ class Issuer:
     ) -> None:
         """`identity` returns the current identity, which renewals replace. `status_of` is called in a thread."""
         self._identity = identity
-        self._book = book
-        self._standing = standing
+        self._tokens = tokens
+        self._status_of = standing
         self._revocations = revocations
         self._clock = clock
 
@@ -102,9 +102,9 @@ class Issuer:
         try:
             check_node(request.node)
             key_sha256 = csr_key_sha256(request.csr_pem)
-            standing = self._standing(request.node)
+            standing = self._status_of(request.node)
             now = self._clock()
-            with self._book.redeem(
+            with self._tokens.redeem(
                 request.token_id, request.secret, request.node, key_sha256, listed=standing.listed, now=now
             ) as grant:
                 self._refuse_taken_name(request.node, standing)
@@ -125,7 +125,7 @@ class Issuer:
 
     def renew(self, facts: CertificateFacts, csr_pem: bytes) -> bytes:
         """Return a new certificate for an authenticated node, followed by the CAs. Raises RenewalRejectedError."""
-        standing = self._standing(facts.node)
+        standing = self._status_of(facts.node)
         identity = self._identity()
         try:
             renewed = identity.issue(
@@ -189,7 +189,7 @@ class JoinServer(AppServer):
         self, request: web.Request, handler: Callable[[web.Request], Awaitable[web.StreamResponse]]
     ) -> web.StreamResponse:
         """Require ALPN `spore-join`, apply the timeout, and allow one request per connection."""
-        tls = told_by(request, "ssl_object")
+        tls = extra_info(request, "ssl_object")
         if tls is None or tls.selected_alpn_protocol() != JOIN_ALPN:
             raise web.HTTPForbidden(text="joining requires ALPN spore-join\n")
         try:

@@ -20,7 +20,7 @@ def issuer_of(context: AgentContext) -> Issuer:
     return Issuer(
         lambda: context.contexts.identity,
         context.token_book,
-        standing=lambda node: _standing(context, node),
+        standing=lambda node: _status_of(context, node),
         revocations=context.revocations,
         clock=time.time,
     )
@@ -37,7 +37,7 @@ def join_server_of(context: AgentContext, issuer: Issuer) -> JoinServer:
     )
 
 
-def _standing(context: AgentContext, node: str) -> Standing:
+def _status_of(context: AgentContext, node: str) -> Standing:
     """Return a node's status. A revoked node does not count as alive, even before the failure detector notices."""
     listed = node in context.fleet.hosts
     alive = context.core.members.is_alive(node) and node not in context.revocations

@@ -30,23 +30,23 @@ async def look(ingestor: Ingestor, until_seconds: float, path: str = "", unfinis
 
     Return the reasons for what remains, by path or database name. With `unfinished`, open files are awaited too.
     """
-    return await _not_taken_in(ingestor, until_seconds, path, unfinished) | ingestor.databases.troubles(path)
+    return await _not_ingested(ingestor, until_seconds, path, unfinished) | ingestor.databases.troubles(path)
 
 
-async def _not_taken_in(ingestor: Ingestor, until_seconds: float, path: str, unfinished: bool) -> dict[str, Reason]:
+async def _not_ingested(ingestor: Ingestor, until_seconds: float, path: str, unfinished: bool) -> dict[str, Reason]:
     asked_seconds, watcher = ingestor.databases.ask(path), None
     try:
         async with asyncio.timeout_at(until_seconds):
             while watcher is None or watcher is not ingestor.watcher:  # a config reload replaces the watcher
                 watcher = await _read(ingestor, path)
                 await _copy_open(ingestor, path, unfinished)
-                waiting = {found for found in _taking_in(ingestor, unfinished) if path in ("", found)}
+                waiting = {found for found in _ingesting(ingestor, unfinished) if path in ("", found)}
                 while waiting or ingestor.databases.unanswered(asked_seconds, path):
                     await asyncio.sleep(POLL_SECONDS)
-                    waiting &= {*_taking_in(ingestor, unfinished)}
+                    waiting &= {*_ingesting(ingestor, unfinished)}
     except TimeoutError:
         behind = filter(ingestor.databases.has_changed, ingestor.databases.unanswered(asked_seconds, path))
-        found = [*_taking_in(ingestor), *behind]
+        found = [*_ingesting(ingestor), *behind]
         late = {each: Reason(Code.TIMEOUT, "there was no time to ingest it") for each in found if path in ("", each)}
         if watcher is None:
             late[path or str(ingestor.root)] = Reason(Code.TIMEOUT, "there was no time to read it completely")
@@ -73,7 +73,7 @@ async def _read(ingestor: Ingestor, path: str) -> Watcher:
         async with ingestor.watching:
             watcher = ingestor.watcher
         assert watcher is not None, "the ingestor has started"
-        ingestor.folders.look_closely()
+        ingestor.folders.recheck_all()
         try:
             await (watcher.look_at(path) if path else watcher.rescan())
             return watcher
@@ -82,12 +82,12 @@ async def _read(ingestor: Ingestor, path: str) -> Watcher:
                 raise
 
 
-def _taking_in(ingestor: Ingestor, unfinished: bool = False) -> Iterator[str]:
+def _ingesting(ingestor: Ingestor, unfinished: bool = False) -> Iterator[str]:
     """Yield the files that are being ingested and, with `unfinished`, those that wait to be closed."""
     yield from ingestor.queue
     yield from ingestor.running
     yield from ingestor.changing
-    yield from ingestor.folders.taking_in()
+    yield from ingestor.folders.ingesting()
     if ingestor.watcher is not None:
         yield from (path for path in ingestor.watcher.deciding() if path not in ingestor.databases)  # see `ask`
         yield from _to_be_closed(ingestor.watcher) if unfinished else ()

@@ -12,7 +12,7 @@ from typing import Any, Protocol
 
 from node.ingest.found import Found
 from node.ingest.preexisting import PreexistingFiles
-from node.ingest.sqlite.reset_detection import Judged
+from node.ingest.sqlite.reset_detection import ResetCheck
 from node.ingest.watcher import Watcher
 from protocol.effects import Report
 from protocol.errors import Reason
@@ -25,11 +25,11 @@ from storage.manifest.manifest import Manifest
 
 
 @dataclass(frozen=True, slots=True)
-class Taken:
+class Ingested:
     """A file, directory or snapshot that is in the blob store and ready to be posted to the core."""
 
     accepted: Accepted
-    judged: Judged = field(default_factory=Judged)
+    reset: ResetCheck = field(default_factory=ResetCheck)
     meta: tuple[tuple[str, str | int], ...] = ()
     saved_ns: int = 0  # when a checkpoint directory was saved; 0 means its mtime
 
@@ -63,10 +63,10 @@ class IngestContext(Protocol):
 
     def gone(self, path: Path) -> None: ...
 
-    def say_once(self, path: str, level: str, event: str, why: Reason) -> None: ...
+    def report_once(self, path: str, level: str, event: str, why: Reason) -> None: ...
 
     def is_new(self, name: str, found: Found, accepted: Accepted) -> bool: ...
 
     async def wait_for_space(self) -> None: ...
 
-    def put(self, name: str, taken: Taken, known: bool) -> None: ...
+    def put(self, name: str, taken: Ingested, known: bool) -> None: ...

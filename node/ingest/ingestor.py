@@ -19,13 +19,13 @@ from pathlib import Path
 from typing import Any
 
 from node.ingest import open_logs
-from node.ingest.checkpoints.ingest import WholeFolders
-from node.ingest.context import Taken
+from node.ingest.checkpoints.ingest import CheckpointIngestor
+from node.ingest.context import Ingested
 from node.ingest.failures import Failures
 from node.ingest.found import Found
 from node.ingest.inventory import InventoryTask
 from node.ingest.preexisting import FACT, PreexistingFiles
-from node.ingest.sqlite.scheduler import Databases
+from node.ingest.sqlite.scheduler import SnapshotScheduler
 from node.ingest.stability import has_log
 from node.ingest.wall_clock import save_time_meta
 from node.ingest.watcher import Watcher
@@ -92,8 +92,8 @@ class Ingestor:
     stand_in: Callable[[str, Digest, Sequence[Digest]], open_logs.Meta] = lambda *_: ()
     watcher: Watcher | None = None
     queue: dict[str, Found] = field(default_factory=dict)
-    databases: Databases = field(init=False)
-    folders: WholeFolders = field(init=False)
+    databases: SnapshotScheduler = field(init=False)
+    folders: CheckpointIngestor = field(init=False)
     running: set[str] = field(default_factory=set)
     wake: asyncio.Event = field(default_factory=asyncio.Event)
     writing: asyncio.Event = field(default_factory=asyncio.Event)  # wakes the speculative uploader
@@ -114,8 +114,8 @@ class Ingestor:
     put_at: float = 0.0  # the wall-clock time of the last ingestion
 
     def __post_init__(self) -> None:
-        self.databases = Databases(self)
-        self.folders = WholeFolders(self)
+        self.databases = SnapshotScheduler(self)
+        self.folders = CheckpointIngestor(self)
 
     async def start(self) -> None:
         if self.manifest.scanned():
@@ -124,7 +124,7 @@ class Ingestor:
             if note is None:  # v0.1.0 saved none, and used only the explicit globs
                 self.preexisting.watched = {kind.name: list(kind.paths) for kind in self.fleet().kinds}
         else:  # the manifest is new or rebuilt
-            self.preexisting = PreexistingFiles.all_there_is(time.time_ns())
+            self.preexisting = PreexistingFiles.before_first_scan(time.time_ns())
         for worker in range(WORKERS):
             self.tasks.append(asyncio.create_task(self._work(), name=f"ingestor {worker}"))
         self.tasks.append(asyncio.create_task(self.databases.run(), name="snapshots"))
@@ -155,7 +155,7 @@ class Ingestor:
             is_known=self.is_known,
             on_scanned=self._scanned,
             stats_at=self.manifest.thread_catalog.stats_at,
-            on_unchanged=self.preexisting.taken_in,
+            on_unchanged=self.preexisting.mark_ingested,
             is_own_link=self.blobstore.is_own_link,
             snapshot_kinds=frozenset(kind.name for kind in fleet.kinds if kind.snapshot),
             units=self.folders.units(),
@@ -232,16 +232,16 @@ class Ingestor:
             return self.blobstore.place_at(path) is not None
         known = self.blobstore.knows(path, stamp_of(status))
         if known:
-            self.preexisting.taken_in(path)
+            self.preexisting.mark_ingested(path)
         return known
 
     def _scanned(self) -> None:
         """After a full scan, record the pre-existing files and occasionally check for deleted ones."""
         assert self.watcher is not None, "only the watcher calls this"
         now = asyncio.get_running_loop().time()
-        seen = self.watcher.liveness
+        seen = self.watcher.provenance
         self.preexisting.scanned(seen.old, seen.unread, seen.remembers_all, time.time_ns())
-        if self.preexisting.worth_noting() or not self.manifest.scanned():
+        if self.preexisting.needs_saving() or not self.manifest.scanned():
             self.spawn(self._save_preexisting())
         if not self.root_scanned:
             self.root_scanned = True
@@ -266,10 +266,10 @@ class Ingestor:
         This method therefore polls and does not wait for the next scan.
         """
         loop = asyncio.get_running_loop()
-        while self.watcher is not None and (waiting := self.watcher.liveness.undecided()[:PLACES_PAGE]):
+        while self.watcher is not None and (waiting := self.watcher.provenance.undecided()[:PLACES_PAGE]):
             known: list[str] = await loop.run_in_executor(self.threads, list, filter(self._is_known_or_gone, waiting))
             for path in known:
-                self.watcher.liveness.known(path)
+                self.watcher.provenance.known(path)
             if not known:
                 await asyncio.sleep(ROOT_POLL_SECONDS)
         self.post(RootKnown())
@@ -323,9 +323,9 @@ class Ingestor:
         await self.wait_for_space()
         asked = [(found, request) for found in batch if (request := self._request(found)) is not None]
         loop = asyncio.get_running_loop()
-        answers = await loop.run_in_executor(self.threads, self._take_in, [request for _, request in asked])
+        answers = await loop.run_in_executor(self.threads, self._ingest_batch, [request for _, request in asked])
         for (found, _), (name, taken) in zip(asked, answers, strict=True):
-            if isinstance(taken, Taken):
+            if isinstance(taken, Ingested):
                 self.troubles.pop(found.path, None)
                 self.failures.file_read(found.path, NO_REASON)
                 unheard = self.unheard.pop(found.path, None) == found.mtime_ns  # it may have been replaced since
@@ -355,33 +355,33 @@ class Ingestor:
         orphaned = self._claim_is_orphaned(found)
         return FileRequest(name, found.path, stamp, orphaned, unheard, copy_max, versions, found.is_open, found.final)
 
-    def _take_in(self, requests: list[FileRequest]) -> list[tuple[str, Taken | Exception]]:
+    def _ingest_batch(self, requests: list[FileRequest]) -> list[tuple[str, Ingested | Exception]]:
         """Ingest a batch, in a thread. One file's exception does not affect the others."""
-        answers: list[tuple[str, Taken | Exception]] = []
+        answers: list[tuple[str, Ingested | Exception]] = []
         for asked in requests:
             try:
-                taken: Taken | Exception = self._take_in_one(asked)
+                taken: Ingested | Exception = self._ingest_one(asked)
             except Exception as error:
                 taken = error
             answers.append((asked.name, taken))
         return answers
 
-    def _take_in_one(self, asked: FileRequest) -> Taken:
+    def _ingest_one(self, asked: FileRequest) -> Ingested:
         if asked.is_open:
-            return Taken(open_logs.copied_so_far(self.blobstore, asked.path, asked.final), meta=open_logs.META)
+            return Ingested(open_logs.copied_so_far(self.blobstore, asked.path, asked.final), meta=open_logs.META)
         if not os.path.islink(self.root / asked.path):
-            return self._take_in_file(asked)
+            return self._ingest_file(asked)
         # A symlink such as `latest.pt` becomes a second name for its target's content, and stays a symlink on disk.
         target = os.path.relpath(os.path.realpath(self.root / asked.path), os.path.realpath(self.root))
         try:
-            taken = self._take_in_file(replace(asked, path=target))
+            taken = self._ingest_file(replace(asked, path=target))
         except ClaimedElsewhereError as claimed:  # the claimer ingests the symlink too
             raise FileGoneError(f"{asked.path} is a link to a file that {claimed.claimer} ingests") from claimed
         assert taken.accepted.place is not None, "a file below the root has a location"
         place = replace(taken.accepted.place, path=asked.path).left_alone()
         return replace(taken, accepted=replace(taken.accepted, place=place), meta=(LINK_MARK,))
 
-    def _take_in_file(self, asked: FileRequest) -> Taken:
+    def _ingest_file(self, asked: FileRequest) -> Ingested:
         if asked.unheard:
             with sentences(f"take over {asked.path}"):
                 Claims(self.blobstore.store, FileLayer()).release(asked.path, asked.stamp.size, asked.stamp.mtime_ns)
@@ -389,11 +389,11 @@ class Ingestor:
             asked.path, asked.stamp, take_over=asked.take_over, copy_max_bytes=asked.copy_max_bytes
         )
         if asked.versions is None:
-            return Taken(accepted)
+            return Ingested(accepted)
         kept = accepted.source.place.path if isinstance(accepted.source, PrivateCopy) else asked.path
-        judged = self.databases.judge(asked.path, self.root / kept, asked.versions)
+        reset = self.databases.judge(asked.path, self.root / kept, asked.versions)
         if not has_log(str(self.root / asked.path)):  # the main file is complete only while there is no WAL or journal
-            return Taken(accepted, judged)
+            return Ingested(accepted, reset)
         match accepted.source:
             case PrivateCopy(place):
                 self.blobstore.unpin(place)
@@ -404,7 +404,7 @@ class Ingestor:
     def _not_accepted(self, found: Found, problem: Exception) -> None:
         """Schedule a retry of a failed file, unless it was deleted. Nothing waits for it in the meantime."""
         if self.watcher is not None:
-            self.watcher.liveness.held_up(found.path)
+            self.watcher.provenance.blocked(found.path)
         match problem:
             case FileGoneError():
                 return
@@ -420,12 +420,12 @@ class Ingestor:
                 expected = isinstance(problem, InvalidNameError | StoreError)
                 cause = problem if expected else f"{type(problem).__name__}: {problem}"
                 why = Reason(code_of(problem), f"{found.path} was not accepted: {cause}")
-                self.say_once(found.path, "error", "not_accepted" if expected else "fault", why)
+                self.report_once(found.path, "error", "not_accepted" if expected else "fault", why)
                 self._again(found, 30 * RETRY_SECONDS)
 
-    def say_once(self, path: str, level: str, event: str, why: Reason) -> None:
+    def report_once(self, path: str, level: str, event: str, why: Reason) -> None:
         if self.watcher is not None:
-            self.watcher.unprotected.held_up(path, why)
+            self.watcher.unprotected.blocked(path, why)
         self.failures.file_read(path, why)
         what = NUMBER.sub("", why)
         if self.troubles.get(path) == what:
@@ -464,11 +464,11 @@ class Ingestor:
             return not self.manifest.versions(self.databases.name_of(found.kind, found.path, claimer))
         return False
 
-    def put(self, name: str, taken: Taken, known: bool) -> None:
-        accepted, judged, self.put_at = taken.accepted, taken.judged, time.time()
-        if judged.message:
-            self.report(Report("warning", "begun_anew", judged.message))
-        meta = taken.meta + accepted.meta + judged.note + self.stand_in(name, accepted.digest, accepted.leaves)
+    def put(self, name: str, taken: Ingested, known: bool) -> None:
+        accepted, reset, self.put_at = taken.accepted, taken.reset, time.time()
+        if reset.message:
+            self.report(Report("warning", "begun_anew", reset.message))
+        meta = taken.meta + accepted.meta + reset.note + self.stand_in(name, accepted.digest, accepted.leaves)
         if accepted.place is not None:
             meta += save_time_meta(taken.saved_ns or accepted.place.mtime_ns, accepted.place.mtime_ns)
         number = 0
@@ -487,7 +487,7 @@ class Ingestor:
                 accepted.place,
                 known,
                 meta,
-                apart=judged.apart,
+                apart=reset.apart,
                 watched=True,
             )
         )
@@ -515,9 +515,9 @@ class Ingestor:
 
     def _again(self, found: Found, seconds: float = RETRY_SECONDS) -> None:
         if not self.stopping:
-            asyncio.get_running_loop().call_later(seconds, self._look_again, found)
+            asyncio.get_running_loop().call_later(seconds, self._retry, found)
 
-    def _look_again(self, found: Found) -> None:
+    def _retry(self, found: Found) -> None:
         self.changing.pop(found.path, None)
         if self.watcher is not None and not self.stopping and found.path not in self.queue:
-            self.watcher.look_again(found)
+            self.watcher.recheck(found)

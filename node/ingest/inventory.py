@@ -95,8 +95,8 @@ class InventoryTask:
         watcher = self._ingestor.watcher
         if watcher is None:
             return False
-        if unit := watcher.units.around(path.removesuffix("/")):
-            return bool(watcher.units.found.get(unit))
+        if checkpoint := watcher.units.around(path.removesuffix("/")):
+            return bool(watcher.units.found.get(checkpoint))
         return not is_folder_path(path) and any(
             watcher.watches(path, kind.name) for kind in self._ingestor.fleet().kinds
         )

@@ -160,7 +160,7 @@ def sightings(root: Path, files: Collection[str], folders: Collection[str]) -> l
     for top, path in paths:
         with suppress(OSError):
             status = os.lstat(root / path)
-            if stat.S_ISREG(status.st_mode) and status.st_size >= SIZE_BYTES_MIN and _may_be_guessed(root, path):
+            if stat.S_ISREG(status.st_mode) and status.st_size >= SIZE_BYTES_MIN and _may_speculate(root, path):
                 identity = (status.st_dev, status.st_ino)
                 found.append(Sighting(top, path, identity, status.st_size, _empty_bytes(status)))
     return found
@@ -171,7 +171,7 @@ def _empty_bytes(status: os.stat_result) -> int:
     return min(status.st_size, lacking_bytes + AHEAD_BYTES) if lacking_bytes > 0 else 0
 
 
-def _may_be_guessed(root: Path, path: str) -> bool:
+def _may_speculate(root: Path, path: str) -> bool:
     """Return False for logs and databases, which have their own mechanisms while they are open."""
     is_log = stays_open(path) or path.endswith(LOG_ENDINGS)
     return not is_log and sidecar_base(path) is None and not has_log(str(root / path))

@@ -38,7 +38,7 @@ class PreexistingFiles:
     _before: KindPatterns | None = None  # the previous globs, if they differ; other paths were never scanned
 
     @classmethod
-    def all_there_is(cls, now_ns: int) -> PreexistingFiles:
+    def before_first_scan(cls, now_ns: int) -> PreexistingFiles:
         """Return the state before the first scan has ended, in which no directory has been read."""
         return cls(now_ns, folders={EVERYWHERE: None})
 
@@ -89,10 +89,10 @@ class PreexistingFiles:
     def to_note(self) -> Noted:
         return len(self.files), tuple(self.folders), self.watched
 
-    def taken_in(self, path: str) -> None:
+    def mark_ingested(self, path: str) -> None:
         self.files.pop(path, None)
 
-    def worth_noting(self) -> bool:
+    def needs_saving(self) -> bool:
         """Return whether to save the state again. Stale entries are harmless, so removals wait until half are gone."""
         files, *rules = self.noted
         count, *now = self.to_note()

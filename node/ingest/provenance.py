@@ -33,14 +33,14 @@ class Baseline:
         return not any("/".join(parts[:depth]) in self.unread for depth in range(1, len(parts)))
 
 
-class Liveness:
+class Provenance:
     """Tracks the pre-existing files of one watcher across its scans."""
 
     def __init__(self, began_ns: int) -> None:
         self._began_ns = began_ns  # files written later are live
         self._baseline: Baseline | None = None
         self._old: dict[str, FileIdentity] = {}
-        self._held_up: set[str] = set()  # the pre-existing files that cannot be ingested now
+        self._blocked: set[str] = set()  # the pre-existing files that cannot be ingested now
         self._forgets = False  # the last scan exceeded `OLD_FILES_MAX`
         self._forgot = False  # the current scan has exceeded it
         self._root = (0, 0)
@@ -88,17 +88,17 @@ class Liveness:
 
     def undecided(self) -> list[str]:
         """Return the pre-existing files that are not blocked."""
-        return [path for path in self._old if path not in self._held_up]
+        return [path for path in self._old if path not in self._blocked]
 
-    def held_up(self, path: str) -> None:
+    def blocked(self, path: str) -> None:
         """Mark a file as blocked, for example because it is unreadable, open or not a regular file."""
         if path in self._old:
-            self._held_up.add(path)
+            self._blocked.add(path)
 
     def known(self, path: str) -> None:
         """Forget a file that was ingested or deleted."""
         self._old.pop(path, None)
-        self._held_up.discard(path)
+        self._blocked.discard(path)
 
     def end_scan(self) -> None:
         """Finish a scan. If it was complete, it becomes the baseline."""

@@ -13,7 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from itertools import islice
 
-from node.ingest.checkpoints.matcher import Units
+from node.ingest.checkpoints.matcher import CheckpointMatcher
 from node.ingest.patterns import KindPatterns, reserved, sidecar_base
 from node.ingest.sqlite.snapshot import untouched
 from node.ingest.stability import FileIdentity, has_log, log_identity, look
@@ -43,7 +43,7 @@ class FolderSeen:
 
 
 @dataclass(frozen=True, slots=True)
-class UnitSeen:
+class CheckpointSeen:
     """A directory that is ingested as one artifact."""
 
     path: str
@@ -67,7 +67,7 @@ class Refused:
 
 
 StatsAt = Callable[[Sequence[str]], Collection[tuple[str, int, int, int]]]  # recorded path, inode, size and mtime
-Entry = FileSeen | FolderSeen | UnitSeen | FolderUnread | Refused
+Entry = FileSeen | FolderSeen | CheckpointSeen | FolderUnread | Refused
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,7 +82,7 @@ class State:
 
 
 @dataclass(frozen=True, slots=True)
-class InUnit:
+class InCheckpoint:
     """The candidate is inside a checkpoint directory."""
 
     folder: str
@@ -95,7 +95,7 @@ class Gone:
 
 
 def read_folder(
-    root: str, folder: str, patterns: KindPatterns, count: Count, units: Units
+    root: str, folder: str, patterns: KindPatterns, count: Count, units: CheckpointMatcher
 ) -> Generator[Entry, None, None]:
     """Yield a directory's relevant entries and count the others. A deleted directory yields nothing more."""
     try:
@@ -112,8 +112,8 @@ def read_folder(
                 yield from found
                 match found:
                     case ():
-                        count.passed_over(known, entry)
-                    case (FolderSeen(path) | UnitSeen(path),):
+                        count.count_unmatched(known, entry)
+                    case (FolderSeen(path) | CheckpointSeen(path),):
                         known.below[path] = None
                     case _:
                         known.take(entry.name)
@@ -127,21 +127,21 @@ def read_folder(
         yield FolderUnread(folder, Reason(code_of(error), why))
 
 
-def folder_seen(root: str, path: str, units: Units) -> FolderSeen | UnitSeen:
+def folder_seen(root: str, path: str, units: CheckpointMatcher) -> FolderSeen | CheckpointSeen:
     """Classify a directory as a checkpoint or as one to scan."""
     if path and units.at(path):
         with suppress(OSError):
-            return UnitSeen(path, os.stat(os.path.join(root, path)))
+            return CheckpointSeen(path, os.stat(os.path.join(root, path)))
     return FolderSeen(path)
 
 
-def examine(root: str, path: str, unit: str | None = None) -> State | Gone | Refused | InUnit:
+def examine(root: str, path: str, checkpoint: str | None = None) -> State | Gone | Refused | InCheckpoint:
     """Return a candidate's type and whether it has a writer. `checkpoint` is the directory artifact around it, if
     any.
     """
     try:
-        if unit is not None:
-            return InUnit(unit, os.stat(os.path.join(root, unit)))
+        if checkpoint is not None:
+            return InCheckpoint(checkpoint, os.stat(os.path.join(root, checkpoint)))
         target = _regular_target(root, path)
         if isinstance(target, Refused):
             return target
@@ -171,7 +171,9 @@ def next_batch(entries: Iterator[Entry], stats_at: StatsAt) -> tuple[list[Entry]
     return batch, {each[0] for each in stats if each in recorded}
 
 
-def examine_all(root: str, paths: Sequence[str], units: Units) -> list[State | Gone | Refused | InUnit]:
+def examine_all(
+    root: str, paths: Sequence[str], units: CheckpointMatcher
+) -> list[State | Gone | Refused | InCheckpoint]:
     """Examine a batch of candidates, matching each directory against the frameworks only once."""
     folders = {path.rpartition("/")[0]: path for path in paths}
     around = {folder: units.find(path) for folder, path in folders.items() if units.may_hold(folder)}
@@ -179,7 +181,7 @@ def examine_all(root: str, paths: Sequence[str], units: Units) -> list[State | G
 
 
 def _classified(
-    root: str, folder: str, entry: os.DirEntry[str], patterns: KindPatterns, units: Units
+    root: str, folder: str, entry: os.DirEntry[str], patterns: KindPatterns, units: CheckpointMatcher
 ) -> Iterator[Entry]:
     path = f"{folder}/{entry.name}" if folder else entry.name
     if entry.is_dir(follow_symlinks=False):
@@ -227,7 +229,7 @@ def _matching(root: str, path: str, kind: str, entry: os.DirEntry[str]) -> Itera
         yield _unreadable(path, error)
 
 
-def _named(path: str, seen: FileSeen | FolderSeen | UnitSeen) -> Entry:
+def _named(path: str, seen: FileSeen | FolderSeen | CheckpointSeen) -> Entry:
     if path.isascii() and path.isprintable() and len(path) <= NAME_BYTES_MAX:
         return seen  # a listed name can have no other fault, and the full check is slower than the stat
     try:

@@ -52,9 +52,9 @@ class Folder:
     def take(self, name: str) -> None:
         """Record an entry that matches a kind."""
         self.taken = True
-        self.look_again(name)
+        self.recheck(name)
 
-    def look_again(self, name: str) -> None:
+    def recheck(self, name: str) -> None:
         if len(self.again) <= AGAIN_MAX:
             self.again.add(name)
 
@@ -123,7 +123,7 @@ class Count:
         before, self.folders, self._next = self.folders, self._next, {}
         return before != self.folders
 
-    def passed_over(self, folder: Folder, entry: os.DirEntry[str]) -> None:
+    def count_unmatched(self, folder: Folder, entry: os.DirEntry[str]) -> None:
         """Count an entry that matches no kind."""
         path = f"{folder.path}/{entry.name}" if folder.path else entry.name
         if folder.counted or reserved(path):
@@ -131,10 +131,10 @@ class Count:
         if entry.is_dir(follow_symlinks=False):
             folder.aside.append(path)
         elif entry.is_symlink():
-            folder.look_again(entry.name)  # its target may appear or disappear
+            folder.recheck(entry.name)  # its target may appear or disappear
             self.pass_link(path)
         elif path.endswith(SIDECAR_SUFFIXES) and self._is_sidecar(path):
-            folder.look_again(entry.name)  # a WAL can change without changing the directory
+            folder.recheck(entry.name)  # a WAL can change without changing the directory
         else:
             self._add(folder, path, entry)
 

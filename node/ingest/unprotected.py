@@ -23,9 +23,9 @@ from node.ingest.unmatched import Count, Folder, IsKnown, Unmatched, gathered
 from protocol.errors import NO_REASON, Code, Reason, code_of
 from storage.blobstore.leases import OpenState
 
-HELD_UP_MAX = 5_000  # about 2 MB, and 0.1 s to verify them all
-LOOK_SECONDS_MAX = 0.2  # how long a caller waits for fresh results
-TAKING_IN_SECONDS = 5.0  # a file found more recently is probably being ingested, and is not listed
+BLOCKED_MAX = 5_000  # about 2 MB, and 0.1 s to verify them all
+REFRESH_SECONDS_MAX = 0.2  # how long a caller waits for fresh results
+INGESTING_SECONDS = 5.0  # a file found more recently is probably being ingested, and is not listed
 
 Category = Literal["no kind", "open", "unreadable", "link", "waiting", "refused", "incomplete"]
 
@@ -37,7 +37,7 @@ EXTERNAL_LINK = Reason(Code.UNSUPPORTED_FILE, "is a link out of the watched root
 
 
 @dataclass(slots=True)
-class HeldUp:
+class Blocked:
     """A file or directory that matches a kind and is not known to be ingested."""
 
     since: float  # Unix time
@@ -70,7 +70,7 @@ class Unprotected:
             return _is_text(path) and is_known(path, status)
 
         self._root, self._is_known, self._is_kept = root, knows, is_kept
-        self._held_up: dict[str, HeldUp] = {}
+        self._blocked: dict[str, Blocked] = {}
         self.count = Count(root, knows, self._link_found)  # for the directories that scans read
         self._aside = Count(root, knows, self._link_found)  # for the directories that scans skip
         self._unmatched: list[Group] = []
@@ -85,26 +85,26 @@ class Unprotected:
     def complete(self) -> bool:
         """Whether the groups include every unprotected file."""
         looked_at = self._scans > 0 and self.count.complete and self._aside.complete
-        return looked_at and len(self._held_up) < HELD_UP_MAX
+        return looked_at and len(self._blocked) < BLOCKED_MAX
 
     def looked_at(self, path: str, state: State | Gone | Refused) -> None:
         match state:
             case Refused():
-                return  # the watcher calls `held_up` with the reason
+                return  # the watcher calls `blocked` with the reason
             case State(database=False, writer=writer):
-                self.held_up(path, WAITING if writer is OpenState.NONE else OPEN)
+                self.blocked(path, WAITING if writer is OpenState.NONE else OPEN)
             case _:  # the snapshot scheduler reports on databases
                 self.known(path)
 
-    def held_up(self, path: str, why: Reason, files: int = 1, size_bytes: int | None = None) -> None:
+    def blocked(self, path: str, why: Reason, files: int = 1, size_bytes: int | None = None) -> None:
         why = Reason(why.code, why.replace(f"{path[:80]!r} ", "").replace(f"{path} ", ""))  # shown separately
-        if path in self._held_up or len(self._held_up) < HELD_UP_MAX:
-            held_up = self._held_up.setdefault(path, HeldUp(time.time()))
-            held_up.why, held_up.scans = why, self._scans
-            held_up.files, held_up.size_bytes = files, size_bytes
+        if path in self._blocked or len(self._blocked) < BLOCKED_MAX:
+            blocked = self._blocked.setdefault(path, Blocked(time.time()))
+            blocked.why, blocked.scans = why, self._scans
+            blocked.files, blocked.size_bytes = files, size_bytes
 
     def known(self, path: str) -> None:
-        self._held_up.pop(path, None)
+        self._blocked.pop(path, None)
 
     def scanned(self) -> None:
         self._changed |= self.count.end()
@@ -136,21 +136,21 @@ class Unprotected:
             except (FileNotFoundError, NotADirectoryError):
                 continue
             except OSError as error:
-                self.held_up(path, Reason(code_of(error), f"folder cannot be listed ({error.strerror})"))
+                self.blocked(path, Reason(code_of(error), f"folder cannot be listed ({error.strerror})"))
         self._changed |= self._aside.end()
-        self._look()
+        self._refresh()
 
     def _read(self, path: str) -> Folder:
         folder = self._aside.begin(path)
         if not folder.counted:
             with os.scandir(os.path.join(self._root, path)) as listing:
                 for entry in takewhile(lambda _: not self._closed, listing):
-                    self._aside.passed_over(folder, entry)
+                    self._aside.count_unmatched(folder, entry)
             folder.end()
         return folder
 
     def _link_found(self, path: str) -> None:
-        self.held_up(path, EXTERNAL_LINK)
+        self.blocked(path, EXTERNAL_LINK)
 
     @property
     def files(self) -> int:
@@ -162,7 +162,7 @@ class Unprotected:
 
     async def now(self, rescan: Callable[[], Awaitable[None]] | None = None) -> Unprotected:
         """Refresh the groups, or keep the old ones if that is slow. New unmatched files appear only with `rescan`."""
-        await _ends_within(self._look_again(rescan, self._look), LOOK_SECONDS_MAX)
+        await _ends_within(self._refresh_in_thread(rescan, self._refresh), REFRESH_SECONDS_MAX)
         return self
 
     def recount(self, until: float) -> None:
@@ -171,7 +171,7 @@ class Unprotected:
 
     async def read_all(self, seconds: float, *, everywhere: bool = True) -> bool:
         """Refresh the groups; with `everywhere`, also read skipped directories. Return whether that ended in time."""
-        work = self._look_again(None, self._survey if everywhere else self._look)
+        work = self._refresh_in_thread(None, self._survey if everywhere else self._refresh)
         return await _ends_within(work, seconds) and not self._closed
 
     async def behind(self, asked_ns: int, unfinished: bool) -> dict[str, Reason]:
@@ -183,49 +183,49 @@ class Unprotected:
 
     def _behind(self, asked_ns: int, reasons: Collection[str]) -> dict[str, Reason]:
         found = {}
-        for path, held_up in self._held_up.copy().items():
-            reason, size_bytes = self._now(path, held_up) or ("", 0)
+        for path, blocked in self._blocked.copy().items():
+            reason, size_bytes = self._now(path, blocked) or ("", 0)
             if reason == "open" and stays_open(path):
                 continue
             with suppress(FileNotFoundError, NotADirectoryError):
                 if reason in reasons and size_bytes and os.stat(os.path.join(self._root, path)).st_ctime_ns <= asked_ns:
-                    found[path] = held_up.why
+                    found[path] = blocked.why
         return found
 
-    async def _look_again(self, rescan: Callable[[], Awaitable[None]] | None, look: Callable[[], None]) -> None:
+    async def _refresh_in_thread(self, rescan: Callable[[], Awaitable[None]] | None, look: Callable[[], None]) -> None:
         if rescan is not None:
             await rescan()
         if not self._closed:
             await self._in_thread(look)
 
-    def _look(self) -> None:
+    def _refresh(self) -> None:
         if self._changed:
             self._changed = False
             folders = [*self.count.folders.values(), *self._aside.folders.values()]
             self._unmatched = [_group(unmatched) for unmatched in gathered(folders)]
-        found = [*self._unmatched, *self._held_up_groups()]
+        found = [*self._unmatched, *self._blocked_groups()]
         self.groups = sorted(found, key=lambda group: (-group.size_bytes, group.example))
 
-    def _held_up_groups(self) -> Iterable[Group]:
+    def _blocked_groups(self) -> Iterable[Group]:
         groups: dict[tuple[str, bool, Category], Group] = {}
-        for path, held_up in sorted(self._held_up.copy().items()):
-            found = self._now(path, held_up)
+        for path, blocked in sorted(self._blocked.copy().items()):
+            found = self._now(path, blocked)
             if found is None:
                 self.known(path)
                 continue
             reason, size_bytes = found
-            if reason == "waiting" and time.time() - held_up.since < TAKING_IN_SECONDS:
+            if reason == "waiting" and time.time() - blocked.since < INGESTING_SECONDS:
                 continue
             whole = os.path.isdir(os.path.join(self._root, path))
             folder = path if whole else path.rpartition("/")[0]
-            first = Group(folder, reason, held_up.why, path, since=held_up.since, whole=whole)
+            first = Group(folder, reason, blocked.why, path, since=blocked.since, whole=whole)
             group = groups.setdefault((folder, whole, reason), first)
-            group.files += held_up.files
+            group.files += blocked.files
             group.size_bytes += size_bytes
-            group.since = min(group.since or held_up.since, held_up.since)
+            group.since = min(group.since or blocked.since, blocked.since)
         return groups.values()
 
-    def _now(self, path: str, held_up: HeldUp) -> tuple[Category, int] | None:
+    def _now(self, path: str, blocked: Blocked) -> tuple[Category, int] | None:
         """Return the category and size of a blocked file, or None if it was deleted or ingested."""
         full = os.path.join(self._root, path)
         try:
@@ -238,15 +238,15 @@ class Unprotected:
             return "unreadable", 0
         if stat.S_ISLNK(status.st_mode):
             return "link", 0
-        if stat.S_ISDIR(status.st_mode) and held_up.size_bytes is not None:
-            return "incomplete", held_up.size_bytes
+        if stat.S_ISDIR(status.st_mode) and blocked.size_bytes is not None:
+            return "incomplete", blocked.size_bytes
         if stat.S_ISDIR(status.st_mode):  # still blocked only if a recent scan reported it
-            found = held_up.scans >= self._scans - 1
+            found = blocked.scans >= self._scans - 1
             return (_fault(full, os.R_OK | os.X_OK), 0) if found else None
-        if held_up.why == WAITING and not status.st_size:
+        if blocked.why == WAITING and not status.st_size:
             return None  # an empty file that will become a database; its first write is detected
         reasons: dict[str, Category] = {OPEN: "open", WAITING: "waiting"}
-        return reasons.get(held_up.why) or _fault(full, os.R_OK), status.st_size
+        return reasons.get(blocked.why) or _fault(full, os.R_OK), status.st_size
 
 
 async def _ends_within(work: Coroutine[None, None, None], seconds: float) -> bool:

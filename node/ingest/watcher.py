@@ -22,24 +22,24 @@ from pathlib import Path
 from typing import Any, ParamSpec, TypeVar
 
 from node.ingest.candidates import Candidate, Candidates
-from node.ingest.checkpoints.matcher import Units
+from node.ingest.checkpoints.matcher import CheckpointMatcher
 from node.ingest.found import FolderFound, Found, WatcherFacts, found_at
 from node.ingest.inotify import Change, FileEvent, Watches
 from node.ingest.open_logs import stays_open
 from node.ingest.patterns import NO_GLOBS, KindPatterns, sidecar_base
-from node.ingest.provenance import Liveness
+from node.ingest.provenance import Provenance
 from node.ingest.scan import (
     BATCH_ENTRIES,
+    CheckpointSeen,
     Entry,
     FileSeen,
     FolderSeen,
     FolderUnread,
     Gone,
-    InUnit,
+    InCheckpoint,
     Refused,
     State,
     StatsAt,
-    UnitSeen,
     examine_all,
     folder_seen,
     next_batch,
@@ -56,7 +56,7 @@ log = logging.getLogger(__name__)
 FOLDERS_MAX = 200_000  # directories queued in one scan, about 40 MB of paths; further ones are skipped
 REFUSALS_MAX = 10_000  # refused paths that are each logged once
 LOG_MARKS_MAX = 10_000  # open databases that are tracked; only scans detect changes to further ones
-UNIT_FOLDERS_MAX = 1_000  # subdirectories watched per checkpoint; scans cover the rest
+CHECKPOINT_FOLDERS_MAX = 1_000  # subdirectories watched per checkpoint; scans cover the rest
 OPEN_MAX = 10_000  # files tracked as being written
 LIMITED_RESCAN_SECONDS_MAX = 10.0  # between scans when the kernel's watch limit is reached
 SCAN_SHARE_MAX = 0.2  # the share of time spent scanning; a slow tree is scanned less often
@@ -92,7 +92,7 @@ class Watcher:
         on_unchanged: Callable[[str], None] = lambda path: None,
         is_own_link: Callable[[str], bool] = lambda path: False,
         snapshot_kinds: frozenset[str] = frozenset(),
-        units: Units | None = None,
+        units: CheckpointMatcher | None = None,
         on_folder: Callable[[FolderFound], None] = lambda found: None,
         on_open: Callable[[], None] = lambda: None,
         clock: Callable[[], float] = time.monotonic,
@@ -106,10 +106,10 @@ class Watcher:
         self._on_found, self._on_gone, self._on_scanned = on_found, on_gone, on_scanned
         self._stats_at, self._on_unchanged = stats_at, on_unchanged
         self._is_known, self._snapshot_kinds, self._clock = is_known, snapshot_kinds, clock
-        self.units, self._on_folder, self._on_open = units or Units(self._root), on_folder, on_open
+        self.units, self._on_folder, self._on_open = units or CheckpointMatcher(self._root), on_folder, on_open
         self._in_use: set[str] = set()  # open databases and their directories, where any write may be a commit
         self._candidates = Candidates(settle_seconds, clock)
-        self.liveness = Liveness(time.time_ns())
+        self.provenance = Provenance(time.time_ns())
         self.unprotected = Unprotected(self._root, is_known, self.units.is_kept)
         self._watches = Watches(self._root, is_own_link)
         self._threads = ThreadPoolExecutor(2, "spore-watcher")  # so that a slow scan does not delay examinations
@@ -126,8 +126,8 @@ class Watcher:
     async def start(self) -> None:
         """Start watching, and start the first scan."""
         self._watches.open()
-        for step in (self._follow, self._look, self._scan_and_wait, self.unprotected.survey):
-            self._tasks.append(asyncio.create_task(self._keep_on(step), name=f"watcher {step.__name__}"))
+        for step in (self._read_events, self._examine, self._scan_and_wait, self.unprotected.survey):
+            self._tasks.append(asyncio.create_task(self._repeat(step), name=f"watcher {step.__name__}"))
 
     async def stop(self) -> None:
         """Stop all work; no callback runs afterwards. A thread that is stuck on a dead mount is abandoned."""
@@ -156,8 +156,8 @@ class Watcher:
     async def look_at(self, path: str) -> None:
         """Scan one file or directory now, because its event may not have arrived yet."""
         seen = await self._in_thread(folder_seen, self._root, path, self.units)
-        if isinstance(seen, UnitSeen):
-            self._enter_unit(seen, live=False)
+        if isinstance(seen, CheckpointSeen):
+            self._enter_checkpoint(seen, live=False)
             return
         kind = self._patterns.kind_of(path)
         with suppress(OSError):
@@ -174,7 +174,7 @@ class Watcher:
         """The files that were open for writing when they were last examined."""
         return tuple(self._open)
 
-    def look_again(self, found: Found) -> None:
+    def recheck(self, found: Found) -> None:
         """Queue a file that could not be ingested, to report it again once it has no writer."""
         self._queue(Candidate(found.path, found.kind, found.live), hurry=True)
 
@@ -194,46 +194,46 @@ class Watcher:
             refused=len(self._refused),
         )
 
-    async def _follow(self) -> None:
+    async def _read_events(self) -> None:
         for notice in await self._watches.notices():
-            await self._heed(notice)
+            await self._on_event(notice)
 
-    async def _heed(self, notice: FileEvent) -> None:
+    async def _on_event(self, notice: FileEvent) -> None:
         path = notice.path
-        if notice.change is not Change.OVERFLOW and (unit := self.units.around(path)) is not None:
-            self._heed_unit(notice, unit)
+        if notice.change is not Change.OVERFLOW and (checkpoint := self.units.around(path)) is not None:
+            self._on_checkpoint_event(notice, checkpoint)
             return
         match notice.change:
             case Change.OVERFLOW:
                 log.info("the inotify queue overflowed for %s; rescanning", self._root)
                 self._scan_wanted.set()
             case Change.FOLDER_NEW:
-                if self._may_hold(path) and self._nameable(path):
+                if self._may_hold(path) and self._is_valid_name(path):
                     await self._read_tree(path, live=True)
             case Change.FOLDER_MOVED:
                 self._watches.forget(path)
                 if self._may_hold(path):
-                    self._tell(self._on_gone, Path(path))
+                    self._call_safely(self._on_gone, Path(path))
             case change:
-                self._heed_file(change, path)
+                self._on_file_event(change, path)
 
-    def _heed_unit(self, notice: FileEvent, unit: str) -> None:
+    def _on_checkpoint_event(self, notice: FileEvent, checkpoint: str) -> None:
         """Report any event inside a checkpoint directory as a change of the whole directory."""
         if notice.change is Change.FOLDER_NEW:
             self._watches.watch(notice.path, modifications=False)
         elif notice.change is Change.FOLDER_MOVED:
             self._watches.forget(notice.path)
-        self._tell(self._on_folder, FolderFound(unit, self.units.found[unit], live=True))
+        self._call_safely(self._on_folder, FolderFound(checkpoint, self.units.found[checkpoint], live=True))
 
     def _may_hold(self, folder: str) -> bool:
         return self._patterns.may_hold(folder) or self.units.may_hold(folder)
 
-    def _heed_file(self, change: Change, path: str) -> None:
+    def _on_file_event(self, change: Change, path: str) -> None:
         base = sidecar_base(path)
         if base is not None and not path.endswith("-wal"):
             return  # among the sidecars, only the WAL indicates a commit
         kind = self._patterns.kind_of(base or path)
-        if kind is None or not self._nameable(path):
+        if kind is None or not self._is_valid_name(path):
             return
         database = base is not None or path in self._in_use or self._databases.kind_of(path) is not None
         if change is Change.MODIFIED and not database:
@@ -257,18 +257,18 @@ class Watcher:
     async def _scan(self) -> None:
         begun_seconds = self._clock()
         try:
-            self.liveness.begin_scan(await self._in_thread(os.stat, self._root))
+            self.provenance.begin_scan(await self._in_thread(os.stat, self._root))
         except OSError as error:
             why = f"the root {self._root!r} cannot be read ({error.strerror}); is it mounted?"
-            self._say_once("", Reason(Code.STORE_UNAVAILABLE, why))
+            self._log_once("", Reason(Code.STORE_UNAVAILABLE, why))
             return
         if await self._read_tree("", live=False):
             self._refused.discard("")
-            self.liveness.end_scan()
+            self.provenance.end_scan()
             self.unprotected.scanned()
             self._scans += 1
             self._scan_seconds = self._clock() - begun_seconds
-            self._tell(self._on_scanned)
+            self._call_safely(self._on_scanned)
 
     async def _until_next_scan(self) -> None:
         pause_seconds = self._scan_seconds * (1 / SCAN_SHARE_MAX - 1)
@@ -284,15 +284,15 @@ class Watcher:
     async def _read_tree(self, top: str, *, live: bool) -> bool:
         """Watch and scan a directory tree. Return False if `top` itself cannot be read."""
         first = await self._in_thread(folder_seen, self._root, top, self.units)
-        if isinstance(first, UnitSeen):
-            self._enter_unit(first, live)
+        if isinstance(first, CheckpointSeen):
+            self._enter_checkpoint(first, live)
             return True
         waiting = [top]
         while waiting:
             folder = waiting.pop()
             self._watches.watch(folder, modifications=self._databases.may_hold(folder) or folder in self._in_use)
             await self._read_folder(folder, waiting, live)
-        return top not in self.liveness.unread
+        return top not in self.provenance.unread
 
     async def _read_folder(self, folder: str, waiting: list[str], live: bool) -> None:
         entries = read_folder(self._root, folder, self._patterns, self.unprotected.count, self.units)
@@ -302,7 +302,7 @@ class Watcher:
                 batch, unchanged = await self._in_thread(next_batch, entries, self._stats_at)
                 for entry in batch:
                     if not (isinstance(entry, FileSeen) and entry.path in unchanged and self._skip(entry)):
-                        self._tell(self._enter, entry, waiting, live)
+                        self._call_safely(self._enter, entry, waiting, live)
                 await self._candidates.space()
                 if len(batch) < BATCH_ENTRIES:
                     break
@@ -316,7 +316,7 @@ class Watcher:
         """Note that a file is still known. Returns False for a database, whose log may have changed."""
         if unchanged.logged or unchanged.kind in self._snapshot_kinds:
             return False
-        self.liveness.known(unchanged.path)
+        self.provenance.known(unchanged.path)
         self.unprotected.known(unchanged.path)
         self._on_unchanged(unchanged.path)
         return True
@@ -325,107 +325,107 @@ class Watcher:
         match entry:
             case FileSeen():
                 self._consider(entry, live)
-            case UnitSeen():
-                self._enter_unit(entry, live)
+            case CheckpointSeen():
+                self._enter_checkpoint(entry, live)
             case FolderSeen(path) if len(waiting) < FOLDERS_MAX:
                 waiting.append(path)
             case FolderSeen(path):
-                self.liveness.folder_unread(path)
+                self.provenance.folder_unread(path)
                 why = f"folder {path[:80]!r} was not scanned: too many folders in one tree; divide the tree"
-                self._say_once(path, Reason(Code.LIMIT_EXCEEDED, why))
+                self._log_once(path, Reason(Code.LIMIT_EXCEEDED, why))
             case FolderUnread(path, message):
-                self.liveness.folder_unread(path)
-                self._say_once(path, message)
+                self.provenance.folder_unread(path)
+                self._log_once(path, message)
             case Refused(path, message):
-                self._say_once(path, message)
+                self._log_once(path, message)
 
-    def _enter_unit(self, seen: UnitSeen, live: bool) -> None:
+    def _enter_checkpoint(self, seen: CheckpointSeen, live: bool) -> None:
         """Watch and report a checkpoint directory."""
         path = f"{seen.path}/"
         self._watches.watch(seen.path, modifications=False)
         known = self._is_known(path, seen.status)
         if known:
-            self.liveness.known(path)
-        live = live or self.liveness.scanned(path, seen.status, remember=not known)
-        self._tell(self._on_folder, FolderFound(seen.path, self.units.found.get(seen.path, ""), live))
+            self.provenance.known(path)
+        live = live or self.provenance.scanned(path, seen.status, remember=not known)
+        self._call_safely(self._on_folder, FolderFound(seen.path, self.units.found.get(seen.path, ""), live))
 
-    def watch_below(self, unit: str, folders: Iterable[str]) -> None:
+    def watch_below(self, checkpoint: str, folders: Iterable[str]) -> None:
         """Watch the subdirectories of a checkpoint directory."""
-        for folder in islice(folders, UNIT_FOLDERS_MAX):
-            self._watches.watch(f"{unit}/{folder}", modifications=False)
+        for folder in islice(folders, CHECKPOINT_FOLDERS_MAX):
+            self._watches.watch(f"{checkpoint}/{folder}", modifications=False)
 
     def _consider(self, seen: FileSeen, live: bool) -> None:
         known = self._is_known(seen.path, seen.status)
         if known:
-            self.liveness.known(seen.path)
+            self.provenance.known(seen.path)
             self.unprotected.known(seen.path)
         if not known or seen.logged or seen.kind in self._snapshot_kinds:
-            live = live or self.liveness.scanned(seen.path, seen.status, remember=not known)
+            live = live or self.provenance.scanned(seen.path, seen.status, remember=not known)
             self._queue(Candidate(seen.path, seen.kind, live), hurry=seen.path in self._open)  # it may be closed by now
 
     def _queue(self, candidate: Candidate, *, hurry: bool) -> None:
         if not self._candidates.add(candidate, hurry=hurry):
             self._scan_wanted.set()
 
-    async def _look(self) -> None:
+    async def _examine(self) -> None:
         batch = await self._candidates.due()
         states = await self._in_thread(examine_all, self._root, [candidate.path for candidate in batch], self.units)
         for candidate, state in zip(batch, states, strict=True):
-            self._tell(self._decide, candidate, state)
+            self._call_safely(self._decide, candidate, state)
 
-    def _decide(self, candidate: Candidate, state: State | Gone | Refused | InUnit) -> None:
+    def _decide(self, candidate: Candidate, state: State | Gone | Refused | InCheckpoint) -> None:
         self._open.pop(candidate.path, None)
-        if isinstance(state, InUnit):
-            self.liveness.known(candidate.path)
+        if isinstance(state, InCheckpoint):
+            self.provenance.known(candidate.path)
             self.unprotected.known(candidate.path)
-            self._enter_unit(UnitSeen(state.folder, state.status), candidate.live)
+            self._enter_checkpoint(CheckpointSeen(state.folder, state.status), candidate.live)
             return
         if isinstance(state, State) and state.writer is OpenState.PRESENT and not state.database:
             self._note_open(candidate.path)
         self.unprotected.looked_at(candidate.path, state)
         match state:
             case Gone():
-                self.liveness.known(candidate.path)
+                self.provenance.known(candidate.path)
                 self._log_marks.pop(candidate.path, None)
                 self._in_use.discard(candidate.path)
-                self._tell(self._on_gone, Path(candidate.path))
+                self._call_safely(self._on_gone, Path(candidate.path))
             case Refused(path, message):
-                self.liveness.held_up(path)
-                self._say_once(path, message)
+                self.provenance.blocked(path)
+                self._log_once(path, message)
             case State(database=True):
                 self._decide_database(candidate, state)
             case State(status) if candidate.kind in self._snapshot_kinds and not status.st_size:
-                self.liveness.held_up(candidate.path)  # not yet a database; its first write is seen
+                self.provenance.blocked(candidate.path)  # not yet a database; its first write is seen
             case State(status, OpenState.NONE):
                 self._report(candidate, status)
             case State(_, writer) if candidate.created:  # its writer may still be active, so wait for the close event
                 if writer is OpenState.PRESENT:  # a new hard link to an open file gets no close event
                     self._candidates.again(candidate)
             case State(status, OpenState.PRESENT):
-                self._hold_up(candidate, status)
+                self._block_on_writer(candidate, status)
                 self._candidates.again(candidate)
             case State(status):
-                self._compare_looks(candidate, status)
+                self._await_settling(candidate, status)
 
     def _note_open(self, path: str) -> None:
         if len(self._open) < OPEN_MAX:
             self._open[path] = None
             self._on_open()
 
-    def _hold_up(self, candidate: Candidate, status: os.stat_result) -> None:
+    def _block_on_writer(self, candidate: Candidate, status: os.stat_result) -> None:
         """Record that a file has a writer, and report it anyway if it is a log."""
         self._note_open(candidate.path)
-        self.liveness.held_up(candidate.path)
+        self.provenance.blocked(candidate.path)
         if stays_open(candidate.path) and not self._is_known(candidate.path, status):
             found = found_at(candidate.path, candidate.kind, status, live=candidate.live, is_open=True)
-            self._tell(self._on_found, found)
+            self._call_safely(self._on_found, found)
 
-    def _compare_looks(self, candidate: Candidate, status: os.stat_result) -> None:
+    def _await_settling(self, candidate: Candidate, status: os.stat_result) -> None:
         """Report a file once its stat is unchanged for the settle time. Used if the kernel cannot detect writers."""
         identity, now_seconds = FileIdentity.of(status), self._clock()
         if candidate.identity != identity:
             if candidate.identity is not None:
-                self._hold_up(candidate, status)
+                self._block_on_writer(candidate, status)
             candidate = replace(candidate, identity=identity, looked_at_seconds=now_seconds)
         elif now_seconds - candidate.looked_at_seconds >= self._settle_seconds:
             self._report(candidate, status)
@@ -434,10 +434,10 @@ class Watcher:
 
     def _decide_database(self, candidate: Candidate, state: State) -> None:
         path, mark = candidate.path, state.log_identity
-        self.liveness.held_up(path)  # only its snapshots become known, never the file itself
+        self.provenance.blocked(path)  # only its snapshots become known, never the file itself
         log_changed = mark is not None and self._log_marks.get(path) != mark
         if not log_changed and self._is_known(path, state.status):
-            self.liveness.known(path)
+            self.provenance.known(path)
             return
         now_seconds = self._clock()
         if now_seconds - self._reported_seconds.get(path, float("-inf")) < self._settle_seconds:
@@ -446,9 +446,9 @@ class Watcher:
         self._remember_report(path, mark, now_seconds)
         if not state.at_rest:
             self._watch_commits(path)
-        live = candidate.live and (log_changed or not self.liveness.is_old(path, state.status))
+        live = candidate.live and (log_changed or not self.provenance.is_old(path, state.status))
         found = found_at(path, candidate.kind, state.status, live=live)
-        self._tell(self._on_found, replace(found, snapshot=True, at_rest=state.at_rest))
+        self._call_safely(self._on_found, replace(found, snapshot=True, at_rest=state.at_rest))
 
     def _watch_commits(self, path: str) -> None:
         folder = path.rpartition("/")[0]
@@ -467,22 +467,22 @@ class Watcher:
 
     def _report(self, candidate: Candidate, status: os.stat_result) -> None:
         if self._is_known(candidate.path, status):
-            self.liveness.known(candidate.path)
+            self.provenance.known(candidate.path)
         else:
             self._watches.watch_next_save(candidate.path, status.st_size)
-            live = candidate.live and not self.liveness.is_old(candidate.path, status)
-            self._tell(self._on_found, found_at(candidate.path, candidate.kind, status, live=live))
+            live = candidate.live and not self.provenance.is_old(candidate.path, status)
+            self._call_safely(self._on_found, found_at(candidate.path, candidate.kind, status, live=live))
 
-    def _nameable(self, path: str) -> bool:
+    def _is_valid_name(self, path: str) -> bool:
         try:
             check_path(path)
         except InvalidNameError as refusal:
-            self._say_once(path, reason_of(refusal))
+            self._log_once(path, reason_of(refusal))
             return False
         return True
 
-    def _say_once(self, path: str, message: Reason) -> None:
-        self.unprotected.held_up(path, message)
+    def _log_once(self, path: str, message: Reason) -> None:
+        self.unprotected.blocked(path, message)
         if path in self._refused or len(self._refused) >= REFUSALS_MAX:
             return
         self._refused.add(path)
@@ -490,7 +490,9 @@ class Watcher:
         if len(self._refused) == REFUSALS_MAX:
             log.warning("%d paths were refused; further ones are not logged", REFUSALS_MAX)
 
-    def _tell(self, callback: Callable[Arguments, None], *args: Arguments.args, **more: Arguments.kwargs) -> None:
+    def _call_safely(
+        self, callback: Callable[Arguments, None], *args: Arguments.args, **more: Arguments.kwargs
+    ) -> None:
         """Run a callback and log its exceptions, so that one file cannot block the others."""
         try:
             callback(*args, **more)
@@ -505,7 +507,7 @@ class Watcher:
         future.add_done_callback(self._running.discard)
         return await asyncio.wrap_future(future)
 
-    async def _keep_on(self, step: Callable[[], Coroutine[None, None, None]]) -> None:
+    async def _repeat(self, step: Callable[[], Coroutine[None, None, None]]) -> None:
         """Repeat a step until cancelled, logging its failures."""
         while True:
             try:

@@ -17,7 +17,7 @@ from typing import Any
 import aiohttp
 from aiohttp import web
 
-from node.pki.tls import told_by
+from node.pki.tls import extra_info
 from protocol.messages import Hello
 from protocol.values import NodeId
 
@@ -30,7 +30,7 @@ CODE_REFUSED = 4001
 CODE_DUPLICATE = 4002
 CODE_TWIN = 4003
 REASON_BYTES_MAX = 120  # RFC 6455 section 5.5: a control frame holds 125 bytes, two are the code
-LOOK_SECONDS = 0.005  # between checks whether this node or its peer has caught up
+POLL_SECONDS = 0.005  # between checks whether this node or its peer has caught up
 READS_BEFORE_YIELD = 32  # messages read before other tasks run, so that one peer cannot starve them
 
 
@@ -144,11 +144,11 @@ class Session:
         """Wait until the peer has read the queue, so that requests and probes do not wait behind kernel buffers."""
         gone = self.sent_bytes + self._queued_bytes
         while self.sent_bytes < gone and not self.why:  # noqa: ASYNC110 - cheaper than an event per frame
-            await asyncio.sleep(LOOK_SECONDS)
+            await asyncio.sleep(POLL_SECONDS)
         self.ping()
         number = self._ping_number
         while self._answered < number and not self.why:  # noqa: ASYNC110
-            await asyncio.sleep(LOOK_SECONDS)
+            await asyncio.sleep(POLL_SECONDS)
 
     def ping(self) -> None:
         self._ping_number += 1
@@ -199,7 +199,7 @@ class Session:
             while not self.why:
                 self._take(await self._socket.receive(), on_frame)
                 while behind() and not self.why:  # noqa: ASYNC110 - no event signals that the disk has caught up
-                    await asyncio.sleep(LOOK_SECONDS)
+                    await asyncio.sleep(POLL_SECONDS)
                 taken += 1
                 if taken % READS_BEFORE_YIELD == 0:
                     await asyncio.sleep(0)
@@ -285,7 +285,7 @@ def ending(message: aiohttp.WSMessage) -> str:
 
 def _give_up_after(connection: WebSocket, seconds: float) -> None:
     """Make the kernel drop a connection whose peer acknowledges nothing, if supported (Linux, RFC 5482)."""
-    raw = told_by(connection, "socket")
+    raw = extra_info(connection, "socket")
     option = getattr(socket, "TCP_USER_TIMEOUT", None)
     if raw is not None and option is not None:
         with suppress(OSError):

@@ -56,7 +56,7 @@ from protocol.wire.fields import UnknownMessageError, WireError
 RELEASES_MAX = 10_000  # the largest cluster; ephemeral nodes would otherwise accumulate
 
 
-class _TurnedDown(Exception):
+class _RejectedError(Exception):
     """A new session is rejected. The message goes to the peer and to the log."""
 
     def __init__(self, code: int, why: str) -> None:
@@ -106,7 +106,7 @@ class Sessions:
         self._dials: dict[NodeId, asyncio.Task[None]] = {}
         self._greeting: set[WebSocket] = set()  # accepted connections whose Hello has not arrived
         self._challenges: dict[tuple[NodeId, int], asyncio.Future[str]] = {}  # new instances that await the core
-        self._living: set[Session] = set()  # sessions that are up or closing
+        self._open_sessions: set[Session] = set()  # sessions that are up or closing
         self._tasks: set[asyncio.Task[None]] = set()
         self._strikes: dict[NodeId, deque[float]] = {}  # bounded, because only authenticated nodes appear here
         self._banned_until: dict[NodeId, float] = {}
@@ -131,7 +131,7 @@ class Sessions:
         ]
         with suppress(TimeoutError):
             async with asyncio.timeout(self._limits.flush_seconds + 2 * self._limits.close_seconds):
-                await asyncio.gather(*goodbyes, *(session.closed.wait() for session in self._living))
+                await asyncio.gather(*goodbyes, *(session.closed.wait() for session in self._open_sessions))
         tasks = (*self._dials.values(), *self._tasks)
         for task in tasks:
             task.cancel()
@@ -146,7 +146,7 @@ class Sessions:
 
     def dial(self, peer: NodeId, address: str) -> None:
         """Start opening a session, unless one exists or is being opened. Results in `SessionUp` or `DialFailed`."""
-        if self._stopping or peer in self._dials or self._standing(peer) is not None:
+        if self._stopping or peer in self._dials or self._current(peer) is not None:
             return
         task = asyncio.create_task(self._dial(peer, address), name=f"dial-{peer}")
         self._dials[peer] = task
@@ -154,17 +154,17 @@ class Sessions:
 
     def send(self, peer: NodeId, message: Message) -> bool:
         """Queue a message. Return False if there is no session, or if its queue is full, which ends it."""
-        session = self._standing(peer)
+        session = self._current(peer)
         return session is not None and session.send(self._frame(message))
 
     async def send_waiting(self, peer: NodeId, message: Message) -> bool:
         """Queue a message once the peer has read most of the queue. Return False if the session has ended."""
-        session = self._standing(peer)
+        session = self._current(peer)
         return session is not None and await session.send_waiting(self._frame(message))
 
     def hangup(self, peer: NodeId, why: str) -> None:
         """Close a session after its queued messages. `SessionDown` follows."""
-        session = self._standing(peer)
+        session = self._current(peer)
         if session is not None:
             session.finish(why)
 
@@ -184,7 +184,7 @@ class Sessions:
 
     def rtt_ms(self, peer: NodeId) -> float | None:
         """Return the last measured round-trip time, or None."""
-        session = self._standing(peer)
+        session = self._current(peer)
         return session.rtt_ms if session is not None else None
 
     def facts(self) -> tuple[SessionFacts, ...]:
@@ -193,22 +193,22 @@ class Sessions:
     @property
     def sent_bytes(self) -> int:
         """The message bytes sent over all past and current sessions."""
-        return self._past_sent_bytes + sum(session.sent_bytes for session in self._living)
+        return self._past_sent_bytes + sum(session.sent_bytes for session in self._open_sessions)
 
     @property
     def received_bytes(self) -> int:
-        return self._past_received_bytes + sum(session.received_bytes for session in self._living)
+        return self._past_received_bytes + sum(session.received_bytes for session in self._open_sessions)
 
     async def _dial(self, peer: NodeId, address: str) -> None:
         why = reason = ""
         try:
             await self._try_dial(peer, address)
-        except (DialError, _TurnedDown) as error:
+        except (DialError, _RejectedError) as error:
             why, reason = str(error), getattr(error, "reason", "")
         except Exception as error:
             why = f"internal error while dialling: {type(error).__name__}: {error}"
             self._report(Report("error", "dial-failed", f"{peer}: {why}"))
-        if why and self._standing(peer) is None:
+        if why and self._current(peer) is None:
             self.unreached.failed(peer, address, why, reason)
             del self._dials[peer]  # before the event, whose handler may dial again at once
             self._on_event(DialFailed(peer, why))
@@ -229,7 +229,7 @@ class Sessions:
             await self._challenge(peer, hello)
             self._judge(peer, hello, dialled=True)
         except BaseException as error:  # close the connection on cancellation too
-            code = error.close_code if isinstance(error, _TurnedDown) else CODE_REFUSED
+            code = error.close_code if isinstance(error, _RejectedError) else CODE_REFUSED
             why = str(error) or "the dial was cancelled"
             await close_socket(connection, code, why, self._limits.close_seconds)
             raise
@@ -263,7 +263,7 @@ class Sessions:
             hello = await self._welcome(connection, peer)
             await self._challenge(peer, hello)
             self._judge(peer, hello, dialled=False)
-        except _TurnedDown as error:
+        except _RejectedError as error:
             self._refusals.refused("session", peer, f"no session: {error}")
             await close_socket(connection, error.close_code, str(error), self._limits.close_seconds)
             return connection
@@ -284,7 +284,7 @@ class Sessions:
                 await asyncio.wait({ours}, timeout=self._limits.yield_seconds)
             return hello
         except TimeoutError:
-            raise _TurnedDown(CODE_REFUSED, f"no hello within {self._limits.hello_seconds:.0f} s") from None
+            raise _RejectedError(CODE_REFUSED, f"no hello within {self._limits.hello_seconds:.0f} s") from None
         finally:
             self._greeting.discard(connection)
 
@@ -296,17 +296,17 @@ class Sessions:
         if message.type is aiohttp.WSMsgType.CLOSE and message.data == CODE_TWIN:
             self._refusals.refused("twin", peer, str(message.extra))  # log the duplicate identity on this side too
         if message.type is not aiohttp.WSMsgType.BINARY:
-            raise _TurnedDown(CODE_REFUSED, ending(message))
+            raise _RejectedError(CODE_REFUSED, ending(message))
         try:
             hello = wire.decode(message.data)
         except WireError as error:
-            raise _TurnedDown(CODE_REFUSED, str(error)) from error
+            raise _RejectedError(CODE_REFUSED, str(error)) from error
         if not isinstance(hello, Hello):
-            raise _TurnedDown(CODE_REFUSED, f"the first message must be a Hello, not a {type(hello).__name__}")
+            raise _RejectedError(CODE_REFUSED, f"the first message must be a Hello, not a {type(hello).__name__}")
         if hello.cluster != self._contexts.identity.cluster:
-            raise _TurnedDown(CODE_REFUSED, f"the hello is from another cluster, {hello.cluster!r}")
+            raise _RejectedError(CODE_REFUSED, f"the hello is from another cluster, {hello.cluster!r}")
         if hello.member.node != peer:
-            raise _TurnedDown(CODE_REFUSED, f"the hello names {hello.member.node!r}, the certificate {peer!r}")
+            raise _RejectedError(CODE_REFUSED, f"the hello names {hello.member.node!r}, the certificate {peer!r}")
         return hello
 
     def _refusal(self, peer: NodeId) -> str:
@@ -322,11 +322,11 @@ class Sessions:
 
     async def _challenge(self, peer: NodeId, hello: Hello) -> None:
         """Have the core probe the connected instance of `peer`. Raises _RejectedError if that instance responds."""
-        current, key = self._standing(peer), (peer, hello.instance)
+        current, key = self._current(peer), (peer, hello.instance)
         if current is None or current.hello.instance == hello.instance:
             return
         if key in self._challenges:
-            raise _TurnedDown(CODE_DUPLICATE, "this instance is already connecting")
+            raise _RejectedError(CODE_DUPLICATE, "this instance is already connecting")
         answer = self._challenges[key] = asyncio.get_running_loop().create_future()
         try:
             async with asyncio.timeout(self._limits.challenge_seconds):
@@ -337,17 +337,17 @@ class Sessions:
         finally:
             del self._challenges[key]
         if refusal:
-            raise _TurnedDown(CODE_TWIN, refusal)
+            raise _RejectedError(CODE_TWIN, refusal)
 
     def _judge(self, peer: NodeId, hello: Hello, *, dialled: bool) -> None:
         """Raise _RejectedError if the current session with `peer` wins over the new one."""
         if self._stopping:
-            raise _TurnedDown(CODE_STOPPING, "the node is stopping")
-        current, now = self._standing(peer), asyncio.get_running_loop().time()
+            raise _RejectedError(CODE_STOPPING, "the node is stopping")
+        current, now = self._current(peer), asyncio.get_running_loop().time()
         if current is not None and keeps_current(
             current, hello, dialled=dialled, own=self._own, now=now, contest=self._limits.contest_seconds
         ):
-            raise _TurnedDown(CODE_DUPLICATE, f"both sides dialled, and {min(self._own, peer)}'s session is kept")
+            raise _RejectedError(CODE_DUPLICATE, f"both sides dialled, and {min(self._own, peer)}'s session is kept")
 
     def _install(self, session: Session) -> None:
         """Make this the session with its peer. The session that it replaces gets its `SessionDown` first."""
@@ -360,7 +360,7 @@ class Sessions:
             ours.cancel()  # the peer would reject it
         self._sessions[session.peer] = session
         self.unreached.reached(session.peer)
-        self._living.add(session)
+        self._open_sessions.add(session)
         if len(self.releases) >= RELEASES_MAX:
             del self.releases[next(iter(self.releases))]
         self.releases[session.peer] = session.hello.release
@@ -387,7 +387,7 @@ class Sessions:
             try:
                 await session.close()
             finally:
-                self._living.discard(session)
+                self._open_sessions.discard(session)
                 self._past_sent_bytes += session.sent_bytes
                 self._past_received_bytes += session.received_bytes
 
@@ -451,7 +451,7 @@ class Sessions:
             self._refusals.refused(refusal.reason, session.peer, refusal.message)
             session.end(refusal.message, CODE_REFUSED)
 
-    def _standing(self, peer: NodeId) -> Session | None:
+    def _current(self, peer: NodeId) -> Session | None:
         session = self._sessions.get(peer)
         return session if session is not None and not session.why else None
 

@@ -143,7 +143,7 @@ class Web(AppServer):
             self._facts(request)
         except PeerRejectedError as refusal:
             self._refusals.refused(refusal.reason, request.remote or "unknown", refusal.message)
-            response = _sentence(403, refusal.message)
+            response = _text_response(403, refusal.message)
             response.force_close()
             return response
         try:
@@ -166,13 +166,13 @@ class Web(AppServer):
 
     async def _answer_renewal(self, request: web.Request) -> web.Response:
         if not self._contexts.identity.issuer:
-            return _sentence(403, "this node is not an issuer: ask a host marked `issuer: true` in the hosts file")
+            return _text_response(403, "this node is not an issuer: ask a host marked `issuer: true` in the hosts file")
         csr, facts = await request.read(), self._facts(request)  # 413 above `client_max_size`
         try:
             certificate = await self._blocking(self._renew, facts, csr)
         except RenewalRejectedError as refusal:
             self._report(Report("warning", "renewal-refused", f"node {facts.node}: {refusal}"))
-            return _sentence(403, str(refusal))
+            return _text_response(403, str(refusal))
         return web.Response(body=certificate, content_type="application/x-pem-file")
 
     async def _take_key(self, request: web.Request) -> web.Response:
@@ -180,9 +180,9 @@ class Web(AppServer):
         try:
             await self._blocking(take_key, self._contexts, key)
         except (IdentityError, OSError) as error:
-            return _sentence(403, str(error))
+            return _text_response(403, str(error))
         self._report(Report("info", "issuer", f"{facts.node} has sent the CA key: this node is an issuer now"))
-        return _sentence(200, "this node is an issuer now")
+        return _text_response(200, "this node is an issuer now")
 
     async def _chunks(self, request: web.Request) -> web.StreamResponse:
         digest = _digest(request)
@@ -190,7 +190,7 @@ class Web(AppServer):
         count = min(_number(request, "count", LIST_PAGE_CHUNKS), LIST_PAGE_CHUNKS)
         leaves = await self._blocking(self._store.leaves, digest)
         if leaves is None:
-            return _sentence(404, NOT_STORED)
+            return _text_response(404, NOT_STORED)
         return web.Response(
             body=b"".join(leaves[first : first + count]),
             content_type="application/octet-stream",
@@ -201,10 +201,10 @@ class Web(AppServer):
         digest = _digest(request)
         if request.headers.get("If-None-Match", "") in (_etag(digest), "*"):
             return web.Response(status=304, headers={"ETag": _etag(digest)})
-        return await self._serve(request, self._store.open_blob, _sentence(404, NOT_STORED))
+        return await self._serve(request, self._store.open_blob, _text_response(404, NOT_STORED))
 
     async def _trashed(self, request: web.Request) -> web.StreamResponse:
-        missing = _sentence(410, "its trash no longer has this version")
+        missing = _text_response(410, "its trash no longer has this version")
         return await self._serve(request, self._store.open_trashed, missing)
 
     async def _serve(self, request: web.Request, open_blob: OpenBlob, missing: web.Response) -> web.StreamResponse:
@@ -222,7 +222,9 @@ class Web(AppServer):
         try:
             partial = _wanted(request, digest, size)
         except UnsatisfiableRangeError:
-            return _sentence(416, f"the range begins beyond the {size} bytes", {"Content-Range": f"bytes */{size}"})
+            return _text_response(
+                416, f"the range begins beyond the {size} bytes", {"Content-Range": f"bytes */{size}"}
+            )
         first, end = partial or (0, size)
         if partial:
             headers["Content-Range"] = f"bytes {first}-{end - 1}/{size}"
@@ -235,7 +237,7 @@ class Web(AppServer):
             async with asyncio.timeout(STREAM_WAIT_SECONDS):
                 await self._streams.acquire()
         except TimeoutError:
-            return _sentence(
+            return _text_response(
                 503, "this node is at its limit of concurrent downloads: try again soon", {"Retry-After": "10"}
             )
         try:
@@ -251,7 +253,7 @@ class Web(AppServer):
         try:
             piece = await self._blocking(self._read, blob, first, end, allow)
         except (StoreError, OSError) as error:
-            return _sentence(503, f"the bytes cannot be read any more: {error}")
+            return _text_response(503, f"the bytes cannot be read any more: {error}")
         await response.prepare(request)
         try:
             while True:
@@ -293,10 +295,10 @@ async def _answer_json(
     try:
         return web.json_response(await answer(await request.read()))
     except (ValueError, RecursionError) as error:
-        return _sentence(400, f"invalid request about {subject}: {error}")
+        return _text_response(400, f"invalid request about {subject}: {error}")
 
 
-def _sentence(status: int, message: str, headers: dict[str, str] | None = None) -> web.Response:
+def _text_response(status: int, message: str, headers: dict[str, str] | None = None) -> web.Response:
     return web.Response(status=status, text=message + "\n", headers=headers)
 
 

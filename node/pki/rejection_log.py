@@ -14,9 +14,9 @@ _QUIET = frozenset({"closed", "timeout"})  # logged as info: port scanners and l
 
 
 @dataclass(slots=True)
-class _Told:
+class _Logged:
     at: float
-    unsaid: int = 0
+    suppressed: int = 0
 
 
 class RefusalLog:
@@ -27,7 +27,7 @@ class RefusalLog:
         self._report = report
         self._clock = clock
         self._lock = threading.Lock()
-        self._told: dict[tuple[str, str], _Told] = {}
+        self._logged: dict[tuple[str, str], _Logged] = {}
 
     def refused(self, reason: str, peer: str, message: str) -> None:
         """Log a rejection. `peer` is a node, or an address without the port, which changes at each attempt."""
@@ -41,12 +41,12 @@ class RefusalLog:
     def _suppressed(self, key: tuple[str, str]) -> int | None:
         """Return how many such rejections were suppressed before this one, or None to suppress this one too."""
         with self._lock:
-            now, told = self._clock(), self._told.get(key)
-            if told is not None and now - told.at < REPEAT_SECONDS:
-                told.unsaid += 1
+            now, logged = self._clock(), self._logged.get(key)
+            if logged is not None and now - logged.at < REPEAT_SECONDS:
+                logged.suppressed += 1
                 return None
-            self._told.pop(key, None)
-            if len(self._told) >= REMEMBERED_MAX:
-                self._told.pop(next(iter(self._told)))  # the oldest entry
-            self._told[key] = _Told(now)
-            return told.unsaid if told is not None else 0
+            self._logged.pop(key, None)
+            if len(self._logged) >= REMEMBERED_MAX:
+                self._logged.pop(next(iter(self._logged)))  # the oldest entry
+            self._logged[key] = _Logged(now)
+            return logged.suppressed if logged is not None else 0

@@ -34,7 +34,7 @@ class _Connection(Protocol):
     def get_extra_info(self, name: str, default: Any = None) -> Any: ...
 
 
-def told_by(connection: _Connection, name: str) -> Any:
+def extra_info(connection: _Connection, name: str) -> Any:
     """Call `get_extra_info`, or return None if the connection is closed, where asyncio's TLS transports raise."""
     try:
         return connection.get_extra_info(name)
@@ -44,7 +44,7 @@ def told_by(connection: _Connection, name: str) -> Any:
 
 def shown_certificate(connection: _Connection) -> bytes | None:
     """Return the peer's DER certificate, or None if it sent none or the connection is closed."""
-    tls = told_by(connection, "ssl_object")
+    tls = extra_info(connection, "ssl_object")
     shown: bytes | None = tls.getpeercert(binary_form=True) if tls is not None else None
     return shown
 

@@ -14,7 +14,7 @@ import json
 from dataclasses import dataclass, field
 
 from node.preemption.metadata import Answer, Metadata
-from node.preemption.seen import Coming, Seen, SourceError, read_time
+from node.preemption.seen import Coming, PollResult, SourceError, read_time
 
 TOKEN_SECONDS = 21_600  # the maximum that AWS allows
 ASK_SECONDS_MAX = 4.0  # shorter than the polling interval
@@ -35,13 +35,13 @@ class Aws:
     _token: str = ""
     _spot: str | None = None  # None until the first poll
 
-    def look(self) -> Seen:
+    def poll(self) -> PollResult:
         if self._spot is None:
             life = self._get(LIFE_PATH)
             self._spot = (
                 "AWS reports that it is a spot instance" if life.status == 200 and life.text.strip() == "spot" else ""
             )
-        return Seen(self._action() or self._rebalance(), self._spot)
+        return PollResult(self._action() or self._rebalance(), self._spot)
 
     def _action(self) -> Coming | None:
         found = self._read(ACTION_PATH)

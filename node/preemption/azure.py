@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from node.preemption.metadata import Answer, Metadata
-from node.preemption.seen import Coming, Seen, SourceError, read_time
+from node.preemption.seen import Coming, PollResult, SourceError, read_time
 
 ENDS = {
     "Preempt": "Azure will evict this machine",
@@ -41,16 +41,16 @@ class Azure:
     _answered: bool = False
     _at: dict[str, float] = field(default_factory=dict)  # the deadline of each event
 
-    def look(self) -> Seen:
+    def poll(self) -> PollResult:
         if not self._name:
             self._name = self._get(NAME_PATH, ASK_SECONDS_MAX).text.strip()
             priority = self._get(PRIORITY_PATH, ASK_SECONDS_MAX).text.strip()
             self._spot = "Azure reports that it is a spot VM" if priority.lower() in ("spot", "low") else ""
         answer = self._get(EVENTS_PATH, ASK_SECONDS_MAX if self._answered else FIRST_SECONDS_MAX)
         self._answered = True
-        return Seen(self._coming(answer), self._spot)
+        return PollResult(self._notice(answer), self._spot)
 
-    def _coming(self, answer: Answer) -> Coming | None:
+    def _notice(self, answer: Answer) -> Coming | None:
         try:
             events = json.loads(answer.text)["Events"]
             ours = [event for event in events if event["EventType"] in ENDS and self._name in event["Resources"]]

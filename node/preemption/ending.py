@@ -28,25 +28,25 @@ class Ending:
     hurry: Callable[[float, str], None]
     withdrawn: Callable[[str], None]
     go_in: Callable[[float | None], None]
-    _coming: dict[str, Coming] = field(default_factory=dict)  # by source
+    _notices: dict[str, Coming] = field(default_factory=dict)  # by source
 
-    def noticed(self, source: str, coming: Coming | None) -> None:
+    def noticed(self, source: str, notice: Coming | None) -> None:
         """Handle a source's new or changed notice, or with None its withdrawal."""
-        if coming is None:
+        if notice is None:
             self._gone(source)
             return
-        if coming.at is not None and coming.at < self.clock() - OVERDUE_SECONDS:
-            coming = replace(coming, at=None)
-        self._coming[source] = coming
-        if coming.at is None:
-            self.hurry(HURRY_SECONDS, coming.why)
+        if notice.at is not None and notice.at < self.clock() - OVERDUE_SECONDS:
+            notice = replace(notice, at=None)
+        self._notices[source] = notice
+        if notice.at is None:
+            self.hurry(HURRY_SECONDS, notice.why)
             return
-        left = max(0.0, coming.at - self.clock())
-        self.begin_plan(max(0.0, left - SPARE_SECONDS), f"{coming.why}; {left:.0f} s are left")
+        left = max(0.0, notice.at - self.clock())
+        self.begin_plan(max(0.0, left - SPARE_SECONDS), f"{notice.why}; {left:.0f} s are left")
         self.go_in(max(0.0, left - SPARE_SECONDS - min(LAST_SECONDS_MAX, max(LAST_SECONDS_MIN, left * LAST_SHARE))))
 
     def _gone(self, source: str) -> None:
-        before = self._coming.pop(source, None)
+        before = self._notices.pop(source, None)
         if before is not None and before.at is not None and self.end is None:
             self.withdrawn(f"the preemption notice from {source} was withdrawn")
             self.go_in(None)
@@ -54,7 +54,7 @@ class Ending:
     @property
     def end(self) -> float | None:
         """The earliest known deadline."""
-        return min((coming.at for coming in self._coming.values() if coming.at is not None), default=None)
+        return min((notice.at for notice in self._notices.values() if notice.at is not None), default=None)
 
     def budget_seconds(self, flush_seconds: float) -> float:
         """Return how long the final flush may take if it starts now."""
@@ -63,5 +63,5 @@ class Ending:
         return max(0.5, min(flush_seconds, self.end - SPARE_SECONDS - self.clock()))
 
     def facts(self) -> list[dict[str, object]]:
-        notices = sorted(self._coming.items())
+        notices = sorted(self._notices.items())
         return [{"source": name, "at": each.at, "why": Reason(Code.PREEMPTED, each.why)} for name, each in notices]

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from node.preemption.metadata import Answer, Metadata
-from node.preemption.seen import Coming, Seen, SourceError
+from node.preemption.seen import Coming, PollResult, SourceError
 
 NOTICE_SECONDS = 30.0
 WAIT_SECONDS = 10  # the long-poll timeout; short, because the maintenance check with its 60 s notice follows it
@@ -35,18 +35,18 @@ class Gcp:
     _spot: str | None = None  # None until the first poll
     _at: float | None = None
 
-    def look(self) -> Seen:
+    def poll(self) -> PollResult:
         """Wait up to `wait_seconds` for a change. Raises SourceError."""
         if self._spot is None:
             preemptible = self._get(PREEMPTIBLE_PATH)
             self._spot = "GCP reports that it is preemptible" if preemptible.text.strip() == "TRUE" else ""
-            return Seen(self._coming(self._get(PREEMPTED_PATH)) or self._maintenance(), self._spot)
+            return PollResult(self._notice(self._get(PREEMPTED_PATH)) or self._maintenance(), self._spot)
         wait = f"?wait_for_change=true&timeout_sec={self.wait_seconds}" + (
             f"&last_etag={self._etag}" * bool(self._etag)
         )
-        return Seen(self._coming(self._get(PREEMPTED_PATH + wait)) or self._maintenance(), self._spot)
+        return PollResult(self._notice(self._get(PREEMPTED_PATH + wait)) or self._maintenance(), self._spot)
 
-    def _coming(self, answer: Answer) -> Coming | None:
+    def _notice(self, answer: Answer) -> Coming | None:
         self._etag = answer.headers.get("etag", "")
         if answer.text.strip() != "TRUE":
             return None

@@ -13,11 +13,11 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from node.preemption.seen import Coming, Seen, SourceError
+from node.preemption.seen import Coming, PollResult, SourceError
 
 LINE_BYTES_MAX = 200
 COMMAND_SECONDS_MAX = 30.0
-NOT_COMING = 1  # the command's exit code when there is no notice
+NO_NOTICE = 1  # the command's exit code when there is no notice
 SECONDS_MAX = 30 * 86_400.0
 
 
@@ -29,7 +29,7 @@ class _Hook:
     clock: Callable[[], float]
     _at: float | None = None
 
-    def coming(self, line: str, why: str) -> Coming:
+    def notice(self, line: str, why: str) -> Coming:
         if self._at is None:
             self._at = self.clock() + _seconds(line, self.seconds)
         return Coming(self._at, why)
@@ -53,17 +53,17 @@ class FileHook:
     clock: Callable[[], float] = time.time
     _hook: _Hook | None = field(default=None)
 
-    def look(self) -> Seen:
+    def poll(self) -> PollResult:
         try:
             with self.path.open("rb") as file:
                 line = file.readline(LINE_BYTES_MAX).decode(errors="replace")
         except FileNotFoundError:
             self._hook = None  # deleting the file withdraws the notice
-            return Seen()
+            return PollResult()
         except OSError as error:
             raise SourceError(f"the notice file {self.path} cannot be read: {error.strerror}") from error
         self._hook = self._hook or _Hook(self.seconds, self.clock)
-        return Seen(self._hook.coming(line, f"{self.path} says that this machine will be preempted"))
+        return PollResult(self._hook.notice(line, f"{self.path} says that this machine will be preempted"))
 
 
 @dataclass(slots=True)
@@ -76,7 +76,7 @@ class CommandHook:
     clock: Callable[[], float] = time.time
     _hook: _Hook | None = field(default=None)
 
-    def look(self) -> Seen:
+    def poll(self) -> PollResult:
         try:
             done = subprocess.run(
                 ["/bin/sh", "-c", self.command],
@@ -88,11 +88,11 @@ class CommandHook:
             )
         except (OSError, subprocess.TimeoutExpired) as error:
             raise SourceError(f"the notice command failed or timed out: {error}"[:300]) from error
-        if done.returncode == NOT_COMING:
+        if done.returncode == NO_NOTICE:
             self._hook = None
-            return Seen()
+            return PollResult()
         if done.returncode:
             raise SourceError(f"the notice command exited with {done.returncode}; expected 0 or 1")
         self._hook = self._hook or _Hook(self.seconds, self.clock)
         line = done.stdout[:LINE_BYTES_MAX].decode(errors="replace").partition("\n")[0]
-        return Seen(self._hook.coming(line, "the notice command says that this machine will be preempted"))
+        return PollResult(self._hook.notice(line, "the notice command says that this machine will be preempted"))

@@ -18,14 +18,14 @@ from node.preemption.azure import Azure
 from node.preemption.gcp import Gcp
 from node.preemption.hooks import CommandHook, FileHook
 from node.preemption.metadata import LINK_LOCAL_URL, Metadata
-from node.preemption.seen import Coming, Seen, SourceError
+from node.preemption.seen import Coming, PollResult, SourceError
 from protocol.effects import Report
 from protocol.errors import NO_REASON, Reason, reason_of
 
 METADATA_URL, NOTICE_FILE, NOTICE_COMMAND = "SPORE_METADATA_URL", "SPORE_NOTICE_FILE", "SPORE_NOTICE_COMMAND"
 NOTICE_SECONDS = "SPORE_NOTICE_SECONDS"
 NOTICE_SECONDS_DEFAULT = 60.0  # the default of Slurm's --signal
-TROUBLE_SECONDS = 5.0  # the minimum pause after a failed poll
+RETRY_SECONDS = 5.0  # the minimum pause after a failed poll
 
 
 class Source(Protocol):
@@ -34,7 +34,7 @@ class Source(Protocol):
     @property
     def interval_seconds(self) -> float: ...
 
-    def look(self) -> Seen:
+    def poll(self) -> PollResult:
         """Return the current state. May block for minutes. Raises SourceError."""
         ...
 
@@ -88,13 +88,13 @@ class NoticePoller:
         self._stop.set()
 
     def _watch(self, name: str, source: Source) -> None:
-        seen = Seen()
+        seen = PollResult()
         while not self._stop.is_set():
             pause = source.interval_seconds
             try:
-                latest = source.look()
+                latest = source.poll()
             except SourceError as error:
-                pause = max(pause, TROUBLE_SECONDS)
+                pause = max(pause, RETRY_SECONDS)
                 self._report_change(name, reason_of(error))
             else:
                 self._report_change(name, NO_REASON)
@@ -102,11 +102,11 @@ class NoticePoller:
                 seen = latest
             self._stop.wait(pause)
 
-    def _hand_over(self, name: str, before: Seen, now: Seen) -> None:
+    def _hand_over(self, name: str, before: PollResult, now: PollResult) -> None:
         if now.spot and now.spot != before.spot:
             self.on_spot(now.spot)
-        if now.coming != before.coming:
-            self.on_coming(name, now.coming)
+        if now.notice != before.notice:
+            self.on_coming(name, now.notice)
 
     def _report_change(self, name: str, now: Reason) -> None:
         """Log only the start and the end of a failure, because an unavailable source is polled thousands of times."""

@@ -24,10 +24,10 @@ class Coming:
 
 
 @dataclass(frozen=True, slots=True)
-class Seen:
+class PollResult:
     """The result of one poll: the current notice, if any, and whether the machine is a spot instance."""
 
-    coming: Coming | None = None
+    notice: Coming | None = None
     spot: str = ""  # the evidence that it is one; empty if it is not or the source cannot tell
 
 

@@ -39,8 +39,8 @@ def saved_before(tree: Tree, versions: Sequence[Record]) -> tuple[tuple[str, int
     entries, since_ns = tree.listing.entries, modified_ns(versions[0])
     largest = max((entry.size for entry in entries), default=0)
     written = [entry for entry, mtime_ns in zip(entries, tree.mtimes_ns, strict=True) if mtime_ns > since_ns]
-    anew = not written or any(entry.size == largest or entry.path.endswith(WEIGHTS) for entry in written)
-    return () if anew else ((SAVED, saved_stamp(versions[0])),)
+    saved_again = not written or any(entry.size == largest or entry.path.endswith(WEIGHTS) for entry in written)
+    return () if saved_again else ((SAVED, saved_stamp(versions[0])),)
 
 
 def save_time_ns(tree: Tree) -> int:

@@ -31,7 +31,7 @@ GARBLED = "is garbled"
 UNREADABLE = "cannot be read"
 
 
-class Damaged(SporeError):
+class DamagedError(SporeError):
     """A file is not valid in its format. The message is meant to follow the file name."""
 
     code = Code.DATA_DAMAGED
@@ -44,12 +44,12 @@ def opened(path: Path) -> Iterator[FileIO]:
         descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW | os.O_CLOEXEC)
         with open(descriptor, "rb", buffering=0) as file:
             if not stat.S_ISREG(os.fstat(descriptor).st_mode):
-                raise Damaged("is not a regular file")
+                raise DamagedError("is not a regular file")
             yield file
     except FileNotFoundError:
-        raise Damaged("is missing") from None
+        raise DamagedError("is missing") from None
     except OSError:
-        raise Damaged(UNREADABLE) from None
+        raise DamagedError(UNREADABLE) from None
 
 
 def read_whole(path: Path, bytes_max: int = PARSED_BYTES_MAX) -> bytes:
@@ -58,7 +58,7 @@ def read_whole(path: Path, bytes_max: int = PARSED_BYTES_MAX) -> bytes:
         size = os.fstat(file.fileno()).st_size
         content = file.read(size) if size <= bytes_max else b""
     if size > bytes_max:
-        raise Damaged(f"is longer than {bytes_max:,} bytes")
+        raise DamagedError(f"is longer than {bytes_max:,} bytes")
     return content
 
 
@@ -70,9 +70,9 @@ def damage_of(path: Path, size: int, suffix: str = "") -> str:
     try:
         with opened(path) as file:
             if os.fstat(file.fileno()).st_size != size:
-                raise Damaged("is being written")
+                raise DamagedError("is being written")
             check(file, size)
-    except Damaged as damage:
+    except DamagedError as damage:
         return str(damage)
     return ""
 
@@ -81,27 +81,27 @@ def _check_safetensors(file: FileIO, size: int) -> None:
     """Check that the last tensor ends the file. The first eight bytes give the length of the JSON header."""
     length = int.from_bytes(file.read(8), "little")
     if size < 8 or 8 + length > size:
-        raise Damaged(CUT)
+        raise DamagedError(CUT)
     if length > SAFETENSORS_HEADER_MAX:
-        raise Damaged(GARBLED)
+        raise DamagedError(GARBLED)
     tensors = parse_json(file.read(length))
     tensors.pop("__metadata__", None)
     try:
         end = 8 + length + max((int(tensor["data_offsets"][1]) for tensor in tensors.values()), default=0)
     except (TypeError, ValueError, KeyError, IndexError, OverflowError):
-        raise Damaged(GARBLED) from None
+        raise DamagedError(GARBLED) from None
     if end != size:
-        raise Damaged(CUT if end > size else "is longer than its header says")
+        raise DamagedError(CUT if end > size else "is longer than its header says")
 
 
 def _check_torch(file: FileIO, size: int) -> None:
     """Check the end of a `torch.save` zip. Pickles (before torch 1.6) and other formats cannot be checked."""
     if not size:
-        raise Damaged("is empty")
+        raise DamagedError("is empty")
     if file.read(4) == b"PK\x03\x04":
         file.seek(max(0, size - ZIP_END_BYTES))
         if file.read(4) != b"PK\x05\x06" and not zipfile.is_zipfile(file):  # a zip comment moves the end record
-            raise Damaged(CUT)
+            raise DamagedError(CUT)
 
 
 _CHECKS: dict[str, Callable[[FileIO, int], None]] = {
@@ -119,43 +119,43 @@ def parse_json(content: bytes) -> dict[str, Any]:
     try:
         parsed = json.loads(content)
     except (ValueError, RecursionError):
-        raise Damaged(GARBLED if content else "is empty") from None
+        raise DamagedError(GARBLED if content else "is empty") from None
     if not isinstance(parsed, dict):
-        raise Damaged(GARBLED)
+        raise DamagedError(GARBLED)
     return parsed
 
 
 def read_shards(path: Path) -> dict[str, int]:
     """Return the minimum size of each shard in a torch.distributed.checkpoint `.metadata`. Raises DamagedError."""
-    shards = _told(path).get("shards")
+    shards = _read_pickle(path).get("shards")
     if not isinstance(shards, dict):
-        raise Damaged(GARBLED)
+        raise DamagedError(GARBLED)
     return shards
 
 
 def read_ranks(path: Path) -> tuple[int, int]:
     """Return DeepSpeed's optimizer and model partition counts, or 0 for a count that this file does not state."""
     try:
-        told = _told(path)
-    except Damaged:
+        extracted = _read_pickle(path)
+    except DamagedError:
         return 0, 0
-    return told.get("optimizer_ranks", 0), told.get("model_ranks", 0)
+    return extracted.get("optimizer_ranks", 0), extracted.get("model_ranks", 0)
 
 
-def _told(path: Path) -> dict[str, Any]:
+def _read_pickle(path: Path) -> dict[str, Any]:
     """Run `pickles` on a file in a subprocess. Raises DamagedError."""
     with opened(path) as file:
         if not os.fstat(file.fileno()).st_size:
-            raise Damaged("is empty")
+            raise DamagedError("is empty")
         reader = [sys.executable, "-I", "-S", pickles.__file__]
         done = subprocess.run(reader, stdin=file, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, check=False)
     if done.returncode:
-        limits = f"{pickles.MEMORY_BYTES_MAX >> 30} GiB of memory or {pickles.PROCESSOR_SECONDS_MAX} seconds"
-        raise Damaged(f"needs more than {limits} to be read")
-    told = json.loads(done.stdout)
-    if told is None:
-        raise Damaged(GARBLED)
-    return dict(told)
+        limits = f"{pickles.MEMORY_BYTES_MAX >> 30} GiB of memory or {pickles.CPU_SECONDS_MAX} seconds"
+        raise DamagedError(f"needs more than {limits} to be read")
+    extracted = json.loads(done.stdout)
+    if extracted is None:
+        raise DamagedError(GARBLED)
+    return dict(extracted)
 
 
 _LOG_BLOCK = 32_768  # in wandb's log, each block starts with a record header, and no header spans two blocks
@@ -169,7 +169,7 @@ def has_exit_record(path: Path, size: int) -> bool:
     """Return whether a wandb log ends with an exit record (wandb/sdk/internal/datastore.py). Raises DamagedError."""
     with opened(path) as file:
         if file.read(len(_LOG_START)) != _LOG_START:
-            raise Damaged(GARBLED if size else "is empty")
+            raise DamagedError(GARBLED if size else "is empty")
         begin = max(0, size // _LOG_BLOCK - 1) * _LOG_BLOCK
         file.seek(begin)
         tail = file.read(3 * _LOG_BLOCK)

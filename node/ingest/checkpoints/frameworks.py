@@ -19,7 +19,7 @@ from typing import Any
 
 from node.ingest.checkpoints.formats import (
     CHECKED,
-    Damaged,
+    DamagedError,
     damage_of,
     has_exit_record,
     parse_json,
@@ -42,7 +42,7 @@ _TEMPORARY = re.compile(
 )
 
 
-class Incomplete(SporeError):
+class IncompleteError(SporeError):
     """Raised by a rule. The message says what is missing or broken, as in "trainer_state.json is missing"."""
 
     code = Code.CHECKPOINT_INCOMPLETE
@@ -88,7 +88,7 @@ class Checkpoint:
         """Return a file's size. Raises IncompleteError if it is missing."""
         parent, _, name = path.rpartition("/")
         if not self.has(path):
-            raise Incomplete(f"{path} is missing")
+            raise IncompleteError(f"{path} is missing")
         return self.tree.listing.entries[self.folders[parent][name]].size
 
     def mtime_ns(self, path: str) -> int:
@@ -112,7 +112,7 @@ class Checkpoint:
         """Whether nothing in the directory was written for `PAUSE_SECONDS`."""
         return self.tree.mtime_ns < time.time_ns() - PAUSE_SECONDS * 10**9
 
-    def lies_beside(self, name: str) -> bool:
+    def has_sibling(self, name: str) -> bool:
         """Return whether the parent directory has an entry with this name."""
         return os.path.lexists(self.path.with_name(name))
 
@@ -120,7 +120,7 @@ class Checkpoint:
         """Return the text of a small file in the parent directory, or "" if it cannot be read."""
         try:
             return read_whole(self.path.with_name(name), bytes_max=4096).decode(errors="replace").strip()
-        except Damaged:
+        except DamagedError:
             return ""
 
 
@@ -129,8 +129,8 @@ def named(path: str) -> Iterator[None]:
     """Convert a DamagedError to an IncompleteError that names the file."""
     try:
         yield
-    except Damaged as damage:
-        raise Incomplete(f"{path} {damage}") from None
+    except DamagedError as damage:
+        raise IncompleteError(f"{path} {damage}") from None
 
 
 # Rules for all checkpoints
@@ -156,10 +156,10 @@ def whole(checkpoint: Checkpoint) -> None:
     """Check that every file of a known format is intact, and that every file named by an index exists."""
     marker = next((name for name in _MARKERS if checkpoint.has(name)), "")
     if marker:
-        raise Incomplete(f"{marker} is still in it")
+        raise IncompleteError(f"{marker} is still in it")
     unfinished = checkpoint.path.name.removesuffix(".ckpt").removesuffix("-EMA") + "-unfinished"
-    if checkpoint.lies_beside(unfinished):  # nemo/lightning/pytorch/callbacks/model_checkpoint.py
-        raise Incomplete(f"{unfinished} is still beside it")
+    if checkpoint.has_sibling(unfinished):  # nemo/lightning/pytorch/callbacks/model_checkpoint.py
+        raise IncompleteError(f"{unfinished} is still beside it")
     _check_last(checkpoint)
     for folder, files in checkpoint.folders.items():
         above = f"{folder}/" if folder else ""
@@ -171,7 +171,7 @@ def whole(checkpoint: Checkpoint) -> None:
         if entry.type == "file" and entry.path.endswith(CHECKED):
             damage = damage_of(checkpoint.file(entry.path), entry.size, Path(entry.path).suffix)
             if damage:
-                raise Incomplete(f"{entry.path} {damage}")
+                raise IncompleteError(f"{entry.path} {damage}")
 
 
 def _check_last(checkpoint: Checkpoint) -> None:
@@ -180,7 +180,7 @@ def _check_last(checkpoint: Checkpoint) -> None:
     times = checkpoint.tree.mtimes_ns
     last = max(range(len(names)), key=lambda index: (times[index], not is_temp_file(names[index])))
     if is_temp_file(names[last]):
-        raise Incomplete(f"{names[last]} is still being written")
+        raise IncompleteError(f"{names[last]} is still being written")
 
 
 def _check_parts(above: str, files: Files) -> None:
@@ -190,7 +190,7 @@ def _check_parts(above: str, files: Files) -> None:
             there[match["before"], match["all"], match["after"]] += 1
     for (before, total, after), count in there.items():
         if count < int(total):
-            raise Incomplete(f"only {count} of {int(total)} parts of {above + before + after} are there")
+            raise IncompleteError(f"only {count} of {int(total)} parts of {above + before + after} are there")
 
 
 def _check_index(checkpoint: Checkpoint, above: str, files: Files) -> None:
@@ -202,7 +202,7 @@ def _check_index(checkpoint: Checkpoint, above: str, files: Files) -> None:
             checkpoint.size_of(above + part)
     parts = [] if indexes else [match for match in map(_WEIGHTS_PART.fullmatch, files) if match]
     if parts:
-        raise Incomplete(f"{above}{parts[0][1]}{parts[0][2]}.index.json is missing")
+        raise IncompleteError(f"{above}{parts[0][1]}{parts[0][2]}.index.json is missing")
 
 
 def _check_shards(checkpoint: Checkpoint, above: str, files: Files) -> None:
@@ -216,7 +216,7 @@ def _check_shards(checkpoint: Checkpoint, above: str, files: Files) -> None:
     if not shards and not indexes:
         return
     if not indexes:
-        raise Incomplete(f"{above}.metadata is missing")
+        raise IncompleteError(f"{above}.metadata is missing")
     if ".metadata" not in files:
         for name in sorted(shards):
             checkpoint.size_of(f"{above}{name.rpartition('_')[0]}.metadata")
@@ -226,19 +226,19 @@ def _check_shards(checkpoint: Checkpoint, above: str, files: Files) -> None:
                 ends = read_shards(checkpoint.file(above + index))
             for name, end in ends.items():
                 if checkpoint.size_of(above + name) < end:
-                    raise Incomplete(f"{above + name} is cut off")
+                    raise IncompleteError(f"{above + name} is cut off")
     times = checkpoint.tree.mtimes_ns
     saved_ns = max(times[files[index]] for index in indexes)
     for name in sorted(shards):
         if times[files[name]] > saved_ns + CLOCKS_DIFFER_NS:
-            raise Incomplete(f"{above}{name} was written after .metadata")
+            raise IncompleteError(f"{above}{name} was written after .metadata")
 
 
 def _check_partitions(checkpoint: Checkpoint, above: str, files: Files) -> None:
     """DeepSpeed: each rank writes model and optimizer partitions, which state the partition count."""
     models = {match[1]: name for name in sorted(files) if (match := _MODEL.fullmatch(name))}
     if models and len(models) < (ranks := read_ranks(checkpoint.file(above + min(models.values())))[1]):
-        raise Incomplete(f"only {len(models)} of {ranks} files {above}mp_rank_*_model_states.pt are there")
+        raise IncompleteError(f"only {len(models)} of {ranks} files {above}mp_rank_*_model_states.pt are there")
     there: dict[str, list[str]] = defaultdict(list)
     for name in files:
         if match := _OPTIMIZER.fullmatch(name):
@@ -248,7 +248,7 @@ def _check_partitions(checkpoint: Checkpoint, above: str, files: Files) -> None:
     total = read_ranks(checkpoint.file(above + min(min(parts) for parts in there.values())))[0]
     for name, parts in sorted(there.items()):
         if len(parts) < total:
-            raise Incomplete(f"only {len(parts)} of {total} files {above}{name} are there")
+            raise IncompleteError(f"only {len(parts)} of {total} files {above}{name} are there")
 
 
 # Rules for specific frameworks
@@ -262,7 +262,7 @@ def numbered(template: str) -> Rule:
         there = {int(match[1]) for match in map(pattern.fullmatch, checkpoint.names) if match}
         for rank in range(len(there)):
             if rank not in there:
-                raise Incomplete(f"{template.format(rank)} is missing")
+                raise IncompleteError(f"{template.format(rank)} is missing")
 
     return rule
 
@@ -275,13 +275,13 @@ def tracked(tracker: str) -> Rule:
     """
 
     def rule(checkpoint: Checkpoint) -> None:
-        said = checkpoint.read_beside(tracker)
+        text = checkpoint.read_beside(tracker)
         if checkpoint.is_at_rest:
             return
-        if not said:
-            raise Incomplete(f"{tracker} beside it is missing")
-        if _number(said) < _number(checkpoint.path.name):
-            raise Incomplete(f"{tracker} beside it still says {said[:80]}")
+        if not text:
+            raise IncompleteError(f"{tracker} beside it is missing")
+        if _number(text) < _number(checkpoint.path.name):
+            raise IncompleteError(f"{tracker} beside it still says {text[:80]}")
 
     return rule
 
@@ -300,7 +300,7 @@ def run_ended(checkpoint: Checkpoint) -> None:
     with named(log):
         ended = has_exit_record(checkpoint.path / log, size)
     if not ended and time.time() - checkpoint.tree.mtime_ns / 1e9 < SILENT_SECONDS:
-        raise Incomplete("the run has not ended")
+        raise IncompleteError("the run has not ended")
 
 
 def committed(checkpoint: Checkpoint) -> None:
@@ -312,7 +312,7 @@ def committed(checkpoint: Checkpoint) -> None:
     if checkpoint.has("commit_success.txt") or not checkpoint.has(metadata):
         return
     if not checkpoint.json(metadata).get("commit_timestamp_nsecs"):
-        raise Incomplete("commit_success.txt is missing")
+        raise IncompleteError("commit_success.txt is missing")
 
 
 _OF_TRAINER = re.compile(rf"(?:generation_)?config\.json|{_WEIGHTS}|(?:optimizer|scheduler)\.pt")
@@ -324,11 +324,11 @@ def trainer_state(checkpoint: Checkpoint) -> None:
     """
     state = "trainer_state.json"
     if checkpoint.json(state).get("global_step") != _number(checkpoint.path.name):
-        raise Incomplete(f"{state} belongs to another step")
+        raise IncompleteError(f"{state} belongs to another step")
     saved_ns = checkpoint.mtime_ns(state)
     for name in filter(_OF_TRAINER.fullmatch, sorted(checkpoint.folders[""])):
         if checkpoint.mtime_ns(name) > max(saved_ns + CLOCKS_DIFFER_NS, time.time_ns() - PAUSE_SECONDS * 10**9):
-            raise Incomplete(f"{name} was written after {state}")
+            raise IncompleteError(f"{name} was written after {state}")
 
 
 def verl(checkpoint: Checkpoint) -> None:
@@ -336,9 +336,9 @@ def verl(checkpoint: Checkpoint) -> None:
     _save_checkpoint). There is no tracker before the first checkpoint, or with `async_save`.
     """
     tracker = "latest_checkpointed_iteration.txt"
-    said = checkpoint.read_beside(tracker) if "actor" in checkpoint.names else ""
-    if said and not checkpoint.is_at_rest and _number(said) < _number(checkpoint.path.name):
-        raise Incomplete(f"{tracker} beside it still says {said[:80]}")
+    text = checkpoint.read_beside(tracker) if "actor" in checkpoint.names else ""
+    if text and not checkpoint.is_at_rest and _number(text) < _number(checkpoint.path.name):
+        raise IncompleteError(f"{tracker} beside it still says {text[:80]}")
 
 
 _ACCELERATE = re.compile(  # accelerate/utils/constants.py; FSDP gathers for long after the model is written
@@ -379,14 +379,14 @@ def needs(*paths: str) -> Rule:
 
 
 @dataclass(frozen=True)
-class Writer:
+class Framework:
     """A program whose output directories are useful only as a whole."""
 
     name: str
     rules: tuple[Rule, ...]
     folder: str = ""  # a regex for its directory names
     holds: tuple[str, ...] = ()  # regexes that must each match a top-level entry
-    goes_on: bool = False  # it writes a run log, which is useful before the end and is copied periodically
+    still_running: bool = False  # it writes a run log, which is useful before the end and is copied periodically
     last: str = ""  # a regex for its completion marker, which makes the settle time unnecessary
 
     def made(self, name: str, names: Collection[str]) -> bool:
@@ -396,9 +396,9 @@ class Writer:
 
     def has_ended(self, checkpoint: Checkpoint) -> bool:
         """Return whether the completion marker exists. One with an old mtime was copied here, so it proves nothing."""
-        writer = writer_of(checkpoint.path.name, checkpoint.names) or self
+        framework = writer_of(checkpoint.path.name, checkpoint.names) or self
         try:
-            last = [(checkpoint.path / name).lstat() for name in checkpoint.names if re.fullmatch(writer.last, name)]
+            last = [(checkpoint.path / name).lstat() for name in checkpoint.names if re.fullmatch(framework.last, name)]
         except OSError:
             return False
         return any(status.st_ctime - status.st_mtime < 1 for status in last)
@@ -406,13 +406,13 @@ class Writer:
     def lacks(self, checkpoint: Checkpoint) -> str:
         """Return what is missing or broken, as text to follow "is incomplete: ", or "" if nothing is."""
         # Match again, now that more files exist: diffusers uses Accelerate with Trainer names like `checkpoint-500`.
-        writer = writer_of(checkpoint.path.name, checkpoint.names) or self
+        framework = writer_of(checkpoint.path.name, checkpoint.names) or self
         try:
             if not checkpoint.folders:
-                raise Incomplete("it has no files")
-            for rule in writer.rules:
+                raise IncompleteError("it has no files")
+            for rule in framework.rules:
                 rule(checkpoint)
-        except Incomplete as lacking:  # file names are untrusted, so escape control characters
+        except IncompleteError as lacking:  # file names are untrusted, so escape control characters
             return "".join(each if each.isprintable() else ascii(each)[1:-1] for each in str(lacking))
         return ""
 
@@ -421,64 +421,64 @@ _COUNTED = r"(?:global_?step|step|iter|iteration|epoch|ep|ba|checkpoint|ckpt)s?[
 _STEP = rf"{_COUNTED}(?:[-_]{_COUNTED})*|.*[-_](?:checkpoint|ckpt)[-_]?\d+|(?:.*-)?(?:step|epoch)=\d+.*"
 
 # The first match wins. Files unique to one framework are better evidence than a name that several use.
-WRITERS = (
-    Writer("wandb", (run_ended,), folder=r"(?:offline-)?run-\d{8}_\d{6}-.+", goes_on=True),
-    Writer(
+FRAMEWORKS = (
+    Framework("wandb", (run_ended,), folder=r"(?:offline-)?run-\d{8}_\d{6}-.+", still_running=True),
+    Framework(
         "Orbax",
         (committed, whole),
         folder=r".+\.orbax-checkpoint",  # followed by "-tmp" until it is complete
         holds=(r"_(?:CHECKPOINT_)?METADATA|commit_success\.txt|manifest\.ocdbt",),
         last=r"_CHECKPOINT_METADATA|commit_success\.txt",
     ),
-    Writer(
+    Framework(
         "OLMo-core",  # train/checkpoint.py: dir_is_checkpoint
         (needs("train/rank0.pt", "model_and_optim/.metadata", ".metadata.json"), whole),
         holds=("model_and_optim",),
         last=r"\.metadata\.json",
     ),
-    Writer(
+    Framework(
         "Accelerate",
         (random_states, numbered("random_states_{}.pkl"), whole),
         folder=r"checkpoint_(?:0|[1-9]\d*)",
         holds=(r"random_states_\d+\.pkl",),
     ),
-    Writer("Megatron-LM", (megatron, whole), folder=r"iter_\d{7,}", last=r"metadata\.json"),
-    Writer(
+    Framework("Megatron-LM", (megatron, whole), folder=r"iter_\d{7,}", last=r"metadata\.json"),
+    Framework(
         "DeepSpeed",
         (tracked("latest"), whole),
         folder=r"global_step\d+",
         holds=(r"(?:zero_pp_rank_\d+_)?mp_rank_\d+_model_states\.pt",),
     ),
-    Writer(
+    Framework(
         "PyTorch Lightning",
         (lightning_metadata, whole),
         folder=r".+\.ckpt",
         holds=(r"meta\.pt", r"\.metadata"),
         last=r"meta\.pt",
     ),
-    Writer("torch.distributed.checkpoint", (whole,), holds=(r".*\.distcp|\.metadata",), last=r"\.metadata"),
-    Writer(
+    Framework("torch.distributed.checkpoint", (whole,), holds=(r".*\.distcp|\.metadata",), last=r"\.metadata"),
+    Framework(
         "Hugging Face Trainer",
         (trainer_state, numbered("rng_state_{}.pth"), whole),
         folder=r"checkpoint-\d+",
         last=r"rng_state\.pth",  # single process only; with several, one may write after `trainer_state.json`
     ),
-    Writer("save_pretrained", (whole,), holds=(r"(?:adapter_)?config\.json", _WEIGHTS)),
-    Writer("a trainer", (verl, whole), folder=_STEP),
+    Framework("save_pretrained", (whole,), holds=(r"(?:adapter_)?config\.json", _WEIGHTS)),
+    Framework("a trainer", (verl, whole), folder=_STEP),
 )
 
 
 # Selects the few names that identify a framework among thousands.
-_TELLING = re.compile("|".join([_STEP, *(held for writer in WRITERS for held in writer.holds)]))
+_IDENTIFYING = re.compile("|".join([_STEP, *(held for framework in FRAMEWORKS for held in framework.holds)]))
 
 
-def writer_of(name: str, names: Collection[str]) -> Writer | None:
+def writer_of(name: str, names: Collection[str]) -> Framework | None:
     """Return the framework for a directory with this name and these entries, or None if it is not a checkpoint."""
-    telling = [each for each in names if _TELLING.fullmatch(each)]
-    groups = holds_others(telling)
-    for writer in WRITERS:
-        if writer.made(name, () if groups else telling):
-            return None if groups and writer is WRITERS[-1] else writer
+    identifying = [each for each in names if _IDENTIFYING.fullmatch(each)]
+    groups = holds_others(identifying)
+    for framework in FRAMEWORKS:
+        if framework.made(name, () if groups else identifying):
+            return None if groups and framework is FRAMEWORKS[-1] else framework
     return None
 
 

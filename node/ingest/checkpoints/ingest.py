@@ -33,8 +33,8 @@ from node.ingest.checkpoints.contents import (
     saved_before,
 )
 from node.ingest.checkpoints.frameworks import Checkpoint, holds_others, will_be_renamed, writer_of
-from node.ingest.checkpoints.matcher import Units
-from node.ingest.context import IngestContext, Taken
+from node.ingest.checkpoints.matcher import CheckpointMatcher
+from node.ingest.context import IngestContext, Ingested
 from node.ingest.found import FolderFound, found_at
 from node.ingest.open_logs import BYTES_PER_SECOND, folder_so_far
 from protocol.clock import modified_ns
@@ -48,7 +48,7 @@ from storage.blobstore.claims import UNHEARD_SECONDS
 from storage.errors import ClaimedElsewhereError, FileChangingError, FileGoneError, StoreError
 
 WORKERS = 4  # directories pinned and hashed concurrently, so that a large one does not delay pinning the others
-LOOK_SECONDS_MIN = 0.1  # between inspections of one directory; also at least four times the duration of one
+INSPECT_SECONDS_MIN = 0.1  # between inspections of one directory; also at least four times the duration of one
 INCOMPLETE_SECONDS = 600.0  # no framework pauses this long in the middle of a checkpoint
 RETRY_SECONDS = 30.0  # after a failure
 UNCHANGED_SECONDS = 600.0  # a known directory without events is inspected again after this
@@ -59,7 +59,7 @@ Result = TypeVar("Result")
 
 
 @dataclass(slots=True)
-class Waiting:
+class PendingFolder:
     """A directory that is queued for inspection."""
 
     found: FolderFound
@@ -76,7 +76,7 @@ class Waiting:
 
 
 @dataclass(frozen=True, slots=True)
-class Look:
+class Inspection:
     """The result of inspecting a directory."""
 
     tree: Tree
@@ -85,32 +85,32 @@ class Look:
     lacks: str = ""  # why it is incomplete, or empty
     has_writer: bool = False  # a program has a file in it open for writing
     marked: bool = False  # the framework's completion marker is present
-    goes_on: bool = False  # its program is still running, and the partial content is useful
+    still_running: bool = False  # its program is still running, and the partial content is useful
     without_logs: int = 0  # for a complete directory with an open log, a change token of the other files
     grouping: bool = False  # it contains checkpoints, which are separate artifacts, so it is not one itself
     rest_of: Digest | None = None  # the version that it was before it lost files
 
 
-class WholeFolders:
+class CheckpointIngestor:
     """Ingests the checkpoint directories of one root. Methods run on the event loop unless they say otherwise."""
 
     def __init__(self, ingestor: IngestContext) -> None:
         self._ingestor = ingestor
         self._threads = ThreadPoolExecutor(WORKERS, "folders")
         self._reading = threading.Lock()  # concurrent listings of thousands of files are several times slower
-        self._waiting: dict[str, Waiting] = {}
+        self._waiting: dict[str, PendingFolder] = {}
         self._busy: set[str] = set()
         self.remainders: dict[str, Digest] = {}  # directories that lost some files, and the version that they were
         self._settled: dict[str, float] = {}  # known directories, and when they were last inspected
         self._asked = 0.0  # the time of the latest safety check
         self._apart: set[str] = set()  # directory artifacts that too few members support
-        self._given_up: dict[str, int] = {}  # the change tokens of directories that are no longer artifacts
+        self._split: dict[str, int] = {}  # the change tokens of directories that are no longer artifacts
         self._wake = asyncio.Event()
 
-    def units(self) -> Units:
+    def units(self) -> CheckpointMatcher:
         """Return a matcher for the current hosts file."""
         kinds = self._ingestor.fleet().kinds
-        units = Units(
+        units = CheckpointMatcher(
             os.path.realpath(self._ingestor.root),
             {kind.name: kind.folders for kind in kinds},
             {kind.name: kind.usual_folders for kind in kinds},
@@ -122,7 +122,7 @@ class WholeFolders:
     def _mark_of(self, path: str) -> int | None:
         """Return the change token of a directory artifact, or None if the path is not one."""
         place = self._ingestor.blobstore.place_at(path) if path not in self._apart else None
-        return place.inode if place is not None and place.inode != self._given_up.get(path) else None
+        return place.inode if place is not None and place.inode != self._split.get(path) else None
 
     def _follow_fleet(self) -> None:
         """While a member lacks directory support, ingest file by file, also in under-replicated directories."""
@@ -153,18 +153,18 @@ class WholeFolders:
         if not found.live and settled is not None and time.monotonic() - settled < UNCHANGED_SECONDS:
             return
         self._settled.pop(found.path, None)
-        waiting = self._waiting.setdefault(found.path, Waiting(found))
+        waiting = self._waiting.setdefault(found.path, PendingFolder(found))
         waiting.found = replace(found, live=found.live or waiting.found.live)
         if waiting.copied > self._asked:
             if found.live:  # its program may have exited; until then, an inspection copies nothing before the interval
-                waiting.due = min(waiting.due, waiting.copied + max(LOOK_SECONDS_MIN, self._settle_seconds))
+                waiting.due = min(waiting.due, waiting.copied + max(INSPECT_SECONDS_MIN, self._settle_seconds))
                 self._wake.set()
             return
         waiting.due = min(waiting.due, time.monotonic())
         self._ingestor.writing.set()
         self._wake.set()
 
-    def look_closely(self) -> None:
+    def recheck_all(self) -> None:
         """Make the next scan inspect every directory, even those without events."""
         self._settled.clear()
         self._asked = time.monotonic()
@@ -173,7 +173,7 @@ class WholeFolders:
                 waiting.due, waiting.asked = 0.0, True
         self._wake.set()
 
-    def taking_in(self) -> Iterator[str]:
+    def ingesting(self) -> Iterator[str]:
         """Yield the directories that may be ingested soon, which excludes those known to be incomplete."""
         yield from self._busy
         waiting = (each for each in self._waiting.values() if each.asked or not (each.why or each.claimed))
@@ -198,42 +198,46 @@ class WholeFolders:
             due = [path for path, waiting in self._waiting.items() if waiting.due <= now and path not in self._busy]
             for path in due:
                 self._busy.add(path)
-                self._ingestor.spawn(self._look_at(path, self._waiting.pop(path)))
+                self._ingestor.spawn(self._process(path, self._waiting.pop(path)))
             self._wake.clear()
             pending = [waiting.due for path, waiting in self._waiting.items() if path not in self._busy]
             with suppress(TimeoutError):
                 async with asyncio.timeout(max(0.0, min([*pending, now + FLEET_SECONDS]) - time.monotonic())):
                     await self._wake.wait()
 
-    async def _look_at(self, path: str, waiting: Waiting) -> None:
+    async def _process(self, path: str, waiting: PendingFolder) -> None:
         try:
             began, waiting.asked = time.monotonic(), False
             half = self._is_kept_as_half(waiting.found)
             versions = self._ingestor.manifest.versions(self._name(waiting.found))
-            look = await self._in_thread(self._look, path, half, versions)
+            inspection = await self._in_thread(self._inspect, path, half, versions)
             self.remainders.pop(path, None)
-            if look is None:
+            if inspection is None:
                 self._gone(path)
-            elif look.goes_on:
-                await self._copy(waiting, look, began)
-            elif look.known or (half and look.lacks and self._is_taken(path, look)) or self._is_safe_rest(path, look):
+            elif inspection.still_running:
+                await self._copy(waiting, inspection, began)
+            elif (
+                inspection.known
+                or (half and inspection.lacks and self._is_taken(path, inspection))
+                or self._is_safe_rest(path, inspection)
+            ):
                 self._known(path)
-            elif look.grouping:
-                self._take_apart(path, f"checkpoints were saved into {path}")
-            elif (due := self._decide(path, waiting, look, began)) is not None:
+            elif inspection.grouping:
+                self._split_up(path, f"checkpoints were saved into {path}")
+            elif (due := self._decide(path, waiting, inspection, began)) is not None:
                 self._again(path, replace(waiting, due=due))
             else:
-                await self._accept(waiting.found, look, take_over=waiting.orphaned)
+                await self._accept(waiting.found, inspection, take_over=waiting.orphaned)
         except ClaimedElsewhereError as claim:
             self._leave_to(path, waiting, claim)
         except FileChangingError:
-            self._again(path, replace(waiting, due=time.monotonic() + LOOK_SECONDS_MIN, mark=0))
+            self._again(path, replace(waiting, due=time.monotonic() + INSPECT_SECONDS_MIN, mark=0))
         except (FileGoneError, FileNotFoundError):
             self._gone(path)
         except Exception as error:  # one directory's failure must not stop the others
             why = f"{error}" if isinstance(error, StoreError | InvalidNameError | OSError) else repr(error)
             failure = Reason(code_of(error), f"{path} was not accepted: {why}")
-            self._ingestor.say_once(path, "error", "not_accepted", failure)
+            self._ingestor.report_once(path, "error", "not_accepted", failure)
             self._again(
                 path, replace(waiting, due=time.monotonic() + RETRY_SECONDS, why=_incomplete(why, failure.code))
             )
@@ -241,18 +245,18 @@ class WholeFolders:
             self._busy.discard(path)
             self._wake.set()
 
-    def _leave_to(self, path: str, waiting: Waiting, claim: ClaimedElsewhereError) -> None:
+    def _leave_to(self, path: str, waiting: PendingFolder, claim: ClaimedElsewhereError) -> None:
         """Leave a directory to the node that claimed it, and take over if that node does not ingest it in time."""
         if waiting.orphaned:  # the takeover failed, so the claimer has recorded it
             self._known(path)
             return
         if self._ingestor.watcher is not None:
-            self._ingestor.watcher.liveness.held_up(f"{path}/")
+            self._ingestor.watcher.provenance.blocked(f"{path}/")
         left_seconds = UNHEARD_SECONDS - claim.age_seconds
-        due = time.monotonic() + max(LOOK_SECONDS_MIN, left_seconds)
+        due = time.monotonic() + max(INSPECT_SECONDS_MIN, left_seconds)
         self._again(path, replace(waiting, due=due, claimed=True, orphaned=left_seconds <= 0))
 
-    def _again(self, path: str, waiting: Waiting) -> None:
+    def _again(self, path: str, waiting: PendingFolder) -> None:
         """Queue a directory again, keeping an earlier due time from an event that arrived meanwhile."""
         newer = self._waiting.get(path)
         self._waiting[path] = replace(waiting, due=min(waiting.due, newer.due)) if newer is not None else waiting
@@ -261,24 +265,24 @@ class WholeFolders:
         self._ingestor.gone(Path(path))
         if self._ingestor.watcher is not None:
             self._ingestor.watcher.units.forget(path)
-            self._ingestor.watcher.liveness.known(f"{path}/")
+            self._ingestor.watcher.provenance.known(f"{path}/")
 
     def _known(self, path: str) -> None:
         self._settled[path] = time.monotonic()
         if self._ingestor.watcher is not None:
-            self._ingestor.watcher.liveness.known(f"{path}/")
+            self._ingestor.watcher.provenance.known(f"{path}/")
             self._ingestor.watcher.unprotected.known(path)
 
-    def _take_apart(self, path: str, why: str) -> None:
+    def _split_up(self, path: str, why: str) -> None:
         """Stop treating a directory as one artifact, so that its contents are ingested separately."""
         place = self._ingestor.manifest.place(f"{path}/")
         if place is not None:
             self._ingestor.post(Withdrawn(place, why))
         if (known := self._ingestor.blobstore.place_at(f"{path}/")) is not None:
-            self._given_up[known.path] = known.inode
+            self._split[known.path] = known.inode
         if self._ingestor.watcher is not None:
             self._ingestor.watcher.units.forget(path)
-            self._ingestor.watcher.liveness.known(f"{path}/")
+            self._ingestor.watcher.provenance.known(f"{path}/")
             self._ingestor.watcher.unprotected.known(path)
             self._ingestor.spawn(self._ingestor.watcher.rescan())
 
@@ -292,22 +296,22 @@ class WholeFolders:
         records = manifest.versions(self._name(found))[:1] if copied else manifest.sharers(place.digest)
         return bool(records) and all(OPEN_MARK in record.meta for record in records)
 
-    def _is_taken(self, path: str, look: Look) -> bool:
+    def _is_taken(self, path: str, inspection: Inspection) -> bool:
         """Return whether a directory was already ingested in its current state."""
         place = self._ingestor.manifest.place(f"{path}/")
-        return place is not None and place.inode == look.tree.mark
+        return place is not None and place.inode == inspection.tree.mark
 
-    def _is_safe_rest(self, path: str, look: Look) -> bool:
+    def _is_safe_rest(self, path: str, inspection: Inspection) -> bool:
         """Return whether a directory is the remainder of a durable version. Retracts the local copy of that version."""
-        if look.rest_of is None:
+        if inspection.rest_of is None:
             return False
-        self.remainders[path] = look.rest_of
+        self.remainders[path] = inspection.rest_of
         place = self._ingestor.manifest.place(f"{path}/")
-        if place is not None and place.digest == look.rest_of:
+        if place is not None and place.digest == inspection.rest_of:
             self._ingestor.post(Withdrawn(place, f"files were removed from {path}"))
-        return self._ingestor.is_durable(look.rest_of)
+        return self._ingestor.is_durable(inspection.rest_of)
 
-    def _look(self, path: str, half: bool, versions: Sequence[Record]) -> Look | None:
+    def _inspect(self, path: str, half: bool, versions: Sequence[Record]) -> Inspection | None:
         """Inspect a directory, in a thread. Return None if it is gone. `half` means that it is kept as incomplete."""
         folder = self._ingestor.root / path
         try:
@@ -328,31 +332,31 @@ class WholeFolders:
         known = self._ingestor.blobstore.recognition.revalidate_folder(known, tree, watched)
         is_same = known is not None and known.inode == mark
         if (is_same and not (half or broken)) or self._is_kept_by_file(path, tree):
-            return Look(tree, folders, known=True)
+            return Inspection(tree, folders, known=True)
         if (rest_of := self._rest_of(tree, versions)) is not None:
-            return Look(tree, folders, lacks="files were removed from it", rest_of=rest_of)
+            return Inspection(tree, folders, lacks="files were removed from it", rest_of=rest_of)
         names = {path.partition("/")[0] for path in paths}
-        writer, temp_file = writer_of(folder.name, names), will_be_renamed(folder.name, names)
-        if writer is None and not temp_file and self._groups_others(path, names):
-            return Look(tree, folders, grouping=True)
+        framework, temp_file = writer_of(folder.name, names), will_be_renamed(folder.name, names)
+        if framework is None and not temp_file and self._groups_others(path, names):
+            return Inspection(tree, folders, grouping=True)
         lacks = "its name is temporary" if temp_file else broken
         writing = open_file(folder, tree, logs=False)
         lacks = lacks or writing or database_in(paths)
         marker = self._marker(path)
         lacks = lacks or (f"{marker} is missing" if marker and marker not in names else "")
         log, marked = open_file(folder, tree, logs=True), False
-        if writer is not None:
+        if framework is not None:
             checkpoint = Checkpoint(folder, tree)
-            lacks, marked = lacks or writer.lacks(checkpoint), writer.has_ended(checkpoint)
+            lacks, marked = lacks or framework.lacks(checkpoint), framework.has_ended(checkpoint)
         others = [version for version in versions if version.origin != self._ingestor.node]
         if lacks and not (writing or log) and (intact := _damaged_copy_of(tree, others)) is not None:
-            return Look(tree, folders, lacks=lacks, rest_of=intact)
-        look = Look(tree, folders, lacks=lacks or log, has_writer=bool(writing or log), marked=marked)
-        if writer is not None and writer.goes_on:
-            return replace(look, goes_on=bool(look.lacks))
-        if log and not lacks and (writer or marker) and (rest := mark_without_logs(tree, self._settle_seconds)):
-            return replace(look, goes_on=True, without_logs=rest)
-        return look
+            return Inspection(tree, folders, lacks=lacks, rest_of=intact)
+        inspection = Inspection(tree, folders, lacks=lacks or log, has_writer=bool(writing or log), marked=marked)
+        if framework is not None and framework.still_running:
+            return replace(inspection, still_running=bool(inspection.lacks))
+        if log and not lacks and (framework or marker) and (rest := mark_without_logs(tree, self._settle_seconds)):
+            return replace(inspection, still_running=True, without_logs=rest)
+        return inspection
 
     @property
     def _settle_seconds(self) -> float:
@@ -384,51 +388,53 @@ class WholeFolders:
                 files += 1
         return files > 0
 
-    def _decide(self, path: str, waiting: Waiting, look: Look, began: float) -> float | None:
+    def _decide(self, path: str, waiting: PendingFolder, inspection: Inspection, began: float) -> float | None:
         """Return when to inspect a directory again, or None to ingest it now."""
         now, watcher = time.monotonic(), self._ingestor.watcher
         if watcher is not None:
-            watcher.watch_below(path, look.folders)
+            watcher.watch_below(path, inspection.folders)
         settle = self._settle_seconds
         waiting.copied = 0.0
-        stood_still = waiting.mark == look.tree.mark
+        stood_still = waiting.mark == inspection.tree.mark
         if not stood_still:
-            waiting.mark, waiting.looked_at = look.tree.mark, now
-        waiting.why = _incomplete(look.lacks)
-        pause = max(LOOK_SECONDS_MIN, 4 * (now - began))
-        if look.lacks:
+            waiting.mark, waiting.looked_at = inspection.tree.mark, now
+        waiting.why = _incomplete(inspection.lacks)
+        pause = max(INSPECT_SECONDS_MIN, 4 * (now - began))
+        if inspection.lacks:
             if stood_still and now - waiting.looked_at >= INCOMPLETE_SECONDS:
                 return None
             if watcher is not None:
-                files = sum(entry.type == "file" for entry in look.tree.listing.entries)
-                watcher.unprotected.held_up(path, waiting.why, files, look.tree.size_bytes)
-                watcher.liveness.held_up(f"{path}/")
+                files = sum(entry.type == "file" for entry in inspection.tree.listing.entries)
+                watcher.unprotected.blocked(path, waiting.why, files, inspection.tree.size_bytes)
+                watcher.provenance.blocked(f"{path}/")
             return now + max(pause, settle)
-        if look.marked or (stood_still and now - waiting.looked_at >= settle):
+        if inspection.marked or (stood_still and now - waiting.looked_at >= settle):
             return None
         return max(now + pause, waiting.looked_at + settle)
 
-    async def _copy(self, waiting: Waiting, look: Look, began: float) -> None:
+    async def _copy(self, waiting: PendingFolder, inspection: Inspection, began: float) -> None:
         """Copy a running job's directory if it has changed and is due, and schedule the next inspection."""
         path = waiting.found.path
         interval = self._ingestor.fleet().routing_for(self._ingestor.node).auto_sync_interval_seconds
-        pause, taken = max(interval, look.tree.size_bytes / BYTES_PER_SECOND), waiting.taken
+        pause, taken = max(interval, inspection.tree.size_bytes / BYTES_PER_SECOND), waiting.taken
         if self._ingestor.watcher is not None:
-            self._ingestor.watcher.watch_below(path, look.folders)
-        is_due = look.without_logs != taken[0] or began >= taken[1] or waiting.copied <= self._asked
-        was_closed = waiting.had_writer and not look.has_writer
-        if (is_due or was_closed) and not self._is_taken(path, look):
-            await self._accept(waiting.found, look, take_over=False)
-            taken = look.without_logs, began + pause
+            self._ingestor.watcher.watch_below(path, inspection.folders)
+        is_due = inspection.without_logs != taken[0] or began >= taken[1] or waiting.copied <= self._asked
+        was_closed = waiting.had_writer and not inspection.has_writer
+        if (is_due or was_closed) and not self._is_taken(path, inspection):
+            await self._accept(waiting.found, inspection, take_over=False)
+            taken = inspection.without_logs, began + pause
         elif not is_due:
-            pause = max(LOOK_SECONDS_MIN, taken[1] - time.monotonic())
+            pause = max(INSPECT_SECONDS_MIN, taken[1] - time.monotonic())
         self._known(path)
-        if look.without_logs:  # new weights must not wait for the log's interval
-            pause = max(LOOK_SECONDS_MIN, self._settle_seconds)
+        if inspection.without_logs:  # new weights must not wait for the log's interval
+            pause = max(INSPECT_SECONDS_MIN, self._settle_seconds)
         if path in self._waiting:  # an event arrived during this inspection
-            pause = min(pause, max(LOOK_SECONDS_MIN, self._settle_seconds))
+            pause = min(pause, max(INSPECT_SECONDS_MIN, self._settle_seconds))
         due = time.monotonic() + (pause if began > self._asked else 0.0)
-        self._waiting[path] = Waiting(waiting.found, due, copied=began, taken=taken, had_writer=look.has_writer)
+        self._waiting[path] = PendingFolder(
+            waiting.found, due, copied=began, taken=taken, had_writer=inspection.has_writer
+        )
 
     def _name(self, found: FolderFound) -> str:
         """Return the artifact name, or "" if no kind matches."""
@@ -436,33 +442,35 @@ class WholeFolders:
         per_node = kind is not None and kind.namespace == "node"
         return folder_name(name_of(kind.name, found.path, self._ingestor.node, per_node)) if kind is not None else ""
 
-    async def _accept(self, found: FolderFound, look: Look, take_over: bool) -> None:
+    async def _accept(self, found: FolderFound, inspection: Inspection, take_over: bool) -> None:
         ingestor, path = self._ingestor, f"{found.path}/"
         name = self._name(found)
         if not name:  # a modified replica of a directory that was put is not an artifact
-            self._take_apart(found.path, f"{path} was changed")
+            self._split_up(found.path, f"{path} was changed")
             return
         status = await self._in_thread(os.stat, ingestor.root / path)  # stat first: the trainer may delete it later
         seen = found_at(path, found.kind, status)
         accept = partial(ingestor.blobstore.accept_folder, take_over=take_over)
-        if look.goes_on or look.tree.linked:
+        if inspection.still_running or inspection.tree.linked:
             accept = partial(folder_so_far, ingestor.blobstore, take_over=take_over)
-        accepted = await self._in_thread(accept, path, look.tree)
-        if look.tree.left_out:
-            why = Reason(Code.UNSUPPORTED_FILE, f"{found.path} {left_out_of(look.tree.left_out)}")
-            ingestor.say_once(found.path, "warning", "left_out", why)
-        if look.lacks and not look.goes_on:
+        accepted = await self._in_thread(accept, path, inspection.tree)
+        if inspection.tree.left_out:
+            why = Reason(Code.UNSUPPORTED_FILE, f"{found.path} {left_out_of(inspection.tree.left_out)}")
+            ingestor.report_once(found.path, "warning", "left_out", why)
+        if inspection.lacks and not inspection.still_running:
             name = name_apart(name, INCOMPLETE)
-            why = f"{found.path} is incomplete ({look.lacks}), and is kept as {name}"
+            why = f"{found.path} is incomplete ({inspection.lacks}), and is kept as {name}"
             ingestor.report(Report("warning", "incomplete", why))
         await ingestor.wait_for_space()  # its files are already hard-linked or copied
         known = found.live or ingestor.is_new(name, seen, accepted)
-        meta = ((OPEN_MARK,) if look.lacks else ()) + saved_before(look.tree, ingestor.manifest.versions(name))
+        meta = ((OPEN_MARK,) if inspection.lacks else ()) + saved_before(
+            inspection.tree, ingestor.manifest.versions(name)
+        )
         # the user's directory is left as it is, and the private copy may be evicted like a replica
-        if look.tree.linked:
+        if inspection.tree.linked:
             meta += (LINK_MARK, ROTATED_MARK)
-        saved_ns = 0 if look.lacks else save_time_ns(look.tree)
-        ingestor.put(name, Taken(accepted, meta=meta, saved_ns=saved_ns), known)
+        saved_ns = 0 if inspection.lacks else save_time_ns(inspection.tree)
+        ingestor.put(name, Ingested(accepted, meta=meta, saved_ns=saved_ns), known)
         self._known(found.path)
 
     async def _in_thread(self, function: Callable[..., Result], *arguments: object) -> Result:
@@ -479,7 +487,7 @@ def _read(folder: Path) -> tuple[Tree, str]:
     A run's symlinks are not followed: wandb links checkpoints into it, which would be copied with each new log line.
     """
     tree, by_name = read_tree(folder), writer_of(folder.name, ())
-    if by_name is not None and by_name.goes_on:
+    if by_name is not None and by_name.still_running:
         return tree, ""
     tree = with_link_targets(folder, tree)
     if not tree.left_out:

@@ -16,7 +16,7 @@ from storage.archive.tree import read_tree
 NAMES_MAX = 1_000  # entries read per directory; a framework's own files are among the first thousand
 
 
-class Units:
+class CheckpointMatcher:
     """Matches the directories of one root. `at` and `find` do I/O and run in threads; `around` does no I/O."""
 
     def __init__(

@@ -15,11 +15,11 @@ from io import BytesIO
 from typing import Any, BinaryIO
 
 MEMORY_BYTES_MAX = 1 << 30  # a `.metadata` of 32 MiB needs half of this
-PROCESSOR_SECONDS_MAX = 60  # the same file needs ten seconds
+CPU_SECONDS_MAX = 60  # the same file needs ten seconds
 ANSWER_BYTES_MAX = 16 << 20  # a checkpoint has at most thousands of files
 SAVED_BYTES_MAX = 64 << 20  # the pickle inside a `torch.save` file, without the tensors
 
-Told = dict[str, Any]
+Extracted = dict[str, Any]
 
 
 class _Stub:
@@ -75,7 +75,7 @@ def shards(content: bytes) -> dict[str, int]:
     return ends
 
 
-def ranks(content: bytes) -> Told:
+def ranks(content: bytes) -> Extracted:
     """Return DeepSpeed's optimizer and model partition counts, or 0 for a count that the file does not state.
 
     The optimizer may have one count per parameter group, of which the largest applies (deepspeed/utils/zero_to_fp32.py,
@@ -94,7 +94,7 @@ def ranks(content: bytes) -> Told:
     }
 
 
-def told(file: BinaryIO) -> Told:
+def extract(file: BinaryIO) -> Extracted:
     """Return `shards` of a `.metadata`, or `ranks` of a `torch.save` file. Bad input can raise any exception."""
     if not zipfile.is_zipfile(file):
         file.seek(0)
@@ -108,19 +108,19 @@ def told(file: BinaryIO) -> Told:
 def answer(file: BinaryIO) -> str:
     """Return the result of `extract` as JSON, or null for bad input. Raises MemoryError."""
     try:
-        said = json.dumps(told(file))
+        text = json.dumps(extract(file))
     except MemoryError:
         raise
     except Exception:
         return "null"
-    if len(said) > ANSWER_BYTES_MAX:
+    if len(text) > ANSWER_BYTES_MAX:
         raise MemoryError
-    return said
+    return text
 
 
 def main() -> None:
     resource.setrlimit(resource.RLIMIT_AS, (MEMORY_BYTES_MAX, MEMORY_BYTES_MAX))
-    resource.setrlimit(resource.RLIMIT_CPU, (PROCESSOR_SECONDS_MAX, PROCESSOR_SECONDS_MAX))
+    resource.setrlimit(resource.RLIMIT_CPU, (CPU_SECONDS_MAX, CPU_SECONDS_MAX))
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     sys.stdout.write(answer(sys.stdin.buffer))
 

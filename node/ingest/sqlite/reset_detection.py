@@ -27,7 +27,7 @@ Apart = tuple[tuple[Record, str], ...]
 
 
 @dataclass(frozen=True, slots=True)
-class Judged:
+class ResetCheck:
     """The result of a check: meta fields for the new record, versions to keep separately, and a log message."""
 
     note: tuple[tuple[str, str], ...] = ()
@@ -36,7 +36,7 @@ class Judged:
 
 
 @dataclass(slots=True)
-class Lineage:
+class ResetDetector:
     """Checks one database. `judge` runs in a thread, one call at a time."""
 
     private: Callable[[Digest], Path]  # returns the path that a version's private copy would have
@@ -44,15 +44,15 @@ class Lineage:
     _made_seconds: list[float] = field(default_factory=list)  # the times of the consecutive resets
     _rewritten: bool = False
 
-    def judge(self, copy: Path, versions: Sequence[Record], stop: Callable[[], bool] = lambda: False) -> Judged:
+    def judge(self, copy: Path, versions: Sequence[Record], stop: Callable[[], bool] = lambda: False) -> ResetCheck:
         """Compare a snapshot with this writer's earlier versions, which are given newest first."""
         live = [version for version in versions if version.state is State.LIVE]
-        left = self._left(copy, live, not self._rewritten, stop)
+        left = self._discontinued(copy, live, not self._rewritten, stop)
         note = _note(_sampled(copy, stop), live)
         if live and not left:
             self._made_seconds, self._rewritten = [], False
         if self._rewritten or not left:
-            return Judged(note)
+            return ResetCheck(note)
         now_seconds = self.clock()
         self._made_seconds = [made for made in self._made_seconds if now_seconds - made < APART_SECONDS] + [now_seconds]
         self._rewritten = len(self._made_seconds) >= APART_MAX
@@ -60,9 +60,11 @@ class Lineage:
         stays = name_apart(left[0].name, apart[0][1])
         why = f"; after {APART_MAX} resets in an hour, its rows are being rewritten, so no more such copies are kept"
         message = f"{left[0].name} was recreated; its previous content is kept as {stays}{why * self._rewritten}"
-        return Judged(note, apart, message)
+        return ResetCheck(note, apart, message)
 
-    def _left(self, copy: Path, versions: Sequence[Record], scan: bool, stop: Callable[[], bool]) -> list[Record]:
+    def _discontinued(
+        self, copy: Path, versions: Sequence[Record], scan: bool, stop: Callable[[], bool]
+    ) -> list[Record]:
         """Return the versions that share no row with the copy, except those that a later version was compared with."""
         left: list[Record] = []
         looked_at: set[str] = set()
@@ -70,7 +72,7 @@ class Lineage:
             if _short(version) not in looked_at:
                 private = self.private(version.digest)
                 noted = _read(version)[0] or _sampled(private, stop)
-                if noted is not None and not _goes_on(copy, noted, scan, stop):
+                if noted is not None and not _continues(copy, noted, scan, stop):
                     left.append(version)
                 elif noted is None and version is versions[0] and not _has_note(version) and not private.exists():
                     left.append(version)  # from an older release and stored elsewhere: it may be the only data
@@ -78,7 +80,7 @@ class Lineage:
         return left
 
 
-def _goes_on(copy: Path, earlier: Sample, scan: bool, stop: Callable[[], bool]) -> bool:
+def _continues(copy: Path, earlier: Sample, scan: bool, stop: Callable[[], bool]) -> bool:
     try:
         return continues(copy, earlier, scan=scan, stop=stop)
     except sqlite3.Error:

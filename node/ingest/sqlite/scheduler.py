@@ -17,11 +17,11 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 
-from node.ingest.context import IngestContext, Taken
+from node.ingest.context import IngestContext, Ingested
 from node.ingest.found import Found
 from node.ingest.sqlite.offline_copy import copy_in_use, copy_quiet
 from node.ingest.sqlite.openers import opened_here
-from node.ingest.sqlite.reset_detection import Judged, Lineage
+from node.ingest.sqlite.reset_detection import ResetCheck, ResetDetector
 from node.ingest.sqlite.snapshot import BUSY_SECONDS, SnapshotError, SnapshotFacts, SourceBusyError
 from node.ingest.stability import log_identity
 from protocol.clock import SCANNED_MAX, stamp_ms
@@ -38,7 +38,7 @@ from storage.mounts import network_file_system
 AT_ONCE = 2  # concurrent snapshots, in dedicated threads so that a locked database blocks no other work
 SLOW_SECONDS = 1.0  # a database whose copy takes longer must not delay the quick ones
 SHARE_MAX = 0.1  # the share of time spent on snapshots of one database; the interval is stretched to keep it
-LOOK_SECONDS = 0.1  # between checks for a database that is due
+POLL_SECONDS = 0.1  # between checks for a database that is due
 LOCKED_BUSY_SECONDS = 1.0  # how long to wait for a database that was locked at the last attempt
 LOCKED_AGAIN_SECONDS = 5.0
 LEFT_SECONDS = 600.0  # a host that has not copied a change for this long may be dead
@@ -86,14 +86,14 @@ class Database:
         return self.locked or (self.facts is not None and self.facts.seconds > SLOW_SECONDS)
 
 
-class Databases:
+class SnapshotScheduler:
     """Schedules all databases of one root. Runs on the event loop, except `_take` and `judge`."""
 
     def __init__(self, ingestor: IngestContext) -> None:
         self._ingestor = ingestor
         self._known: dict[str, Database] = {}
         self._found = asyncio.Event()  # lets `run` sleep while there is no database
-        self._lineages: dict[str, Lineage] = {}  # by path; kept when a database is deleted
+        self._detectors: dict[str, ResetDetector] = {}  # by path; kept when a database is deleted
         self.until_seconds = math.inf  # the loop time by which every snapshot must have ended
         self._threads = ThreadPoolExecutor(AT_ONCE, thread_name_prefix="snapshot")
 
@@ -168,7 +168,7 @@ class Databases:
                 if not self._known:
                     self._found.clear()
                     await self._found.wait()
-                await asyncio.sleep(LOOK_SECONDS)
+                await asyncio.sleep(POLL_SECONDS)
 
     def _due(self) -> list[Database]:
         """Return the databases to snapshot now. One thread is reserved for quick ones."""
@@ -197,11 +197,13 @@ class Databases:
         try:
             await self._ingestor.wait_for_space()
             versions = self.versions(database.kind, database.path)
-            asked = (database, versions, self._stands(database), self._turn(versions))
+            asked = (database, versions, self._is_recorded(database), self._responsible_host(versions))
             taken = await loop.run_in_executor(self._threads, self._take, *asked)
             database.trouble = NO_REASON
             if taken is not None:
-                old = not database.live and await loop.run_in_executor(self._threads, self._lay_here, database.path)
+                old = not database.live and await loop.run_in_executor(
+                    self._threads, self._is_preexisting, database.path
+                )
                 self._put(database, taken, known=not old)
         except Exception as error:  # one database's failure must not stop the snapshots of the others
             locked = isinstance(error, SourceBusyError)
@@ -215,7 +217,7 @@ class Databases:
             database.due_seconds = loop.time() + max(pause, database.cost_seconds * (1 / SHARE_MAX - 1))
             database.running, database.locked, database.looked_seconds = False, locked, started
 
-    def _put(self, database: Database, taken: Taken, known: bool) -> None:
+    def _put(self, database: Database, taken: Ingested, known: bool) -> None:
         self._ingestor.put(self.name_of(database.kind, database.path), taken, known)
         before = self._ingestor.manifest.place(database.path)
         if before is not None:  # it was ingested as a plain file while it was at rest
@@ -236,7 +238,7 @@ class Databases:
         known = self._ingestor.fleet().kind(kind)
         return name_of(kind, path, node or self._ingestor.node, known is not None and known.namespace == "node")
 
-    def _lay_here(self, path: str) -> bool:
+    def _is_preexisting(self, path: str) -> bool:
         """Return whether a database is pre-existing. The WAL is checked too, because commits go there first."""
         late, now_ns = self._ingestor.preexisting, time.time_ns()
         with contextlib.suppress(OSError):
@@ -247,7 +249,7 @@ class Databases:
             return late.include(path, status.st_size, status.st_mtime_ns, now_ns)
         return True
 
-    def _stands(self, database: Database) -> bool:
+    def _is_recorded(self, database: Database) -> bool:
         """Return whether the last snapshot became a version (a disk failure may have lost it) or was deleted since."""
         versions = self._ingestor.manifest.versions(self.name_of(database.kind, database.path))
         deleted = bool(versions) and versions[0].state is not State.LIVE
@@ -268,42 +270,46 @@ class Databases:
         named = self._ingestor.fleet().routing_for(self._ingestor.node).snapshot_host
         return named if named in self._group() else None
 
-    def _turn(self, versions: Sequence[Record]) -> NodeId:
+    def _responsible_host(self, versions: Sequence[Record]) -> NodeId:
         """Return the host that copies a database on a shared root if no local process has it open."""
         return self._named() or (versions[0].origin if versions else self._group()[0])
 
-    def judge(self, path: str, copy: Path, versions: Sequence[Record]) -> Judged:
+    def judge(self, path: str, copy: Path, versions: Sequence[Record]) -> ResetCheck:
         """Check whether the database was reset since its earlier versions. Runs in a thread."""
         store = self._ingestor.blobstore.store
-        lineage = self._lineages.setdefault(path, Lineage(lambda digest: store.root / store.private_path(digest)))
-        return lineage.judge(copy, versions, self._stopping)
+        detector = self._detectors.setdefault(
+            path, ResetDetector(lambda digest: store.root / store.private_path(digest))
+        )
+        return detector.judge(copy, versions, self._stopping)
 
-    def _take(self, database: Database, versions: Sequence[Record], stands: bool, turn: NodeId) -> Taken | None:
+    def _take(
+        self, database: Database, versions: Sequence[Record], recorded: bool, responsible: NodeId
+    ) -> Ingested | None:
         """Take a snapshot and store it. Return None if nothing changed or another host copies it. Runs in a thread."""
         source = (self._ingestor.root / database.path).resolve()  # the WAL is next to the file, not its symlink
         database.cost_seconds = 0.0
-        if stands and database.facts is not None and database.facts.unchanged_since(source):
+        if recorded and database.facts is not None and database.facts.unchanged_since(source):
             return None
         opened = self._may_open(source)
-        database.elsewhere = not opened and turn != self._ingestor.node
+        database.elsewhere = not opened and responsible != self._ingestor.node
         if database.elsewhere:
-            _require_copied(source, turn, versions)
+            _require_copied(source, responsible, versions)
             return None
         begun_at = time.time()
         mode, umask = source.stat().st_mode, umask_meta(self._ingestor.root, source)
         blobstore = self._ingestor.blobstore
         aside, temp_file = blobstore.temp_file(), blobstore.temp_file(source.stat().st_size)
         if opened:
-            patience = LOCKED_BUSY_SECONDS if database.locked else BUSY_SECONDS
-            facts = copy_in_use(source, aside, temp_file, busy_seconds=patience, stop=self._stopping)
+            timeout_seconds = LOCKED_BUSY_SECONDS if database.locked else BUSY_SECONDS
+            facts = copy_in_use(source, aside, temp_file, busy_seconds=timeout_seconds, stop=self._stopping)
         else:
             facts = copy_quiet(source, aside, temp_file, stop=self._stopping)
         copied_seconds = time.monotonic()
-        judged = self.judge(database.path, temp_file, versions)
+        reset = self.judge(database.path, temp_file, versions)
         accepted = blobstore.accept_temp_file(temp_file, mode)
         database.facts, database.digest, database.taken_at = facts, accepted.digest, begun_at
         database.cost_seconds = facts.seconds + time.monotonic() - copied_seconds
-        return Taken(accepted, judged, (MARK, *umask))
+        return Ingested(accepted, reset, (MARK, *umask))
 
     def _stopping(self) -> bool:
         return self._ingestor.stopping
@@ -317,7 +323,7 @@ class Databases:
         return named == node if named is not None else opened_here(source)
 
 
-def _require_copied(source: Path, turn: NodeId, versions: Sequence[Record]) -> None:
+def _require_copied(source: Path, responsible: NodeId, versions: Sequence[Record]) -> None:
     """Raise SnapshotError if the WAL has old changes that the responsible host has not copied; nothing else would
     report this. The main file's mtime proves nothing, because closing a database changes it.
     """
@@ -328,6 +334,6 @@ def _require_copied(source: Path, turn: NodeId, versions: Sequence[Record]) -> N
     # a pre-existing version has no timestamp
     if newest >= SCANNED_MAX and stamp_ms(newest) < log.mtime_ns // 1_000_000:
         raise SnapshotError(
-            f"{source} has changes that the responsible host {turn} has not copied; start the agent there, or, if that "
+            f"{source} has changes that the responsible host {responsible} has not copied; start the agent there, or, if that "
             "host is lost, set snapshot_host to another one in the hosts file"
         )

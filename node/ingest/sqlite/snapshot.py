@@ -182,7 +182,7 @@ def quick_check(path: Path, *, stop: Callable[[], bool] = lambda: False) -> str 
 
 @dataclass(slots=True)
 class _Copy:
-    """One running copy. `held_up_since_seconds` is the time of the last progress, `waited_seconds` the total wait."""
+    """One running copy. `blocked_since_seconds` is the time of the last progress, `waited_seconds` the total wait."""
 
     source: Path
     destination: Path
@@ -191,8 +191,8 @@ class _Copy:
     stop: Callable[[], bool]
     restarts: int = 0
     remaining_pages: int = sys.maxsize
-    held_up_since_seconds: float = 0.0
-    held_up: bool = False
+    blocked_since_seconds: float = 0.0
+    blocked: bool = False
     waited_seconds: float = 0.0
 
     def take(self) -> tuple[SourceState, int]:
@@ -252,7 +252,7 @@ class _Copy:
 
     def _back_up_once(self, how: str, held: bool) -> None:
         """Run the backup API once. `held` keeps a read transaction open, so that no writer can restart the copy."""
-        self.remaining_pages, self.held_up_since_seconds = sys.maxsize, time.monotonic()
+        self.remaining_pages, self.blocked_since_seconds = sys.maxsize, time.monotonic()
         os.truncate(self.destination, 0)  # an earlier partial run has no journal to roll back
         with closing(_connect(self.source, how)) as reader, closing(_connect(self.destination, "mode=rw")) as writer:
             reader.execute("PRAGMA query_only=ON")
@@ -286,13 +286,13 @@ class _Copy:
             raise SnapshotStoppedError(f"the snapshot of {self.source} was cancelled")
         now_seconds = time.monotonic()
         if code & 0xFF in _BUSY_CODES:
-            self.held_up = True
-            if now_seconds - self.held_up_since_seconds > self.busy_seconds:
+            self.blocked = True
+            if now_seconds - self.blocked_since_seconds > self.busy_seconds:
                 why = f"was locked by its writers for {self.busy_seconds:g} s"
                 raise SourceBusyError(f"{self.source} {why}; shorten their transactions, or try again later")
             return
-        self.waited_seconds += now_seconds - self.held_up_since_seconds if self.held_up else 0
-        self.held_up, self.held_up_since_seconds = False, now_seconds
+        self.waited_seconds += now_seconds - self.blocked_since_seconds if self.blocked else 0
+        self.blocked, self.blocked_since_seconds = False, now_seconds
         if remaining_pages >= self.remaining_pages:
             self.restarts += 1
             if self.restarts > RESTARTS_MAX and not held:

@@ -9,7 +9,14 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from node.ingest.checkpoints import pickles
-from node.ingest.checkpoints.formats import Damaged, damage_of, has_exit_record, parse_json, read_ranks, read_shards
+from node.ingest.checkpoints.formats import (
+    DamagedError,
+    damage_of,
+    has_exit_record,
+    parse_json,
+    read_ranks,
+    read_shards,
+)
 from node.ingest.checkpoints.pickles import answer
 from tests.support.checkpoints import EXIT, REAL_METADATA, lacks, safetensors, saved, wandb_log, write_checkpoint
 
@@ -107,7 +114,7 @@ def test_random_bytes_raise_only_damaged_errors(
     tmp_path_factory: pytest.TempPathFactory, tail: bytes, start: bytes
 ) -> None:
     content = start + tail
-    with suppress(Damaged):
+    with suppress(DamagedError):
         parse_json(content)
     answer(BytesIO(content))
     path = tmp_path_factory.getbasetemp() / "random"

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from node.ingest.checkpoints.frameworks import WRITERS, Checkpoint, is_temp_file, will_be_renamed, writer_of
+from node.ingest.checkpoints.frameworks import FRAMEWORKS, Checkpoint, is_temp_file, will_be_renamed, writer_of
 from storage.archive.tree import read_tree
 from tests.support.checkpoints import (
     COMPLETE,
@@ -25,7 +25,7 @@ from tests.support.folders import write_folder
 
 
 def test_every_framework_has_a_test_layout() -> None:
-    assert list(COMPLETE) == [writer.name for writer in WRITERS]
+    assert list(COMPLETE) == [writer.name for writer in FRAMEWORKS]
 
 
 @pytest.mark.parametrize("writer", COMPLETE)

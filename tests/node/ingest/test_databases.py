@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from node.ingest.sqlite import offline_copy, scheduler
-from node.ingest.sqlite.scheduler import Taken
+from node.ingest.sqlite.scheduler import Ingested
 from protocol.effects import Inline
 from protocol.fleet import Host, Kind
 from protocol.values import SNAPSHOT_MARK, Record
@@ -137,20 +137,20 @@ def test_a_commit_that_is_only_in_the_wal_is_detected(node: Node, tmp_path: Path
 
 def test_a_long_transaction_is_ingested_soon_after_its_commit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """An attempt during the transaction finds nothing new, and must not count as this interval's snapshot."""
-    node, looks, take = Node(tmp_path), ["begin", "commit"], scheduler.Databases._take
+    node, looks, take = Node(tmp_path), ["begin", "commit"], scheduler.SnapshotScheduler._take
     (node.root / "runs").mkdir()
     intervals = iter([0.2])  # after the first snapshot; the next one must not wait
-    monkeypatch.setattr(scheduler.Databases, "_interval", lambda _self: next(intervals, 1_000.0))
+    monkeypatch.setattr(scheduler.SnapshotScheduler, "_interval", lambda _self: next(intervals, 1_000.0))
     monkeypatch.setattr(scheduler, "LOCKED_AGAIN_SECONDS", 0.2)
     with writing(node.root / STUDY, "delete") as writer:
 
-        def looked(*asked: Any) -> Taken | None:
+        def looked(*asked: Any) -> Ingested | None:
             taken = take(*asked)
             if looks:
                 writer.tell(looks.pop(0))
             return taken
 
-        monkeypatch.setattr(scheduler.Databases, "_take", looked)
+        monkeypatch.setattr(scheduler.SnapshotScheduler, "_take", looked)
         writer.tell("play")
         node.live(NAME, until_then=lambda: games_put(node, tmp_path) == 2)
 

@@ -242,13 +242,13 @@ def test_a_file_whose_lookup_fails_stays_undecided(tmp_path: Path) -> None:
 
 
 def test_a_newly_readable_directory_is_saved_at_once_although_a_file_is_pending() -> None:
-    late = PreexistingFiles.all_there_is(5)
+    late = PreexistingFiles.before_first_scan(5)
     late.scanned({}, ["private"], True, 8)
     late.noted = late.to_note()
     late.scanned({"private/old": FileIdentity(1, 1, 1, 1)}, [], True, 8)
-    assert late.worth_noting()  # otherwise a file moved there while the agent is down would count as pre-existing
+    assert late.needs_saving()  # otherwise a file moved there while the agent is down would count as pre-existing
     late.noted = late.to_note()
-    assert not late.worth_noting()
+    assert not late.needs_saving()
 
 
 def test_saving_the_state_tolerates_a_concurrent_removal() -> None:
@@ -256,7 +256,7 @@ def test_saving_the_state_tolerates_a_concurrent_removal() -> None:
         """Simulates another thread that runs while the state is serialized."""
 
         def __iter__(self) -> Iterator[int]:
-            late.taken_in("a")
+            late.mark_ingested("a")
             return super().__iter__()
 
     late = PreexistingFiles(5, {"a": State((1, 1)), "b": (2, 2)})
@@ -273,7 +273,7 @@ STATES = st.builds(FileIdentity, st.just(1), st.just(1), TIMES, TIMES)
 def test_the_saved_state_round_trips(
     old: dict[str, FileIdentity], unread: set[str], complete: bool, asked: dict[str, FileIdentity]
 ) -> None:
-    late = PreexistingFiles.all_there_is(5)
+    late = PreexistingFiles.before_first_scan(5)
     late.scanned(old, unread, complete, 8)
     read = PreexistingFiles.read(late.note())
     for path, state in {**asked, **old}.items():

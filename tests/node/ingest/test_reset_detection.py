@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from node.ingest.sqlite.reset_detection import APART_MAX, APART_SECONDS, Judged, Lineage
+from node.ingest.sqlite.reset_detection import APART_MAX, APART_SECONDS, ResetCheck, ResetDetector
 from node.ingest.sqlite.row_sample import SAMPLED, Sample, continues, sample
 from protocol.names import NAME_BYTES_MAX
 from protocol.values import Record
@@ -42,7 +42,7 @@ def changed(path: Path, *statements: str) -> Path:
     return path
 
 
-def goes_on(path: Path, *statements: str) -> bool:
+def still_running(path: Path, *statements: str) -> bool:
     """Return whether the database is still recognized after a change."""
     noted = sample(path)
     assert noted is not None
@@ -68,7 +68,7 @@ HIDDEN = "CREATE TABLE games(rowid TEXT, _rowid_ TEXT, oid TEXT, moves BLOB)"
     ],
 )
 def test_a_modified_database_is_recognized(tmp_path: Path, table: str, statements: tuple[str, ...]) -> None:
-    assert goes_on(made(tmp_path / "a", table, rows=400), *statements)
+    assert still_running(made(tmp_path / "a", table, rows=400), *statements)
 
 
 def test_a_database_replaced_by_its_vacuumed_copy_is_recognized(tmp_path: Path) -> None:
@@ -172,20 +172,20 @@ class Story:
 
     def began(self) -> None:
         """Simulate a restart of the agent."""
-        self.lineage = Lineage(lambda digest: self.folder / digest.hex(), lambda: self.seconds)
+        self.detector = ResetDetector(lambda digest: self.folder / digest.hex(), lambda: self.seconds)
 
-    def snapshot(self, database: Path, kept_here: bool = True, noted: bool = True) -> Judged:
+    def snapshot(self, database: Path, kept_here: bool = True, noted: bool = True) -> ResetCheck:
         self.seconds += 60
-        judged = self.lineage.judge(database, self.versions)
+        reset = self.detector.judge(database, self.versions)
         number = len(self.versions) + 1
         digest = number.to_bytes(32, "big")
         if kept_here:
             (self.folder / digest.hex()).write_bytes(database.read_bytes())
         hlc = (1_797_000_000_000 + number * 60_000) << 16
-        record = Record("game/a/x.db", hlc, "a", digest, digest, 1, meta=judged.note if noted else ())
+        record = Record("game/a/x.db", hlc, "a", digest, digest, 1, meta=reset.note if noted else ())
         self.versions.insert(0, record)
-        self.kept |= {label: version.digest.hex().lstrip("0") for version, label in judged.apart}
-        return judged
+        self.kept |= {label: version.digest.hex().lstrip("0") for version, label in reset.apart}
+        return reset
 
 
 @pytest.fixture
@@ -198,9 +198,9 @@ def test_the_last_version_before_a_reset_is_kept_under_its_time(story: Story, tm
     old, new = made(tmp_path / "old", rows=50), made(tmp_path / "new", rows=5, seed=2)
     for _ in range(2):
         assert story.snapshot(changed(old, "INSERT INTO games(moves) VALUES ('e4')")).apart == ()
-    judged = story.snapshot(new)
-    assert [(version.digest[-1], label) for version, label in judged.apart] == [(2, "20261211T144200Z")]
-    assert "game/a/x.db~20261211T144200Z" in judged.message
+    reset = story.snapshot(new)
+    assert [(version.digest[-1], label) for version, label in reset.apart] == [(2, "20261211T144200Z")]
+    assert "game/a/x.db~20261211T144200Z" in reset.message
     assert [story.snapshot(new).apart for _ in range(3)] == [(), (), ()]
 
 
@@ -247,10 +247,10 @@ def test_versions_that_arrive_late_are_still_compared(story: Story, tmp_path: Pa
 def test_constantly_rewritten_rows_keep_only_three_versions_and_warn_once(story: Story, tmp_path: Path) -> None:
     database = made(tmp_path / "state", "CREATE TABLE games(moves)", rows=3)
     rewrite = "UPDATE games SET moves = randomblob(9)"
-    judged = [story.snapshot(changed(database, rewrite)) for _ in range(200)]  # for hours
+    reset = [story.snapshot(changed(database, rewrite)) for _ in range(200)]  # for hours
     assert len(story.kept) == APART_MAX
-    assert [bool(one.message) for one in judged[:5]] == [False, True, True, True, False]
-    assert sum("no more such copies" in one.message for one in judged) == 1
+    assert [bool(one.message) for one in reset[:5]] == [False, True, True, True, False]
+    assert sum("no more such copies" in one.message for one in reset) == 1
     story.snapshot(database)  # one continuation makes later resets count again
     story.snapshot(made(tmp_path / "new", rows=5, seed=2))
     assert len(story.kept) == APART_MAX + 1

@@ -17,7 +17,7 @@ import pytest
 from node.api.handlers.unprotected import kind_lines
 from node.config import parse_fleet
 from node.ingest import scan, unmatched, unprotected
-from node.ingest.checkpoints.matcher import Units
+from node.ingest.checkpoints.matcher import CheckpointMatcher
 from node.ingest.patterns import KindPatterns
 from node.ingest.stability import FileIdentity
 from node.ingest.unmatched import Count
@@ -56,7 +56,7 @@ def summed(groups: Sequence[Group]) -> list[tuple[str, str, int, int]]:
 @pytest.fixture(autouse=True)
 def patient(monkeypatch: pytest.MonkeyPatch) -> None:
     """Lift the time limit of a refresh, which a busy machine could exceed."""
-    monkeypatch.setattr("node.ingest.unprotected.LOOK_SECONDS_MAX", 60.0)
+    monkeypatch.setattr("node.ingest.unprotected.REFRESH_SECONDS_MAX", 60.0)
 
 
 def test_only_unmatched_files_are_listed_grouped_by_directory(root: Path, agent: Agent) -> None:
@@ -110,7 +110,7 @@ def test_a_found_file_that_is_not_ingested_is_listed_after_a_delay(
     agent.accepting = False
     written(root, "models/waits.pth")
     assert told(root, agent) == []
-    monkeypatch.setattr(unprotected, "TAKING_IN_SECONDS", 0.0)
+    monkeypatch.setattr(unprotected, "INGESTING_SECONDS", 0.0)
     assert summed(told(root, agent)) == [("models/waits.pth", "waiting", 1, 10)]
 
 
@@ -184,7 +184,7 @@ def test_a_query_during_shutdown_returns_the_last_result(
             await watcher.unprotected.now(watcher.rescan)
             asking = asyncio.create_task(watcher.unprotected.now(watcher.rescan))
             await asyncio.sleep(0)
-        monkeypatch.setattr("node.ingest.unprotected.LOOK_SECONDS_MAX", 0.01)
+        monkeypatch.setattr("node.ingest.unprotected.REFRESH_SECONDS_MAX", 0.01)
         for found in (await asking, await watcher.unprotected.now(watcher.rescan), await watcher.unprotected.now()):
             assert summed(found.groups) == [("notes", "no kind", 1, 10)]
 
@@ -244,7 +244,7 @@ def test_a_folder_that_has_not_changed_is_not_read_again(root: Path, monkeypatch
         time.sleep(2 * TICK_SECONDS)
         listed.clear()
         for folder in ("", "training", "training/run"):
-            list(scan.read_folder(str(root), folder, kinds, count, Units(str(root))))
+            list(scan.read_folder(str(root), folder, kinds, count, CheckpointMatcher(str(root))))
         count.end()
         return sum(folder.files for folder in count.folders.values())
 

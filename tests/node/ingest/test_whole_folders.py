@@ -168,11 +168,11 @@ def test_a_transient_manifest_error_does_not_stop_directory_ingestion(
     write_folder(node.root / STEP, FILES)
     ended: list[str] = []
 
-    def taken_in() -> bool:
+    def mark_ingested() -> bool:
         ended.extend(node.ingestor.ended() if node.ingestor is not None else ())
         return bool(ended) or NAME in node.puts
 
-    node.live(known=False, until_then=taken_in)
+    node.live(known=False, until_then=mark_ingested)
     assert (ended, list(node.puts)) == ([], [NAME])
 
 

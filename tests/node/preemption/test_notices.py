@@ -15,7 +15,7 @@ from node.preemption.gcp import Gcp
 from node.preemption.hooks import CommandHook, FileHook
 from node.preemption.metadata import Metadata
 from node.preemption.monitor import NoticePoller, notice_seconds, sources_for
-from node.preemption.seen import Coming, Seen, SourceError, read_time
+from node.preemption.seen import Coming, PollResult, SourceError, read_time
 from protocol.effects import Report
 from tests.support.metadata_servers import AwsService, AzureService, GcpService, serving
 
@@ -37,26 +37,26 @@ def aws() -> Iterator[tuple[AwsService, Aws]]:
 
 def test_aws_gives_no_notice_by_default(aws: tuple[AwsService, Aws]) -> None:
     _, source = aws
-    assert source.look() == Seen(None, "AWS reports that it is a spot instance")
+    assert source.poll() == PollResult(None, "AWS reports that it is a spot instance")
 
 
 def test_aws_names_the_action_and_its_time(aws: tuple[AwsService, Aws]) -> None:
     service, source = aws
     service.put(ACTION, '{"action": "terminate", "time": "2026-09-21T14:13:20Z"}')
-    seen = source.look().coming
+    seen = source.poll().notice
     assert seen == Coming(NOON, "AWS will terminate this instance at 2026-09-21T14:13:20Z")
 
 
 def test_hibernation_is_a_notice_without_a_deadline(aws: tuple[AwsService, Aws]) -> None:
     service, source = aws
     service.put(ACTION, '{"action": "hibernate", "time": "2026-09-21T14:13:20Z"}')
-    assert source.look().coming == Coming(None, "AWS will hibernate this instance; its processes resume when it wakes")
+    assert source.poll().notice == Coming(None, "AWS will hibernate this instance; its processes resume when it wakes")
 
 
 def test_an_aws_rebalance_recommendation_has_no_deadline(aws: tuple[AwsService, Aws]) -> None:
     service, source = aws
     service.put(REBALANCE, '{"noticeTime": "2026-09-21T14:13:20Z"}')
-    seen = source.look().coming
+    seen = source.poll().notice
     assert seen is not None
     assert seen.at is None
 
@@ -64,10 +64,10 @@ def test_an_aws_rebalance_recommendation_has_no_deadline(aws: tuple[AwsService, 
 def test_an_aws_token_is_reused_and_replaced_when_rejected(aws: tuple[AwsService, Aws]) -> None:
     service, source = aws
     for _ in range(3):
-        source.look()
+        source.poll()
     assert service.count("/latest/api/token") == 1
     service.expire_tokens()
-    source.look()
+    source.poll()
     assert service.count("/latest/api/token") == 2
     assert {method for method, path in service.asked if path.endswith("token")} == {"PUT"}
 
@@ -75,7 +75,7 @@ def test_an_aws_token_is_reused_and_replaced_when_rejected(aws: tuple[AwsService
 def test_an_on_demand_aws_instance_is_not_reported_as_spot(aws: tuple[AwsService, Aws]) -> None:
     service, source = aws
     service.put("/latest/meta-data/instance-life-cycle", "on-demand")
-    assert source.look().spot == ""
+    assert source.poll().spot == ""
 
 
 @pytest.mark.parametrize("text", ["<html>", "[]", '"x"', ""])
@@ -83,7 +83,7 @@ def test_an_unreadable_aws_response_is_an_error_and_not_a_notice(aws: tuple[AwsS
     service, source = aws
     service.put(ACTION, text)
     with pytest.raises(SourceError, match="cannot be read"):
-        source.look()
+        source.poll()
 
 
 def test_a_failing_or_absent_service_is_an_error() -> None:
@@ -92,10 +92,10 @@ def test_a_failing_or_absent_service_is_an_error() -> None:
         source = Aws(Metadata(url))
         service.broken = 1
         with pytest.raises(SourceError, match="503"):
-            source.look()
-        assert source.look().coming is None
+            source.poll()
+        assert source.poll().notice is None
     with pytest.raises(SourceError, match="did not answer"):
-        source.look()
+        source.poll()
 
 
 def test_a_slow_service_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -103,7 +103,7 @@ def test_a_slow_service_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     service = AwsService()
     service.delay_seconds = 3.0
     with serving(service) as url, pytest.raises(SourceError, match="timed out"):
-        Aws(Metadata(url)).look()
+        Aws(Metadata(url)).poll()
 
 
 def test_a_token_that_never_arrives_is_explained(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -112,7 +112,7 @@ def test_a_token_that_never_arrives_is_explained(monkeypatch: pytest.MonkeyPatch
     service = AwsService()
     service.delay_seconds = 3.0
     with serving(service) as url, pytest.raises(SourceError, match="--http-put-response-hop-limit 2"):
-        Aws(Metadata(url)).look()
+        Aws(Metadata(url)).poll()
 
 
 # --- GCP ---
@@ -127,16 +127,16 @@ def gcp() -> Iterator[tuple[GcpService, Gcp]]:
 
 def test_the_first_gcp_poll_returns_at_once(gcp: tuple[GcpService, Gcp]) -> None:
     _, source = gcp
-    assert source.look() == Seen(None, "GCP reports that it is preemptible")
+    assert source.poll() == PollResult(None, "GCP reports that it is preemptible")
 
 
 def test_later_gcp_polls_wait_for_a_change(gcp: tuple[GcpService, Gcp]) -> None:
     service, source = gcp
-    source.look()
+    source.poll()
     threading.Timer(0.3, service.put, (PREEMPTED, "TRUE")).start()
-    coming = source.look().coming
-    assert coming is not None
-    assert coming.at == NOON + 30
+    notice = source.poll().notice
+    assert notice is not None
+    assert notice.at == NOON + 30
     (path,) = [asked for _, asked in service.asked if "wait_for_change" in asked]
     assert "wait_for_change=true" in path
     assert f"last_etag={service.etag(PREEMPTED)}" not in path  # it passed the previous ETag
@@ -144,49 +144,49 @@ def test_later_gcp_polls_wait_for_a_change(gcp: tuple[GcpService, Gcp]) -> None:
 
 def test_a_gcp_change_between_two_polls_is_not_missed(gcp: tuple[GcpService, Gcp]) -> None:
     service, source = gcp
-    source.look()
+    source.poll()
     service.put(PREEMPTED, "TRUE")
-    assert source.look().coming is not None
+    assert source.poll().notice is not None
 
 
 def test_a_repeated_gcp_notice_keeps_its_deadline(gcp: tuple[GcpService, Gcp]) -> None:
     service, source = gcp
     service.put(PREEMPTED, "TRUE")
-    first = source.look().coming
+    first = source.poll().notice
     source.clock = lambda: NOON + 7
     source.wait_seconds = 1
-    assert source.look().coming == first
+    assert source.poll().notice == first
 
 
 def test_a_gcp_poll_without_a_change_returns_no_notice(gcp: tuple[GcpService, Gcp]) -> None:
     _, source = gcp
-    source.look()
+    source.poll()
     source.wait_seconds = 1
-    assert source.look().coming is None
+    assert source.poll().notice is None
 
 
 def test_gcp_stops_a_machine_with_gpus_for_host_maintenance(gcp: tuple[GcpService, Gcp]) -> None:
     """It happens within an hour, at an unknown time."""
     service, source = gcp
     service.put(MAINTENANCE, "TERMINATE_ON_HOST_MAINTENANCE")
-    coming = source.look().coming
-    assert coming is not None
-    assert coming.at is None
-    assert "host maintenance" in coming.why
+    notice = source.poll().notice
+    assert notice is not None
+    assert notice.at is None
+    assert "host maintenance" in notice.why
 
 
 @pytest.mark.parametrize("value", ["MIGRATE_ON_HOST_MAINTENANCE", None])
 def test_a_gcp_live_migration_is_not_a_notice(gcp: tuple[GcpService, Gcp], value: str | None) -> None:
     service, source = gcp
     service.put(MAINTENANCE, value)
-    assert source.look().coming is None
+    assert source.poll().notice is None
 
 
 def test_a_response_without_the_flavor_header_is_rejected(gcp: tuple[GcpService, Gcp]) -> None:
     service, source = gcp
     service.flavour = "Vanilla"
     with pytest.raises(SourceError, match="not the metadata server"):
-        source.look()
+        source.poll()
 
 
 # --- Azure ---
@@ -201,9 +201,9 @@ def azure() -> Iterator[tuple[AzureService, Azure]]:
 
 def test_an_azure_eviction_has_its_deadline(azure: tuple[AzureService, Azure]) -> None:
     service, source = azure
-    assert source.look() == Seen(None, "Azure reports that it is a spot VM")
+    assert source.poll() == PollResult(None, "Azure reports that it is a spot VM")
     service.preempt("gpu_7", not_before="Mon, 21 Sep 2026 14:13:20 GMT")
-    seen = source.look().coming
+    seen = source.poll().notice
     assert seen is not None
     assert seen.at == NOON
 
@@ -212,7 +212,7 @@ def test_azure_events_for_other_machines_and_harmless_events_are_ignored(azure: 
     service, source = azure
     service.preempt("gpu_8", not_before="Mon, 21 Sep 2026 14:13:20 GMT")
     service.preempt("gpu_7", not_before="Mon, 21 Sep 2026 14:13:20 GMT", EventType="Freeze")
-    assert source.look().coming is None
+    assert source.poll().notice is None
 
 
 @pytest.mark.parametrize("kind", ["Redeploy", "Terminate"])
@@ -220,19 +220,19 @@ def test_azure_redeploy_and_terminate_events_are_notices(azure: tuple[AzureServi
     """They are announced minutes or days ahead, and get a deadline only when they are near."""
     service, source = azure
     service.preempt("gpu_7", not_before="Mon, 21 Sep 2026 14:23:20 GMT", EventType=kind)
-    first = source.look().coming
+    first = source.poll().notice
     assert first is not None
     assert first.at is None
     assert kind in first.why
     source.clock = lambda: NOON + 500
-    assert source.look().coming == Coming(NOON + 600, first.why)
+    assert source.poll().notice == Coming(NOON + 600, first.why)
 
 
 def test_the_earliest_azure_event_decides(azure: tuple[AzureService, Azure]) -> None:
     service, source = azure
     service.preempt("gpu_7", not_before="Mon, 21 Sep 2026 14:23:20 GMT", EventId="A2", EventType="Redeploy")
     service.preempt("gpu_7", not_before="Mon, 21 Sep 2026 14:13:50 GMT")
-    seen = source.look().coming
+    seen = source.poll().notice
     assert seen is not None
     assert seen.at == NOON + 30
 
@@ -240,9 +240,9 @@ def test_the_earliest_azure_event_decides(azure: tuple[AzureService, Azure]) -> 
 def test_a_started_azure_event_keeps_its_deadline(azure: tuple[AzureService, Azure]) -> None:
     service, source = azure
     service.preempt("gpu_7", not_before="Mon, 21 Sep 2026 14:13:20 GMT")
-    source.look()
+    source.poll()
     service.events[0] |= {"EventStatus": "Started", "NotBefore": ""}
-    seen = source.look().coming
+    seen = source.poll().notice
     assert seen is not None
     assert seen.at == NOON
 
@@ -250,9 +250,9 @@ def test_a_started_azure_event_keeps_its_deadline(azure: tuple[AzureService, Azu
 def test_an_azure_event_without_a_time_gets_thirty_seconds(azure: tuple[AzureService, Azure]) -> None:
     service, source = azure
     service.preempt("gpu_7", not_before="")
-    first = source.look().coming
+    first = source.poll().notice
     source.clock = lambda: NOON + 5
-    assert first == source.look().coming == Coming(NOON + 30, first.why if first else "")
+    assert first == source.poll().notice == Coming(NOON + 30, first.why if first else "")
 
 
 def test_the_first_azure_request_has_a_long_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -261,14 +261,14 @@ def test_the_first_azure_request_has_a_long_timeout(monkeypatch: pytest.MonkeyPa
     service = AzureService()
     service.first_seconds = 1.0
     with serving(service) as url:
-        assert Azure(Metadata(url), _name="gpu_7").look().coming is None  # only the events are requested
+        assert Azure(Metadata(url), _name="gpu_7").poll().notice is None  # only the events are requested
 
 
 def test_an_invalid_azure_document_is_an_error(azure: tuple[AzureService, Azure]) -> None:
     service, source = azure
     service.events.append({"EventType": "Preempt"})
     with pytest.raises(SourceError, match="cannot be read"):
-        source.look()
+        source.poll()
 
 
 # --- hooks ---
@@ -277,34 +277,34 @@ def test_an_invalid_azure_document_is_an_error(azure: tuple[AzureService, Azure]
 def test_a_notice_file_gives_a_notice_and_its_remaining_time(tmp_path: Path) -> None:
     path = tmp_path / "notice"
     hook = FileHook(path, 60.0, clock=lambda: NOON)
-    assert hook.look() == Seen()
+    assert hook.poll() == PollResult()
     path.write_text("90\n")
-    assert hook.look().coming == Coming(NOON + 90, f"{path} says that this machine will be preempted")
+    assert hook.poll().notice == Coming(NOON + 90, f"{path} says that this machine will be preempted")
     hook.clock = lambda: NOON + 30
-    assert hook.look().coming == Coming(NOON + 90, f"{path} says that this machine will be preempted")
+    assert hook.poll().notice == Coming(NOON + 90, f"{path} says that this machine will be preempted")
     path.unlink()
-    assert hook.look() == Seen()
+    assert hook.poll() == PollResult()
 
 
 @pytest.mark.parametrize("text", ["", "soon\n", "-5", "nan", "1e99"])
 def test_a_file_without_a_time_means_the_default(tmp_path: Path, text: str) -> None:
     (tmp_path / "notice").write_text(text)
-    coming = FileHook(tmp_path / "notice", 60.0, clock=lambda: NOON).look().coming
-    assert coming is not None
-    assert coming.at == NOON + 60
+    notice = FileHook(tmp_path / "notice", 60.0, clock=lambda: NOON).poll().notice
+    assert notice is not None
+    assert notice.at == NOON + 60
 
 
 @pytest.mark.parametrize(("command", "left"), [("exit 0", 60), ("echo 25; echo more", 25)])
 def test_a_command_that_exits_with_0_gives_a_notice(command: str, left: float) -> None:
-    coming = CommandHook(command, 60.0, clock=lambda: NOON).look().coming
-    assert coming is not None
-    assert coming.at == NOON + left
+    notice = CommandHook(command, 60.0, clock=lambda: NOON).poll().notice
+    assert notice is not None
+    assert notice.at == NOON + left
 
 
 def test_exit_code_1_gives_no_notice_and_other_codes_are_errors() -> None:
-    assert CommandHook("exit 1", 60.0).look() == Seen()
+    assert CommandHook("exit 1", 60.0).poll() == PollResult()
     with pytest.raises(SourceError, match="ended with 7"):
-        CommandHook("exit 7", 60.0).look()
+        CommandHook("exit 7", 60.0).poll()
 
 
 # Provider detection
@@ -376,12 +376,12 @@ def test_both_forms_of_dates_are_read(text: str) -> None:
 class Script:
     """A source that returns scripted results and then blocks."""
 
-    def __init__(self, *steps: Seen | str) -> None:
+    def __init__(self, *steps: PollResult | str) -> None:
         self.steps = list(steps)
         self.done = threading.Event()
         self.interval_seconds = 0.0
 
-    def look(self) -> Seen:
+    def poll(self) -> PollResult:
         if not self.steps:
             self.done.set()
             self.interval_seconds = 60.0
@@ -393,27 +393,29 @@ class Script:
         return step
 
 
-def watched(monkeypatch: pytest.MonkeyPatch, *steps: Seen | str) -> tuple[list[object], list[str], list[Report]]:
-    monkeypatch.setattr(monitor, "TROUBLE_SECONDS", 0.0)
+def watched(monkeypatch: pytest.MonkeyPatch, *steps: PollResult | str) -> tuple[list[object], list[str], list[Report]]:
+    monkeypatch.setattr(monitor, "RETRY_SECONDS", 0.0)
     script = Script(*steps)
-    coming: list[object] = []
+    notice: list[object] = []
     spots: list[str] = []
     reports: list[Report] = []
-    watch = NoticePoller({"x": script}, lambda name, what: coming.append(what), spots.append, reports.append)
+    watch = NoticePoller({"x": script}, lambda name, what: notice.append(what), spots.append, reports.append)
     watch.start()
     assert script.done.wait(30)
     watch.stop()
-    return coming, spots, reports
+    return notice, spots, reports
 
 
 def test_only_changes_of_a_source_are_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     soon, later = Coming(NOON, "soon"), Coming(NOON + 9, "later")
-    coming, _, _ = watched(monkeypatch, Seen(), Seen(soon), Seen(soon), Seen(later), Seen())
-    assert coming == [soon, later, None]
+    notice, _, _ = watched(
+        monkeypatch, PollResult(), PollResult(soon), PollResult(soon), PollResult(later), PollResult()
+    )
+    assert notice == [soon, later, None]
 
 
 def test_a_failure_and_its_recovery_are_each_logged_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    _, _, reports = watched(monkeypatch, Seen(), "it is away", "it is away", "it is still away", Seen())
+    _, _, reports = watched(monkeypatch, PollResult(), "it is away", "it is away", "it is still away", PollResult())
     assert [(report.level, report.event) for report in reports] == [
         ("warning", "notices_blind"),
         ("info", "notices_seen"),
@@ -421,8 +423,8 @@ def test_a_failure_and_its_recovery_are_each_logged_once(monkeypatch: pytest.Mon
 
 
 def test_an_unreadable_source_is_listed_until_it_recovers(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(monitor, "TROUBLE_SECONDS", 0.0)
-    script = Script(Seen(), "it is away", Seen())
+    monkeypatch.setattr(monitor, "RETRY_SECONDS", 0.0)
+    script = Script(PollResult(), "it is away", PollResult())
     told: list[dict[str, str]] = []
     watch = NoticePoller({"x": script}, lambda *_: None, lambda _: None, lambda _: told.append(dict(watch.blind)))
     watch.start()
@@ -433,8 +435,8 @@ def test_an_unreadable_source_is_listed_until_it_recovers(monkeypatch: pytest.Mo
 
 def test_a_notice_outlives_the_service_that_gave_it(monkeypatch: pytest.MonkeyPatch) -> None:
     soon = Coming(NOON, "soon")
-    coming, spots, _ = watched(monkeypatch, Seen(soon, "spot"), "it is away", Seen(soon, "spot"))
-    assert coming == [soon]
+    notice, spots, _ = watched(monkeypatch, PollResult(soon, "spot"), "it is away", PollResult(soon, "spot"))
+    assert notice == [soon]
     assert spots == ["spot"]
 
 

@@ -10,7 +10,7 @@ def test_gcp_is_asked_for_maintenance_several_times_within_its_sixty_seconds() -
     service = GcpService()
     with serving(service) as url:
         source = Gcp(Metadata(url))
-        source.look()
+        source.poll()
         service.put(PREEMPTED_PATH, "TRUE")
-        source.look()
+        source.poll()
     assert int(service.asked[-1][1].partition("timeout_sec=")[2].partition("&")[0]) <= 60 / 4
