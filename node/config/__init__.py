@@ -274,7 +274,7 @@ def _compose(text: str | bytes) -> yaml.Node | None:
         raise _RefusedError(mark.line + 1 if mark else 0, message, hint) from None
     except (yaml.YAMLError, ValueError, OverflowError, RecursionError):
         # PyYAML lets some built-in errors escape, for example for "\U99999999".
-        raise _RefusedError(0, "the YAML cannot be parsed", "Look for escapes in quoted text.") from None
+        raise _RefusedError(0, "this is not YAML that can be parsed", "Look for escapes in quoted text.") from None
 
 
 @dataclass(slots=True)

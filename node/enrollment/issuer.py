@@ -102,16 +102,16 @@ class Issuer:
         try:
             check_node(request.node)
             key_sha256 = csr_key_sha256(request.csr_pem)
-            standing = self._status_of(request.node)
+            status = self._status_of(request.node)
             now = self._clock()
             with self._tokens.redeem(
-                request.token_id, request.secret, request.node, key_sha256, listed=standing.listed, now=now
+                request.token_id, request.secret, request.node, key_sha256, listed=status.listed, now=now
             ) as grant:
-                self._refuse_taken_name(request.node, standing)
+                self._refuse_taken_name(request.node, status)
                 certificate = self._identity().issue(
                     request.csr_pem,
                     request.node,
-                    ephemeral=grant.ephemeral or standing.ephemeral,
+                    ephemeral=grant.ephemeral or status.ephemeral,
                     now=now,
                     joined_at=max(int(now), self._revocations.get(request.node, 0) + 1),
                 )
@@ -125,13 +125,13 @@ class Issuer:
 
     def renew(self, facts: CertificateFacts, csr_pem: bytes) -> bytes:
         """Return a new certificate for an authenticated node, followed by the CAs. Raises RenewalRejectedError."""
-        standing = self._status_of(facts.node)
+        status = self._status_of(facts.node)
         identity = self._identity()
         try:
             renewed = identity.issue(
                 csr_pem,
                 facts.node,
-                ephemeral=facts.ephemeral or standing.ephemeral,
+                ephemeral=facts.ephemeral or status.ephemeral,
                 now=self._clock(),
                 joined_at=facts.joined_at,
             )
@@ -139,11 +139,11 @@ class Issuer:
         except (CertificateError, IdentityError) as error:
             raise RenewalRejectedError(str(error)) from error
 
-    def _refuse_taken_name(self, node: str, standing: Standing) -> None:
+    def _refuse_taken_name(self, node: str, status: Standing) -> None:
         """Reject a name in use, whose two machines would keep ending each other's sessions. Call it after the token
         check.
         """
-        if node == self._identity().node or standing.alive:
+        if node == self._identity().node or status.alive:
             raise JoinRejectedError(
                 "alive",
                 f"node {node!r} is alive in the cluster: give this machine another name, or stop that one first",

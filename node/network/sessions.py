@@ -304,7 +304,7 @@ class Sessions:
         if not isinstance(hello, Hello):
             raise _RejectedError(CODE_REFUSED, f"the first message must be a Hello, not a {type(hello).__name__}")
         if hello.cluster != self._contexts.identity.cluster:
-            raise _RejectedError(CODE_REFUSED, f"the hello is from another cluster, {hello.cluster!r}")
+            raise _RejectedError(CODE_REFUSED, f"the hello is from the foreign cluster {hello.cluster!r}")
         if hello.member.node != peer:
             raise _RejectedError(CODE_REFUSED, f"the hello names {hello.member.node!r}, the certificate {peer!r}")
         return hello

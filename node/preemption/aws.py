@@ -4,7 +4,7 @@
 has no deadline. Nor does hibernation: processes resume afterwards, so the agent must not exit. See "Spot Instance
 interruption notices", "EC2 instance rebalance recommendations" and "Hibernate interrupted Spot Instances".
 
-Each request needs a token from a PUT, and 401 means that it has expired. By default the PUT's response may make only one
+Each request needs a token from a PUT; 401 means that it has expired. By default the PUT's response may make only one
 hop, so it never reaches a container ("Configure the Instance Metadata Service options").
 """
 

@@ -334,6 +334,6 @@ def _require_copied(source: Path, responsible: NodeId, versions: Sequence[Record
     # a pre-existing version has no timestamp
     if newest >= SCANNED_MAX and stamp_ms(newest) < log.mtime_ns // 1_000_000:
         raise SnapshotError(
-            f"{source} has changes that the responsible host {responsible} has not copied; start the agent there, or, if that "
-            "host is lost, set snapshot_host to another one in the hosts file"
+            f"{source} has changes that the responsible host {responsible} has not copied; start the agent there, "
+            "or, if that host is lost, set snapshot_host to another one in the hosts file"
         )

@@ -9,10 +9,10 @@ import pytest
 from click.testing import CliRunner
 from hypothesis import given, seed, settings
 from hypothesis import strategies as st
-from node.cli.cmd.setup import CLUSTER_DEFAULT
 
 from node.cli.app import spore
 from node.config import converted, inspect_fleet, parse_fleet
+from node.workflows import CLUSTER_DEFAULT
 from protocol.fleet import Bandwidth, ExternalStorage, Ssh
 
 FORMER = """\

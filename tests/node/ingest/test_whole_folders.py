@@ -76,7 +76,7 @@ def test_a_checkpoint_beside_an_older_model_is_an_artifact_of_its_own(node: Node
 
 
 @pytest.mark.parametrize(
-    ("draft", "path", "inside"),
+    ("temp_file", "path", "inside"),
     [
         ("tmp-checkpoint-500", STEP, "global_step500/mp_rank_00_model_states.pt"),
         ("100.orbax-checkpoint-tmp-12", "checkpoints/100", "default/manifest.ocdbt"),
@@ -168,11 +168,11 @@ def test_a_transient_manifest_error_does_not_stop_directory_ingestion(
     write_folder(node.root / STEP, FILES)
     ended: list[str] = []
 
-    def mark_ingested() -> bool:
+    def is_done() -> bool:
         ended.extend(node.ingestor.ended() if node.ingestor is not None else ())
         return bool(ended) or NAME in node.puts
 
-    node.live(known=False, until_then=mark_ingested)
+    node.live(known=False, until_then=is_done)
     assert (ended, list(node.puts)) == ([], [NAME])
 
 

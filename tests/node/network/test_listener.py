@@ -240,7 +240,7 @@ def test_the_refusal_log_counts_suppressed_lines_and_is_bounded() -> None:
     assert told[-1].message == "peer 10.0.0.1: no (3 more like it since the last line)"
     for number in range(5000):
         log.refused("foreign", f"host-{number}", "no")
-    assert len(log._told) <= 1024
+    assert len(log._logged) <= 1024
 
 
 @pytest.mark.parametrize("sent", [b"", b"\x16\x03\x01"], ids=["silent", "half-a-hello"])
@@ -422,6 +422,6 @@ def test_a_non_issuer_closes_join_connections(a: Identity, b: Identity) -> None:
         async with Node(b) as node:
             got = await asyncio.to_thread(what_a_stranger_gets, node.listener.port, careless(alpn=[JOIN_ALPN]))
             assert got == b""
-            assert "no issuer" in node.told("refused-not-issuer")[0]
+            assert "not an issuer" in node.told("refused-not-issuer")[0]
 
     run(story)

@@ -212,7 +212,7 @@ def test_a_non_node_certificate_is_foreign_although_our_ca_signed_it(a: Node) ->
     with pytest.raises(PeerRejectedError) as refused:
         a.contexts.check(a.identity.ca_pem)
     assert refused.value.reason == "foreign"
-    with pytest.raises(PeerRejectedError, match="of another cluster than 'other'") as refused:
+    with pytest.raises(PeerRejectedError, match="to another cluster than 'other'") as refused:
         check_peer(a.identity.certificate_pem, expected_node=None, cluster="other", now=NOW, revocations={})
     assert refused.value.reason == "foreign"
 

@@ -198,7 +198,7 @@ def test_expired_tokens_are_forgotten_after_a_week_and_the_number_is_bounded(
 
 
 @pytest.mark.parametrize(
-    ("terms", "sentence"),
+    ("terms", "message"),
     [
         ({"uses": 0}, "1 to 10000 uses"),
         ({"uses": 10**6}, "1 to 10000 uses"),

@@ -303,7 +303,7 @@ def test_a_command_that_exits_with_0_gives_a_notice(command: str, left: float) -
 
 def test_exit_code_1_gives_no_notice_and_other_codes_are_errors() -> None:
     assert CommandHook("exit 1", 60.0).poll() == PollResult()
-    with pytest.raises(SourceError, match="ended with 7"):
+    with pytest.raises(SourceError, match="exited with 7"):
         CommandHook("exit 7", 60.0).poll()
 
 
