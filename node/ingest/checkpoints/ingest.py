@@ -459,8 +459,8 @@ class CheckpointIngestor:
             ingestor.report_once(found.path, "warning", "left_out", why)
         if inspection.lacks and not inspection.still_running:
             name = name_apart(name, INCOMPLETE)
-            why = f"{found.path} is incomplete ({inspection.lacks}), and is kept as {name}"
-            ingestor.report(Report("warning", "incomplete", why))
+            message = f"{found.path} is incomplete ({inspection.lacks}), and is kept as {name}"
+            ingestor.report(Report("warning", "incomplete", message))
         await ingestor.wait_for_space()  # its files are already hard-linked or copied
         known = found.live or ingestor.is_new(name, seen, accepted)
         meta = ((OPEN_MARK,) if inspection.lacks else ()) + saved_before(

@@ -17,6 +17,7 @@ import pytest
 
 from node.dbsearch.copies import TIME_IS_UP, Copies, Looked, Question
 from node.dbsearch.queries import QueryFailedError, _read, answer
+from protocol.errors import Code
 from storage.blobstore.blobs import Blob, FileBlob, InlineBlob
 from storage.blobstore.safe_paths import place_of, stamp_of
 from storage.files import FileLayer
@@ -84,6 +85,7 @@ def test_views_and_non_databases_are_skipped(tmp_path: Path) -> None:
     assert look(database(tmp_path / "a.db", endless), "x") == Looked("skipped", why="it has no table games")
     (tmp_path / "b.db").write_text("{}")
     assert look(tmp_path / "b.db", "x") == Looked("skipped", why="it is not a SQLite database")
+    assert look(tmp_path / "b.db", "x").why.code is Code.UNSUPPORTED_FILE
 
 
 def test_a_damaged_copy_fails_instead_of_reporting_the_key_as_absent(tmp_path: Path) -> None:

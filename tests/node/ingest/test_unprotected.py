@@ -23,6 +23,7 @@ from node.ingest.stability import FileIdentity
 from node.ingest.unmatched import Count
 from node.ingest.unprotected import Group
 from node.ingest.watcher import Watcher
+from protocol.errors import Code
 from tests.support.watched_folders import Agent, agent_fixture, root_fixture, until, watching  # noqa: F401 - fixtures
 
 TICK_SECONDS = 0.02  # longer than the timestamp granularity of local file systems
@@ -68,6 +69,7 @@ def test_only_unmatched_files_are_listed_grouped_by_directory(root: Path, agent:
         ("runs/a/log.txt", "no kind", 2, 20),
     ]
     assert [(group.folder, group.whole) for group in groups] == [("models", False), ("", False), ("runs", True)]
+    assert {group.why.code for group in groups} == {Code.NO_MATCHING_KIND}
 
 
 def test_spores_own_files_and_replicas_are_not_listed(root: Path, agent: Agent) -> None:
@@ -94,6 +96,7 @@ def test_an_open_file_is_listed_until_it_is_ingested(root: Path, agent: Agent) -
                 await until(lambda: watcher.being_written == ("models/growing.pth",))
                 (group,) = (await watcher.unprotected.now()).groups
                 assert summed([group]) == [("models/growing.pth", "open", 1, 4)]
+                assert group.why.code is Code.FILE_IN_USE
                 assert group.since is not None
                 assert abs(group.since - (root / "models/growing.pth").stat().st_mtime) < 60
             await until(lambda: bool(agent.reports("models/growing.pth")))

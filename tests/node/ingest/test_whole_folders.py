@@ -253,7 +253,8 @@ def test_entries_omitted_from_a_directory_are_logged(node: Node) -> None:
     os.mkfifo(write_folder(node.root / STEP, FILES) / "control")
     node.live(NAME)
     said = [report.message for report in node.reports if report.event == "left_out"]
-    assert said == [f"{STEP} is kept without 'control', which is no file; copy what it needs into the folder"]
+    advice = "copy what it needs into the folder"
+    assert said == [f"{STEP} is kept without 'control', which is not a regular file; {advice}"]
 
 
 def test_a_run_directory_is_copied_periodically_until_the_run_ends(node: Node) -> None:
