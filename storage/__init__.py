@@ -1,8 +1,6 @@
-"""What must outlive the process: every write goes through `files`, every refusal is one of `refusals`.
+"""Persistent state. Durable writes go through `files`, and `errors` defines the store's exceptions.
 
-`wal` keeps what was accepted here until others have it, `manifest` is the SQLite database of what is where, `depot` has
-the bytes. They import nothing of each other. `left` reads all three of a node that is gone; `mounts` tells a network
-file system from a disk; `archive` turns a folder into the bytes of one artifact.
-
-On disk all of it is described in docs/formats.md, so that somebody else could read it.
+`wal` logs artifacts until they are replicated, `manifest` is the SQLite index, and `blobstore` stores the content.
+These three do not import each other. `offline_disk` reads all three from a stopped node, `mounts` detects network file
+systems, and `archive` serializes a directory as one artifact. The manual specifies the on-disk formats.
 """

@@ -1,7 +1,7 @@
-"""Why the store refuses or fails: one exception for each reason that a caller treats differently.
+"""The exceptions of the store, one for each cause that callers handle differently.
 
-Every message is one sentence that says what is wrong and, where a person can act, what to do. An `OSError` of the
-kernel is turned into `StorageFailedError` at the edge of this package, so that nobody above parses errno values.
+Each message says what failed and, if a person can help, what to do. The blob store converts `OSError` to
+`StorageFailedError`, so callers need not interpret errno values.
 """
 
 from __future__ import annotations
@@ -13,60 +13,60 @@ from contextlib import contextmanager
 
 from protocol.errors import Code, SporeError, code_of_errno
 
-# Follows "a database is in use". The last connection to close folds the log in (sqlite.org/wal.html, section 4).
+# Follows "a database is in use". The last connection to close checkpoints the log (sqlite.org/wal.html, section 4).
 LEFT_BEHIND = "or a killed program left its log; end its program, or read it once with sqlite3"
 
 
 class StoreError(SporeError):
-    """Anything the store refuses or fails; `str()` of it is one sentence."""
+    """The base class of the store's errors."""
 
     code = Code.IO_ERROR
 
 
 class InvalidPathError(StoreError):
-    """A path that does not stay below the root, or that leads through something other than plain folders."""
+    """A path leaves the root or passes through something that is not a plain directory."""
 
     code = Code.INVALID_NAME
 
 
 class StoreRejectedError(StoreError):
-    """The root cannot serve as a store: its own folder is garbled or not writable."""
+    """The root cannot be used as a store, because `.spore` is corrupt or not writable."""
 
     code = Code.STORE_UNAVAILABLE
 
 
 class WrongBytesError(StoreError):
-    """Bytes, or a chunk list, that are not those of the digest. Nothing of them was kept."""
+    """Content or a chunk list does not match its digest, and was discarded."""
 
     code = Code.CHECKSUM_MISMATCH
 
 
 class BlobChangedError(StoreError):
-    """A file no longer has the stat it had when its digest was taken; what was read from it must not be sent."""
+    """A file changed after it was hashed. Data that was read from it must not be sent."""
 
     code = Code.FILE_CHANGING
 
 
 class LookalikeFileError(StoreError):
-    """A file that was to be removed has the size and time of ours, and is another: its bytes tell whether to."""
+    """A file to remove has the recorded size and mtime but another inode, so it must be hashed first."""
 
     code = Code.CONFLICT
 
 
 class FileChangingError(StoreError):
-    """A file changed while it was read; try again when it is quiet."""
+    """A file changed while it was read. Retry when it has stopped changing."""
 
     code = Code.FILE_CHANGING
 
 
 class FileGoneError(StoreError):
-    """A file that was to be accepted is not there any more."""
+    """A file to ingest no longer exists."""
 
     code = Code.FILE_MISSING
 
 
 class ClaimedElsewhereError(StoreError):
-    """Another member of the sharing group has claimed this file and will accept it."""
+    """A shared-root peer has claimed this file and will ingest it."""
 
     code = Code.SHARED_ROOT
 
@@ -77,19 +77,19 @@ class ClaimedElsewhereError(StoreError):
 
 
 class NoSpaceError(StoreError):
-    """The disk has no room for this under the limits of the hosts file."""
+    """The data would exceed a disk limit of the hosts file."""
 
     code = Code.DISK_FULL
 
 
 class NotReservedError(StoreError):
-    """Bytes came for an artifact for which no room was reserved."""
+    """Data arrived for an artifact without a space reservation."""
 
     code = Code.INTERNAL_ERROR
 
 
 class StorageFailedError(StoreError):
-    """A system call failed. What was promised before still holds, and the next call may work."""
+    """A system call failed. Data that was already durable is unaffected, and a retry may succeed."""
 
     def __init__(self, message: str, errno: int = 0) -> None:
         super().__init__(message)
@@ -110,7 +110,7 @@ ADVICE = {
 
 
 def failure(error: OSError, doing: str) -> StorageFailedError:
-    """The sentence for a failed system call, as in "cannot write x.part: the disk is full; free some space"."""
+    """Convert a failed system call, as in "cannot write x.part: the disk is full; free some space"."""
     code = error.errno or 0
     return StorageFailedError(f"cannot {doing}: {ADVICE.get(code) or os.strerror(code).lower()}", code)
 

@@ -1,15 +1,10 @@
-"""The one door through which storage touches the disk.
+"""`FileLayer`, a thin wrapper around the system calls that durability depends on.
 
-Every write, sync, rename and unlink that a promise of durability rests on goes through a `FileLayer`. The
-WAL, staging and publication take one as an argument; tests pass a layer that records the order of operations
-or fails one of them. The methods are thin: a system call each, with the two habits that every caller needs
-(short writes are finished, oversized vectors are cut). Nothing here decides anything.
+The WAL, staging and publication take a layer as an argument, so that tests can record or fail operations. Each method
+makes one system call, except that short writes are completed and long vectors are split.
 
-All methods raise `OSError` as the kernel reports it. File descriptors are plain integers and are not
-inherited by child processes (Python opens with O_CLOEXEC).
-
-Safe under threads: the class keeps no state at all; whoever shares a descriptor between threads uses `pread`
-and `pwrite`, which carry their own offset.
+Methods raise `OSError` as the kernel reports it. Child processes do not inherit descriptors (O_CLOEXEC). The class has
+no state and is thread-safe; threads that share a descriptor must use `pread` and `pwrite`.
 """
 
 from __future__ import annotations
@@ -25,14 +20,14 @@ from functools import cache
 from itertools import islice
 from pathlib import Path
 
-WRITEV_BUFFERS_MAX = 1024  # IOV_MAX on Linux: the kernel answers EINVAL to a longer vector
+WRITEV_BUFFERS_MAX = 1024  # IOV_MAX on Linux; a longer vector fails with EINVAL
 FICLONE = 0x40049409  # ioctl(2) _IOW(0x94, 9, int): share the extents of a whole file (btrfs, XFS, bcachefs)
 
-# ext2 to ext4, XFS, btrfs, F2FS and tmpfs of linux/magic.h: a `syncfs` that succeeds there has written everything. FUSE
-# mostly passes it on to nobody (fuse_sync_fs in fs/fuse/inode.c), overlayfs does not hear of its upper layer's errors
-# (ovl_sync_fs in fs/overlayfs/super.c), and network clients send what they have to a server that may not sync it.
+# ext2 to ext4, XFS, btrfs, F2FS and tmpfs, from linux/magic.h: there a successful `syncfs` has written everything. FUSE
+# usually ignores it (fuse_sync_fs in fs/fuse/inode.c), overlayfs misses errors of its upper layer (ovl_sync_fs in
+# fs/overlayfs/super.c), and network clients only flush to a server that may not sync.
 SYNCED_AS_A_WHOLE = frozenset({0xEF53, 0x58465342, 0x9123683E, 0xF2F52010, 0x01021994})
-SYNCFS_TELLS_SINCE = (5, 8)  # Linux; before, it reported no failed write at all (sync(2), "NOTES")
+SYNCFS_TELLS_SINCE = (5, 8)  # older Linux kernels report no write errors from syncfs (sync(2), "NOTES")
 
 Bytes = bytes | bytearray | memoryview
 
@@ -43,7 +38,7 @@ class FileLayer:
     # Descriptors
 
     def open(self, path: Path, flags: int, mode: int = 0o600) -> int:
-        """Return a descriptor. The name that O_CREAT makes is durable after `fsync_dir` of its folder."""
+        """Open a file. A newly created name is durable only after `fsync_dir` of its directory."""
         return os.open(path, flags, mode)
 
     def close(self, fd: int) -> None:
@@ -53,15 +48,15 @@ class FileLayer:
         return os.read(fd, size_bytes)
 
     def pread(self, fd: int, size_bytes: int, offset: int) -> bytes:
-        """Read at an offset; fewer bytes than asked means the end of the file."""
+        """Read at an offset. A short result means EOF."""
         return os.pread(fd, size_bytes, offset)
 
     def write(self, fd: int, payload: Bytes) -> int:
-        """Write the whole payload where the descriptor stands. On an error, a part may be in the file."""
+        """Write the whole payload at the current position. An error may leave a partial write."""
         return self.writev(fd, [payload])
 
     def writev(self, fd: int, buffers: Sequence[Bytes]) -> int:
-        """Write all buffers in order, any number of them. On an error a part of them may be in the file."""
+        """Write any number of buffers in order. An error may leave a partial write."""
         rest = [memoryview(buffer).cast("B") for buffer in buffers if len(buffer)]
         total_bytes = 0
         first = 0
@@ -76,7 +71,7 @@ class FileLayer:
         return total_bytes
 
     def pwrite(self, fd: int, payload: Bytes, offset: int) -> int:
-        """Write the whole payload at an offset. On an error a part of it may be in the file."""
+        """Write the whole payload at an offset. An error may leave a partial write."""
         rest = memoryview(payload).cast("B")
         while len(rest):
             written_bytes = os.pwrite(fd, rest, offset)
@@ -88,12 +83,14 @@ class FileLayer:
         os.ftruncate(fd, size_bytes)
 
     def fallocate(self, fd: int, offset: int, size_bytes: int) -> None:
-        """Reserve blocks, growing the file if need be. EOPNOTSUPP where the platform or the file system cannot: there
-        glibc's `posix_fallocate`, which Python has, writes to every block (sysdeps/posix/posix_fallocate.c)."""
+        """Allocate blocks, extending the file if necessary. Fails with EOPNOTSUPP if unsupported.
+
+        Python's `posix_fallocate` would instead write to every block (glibc's sysdeps/posix/posix_fallocate.c).
+        """
         _fallocate(fd, 0, offset, size_bytes)
 
     def punch(self, fd: int, offset: int, size_bytes: int) -> None:
-        """Make a hole, which reads as zeros and takes no room. EOPNOTSUPP as for `fallocate`."""
+        """Punch a hole, which reads as zeros and uses no space. Fails with EOPNOTSUPP if unsupported."""
         _fallocate(fd, 3, offset, size_bytes)  # FALLOC_FL_KEEP_SIZE | FALLOC_FL_PUNCH_HOLE
 
     def fstat(self, fd: int) -> os.stat_result:
@@ -107,29 +104,31 @@ class FileLayer:
         os.utime(fd, ns=(mtime_ns, mtime_ns))
 
     def drop_pages(self, fd: int) -> None:
-        """Forget what memory holds of a file, as far as it is on the disk, so that the next read asks the disk."""
+        """Drop a file's clean pages from the cache, so that the next read goes to the disk."""
         if hasattr(os, "posix_fadvise"):
             os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
 
     # Durability
 
     def fsync(self, fd: int) -> None:
-        """Make a file durable. After a failure the bytes may be gone, and the next call may say "done"."""
+        """Make a file durable. After a failure the data may be lost, even if the next call succeeds."""
         if sys.platform == "darwin":
-            fcntl.fcntl(fd, fcntl.F_FULLFSYNC)  # fsync(2) there leaves the bytes in the drive's cache
+            fcntl.fcntl(fd, fcntl.F_FULLFSYNC)  # on macOS, fsync(2) leaves the data in the drive's cache
         else:
             os.fsync(fd)
 
     def fdatasync(self, fd: int) -> None:
-        """Make content and size durable, not its times. A failure means what it does for `fsync`."""
+        """Make content and size durable, but not the timestamps. Fails like `fsync`."""
         if sys.platform == "darwin":
             self.fsync(fd)
         else:
             os.fdatasync(fd)
 
     def syncfs(self, fd: int) -> bool:
-        """Write everything on the file system of this descriptor; one call for many small files. Whether that makes it
-        durable: where not, each file and folder is to be synced as well, which then has little left to write."""
+        """Flush a whole file system, and return whether that guarantees durability.
+
+        If not, the caller must also sync each file and directory, which is then fast.
+        """
         if sys.platform == "darwin":
             os.sync()
             return False
@@ -139,7 +138,7 @@ class FileLayer:
         return _linux() >= SYNCFS_TELLS_SINCE and file_system_of(fd) in SYNCED_AS_A_WHOLE
 
     def sync_file_range(self, fd: int, offset: int, size_bytes: int) -> None:
-        """Start writing a range back, so that a later fdatasync waits less. Promises nothing by itself."""
+        """Start the write-back of a range, so that a later fdatasync is faster. Guarantees nothing."""
         if sys.platform == "darwin":
             return
         start_write_back = 2  # SYNC_FILE_RANGE_WRITE
@@ -149,7 +148,7 @@ class FileLayer:
             raise OSError(code, os.strerror(code))
 
     def fsync_dir(self, path: Path) -> None:
-        """Make the names in a folder durable: what was created, renamed, linked or unlinked there before."""
+        """Make earlier creations, renames, links and unlinks in a directory durable."""
         fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
         try:
             os.fsync(fd)
@@ -159,20 +158,19 @@ class FileLayer:
     # Names
 
     def rename(self, source: Path, target: Path) -> None:
-        """Replace the target at once. Durable after `fsync_dir` of both folders."""
+        """Replace the target atomically. Durable after `fsync_dir` of both directories."""
         os.rename(source, target)
 
     def link(self, source: Path, target: Path) -> None:
-        """Give a file a second name; FileExistsError rather than replace. Durable after `fsync_dir`."""
+        """Create a hard link; FileExistsError if the target exists. Durable after `fsync_dir`."""
         os.link(source, target)
 
     def rename_new(self, source: Path, target: Path) -> None:
-        """As `rename`, where nothing bears the target's name, else FileExistsError. EINVAL where the file system cannot
-        promise that, as NFS."""
+        """Like `rename`, but FileExistsError if the target exists. EINVAL if unsupported, as on NFS."""
         _renameat2(source, target, 1)  # RENAME_NOREPLACE
 
     def exchange(self, one: Path, other: Path) -> None:
-        """Let two files or folders take each other's names at once. EINVAL where the file system cannot, as NFS."""
+        """Swap two paths atomically. EINVAL if unsupported, as on NFS."""
         _renameat2(one, other, 2)  # RENAME_EXCHANGE
 
     def symlink(self, target: str, path: Path) -> None:
@@ -182,7 +180,7 @@ class FileLayer:
         os.unlink(path)
 
     def mkdir(self, path: Path, mode: int = 0o700) -> None:
-        """Make one folder. Durable after `fsync_dir` of its parent."""
+        """Create one directory. Durable after `fsync_dir` of its parent."""
         os.mkdir(path, mode)
 
     def rmdir(self, path: Path) -> None:
@@ -192,15 +190,14 @@ class FileLayer:
         return os.stat(path)
 
     def lstat(self, path: Path) -> os.stat_result:
-        """As `stat`, without following a symbolic link at the end of the path."""
         return os.lstat(path)
 
     def listdir(self, path: Path) -> list[str]:
-        """The names in a folder, sorted, so that whatever iterates them has one order everywhere."""
+        """Return a directory's entries, sorted so that the order is deterministic."""
         return sorted(os.listdir(path))
 
     def names(self, path: Path, count_max: int) -> frozenset[str] | None:
-        """The names in a folder, to look things up in; None when there are more than that."""
+        """Return a directory's entries as a set; None if there are more than `count_max`."""
         with os.scandir(path) as entries:
             found = frozenset(entry.name for entry in islice(entries, count_max + 1))
         return found if len(found) <= count_max else None
@@ -211,7 +208,7 @@ class FileLayer:
     # Copies inside the kernel
 
     def reflink(self, source_fd: int, target_fd: int) -> None:
-        """Share all extents of the source. EOPNOTSUPP, EXDEV, EINVAL or ENOTTY: the caller copies instead."""
+        """Share all extents of the source. On EOPNOTSUPP, EXDEV, EINVAL or ENOTTY the caller copies instead."""
         if sys.platform == "darwin":
             raise OSError(errno.EOPNOTSUPP, os.strerror(errno.EOPNOTSUPP))
         fcntl.ioctl(target_fd, FICLONE, source_fd)
@@ -219,16 +216,17 @@ class FileLayer:
     def copy_file_range(
         self, source_fd: int, target_fd: int, size_bytes: int, source_offset: int, target_offset: int
     ) -> int:
-        """Copy up to `size_bytes` inside the kernel and return how many went; 0 is the end of the source.
+        """Copy up to `size_bytes` inside the kernel and return the count; 0 means EOF.
 
-        OSError where the platform or the file systems cannot: the caller copies through memory instead."""
+        Raises OSError if unsupported; the caller then copies through memory.
+        """
         if hasattr(os, "copy_file_range"):
             return os.copy_file_range(source_fd, target_fd, size_bytes, source_offset, target_offset)
         return _copy_file_range(source_fd, target_fd, size_bytes, source_offset, target_offset)
 
 
 def _copy_file_range(source_fd: int, target_fd: int, size_bytes: int, source_offset: int, target_offset: int) -> int:
-    """For a Python that was built against a glibc before 2.27, as conda-forge's is: call the C library in use."""
+    """Call libc directly, for a Python that was built against glibc before 2.27, as conda-forge's is."""
     if sys.platform != "linux" or not hasattr(_libc(), "copy_file_range"):
         raise OSError(errno.EOPNOTSUPP, os.strerror(errno.EOPNOTSUPP))
     source, target = (ctypes.byref(ctypes.c_int64(offset)) for offset in (source_offset, target_offset))
@@ -260,19 +258,19 @@ def _renameat2(source: Path, target: Path, flags: int) -> None:
 
 
 def file_system_of(fd: int) -> int:
-    """The type of the file system that a file lies on, as linux/magic.h numbers them; 0 where nobody tells."""
+    """Return a file system's magic number from linux/magic.h; 0 if unknown."""
     if sys.platform != "linux":
         return 0
-    told = (ctypes.c_ulong * 64)()  # a struct statfs (statfs(2)), which begins with the type and has 120 bytes
+    told = (ctypes.c_ulong * 64)()  # a struct statfs (statfs(2)), which has 120 bytes and starts with the type
     return 0 if _libc().fstatfs(fd, told) != 0 else told[0] & 0xFFFFFFFF
 
 
 def _linux() -> tuple[int, ...]:
-    """The version of the kernel, as far as its two first numbers."""
+    """Return the kernel's major and minor version."""
     return tuple(int(number) for number in re.findall(r"\d+", os.uname().release)[:2])
 
 
 @cache
 def _libc() -> ctypes.CDLL:
-    """The C library of this process, for the calls that Python's `os` does not have."""
+    """Load the C library, for the calls that `os` lacks."""
     return ctypes.CDLL(None, use_errno=True)

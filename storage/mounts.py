@@ -1,8 +1,7 @@
-"""Which kind of file system a path lies on: the manifest and the WAL must not stand on a network one.
+"""Detects network file systems, which the manifest and the WAL must not use.
 
-SQLite's locks and shared memory are not reliable over a network, and an fsync there promises what the server
-promises. Linux tells in `/proc/self/mountinfo`; where that file is missing the question cannot be answered and
-every path passes as local.
+There, SQLite's locks and shared memory are unreliable, and fsync depends on the server. The type comes from
+`/proc/self/mountinfo`; without that file, every path counts as local.
 """
 
 from __future__ import annotations
@@ -14,7 +13,7 @@ from pathlib import Path
 MOUNTS_FILE = Path("/proc/self/mountinfo")
 MOUNTS_BYTES_MAX = 8 << 20  # a host with ten thousand container mounts has about 2 MB
 
-# Types whose bytes are on another machine, as mountinfo spells them. FUSE types carry their program behind a dot.
+# Network file system types as mountinfo spells them. FUSE types have the program's name after a dot.
 _NETWORK_TYPE = re.compile(
     r"nfs|nfs4|cifs|smb|smbfs|smb2|smb3|ncpfs|afs|coda|9p|"
     r"ceph|glusterfs|lustre|beegfs|gpfs|ocfs2|gfs2|pvfs2|orangefs|davfs|vboxsf|prl_fs|"
@@ -24,7 +23,7 @@ _NETWORK_TYPE = re.compile(
 
 
 def network_file_system(path: Path) -> str | None:
-    """The type of the network file system that `path` (which need not exist yet) is on; None when it is local."""
+    """Return the type of the network file system that `path` is or would be on; None if it is local."""
     found = _type_at(path)
     return found if _NETWORK_TYPE.fullmatch(found) else None
 
@@ -43,7 +42,7 @@ def _type_at(path: Path) -> str:
 
 
 def file_system_type(real_path: str, mountinfo: str) -> str:
-    """The type of the mount that an absolute path without links is below, "" when no line tells (proc(5))."""
+    """Return the file system type of an absolute, resolved path; "" if no mount matches (proc(5))."""
     best_length, best_type = -1, ""
     for line in mountinfo.splitlines():
         head, _, tail = line.partition(" - ")
@@ -51,7 +50,7 @@ def file_system_type(real_path: str, mountinfo: str) -> str:
         if len(fields) < 5 or not tail:
             continue
         point = _unescape(fields[4])
-        # A later line with the same mount point lies on top of the earlier one, so equal lengths win too.
+        # A later mount at the same point hides the earlier one, so equal lengths win too.
         if _below(real_path, point) and len(point) >= best_length:
             best_length, best_type = len(point), tail.split(" ")[0]
     return best_type
@@ -62,5 +61,5 @@ def _below(path: str, point: str) -> bool:
 
 
 def _unescape(point: str) -> str:
-    """Blanks, tabs, line ends and backslashes in mount points are written as three octal digits."""
+    """Decode the octal escapes that mountinfo uses for whitespace and backslashes."""
     return re.sub(r"\\([0-7]{3})", lambda match: chr(int(match[1], 8)), point)

@@ -1,7 +1,7 @@
-"""What a node left on its disk, read by somebody else: its log, its manifest, and where below its root the bytes lie.
+"""Reads the WAL, manifest and content from the data directory of a stopped or lost node.
 
-Log and manifest are read from copies, for reading mends what a crash left half, and the disk may be mounted read-only.
-What cannot be read holds up nothing else: it is told, with what to do.
+The WAL and the manifest are copied first, because recovery writes to them and the disk may be mounted read-only. A part
+that is unreadable is reported in `troubles`, and the other parts are still used.
 """
 
 # ruff: noqa: S608 - statements are put together from this package's own column lists
@@ -29,10 +29,10 @@ from storage.wal.entries import EntryUnreadableError, decode_entry
 from storage.wal.log import Wal
 
 MANIFEST = "manifest.db"
-NEWEST = "-wal"  # beside it: what was committed last
+NEWEST = "-wal"  # the suffix of SQLite's log, which has the latest commits
 
-# Zeros are no bytes, and what was deleted stays so where nobody else has heard of it. The newest version of each name
-# comes first: then the older ones can be judged by it.
+# Skips records without content, and deleted versions, whose tombstones no other node may have. The newest version of
+# each name comes first, so that older versions can be compared with it.
 _HELD = f"""SELECT {RECORD_COLUMNS} FROM records AS held
     WHERE state = 0 AND digest <> zeroblob(32) AND digest IN (SELECT digest FROM places)
     AND NOT EXISTS (SELECT 1 FROM records WHERE name = held.name AND state = 1 AND hlc > held.hlc)
@@ -40,10 +40,10 @@ _HELD = f"""SELECT {RECORD_COLUMNS} FROM records AS held
 
 
 class LeftDisk:
-    """A node's folder and its root, which no agent uses. `close` it."""
+    """A node's data directory and root, which no agent may be using. The caller must `close` it."""
 
     def __init__(self, folder: Path, root: Path, scratch: Path) -> None:
-        """`scratch`: an empty folder for the copies. Raises OSError when the log cannot be read."""
+        """`scratch` is an empty directory for the copies. Raises OSError if the WAL cannot be read."""
         self.troubles: list[str] = []
         self._folder, self._root = folder, root
         self._log = {entry.record.key: entry for entry in self._entries(scratch)}
@@ -54,11 +54,11 @@ class LeftDisk:
             self._manifest.close()
 
     def unreplicated(self) -> list[Record]:
-        """What its node had accepted and not delivered, the newest first."""
+        """Return the records that the node had ingested but not replicated, newest first."""
         return sorted((entry.record for entry in self._log.values()), key=lambda record: record.order, reverse=True)
 
     def held(self) -> Iterator[Record]:
-        """Whatever else lies there, older versions and those of other nodes included."""
+        """Yield all other stored records, including older versions and replicas."""
         if self._manifest is None:
             return
         try:
@@ -70,15 +70,15 @@ class LeftDisk:
             self._damaged(error)
 
     def heard_ms(self) -> int:
-        """When its node last said something: until then it had heard what was deleted."""
-        with suppress(sqlite3.Error):  # told by `held`
+        """Return the time of the node's last write. It knew of the deletions up to that time."""
+        with suppress(sqlite3.Error):  # `held` reports the error
             return (
                 stamp_ms(int(ManifestReader(self._manifest).fact("last_hlc") or 0)) if self._manifest is not None else 0
             )
         return 0
 
     def contents(self, record: Record) -> Iterator[Path | bytes | FolderBlob]:
-        """Where the bytes of a record may be, the likeliest first. A folder is there if it can be read now."""
+        """Yield the possible sources of a record's content, most likely first. Unreadable directories are skipped."""
         for content in self._contents(record):
             if isinstance(content, bytes) or not is_folder(record.name):
                 yield content
@@ -93,7 +93,7 @@ class LeftDisk:
         entry = self._log.get(record.key)
         if entry is not None:
             yield entry.source.content if isinstance(entry.source, Inline) else self._root / entry.source.place.path
-        with suppress(sqlite3.Error):  # told by `held`
+        with suppress(sqlite3.Error):  # `held` reports the error
             places = ManifestReader(self._manifest).places(record.digest) if self._manifest is not None else ()
             yield from (self._root / place.path for place in sorted(places, key=lambda place: not place.private))
 
@@ -102,7 +102,7 @@ class LeftDisk:
         entries = []
         with closing(Wal.open(scratch / "wal", FileLayer())) as wal:
             for _, payload in wal.live():
-                with suppress(EntryUnreadableError):  # counted below, as damaged ones are
+                with suppress(EntryUnreadableError):  # counted below, together with corrupt entries
                     entries.append(decode_entry(payload))
             unreadable = wal.usage().live_entries - len(entries)
         if unreadable:

@@ -1,7 +1,6 @@
-"""The bytes of artifacts: made safe, received, published, found again, given up.
+"""Stores the content of artifacts. `blobstore.BlobStore` is the entry point.
 
-`depot` is the whole of it for the agent. `safekeeping` makes a user's bytes safe, `staging` gathers what arrives, chunk
-by chunk, `publication` gives it its final name, `private` keeps what has none. `recognition` says whether a file still
-has its bytes, `room` whether there is space. Knows neither the manifest nor the log: it is handed what it needs of
-them.
+`ingest` makes local files durable, `staging` receives chunks, `publication` renames them into place, and `private`
+stores versions that have no path. `revalidation` checks files for changes, `disk_space` enforces the disk limits, and
+`removal` and `trash` delete. The package reaches the manifest and the WAL only through `BlobStoreLookups`.
 """

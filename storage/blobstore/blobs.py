@@ -1,7 +1,7 @@
-"""Blobs: bytes of a digest, opened for reading, that say when they are no longer those bytes.
+"""Readers for the content of a digest, which detect changes to the underlying file.
 
-A file is trusted as long as its stat is what it was when it was opened. The check comes after the read and before the
-bytes are sent on, so that a file changed in between is never passed off as the old digest.
+A file is trusted while its stat is unchanged. Callers check the stat after reading and before sending, so a modified
+file is never served under the old digest.
 """
 
 from __future__ import annotations
@@ -22,30 +22,28 @@ Withdraw = Callable[[Place, str], None]
 
 
 class Blob(Protocol):
-    """What serves the bytes of one digest. Several threads may read; one closes."""
+    """Reads the content of one digest. Several threads may read; only one may close."""
 
     @property
     def size(self) -> int: ...
 
     def read_into(self, view: memoryview, offset: int) -> int:
-        """Fill `view` from `offset` on; the count is shorter only at the end. Raises BlobChangedError or
-        StorageFailedError."""
+        """Fill `view` from `offset`; a short count means EOF. Raises BlobChangedError or StorageFailedError."""
         ...
 
     def check(self) -> None:
-        """Raises BlobChangedError when the file is not the one that was opened. Call it before sending what was
-        read."""
+        """Raise BlobChangedError if the file changed since it was opened. Call this before sending the data."""
         ...
 
     def fileno(self) -> int:
-        """The descriptor, or -1 for bytes in memory."""
+        """Return the file descriptor, or -1 if there is no single file."""
         ...
 
     def close(self) -> None: ...
 
 
 class InlineBlob:
-    """Bytes of a pending WAL entry, at most 64 KiB."""
+    """The content of a pending WAL entry, at most 64 KiB."""
 
     def __init__(self, content: bytes) -> None:
         self._content = content
@@ -60,17 +58,17 @@ class InlineBlob:
         return len(piece)
 
     def check(self) -> None:
-        """Memory does not change."""
+        """Bytes in memory cannot change."""
 
     def fileno(self) -> int:
         return -1
 
     def close(self) -> None:
-        """Nothing is open."""
+        """There is no file to close."""
 
 
 class FileBlob:
-    """A file of ours or of a user, at a place; `stamp` is what it was when it was found to be that of the place."""
+    """An open file. `stamp` is the stat that the file had when it was matched to `place`."""
 
     def __init__(self, files: FileLayer, fd: int, place: Place, stamp: Stamp, withdraw: Withdraw) -> None:
         self.place = place
@@ -87,7 +85,7 @@ class FileBlob:
         wanted = view[: max(0, self.place.size - offset)]
         filled = 0
         while filled < len(wanted):
-            try:  # not through the file layer: its reads allocate, and no promise rests on this one
+            try:  # bypasses the file layer, whose reads allocate; durability does not depend on reads
                 count = os.preadv(self._fd, [wanted[filled:]], offset + filled)
             except OSError as error:
                 raise failure(error, f"read {self.place.path}") from error
@@ -118,7 +116,7 @@ class FileBlob:
 
 
 class PartialBlob:
-    """The chunks of an unfinished artifact that are verified, read from staging."""
+    """Reads the verified chunks of an incomplete artifact from staging."""
 
     def __init__(self, partial: ChunkedPartial) -> None:
         self._partial = partial
@@ -129,11 +127,11 @@ class PartialBlob:
 
     @property
     def layout(self) -> Layout | None:
-        """Of a folder whose listing has come."""
+        """The layout of a directory artifact, once its listing has arrived."""
         return self._partial.layout
 
     def covers(self, first: int, end: int) -> bool:
-        """Whether all chunks of these bytes are there."""
+        """Return whether every chunk of this byte range has arrived."""
         chunks = ChunkRange(first // CHUNK_BYTES, -(-end // CHUNK_BYTES) - first // CHUNK_BYTES)
         return first < end and not self._partial.lacking(chunks)
 
@@ -144,7 +142,7 @@ class PartialBlob:
             raise failure(error, f"read {self._partial.record.name} in staging") from error
 
     def check(self) -> None:
-        """Chunks do not change once they are verified."""
+        """Verified chunks do not change."""
 
     def fileno(self) -> int:
         return -1
@@ -154,7 +152,7 @@ class PartialBlob:
 
 
 def whole(blob: Blob) -> bytes:
-    """All bytes of a small blob, checked."""
+    """Read a small blob completely and check that it did not change."""
     content = bytearray(blob.size)
     blob.read_into(memoryview(content), 0)
     blob.check()
@@ -162,7 +160,7 @@ def whole(blob: Blob) -> bytes:
 
 
 def write_blob(blob: Blob, fd: int) -> None:
-    """Write all bytes of a blob to an empty file, for a program that wants one. Raises StoreError, OSError."""
+    """Copy a blob into an empty file. Raises StoreError or OSError."""
     buffer, done = memoryview(bytearray(CHUNK_BYTES)), 0
     while done < blob.size:
         count = blob.read_into(buffer, done)

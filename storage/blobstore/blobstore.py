@@ -1,8 +1,7 @@
-"""The depot: everything a node does with bytes, behind one object.
+"""`BlobStore`, the facade for all operations on the content of artifacts.
 
-It accepts local bytes, receives chunks into staging, publishes what is verified, opens what is held, and removes
-what the core lets go. It decides nothing about who should have what. All methods block and may be called from any
-thread; the event loop calls none of them. Refusals and failures are `StoreError`s whose text is one sentence.
+It ingests local files, receives and publishes chunks, opens stored content and deletes it. The core makes all placement
+decisions. Methods block and may be called from any thread except the event loop's. They raise `StoreError`.
 """
 
 from __future__ import annotations
@@ -51,9 +50,11 @@ from storage.files import FileLayer
 
 
 class BlobStore:
-    """The bytes of one node. `on_withdrawn(place, why)` is called from any thread when a place proves untrue, and
-    `on_damaged(place, why)` instead when the disk changed the bytes and they were set aside;
-    `on_recognised(place, now)` when another file proved to have the bytes of a place.
+    """The content store of one node. The callbacks may run in any thread:
+
+    - `on_withdrawn(place, why)`: the file at a recorded location is missing or was modified.
+    - `on_damaged(place, why)`: the file was corrupt and has been quarantined.
+    - `on_recognised(place, now)`: the file's stat changed, but its content did not.
     """
 
     def __init__(
@@ -101,11 +102,10 @@ class BlobStore:
         self._folder_acceptance = FolderAcceptance(self.trees, self._private, self._staging, space, copy_max_bytes)
         self._folder_publisher = FolderPublisher(self.trees, self._staging, space, self._lookups, self.open_blob)
 
-    # What is held
+    # Reading
 
     def open_blob(self, digest: Digest) -> Blob | None:
-        """The bytes of a digest: from its pending WAL entry if they stand there, else from the first place that still
-        is what it was."""
+        """Open a digest from its pending WAL entry if it is inline, else from the first unchanged file."""
         trouble: StorageFailedError | None = None
         try:
             content = self._lookups.inline_of(digest)
@@ -120,7 +120,7 @@ class BlobStore:
 
     def _open_file(self, digest: Digest, least: Likeness = Likeness.LIKELY) -> FileBlob | FolderBlob | None:
         looked_at: tuple[Place, ...] | None = None
-        while (places := self._places.of(digest)) != looked_at:  # a file that made way meanwhile has another name
+        while (places := self._places.of(digest)) != looked_at:  # a concurrent publication may have moved the file
             for place in places:
                 blob = self.recognition.open(place, least)
                 if blob:
@@ -129,8 +129,10 @@ class BlobStore:
         return None
 
     def held_among(self, digests: Sequence[Digest]) -> tuple[Digest, ...]:
-        """Those whose file is there and was not written to: others give up their copies for it. What cannot be looked
-        at is not among them, nor what only looks like our file, until all of it was read."""
+        """Return the digests that are stored in an unmodified file. Peers evict their copies based on this answer.
+
+        A file that is unreadable, or whose stat changed and that has not been fully hashed since, does not count.
+        """
         held = []
         for digest in digests:
             with suppress(StoreError):
@@ -145,7 +147,7 @@ class BlobStore:
         return not all(map(self._is_gone, self._places.of(digest)))
 
     def open_trashed(self, digest: Digest) -> Blob | None:
-        """The bytes of a dropped version, from a live artifact that shares them or from the trash. Not verified."""
+        """Open a dropped version, from a live artifact with the same content or from the trash. Not verified."""
         with suppress(StoreError):
             if self._has_file(digest) and (blob := self.open_blob(digest)) is not None:
                 return blob
@@ -159,12 +161,12 @@ class BlobStore:
                 self.trash.copy_in(dropped, InlineBlob(content))
 
     def open_partial(self, digest: Digest) -> PartialBlob | None:
-        """What is on its way in, to serve those chunks of it that are verified. None when nothing of it is."""
+        """Open the verified chunks of an artifact that is being received; None if it is not being received."""
         partial = self._staging.reading(digest)
         return PartialBlob(partial) if partial is not None else None
 
     def path_of(self, digest: Digest) -> Path | None:
-        """A file of ours that has these bytes now, by its stat; None when there is none."""
+        """Return the path of a file whose stat matches this digest's location, or None."""
         with suppress(StoreError):
             blob = self._open_file(digest)
             if blob is not None:
@@ -174,8 +176,7 @@ class BlobStore:
         return None
 
     def archive_file(self, record: Record) -> Path | None:
-        """A folder that is here as one file, for a program that wants one, which the caller removes; None when it is
-        not here. Raises StoreError."""
+        """Write a stored directory artifact to a temp file, which the caller deletes; None if it is not stored."""
         blob = self.open_blob(record.digest) or self.open_staged(record)
         if blob is None:
             return None
@@ -189,11 +190,11 @@ class BlobStore:
             blob.close()
 
     def staged_path(self, record: Record) -> Path | None:
-        """Where verified bytes stand in staging without being held; None when they do not."""
+        """Return the path of an artifact that is complete in staging but not published, or None."""
         return self._staging.path(record.digest) if self._staging.here(record) else None
 
     def open_staged(self, record: Record) -> Blob | None:
-        """Verified bytes that stand in staging without being held: what `spore get` fetched. None when they do not."""
+        """Open an artifact that is complete in staging but not published, as after `spore get`; else None."""
         if not self._staging.here(record):
             return None
         if parts_of(record):
@@ -205,12 +206,12 @@ class BlobStore:
         return FileBlob(self._files, fd, place_of(str(path), record.digest, stamp), stamp, lambda place, why: None)
 
     def forget_staged(self, record: Record) -> None:
-        """A `get` is done with what it fetched: a small file goes, a large one stays, bounded, for the next."""
+        """Delete a small artifact from staging after a `get`. A large one stays cached, within the staging limit."""
         if chunk_count(record.size) <= 1:
             self._publisher.forget_staged(record)
 
     def leaves(self, digest: Digest) -> tuple[Digest, ...] | None:
-        """The chunk list of what we hold; hashed again, and remembered, where it is not known. None: not held."""
+        """Return the chunk list of a digest, computing and saving it if necessary; None if it is not stored."""
         known = self._lookups.load_leaves(digest)
         if known is not None:
             return known
@@ -243,21 +244,21 @@ class BlobStore:
         return hashed.leaves
 
     def place_at(self, relpath: str) -> Place | None:
-        """What we know to lie at a path."""
+        """Return the location that is recorded for a path."""
         return self._places.at(relpath)
 
     def took_away(self, relpath: str) -> bool:
-        """Whether we removed the file at this path ourselves, or moved it aside, lately."""
+        """Return whether spore itself recently deleted or moved the file at this path."""
         return self._places.took_away(relpath)
 
     def knows(self, relpath: str, stamp: Stamp) -> bool:
-        """Whether the file at this path, in this state, is one we published or accepted: a scan lets it be."""
+        """Return whether this state of the file was already published or ingested, so that a scan can skip it."""
         return self.recognition.knows(relpath, stamp)
 
     def missing(self, places: Sequence[Place]) -> list[Place]:
-        """The places whose file was deleted or moved; none while the disk is away or fails, for that deletes nothing.
+        """Return the locations whose file was deleted or moved; none while the disk is unmounted or failing.
 
-        The store is looked for before and after, since a mount may go or come back while the files are looked for.
+        The store is checked before and after, because the mount may disappear or return during the search.
         """
         if not self.store.present(self._files):
             return []
@@ -269,20 +270,22 @@ class BlobStore:
         return gone
 
     def followed(self, entries: Sequence[Entry]) -> tuple[Entry, ...]:
-        """Entries of the WAL as their bytes lie now: a file accepted by reference may have made room for a newer
-        version just before a crash, and then lies among the private versions, ours or a mate's."""
+        """Update WAL entries whose referenced file was displaced by a newer version just before a crash.
+
+        Such a file is now a private copy, of this node or of a shared-root peer.
+        """
         return tuple(self._follow(entry) for entry in entries)
 
     def unrecorded(self) -> tuple[Place, ...]:
-        """Older versions that made room just before a crash, and whose new places are not in the manifest."""
+        """Return versions that were displaced just before a crash, whose new locations the manifest lacks."""
         return self._private.unrecorded() + self.trees.unrecorded()
 
     def of_root_peers(self, digest: Digest) -> Place | None:
-        """What a member of our NFS group moved aside to make room; from now on we have a name of our own for it."""
+        """Hard-link a private copy of a shared-root peer under this node's name, and return its location."""
         return self._private.of_root_peers(digest)
 
     def held(self) -> tuple[str, ...]:
-        """The second names by which files too large to copy are held until they are sent."""
+        """Return the paths of the hard links that keep large files until they are replicated."""
         with sentences("read the private versions"):
             return self._private.held() + self.trees.held()
 
@@ -297,7 +300,7 @@ class BlobStore:
         return tuple(found)
 
     def let_go(self, path: str) -> None:
-        """Remove such a name, durably. The names that its user gave the file stay."""
+        """Durably remove one such hard link. The user's own links to the file remain."""
         with sentences(f"remove {path}"):
             self._places.taking_away(path)
             self._places.drop(path)
@@ -308,7 +311,7 @@ class BlobStore:
             self._private.sync()
 
     def _end(self, place: Place, why: str) -> None:
-        """A place proved untrue; a second name of a file that was written to keeps nothing any more."""
+        """Withdraw a location. If it is a held hard link, remove the link: its content has changed."""
         if is_held(place.path):
             with suppress(StoreError):
                 self.let_go(place.path)
@@ -326,14 +329,13 @@ class BlobStore:
         return entry
 
     def verify(self, place: Place, pace: Pace | None = None) -> str:
-        """Read a place from the disk and hash it. "" when it is what it says, else what is wrong in a sentence (and it
-        is withdrawn)."""
+        """Hash a file from disk. Return "" if it is intact; else withdraw its location and return the problem."""
         return self.recognition.verify(place, pace)
 
-    # What arrives
+    # Receiving
 
     def reserve(self, transfer: int, parcels: Sequence[OfferItem]) -> Reservation:
-        """Reserve room for a transfer, allocate it on the disk, and say what of it is missing."""
+        """Reserve and allocate disk space for a transfer, and report which chunks are missing."""
         self.trash.evict_first(parcel.record.digest for parcel in parcels)
         missing: list[tuple[ChunkRange, ...]] = []
         refused: list[str] = []
@@ -353,31 +355,31 @@ class BlobStore:
         return Reservation(tuple(missing), tuple(refused))
 
     def unreserve(self, transfer: int) -> None:
-        """Give back the room a transfer did not use. What it brought and was verified stays in staging."""
+        """Release a transfer's unused reservation. Its verified chunks stay in staging."""
         self.space.release(transfer)
 
     def partial(self, record: Record) -> Partial:
-        """The partial of a record whose room was reserved; close it when done."""
+        """Open the partial of a record for which space is reserved. The caller closes it."""
         return self._staging.partial(record)
 
     def unpack(self, partial: Partial) -> None:
-        """Make the files of a folder while its bytes come: it is to be published."""
+        """Extract a directory artifact's files as its chunks arrive, in preparation for publishing it."""
         if isinstance(partial, ChunkedPartial) and is_folder(partial.record.name):
             partial.unpack(Unpacking(self.trees, self.space, partial.record, partial.staged, partial.lacking))
 
     def older(self, partial: Partial) -> Blob | None:
-        """The newest other version of the same name that lies here, to compare a changed chunk with."""
+        """Open the newest other stored version of the same name, as a base for comparing changed chunks."""
         return self._reuse.older(partial)
 
     def arrive_small(self, items: list[tuple[Record, Chunk]]) -> list[tuple[Record, str]]:
-        """Verify artifacts of one chunk and write them to staging; returns what failed, each with the reason."""
+        """Verify single-chunk artifacts and write them to staging. Return the failures with their reasons."""
         failed = self._staging.arrive_small(items)
         for record, _ in items:
             self.space.allocated(record.digest)
         return failed
 
     def publish(self, items: Sequence[Publication]) -> Outcome:
-        """Give verified bytes their final names, durably. See publication.py for the rules."""
+        """Durably move verified content to its final paths. publication.py has the rules."""
         outcome = self._publisher.publish([item for item in items if not is_folder(item.record.name)])
         for item in items:
             if is_folder(item.record.name):
@@ -385,7 +387,7 @@ class BlobStore:
         self.space.published({r.digest: r.size for r, _ in outcome.done if r.origin != self.store.node})
         return outcome
 
-    # What is accepted
+    # Ingesting
 
     def accept_file(
         self,
@@ -395,63 +397,61 @@ class BlobStore:
         take_over: bool = False,
         copy_max_bytes: int | None = None,
     ) -> Accepted:
-        """Make a file of the root safe. `expected` is how a scan saw it; `take_over` sets another's old claim aside."""
+        """Ingest a file below the root. `expected` is the stat that a scan saw; `take_over` breaks a stale claim."""
         accepted = self._acceptance.accept_file(relpath, expected, take_over, copy_max_bytes)
         return self._remember_leaves(self.predecessors.saves.note(accepted))
 
     def accept_folder(self, relpath: str, found: Tree | None = None, *, take_over: bool = False) -> Accepted:
-        """Make a folder of the root safe, as one artifact. `found` is how a look found it complete."""
+        """Ingest a directory below the root as one artifact. `found` is the tree that was judged complete."""
         return self._remember_leaves(self._folder_acceptance.accept(relpath, found, take_over))
 
     def accept_archive(self, blocks: Iterable[bytes]) -> Accepted:
-        """The same for a folder that comes from the CLI, as the archive that `storage.archive` makes of it."""
+        """Ingest a directory that the CLI sends in the format of `storage.archive`."""
         return self._remember_leaves(self._folder_acceptance.accept_archive(blocks))
 
     def accept_bytes(self, content: bytes, mode: int = 0o644) -> Accepted:
-        """Make bytes from the CLI safe: inline up to 64 KiB, else in a private file."""
+        """Ingest bytes from the CLI: inline up to 64 KiB, else as a private copy."""
         return self._remember_leaves(self._acceptance.accept_bytes(content, mode))
 
     def accept_stream(self, blocks: Iterable[bytes], mode: int = 0o644) -> Accepted:
-        """As `accept_bytes`, for any number of blocks; memory stays bounded by one block."""
+        """Like `accept_bytes`, for any number of blocks. Only one block is in memory at a time."""
         return self._remember_leaves(self._acceptance.accept_stream(blocks, mode))
 
     def temp_file(self, size_bytes: int = 0) -> Path:
-        """A path for a file of our own making, such as a snapshot, to be given to `accept_draft`. Raises
-        NoSpaceError."""
+        """Return a fresh path, for example for a snapshot, to pass to `accept_temp_file`. Raises NoSpaceError."""
         self.space.require_local(size_bytes)
         return self._staging.temp_file()
 
     def accept_temp_file(self, temp_file: Path, mode: int = 0o644) -> Accepted:
-        """Make a file at a path from `draft` safe; it is used up, whatever happens."""
+        """Ingest a file at a path from `temp_file`. The temp file is removed in every case."""
         return self._remember_leaves(self._acceptance.accept_temp_file(temp_file, mode))
 
-    # What goes
+    # Deleting
 
     def unpin(self, place: Place) -> None:
-        """A put of a `PrivateCopy` place was committed or refused: from now on the file may be removed again.
+        """Allow a private copy to be removed again. Call this once, after its put was committed or rejected.
 
-        To be called once for each accepted place, after the put's commit; until then `unlink` leaves the file, for at
-        most PIN_SECONDS_MAX.
+        Until then `unlink` skips the file, for at most PIN_SECONDS_MAX.
         """
         self._private.unpin(place.path)
 
     def recorded(self, place: Place) -> None:
-        """The put of this file was committed: other members of our NFS group may take it for what we say it is."""
+        """Note in the file's claim that its put is committed, so that shared-root peers can trust the digest."""
         with sentences(f"mark {place.path} as recorded"):
             Claims(self.store, self._files).record(place.path, place.size, place.mtime_ns, place.digest)
 
     def unlink(self, places: Sequence[Place], dropped: Sequence[Dropped] = ()) -> tuple[str, ...]:
-        """Remove files of ours, durably, each only if it is still what its place says; sentences for what stayed.
+        """Durably remove files that still match their locations. Return a message for each file that was kept.
 
         One copy of each `dropped` version is moved to the trash.
         """
         return self._removal.unlink(places, dropped)
 
     def sweep(self, starting: bool = True, keep: Collection[str] | None = None) -> int:
-        """Bound staging and clear old claims; bytes freed. At start it also removes what the last life left behind.
+        """Trim staging and delete old claims; at startup, also the previous run's leftovers. Return the bytes freed.
 
-        `keep`: the paths that pending entries of the WAL name. While they are not known (None), no private version is
-        taken for left behind.
+        `keep` has the paths that pending WAL entries refer to. While it is None, no private copy is treated as an
+        orphan.
         """
         now_seconds = time.time()
         self.trash.reload()
@@ -471,7 +471,7 @@ class BlobStore:
         return freed_bytes + self._removal.unlink_again()
 
     def close(self) -> None:
-        """Mark what staging has verified and close it."""
+        """Persist the chunk maps and close staging."""
         self.guesses.drop_all()
         self._staging.close()
         self.predecessors.saves.drop_all()
@@ -518,7 +518,7 @@ class BlobStore:
         except (FileNotFoundError, NotADirectoryError):
             return True
         except OSError:
-            return False  # an input/output error or a stale handle: the file may well be there
+            return False  # after an I/O error or a stale handle, the file may still exist
         return False
 
     def _remember_leaves(self, accepted: Accepted) -> Accepted:

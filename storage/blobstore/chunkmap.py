@@ -1,7 +1,7 @@
-"""The durable chunk map: which chunks of a partial are verified and on the disk.
+"""The chunk map, which records the chunks of a partial that are verified and durable.
 
-It is replaced as a whole (written beside, synced, renamed) and only after the data it speaks of was synced, so after
-a crash it may know less than there is, never more. A map that does not pass its checksum counts as no map.
+The map is replaced atomically, and only after the chunks are synced. After a crash it may therefore omit chunks, but it
+never lists a missing one. A map with a wrong checksum is ignored.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ CRC_BYTES = 4
 
 
 class ChunkSet:
-    """A set of chunk indexes of one artifact, one bit each: 12.5 KiB for 100 GiB. Not thread-safe by itself."""
+    """A bitmap of an artifact's chunk indexes: 12.5 KiB for 100 GiB. Not thread-safe."""
 
     def __init__(self, total: int, bits: bytes = b"") -> None:
         self.total = total
@@ -45,7 +45,7 @@ class ChunkSet:
             self.count -= 1
 
     def missing(self, within: ChunkRange | None = None) -> tuple[ChunkRange, ...]:
-        """Runs of chunks that are not in the set, in order."""
+        """Return the ranges of chunks that are not in the set, in order."""
         run = within or ChunkRange(0, self.total)
         indexes = range(run.first, min(run.first + run.count, self.total))
         return tuple(_runs(index for index in indexes if index not in self))
@@ -65,7 +65,7 @@ def _runs(indexes: Iterable[int]) -> Iterator[ChunkRange]:
 
 
 def map_bytes(total: int) -> int:
-    """The length of the map of so many chunks."""
+    """Return the size of the encoded map for `total` chunks."""
     return BITS_AT + -(-total // 8) + CRC_BYTES
 
 
@@ -76,7 +76,7 @@ def encode_map(digest: Digest, size: int, marks: ChunkSet) -> bytes:
 
 
 def decode_map(content: bytes, digest: Digest, size: int) -> ChunkSet | None:
-    """The marks of this artifact; None when the map is torn, of another version or of another artifact."""
+    """Decode a map; None if it is torn, has another format version, or belongs to another artifact."""
     total = chunk_count(size)
     empty = encode_map(digest, size, ChunkSet(total))
     body, crc = content[:-CRC_BYTES], content[-CRC_BYTES:]
@@ -88,7 +88,7 @@ def decode_map(content: bytes, digest: Digest, size: int) -> ChunkSet | None:
 
 
 def replace_file(files: FileLayer, path: Path, content: bytes) -> None:
-    """Replace a small file by a complete and synced one. After a crash the name holds the old or the new content."""
+    """Replace a small file atomically. After a crash the path has either the old or the new content."""
     temp_file = path.with_name(path.name + ".new")
     fd = files.open(temp_file, os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
     try:
@@ -100,7 +100,7 @@ def replace_file(files: FileLayer, path: Path, content: bytes) -> None:
 
 
 def read_file(files: FileLayer, path: Path, size_bytes_max: int) -> bytes | None:
-    """The content of a small file of ours; None when it is absent, longer than it can be, or unreadable."""
+    """Read a small internal file; None if it is missing, too large or unreadable."""
     try:
         fd = files.open(path, os.O_RDONLY | os.O_NOFOLLOW)
     except OSError:

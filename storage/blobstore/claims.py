@@ -1,10 +1,11 @@
-"""Claims: which member of an NFS sharing group accepts a file that all of them see.
+"""Claim files decide which of the nodes that share a root ingests a file.
 
-A claim is a file in `.spore/claims/` named after (path, size, mtime) and made with O_EXCL, which NFS keeps atomic;
-it holds the claimer's name and, once the claimer's manifest knows the file, the beginning of its digest and the word
-`recorded`. Publishing into a shared store leaves a claim too, so that the other members' scans let the published file
-be; it says so, and such a file may make room for a newer version, whichever member brings it. Any other is a user's.
-Claims need not survive power loss: without them a file is accepted twice, which is harmless.
+A claim is created in `.spore/claims/` with O_EXCL, which is atomic on NFS, and is named after the file's path, size and
+mtime. It contains the node's name. Once the put is committed, the node appends a digest prefix and `recorded`.
+
+Publishing a replica also creates a claim, marked `published`. The other nodes do not ingest such a file, and any of
+them may replace it with a newer version. Every other file belongs to a user. Claims are not synced: if one is lost, the
+file is ingested twice, which is harmless.
 """
 
 from __future__ import annotations
@@ -23,30 +24,30 @@ from storage.blobstore.store import Store
 from storage.errors import ClaimedElsewhereError
 from storage.files import FileLayer
 
-CLAIM_SECONDS_MAX = 7 * 86_400  # by then every member has seen the record, or the file is long forgotten
-UNHEARD_SECONDS = 600.0  # a record reaches every member in seconds: one not heard of for so long died with its claimer
-CLAIM_BYTES_MAX = 96  # a node name has at most 63 characters; then PUBLISHED
+CLAIM_SECONDS_MAX = 7 * 86_400  # by then every node has the record, or the file is no longer relevant
+UNHEARD_SECONDS = 600.0  # records spread in seconds; one that is missing this long was lost with its node
+CLAIM_BYTES_MAX = 96  # a node name of at most 63 characters, the digest prefix and PUBLISHED
 MARK_CHARACTERS = 12
 RECORDED = b" recorded"
-PUBLISHED = b" published" + RECORDED  # by the claimer, for others: no user wrote it
+PUBLISHED = b" published" + RECORDED  # the file is a replica, not a user's file
 
 
 @dataclass(frozen=True, slots=True)
 class Claims:
-    """The claims of one store; in a store that is not shared every claim succeeds without touching the disk."""
+    """The claims of one store. If the store is not shared, every claim succeeds without disk access."""
 
     store: Store
     files: FileLayer
 
     def claim(self, relpath: str, size: int, mtime_ns: int, take_over: bool = False) -> None:
-        """Claim one state of one file. Raises ClaimedElsewhereError, unless `take_over` sets an old claim aside.
+        """Claim one state of a file. Raises ClaimedElsewhereError, unless `take_over` breaks the existing claim.
 
-        One that was recorded stays: a manifest knows that file, and taken for a new one it would beat what replaced it.
+        A recorded claim is never broken: ingesting that file again would let it supersede newer versions.
         """
         if not self.store.shared:
             return
         path = self._path(relpath, size, mtime_ns)
-        for _ in range(2):  # the second round follows a claim that was swept or set aside
+        for _ in range(2):  # the second attempt follows the removal of a claim
             if self._create(path):
                 return
             claimer, age_seconds = self._read(path)
@@ -59,7 +60,7 @@ class Claims:
         raise ClaimedElsewhereError(*self._read(path))
 
     def release(self, relpath: str, size: int, mtime_ns: int) -> None:
-        """Set aside a claim whose record never came here, though it had time. What was published others know."""
+        """Break a recorded claim whose record has not arrived in time. Claims of replicas are kept."""
         path = self._path(relpath, size, mtime_ns)
         content = self._content(path)
         recorded = content.endswith(RECORDED) and not content.endswith(PUBLISHED)
@@ -67,10 +68,10 @@ class Claims:
             self._set_aside(path)
 
     def note(self, relpath: str, size: int, mtime_ns: int, digest: Digest) -> None:
-        """Leave a claim for a file that we publish, whose record the manifest has.
+        """Create the claim for a replica that is being published.
 
-        A copy has the time of its original: the claim of a user's own file that once lay there, and was the same, makes
-        way, for the copy may be replaced.
+        A replica has its original's mtime, so a user's identical file may have left a claim with the same name. That
+        claim is replaced, because a replica must remain replaceable.
         """
         if not self.store.shared:
             return
@@ -81,10 +82,10 @@ class Claims:
         self.record(relpath, size, mtime_ns, digest, PUBLISHED)
 
     def record(self, relpath: str, size: int, mtime_ns: int, digest: Digest, word: bytes = RECORDED) -> None:
-        """What we claimed is in our manifest, with this digest: others need not read it to know what it is."""
+        """Add the digest to this node's claim after the commit, so that other nodes need not hash the file."""
         path = self._path(relpath, size, mtime_ns)
         if not self.store.shared or self._content(path) != self.store.node.encode():
-            return  # nobody else, nothing claimed, another's claim, or recorded already
+            return  # not shared, not claimed by this node, or already recorded
         fd = self.files.open(path, os.O_WRONLY | os.O_APPEND | os.O_NOFOLLOW)
         try:
             self.files.write(fd, b" " + _mark(digest) + word)
@@ -92,16 +93,16 @@ class Claims:
             self.files.close(fd)
 
     def proves(self, relpath: str, size: int, mtime_ns: int, digest: Digest) -> bool:
-        """Whether a member that recorded this state of a file says that it has these bytes."""
+        """Return whether a recorded claim states that this state of the file has this digest."""
         words = self._content(self._path(relpath, size, mtime_ns)).split()
         return words[-1:] == RECORDED.split() and _mark(digest) in words[1:]
 
     def published(self, relpath: str, size: int, mtime_ns: int) -> bool:
-        """Whether a member made this file: it may go with its version, which no user's own file does."""
+        """Return whether the file is a replica, which may be deleted with its version, unlike a user's file."""
         return self.store.shared and self._content(self._path(relpath, size, mtime_ns)).endswith(PUBLISHED)
 
     def sweep(self, now_seconds: float) -> int:
-        """Remove claims older than a week; how many."""
+        """Delete claims that are older than a week, and return their number."""
         if not self.store.shared:
             return 0
         removed = 0
@@ -111,7 +112,7 @@ class Claims:
                 if now_seconds - self.files.lstat(path).st_mtime > CLAIM_SECONDS_MAX:
                     removed += remove_if_there(self.files, path)
             except FileNotFoundError:
-                continue  # another member sweeps as well
+                continue  # another node deleted it
         return removed
 
     def _path(self, relpath: str, size: int, mtime_ns: int) -> Path:
@@ -130,7 +131,7 @@ class Claims:
         return True
 
     def _read(self, path: Path) -> tuple[str, float]:
-        """Claimer and age. An empty claim is one being written; a garbled one counts as somebody's."""
+        """Return a claim's node and age. An empty or garbled claim counts as another node's."""
         try:
             age_seconds = max(0.0, time.time() - self.files.lstat(path).st_mtime)
         except FileNotFoundError:
@@ -139,7 +140,7 @@ class Claims:
         return (name if NODE_PATTERN.fullmatch(name) else "another member"), age_seconds
 
     def _content(self, path: Path) -> bytes:
-        """What a claim says; nothing where there is none."""
+        """Return the content of a claim; empty if it does not exist."""
         try:
             fd = self.files.open(path, os.O_RDONLY | os.O_NOFOLLOW)
         except FileNotFoundError:
@@ -150,7 +151,7 @@ class Claims:
             self.files.close(fd)
 
     def _set_aside(self, path: Path) -> None:
-        """Of members that take a claim over at once mostly one moves it away; if two do, both accept: harmless."""
+        """Remove a claim by rename. If two nodes both succeed, both ingest the file, which is harmless."""
         aside = path.with_name(f"{path.name}.{self.store.node}")
         try:
             self.files.rename(path, aside)
@@ -160,5 +161,5 @@ class Claims:
 
 
 def _mark(digest: Digest) -> bytes:
-    """The beginning of a digest: enough to tell the versions of one name apart, which may all have one size."""
+    """Return a digest prefix that is long enough to distinguish the versions of one name."""
     return digest.hex()[:MARK_CHARACTERS].encode()

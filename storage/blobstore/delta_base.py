@@ -1,8 +1,8 @@
-"""The version before: what an artifact most likely differs little from, and its bytes at both ends of a transfer.
+"""Chooses and opens the older version that a transfer is delta-encoded against.
 
-The receiver chooses it among what it holds: another version of the same name, else the nearest name that differs only
-in its numbers (`step-1.pt`, `epoch=3-step=900.ckpt`, `checkpoint-500/model.safetensors`). The holder opens it by its
-digest. A poor choice costs next to nothing, for each chunk is judged by a sample.
+The receiver chooses among the versions that it stores: another version of the same name, else the nearest name that
+differs only in its numbers (`step-1.pt`, `epoch=3-step=900.ckpt`, `checkpoint-500/model.safetensors`). The sender opens
+the base by digest. A poor choice costs little, because each chunk is sampled before it is encoded.
 """
 
 from __future__ import annotations
@@ -23,15 +23,15 @@ from storage.blobstore.locations import BlobStoreLookups
 from storage.blobstore.partials import Partial
 from storage.errors import StoreError
 
-SERIES_BYTES_MIN = 8 << 20  # of an artifact whose series is looked through: that may take milliseconds
-LEVELS_MAX = 3  # of a name, from its end, in which a step may be counted: `checkpoint-500/global_step500/model.pt`
-TRIED_MAX = 64  # digests of which it is looked whether they lie here; what is further away has little in common
+SERIES_BYTES_MIN = 8 << 20  # smaller artifacts are not worth the milliseconds that searching a series takes
+LEVELS_MAX = 3  # trailing path components that may hold a step: `checkpoint-500/global_step500/model.pt`
+TRIED_MAX = 64  # candidates that are checked for a local copy; more distant ones have little in common
 _NUMBER = re.compile(r"[0-9]+")
 
 
 @dataclass(frozen=True, slots=True)
 class Predecessor:
-    """An older version, open. `by_path`: a folder whose files are laid out by the listing of the newer one."""
+    """An open base. `by_path` means a directory artifact whose files are rearranged by the newer listing."""
 
     digest: Digest
     blob: Blob
@@ -39,7 +39,7 @@ class Predecessor:
 
 
 class DeltaBases:
-    """Finds and opens; safe in any thread. Whoever gets a blob closes it."""
+    """Finds and opens delta bases. Thread-safe. The caller closes the blobs."""
 
     def __init__(
         self, lookups: BlobStoreLookups, open_blob: Callable[[Digest], Blob | None], saves: DeltaBaseCache
@@ -49,7 +49,7 @@ class DeltaBases:
         self.saves = saves
 
     def of(self, partial: Partial) -> Predecessor | None:
-        """For a receiver: the best one that lies here."""
+        """For the receiver: open the best base that is stored here."""
         record = partial.record
         for digest in islice(self.digests(record.name, series=record.size >= SERIES_BYTES_MIN), TRIED_MAX):
             blob = self._open(digest) if digest != record.digest else None
@@ -62,7 +62,7 @@ class DeltaBases:
         return None
 
     def beside(self, newer: Blob, digest: Digest, by_path: bool) -> Blob | None:
-        """For a holder: the one that a receiver chose, as it lies there."""
+        """For the sender: open the base that the receiver chose, in the receiver's layout."""
         if not by_path:
             return self.saves.open(digest) or self._open(digest)
         layout = newer.layout if isinstance(newer, FolderBlob | PartialBlob) else None
@@ -74,7 +74,7 @@ class DeltaBases:
         return None
 
     def digests(self, name: str, series: bool = True) -> Iterator[Digest]:
-        """Of the versions of a name, then of the names like it, the best first; wherever they lie."""
+        """Yield the digests of a name's versions, then of similar names, best first. They may not be stored here."""
         yield from self._lookups.versions_of(name)
         parts = name.split("/")
         for level in range(len(parts) - 1, max(0, len(parts) - 1 - LEVELS_MAX), -1) if series else ():
@@ -83,7 +83,7 @@ class DeltaBases:
                     yield from self._lookups.versions_of(other)
 
     def _like(self, parts: list[str], level: int) -> list[str]:
-        """The names that differ only in the numbers of this part: in few of them, earlier ones, near ones first."""
+        """Return names that differ only in this component's numbers: fewest differences, earlier, nearest first."""
         folder, ending = "/".join(parts[:level]) + "/", "".join(f"/{part}" for part in parts[level + 1 :])
         words, ours = _NUMBER.split(parts[level]), _numbers(parts[level])
         found = []

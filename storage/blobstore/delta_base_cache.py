@@ -1,13 +1,14 @@
-"""The last save of a watched file of weights, kept open so that the next one can travel as its difference from it.
+"""Keeps the previous save of a watched weights file open, as the delta base for sending the next save.
 
-A trainer that saves `best.pth` anew takes the version before away from the one node that is to send the new one. A file
-that is open outlives its name, so nothing is written, and a crash leaves nothing behind:
+When a trainer saves `best.pth` again, the sender loses the previous version. An open descriptor keeps it without
+writing anything, and a crash leaves nothing behind:
 
-- A file that is replaced by a rename costs no room until then, and its own for the time of the transfers.
-- Of a file that is overwritten in place, the private copy that was made to accept it stays open, if there was one (a
-  reflink, or up to `copy_max`). It stands in for an older version: so only while its kind keeps the one before.
+- A file that is replaced by rename uses extra space only from the rename until the transfers end.
+- For a file that is overwritten in place, the private copy from its ingestion (a reflink, or up to `copy_max`) stays
+  open. It uses the space of an older version, so it is kept only while the kind retains that version.
 
-No promise rests on any of it. All goes when room is short (`DiskSpace.give_way`), a file's when its user removes it.
+Durability does not depend on the cache. It is emptied when disk space is short (`DiskSpace.give_way`), and an entry is
+dropped when the user deletes its file.
 """
 
 from __future__ import annotations
@@ -29,14 +30,14 @@ from storage.blobstore.store import Store
 from storage.files import FileLayer
 
 WEIGHTS = (".pt", ".pth", ".safetensors", ".ckpt", ".bin", ".gguf", ".onnx", ".npy", ".npz", ".h5", ".msgpack")
-PATHS_MAX = 32  # the latest ones, with two descriptors each: a run has a few such files
-UNUSED_SECONDS = 120.0  # a replaced one goes when nobody has asked for it so long: receivers are told at once
-SAVING_SECONDS = 600.0  # from the first byte of the next save until it is accepted
+PATHS_MAX = 32  # the most recent paths, two descriptors each; a training run has only a few
+UNUSED_SECONDS = 120.0  # a replaced save is closed after this idle time; receivers ask for it immediately
+SAVING_SECONDS = 600.0  # from the first byte of the next save until it is ingested
 
 
 @dataclass(slots=True)
 class _Save:
-    """`fd` is the user's file, or a copy of it that is kept for as long as the version `instead_of` is."""
+    """`fd` is the user's file, or a copy that is kept while the version `instead_of` exists."""
 
     place: Place  # the user's file
     fd: int
@@ -46,7 +47,7 @@ class _Save:
 
 
 class DeltaBaseCache:
-    """Thread-safe; false while it keeps nothing."""
+    """Thread-safe. False when empty."""
 
     def __init__(self, store: Store, is_recorded: Callable[[Digest], bool]) -> None:
         self._store = store
@@ -60,7 +61,7 @@ class DeltaBaseCache:
         return bool(self._newest)
 
     def note(self, accepted: Accepted) -> Accepted:
-        """A file was accepted. Not in a shared root: NFS leaves `.nfs…` files for what is removed while it is open."""
+        """Cache an ingested file. Skipped in a shared root, where NFS leaves `.nfs…` files for deleted open files."""
         place = accepted.place
         if place is None or self._store.shared or place.size <= CHUNK_BYTES or not place.path.lower().endswith(WEIGHTS):
             return accepted
@@ -80,7 +81,7 @@ class DeltaBaseCache:
         return accepted
 
     def open(self, digest: Digest) -> Blob | None:
-        """A save that the next one has replaced; None when it is not kept, or was written to."""
+        """Open a replaced save; None if it is not cached or was modified."""
         with self._lock, suppress(OSError):
             for save in self._replaced.values():
                 if save.place.digest == digest and stamp_of(os.fstat(save.fd)) == save.stamp:
@@ -94,7 +95,7 @@ class DeltaBaseCache:
         _close(gone)
 
     def tidy(self) -> None:
-        """Close what is of no use any more; to be called every few seconds."""
+        """Close the saves that are no longer needed. Call this every few seconds."""
         with self._lock:
             newest, replaced = dict(self._newest), dict(self._replaced)
         ended = [path for path, save in newest.items() if not self._is_awaited(save)]
@@ -120,7 +121,7 @@ class DeltaBaseCache:
         return None
 
     def _is_awaited(self, save: _Save) -> bool:
-        """Whether its file stands, or the next one is being saved."""
+        """Return whether the file is unchanged or its next save is in progress."""
         try:
             if same_file(save.place, stamp_of(os.lstat(self._store.root / save.place.path))):
                 save.until_seconds = self.clock() + SAVING_SECONDS
@@ -136,7 +137,7 @@ class DeltaBaseCache:
 
 
 def _close(saves: list[_Save | None]) -> None:
-    """Outside the lock: whoever closes a file without a name waits until it is freed."""
+    """Call this outside the lock: closing a deleted file blocks until its blocks are freed."""
     for save in filter(None, saves):
         with suppress(OSError):
             os.close(save.fd)

@@ -1,7 +1,7 @@
-"""Where an artifact is to get its name: what lies at that path, and whether it may make room.
+"""Decides whether an artifact can be published at a path, and which older version it displaces.
 
-What makes room is a copy: a file that we put there ourselves, or one that the core says may be replaced. Whatever else
-stands at a path, or on the way to it, is its user's own: it is neither replaced nor moved nor read.
+Only a file that spore published, or that the core marks as replaceable, may be displaced. Any other file at the path or
+at one of its parents belongs to a user, and is never replaced, moved or read.
 """
 
 from __future__ import annotations
@@ -24,16 +24,16 @@ from storage.files import FileLayer
 
 @dataclass(frozen=True, slots=True)
 class Destination:
-    """A path that an artifact can take: its folder, and the older version that makes room, if there is one."""
+    """An available path: its parent directory, and the older version to displace, if any."""
 
     folder: Folder
     older: Place | None = None
-    there: Place | None = None  # the very bytes lie there already
+    there: Place | None = None  # set if the path already has the same content
 
 
 @dataclass(frozen=True, slots=True)
 class _Around:
-    """A folder that several artifacts go into. `names` is what lies there, when listing it paid."""
+    """A parent directory. `names` has its entries if listing it was worthwhile."""
 
     folder: Folder
     names: frozenset[str] | None
@@ -43,8 +43,7 @@ class _Around:
 
 
 class Destinations:
-    """Looked at together, for one round of publications: each folder is reached once, and listed where it has no more
-    than `names_max` names."""
+    """Checks the paths of one publication round. Each directory is opened once, and listed up to `names_max`."""
 
     def __init__(self, store: Store, files: FileLayer, places: Places, claims: Claims, names_max: int) -> None:
         self._store = store
@@ -55,8 +54,10 @@ class Destinations:
         self._folders: dict[str, _Around | None] = {}
 
     def look(self, relpath: str, item: Publication) -> Destination | None:
-        """What an artifact meets at a path; None where a user's own file, folder or link is in its way, or only they
-        may write. Raises InvalidPathError for a path that no artifact may have."""
+        """Check a path. Return None if a user's file, directory or symlink blocks it, or if it is not writable.
+
+        Raises InvalidPathError for a path that no artifact may have.
+        """
         parts = checked_parts(relpath)
         refuse_own(relpath)
         try:
@@ -77,7 +78,7 @@ class Destinations:
         return None if self._has_sidecars(around, name) else Destination(around.folder, older=known)
 
     def _reach(self, parts: list[str]) -> _Around | None:
-        """None in a folder that is an artifact: its holders would take what comes there for a new version of theirs."""
+        """Open a parent directory. Return None inside a directory artifact, where a new file would change it."""
         parent = "/".join(parts)
         if parent not in self._folders and self._places.is_in_folder(parts):
             self._folders[parent] = None
@@ -88,7 +89,7 @@ class Destinations:
         return self._folders[parent]
 
     def _known(self, relpath: str, now: os.stat_result, item: Publication) -> Place | None:
-        """The file at a path, if it may make room or is what is to come."""
+        """Return the location of the existing file if it may be displaced or already has the new content."""
         if not stat.S_ISREG(now.st_mode):
             return None
         known = self._places.standing(relpath, stamp_of(now))
@@ -97,9 +98,11 @@ class Destinations:
         return known if known.published or known.digest in (item.record.digest, item.over) else None
 
     def _left_over(self, relpath: str, now: os.stat_result, name: str) -> Place | None:
-        """A file of ours that the manifest does not know: a crash came between its rename and its commit, or a mate
-        published it. It is taken for what it is, and makes room like an older version. Below `peers/` its bytes tell:
-        what is no version of the name has been changed by a user."""
+        """Identify a replica that the manifest lacks, so that it can be displaced like any older version.
+
+        Either a crash came between its rename and its commit, or a shared-root peer published it. Below `peers/`, a
+        file that matches no version of the name was modified by a user.
+        """
         alone = relpath.partition("/")[0] == PEERS_FOLDER and not self._store.shared
         if not (alone or self._claims.published(relpath, now.st_size, now.st_mtime_ns)):
             return None
@@ -117,7 +120,7 @@ class Destinations:
         return place
 
     def _has_sidecars(self, around: _Around, name: str) -> bool:
-        """Beside a sidecar lies a live database, or its program is about to make one anew."""
+        """Return whether a SQLite sidecar exists, which means that a database at this path is in use."""
         for suffix in SQLITE_SIDECARS:
             possible = around.may_hold(other := name + suffix) and len(os.fsencode(other)) <= PART_BYTES_MAX
             if possible and entry_status(self._files, around.folder.path / other):

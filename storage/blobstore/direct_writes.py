@@ -1,8 +1,7 @@
-"""Writing chunks past the page cache, for copies that nobody is about to read.
+"""Writes chunks with O_DIRECT, for replicas that will not be read soon.
 
-The disk takes them straight out of the buffer in which they were verified: no page is cleared, filled or written back
-for them, writers do not wait for each other, and a trainer's cached data is not pushed out. It promises nothing: the
-file is synced as ever. What O_DIRECT asks for, and its dangers, are in the notes of open(2).
+The disk reads each chunk from the buffer in which it was verified. This avoids page-cache copies and lock contention,
+and does not evict a trainer's cached data. The file is still synced as usual. open(2) lists O_DIRECT's constraints.
 """
 
 from __future__ import annotations
@@ -18,26 +17,26 @@ from pathlib import Path
 from protocol.chunks import CHUNK_BYTES
 from storage.files import Bytes, FileLayer, file_system_of
 
-# ext4 and XFS of linux/magic.h. A network file system would wait for its server's disk at each chunk, and those that
-# copy on write gain nothing.
+# ext4 and XFS, from linux/magic.h. A network file system would wait for the server's disk on every chunk, and
+# copy-on-write file systems gain nothing.
 SUITED = frozenset({0xEF53, 0x58465342})
-DESCRIPTORS_SHARE = 0.25  # of those that a process may have: where more are in use, the rest is for what must be opened
+DESCRIPTORS_SHARE = 0.25  # above this share of the descriptor limit, the rest is left for essential files
 
 
 def chunk_buffer() -> memoryview:
-    """Room for one chunk that begins at a page, as direct writes need it. Shared memory, which a fork leaves alone."""
+    """Return a page-aligned buffer for one chunk. It is shared memory, so a fork does not copy it."""
     return memoryview(mmap.mmap(-1, CHUNK_BYTES))
 
 
 def _is_spare(fd: int) -> bool:
-    """A new descriptor is the lowest that is free, so it tells how many are in use at least."""
+    """Return whether few descriptors are in use. A new descriptor is the lowest free one."""
     return fd < DESCRIPTORS_SHARE * resource.getrlimit(resource.RLIMIT_NOFILE)[0]
 
 
 class DirectWrites:
-    """Of one file, from `begin` to `end`. Thread-safe.
+    """Direct writes to one file, between `begin` and `end`. Thread-safe.
 
-    Whoever reads the file calls `end` first: reading ahead would fill the cache from blocks that are being written.
+    Call `end` before reading the file: readahead could cache blocks that are still being written.
     """
 
     def __init__(self, files: FileLayer) -> None:
@@ -48,7 +47,7 @@ class DirectWrites:
         self._ended = False
 
     def begin(self, path: Path, fd: int) -> None:
-        """For the file that is open as `fd`. Nothing happens where it cannot be, or once it has ended."""
+        """Enable direct writes for the file that is open as `fd`. Does nothing if unsupported or after `end`."""
         with self._changed:
             if self._ended or self._fd >= 0 or not hasattr(os, "O_DIRECT"):
                 return
@@ -61,7 +60,7 @@ class DirectWrites:
                 self.end()
 
     def write(self, chunk: Bytes, offset: int) -> bool:
-        """False when it is to be written the usual way. Raises OSError."""
+        """Write a chunk; False if the caller must use a buffered write. Raises OSError."""
         with self._changed:
             if self._ended or self._fd < 0 or len(chunk) != CHUNK_BYTES:
                 return False
@@ -71,7 +70,7 @@ class DirectWrites:
         except OSError as error:
             if error.errno != errno.EINVAL:
                 raise
-            return False  # its buffer does not begin where the disk wants it
+            return False  # the buffer is not aligned
         finally:
             with self._changed:
                 self._writing -= 1
@@ -79,11 +78,11 @@ class DirectWrites:
         return True
 
     def end(self) -> None:
-        """Returns when no direct write is under way, and none will be."""
+        """Wait for the direct writes in progress, and disable further ones."""
         with self._changed:
             self._ended = True
             self._changed.wait_for(lambda: not self._writing)
             fd, self._fd = self._fd, -1
             if fd >= 0:
-                with suppress(OSError):  # the sync through the other descriptor tells of a failed write
+                with suppress(OSError):  # the sync on the other descriptor reports a failed write
                     self._files.close(fd)

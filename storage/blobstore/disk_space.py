@@ -1,12 +1,11 @@
-"""Disk room: the one home of the arithmetic that decides whether another byte may come.
+"""Enforces the disk limits and tracks reservations.
 
-Used percent is used / (used + available), as df prints it: blocks reserved for root count as neither. Three limits:
-a cap in percent and an optional number of bytes govern what is held for others, `min_free_bytes` is where
-acceptance of our own stops. A reservation counts from the moment it is made until its blocks are allocated; from
-then on the file system itself counts them. What cannot be measured is refused.
+Usage is used / (used + available), as in df: blocks reserved for root count as neither. A cap in percent and the
+optional `max_bytes` limit replicas; `min_free_bytes` also limits local ingestion. A reservation counts until its blocks
+are allocated, after which the file system reports them. If usage cannot be measured, nothing is accepted.
 
-Guesses and last saves have only room that is far from every limit, and go before any answer that they could change.
-The trash is evicted before them, and only as far as needed.
+Speculative uploads and cached delta bases use space only far from every limit, and are dropped before any decision that
+they could affect. The trash is evicted before them, and only as far as needed.
 """
 
 from __future__ import annotations
@@ -22,17 +21,17 @@ from protocol.values import Digest
 from storage.errors import NoSpaceError
 from storage.files import FileLayer
 
-RESUME_POINTS = 2.0  # stop and resume apart by this much of the disk, so that one deletion does not flap the bit
-RESUME_SHARE = 8  # local acceptance resumes an eighth of `min_free_bytes` above where it stopped
-DEFAULTS = Routing()  # of every threshold: stated once, in `protocol.fleet`
-BLOCK_BYTES = 4096  # a file takes whole blocks; many small ones would otherwise be counted at a fraction
+RESUME_POINTS = 2.0  # hysteresis in percentage points, so that one deletion does not toggle acceptance
+RESUME_SHARE = 8  # local ingestion resumes an eighth of `min_free_bytes` above where it stopped
+DEFAULTS = Routing()  # `protocol.fleet` defines the default thresholds
+BLOCK_BYTES = 4096  # files occupy whole blocks, which matters for many small files
 FEASIBLE_SLACK_BYTES = 16 * BLOCK_BYTES  # sizes in the trash are estimates; in doubt, the trash is evicted
-ALLOWANCE_BYTES = 1 << 20  # a hundred small files; others may take as much meanwhile between any two looks
+ALLOWANCE_BYTES = 1 << 20  # about a hundred small files; other programs may use as much between two checks
 
 
 @dataclass(frozen=True, slots=True)
 class DiskUsage:
-    """What a disk says of itself; from statvfs or, in tests and the demo, from explicit numbers."""
+    """Disk usage from statvfs, or from fixed numbers in tests and the demo."""
 
     used_bytes: int
     available_bytes: int
@@ -48,7 +47,7 @@ class DiskUsage:
 
 @dataclass(frozen=True, slots=True)
 class DiskLimits:
-    """The thresholds, each from one key of the hosts file; `max_bytes` (None: none) bounds what is held for others."""
+    """The thresholds from the hosts file. `max_bytes` limits the replicas stored for other nodes, unless None."""
 
     cap_percent: float = DEFAULTS.disk_cap_percent
     min_free_bytes: int = DEFAULTS.min_free_bytes
@@ -57,7 +56,7 @@ class DiskLimits:
 
     @property
     def emergency_percent(self) -> float:
-        """Never below the cap, which holds without anything having to go; and apart from it by the hysteresis."""
+        """The emergency threshold, at least the hysteresis above the cap: reaching the cap evicts nothing."""
         return max(self.emergency_disk_percent, self.cap_percent + RESUME_POINTS)
 
     @classmethod
@@ -67,7 +66,7 @@ class DiskLimits:
 
 @dataclass(frozen=True, slots=True)
 class DiskState:
-    """The room at one moment, for the core (`DiskChanged`) and for `spore status`."""
+    """A snapshot of the disk state, for the core (`DiskChanged`) and `spore status`."""
 
     accepting: bool
     local: bool
@@ -76,14 +75,14 @@ class DiskState:
     capacity_bytes: int
     used_bytes: int
     reserved_bytes: int
-    held_bytes: int = 0  # for others, by us
+    held_bytes: int = 0  # replicas stored for other nodes
     max_bytes: int | None = None
-    excess_bytes: int = 0  # must go to end an emergency; 0 when there is none
-    trouble: str = ""  # why the store takes nothing, whatever room it has
+    excess_bytes: int = 0  # bytes to free to end an emergency; 0 if there is none
+    trouble: str = ""  # why the store rejects replicas regardless of free space
 
 
 class Spare(Protocol):
-    """What takes room only as long as nobody needs it; true while it keeps anything."""
+    """A cache that is dropped when space is short. True while it is not empty."""
 
     def __bool__(self) -> bool: ...
 
@@ -108,12 +107,12 @@ class Evictable(Protocol):
 @dataclass(slots=True)
 class _Reservation:
     size_bytes: int
-    pending_bytes: int  # not yet allocated on the disk; 0 once the file system counts them
+    pending_bytes: int  # not yet allocated; 0 once the file system reports the blocks
     transfers: set[int] = field(default_factory=set)
 
 
 def disk_usage(files: FileLayer, path: Path) -> DiskUsage | None:
-    """The usage of the file system at a path; None when it cannot be measured."""
+    """Return the usage of a path's file system; None if it cannot be measured."""
     try:
         status = files.statvfs(path)
     except OSError:
@@ -124,10 +123,11 @@ def disk_usage(files: FileLayer, path: Path) -> DiskUsage | None:
 
 
 class DiskSpace:
-    """Reservations and the two bits with hysteresis. Thread-safe; `usage` and `held_bytes` are called under its lock.
+    """Tracks reservations, and whether replicas and local data are accepted. Thread-safe.
 
-    `usage` gives None for unknown. `held_bytes` is what we hold for others already, for `max_bytes`. `trouble` says why
-    the store takes nothing for others, "" while it works; what is put here may still be safe in the log.
+    The callbacks run under the lock. `usage` returns None if unknown. `held_bytes` returns the size of the stored
+    replicas, for `max_bytes`. `trouble` returns why the store rejects replicas, or ""; local puts may still fit in the
+    WAL.
     """
 
     def __init__(
@@ -141,27 +141,27 @@ class DiskSpace:
         self._usage = usage
         self._held_bytes = held_bytes
         self._look_for_trouble = trouble
-        self._trouble = ""  # when the room was last looked at
+        self._trouble = ""  # as of the last `state` call
         self._lock = threading.Lock()
         self._counts_lock = threading.Lock()  # never held across disk I/O, so the event loop may take it
         self._reservations: dict[Digest, _Reservation] = {}
-        self._pending_bytes = 0  # sums over the reservations, kept so that each look costs the same
+        self._pending_bytes = 0  # running totals of the reservations, so that a check takes constant time
         self._reserved_bytes = 0
         self._accepting = True
         self._local = True
         self._emergency = False
-        self._uncounted: dict[Digest, int] = {}  # published for others, and not in `held_bytes` yet
+        self._uncounted: dict[Digest, int] = {}  # published replicas that `held_bytes` does not include yet
         self._uncounted_bytes = 0
         self._guessed_bytes: Callable[[], int] = lambda: 0
         self._spares: tuple[Spare, ...] = ()
         self.trash: Evictable | None = None
 
     def give_way(self, guessed_bytes: Callable[[], int], *spares: Spare) -> None:
-        """What guesses take of `max_bytes`, and all that goes when room is short. Both are called under the lock."""
+        """Register the size of speculative uploads and the droppable caches. Both are called under the lock."""
         self._guessed_bytes, self._spares = guessed_bytes, spares
 
     def can_spare(self, size_bytes: int) -> bool:
-        """Whether guesses may take so much more."""
+        """Return whether optional data may use this much more space."""
         with self._lock:
             return not self._trouble and self._is_ample(self._usage(), size_bytes)
 
@@ -189,11 +189,11 @@ class DiskSpace:
             )
 
     def reserve(self, transfer: int, digest: Digest, size_bytes: int) -> str:
-        """Count `size_bytes` before they come. "" when there is room, else the refusal in a sentence."""
+        """Reserve space for an incoming replica. Return "" on success, else the reason for the rejection."""
         return self.reserve_many(transfer, [(digest, size_bytes)])[0]
 
     def reserve_many(self, transfer: int, sizes: Iterable[tuple[Digest, int]]) -> list[str]:
-        """The same for many at once, with one look at the disk: what is reserved counts before it is allocated."""
+        """Like `reserve` for several replicas, with one measurement of the disk."""
         asked = list(sizes)
         with self._lock:
             wanted = [size_bytes + BLOCK_BYTES for _, size_bytes in asked]
@@ -215,7 +215,7 @@ class DiskSpace:
         return refusal
 
     def allocated(self, digest: Digest) -> None:
-        """The blocks of a reservation are on the disk: the file system counts them from here on."""
+        """Note that a reservation's blocks are allocated, so the file system now reports them."""
         with self._lock:
             known = self._reservations.get(digest)
             if known:
@@ -223,12 +223,12 @@ class DiskSpace:
                 known.pending_bytes = 0
 
     def release(self, transfer: int, digest: Digest | None = None) -> None:
-        """Give back what a transfer reserved: one digest, or all of them."""
+        """Release a transfer's reservation for one digest, or for all."""
         with self._lock:
             self._release(transfer, digest)
 
     def release_at_once(self, transfer: int) -> bool:
-        """The same for a caller that must not wait. False, and nothing is done, while somebody looks at the disk."""
+        """Like `release`, without blocking. Return False and do nothing if the lock is held."""
         if not self._lock.acquire(blocking=False):
             return False
         try:
@@ -248,7 +248,7 @@ class DiskSpace:
                     self._reserved_bytes -= known.size_bytes
 
     def published(self, sizes: Mapping[Digest, int]) -> None:
-        """Bytes for others have their final place: they count as held, though `held_bytes` does not have them yet."""
+        """Count published replicas as stored until `held_bytes` includes them."""
         with self._counts_lock:
             for digest, size_bytes in sizes.items():
                 self._uncounted_bytes += size_bytes - self._uncounted.get(digest, 0)
@@ -259,7 +259,7 @@ class DiskSpace:
             return frozenset(self._uncounted)
 
     def counted(self, digests: Iterable[Digest]) -> None:
-        """`held_bytes` has these from now on."""
+        """Note that `held_bytes` now includes these digests."""
         with self._counts_lock:
             self._uncounted_bytes -= sum(self._uncounted.pop(digest, 0) for digest in digests)
 
@@ -268,7 +268,7 @@ class DiskSpace:
             return digest in self._reservations
 
     def require_local(self, size_bytes: int) -> None:
-        """Raises NoSpaceError where acceptance of our own bytes stops."""
+        """Raise NoSpaceError if this many local bytes would violate `min_free_bytes`."""
         with self._lock:
             usage = self._look(own_bytes=size_bytes)
             self._decide(usage)
@@ -330,8 +330,8 @@ class DiskSpace:
         return max(0, over_cap, under_min, over_free), max(0, over_max)
 
     def _look(self, coming: Sequence[int] = (), own_bytes: int = 0) -> DiskUsage | None:
-        """The usage, without trash, guesses and last saves if they could be in the way of these bytes."""
-        kept = any(self._spares)  # first: while they are being dropped, the disk still shows them
+        """Measure the disk, after dropping the trash and caches that could keep these bytes from fitting."""
+        kept = any(self._spares)  # check first: the disk still reports caches that are being dropped
         usage = self._usage_after_eviction(coming, own_bytes)
         if kept and not self._is_ample(usage, sum(coming), own_bytes):
             for spare in self._spares:
@@ -340,7 +340,7 @@ class DiskSpace:
         return usage
 
     def _is_ample(self, usage: DiskUsage | None, coming_bytes: int, own_bytes: int = 0) -> bool:
-        """Whether so much more leaves the disk where everything that had stopped would resume."""
+        """Return whether the disk stays within all resume thresholds after adding these bytes."""
         if usage is None:
             return False
         limits, used_bytes = self._limits, usage.used_bytes + self._pending_bytes + coming_bytes
@@ -373,7 +373,7 @@ class DiskSpace:
         return ""
 
     def _decide(self, usage: DiskUsage | None) -> None:
-        """Set both bits from what is used and reserved now; between stop and resume they stay as they are."""
+        """Update both acceptance flags. Between its stop and resume thresholds a flag keeps its value."""
         if usage is None:
             self._accepting = self._local = False
             return
@@ -388,8 +388,7 @@ class DiskSpace:
         self._accepting = self._accepting and self._local and not self._trouble and not self._over_max_bytes()
 
     def _excess_bytes(self, usage: DiskUsage | None) -> int:
-        """What must go: down to the hysteresis below the emergency, or above `min_free_bytes`. A disk that cannot be
-        measured is no emergency: nothing goes for want of knowledge."""
+        """Return the bytes to free to end an emergency, including the hysteresis. Unknown usage is no emergency."""
         if usage is None:
             self._emergency = False
             return 0
@@ -411,16 +410,15 @@ class DiskSpace:
 
 
 class Allowance:
-    """Room for many small files of our own that are written one after the other: the disk is asked once for a megabyte
-    of them, and for each where it has not that much to spare."""
+    """Checks space for a run of small local files once per megabyte, or once per file if the disk is nearly full."""
 
     def __init__(self, space: DiskSpace) -> None:
         self._space = space
         self._left_bytes = 0
 
     def require(self, size_bytes: int) -> None:
-        """As `DiskSpace.require_local`."""
-        taken_bytes = size_bytes + BLOCK_BYTES  # its last block is taken whole
+        """Like `DiskSpace.require_local`."""
+        taken_bytes = size_bytes + BLOCK_BYTES  # allows for a partly used last block
         if taken_bytes > self._left_bytes:
             try:
                 self._space.require_local(taken_bytes + ALLOWANCE_BYTES)

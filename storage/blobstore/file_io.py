@@ -1,7 +1,7 @@
-"""Reading, hashing and copying files: the one loop for acceptance, publication and verification.
+"""Hashes and copies files for ingestion, publication and verification.
 
-A copy is hashed as it is made, and what is hashed is what the copy holds: a source that changes meanwhile can make the
-copy worthless, never wrong under a digest.
+A copy is hashed from the same buffers that are written. If the source changes meanwhile, the copy may be useless, but
+it always matches its digest.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from protocol.values import Digest
 from storage.blobstore.hashing import hashed_in_turns
 from storage.files import FileLayer
 
-# What reflink answers where the file systems cannot share extents; anything else is a real failure.
+# Errors that mean that reflinks are unsupported. Any other error is a real failure.
 NO_REFLINK = frozenset({errno.EOPNOTSUPP, errno.EXDEV, errno.EINVAL, errno.ENOTTY, errno.ENOSYS, errno.EPERM})
 
 Pace = Callable[[int], None]
@@ -25,7 +25,7 @@ Pace = Callable[[int], None]
 
 @dataclass(frozen=True, slots=True)
 class Hashed:
-    """What one pass over some bytes found."""
+    """The result of hashing some content."""
 
     digest: Digest
     blake3: Digest
@@ -34,12 +34,12 @@ class Hashed:
 
 
 def hash_file(files: FileLayer, fd: int) -> Hashed:
-    """Hash a file from its beginning to its end."""
+    """Hash a whole file."""
     return finish(hashed_in_turns(lambda offset: _chunk_at(files, fd, offset)))
 
 
 def _chunk_at(files: FileLayer, fd: int, offset: int) -> bytes:
-    """Short only at the end: a network or FUSE file system may give less than was asked anywhere."""
+    """Read a full chunk, unless at EOF. Network and FUSE file systems may return short reads anywhere."""
     chunk = files.pread(fd, CHUNK_BYTES, offset)
     while 0 < len(chunk) < CHUNK_BYTES and (more := files.pread(fd, CHUNK_BYTES - len(chunk), offset + len(chunk))):
         chunk += more
@@ -47,7 +47,7 @@ def _chunk_at(files: FileLayer, fd: int, offset: int) -> bytes:
 
 
 def hash_from_disk(files: FileLayer, fd: int, pace: Pace | None = None) -> Digest:
-    """The digest of what the disk has, not of what memory keeps of it; `pace` is told of each piece that was read."""
+    """Hash a file from the disk, bypassing the page cache. `pace` is called with the size of each read."""
     files.drop_pages(fd)
     hasher = Hasher()
     while block := files.pread(fd, CHUNK_BYTES, hasher.size):
@@ -58,7 +58,7 @@ def hash_from_disk(files: FileLayer, fd: int, pace: Pace | None = None) -> Diges
 
 
 def copy_hashed(files: FileLayer, source_fd: int, target_fd: int) -> Hashed:
-    """Copy all of the source to the empty target, and hash it on the way."""
+    """Copy the source into the empty target and hash the data."""
     hasher = Hasher()
     while block := files.pread(source_fd, CHUNK_BYTES, hasher.size):
         files.pwrite(target_fd, block, hasher.size)
@@ -73,7 +73,7 @@ def finish(hasher: Hasher) -> Hashed:
 
 
 def try_reflink(files: FileLayer, source_fd: int, target_fd: int) -> bool:
-    """Share the extents of the source; False where the file system cannot."""
+    """Reflink the source; return False if the file system does not support it."""
     try:
         files.reflink(source_fd, target_fd)
     except OSError as error:
@@ -84,5 +84,5 @@ def try_reflink(files: FileLayer, source_fd: int, target_fd: int) -> bool:
 
 
 def create_temp_file(files: FileLayer, path: Path) -> int:
-    """Open a new file of our own for writing; it must not exist."""
+    """Create a file exclusively and open it for writing."""
     return files.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)

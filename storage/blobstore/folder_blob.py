@@ -1,4 +1,4 @@
-"""The archive of a folder, read out of its files."""
+"""Reads a directory as an archive, without writing the archive to disk."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from storage.errors import BlobChangedError, failure
 
 
 class ArchiveBlob(ABC):
-    """Any range of the archive of a layout, from its headers and what `read_file` brings."""
+    """Serves any range of an archive from its headers and `read_file`."""
 
     layout: Layout
 
@@ -34,16 +34,16 @@ class ArchiveBlob(ABC):
         return done
 
     def check(self) -> None:  # noqa: B027
-        """Each file was looked at after it was read."""
+        """Each file is checked right after it is read."""
 
     def fileno(self) -> int:
         return -1
 
     def close(self) -> None:  # noqa: B027
-        """Nothing stays open between two reads."""
+        """No file stays open between reads."""
 
     def _read_entry(self, view: memoryview, index: int, offset: int) -> int:
-        """Fill the view from one entry, with what stands around its content; how many bytes that were."""
+        """Fill the view from one entry's header, content and padding. Return the byte count."""
         layout = self.layout
         if index == len(layout.contents):
             return _fill(view, layout.end, offset - layout.begins[-1])
@@ -66,8 +66,7 @@ class ArchiveBlob(ABC):
 
 
 class FolderBlob(ArchiveBlob):
-    """Serves any range. Each file is opened when its turn comes, and must be the one of `tree` once it was read: so
-    what is in the view may be sent."""
+    """Serves a directory on disk. Each file is opened on demand and checked against `tree` after the read."""
 
     def __init__(
         self,
@@ -78,7 +77,7 @@ class FolderBlob(ArchiveBlob):
         changed: Callable[[Place, str], None],
         from_disk: bool = False,
     ) -> None:
-        """`from_disk`: what memory keeps of a file is forgotten at its first byte, so it is read in order."""
+        """With `from_disk`, each file's cached pages are dropped at its first byte, so read sequentially."""
         self.place = place
         self.layout = layout
         self._folder = os.fspath(folder).rstrip("/")
@@ -116,15 +115,17 @@ class FolderBlob(ArchiveBlob):
 
 
 class RearrangedBlob(ArchiveBlob):
-    """A guess at the next version of a folder: its files, where the newer listing has their paths, and zeros for what
-    they lack. Chunk digests tell where the guess is right."""
+    """Predicts a directory's next version: the old files at the offsets of the new listing, padded with zeros.
+
+    Chunk digests show where the prediction is right.
+    """
 
     def __init__(self, older: FolderBlob, layout: Layout) -> None:
         self.layout = layout
         self._older = older
 
     def has_moved(self, offset: int) -> bool:
-        """Whether the older version has the entry of this byte, and its chunks cut it at other places."""
+        """Return whether the entry at this offset exists in the older version with another chunk alignment."""
         index = self.layout.at(offset)
         before = self._before(index) if index < len(self.layout.contents) else None
         return (

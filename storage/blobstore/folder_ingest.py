@@ -1,9 +1,8 @@
-"""Making a folder safe before anybody is told of it.
+"""Makes a directory durable before it is announced as an artifact.
 
-Every file in it gets a second name of ours, or shares its extents with a file of ours where the file system can. That
-takes a fraction of a second for thousands of files, and comes before anything is read: a trainer that deletes its older
-checkpoint takes names away, and no bytes. A file of which there can be neither (another user's, another file system) is
-copied while it is small; else the folder is referenced as it lies there.
+Every file is first reflinked or hard-linked, which takes a fraction of a second for thousands of files. A trainer that
+then deletes the checkpoint removes only its own links. Files that allow neither (another owner, another file system)
+are copied up to a limit; beyond it, the directory is referenced in place.
 """
 
 from __future__ import annotations
@@ -35,19 +34,19 @@ from storage.files import FileLayer
 
 @dataclass(slots=True)
 class Pins:
-    """A folder of ours with the files that a user's folder has at this moment."""
+    """A private snapshot of a user's directory, made of reflinks, hard links or copies."""
 
     files: FileLayer
     folder: Path
     listed: Tree
     temp_file: Path
     copy_max_bytes: int
-    linked: bool = False  # some file is the user's own under a second name, and changes when somebody writes to it
-    _shares: bool = True  # extents, as far as is known
+    linked: bool = False  # some file is a hard link, so a write to the original changes it
+    _shares: bool = True  # reflinks have worked so far
     _copied_bytes: int = 0
 
     def make(self) -> bool:
-        """False where there can be none. Raises BlobChangedError when the folder changes meanwhile, and OSError."""
+        """Create the snapshot; False if impossible. Raises BlobChangedError if the directory changes, and OSError."""
         self.files.mkdir(self.temp_file)
         made, source, target = {""}, os.fspath(self.folder), os.fspath(self.temp_file)
         for entry in self.listed.listing.entries:
@@ -62,7 +61,7 @@ class Pins:
         return True
 
     def tree(self) -> Tree:
-        """What was made, with the modes of the user's folder, if each file is the one that was listed."""
+        """Return the snapshot's tree with the original modes. Raises BlobChangedError if it differs from `listed`."""
         made, listed = read_tree(self.temp_file), self.listed
         same = made.mtimes_ns == listed.mtimes_ns and (
             not self.linked or self._copied_bytes or made.inodes == listed.inodes
@@ -72,7 +71,7 @@ class Pins:
         return replace(made, listing=listed.listing)
 
     def _pin(self, source: str, target: str, size: int) -> bool:
-        """Whether the file has a name of ours. What was pinned is compared as a whole, afterwards."""
+        """Add one file to the snapshot; False if impossible. `tree` checks all files afterwards."""
         try:
             return (
                 (self._shares and self._share(source, target))
@@ -83,7 +82,7 @@ class Pins:
             raise BlobChangedError("a file in it was removed") from None
 
     def _share(self, source: str, target: str) -> bool:
-        """Share the extents of a file."""
+        """Try to reflink a file."""
         with self._new(source, target) as (source_fd, fd):
             self._shares = try_reflink(self.files, source_fd, fd)
         if not self._shares:
@@ -110,7 +109,7 @@ class Pins:
 
     @contextmanager
     def _new(self, source: str, target: str) -> Iterator[tuple[int, int]]:
-        """A file, and a new one that the body fills from it; it keeps the time, by which it is compared."""
+        """Open the source and a new target for the body to fill, then copy the mtime, which `tree` compares."""
         source_fd = os.open(source, FILE_FLAGS)
         try:
             fd = create_temp_file(self.files, Path(target))
@@ -125,7 +124,7 @@ class Pins:
 
 @dataclass(frozen=True, slots=True)
 class FolderAcceptance:
-    """Accepts folders of the root, and archives from elsewhere. Thread-safe."""
+    """Ingests directories below the root, and archives from the CLI. Thread-safe."""
 
     trees: Trees
     private: PrivateFiles
@@ -134,8 +133,10 @@ class FolderAcceptance:
     copy_max_bytes: int
 
     def accept(self, relpath: str, found: Tree | None = None, take_over: bool = False) -> Accepted:
-        """Accept a folder of the root, whose path ends in "/". `found`: as it was when it proved to be complete.
-        Raises FileChangingError, FileGoneError, InvalidPathError, ClaimedElsewhereError, StorageFailedError."""
+        """Ingest a directory, whose path ends in "/". `found` is the tree that was judged complete.
+
+        Raises FileChangingError, FileGoneError, InvalidPathError, ClaimedElsewhereError or StorageFailedError.
+        """
         refuse_own(relpath)
         trees, folder = self.trees, self.trees.store.root / relpath
         with sentences(f"accept {relpath}"):
@@ -174,7 +175,7 @@ class FolderAcceptance:
         else:
             source = self._keep(temp_file, hashed, pinned)
         trees.files.fsync_dir(trees.folder)
-        trees.places.drop(relpath)  # what we once published there is not what lies there now
+        trees.places.drop(relpath)  # forget any replica that was published at this path
         trees.seen(place, tree, layout)
         meta = parts_meta(layout.large_files()) + umask_meta(trees.store.root, folder, tree.listing)
         return Accepted(
@@ -182,7 +183,7 @@ class FolderAcceptance:
         )
 
     def accept_archive(self, blocks: Iterable[bytes]) -> Accepted:
-        """Accept a folder that comes as its archive, from the command line. Raises StoreError; then nothing is left."""
+        """Ingest a directory that arrives as an archive. Raises StoreError, and then leaves nothing behind."""
         writer = TempFileWriter(self.trees.files, self.staging, self.space, in_memory_max=0)
         temp_file = self.trees.temp_file()
         try:
@@ -204,14 +205,14 @@ class FolderAcceptance:
             self.trees.discard(temp_file)
 
     def _keep(self, temp_file: Path, hashed: Hashed, tree: Tree) -> PrivateCopy:
-        """Name a folder that is ours alone. Nothing removes it until the put is committed or refused."""
+        """Rename a snapshot to its private path, and pin it until the put is committed or rejected."""
         relpath = self.trees.private_path(hashed.digest)
         self.private.pin(relpath)
         try:
             place = self.trees.existing(hashed.digest, hashed.size)
             if place is None:
                 target = self.trees.store.root / relpath
-                self.trees.discard(target)  # something worthless bears the name
+                self.trees.discard(target)  # remove any invalid directory at this path
                 self.trees.files.rename(temp_file, target)
                 place = self.trees.place_at(relpath, hashed.digest, hashed.size, tree)
                 self.trees.places.remember(place)

@@ -1,8 +1,8 @@
-"""A folder gets its name whole, or not at all.
+"""Publishes a directory artifact atomically.
 
-It is made as a draft from its archive, synced, and renamed. Where a version of it lies that we put there and nobody
-changed, both take each other's names in one call; the older one stands among the private folders at once. Anything else
-at its path is a user's own, and it goes to its next path.
+The archive is extracted into a temp directory, synced and renamed. If the path has an unmodified older replica, the two
+are exchanged in one system call, which leaves the older one at its private path. Anything else at the path belongs to a
+user, and the artifact is published at its next alternative path.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ from storage.files import FileLayer
 
 
 class _TempFile(NamedTuple):
-    """A folder that has no name yet."""
+    """An extracted directory that is not published yet."""
 
     path: Path
     tree: Tree
@@ -45,7 +45,7 @@ class _TempFile(NamedTuple):
 
 
 class _Named(NamedTuple):
-    """Where a folder lies now, and what made room for it."""
+    """The published location, and the versions that it displaced."""
 
     place: Place
     moved: tuple[tuple[str, Place], ...] = ()
@@ -53,7 +53,7 @@ class _Named(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class BlobSource:
-    """An archive that is computed from a folder of ours."""
+    """An archive that is read from a stored directory."""
 
     trees: Trees
     blob: FolderBlob
@@ -74,7 +74,7 @@ class BlobSource:
 
 @dataclass(frozen=True, slots=True)
 class StagedSource:
-    """An archive that has arrived."""
+    """An archive that is complete in staging."""
 
     files: FileLayer
     path: Path
@@ -96,7 +96,7 @@ class StagedSource:
 
 @dataclass(slots=True)
 class FolderPublisher:
-    """Publishes one folder after the other. Thread-safe."""
+    """Publishes directories, with one rename at a time. Thread-safe."""
 
     trees: Trees
     staging: Staging
@@ -106,7 +106,7 @@ class FolderPublisher:
     _naming: Lock = field(default_factory=Lock)
 
     def publish(self, item: Publication) -> Outcome:
-        """Never raises for the item."""
+        """Publish one directory. A failure is returned in the outcome, not raised."""
         record = item.record
         temp_file: _TempFile | None = None
         try:
@@ -123,7 +123,7 @@ class FolderPublisher:
         return Outcome(done=((record, named.place),), moved=named.moved)
 
     def _name(self, item: Publication, temp_file: _TempFile | None) -> _Named | None:
-        """Give the draft the first name that it can have; None where there is none yet, and one is needed."""
+        """Publish at the first available path. Return None if the archive must be extracted first."""
         record = item.record
         links = ReplicaLinks(self.trees.store, self.trees.files)
         with self._naming:
@@ -145,11 +145,11 @@ class FolderPublisher:
             if existing is not None or temp_file is None:
                 return _Named(existing) if existing is not None else None
             kept = self.trees.private_path(record.digest)
-            self.trees.discard(self.trees.store.root / kept)  # something worthless bears the name
+            self.trees.discard(self.trees.store.root / kept)  # remove any invalid directory at this path
             return _Named(self._give_name(temp_file, kept, record))
 
     def _standing(self, relpath: str) -> Place | None:
-        """The folder of ours at a path, if nobody has changed anything in it."""
+        """Return the recorded location of a path if the directory there is unmodified."""
         known = self.trees.places.at(relpath)
         if known is None:
             return None
@@ -160,11 +160,11 @@ class FolderPublisher:
         return None
 
     def _is_free(self, relpath: str) -> bool:
-        """Whether nothing bears the name, and its user lets us write there; what leads there is made."""
+        """Create the parent directories, and return whether the path is unused and writable."""
         parts = checked_parts(relpath.rstrip("/"))
         refuse_own(relpath)
         if self.trees.places.is_in_folder(parts[:-1]):
-            return False  # in another artifact: its holders would take that for a new version of theirs
+            return False  # inside another directory artifact, which a new entry would change
         try:
             above = walk(self.trees.files, self.trees.store.root, parts[:-1], make=True)
         except (InvalidPathError, PermissionError):
@@ -172,7 +172,7 @@ class FolderPublisher:
         return entry_status(self.trees.files, above.path / parts[-1]) is None
 
     def _make(self, record: Record) -> _TempFile:
-        """The folder as a draft, durable but for its name. What has arrived is used up."""
+        """Extract the artifact into a synced temp directory. This consumes its staging files."""
         staged = self.staging.here(record)
         maker = self.staging.unpacked(record.digest) if staged else None
         path = self.trees.temp_file() if maker is None else maker.folder
@@ -198,7 +198,7 @@ class FolderPublisher:
             self.staging.forget(record.digest)
             return temp_file
         except BaseException:
-            if not are_there(files, staging, record):  # some went into the draft: the rest is of no use without them
+            if not are_there(files, staging, record):  # some parts were moved out, so the rest is useless
                 self.staging.forget(record.digest)
             raise
         finally:
@@ -217,11 +217,11 @@ class FolderPublisher:
         return temp_file
 
     def _give_name(self, temp_file: _TempFile, relpath: str, record: Record) -> Place:
-        """Raises FileExistsError where something bears the name."""
+        """Rename the temp directory into place. Raises FileExistsError if the path is in use."""
         files, target = self.trees.files, self.trees.store.root / relpath
         place = replace(self.trees.place_at(relpath, record.digest, record.size, temp_file.tree), published=True)
         Claims(self.trees.store, files).note(relpath, record.size, temp_file.tree.mtime_ns, record.digest)
-        self.trees.places.remember(place)  # before the name is there: a scan must recognise it as ours at once
+        self.trees.places.remember(place)  # before the rename, so that a scan never ingests the replica
         try:
             self._rename_new(temp_file.path, target)
             files.fsync_dir(target.parent)
@@ -240,16 +240,16 @@ class FolderPublisher:
                 raise
             if entry_status(self.trees.files, target) is not None:
                 raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), str(target)) from None
-            self.trees.files.rename(temp_file, target)  # on NFS: over an empty folder at worst
+            self.trees.files.rename(temp_file, target)  # on NFS; at worst this replaces an empty directory
 
     def _take(self, temp_file: _TempFile, relpath: str, record: Record, older: Place | None) -> _Named:
-        """Raises FileExistsError where something else came there meanwhile, or where no names can be exchanged."""
+        """Publish at a path, displacing `older`. Raises FileExistsError after a race or if exchange is unsupported."""
         if older is None:
             return _Named(self._give_name(temp_file, relpath, record))
         trees, kept = self.trees, self.trees.private_path(older.digest)
         there = trees.existing(older.digest, older.size)
         aside = temp_file.path if there is not None else trees.store.root / kept
-        if there is None:  # the older one has its own name the moment it makes room
+        if there is None:  # so that the exchange leaves the older version at its private path
             trees.discard(aside)
             trees.files.rename(temp_file.path, aside)
         place = replace(trees.place_at(relpath, record.digest, record.size, temp_file.tree), published=True)
@@ -260,7 +260,7 @@ class FolderPublisher:
             trees.places.remember(older)
             if aside != temp_file.path:
                 trees.files.rename(aside, temp_file.path)
-            if error.errno == errno.EINVAL:  # as on NFS
+            if error.errno == errno.EINVAL:  # unsupported, as on NFS
                 raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), relpath) from error
             raise
         if there is None:
@@ -270,16 +270,16 @@ class FolderPublisher:
         return _Named(place, ((relpath, there),))
 
     def _exchange(self, made: Path, target: Path, older: Place) -> Tree:
-        """Let the new folder and the older one take each other's names; the older one as it is then."""
+        """Exchange the new directory with the older one, and return the older one's tree."""
         files = self.trees.files
         files.exchange(made, target)
         try:
             was = read_tree(made)
-            if was.mark != older.inode:  # somebody wrote to it in the same moment: it is theirs
+            if was.mark != older.inode:  # a user modified it concurrently
                 raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), str(target))
             files.fsync_dir(target.parent)
             files.fsync_dir(self.trees.folder)
-        except OSError:  # what is left at `made` will be removed: that must not be the older one
+        except OSError:  # undo the exchange, because the caller deletes `made`
             files.exchange(made, target)
             raise
         return was

@@ -1,7 +1,7 @@
-"""One pass over large bytes on several cores: what stands between the close of a file and its acceptance.
+"""Hashes large files on several cores, which shortens the delay between closing a file and ingesting it.
 
-Threads take the chunks in turns. Each reads its chunk once, makes its digest, and adds it to the plain hash when the
-chunk before it has been added: so both hashes are of the same bytes, which are still in that core's cache.
+Threads take chunks round-robin. Each thread reads its chunk once, computes the chunk digest, and adds the chunk to the
+whole-file hash in order. Both hashes thus see the same bytes while these are still in the core's cache.
 """
 
 from __future__ import annotations
@@ -12,14 +12,14 @@ from collections.abc import Callable
 
 from protocol.chunks import CHUNK_BYTES, Hasher, chunk_digest
 
-THREADS_MAX = 3  # the plain hash takes its chunks one after the other, and is over a third of the work
-ALONE_CHUNKS = 8  # hashed before a thread is started: most files end sooner
+THREADS_MAX = 3  # the whole-file hash is sequential and is over a third of the work
+ALONE_CHUNKS = 8  # hashed before any thread starts; most files are smaller
 
-Read = Callable[[int], bytes | bytearray | memoryview]  # the chunk at an offset; shorter, or empty, at the end
+Read = Callable[[int], bytes | bytearray | memoryview]  # reads the chunk at an offset; short or empty at EOF
 
 
 def hashed_in_turns(read: Read) -> Hasher:
-    """Hash up to the first short chunk. `read` is called by several threads, and past the end; what it raises is."""
+    """Hash up to the first short chunk. `read` is called from several threads, also past EOF; its errors propagate."""
     turns = _Turns(read)
     turns.take(0, 1, ALONE_CHUNKS)
     count = 1 if turns.ended else min(THREADS_MAX, _cores())
@@ -40,7 +40,7 @@ def hashed_in_turns(read: Read) -> Hasher:
 
 
 def read_by(read_into: Callable[[memoryview, int], int]) -> Read:
-    """For what fills a buffer: each thread has one."""
+    """Adapt a `read_into` function to `Read`, with one buffer per thread."""
     own = threading.local()
 
     def read(offset: int) -> memoryview:
@@ -62,12 +62,12 @@ class _Turns:
         self.problem: BaseException | None = None
 
     def take(self, index: int, step: int, until: float = float("inf")) -> None:
-        """Every so many chunks from this one on."""
+        """Hash every `step`-th chunk, starting at `index`."""
         try:
             while index < until and not self.ended:
                 self._add(index, self._read(index * CHUNK_BYTES))
                 index += step
-        except BaseException as problem:  # told to the caller, in its own thread
+        except BaseException as problem:  # re-raised in the caller's thread
             self.problem = self.problem or problem
             self.end()
 
@@ -89,5 +89,5 @@ class _Turns:
 
 
 def _cores() -> int:
-    """Those that this process may use."""
+    """Return the number of cores that this process may use."""
     return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1

@@ -1,9 +1,11 @@
-"""Safekeeping: making the bytes of a new artifact safe before anybody is told of it.
+"""Makes the content of a new artifact durable before it is announced.
 
-Up to 64 KiB the bytes go into the WAL entry. Above, they get a private copy: a reflink where the file system shares
-extents, else a copy up to `copy_max_bytes`. Beyond that, or where the disk has no room for a copy, the user's own
-file is referenced: under a second name, so that it may be removed or replaced, and only a write to it is a loss. Where
-there can be no second name, a removal is one, too. Losses are reported. What is hashed is always what is kept.
+- Up to 64 KiB, the content is stored in the WAL entry.
+- A larger file gets a private copy: a reflink if possible, else a full copy up to `copy_max_bytes`.
+- Beyond that, or if the disk is full, the user's file is hard-linked. The user may then delete or replace it, but
+  writing to it loses the version. If no hard link is possible, deleting it loses the version too.
+
+Losses are reported. The digest is always computed from the bytes that are kept.
 """
 
 from __future__ import annotations
@@ -41,13 +43,13 @@ from storage.blobstore.store import Store
 from storage.errors import FileChangingError, NoSpaceError, sentences
 from storage.files import FileLayer
 
-INLINE_BYTES_MAX = 64 << 10  # what an entry of the WAL carries; above, a file of its own costs less than rewriting it
-SPACE_LOOK_BYTES = 64 << 20  # a stream of unknown length looks at the disk this often
+INLINE_BYTES_MAX = 64 << 10  # above this, a separate file is cheaper than copying the entry in WAL compaction
+SPACE_LOOK_BYTES = 64 << 20  # a stream of unknown length checks the free space this often
 
 
 @dataclass(frozen=True, slots=True)
 class Accepted:
-    """An artifact whose bytes are safe here; the driver makes a `Put` of it. `place`: the user's own file, if any."""
+    """Durable content, from which the agent builds a `Put`. `place` is the user's file, if there is one."""
 
     digest: Digest
     blake3: Digest
@@ -56,11 +58,11 @@ class Accepted:
     source: Source
     place: Place | None
     leaves: tuple[Digest, ...]
-    meta: tuple[tuple[str, str], ...] = ()  # what its record is to say of the bytes
+    meta: tuple[tuple[str, str], ...] = ()  # metadata for the record
 
 
 class Spool:
-    """Accepts files of the root and bytes from elsewhere. Thread-safe: each call works on a draft of its own."""
+    """Ingests files below the root, and byte streams. Thread-safe: each call has its own temp file."""
 
     def __init__(
         self,
@@ -87,8 +89,10 @@ class Spool:
     def accept_file(
         self, relpath: str, expected: Stamp | None, take_over: bool = False, copy_max_bytes: int | None = None
     ) -> Accepted:
-        """Accept a file of the root. Raises FileChangingError, FileGoneError, InvalidPathError,
-        ClaimedElsewhereError, StorageFailedError."""
+        """Ingest a file below the root.
+
+        Raises FileChangingError, FileGoneError, InvalidPathError, ClaimedElsewhereError or StorageFailedError.
+        """
         refuse_own(relpath)
         fd, status = open_below(self._files, self._store.root, relpath)
         try:
@@ -107,7 +111,7 @@ class Spool:
         self._end_replica(relpath, accepted)
         if status.st_nlink > 1:
             self._end_rewritten(relpath, accepted)
-        self._places.drop(relpath)  # what we once published there is not what lies there now
+        self._places.drop(relpath)  # forget any replica that was published at this path
         return replace(accepted, mode=status.st_mode & MODE_MASK, meta=meta)
 
     def _end_replica(self, relpath: str, accepted: Accepted) -> None:
@@ -117,7 +121,7 @@ class Spool:
             self._withdraw(before, f"{relpath} was replaced")
 
     def _end_rewritten(self, relpath: str, accepted: Accepted) -> None:
-        """A file that we hold by a second name was written to: what it was before is nowhere any more."""
+        """Withdraw the hard links to a file that was overwritten in place: its previous content is gone."""
         before, now = self._places.at(relpath), accepted.place
         if before is None or now is None or before.digest == accepted.digest:
             return
@@ -126,11 +130,12 @@ class Spool:
                 self._withdraw(held, f"{relpath} was written to")
 
     def accept_bytes(self, content: bytes, mode: int = 0o644) -> Accepted:
-        """Accept bytes from the CLI."""
         return self.accept_stream([content], mode)
 
     def accept_stream(self, blocks: Iterable[bytes], mode: int = 0o644) -> Accepted:
-        """Accept bytes of unknown length. Raises NoSpaceError or StorageFailedError; then nothing of them is left."""
+        """Ingest a stream of unknown length. Raises NoSpaceError or StorageFailedError, and then leaves nothing
+        behind.
+        """
         intake = TempFileWriter(self._files, self._staging, self._space)
         try:
             for block in blocks:
@@ -140,7 +145,7 @@ class Spool:
             intake.discard()
 
     def accept_temp_file(self, temp_file: Path, mode: int = 0o644) -> Accepted:
-        """Accept a file that we made ourselves at a path from `draft()`: a snapshot. The draft is used up."""
+        """Ingest a file, such as a snapshot, at a path from `Staging.temp_file`. The temp file is removed."""
         try:
             with sentences("accept a snapshot"):
                 fd = self._files.open(temp_file, os.O_RDONLY | os.O_NOFOLLOW)
@@ -183,7 +188,7 @@ class Spool:
         return self._refer(fd, relpath, stamp)
 
     def _refer(self, fd: int, relpath: str, stamp: Stamp) -> Accepted:
-        """The second name comes first: a trainer that rotates checkpoints may remove this one while it is hashed."""
+        """Ingest by reference. The hard link is made first, because a trainer may delete the file during hashing."""
         temp_file = self._private.second_name(self._store.root / relpath, stamp)
         try:
             hashed = hash_file(self._files, fd)
@@ -208,7 +213,7 @@ class Spool:
         return finish(hasher), content
 
     def _copy(self, fd: int, temp_file_fd: int, size: int, copy_max_bytes: int) -> Hashed | None:
-        """A private copy; None when there can be none: too large to copy, or no room for it on the disk."""
+        """Make a private copy; None if the file is too large or the disk is too full."""
         if try_reflink(self._files, fd, temp_file_fd):
             return hash_file(self._files, temp_file_fd)
         if size > copy_max_bytes:
@@ -216,11 +221,11 @@ class Spool:
         try:
             self._space.require_local(size)
         except NoSpaceError:
-            return None  # a full disk still evacuates: a reference costs no byte here
+            return None  # a reference needs no space, so a full disk can still be replicated
         return copy_hashed(self._files, fd, temp_file_fd)
 
     def _keep(self, temp_file: Path, temp_file_fd: int, hashed: Hashed) -> PrivateCopy:
-        self._files.fsync(temp_file_fd)  # not fdatasync: the place names the mtime, which must survive as well
+        self._files.fsync(temp_file_fd)  # not fdatasync: the location records the mtime, which must be durable too
         stamp = stamp_of(self._files.fstat(temp_file_fd))
         place = self._private.adopt_temp_file(temp_file, hashed.digest, stamp, pin=True)
         try:
@@ -231,7 +236,7 @@ class Spool:
         return PrivateCopy(place)
 
     def _require_unchanged(self, fd: int, relpath: str, stamp: Stamp, hashed: Hashed, named: bool = True) -> None:
-        """Nobody wrote to the file while it was read, and (`named`) it is still the one under its name."""
+        """Raise FileChangingError if the file was modified during the read or, with `named`, replaced at its path."""
         entry = entry_status(self._files, self._store.root / relpath) if named else None
         same = not named or (entry is not None and stat.S_ISREG(entry.st_mode) and stamp_of(entry) == stamp)
         if not same or stamp_of(self._files.fstat(fd)) != stamp or hashed.size != stamp.size:
@@ -239,7 +244,7 @@ class Spool:
 
 
 class TempFileWriter:
-    """Bytes of unknown length on their way in: in memory up to 64 KiB, then in a draft."""
+    """Buffers a stream of unknown length: in memory up to 64 KiB, then in a temp file."""
 
     def __init__(
         self, files: FileLayer, staging: Staging, space: DiskSpace, in_memory_max: int = INLINE_BYTES_MAX
@@ -269,7 +274,7 @@ class TempFileWriter:
             self._looked_at = self.hasher.size
 
     def discard(self) -> None:
-        """Close and remove what was not kept; call it in any case."""
+        """Close and remove the temp file. Always call this."""
         if self.temp_file is not None:
             self._files.close(self.fd)
             discard_temp_file(self._files, self.temp_file)

@@ -1,7 +1,7 @@
-"""Where our own store has a digest: what the manifest says, and what this process did that is not committed yet.
+"""Maps digests to local paths, combining the manifest with changes that are not committed yet.
 
-Between a publication and the commit of its place there is a moment in which a scan could take our own file for a
-user's. So publication tells this memory first, and whoever asks gets both.
+Between a publication and its commit, a scan could mistake the replica for a user's file. Publication therefore records
+each location here first.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from protocol.multimap import Multimap
 from protocol.values import NO_DIGEST, Digest, Place
 from storage.blobstore.safe_paths import Stamp, looks_like, same_file
 
-RECENT_MAX = 16_384  # commits follow within a second; this many small files are ten seconds of publication
+RECENT_MAX = 16_384  # commits follow within a second; this covers ten seconds of publishing small files
 
 
 def _nothing(_asked: object) -> None:
@@ -24,13 +24,16 @@ def _nothing(_asked: object) -> None:
 
 @dataclass(frozen=True, slots=True)
 class BlobStoreLookups:
-    """What the depot asks of the manifest and the WAL. Called from any thread: the driver makes them safe for that.
+    """The blob store's access to the manifest and the WAL. Every function must be thread-safe.
 
-    `places_of` and `place_at` read committed places; `inline_of` the bytes of a pending WAL entry; `load_leaves` and
-    `save_leaves` keep chunk lists. `versions_of` gives the digests of a name's versions, the newest first,
-    `chunk_lists` every chunk list there is, packed; `is_recorded` says whether a record has a digest; `numbered_near`
-    gives other names that have a number between a beginning and an ending. The defaults know nothing: enough for tests
-    of other things.
+    - `places_of`, `place_at`: committed locations.
+    - `inline_of`: the content of a pending WAL entry.
+    - `load_leaves`, `save_leaves`, `chunk_lists`: one chunk list, or all of them in packed form.
+    - `versions_of`: the digests of a name's versions, newest first.
+    - `is_recorded`: whether any record has a digest.
+    - `numbered_near`: other names with a number between a given prefix and suffix.
+
+    The defaults describe an empty manifest, for tests.
     """
 
     places_of: Callable[[Digest], tuple[Place, ...]] = lambda _digest: ()
@@ -45,20 +48,22 @@ class BlobStoreLookups:
 
 
 class Places:
-    """Committed and recent places. Thread-safe."""
+    """Committed and uncommitted locations. Thread-safe."""
 
     def __init__(self, lookups: BlobStoreLookups) -> None:
         self._lookups = lookups
         self._lock = threading.Lock()
         self._recent: OrderedDict[str, Place] = OrderedDict()
         self._by_digest: Multimap[Digest, Place] = Multimap()
-        self._taken_away: OrderedDict[str, None] = OrderedDict()  # the latest paths
-        self._linked: OrderedDict[str, None] = OrderedDict()  # likewise
-        self.prove: Callable[[Place], Place | None] = _nothing  # whoever reads files says how (revalidation.py)
+        self._taken_away: OrderedDict[str, None] = OrderedDict()  # paths that spore recently removed
+        self._linked: OrderedDict[str, None] = OrderedDict()  # paths that spore recently created
+        self.prove: Callable[[Place], Place | None] = _nothing  # hashes a file whose stat changed (revalidation.py)
         self.release: Callable[[str], None] = _nothing  # removes the hard link of a replica (replica_links.py)
 
     def of(self, digest: Digest) -> tuple[Place, ...]:
-        """Places of a digest: committed ones first. A recent word about a path replaces the committed one."""
+        """Return a digest's locations, committed ones first. An uncommitted entry overrides its path's committed
+        one.
+        """
         committed = self._lookups.places_of(digest)
         with self._lock:
             current = [p for p in committed if self._recent.get(p.path, p).digest == digest]
@@ -73,26 +78,26 @@ class Places:
         return recent or self._lookups.place_at(path)
 
     def is_in_folder(self, parts: Sequence[str]) -> bool:
-        """Whether a path of these parts is a folder that is one artifact, or lies in one."""
+        """Return whether a path is a directory artifact or is inside one."""
         return any(self.at("/".join(parts[:count]) + "/") for count in range(1, len(parts) + 1))
 
     def is_version(self, name: str, digest: Digest) -> bool:
-        """Whether these bytes are a version of a name, as far as the manifest knows."""
+        """Return whether the manifest lists this digest as a version of the name."""
         return digest in self._lookups.versions_of(name)
 
     def is_recorded(self, digest: Digest) -> bool:
-        """Whether these bytes are a version of anything, wherever they lie."""
+        """Return whether any record has this digest, whether or not it is stored here."""
         return self._lookups.is_recorded(digest)
 
     def standing(self, path: str, stamp: Stamp) -> Place | None:
-        """The place of the file that stands at a path. One that only looks like it is read whole."""
+        """Return the location that matches the file at a path. A file with only a similar stat is hashed."""
         place = self.at(path)
         if place is None or same_file(place, stamp):
             return place
         return self.prove(place) if looks_like(place, stamp) and place.digest != NO_DIGEST else None
 
     def remember(self, place: Place) -> Place | None:
-        """The last word about a path; returns the one it replaces, unless that one is committed (or there is none)."""
+        """Record an uncommitted location. Return the uncommitted location that it replaces, if any."""
         with self._lock:
             before = self._recent.get(place.path)
             self._drop(place.path)
@@ -103,23 +108,23 @@ class Places:
         return before
 
     def taking_away(self, path: str) -> None:
-        """We are about to remove the file at a path ourselves, or to move it aside."""
+        """Note that spore is about to delete or move the file at a path."""
         with self._lock:
             _note(self._taken_away, path)
         self.release(path)
 
     def took_away(self, path: str) -> bool:
-        """Whether its absence is our own doing: no user deleted it."""
+        """Return whether spore, and not a user, removed the file."""
         with self._lock:
             return path in self._taken_away
 
     def linked(self, path: str) -> None:
-        """We have just given a file this name, where there was none."""
+        """Note that spore has just linked a file at an unused path."""
         with self._lock:
             _note(self._linked, path)
 
     def is_own_link(self, path: str) -> bool:
-        """Whether we made this name since this was last asked of it: for whoever hears of all that happens there."""
+        """Return whether spore created this path since the last call, so that the watcher can ignore the event."""
         with self._lock:
             return self._linked.pop(path, True) is None
 

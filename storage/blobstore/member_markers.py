@@ -1,7 +1,7 @@
-"""Marks: what each user of a root writes into `.spore/members/`, so that others who mount the same root can find it.
+"""Marker files in `.spore/members/`, by which nodes discover that they share a root.
 
-A mark is a file named after its node that holds the nonce of the node's life in hex. It is replaced as a whole; a look
-opens it anew each time, which makes an NFS client ask its server, once what it knows of the folder is out of date.
+A marker is named after its node, contains the nonce of the node's current run in hex, and is replaced atomically. Each
+check reopens it, which makes an NFS client ask the server once its directory cache has expired.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ from storage.errors import sentences
 from storage.files import FileLayer
 
 NONCE_BYTES_MAX = 64
-MARK_SECONDS_MAX = 30 * 86_400  # a node that has not started for so long shares nothing
+MARK_SECONDS_MAX = 30 * 86_400  # a node that has not started for this long no longer counts as sharing the root
 
 
 @dataclass(frozen=True, slots=True)
 class MemberMarks:
-    """The marks in one store."""
+    """The markers of one store."""
 
     store: Store
     files: FileLayer
@@ -34,7 +34,7 @@ class MemberMarks:
         return self.store.own / "members"
 
     def write(self, nonce: bytes) -> None:
-        """Write our own. Raises StoreError."""
+        """Write this node's marker. Raises StoreError."""
         with sentences("write our mark into the root"):
             ensure_folder(self.files, self.folder)
             temp_file = self.folder / f"{self.store.node}.new"
@@ -49,12 +49,12 @@ class MemberMarks:
             self.files.fsync_dir(self.folder)
 
     def shows(self, node: NodeId, nonce: bytes) -> bool:
-        """Whether the mark of a node is there with this nonce. Raises StoreError."""
+        """Return whether a node's marker exists and has this nonce. Raises StoreError."""
         with sentences(f"look for the mark of {node}"):
             try:
                 fd = self.files.open(self.folder / node, os.O_RDONLY | os.O_NOFOLLOW)
             except FileNotFoundError:
-                self.files.listdir(self.store.own)  # an NFS client may only look again once it has to
+                self.files.listdir(self.store.own)  # prompts an NFS client to refresh its cache
                 return False
             try:
                 return self.files.pread(fd, NONCE_BYTES_MAX, 0) == nonce.hex().encode()
@@ -63,7 +63,7 @@ class MemberMarks:
 
 
 def others(files: FileLayer, own: Path, node: NodeId) -> list[NodeId]:
-    """Who else has marked the root below which `own` (`.spore`) lies, within a month."""
+    """Return the other nodes that wrote a marker below `own` (`.spore`) in the last month."""
     folder = own / "members"
     try:
         names = [name for name in files.listdir(folder) if name != node and NODE_PATTERN.fullmatch(name)]

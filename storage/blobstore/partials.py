@@ -1,9 +1,9 @@
-"""One artifact arriving in staging, chunk by chunk, verified before a byte is written.
+"""Receives one artifact into staging, verifying each chunk before it is written.
 
-Chunks come in any order from any number of threads. A chunk is *written* when its bytes are in the file, and
-*marked* when they were synced and the map says so; marks follow at most 64 MiB behind. What is written and not yet
-marked stands in a list of hints, which survives `kill -9` (the kernel keeps it) and is believed only after the chunk
-was hashed again. So a killed process loses the chunks in flight, and a power loss at most 64 MiB.
+Chunks may arrive in any order from any thread. A chunk is *written* when it is in the file, and *marked* when it is
+synced and listed in the chunk map. Marks lag by at most 64 MiB. Unmarked chunks are listed in an unsynced hints file,
+which survives `kill -9`; they are hashed again after a restart. A killed process thus loses only the chunks in flight,
+and a power loss at most 64 MiB.
 """
 
 from __future__ import annotations
@@ -25,17 +25,17 @@ from storage.blobstore.unpacking import Unpacking
 from storage.errors import StorageFailedError, WrongBytesError, sentences
 from storage.files import FileLayer
 
-MARK_CHUNKS = 64  # chunks (64 MiB) between syncs: what a power loss may cost, and a second of a fast disk
-WRITE_BACK_CHUNKS = 8  # write-back starts this often, so that the sync before a mark has little left to do
+MARK_CHUNKS = 64  # chunks between syncs: 64 MiB, or about a second on a fast disk
+WRITE_BACK_CHUNKS = 8  # write-back starts this often, so that the next sync has little to do
 HINT_BYTES = 4  # a chunk index; 2^32 chunks are four pebibytes
-DIRECT_BYTES_MIN = 64 << 20  # of a file that is written past the cache: a smaller one is there sooner through it
-BLANK = chunk_digest(bytes(CHUNK_BYTES))  # of a whole chunk of zeros
+DIRECT_BYTES_MIN = 64 << 20  # smaller files are faster through the page cache
+BLANK = chunk_digest(bytes(CHUNK_BYTES))  # the digest of an all-zero chunk
 
 Chunk = bytes | bytearray | memoryview
 
 
 class Partial(Protocol):
-    """What receives the chunks of one artifact. `close` it; the object may be shared by several threads."""
+    """Receives the chunks of one artifact. Threads may share it. The caller must `close` it."""
 
     record: Record
 
@@ -47,36 +47,36 @@ class Partial(Protocol):
 
     @property
     def layout(self) -> Layout | None:
-        """Of a folder whose listing has come."""
+        """The layout of a directory artifact, once its listing has arrived."""
         ...
 
     def set_leaves(self, leaves: Sequence[Digest]) -> None:
-        """Take the chunk list, from anywhere. Raises WrongBytesError unless it is the list of this digest."""
+        """Set the chunk list. Raises WrongBytesError if it does not match the digest."""
         ...
 
     def fill(self) -> int:
-        """Once its list is known: copy the chunks that lie here under any other name; the bytes that were copied.
+        """Copy the chunks that are already stored locally, and return the bytes copied.
 
-        Called by whoever chooses what to ask of peers; after the first time in a life it does nothing.
+        Call this after `set_leaves` and before requesting chunks from peers. Only the first call has an effect.
         """
         ...
 
     def spare_cache(self) -> None:
-        """Nobody here waits to read it: keep it out of the page cache where that pays, until somebody does."""
+        """Bypass the page cache where that is faster, until the content is read."""
         ...
 
     def leaves(self) -> tuple[Digest, ...] | None: ...
 
     def missing(self) -> tuple[ChunkRange, ...]:
-        """What is not here yet, as runs of chunks; empty when complete."""
+        """Return the ranges of missing chunks."""
         ...
 
     def lacking(self, run: ChunkRange) -> tuple[ChunkRange, ...]:
-        """As `missing`, within a run."""
+        """Like `missing`, within one range."""
         ...
 
     def ask_first(self) -> tuple[ChunkRange, ...]:
-        """What of it is of use before the rest, and not here yet."""
+        """Return the missing chunks that should be fetched first."""
         ...
 
     def write_chunk(self, index: int, chunk: Chunk) -> None:
@@ -87,7 +87,7 @@ class Partial(Protocol):
 
 
 class ChunkedPartial:
-    """An artifact of more than one chunk, with its map, chunk list and hints beside the bytes."""
+    """A multi-chunk artifact, whose chunk map, chunk list and hints are stored beside the data file."""
 
     def __init__(
         self,
@@ -98,11 +98,10 @@ class ChunkedPartial:
         closed: Callable[[ChunkedPartial], None],
         reuse: Callable[[ChunkedPartial], int],
     ) -> None:
-        """`path` is the file of bytes, already of full size, and `staged` has it open; `closed` is told at every
-        `close`; `reuse` copies what lies here already."""
+        """`staged` has the preallocated data file `path` open. Every `close` calls `closed`; `fill` calls `reuse`."""
         self.record = record
-        self.users = 1  # counted by staging, under its lock
-        self.unpacking: Unpacking | None = None  # of a folder that is to be published
+        self.users = 1  # reference count, guarded by the lock of `Staging`
+        self.unpacking: Unpacking | None = None  # set for a directory artifact that will be published
         self._files = files
         self._path = path
         self.staged = staged
@@ -121,7 +120,7 @@ class ChunkedPartial:
         self._leaves = self._load_leaves()
         self._marked = self._load_marks()
         self._written = ChunkSet(self._total, bytes(self._marked.bits))
-        self._hints_fd = -1  # opened when there is something to hint at
+        self._hints_fd = -1  # opened with the first hint
         self._believe_hints()
 
     @property
@@ -145,7 +144,7 @@ class ChunkedPartial:
                 self._leaves = tuple(leaves)
 
     def unpack(self, unpacking: Unpacking) -> None:
-        """Have the files of a folder made as they come, by this or by whoever does it already."""
+        """Start extracting a directory's files as they arrive, unless that has already started."""
         with self._changed:
             self.unpacking = self.unpacking or unpacking
 
@@ -161,7 +160,7 @@ class ChunkedPartial:
             return self._reuse(self)
 
     def spare_cache(self) -> None:
-        """Not the small files of a folder, which are copied out of it; nor a database, which is checked."""
+        """Skip data that is read back soon: a directory's small files, and database snapshots, which are checked."""
         is_read = (is_folder(self.record.name) and not self.staged.parts) or SNAPSHOT_MARK in self.record.meta
         if not is_read:
             self.staged.write_directly(self._path, DIRECT_BYTES_MIN)
@@ -193,17 +192,17 @@ class ChunkedPartial:
             self.mark(MARK_CHUNKS)
 
     def take_file(self, temp_file: Path, fd: int, first: int, right: Sequence[int]) -> bool:
-        """Let a draft take the place of the staging file that begins at chunk `first`. The chunks `right` stand in it
-        with the digests of our list, and count as written. False when that could not be: then nothing has changed.
+        """Replace the staging file that starts at chunk `first` with a temp file. On failure, change nothing.
 
-        What was written here before is copied into it and synced first, so that the map is true of either file.
+        The chunks `right` in the temp file match the chunk list and count as written. Chunks that were already written
+        are copied into it and synced first, so the chunk map is valid for either file.
         """
         with self._marking, self._changed:
             self._changed.wait_for(lambda: not self._in_flight)
             count = dict(self.staged.files_by_chunks(self._total))[first]
             written = [index for index in range(first, first + count) if index in self._written]
             if len(written) > MARK_CHUNKS or self.complete:
-                return False  # it was resumed, and is well on its way
+                return False  # too much has been received already
             try:
                 for index in written:
                     chunk = self.staged.read(chunk_length(self.record.size, index), index * CHUNK_BYTES)
@@ -220,8 +219,10 @@ class ChunkedPartial:
             return True
 
     def mark(self, chunks_min: int = 0) -> None:
-        """Sync what is written, then say so in the map; not if fewer chunks are left of it once another thread has
-        done so. Raises StorageFailedError; what failed is missing again."""
+        """Sync the written chunks and add them to the chunk map, unless fewer than `chunks_min` are unmarked.
+
+        Raises StorageFailedError. After a failed sync those chunks count as missing.
+        """
         with self._marking, sentences(f"sync {self.record.name} in staging"):
             with self._changed:
                 pending = frozenset(self._unmarked)
@@ -234,12 +235,11 @@ class ChunkedPartial:
                 self._files.fsync_dir(self._path.parent)
                 self._name_durable = True
             replace_file(self._files, sidecar(self._path, "map"), self._encoded())
-            self._files.fsync_dir(self._path.parent)  # else the map that counts could be any older one
+            self._files.fsync_dir(self._path.parent)  # otherwise a crash could restore any older map
             self._drop_hints(pending)
 
     def sync(self, pending: frozenset[int] | None = None, data_only: bool = True) -> None:
-        """Sync the bytes. After a failure the kernel may have dropped pages of chunks that were not marked yet, and
-        would not say so again: they count as missing."""
+        """Sync the data. On failure, unmarked chunks count as missing: the kernel may have dropped their pages."""
         try:
             self.staged.sync(data_only, pending)
         except OSError:
@@ -247,21 +247,21 @@ class ChunkedPartial:
             raise
 
     def distrust(self, pending: frozenset[int] | None = None) -> None:
-        """Count chunks that were written since the last mark as missing."""
+        """Count the unmarked chunks as missing."""
         with self._changed:
             for index in self._unmarked if pending is None else pending:
                 self._written.discard(index)
             self._unmarked -= self._unmarked if pending is None else pending
 
     def close(self) -> None:
-        """Keep what is written for a later try; a complete artifact is synced by its publication instead."""
-        with suppress(StorageFailedError):  # then the next try asks for those chunks again
+        """Persist the progress for a later attempt. A complete artifact is synced by its publication instead."""
+        with suppress(StorageFailedError):  # the next attempt requests those chunks again
             if self._unmarked and not self.complete:
                 self.mark()
         self._closed(self)
 
     def release(self) -> None:
-        """Called by staging when nobody uses this any more."""
+        """Close the files. `Staging` calls this when the last user is done."""
         if self.unpacking is not None:
             self.unpacking.discard()
         if self._hints_fd >= 0:
@@ -283,7 +283,7 @@ class ChunkedPartial:
 
     @contextmanager
     def _flight(self, index: int) -> Iterator[bool]:
-        """Write a chunk only once, even if two threads bring it; nobody writes to a file that is complete."""
+        """Claim a chunk for writing, so that it is written only once and a complete file is never modified."""
         with self._changed:
             while index in self._in_flight:
                 self._changed.wait()
@@ -304,7 +304,7 @@ class ChunkedPartial:
                     self._changed.notify_all()
 
     def _hint(self, index: int) -> None:
-        with self._changed, suppress(OSError):  # a lost hint costs one chunk after a crash, nothing else
+        with self._changed, suppress(OSError):  # a lost hint only costs one chunk after a crash
             if self._hints_fd < 0:
                 self._hints_fd = self._files.open(sidecar(self._path, "hints"), os.O_RDWR | os.O_CREAT)
             self._files.pwrite(self._hints_fd, index.to_bytes(HINT_BYTES, "little"), self._hinted * HINT_BYTES)
@@ -318,7 +318,7 @@ class ChunkedPartial:
                 self._write_back = []
         if due:
             span_bytes = (due[-1] - due[0] + 1) * CHUNK_BYTES
-            with suppress(OSError):  # only an early start; the sync before a mark is what counts
+            with suppress(OSError):  # an optimization; durability comes from the sync in `mark`
                 self.staged.write_back(due[0] * CHUNK_BYTES, span_bytes)
 
     def _drop_hints(self, marked: frozenset[int]) -> None:
@@ -345,7 +345,7 @@ class ChunkedPartial:
         return marks or ChunkSet(self._total)
 
     def _believe_hints(self) -> None:
-        """Hash again the few chunks that the last life wrote and did not mark."""
+        """Recover the chunks that the previous run wrote but did not mark, by hashing them again."""
         hints = read_file(self._files, sidecar(self._path, "hints"), self._total * HINT_BYTES * 2)
         if not hints or self._leaves is None:
             return
@@ -360,7 +360,7 @@ class ChunkedPartial:
 
 
 class SmallPartial:
-    """An artifact of at most one chunk: it arrives whole or not at all, and needs neither list nor map."""
+    """An artifact of at most one chunk. It arrives whole, so it needs no chunk list or map."""
 
     layout: Layout | None = None
 
@@ -380,17 +380,17 @@ class SmallPartial:
         return self._here(self.record)
 
     def leaves(self) -> tuple[Digest, ...] | None:
-        return None  # the one leaf is not needed: the chunk alone proves the digest
+        return None  # the chunk can be verified against the digest directly
 
     def set_leaves(self, leaves: Sequence[Digest]) -> None:
         if not list_matches(self.record.digest, self.record.size, leaves):
             raise WrongBytesError(f"the chunk list for {self.record.name} is not that of its digest; it was dropped")
 
     def fill(self) -> int:
-        return 0  # bytes that lie here under another name are published from there, without a transfer
+        return 0  # content that is stored under another name is published from there, without a transfer
 
     def spare_cache(self) -> None:
-        """It is too small for that."""
+        """One chunk is too small for direct I/O to help."""
 
     def missing(self) -> tuple[ChunkRange, ...]:
         return () if self.complete else (ChunkRange(0, chunk_count(self.record.size)),)
@@ -407,7 +407,7 @@ class SmallPartial:
         self._arrive(self.record, chunk)
 
     def close(self) -> None:
-        """Nothing is kept open for a small artifact."""
+        """A small artifact has no open file."""
 
 
 def sidecar(path: Path, suffix: str) -> Path:

@@ -1,9 +1,8 @@
-"""Private versions: files in `.spore/versions/` that carry their digest as name and that nobody else writes.
+"""Private copies: files in `.spore/versions/` that are named after their digest and that only spore writes.
 
-Copies made at acceptance, snapshots, older versions that made room and versions without a path of their own lie here.
-A name is given by linking a complete, synced file, so that it is never replaced by accident; what already bears the
-name is used if it is what it says, else it is replaced by the verified one. What a put counts on is pinned: a removal
-that was decided before the put was heard of leaves it alone.
+These are copies made at ingestion, snapshots, displaced versions, and versions without a path. A file gets its name by
+a hard link once it is complete and synced, so nothing is overwritten by accident. An existing file is reused if it
+matches its digest, and replaced otherwise. A put pins its copy, so that a removal that was decided earlier skips it.
 """
 
 from __future__ import annotations
@@ -27,17 +26,17 @@ from storage.blobstore.store import Store
 from storage.errors import FileChangingError
 from storage.files import FileLayer
 
-PIN_SECONDS_MAX = 600.0  # a put is committed or refused in seconds; a pin nobody takes off ends after ten minutes
+PIN_SECONDS_MAX = 600.0  # a put finishes in seconds; a forgotten pin expires after this time
 
-ORPHAN_SECONDS = 600.0  # what was named within ten minutes may still be on its way to the manifest
+ORPHAN_SECONDS = 600.0  # a newer file may not be committed to the manifest yet
 _VERSION_NAME = re.compile(r"[0-9a-f]{64}")
 
-# What link answers where it cannot be used: no links on this file system, too many, or a file of another user.
+# Errors that mean that a hard link is impossible: unsupported, too many links, or another user's file.
 NO_LINK = frozenset({errno.EPERM, errno.EACCES, errno.EOPNOTSUPP, errno.EMLINK, errno.ENOSYS, errno.EXDEV})
 
 
 class PrivateFiles:
-    """Gives names in `versions/`. Thread-safe; `sync` makes the names durable, for any number of them at once."""
+    """Manages the files in `versions/`. Thread-safe. One `sync` makes any number of new names durable."""
 
     def __init__(self, store: Store, files: FileLayer, staging: Staging, places: Places) -> None:
         self._store = store
@@ -46,12 +45,12 @@ class PrivateFiles:
         self._places = places
         self._lock = threading.Lock()
         self._pins_lock = threading.Lock()  # never held across disk I/O, so the event loop may take it
-        self._pins: dict[str, list[float]] = {}  # path → when each pin ends by itself, the oldest first
+        self._pins: dict[str, list[float]] = {}  # the expiry times of each path's pins, oldest first
 
     def adopt_temp_file(self, temp_file: Path, digest: Digest, stamp: Stamp, *, pin: bool = False) -> Place:
-        """Name a synced file of ours; the draft is gone afterwards. Raises OSError.
+        """Turn a synced temp file into a private copy, and remove the temp file. Raises OSError.
 
-        With `pin`, nothing removes what bears the name until `unpin`, be it this draft or an older file.
+        With `pin`, the copy is not removed until `unpin`, whether it is new or already existed.
         """
         with self._lock:
             relpath = self._store.private_path(digest)
@@ -66,8 +65,10 @@ class PrivateFiles:
             return existing
 
     def second_name(self, path: Path, stamp: Stamp) -> Path | None:
-        """A draft that is a link to a user's file, which then outlives its name. None where there can be none: on
-        another file system, for another user's file, beyond the number of links. Raises OSError."""
+        """Hard-link a user's file to a temp path, so that it survives deletion. Raises OSError.
+
+        Return None if that is impossible: another file system, another user's file, or too many links.
+        """
         temp_file = self._staging.temp_file()
         try:
             self._files.link(path, temp_file)
@@ -79,11 +80,11 @@ class PrivateFiles:
             return None
         if stamp_of(self._files.lstat(temp_file)) == stamp:
             return temp_file
-        discard_temp_file(self._files, temp_file)  # another file has taken the name just now
+        discard_temp_file(self._files, temp_file)  # the file was replaced just now
         return None
 
     def hold(self, temp_file: Path, digest: Digest, stamp: Stamp) -> Place:
-        """Give such a link the name that the log speaks of."""
+        """Move such a link to the path that the WAL entry will refer to."""
         relpath = held_path(digest, self._store.node, time.time_ns())
         self._give_name(temp_file, self._store.root / relpath)
         held = place_of(relpath, digest, stamp)
@@ -91,12 +92,12 @@ class PrivateFiles:
         return held
 
     def held(self) -> tuple[str, ...]:
-        """The paths of all such links of ours."""
+        """Return the paths of all links that this node made with `hold`."""
         names = (name for name in self._files.listdir(self._store.versions) if f"+{self._store.node}+" in name)
         return tuple(f"{OWN_FOLDER}/versions/{name}" for name in names)
 
     def pin(self, path: str) -> None:
-        """A put is about to count on what bears this name: nothing removes it until `unpin`."""
+        """Prevent the removal of a path until `unpin`, because a put is about to depend on it."""
         with self._lock:
             self._pin(path)
 
@@ -105,7 +106,7 @@ class PrivateFiles:
             self._pins.setdefault(path, []).append(time.monotonic() + PIN_SECONDS_MAX)
 
     def unpin(self, path: str) -> None:
-        """A put that counted on this file was committed or refused. Of several puts each takes off its own pin."""
+        """Remove one pin, after its put was committed or rejected."""
         with self._pins_lock:
             ends = self._pins.get(path, [])
             del ends[:1]
@@ -113,8 +114,9 @@ class PrivateFiles:
                 self._pins.pop(path, None)
 
     def unrecorded(self) -> tuple[Place, ...]:
-        """Versions that made room for newer ones just before a crash: the manifest still says that they lie where those
-        lie now. Raises OSError."""
+        """Return versions that were displaced just before a crash, which the manifest still lists at their old
+        paths.
+        """
         found = []
         for path in self._orphans(self._ours()):
             digest = bytes.fromhex(path.rpartition("/")[2][:64])
@@ -128,10 +130,10 @@ class PrivateFiles:
         return status is not None and same_file(place, stamp_of(status))
 
     def sweep(self, now_seconds: float, keep: Collection[str]) -> int:
-        """Remove old private versions that neither the manifest nor `keep` names; bytes freed.
+        """Delete old private copies that neither the manifest nor `keep` lists. Return the bytes freed.
 
-        Where it names none of all that lie here, it was just rebuilt, or is empty: then it proves nothing. In a shared
-        store the files of other members bear other suffixes and are left alone.
+        Nothing is deleted if the manifest lists none of them, because it may have just been rebuilt. In a shared store,
+        other nodes' copies have other suffixes and are ignored.
         """
         ours = self._ours()
         orphans = self._orphans(ours)
@@ -146,7 +148,7 @@ class PrivateFiles:
         return [path for path in ours if self._places.at(path) is None]
 
     def _own_path(self, name: str) -> str:
-        """The path of a private version of ours with this name, or "" for any other file."""
+        """Return the path for a file name if it is one of this node's private copies, else ""."""
         found = _VERSION_NAME.match(name)
         path = self._store.private_path(bytes.fromhex(found.group())) if found else ""
         return path if path.endswith(f"/{name}") else ""
@@ -159,20 +161,19 @@ class PrivateFiles:
             digest = bytes.fromhex(path.rpartition("/")[2][:64])
             if self._places.is_recorded(digest) and not self._places.of(digest):
                 return 0  # our only copy of a known version: the inventory records it
-            if now_seconds - max(status.st_mtime, status.st_ctime) < ORPHAN_SECONDS:  # ctime: when it got its name
+            if now_seconds - max(status.st_mtime, status.st_ctime) < ORPHAN_SECONDS:  # ctime is when it was linked
                 return 0
             self._files.unlink(self._store.root / path)
             return status.st_size if status.st_nlink == 1 else 0
 
     @contextmanager
     def removing(self, path: str) -> Iterator[bool]:
-        """Whether the file may be removed: not while a put counts on it. None begins to while this is entered."""
+        """Yield whether the file is unpinned. No pin can be added inside the block."""
         with self._lock:
             yield not self._is_pinned(path)
 
     def adopt_file(self, path: Path, place: Place) -> Place:
-        """Give a published file a private name too, so that its path can be taken. Raises OSError,
-        FileChangingError."""
+        """Make a private copy of a published file, so that it can be replaced. Raises OSError or FileChangingError."""
         with self._lock:
             relpath = self._store.private_path(place.digest)
             existing = self._existing(relpath, place.digest)
@@ -189,19 +190,19 @@ class PrivateFiles:
             return kept
 
     def existing(self, digest: Digest) -> Place | None:
-        """The private version of a digest, if there is one and it is what it says."""
+        """Return the private copy of a digest if it exists and is intact."""
         with self._lock:
             return self._existing(self._store.private_path(digest), digest)
 
     def of_root_peers(self, digest: Digest) -> Place | None:
-        """What another member of our NFS group moved aside, under a second name that only we take away again."""
+        """Hard-link a shared-root peer's private copy under this node's name, which the peer never removes."""
         relpath = self._store.private_path(digest)
         with self._lock, suppress(OSError):
             for name in self._files.listdir(self._store.versions) if self._store.shared else ():
                 if name.startswith(f"{digest.hex()}."):
                     with suppress(FileExistsError):
                         self._files.link(self._store.versions / name, self._store.root / relpath)
-                    self.sync()  # before anybody counts on it: the mate may take its own name away
+                    self.sync()  # the peer may remove its own link at any time
                     return self._existing(relpath, digest)
         return None
 
@@ -229,7 +230,7 @@ class PrivateFiles:
         return self._recognise(path, relpath, digest)
 
     def _recognise(self, path: Path, relpath: str, digest: Digest) -> Place | None:
-        """Hash what an earlier life left under this name; the WAL may still count on it."""
+        """Hash a file that a previous run left at this path. The WAL may still refer to it."""
         with suppress(OSError):
             fd = self._files.open(path, os.O_RDONLY | os.O_NOFOLLOW)
             try:
@@ -244,8 +245,10 @@ class PrivateFiles:
         return None
 
     def _give_name(self, temp_file: Path, target: Path) -> None:
-        """Link, which is certain once `versions/` is synced. A rename, used where a link cannot be had or where
-        something worthless bears the name, is certain only once the folder it came from is synced as well."""
+        """Link the file, or rename it if linking is impossible or an invalid file has the name.
+
+        A link is durable once `versions/` is synced. A rename also needs a sync of the source directory.
+        """
         try:
             self._files.link(temp_file, target)
         except OSError as error:
@@ -255,7 +258,7 @@ class PrivateFiles:
             self._files.fsync_dir(temp_file.parent)
 
     def _second_name(self, path: Path, temp_file: Path, place: Place) -> Stamp:
-        """Link the file to a draft, or copy it where links do not work; either way it is what the place says."""
+        """Link the file to a temp path, or copy it if linking is impossible, and check that it matches `place`."""
         try:
             self._files.link(path, temp_file)
         except OSError as error:

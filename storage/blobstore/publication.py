@@ -1,9 +1,10 @@
-"""Publication: verified bytes get their final name, and only they.
+"""Moves verified content to its final paths.
 
-For any number of artifacts at once: verify, sync the bytes (one syncfs for many), give the older version of each path a
-private name, rename or link, sync every folder once. A result says "done" only after all of it. A file that is no copy,
-as the core knows it, is its user's own: it is neither replaced nor moved nor read, and the artifact goes to its next
-path in a further round. A free path is taken by link, which cannot replace what a user writes there in the same moment.
+For a whole batch: verify, sync the data (one syncfs for many files), keep each displaced version as a private copy,
+rename or link, and sync each directory once. An item is reported as done only after all these steps.
+
+A user's file is never replaced, moved or read; the artifact is published at its next alternative path in another round.
+An unused path is taken by a hard link, which fails if a user creates a file there concurrently.
 """
 
 from __future__ import annotations
@@ -46,8 +47,8 @@ from storage.blobstore.store import Store
 from storage.errors import FileChangingError, InvalidPathError, StoreError, WrongBytesError, failure, sentences
 from storage.files import FileLayer
 
-TAKEN = "a user's own file has this path"  # not told to anybody: the artifact goes to its next path
-NAMES_PER_ITEM = 32  # a folder of so many names for each of many items is listed: cheaper than four looks for each
+TAKEN = "a user's own file has this path"  # internal: triggers a retry at the next path
+NAMES_PER_ITEM = 32  # up to this many entries per item, listing a directory is cheaper than four stats per item
 SYNC_EACH_MAX = 8  # up to this many files are synced one by one; above, one syncfs is cheaper even on a busy disk
 DAMAGED = "the copy of {} that lies here is damaged; it is fetched again"
 
@@ -59,7 +60,7 @@ OpenBlob = Callable[[bytes], Blob | None]
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """The answer to a publication, aligned with `protocol.events.Published`."""
+    """The result of a publication, with the fields of `protocol.events.Published`."""
 
     done: tuple[tuple[Record, Place], ...] = ()
     failed: tuple[tuple[Record, str], ...] = ()
@@ -71,22 +72,22 @@ class Outcome:
 
 @dataclass(slots=True)
 class _Job:
-    """One item on its way through the phases. `error` ends it; `place` is set once the bytes bear their name."""
+    """The state of one item. `error` ends the job; `place` is set once the content has its final path."""
 
     item: Publication
-    relpath: str | None  # None: as a private version
-    others: tuple[str | None, ...] = ()  # where it goes if a user's file has this path
+    relpath: str | None  # None: publish as a private copy
+    others: tuple[str | None, ...] = ()  # alternative paths, if a user's file has this one
     folder: Folder | None = None
-    source: Path | None = None  # None: the bytes are at `place` already
+    source: Path | None = None  # None: the content is already at `place`
     is_temp_file: bool = False
     stamp: Stamp | None = None
     older: Place | None = None
     moved: Place | None = None
-    renamed: bool = False  # across folders: certain only once staging is synced too
+    renamed: bool = False  # a rename is durable only once staging is synced too
     place: Place | None = None
     error: str = ""
     record: Record = field(init=False)
-    keys: set[Digest | str] = field(init=False)  # what no two publications may work on at once: digest and paths
+    keys: set[Digest | str] = field(init=False)  # the digest and paths, which the job locks
 
     def __post_init__(self) -> None:
         self.record = self.item.record
@@ -94,7 +95,7 @@ class _Job:
 
 
 class Publisher:
-    """Publishes from staging, or from another place or the WAL that has the bytes. Thread-safe."""
+    """Publishes content from staging, from another local file or from the WAL. Thread-safe."""
 
     def __init__(
         self,
@@ -120,11 +121,12 @@ class Publisher:
         self._claims = Claims(store, files)
         self._links = ReplicaLinks(store, files)
         self._free = threading.Condition()
-        self._turn = threading.Lock()  # batches of small files: side by side all end late, and their sender idles
+        # serializes batches of small files: in parallel, all finish late and senders idle
+        self._turn = threading.Lock()
         self._busy: set[Digest | str] = set()
 
     def publish(self, items: Sequence[Publication]) -> Outcome:
-        """Publish in the order given; items that share a digest or a path come in turns. Never raises for an item."""
+        """Publish in order; items that share a digest or path go in separate rounds. Failures are in the outcome."""
         outcome = Outcome()
         rest = [_Job(item, item.path, (item.beside, None) if item.path else ()) for item in items]
         while rest:
@@ -136,7 +138,7 @@ class Publisher:
         return outcome
 
     def forget_staged(self, record: Record) -> None:
-        """Remove an artifact from staging, after a publication of it that is under way."""
+        """Remove an artifact from staging, after waiting for any publication of it."""
         with self._exclusive({record.digest}), sentences(f"remove {record.name} from staging"):
             self._staging.forget(record.digest)
 
@@ -174,7 +176,7 @@ class Publisher:
                 self._free.notify_all()
 
     def _guarded(self, job: _Job, step: Callable[[_Job], None]) -> None:
-        """One item's failure is its own."""
+        """Run one step of a job, and record a failure in that job only."""
         try:
             step(job)
         except StoreError as error:
@@ -182,7 +184,7 @@ class Publisher:
         except OSError as error:
             job.error = str(failure(error, f"publish {job.record.name}"))
 
-    # What to do
+    # Preparing
 
     def _prepare(self, job: _Job, destinations: Destinations, require_space: Callable[[int], None]) -> None:
         if job.relpath is None:
@@ -194,7 +196,8 @@ class Publisher:
                 job.error = TAKEN
                 return
             job.folder, job.older, job.place = found.folder, found.older, found.there
-            job.renamed = found.there is not None  # an earlier try may have failed at its last sync: all syncs again
+            # an earlier attempt may have failed in its last sync: repeat all syncs
+            job.renamed = found.there is not None
         if job.place is None:
             self._find_bytes(job, require_space)
             self._check_snapshot(job)
@@ -218,12 +221,12 @@ class Publisher:
             blob.close()
 
     def _stage(self, content: bytes, job: _Job) -> None:
-        """Bytes from the WAL, verified in memory, go the way of those that a peer sends."""
+        """Write inline content from the WAL to staging, as if a peer had sent it."""
         self._staging.arrive_small([(job.record, content)], strict=True)
         job.source = self._staging.path(job.record.digest)
 
     def _clone(self, blob: FileBlob, temp_file: Path, record: Record) -> None:
-        """Copy bytes that lie elsewhere here to a draft, verified on the way."""
+        """Copy local content to a temp file and verify it."""
         fd = create_temp_file(self._files, temp_file)
         try:
             if try_reflink(self._files, blob.fileno(), fd):
@@ -243,7 +246,7 @@ class Publisher:
                 raise StoreError(f"{job.record.name} did not pass the check of its database: {complaint}")
 
     def _set_mode_and_time(self, job: _Job) -> None:
-        """Those of the file at its origin. The place has the time that the file system made of it."""
+        """Apply the original's mode and mtime. The location records the mtime as the file system rounded it."""
         assert job.source is not None
         mode, mtime_ns = job.record.mode & MODE_MASK & ~umask_of(job.record), modified_ns(job.record)
         status = self._staging.small_status(job.record.digest) if not job.is_temp_file else None
@@ -258,10 +261,10 @@ class Publisher:
                 self._files.close(fd)
         job.stamp = stamp_of(status)
 
-    # Doing it
+    # Committing
 
     def _make_durable(self, jobs: list[_Job]) -> None:
-        """Sync the bytes: all at once when there are many. A failed sync makes what was not marked missing again."""
+        """Sync the data, with one syncfs for a large batch. After a failure, unmarked chunks count as missing."""
         if len(jobs) > SYNC_EACH_MAX and self._sync_all(jobs):
             return
         for job in _going(jobs):
@@ -271,7 +274,7 @@ class Publisher:
                 self._fail_sync(job, error)
 
     def _sync_all(self, jobs: list[_Job]) -> bool:
-        """False where each is to be synced as well."""
+        """Call syncfs. Return False if each file must also be synced individually."""
         try:
             fd = self._files.open(self._store.staging, _READ)
             try:
@@ -286,7 +289,7 @@ class Publisher:
     def _sync_one(self, path: Path) -> None:
         fd = self._files.open(path, _READ)
         try:
-            self._files.fsync(fd)  # not fdatasync: the place names the mtime, which must survive as well
+            self._files.fsync(fd)  # not fdatasync: the location records the mtime, which must be durable too
         finally:
             self._files.close(fd)
 
@@ -296,7 +299,7 @@ class Publisher:
             self._staging.distrust(job.record.digest)
 
     def _make_space(self, jobs: list[_Job]) -> None:
-        """Give the older version at each path a private name, durable before anything takes its path."""
+        """Keep each displaced version as a private copy, durably, before its path is overwritten."""
         older = [job for job in jobs if job.older]
         for job in older:
             self._guarded(job, self._keep_older)
@@ -314,7 +317,7 @@ class Publisher:
         except FileChangingError:
             job.error = TAKEN
         except FileNotFoundError:
-            job.older = None  # its user removed it just now: the path is free
+            job.older = None  # a user just deleted it, so the path is free
 
     def _name(self, job: _Job) -> None:
         if job.place is not None:
@@ -328,11 +331,11 @@ class Publisher:
         target = job.folder.path / job.relpath.rpartition("/")[2]
         place = place_of(job.relpath, job.record.digest, job.stamp, published=True)
         self._claims.note(job.relpath, job.stamp.size, job.stamp.mtime_ns, job.record.digest)
-        before = self._places.remember(place)  # before the name is there: a scan must recognise it as ours at once
+        before = self._places.remember(place)  # before the file appears, so that a scan never ingests the replica
         try:
             taken = self._replace(job, target) if job.older else self._take_free(job, target)
         except PermissionError:
-            taken = False  # only its user may write there
+            taken = False  # the agent may not write to this directory
         except OSError:
             self._take_back(job.relpath, before)
             raise
@@ -346,7 +349,7 @@ class Publisher:
             self._take_back(job.relpath, before)
 
     def _take_back(self, relpath: str, before: Place | None) -> None:
-        """The name was not given: what was known before counts again, the manifest's word where there was no later."""
+        """Restore the previous location of a path after a failed publication."""
         if before is not None:
             self._places.remember(before)
         else:
@@ -363,7 +366,7 @@ class Publisher:
         return True
 
     def _is_at_rest(self, target: Path) -> bool:
-        """Whether nobody has a copy open for writing: what a program has still to write would go with the old file."""
+        """Return whether no process has the file open for writing. Its later writes would be lost by a replacement."""
         try:
             fd = self._files.open(target, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
         except BlockingIOError:
@@ -414,7 +417,7 @@ class Publisher:
             raise InvalidPathError(f"the folder {parent} was exchanged during publication; it is tried again")
 
     def _clear(self, job: _Job) -> None:
-        """Leave nothing of a published artifact in staging, and no draft of any."""
+        """Remove the job's temp file and, if the job succeeded, its staging files."""
         with suppress(OSError):
             if job.is_temp_file and job.source:
                 discard_temp_file(self._files, job.source)
@@ -427,12 +430,12 @@ class Publisher:
 
 
 def _next_path(job: _Job) -> tuple[str | None, tuple[str | None, ...]]:
-    """Where an artifact goes when a user's file has its path."""
+    """Return a job's next path and the remaining alternatives."""
     return job.others[0], job.others[1:] if job.others[0] is not None else ()
 
 
 def _independent(jobs: list[_Job]) -> tuple[list[_Job], list[_Job]]:
-    """The jobs that can go together, and the rest: a digest or a path that came before has its turn first."""
+    """Split jobs into this round and later ones, deferring any job that shares a digest or path with an earlier one."""
     taken: set[Digest | str] = set()
     now: list[_Job] = []
     later: list[_Job] = []

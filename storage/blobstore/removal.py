@@ -32,7 +32,7 @@ from storage.files import FileLayer
 
 
 class Removal:
-    """Thread-safe. What a put counts on stays; the next sweep removes it if the put came to nothing."""
+    """Thread-safe. A file that a put has pinned is kept; the next sweep removes it if the put was rejected."""
 
     def __init__(
         self,
@@ -53,10 +53,10 @@ class Removal:
         self._lookups = lookups
         self._trash = trash
         self._space = space
-        self._unlink_later: dict[str, Place] = {}  # one for each private version that a put wanted again, until a sweep
+        self._unlink_later: dict[str, Place] = {}  # pinned private copies, retried by the next sweep
 
     def unlink(self, places: Sequence[Place], dropped: Sequence[Dropped] = ()) -> tuple[str, ...]:
-        """Remove the places, keeping one copy of each dropped version in the trash. Sentences for what stayed."""
+        """Remove the files, keeping one copy of each dropped version in the trash. Return a message per kept file."""
         ranked = sorted(dropped, key=lambda each: (list(Reason).index(each.reason), each.record.order))
         wanted = {each.record.digest: each for each in ranked}  # the entry that is evicted last gets the bytes
         stayed: list[str] = []
@@ -100,7 +100,7 @@ class Removal:
         return moved
 
     def _unlink_if_ours(self, place: Place, wanted: dict[Digest, Dropped]) -> bool:
-        """What merely looks like the file of a place goes only if all its bytes are the same, too."""
+        """Remove a file. If only its size and mtime match the location, hash it first."""
         try:
             return self._unlink_unless_pinned(place, wanted)
         except LookalikeFileError:
@@ -119,14 +119,15 @@ class Removal:
         )
 
     def unlink_again(self) -> int:
-        """Remove what a put wanted and did not come to need: its pin is off, and no committed place names it."""
+        """Retry the removals that a pin blocked, unless a committed location now refers to the file."""
         freed_bytes = 0
         for path, place in list(self._unlink_later.items()):
             with suppress(StoreError), self._private.removing(path) as free:
                 if not free:
                     continue
                 del self._unlink_later[path]
-                if self._lookups.place_at(path) is None and self._unlink_one(place, {}):  # a pin outlives its commit
+                # a pin is removed only after its commit
+                if self._lookups.place_at(path) is None and self._unlink_one(place, {}):
                     freed_bytes += place.size
         return freed_bytes
 
@@ -143,7 +144,7 @@ class Removal:
             status = entry_status(self._files, folder.path / parts[-1])
             self._places.drop(place.path)
             if status is None:
-                return True  # its folder is synced all the same: an earlier removal may have failed there
+                return True  # still sync the directory: an earlier removal may have failed to
             stamp = stamp_of(status)
             # A held hard link may be deleted even if it was modified, because the user's path has the same bytes.
             if not (is_held(place.path) or same_file(place, stamp) or is_truncated(place, stamp)):

@@ -1,11 +1,11 @@
-"""What an artifact on its way in shares with what lies here already: equal chunks, an older version to compare with.
+"""Fills an incoming artifact with chunks that are already stored locally.
 
-A chunk is known by its digest, so it does not matter which artifact it is taken from: an older version of the same name
-first, then any other. Looking through all chunk lists costs a little for each chunk held; it is done only as far as the
-chunks that are still missing are worth it. What is copied is verified like any chunk from a peer.
+Chunks are identified by digest, so any artifact can supply them. Older versions of the same name are searched first.
+The search of all other chunk lists is limited in proportion to the number of missing chunks. Copied chunks are verified
+like chunks from a peer.
 
-In a folder, one file of another size moves all small files behind it, and no chunk is as before. So the files of the
-older version are laid out by the new listing, and that is what chunks are taken from and blocks compared with.
+In a directory artifact, a file whose size changes shifts all later small files and so changes every chunk. The older
+version's files are therefore rearranged by the new listing before chunks are copied or compared.
 """
 
 from __future__ import annotations
@@ -22,20 +22,20 @@ from storage.blobstore.locations import BlobStoreLookups
 from storage.blobstore.partials import ChunkedPartial, Partial
 from storage.errors import StoreError, WrongBytesError
 
-LEAVES_LOOKED_AT = 16_384  # for each missing chunk: about 2 ms, in which a gigabit link brings a quarter of the chunk
+LEAVES_LOOKED_AT = 16_384  # per missing chunk: about 2 ms, in which a gigabit link transfers a quarter of a chunk
 
-Places = dict[Digest, list[int]]  # chunk digest → where it belongs; the same bytes may be due at several places
+Places = dict[Digest, list[int]]  # the indexes at which each chunk digest is needed
 
 
 class Reuse:
-    """Finds and copies; safe in any thread."""
+    """Finds and copies local chunks. Thread-safe."""
 
     def __init__(self, lookups: BlobStoreLookups, open_blob: Callable[[Digest], Blob | None]) -> None:
         self._lookups = lookups
         self._open_blob = open_blob
 
     def fill(self, partial: ChunkedPartial) -> int:
-        """Copy what is missing and lies here under any name; the bytes it was. Raises StorageFailedError."""
+        """Copy the missing chunks that exist locally, and return the bytes copied. Raises StorageFailedError."""
         copied = self._copy_equal(partial)
         return copied + self._copy_moved(partial)
 
@@ -57,12 +57,12 @@ class Reuse:
         with closing(older):
             for index in (index for run in partial.missing() for index in range(run.first, run.first + run.count)):
                 if isinstance(older, RearrangedBlob) and older.has_moved(index * CHUNK_BYTES):
-                    with suppress(WrongBytesError):  # a file in it was changed
+                    with suppress(WrongBytesError):  # a file in this chunk has changed
                         copied += self._copy_one(partial, older, index, [index])
         return copied
 
     def older(self, partial: Partial) -> Blob | None:
-        """The newest other version of this name whose bytes lie here, of more than one chunk. The caller closes it."""
+        """Open the newest other multi-chunk version of the same name that is stored here. The caller closes it."""
         record = partial.record
         for digest in self._lookups.versions_of(record.name):
             blob = self._open(digest) if digest != record.digest else None
@@ -75,12 +75,12 @@ class Reuse:
         return None
 
     def chunks(self, count_max: int) -> frozenset[Digest]:
-        """The digests of chunks that lie here under any name, so many at most."""
+        """Return the digests of up to `count_max` chunks from the local chunk lists."""
         leaves = (leaf for _, packed in self._lookups.chunk_lists() for leaf in split_leaves(packed))
         return frozenset(islice(leaves, count_max))
 
     def _candidates(self, record: Record, missing: int) -> Iterator[tuple[Digest, Sequence[Digest]]]:
-        """Chunk lists of the versions of this name, then of everything else, as far as the missing chunks pay for."""
+        """Yield the chunk lists of this name's versions, then of other artifacts, within the search budget."""
         seen = {record.digest}
         for digest in self._lookups.versions_of(record.name):
             if digest not in seen and (leaves := self._lookups.load_leaves(digest)):
@@ -105,7 +105,7 @@ class Reuse:
                 if leaf in wanted:
                     copied += self._copy_one(partial, blob, index, wanted.pop(leaf))
         except WrongBytesError:
-            pass  # it is damaged there, which a verification will find: a peer has it, too
+            pass  # the local source is corrupt, which verification will detect; a peer supplies the chunk
         finally:
             blob.close()
         return copied
@@ -116,7 +116,7 @@ class Reuse:
             blob.read_into(memoryview(chunk), index * CHUNK_BYTES)
             blob.check()
         except StoreError:
-            return 0  # it was changed, or cannot be read
+            return 0  # the source changed or is unreadable
         for target in targets:
             partial.write_chunk(target, chunk)
         return len(chunk) * len(targets)

@@ -1,9 +1,8 @@
-"""Whether the file at a place still has the bytes that were hashed there.
+"""Checks whether a file still has the content that was recorded for its location.
 
-Bytes decide, not the stat. As long as inode, size and time are those of the place, nobody has written to the file.
-Where another file of that size stands (a restored backup, a copied disk, a mount that numbers its files anew, a
-`touch`), its bytes are compared: a few chunks at once, all of them when the scrubber comes to it. Only bytes that prove
-to be others withdraw the place; those that prove to be the same bring it up to date.
+A file with the recorded inode, size and mtime is assumed unchanged. If only the size matches (a restored backup, a
+copied disk, a mount that renumbers inodes, a `touch`), a few chunks are compared immediately and the scrubber hashes
+the rest later. Different content withdraws the location; identical content updates its stat.
 """
 
 from __future__ import annotations
@@ -30,24 +29,24 @@ from storage.blobstore.trees import Trees
 from storage.errors import FileGoneError, InvalidPathError, StorageFailedError, StoreError, WrongBytesError, sentences
 from storage.files import FileLayer
 
-CHUNKS_COMPARED = 3  # the first, the middle and the last: what trains on writes all of a file
-DOUBTS_MAX = 16_384  # files to be read, of each sort; what finds no room is met again by a scan or the scrubber's round
+CHUNKS_COMPARED = 3  # the first, middle and last: further training changes all parts of a file
+DOUBTS_MAX = 16_384  # per queue; a later scan or scrub finds the files that do not fit
 
 OnWithdrawn = Callable[[Place, str], None]
 
 
 class Likeness(enum.IntEnum):
-    """How sure it is that a file has the bytes of its place; whoever opens one says what is enough."""
+    """How certain it is that a file has its recorded content. Callers state the minimum that they need."""
 
-    OTHER = 0  # its bytes, or its size, prove that it is not
-    DOUBTFUL = 1  # some chunks agree, and somebody may have written to it since: it is served to nobody
-    LIKELY = 2  # some chunks agree, and so does its time: it counts, and confirms no copy
+    OTHER = 0  # the size or content differs
+    DOUBTFUL = 1  # not disproved, but it may have been modified: it is not served
+    LIKELY = 2  # sampled chunks and mtime match: it is served, but not confirmed to peers as a copy
     SAME = 3
 
 
 @dataclass(frozen=True, slots=True)
 class _Found:
-    """A file that was compared in part."""
+    """A file of which only sampled chunks were compared."""
 
     place: Place
     stamp: Stamp
@@ -56,9 +55,9 @@ class _Found:
 
 @dataclass(slots=True)
 class Recognition:
-    """Opens files by their places. Thread-safe; `knows` reads nothing and may be called on the event loop.
+    """Opens and revalidates files by location. Thread-safe. `knows` reads no files, so the event loop may call it.
 
-    `on_recognised(place, now)` is called from any thread when another file proved to have the bytes of a place.
+    `on_recognised(place, now)` is called from any thread when a file with a new stat has the recorded content.
     """
 
     store: Store
@@ -71,25 +70,28 @@ class Recognition:
     on_recognised: Callable[[Place, Place], None]
     links: ReplicaLinks = field(init=False)
     _lock: threading.Lock = field(default_factory=threading.Lock)
-    _unseen: OrderedDict[str, Place] = field(default_factory=OrderedDict)  # by path: only their stat was looked at
-    _in_part: OrderedDict[str, _Found] = field(default_factory=OrderedDict)  # by path: to be read whole
+    _unseen: OrderedDict[str, Place] = field(default_factory=OrderedDict)  # by path: only the stat was checked
+    _in_part: OrderedDict[str, _Found] = field(default_factory=OrderedDict)  # by path: sampled, not yet fully hashed
 
     def __post_init__(self) -> None:
         self.links = ReplicaLinks(self.store, self.files)
         self.places.prove, self.places.release = self.proved, self.links.release
         self.trees.withdraw, self.trees.recognised = self.withdraw_if_present, self.on_recognised
 
-    # Asking
+    # Queries
 
     def knows(self, path: str, stamp: Stamp) -> bool:
-        """Whether the file at a path is one that we published or accepted. One that merely looks like it counts as
-        known until it was read: taken for a new one, an old file of a restored backup would beat what replaced it."""
+        """Return whether the file at a path was already published or ingested.
+
+        A file with a similar stat counts as known until it is hashed. Otherwise an old file from a restored backup
+        would be ingested again and supersede newer versions.
+        """
         place = self.places.at(path)
         if place is None or same_file(place, stamp):
             return place is not None
         if not (looks_like(place, stamp) or is_truncated(place, stamp)):
             return False
-        if place.digest != NO_DIGEST:  # of a file that is left alone nothing else is known
+        if place.digest != NO_DIGEST:  # an ignored file has no digest to compare
             with self._lock:
                 found = self._in_part.get(path)
                 if (found is None or found.stamp != stamp) and len(self._unseen) < DOUBTS_MAX:
@@ -97,8 +99,7 @@ class Recognition:
         return True
 
     def open(self, place: Place, least: Likeness = Likeness.LIKELY) -> FileBlob | FolderBlob | None:
-        """The file or folder of a place, if it is at least so sure that it has the bytes. One that has others withdraws
-        it."""
+        """Open a location if the confidence in its content is at least `least`. Different content withdraws it."""
         return self.trees.open(place) if is_folder_path(place.path) else self._open_file(place, least)
 
     def _open_file(self, place: Place, least: Likeness) -> FileBlob | None:
@@ -108,7 +109,7 @@ class Recognition:
             self.withdraw_if_present(place, str(error))
             return None
         except StorageFailedError:
-            return None  # it may well be readable again: nothing is withdrawn for a passing failure
+            return None  # the failure may be transient, so the location is not withdrawn
         stamp = stamp_of(status)
         if same_file(place, stamp):
             return FileBlob(self.files, fd, place, stamp, self._look_again)
@@ -138,21 +139,22 @@ class Recognition:
         now = self.places.at(place.path)
         return now if now is not None and now.inode == tree.mark else None
 
-    # Reading
+    # Hashing
 
     def verify(self, place: Place, pace: Pace | None = None) -> str:
-        """Read a place from the disk and hash it. "" when it is what it says, else what is wrong in a sentence (and it
-        is withdrawn)."""
+        """Hash a file from disk. Return "" if it is intact; else withdraw its location and return the problem."""
         if place.digest == NO_DIGEST:
-            return ""  # a user's file that is left alone: it is nobody's copy
+            return ""  # an ignored file of a user, which does not count as a copy
         try:
             return "" if self.proved(place, pace) else f"{place.path} is gone or was changed"
         except StoreError as error:
             return str(error)
 
     def proved(self, place: Place, pace: Pace | None = None) -> Place | None:
-        """The place as its file is now, after all of it was read; None when it is gone or has other bytes. Raises
-        StoreError, also for a damaged file, which is set aside."""
+        """Hash a file and return its current location; None if it is missing or was modified.
+
+        Raises StoreError, also for a corrupt file, which is quarantined.
+        """
         if is_folder_path(place.path):
             return self._proved_folder(place, pace)
         blob = self._open_file(place, Likeness.DOUBTFUL)
@@ -177,7 +179,7 @@ class Recognition:
             raise StoreError(self.found_damaged(place)) from None
 
     def look_at_unseen(self, count: int) -> int:
-        """Compare some of the files of which only the stat was looked at; how many."""
+        """Sample up to `count` files of which only the stat was checked. Return their number."""
         with self._lock:
             unseen = [self._unseen.popitem(last=False)[1] for _ in range(min(count, len(self._unseen)))]
         for place in unseen:
@@ -188,12 +190,12 @@ class Recognition:
         return len(unseen)
 
     def next_in_part(self) -> Place | None:
-        """A file that was compared in part and is to be read whole; each is told once."""
+        """Pop a sampled file that still needs a full hash."""
         with self._lock:
             return self._in_part.popitem(last=False)[1].place if self._in_part else None
 
     def _compare(self, fd: int, place: Place, stamp: Stamp) -> Likeness:
-        """What the bytes say of a file whose stat is not that of its place. Raises StorageFailedError."""
+        """Compare the content of a file whose stat differs from its location. Raises StorageFailedError."""
         with self._lock:
             found = self._in_part.get(place.path)
         if found is not None and (found.place, found.stamp) == (place, stamp):
@@ -201,7 +203,7 @@ class Recognition:
         with sentences(f"read {place.path}"):
             likeness = self._read_some(fd, place, stamp)
             if likeness is not Likeness.OTHER and stamp_of(self.files.fstat(fd)) != stamp:
-                return Likeness.DOUBTFUL  # somebody writes to it
+                return Likeness.DOUBTFUL  # it is being written
         if likeness is Likeness.SAME:
             self._recognised(place, stamp)
         elif likeness is not Likeness.OTHER:
@@ -224,29 +226,29 @@ class Recognition:
                 return Likeness.OTHER
         return Likeness.LIKELY if looks_like(place, stamp) else Likeness.DOUBTFUL
 
-    # What follows
+    # Updating locations
 
     def _recognised(self, place: Place, stamp: Stamp) -> Place:
-        """All bytes are those of the place: from now on it has the stat that its file has."""
+        """Update a location's stat, after its content was fully verified."""
         now = replace(place, device=stamp.device, inode=stamp.inode, mtime_ns=stamp.mtime_ns)
-        if self.places.at(place.path) == place:  # else a newer word about its path has come meanwhile
+        if self.places.at(place.path) == place:  # otherwise the path has a newer location
             self.places.remember(now)
             self.on_recognised(place, now)
         return now
 
     def _look_again(self, place: Place, why: str) -> None:
-        """It changed while it was read: for what it is now its bytes speak, as ever."""
+        """Revalidate a file that changed while it was read."""
         blob = self.open(place, Likeness.SAME)
         if blob is not None:
             blob.close()
 
     def withdraw_if_present(self, place: Place, why: str) -> None:
-        """A root that is missing, or an empty mount point, is a mount that is away: its files come back with it."""
+        """Withdraw a location, unless the store is unmounted: its files return with the mount."""
         if self.store.present(self.files):
             self._withdraw(place, why)
 
     def _withdraw(self, place: Place, why: str) -> None:
-        """A place that a newer word about its path has replaced is no loss: whoever spoke it settled where both lie."""
+        """Withdraw a location, unless the path has a newer one: the code that replaced it has handled both versions."""
         newest = self.places.at(place.path)
         if newest == place:
             self.places.drop(place.path)
@@ -264,7 +266,7 @@ class Recognition:
             self.on_recognised(place, rescued)
 
     def found_damaged(self, place: Place) -> str:
-        """Set a file aside, unless its user has put another in its place, before or while it was read."""
+        """Quarantine a corrupt file, unless a user replaced it before or during the read. Return a message."""
         folder = is_folder_path(place.path)
         why = self.trees.set_aside(place) if folder else set_aside(self.files, self.store, self.places, place)
         if not why:

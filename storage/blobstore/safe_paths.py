@@ -1,8 +1,7 @@
-"""Paths below a root, walked so that no symbolic link leads out of it.
+"""Resolves paths below a root without following symlinks.
 
-Every component is opened with O_NOFOLLOW relative to the descriptor of the one before. Changes of names go through
-the `FileLayer`, which speaks of paths; whoever makes one walks the folder before and compares `identity` afterwards,
-so that a folder exchanged for a link in between is noticed.
+Each component is opened with O_NOFOLLOW relative to its parent. `FileLayer` operations take paths, so callers walk to
+the directory before an operation and compare its `identity` afterwards, to detect a swap for a symlink.
 """
 
 from __future__ import annotations
@@ -21,14 +20,14 @@ from storage.errors import FileGoneError, InvalidPathError, failure
 from storage.files import FileLayer
 
 FOLDER_FLAGS = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
-FILE_FLAGS = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK  # O_NONBLOCK: a FIFO of that name must not hold us up
+FILE_FLAGS = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK  # O_NONBLOCK: opening a FIFO must not block
 SECOND_NS = 1_000_000_000
-ROUNDED_NS = 1_000  # a time in seconds as a floating-point number is right to a quarter of a microsecond
-FOLDER_MODE = 0o755  # folders of published files are the users'; they read and list them
+ROUNDED_NS = 1_000  # a timestamp in floating-point seconds is accurate to a quarter of a microsecond
+FOLDER_MODE = 0o755  # users must be able to list the directories of published files
 
 
 class Stamp(NamedTuple):
-    """One state of one file."""
+    """The stat signature of a file."""
 
     device: int
     inode: int
@@ -37,7 +36,7 @@ class Stamp(NamedTuple):
 
 
 def refuse_own(relpath: str) -> None:
-    """Raises InvalidPathError for what is no artifact's place."""
+    """Raise InvalidPathError for a path inside `.spore`."""
     if relpath.partition("/")[0] == OWN_FOLDER:
         raise InvalidPathError(f"{relpath} lies in spore's own folder; artifacts lie elsewhere")
 
@@ -47,10 +46,10 @@ def stamp_of(status: os.stat_result) -> Stamp:
 
 
 def same_file(place: Place, stamp: Stamp) -> bool:
-    """Whether nobody has written to the file of a place: then its bytes are taken to be the same.
+    """Return whether a file has the inode, size and mtime of a location, and so is assumed unchanged.
 
-    The device does not count: its number changes with a reboot, and with the machine that a disk is attached to. Where
-    this says no, the bytes decide (see revalidation.py).
+    The device is ignored, because its number changes across reboots and machines. On a mismatch, revalidation.py
+    compares the content.
     """
     return place.inode == stamp.inode and place.mtime_ns == stamp.mtime_ns and place.size == stamp.size
 
@@ -63,9 +62,9 @@ def is_truncated(place: Place, stamp: Stamp) -> bool:
 
 
 def looks_like(place: Place, stamp: Stamp) -> bool:
-    """Whether another file may be a copy of the one at a place: a restored backup, or a user's that has its time.
+    """Return whether a file has a location's size and mtime, as a restored backup would.
 
-    Of that time some archives keep the seconds only, and others lose what a floating-point number cannot hold.
+    Some archivers truncate the mtime to seconds, and others round it to a floating-point number.
     """
     since_ns = place.mtime_ns - stamp.mtime_ns
     same_time = abs(since_ns) < ROUNDED_NS or (not stamp.mtime_ns % SECOND_NS and 0 < since_ns < SECOND_NS)
@@ -73,21 +72,21 @@ def looks_like(place: Place, stamp: Stamp) -> bool:
 
 
 def place_of(path: str, digest: Digest, stamp: Stamp, published: bool = False) -> Place:
-    """The place of a digest at a path relative to the root; what lies in our own folder is private."""
+    """Build the location for a path relative to the root. Paths inside `.spore` are private."""
     private = path.partition("/")[0] == OWN_FOLDER
     return Place(path, digest, stamp.device, stamp.inode, stamp.size, stamp.mtime_ns, private, published)
 
 
 @dataclass(frozen=True, slots=True)
 class Folder:
-    """A folder that was reached without following a link: `path` for the file layer, `identity` to compare later."""
+    """A directory that was reached without following symlinks. `identity` is its device and inode."""
 
     path: Path
     identity: tuple[int, int]
 
 
 def checked_parts(relpath: str) -> list[str]:
-    """The components of a relative path; raises InvalidPathError for `..`, absolute, over-long and unprintable ones."""
+    """Split a relative path. Raises InvalidPathError if it is absolute, too long, unprintable or contains `..`."""
     try:
         return check_path(relpath).split("/")
     except InvalidNameError as refused:
@@ -95,9 +94,9 @@ def checked_parts(relpath: str) -> list[str]:
 
 
 def walk(files: FileLayer, root: Path, parts: list[str], make: bool = False) -> Folder:
-    """Reach the folder `parts` below the root, making what is missing (each one durable in its parent) on request."""
+    """Walk to a directory below the root. With `make`, durably create missing components."""
     here = root
-    fd = os.open(root, os.O_RDONLY | os.O_DIRECTORY)  # the root itself may well be a link: the operator chose it
+    fd = os.open(root, os.O_RDONLY | os.O_DIRECTORY)  # the operator may have made the root a symlink
     try:
         for part in parts:
             below = _enter(fd, part, "/".join(parts), make_at=(files, here) if make else None)
@@ -118,7 +117,7 @@ def _enter(fd: int, part: str, whole: str, make_at: tuple[FileLayer, Path] | Non
     except OSError as error:
         raise _refusal(error, part, whole) from error
     files, parent = make_at
-    with suppress(FileExistsError):  # somebody else made it just now
+    with suppress(FileExistsError):  # created concurrently
         files.mkdir(parent / part, FOLDER_MODE)
     files.fsync_dir(parent)
     try:
@@ -163,7 +162,7 @@ def open_below(files: FileLayer, root: Path, relpath: str) -> tuple[int, os.stat
 
 
 def entry_status(files: FileLayer, path: Path) -> os.stat_result | None:
-    """The entry itself, a link not followed; None when there is none."""
+    """Return the lstat of a path, or None if it does not exist."""
     try:
         return files.lstat(path)
     except FileNotFoundError:
@@ -171,14 +170,14 @@ def entry_status(files: FileLayer, path: Path) -> os.stat_result | None:
 
 
 def ensure_folder(files: FileLayer, path: Path, mode: int = 0o700) -> None:
-    """Make one folder of our own durably, unless it is there."""
+    """Durably create one directory, unless it exists."""
     with suppress(FileExistsError):
         files.mkdir(path, mode)
     files.fsync_dir(path.parent)
 
 
 def remove_if_there(files: FileLayer, path: Path) -> bool:
-    """Unlink a file of our own; whether there was one."""
+    """Unlink a file, and return whether it existed."""
     try:
         files.unlink(path)
     except FileNotFoundError:
@@ -187,6 +186,6 @@ def remove_if_there(files: FileLayer, path: Path) -> bool:
 
 
 def discard_temp_file(files: FileLayer, path: Path) -> None:
-    """Remove a draft if it is still there. One that cannot be removed means nothing, and the next start clears it."""
+    """Remove a temp file, ignoring errors: the next start removes leftovers."""
     with suppress(OSError):
         files.unlink(path)

@@ -1,4 +1,4 @@
-"""What a node does in a root that others use as well: its mark, theirs, and the files that they have published."""
+"""Operations on a root that several nodes share: marker files, and indexing the files of shared-root peers."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from storage.files import FileLayer
 
 @dataclass(frozen=True, slots=True)
 class SharedRoot:
-    """The root as mates see it. All methods block and may be called from any thread. Raises StoreError."""
+    """All methods block, may be called from any thread, and raise StoreError."""
 
     store: Store
     files: FileLayer
@@ -30,20 +30,23 @@ class SharedRoot:
     trees: Trees
 
     def mark(self, nonce: bytes) -> None:
-        """Write our mark into the root, for mates to find."""
+        """Write this node's marker file."""
         MemberMarks(self.store, self.files).write(nonce)
 
     def sees_mark(self, node: NodeId, nonce: bytes) -> bool:
-        """Whether the mark of a node is in our root: then we share it."""
+        """Return whether a node's marker is in this root, which proves that the root is shared with it."""
         return MemberMarks(self.store, self.files).shows(node, nonce)
 
     def share(self) -> None:
-        """Others use this root as well: from now on files are claimed before they are accepted."""
+        """Mark the root as shared. From now on, files are claimed before they are ingested."""
         self.store.shared = True
 
     def index(self, record: Record, relpath: str) -> Place | None:
-        """The place of a file that a mate published or accepted, if its claim says that it has these bytes; where none
-        does (a mount may tell whole seconds only, an older release names no digest), if it hashes to them."""
+        """Return the location of a file that a shared-root peer published or ingested, if it has the record's content.
+
+        The file is hashed unless a claim states its digest. Older releases write no digest, and a mount that rounds
+        mtimes to seconds hides the claim.
+        """
         if is_folder_path(relpath):
             return self._index_folder(record, relpath)
         with sentences(f"look for {relpath}"):

@@ -1,13 +1,11 @@
-"""Guesses: chunks of files that other nodes are still writing, kept in staging in case they are needed.
+"""Receives speculative uploads: chunks of files that other nodes are still writing.
 
-Each is a draft with the chunks at their places; what their digests are is known in memory only, from hashing them here
-as they came. So a guess is never served, never listed, and means nothing after a restart. When an artifact of the same
-origin arrives, the draft becomes its staging file, and those chunks count as written whose digest is the one in its
-chunk list. The others are fetched as ever.
+Each upload is a temp file whose chunk digests are kept in memory only. It is never served or listed, and a restart
+discards it. When a matching artifact from the same origin arrives, the temp file becomes its staging file. Chunks that
+match the chunk list count as written, and the others are fetched normally.
 
-Guesses have only the room that nobody needs (see `DiskSpace.give_way`), and live only while their origin keeps
-naming them.
-Only here is it known that one was dropped unused, so an origin that has too many such is refused new ones.
+Uploads use only spare disk space (see `DiskSpace.give_way`), and expire unless their origin renews them. Only the
+receiver sees that an upload was dropped unused, so the receiver rejects origins that waste too much.
 """
 
 from __future__ import annotations
@@ -29,9 +27,9 @@ from storage.blobstore.partials import WRITE_BACK_CHUNKS, Chunk, ChunkedPartial
 from storage.blobstore.staging import Staging
 from storage.files import FileLayer
 
-GUESSES_MAX = 128  # a descriptor each
-ORIGINS_MAX = 8  # a connection each, of the 32 that are kept open
-INDEX_MAX = 1 << 22  # 4 TiB: ext4 has no files above 16
+GUESSES_MAX = 128  # each needs a descriptor
+ORIGINS_MAX = 8  # each needs one of the 32 open connections
+INDEX_MAX = 1 << 22  # 4 TiB; ext4 limits files to 16 TiB
 
 
 @dataclass(slots=True, eq=False)
@@ -42,18 +40,18 @@ class _Guess:
     fd: int
     direct: DirectWrites
     heard_seconds: float
-    leaves: dict[int, Digest] = field(default_factory=dict)  # of the chunks that stand in it
+    leaves: dict[int, Digest] = field(default_factory=dict)  # the digests of the received chunks, by index
 
 
 class SpeculativeStaging:
-    """Of one depot. Thread-safe; locks are taken in this order: staging, room, ours, a partial's."""
+    """Thread-safe. The lock order is `Staging`, `DiskSpace`, this object, `ChunkedPartial`."""
 
     def __init__(self, staging: Staging, files: FileLayer, space: DiskSpace, staging_bytes_max: int) -> None:
         self._staging, self._files, self._space = staging, files, space
         self._staging_bytes_max = staging_bytes_max
         self._lock = threading.Lock()
         self._kept: dict[tuple[NodeId, int], _Guess] = {}
-        self._waste: dict[NodeId, Waste] = {}  # bounded by the members
+        self._waste: dict[NodeId, Waste] = {}  # bounded by the cluster's size
         self.clock: Callable[[], float] = time.monotonic
         self.size_bytes = 0
 
@@ -61,7 +59,7 @@ class SpeculativeStaging:
         return self.size_bytes > 0
 
     def begin(self, origin: NodeId, number: int, spare: bool = False) -> None:
-        """Make one, if there is room for it. `spare`: nobody here will read it soon. Raises StoreError, OSError."""
+        """Start an upload if there is space. `spare` bypasses the page cache. Raises StoreError or OSError."""
         if not (self._waste.get(origin, Waste()).allows_more(self.clock()) and self._has_space()):
             return
         path = self._staging.temp_file()
@@ -75,7 +73,7 @@ class SpeculativeStaging:
                     guess.direct.begin(path, fd)
 
     def write(self, origin: NodeId, number: int, index: int, chunk: Chunk) -> None:
-        """Keep one whole chunk. A guess for which that cannot be done is dropped."""
+        """Store one full chunk. If that fails, drop the upload."""
         leaf, fits = chunk_digest(chunk), len(chunk) == CHUNK_BYTES and index < INDEX_MAX and self._has_space()
         with self._lock:
             guess = self._kept.get((origin, number))
@@ -88,7 +86,7 @@ class SpeculativeStaging:
             self.size_bytes += CHUNK_BYTES
 
     def keep(self, origin: NodeId, numbers: Collection[int]) -> list[int]:
-        """An origin says which of its guesses live; its others go. Those that are here."""
+        """Renew an origin's listed uploads and drop its others. Return the listed ones that exist here."""
         with self._lock:
             for guess in [guess for guess in self._kept.values() if guess.origin == origin]:
                 guess.heard_seconds = self.clock()
@@ -97,11 +95,11 @@ class SpeculativeStaging:
             return [number for number in numbers if (origin, number) in self._kept]
 
     def are_kept(self) -> bool:
-        """Whether there is any, even one without a chunk."""
+        """Return whether any upload exists, even an empty one."""
         return bool(self._kept)
 
     def are_overdue(self) -> bool:
-        """Whether `expire` has something to do; it waits for nothing."""
+        """Return whether `expire` would drop an upload. Never blocks."""
         return any(self.clock() - guess.heard_seconds > LEASE_SECONDS for guess in list(self._kept.values()))
 
     def expire(self) -> None:
@@ -111,13 +109,13 @@ class SpeculativeStaging:
                     self._drop(guess)
 
     def drop_all(self) -> None:
-        """Their room is free when this returns."""
+        """Drop all uploads. Their space is free on return."""
         with self._lock:
             for guess in list(self._kept.values()):
                 self._drop(guess)
 
     def fill(self, partial: ChunkedPartial) -> int:
-        """Make the guesses that belong to an artifact its staging files; the bytes that need not travel any more."""
+        """Turn matching uploads into an artifact's staging files. Return the bytes that need no transfer."""
         leaves, taken = partial.leaves(), 0
         if not self._kept or leaves is None:
             return 0
@@ -128,7 +126,7 @@ class SpeculativeStaging:
         return taken
 
     def _has_space(self) -> bool:
-        """For one more chunk, and for the artifacts: their room is reserved before it is known what they are."""
+        """Return whether one more chunk fits, counting twice: an artifact reserves space before it is matched."""
         size_bytes = self.size_bytes + CHUNK_BYTES
         fits = self._staging.staged_bytes + 2 * size_bytes <= self._staging_bytes_max
         return fits and self._space.can_spare(size_bytes + CHUNK_BYTES)
@@ -141,12 +139,12 @@ class SpeculativeStaging:
         except OSError:
             return False
         if len(guess.leaves) % WRITE_BACK_CHUNKS == 0:
-            with suppress(OSError):  # only an early start: the sync before it is handed over is what counts
+            with suppress(OSError):  # an optimization; durability comes from the sync before the handover
                 self._files.sync_file_range(guess.fd, 0, (index + 1) * CHUNK_BYTES)
         return True
 
     def _synced(self, origin: NodeId, leaves: Sequence[Digest]) -> _Guess | None:
-        """The guess of which most is in a file with these chunks, once it is on the disk."""
+        """Sync and return the largest upload that matches this chunk list."""
         with self._lock:
             alike = [guess for guess in self._kept.values() if guess.origin == origin and is_like(guess.leaves, leaves)]
             guess = max(alike, key=lambda guess: len(guess.leaves), default=None)
@@ -173,9 +171,9 @@ class SpeculativeStaging:
 
     def _drop(self, guess: _Guess) -> None:
         self._waste.setdefault(guess.origin, Waste()).add(len(guess.leaves) * CHUNK_BYTES, self.clock())
-        with suppress(OSError):  # what stays is a draft, which the next start removes
+        with suppress(OSError):  # the next start removes a leftover temp file
             self._files.unlink(guess.path)
-            self._files.ftruncate(guess.fd, 0)  # XFS frees the blocks of a removed file only some time later
+            self._files.ftruncate(guess.fd, 0)  # XFS frees the blocks of a deleted file only after a delay
         self._forget(guess)
 
     def _forget(self, guess: _Guess) -> None:

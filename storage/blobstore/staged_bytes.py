@@ -1,8 +1,10 @@
-"""Where the bytes of an artifact on its way in lie: in one file of its size, or, of a folder, its largest files in one
-file each. Such a one becomes the file of the folder, so that a checkpoint takes its room on the disk once.
+"""The data files of an artifact in staging.
 
-Which these are stands in the record (`parts`): the listing comes last. It is only a hint. Wherever it leads, chunks are
-verified, and a part that is no file of the folder is copied like the rest.
+An artifact has one preallocated file. A directory artifact also has a *part* for each of its largest files. A part is
+later renamed into the directory, so a checkpoint needs its disk space only once.
+
+The record's `parts` field lists them, because the archive's listing comes last. The field is only a hint: every chunk
+is verified, and a part that matches no file is copied like the rest.
 """
 
 from __future__ import annotations
@@ -21,22 +23,22 @@ from storage.blobstore.direct_writes import DirectWrites
 from storage.blobstore.safe_paths import entry_status, remove_if_there
 from storage.files import Bytes, FileLayer
 
-PARTS = "parts"  # a meta field: `<first chunk>+<bytes>` of each, in hexadecimal, with a space between
-PARTS_BYTES_MAX = 1_500  # of that field, whose record every node has: a hundred files
+PARTS = "parts"  # a meta field: space-separated `<first chunk>+<bytes>` in hexadecimal
+PARTS_BYTES_MAX = 1_500  # about a hundred files; every node stores the record
 
-CANNOT = frozenset({errno.EOPNOTSUPP, errno.EINVAL, errno.ENOSYS})  # what fallocate(2) says where it does not work
+CANNOT = frozenset({errno.EOPNOTSUPP, errno.EINVAL, errno.ENOSYS})  # errors that mean that fallocate(2) is unsupported
 
 
 class Part(NamedTuple):
-    """A file of a folder that begins at a chunk, within the archive."""
+    """A file in the archive that starts at a chunk boundary."""
 
     begin: int
     size: int
-    end: int  # of its last chunk, which mostly has the beginning of what follows as well
+    end: int  # the end of its last chunk, which usually also has the start of the next entry
 
 
 def parts_meta(files: Iterable[tuple[int, int]]) -> tuple[tuple[str, str], ...]:
-    """The field of a record, with the largest of these files, given by offset and size, that fit into it."""
+    """Build the `parts` field from (offset, size) pairs, keeping the largest files that fit."""
     said: list[tuple[int, int]] = []
     length = 0
     for begin, size in sorted(files, key=lambda file: file[1], reverse=True):
@@ -48,7 +50,7 @@ def parts_meta(files: Iterable[tuple[int, int]]) -> tuple[tuple[str, str], ...]:
 
 
 def parts_of(record: Record) -> tuple[Part, ...]:
-    """What a record says; nothing where that cannot be."""
+    """Parse a record's `parts` field; empty if it is invalid."""
     said = text_in(record.meta, PARTS)
     parts: list[Part] = []
     try:
@@ -65,10 +67,10 @@ def parts_of(record: Record) -> tuple[Part, ...]:
 
 
 class StagedBytes:
-    """Open for reading and writing, in any thread; that nobody reads what is being written is agreed elsewhere."""
+    """Reads and writes the data files from any thread. Callers must not read a range that is being written."""
 
     def __init__(self, files: FileLayer, path: Path, record: Record) -> None:
-        """Raises OSError, and FileNotFoundError where a part is missing."""
+        """Raises OSError; FileNotFoundError if a part is missing."""
         self._files = files
         self.parts = parts_of(record)
         self._begins = [part.begin for part in self.parts]
@@ -89,20 +91,20 @@ class StagedBytes:
         self._fds = []
 
     def write_directly(self, path: Path, size_bytes_min: int) -> None:
-        """Pass by the cache with each file that has so many bytes of one file of a user, until it is read."""
+        """Use direct I/O for each sufficiently large file that holds a single user file, until it is read."""
         paths = zip(self._fds[1:], _paths(path, self.parts), strict=True) if self.parts else [(self._fds[0], path)]
         for fd, each in paths:
             if self._files.fstat(fd).st_size >= size_bytes_min:
                 self._direct[fd].begin(each, fd)
 
     def write(self, content: Bytes, offset: int) -> None:
-        """One chunk, or less."""
+        """Write at most one chunk."""
         fd, at, _ = self._locate(offset)
         if not self._direct[fd].write(content, at):
             self._files.pwrite(fd, content, at)
 
     def clear(self, size: int, offset: int) -> bool:
-        """Have zeros there that take no room; False where the file system cannot."""
+        """Punch a hole; return False if the file system does not support it."""
         fd, at, _ = self._locate(offset)
         try:
             self._files.punch(fd, at, size)
@@ -120,7 +122,7 @@ class StagedBytes:
         return bytes(content[: self.read_into(memoryview(content), offset)])
 
     def read_into(self, view: memoryview, offset: int) -> int:
-        """Fewer bytes than asked mean the end."""
+        """A short count means EOF."""
         done = 0
         while done < len(view):
             fd, at, left = self.locate(offset + done)
@@ -131,29 +133,29 @@ class StagedBytes:
         return done
 
     def sync(self, data_only: bool, chunks: Collection[int] | None = None) -> None:
-        """The files that have these chunks, or all."""
+        """Sync the files that contain these chunks, or all files."""
         for fd in sorted({self._locate(index * CHUNK_BYTES)[0] for index in chunks}) if chunks else self._fds:
             (self._files.fdatasync if data_only else self._files.fsync)(fd)
 
     def write_back(self, offset: int, size: int) -> None:
-        """Start writing a range, so that a later sync waits less."""
+        """Start the write-back of a range, so that a later sync is faster."""
         while size > 0:
             fd, at, left = self._locate(offset)
             self._files.sync_file_range(fd, at, min(size, left))
             offset, size = offset + left, size - left
 
     def part(self, path: Path, size: int, offset: int) -> Path | None:
-        """The file that begins with just these bytes, of an artifact that is staged at `path`."""
+        """Return the part for exactly this range of the artifact that is staged at `path`."""
         paths = zip(_paths(path, self.parts), self.parts, strict=True)
         return next((each for each, part in paths if (part.begin, part.size) == (offset, size)), None)
 
     def files_by_chunks(self, total: int) -> list[tuple[int, int]]:
-        """First chunk and count of each file that has nothing but one file of a user: the parts, else the whole."""
+        """Return (first chunk, chunk count) for each part, or for the whole artifact if it has no parts."""
         runs = [(part.begin // CHUNK_BYTES, chunk_count(part.end - part.begin)) for part in self.parts]
         return runs or [(0, total)]
 
     def replace(self, path: Path, begin: int, temp_file: Path, fd: int) -> None:
-        """Put a draft, synced, in the place of one of these files. Raises OSError; then the old one stays."""
+        """Sync a temp file and rename it over one of the data files. Raises OSError, and then keeps the old file."""
         old = self._locate(begin)[0]
         self._direct[old].end()
         size = self._files.fstat(old).st_size
@@ -161,10 +163,10 @@ class StagedBytes:
         _allocate(self._files, fd, size, [(0, size)])
         self._files.fsync(fd)
         self._files.rename(temp_file, (path, *_paths(path, self.parts))[self._fds.index(old)])
-        os.dup2(fd, old, inheritable=False)  # who reads meanwhile has the one or the other, never a closed descriptor
+        os.dup2(fd, old, inheritable=False)  # concurrent readers never see a closed descriptor
 
     def locate(self, offset: int) -> tuple[int, int, int]:
-        """For a reader: the file that has this byte, where it has it, and how many bytes follow there."""
+        """For reading: return the descriptor for an offset, the position in that file, and the bytes that follow."""
         fd, at, left = self._locate(offset)
         self._direct[fd].end()
         return fd, at, left
@@ -179,7 +181,7 @@ class StagedBytes:
 
 
 def allocate(files: FileLayer, path: Path, record: Record) -> None:
-    """Make the files of an artifact, with all their blocks. Raises OSError; then nothing is left of them."""
+    """Create and preallocate an artifact's data files. Raises OSError, and then leaves none of them."""
     parts = parts_of(record)
     borders = [0, *(border for part in parts for border in (part.begin, part.end)), record.size]
     wanted = [(path, record.size, list(zip(borders[::2], borders[1::2], strict=True)))]
@@ -210,12 +212,12 @@ def _allocate(files: FileLayer, fd: int, size: int, ranges: list[tuple[int, int]
             return
     except OSError as error:
         if error.errno not in CANNOT:
-            raise  # else this file system cannot reserve: the room still counts it
+            raise  # otherwise preallocation is unsupported, and the file is only extended
     files.ftruncate(fd, size)
 
 
 def are_there(files: FileLayer, path: Path, record: Record) -> bool:
-    """Whether each part has its size, and no other name."""
+    """Return whether every part has its full size and no other hard link."""
     for each, part in zip(_paths(path, parts := parts_of(record)), parts, strict=True):
         status = entry_status(files, each)
         if status is None or status.st_nlink != 1 or status.st_size != part.end - part.begin:
@@ -224,7 +226,7 @@ def are_there(files: FileLayer, path: Path, record: Record) -> bool:
 
 
 def remove_parts(files: FileLayer, path: Path, count: int = 0) -> None:
-    """All there are; `count`: of so many some may have gone into a folder."""
+    """Delete all parts. Among the first `count`, some may be missing because they were moved into a directory."""
     number = 0
     while remove_if_there(files, path.with_name(f"{path.name}.part{number}")) or number < count:
         number += 1

@@ -1,11 +1,11 @@
-"""Staging: bytes on their way in, under the digest they must have, where nobody looks for artifacts.
+"""The staging directory, which holds incoming content until it is published.
 
-`.spore/staging/<node>/` holds, for a digest in hex: the bytes (`<hex>`, of full size from the beginning when there is
-more than one chunk), the chunk list (`.leaves`), the chunk map (`.map`), hints (`.hints`), and drafts of our own copies
-and of guesses (`draft-<n>`), which mean nothing after a restart. One process per folder: the agent's lock sees to that.
+For each digest, `.spore/staging/<node>/` has the data (`<hex>`, preallocated if it has several chunks), the chunk list
+(`.leaves`), the chunk map (`.map`) and hints (`.hints`). Temp files (`draft-<n>`) are discarded after a restart. The
+agent's lock ensures that only one process uses the directory.
 
-A file of bytes is never believed for its name: a small one is hashed again, a large one has a map. A new file of bytes
-is made only after a stale map of the same name is durably gone, so that a map never speaks of another file.
+A file's name never proves its content: a small file is hashed again, and a large one has a map. A data file is created
+only after any stale map of the same name is durably deleted, so a map never describes another file.
 """
 
 from __future__ import annotations
@@ -31,17 +31,17 @@ from storage.blobstore.staged_bytes import StagedBytes, allocate, are_there, rem
 from storage.errors import NotReservedError, StoreError, WrongBytesError, sentences
 from storage.files import FileLayer
 
-STALE_SECONDS = 7 * 86_400  # a transfer that nobody took up again for a week will be asked for anew
-QUIET_SECONDS = 600  # under pressure, leftovers go earlier; what came within ten minutes may await publication
-OPEN_COMPLETE_MAX = 64  # complete partials kept open for publication: a descriptor or two each
+STALE_SECONDS = 7 * 86_400  # a transfer that was not resumed for a week starts over
+QUIET_SECONDS = 600  # when space is short, only newer leftovers are kept: they may be awaiting publication
+OPEN_COMPLETE_MAX = 64  # complete partials kept open for publication, with one or two descriptors each
 SIDECARS = ("map", "leaves", "hints")
-NOTHING_MISSING = (ChunkRange(0, 0),)  # an empty tuple would mean "all of it"
+NOTHING_MISSING = (ChunkRange(0, 0),)  # an empty tuple would mean that everything is missing
 HEX = re.compile(r"[0-9a-f]{64}")
 
 
 @dataclass(slots=True)
 class _Group:
-    """All files of one digest in staging, as a sweep sees them."""
+    """All staging files of one digest."""
 
     digest: Digest
     size_bytes: int = 0
@@ -51,10 +51,10 @@ class _Group:
 
 @dataclass(frozen=True, slots=True)
 class Reservation:
-    """The answer to a reservation, aligned with its parcels and with `protocol.events.Reserved`.
+    """The result of a reservation, with one entry per offer item, as in `protocol.events.Reserved`.
 
-    `missing[i]`: stripes still to come, empty for all, `NOTHING_MISSING` when every chunk is in staging already.
-    `refused[i]`: "" or why there is no room.
+    `missing[i]` has the chunk ranges to send: empty for all, `NOTHING_MISSING` for none. `refused[i]` is "" or the
+    reason for the rejection.
     """
 
     missing: tuple[tuple[ChunkRange, ...], ...]
@@ -62,30 +62,30 @@ class Reservation:
 
 
 class Staging:
-    """The staging folder of one node. Thread-safe."""
+    """The staging directory of one node. Thread-safe."""
 
     def __init__(
         self, folder: Path, files: FileLayer, reuse: Callable[[ChunkedPartial], int] = lambda partial: 0
     ) -> None:
-        """`reuse` copies into a partial what lies here already (see reuse.py)."""
+        """`reuse` copies locally stored chunks into a partial (see reuse.py)."""
         self._folder = folder
         self._files = files
         self._reuse = reuse
         self._lock = threading.RLock()
         self._open: dict[Digest, ChunkedPartial] = {}
         self._complete: OrderedDict[Digest, None] = OrderedDict()
-        self._small: dict[Digest, tuple[Path, os.stat_result]] = {}  # written, or recognised, in this life
-        self._left_over: set[str] = set(files.listdir(folder))  # what an earlier life left, or a failed write
+        self._small: dict[Digest, tuple[Path, os.stat_result]] = {}  # written or verified in this run
+        self._left_over: set[str] = set(files.listdir(folder))  # files from a previous run
         self._temp_files = itertools.count()
         self._staged_bytes = sum(group.size_bytes for group in self._groups())
-        self._maps_unlinked = True  # the life before us may have; a stale map must be durably gone before its file
+        self._maps_unlinked = True  # the previous run may have unlinked a map without syncing the directory
 
     def path(self, digest: Digest) -> Path:
         small = self._small.get(digest)
         return self._folder / digest.hex() if small is None else small[0]
 
     def temp_file(self) -> Path:
-        """A fresh path for a copy of our own making; whatever stands there from an earlier life is removed."""
+        """Return a fresh temp path, after removing any file that a previous run left there."""
         with self._lock:
             path = self._folder / f"draft-{next(self._temp_files)}"
             with sentences("clear an old draft in staging"):
@@ -93,12 +93,12 @@ class Staging:
             return path
 
     def is_allocated(self, record: Record) -> bool:
-        """Whether the blocks of an artifact of several chunks are on the disk already. Raises WrongBytesError."""
+        """Return whether a multi-chunk artifact is already preallocated. Raises WrongBytesError."""
         with self._lock, sentences(f"look for {record.name} in staging"):
             return record.digest in self._open or self._usable(record)
 
     def allocate(self, record: Record) -> None:
-        """Make the file of bytes at full size, with its blocks, unless it is there. Small artifacts need none."""
+        """Preallocate the data file of a multi-chunk artifact, unless it exists."""
         if chunk_count(record.size) <= 1:
             return
         with self._lock, sentences(f"allocate {record.size} bytes for {record.name}"):
@@ -106,8 +106,7 @@ class Staging:
                 self._create(record)
 
     def partial(self, record: Record) -> Partial:
-        """The partial of a record whose room was reserved. Raises NotReservedError, WrongBytesError or
-        StorageFailedError."""
+        """Open the partial of a reserved record. Raises NotReservedError, WrongBytesError or StorageFailedError."""
         if chunk_count(record.size) <= 1:
             return SmallPartial(
                 record, self.here, lambda small, chunk: self.arrive_small([(small, chunk)], strict=True)
@@ -134,7 +133,7 @@ class Staging:
             return partial
 
     def reading(self, digest: Digest) -> ChunkedPartial | None:
-        """The partial of an artifact that is on its way in now, to read what is verified of it; close it when done."""
+        """Return the partial of an artifact that is being received, for reading. The caller closes it."""
         with self._lock:
             partial = self._open.get(digest)
             if partial is not None:
@@ -144,25 +143,25 @@ class Staging:
 
     @contextmanager
     def keeping(self, partial: ChunkedPartial) -> Iterator[bool]:
-        """Whether the files under its digest are still this partial's; that does not change while this is entered."""
+        """Yield whether this partial still owns its digest's files. That cannot change inside the block."""
         with self._lock:
             yield self._open.get(partial.record.digest) is partial
 
     def is_busy(self) -> bool:
-        """Whether an artifact of several chunks is arriving."""
+        """Return whether a multi-chunk artifact is being received."""
         with self._lock:
             return any(not partial.complete for partial in self._open.values())
 
     def unpacked(self, digest: Digest) -> TreeMaker | None:
-        """What was made of a folder while its bytes came. It is the caller's from then on."""
+        """Hand over the files that were extracted while a directory artifact was received."""
         with self._lock:
             partial = self._open.get(digest)
         return partial.unpacking.taken() if partial is not None and partial.unpacking is not None else None
 
     def arrive_small(self, items: list[tuple[Record, Chunk]], strict: bool = False) -> list[tuple[Record, str]]:
-        """Verify small artifacts and write them, without a sync each: publication does that for all at once.
+        """Verify and write small artifacts without syncing; publication syncs them together.
 
-        Returns what failed, with the reason. `strict` raises the first failure instead.
+        Return the failures with their reasons, or with `strict` raise the first failure.
         """
         failed: list[tuple[Record, str]] = []
         with self._lock:
@@ -176,9 +175,10 @@ class Staging:
         return failed
 
     def here(self, record: Record) -> bool:
-        """Whether all bytes of a record stand verified in staging."""
+        """Return whether a record's content is complete and verified in staging."""
         if chunk_count(record.size) <= 1:
-            if not self._is_left_over(record):  # no lock, here and below: the next batch has it while it is written
+            # lock-free here and below, because the next batch holds the lock while it writes
+            if not self._is_left_over(record):
                 return record.digest in self._small
             with self._lock:
                 return record.digest in self._small or self._recognise_small(record)
@@ -192,18 +192,18 @@ class Staging:
             partial.close()
 
     def small_status(self, digest: Digest) -> os.stat_result | None:
-        """How a small artifact's file looked when it was written or recognised: nobody but us touches it."""
+        """Return the cached stat of a small artifact's file, which only spore modifies."""
         small = self._small.get(digest)
         return None if small is None else small[1]
 
     def _is_left_over(self, record: Record) -> bool:
-        """Whether a file of this name may stand here although it was not written, whole, in this life."""
+        """Return whether a previous run may have left a file for this record."""
         return record.digest.hex() in self._left_over
 
     def forget(self, digest: Digest) -> None:
-        """Remove everything of a digest: it was published, or is not wanted. Open users keep their descriptors."""
+        """Delete all staging files of a digest. Open descriptors remain valid."""
         if (small := self._small.get(digest)) and digest not in self._open:
-            try:  # the file first: while it is known, nobody writes it anew
+            try:  # delete the file first: while the entry exists, no thread writes the file again
                 remove_if_there(self._files, small[0])
             finally:
                 self._small.pop(digest, None)
@@ -224,7 +224,7 @@ class Staging:
             remove_if_there(self._files, path)
 
     def leaves(self, record: Record) -> tuple[Digest, ...] | None:
-        """The chunk list that came with a staged artifact; None for small ones and for what is not here."""
+        """Return a staged artifact's chunk list; None if the artifact is small or not staged."""
         try:
             partial = self.partial(record)
         except StoreError:
@@ -235,7 +235,7 @@ class Staging:
             partial.close()
 
     def distrust(self, digest: Digest) -> None:
-        """A sync of these bytes failed: what was not marked before counts as missing, a small artifact wholly."""
+        """After a failed sync, count the unmarked chunks, or the whole small artifact, as missing."""
         with self._lock:
             partial = self._open.get(digest)
             if partial:
@@ -250,11 +250,11 @@ class Staging:
 
     @property
     def staged_bytes(self) -> int:
-        """Bytes allocated for artifacts of several chunks; the small ones come and go within a second."""
+        """The bytes allocated for multi-chunk artifacts. Small ones leave staging within a second."""
         return self._staged_bytes
 
     def sweep(self, now_seconds: float, starting: bool = True) -> int:
-        """Remove drafts of an earlier life (when `starting`) and partials nobody resumed for a week; bytes freed."""
+        """Delete partials that were idle for a week and, when `starting`, old temp files. Return the bytes freed."""
         with self._lock, sentences("sweep staging"):
             if starting:
                 self._remove_temp_files()
@@ -262,13 +262,13 @@ class Staging:
             return self._remove(stale, need_bytes=None)
 
     def make_space(self, need_bytes: int, now_seconds: float) -> int:
-        """Under pressure: remove the oldest leftovers that nobody uses until `need_bytes` are free; bytes freed."""
+        """Delete the oldest unused partials until `need_bytes` are freed. Return the bytes freed."""
         with self._lock, sentences("make room in staging"):
             quiet = [g for g in self._groups() if now_seconds - g.newest_seconds > QUIET_SECONDS]
             return self._remove(quiet, need_bytes)
 
     def close(self) -> None:
-        """Mark what is open and close what nobody uses; called when the agent stops."""
+        """Persist the chunk maps and close the unused partials, at shutdown."""
         with self._lock:
             for digest, partial in list(self._open.items()):
                 with suppress(StoreError):
@@ -283,9 +283,9 @@ class Staging:
             if partial.users:
                 return
             if self._open.get(digest) is not partial:
-                partial.release()  # it was published, and forgotten here, while somebody still had it open
+                partial.release()  # it was published and forgotten while still open
             elif partial.complete:
-                self._complete[digest] = None  # publication comes next and needs no second look at it
+                self._complete[digest] = None  # stays open, so that publication need not load it again
                 while len(self._complete) > OPEN_COMPLETE_MAX:
                     self._release(next(iter(self._complete)))
             else:
@@ -296,7 +296,7 @@ class Staging:
         self._open.pop(digest).release()
 
     def _usable(self, record: Record) -> bool:
-        """Whether the file of bytes is there, of full size, and nobody else's under a second name."""
+        """Return whether the data file exists, has its full size and has no other hard link."""
         status = entry_status(self._files, self.path(record.digest))
         if status is None or status.st_nlink != 1:
             return False
@@ -333,9 +333,9 @@ class Staging:
                 self._files.close(fd)
 
     def _create_small(self, path: Path, mode: int) -> int:
-        """A new file; what an earlier life left there makes way (rarely, so it is not looked for each time).
+        """Create a file, replacing a rare leftover from a previous run.
 
-        It is made with the mode it is published with, where the umask lets us: that saves three calls for each.
+        Using the final mode right away saves three system calls per file, if the umask allows it.
         """
         flags = os.O_RDWR | os.O_CREAT | os.O_EXCL
         try:
@@ -345,7 +345,7 @@ class Staging:
             return self._files.open(path, flags, mode)
 
     def _recognise_small(self, record: Record) -> bool:
-        """Hash a small file that an earlier life left; one with a second name may be published and is not ours."""
+        """Hash a small file from a previous run. A file with another hard link may be published, so it is not used."""
         path = self.path(record.digest)
         status = entry_status(self._files, path)
         if status is None or status.st_nlink != 1 or status.st_size != record.size:
@@ -362,10 +362,10 @@ class Staging:
                 remove_if_there(self._files, self._folder / name)
         for group in self._groups():
             if not any(path.name == group.digest.hex() for path in group.paths):
-                self._remove([group], need_bytes=None)  # a map or list whose bytes are gone
+                self._remove([group], need_bytes=None)  # sidecars without a data file
 
     def _groups(self) -> list[_Group]:
-        """The digests in staging, the longest untouched first."""
+        """Return the staged digests, least recently modified first."""
         groups: dict[str, _Group] = {}
         for name in self._files.listdir(self._folder):
             stem = name.partition(".")[0]
@@ -389,6 +389,6 @@ class Staging:
 
 
 def _is_of(record: Record, content: Chunk) -> bool:
-    """Whether these bytes, one chunk at most, are those of the record's digest."""
+    """Return whether content of at most one chunk matches the record's digest."""
     leaves = [chunk_digest(content)] if len(content) else []
     return root_digest(record.size, leaves) == record.digest

@@ -1,8 +1,8 @@
-"""A store: the folder `.spore/` below a root, its UUID, and the paths of everything in it.
+"""A store: the `.spore/` directory below a root, with its UUID and its paths.
 
-A root shared by an NFS group is one store: whichever member comes first writes the UUID, by linking a complete file
-to its name, so that two members that start together agree on one. Folders that hold a node's own work carry its
-name; `versions/` of a shared store tells its files apart by a suffix, since each member removes only its own.
+Nodes that share a root share one store. The first node writes the UUID by linking a complete file into place, so nodes
+that start together agree on it. Per-node directories, and the files in a shared `versions/`, carry the node's name,
+because each node removes only its own files.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from storage.blobstore.safe_paths import ensure_folder, remove_if_there
 from storage.errors import StoreRejectedError, failure
 from storage.files import FileLayer
 
-STORE_FILE_BYTES_MAX = 64  # a UUID in text is 36 bytes and a line end; anything longer is not ours
+STORE_FILE_BYTES_MAX = 64  # a UUID is 36 characters and a newline
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,8 +33,7 @@ class Health:
 
 @dataclass(slots=True)
 class Store:
-    """An opened store; made by `open_store`, read by everything that touches the root. `shared` turns true, once, when
-    it is found that others use the root as well."""
+    """An open store, created by `open_store`. `shared` becomes true when another node is found to use the root."""
 
     root: Path
     node: NodeId
@@ -59,19 +58,19 @@ class Store:
         return self.own / "claims"
 
     def private_path(self, digest: Digest) -> str:
-        """Where a private version of a digest lies, relative to the root."""
+        """Return the path of a digest's private copy, relative to the root."""
         suffix = f".{self.node}" if self.shared else ""
         return f"{OWN_FOLDER}/versions/{digest.hex()}{suffix}"
 
     def present(self, files: FileLayer) -> bool:
-        """Whether the root still shows this very store. A mount that is away, or fails, says nothing of its files."""
+        """Return whether the root still holds this store. If not, a missing file does not mean that it was deleted."""
         try:
             return _read_id(files, self.own / "store") == self.uuid
         except (OSError, StoreRejectedError):
             return False
 
     def trouble(self, files: FileLayer) -> str:
-        """Why nothing can be written here now, in a sentence; "" when all seems well. Costs a few system calls."""
+        """Return why the store is not writable, or "". Makes a few system calls."""
         return self.health(files).trouble
 
     def health(self, files: FileLayer) -> Health:
@@ -96,7 +95,7 @@ class Store:
 
 
 def open_store(root: Path, node: NodeId, files: FileLayer, shared: bool = False) -> Store:
-    """Open or create the store of a root. Raises StoreRejectedError with a sentence that says what to do."""
+    """Open or create the store of a root. Raises StoreRejectedError."""
     check_node(node)
     own = root / OWN_FOLDER
     try:
@@ -121,7 +120,7 @@ def _ensure_real_folder(files: FileLayer, folder: Path) -> None:
 
 
 def _store_id(files: FileLayer, own: Path, node: NodeId) -> StoreId:
-    """Read the UUID, or write one: the file gets its name only when it is complete and durable."""
+    """Read the UUID, or create it atomically and durably."""
     path = own / "store"
     temp_file = own / f"store.{node}.new"
     try:
@@ -132,9 +131,9 @@ def _store_id(files: FileLayer, own: Path, node: NodeId) -> StoreId:
     try:
         files.link(temp_file, path)
     except FileExistsError:
-        pass  # another member of the group was first; its UUID counts
+        pass  # another node was first, so its UUID is used
     except OSError:
-        files.rename(temp_file, path)  # a file system without links is not shared by several members
+        files.rename(temp_file, path)  # a file system without hard links is not shared by several nodes
     remove_if_there(files, temp_file)
     files.fsync_dir(own)
     return _read_id(files, path)

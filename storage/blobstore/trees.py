@@ -1,9 +1,11 @@
-"""Folders that are artifacts, as they lie in our store.
+"""Manages the directory artifacts in the store. `.spore/folders/` contains:
 
-`.spore/folders/` has, for a digest in hex: a folder without a path of its own (`<hex>/`); second names of the files of
-one that its user made, until they are sent (`<hex>+<node>+<time>/`); the listing (`<hex>.json`), which tells the modes
-where the file system keeps none; and drafts (`draft-<node>-<n>`), which mean nothing after a restart. The place of a
-folder has a path that ends in "/", and `Tree.mark` where that of a file has its inode.
+- `<hex>/`: a private copy.
+- `<hex>+<node>+<time>/`: hard links to the files of a user's directory, kept until it is replicated.
+- `<hex>.json`: the listing, which preserves modes on file systems that have none.
+- `draft-<node>-<n>`: temp directories, discarded after a restart.
+
+A directory's location has a path that ends in "/", and `Tree.mark` in place of the inode.
 """
 
 from __future__ import annotations
@@ -34,9 +36,9 @@ from storage.blobstore.store import Store
 from storage.errors import BlobChangedError, StorageFailedError, StoreError, WrongBytesError, failure, sentences
 from storage.files import FileLayer
 
-OPENED_MAX = 2  # folders whose listing stays in memory: 20 MB for one of 100,000 files
-OPENED_SECONDS = 10.0  # pieces of one artifact are asked for one after the other
-ORPHAN_SECONDS = 600.0  # what was named within ten minutes may still be on its way to the manifest
+OPENED_MAX = 2  # cached listings; one with 100,000 files takes 20 MB
+OPENED_SECONDS = 10.0  # requests for the ranges of one artifact arrive in quick succession
+ORPHAN_SECONDS = 600.0  # a newer directory may not be committed to the manifest yet
 _DIGEST = re.compile(r"[0-9a-f]{64}(?![0-9a-f])")
 
 
@@ -48,8 +50,10 @@ class _Opened(NamedTuple):
 
 
 class Trees:
-    """Opens, compares and removes folders. Thread-safe. `withdraw(place, why)` is told when one proves to be another,
-    and `recognised(place, now)` when one with other times has the same bytes."""
+    """Opens, revalidates and removes directories. Thread-safe.
+
+    `withdraw(place, why)` is called when the content differs, and `recognised(place, now)` when only the stat does.
+    """
 
     def __init__(self, store: Store, files: FileLayer, places: Places) -> None:
         self.store = store
@@ -58,7 +62,8 @@ class Trees:
         self.withdraw: Callable[[Place, str], None] = lambda place, why: None
         self.recognised: Callable[[Place, Place], None] = lambda place, now: None
         self._lock = threading.Lock()
-        self._opening = tuple(threading.RLock() for _ in range(OPENED_MAX))  # many ask at once for what one has to read
+        # concurrent requests share one directory scan
+        self._opening = tuple(threading.RLock() for _ in range(OPENED_MAX))
         self._opened: OrderedDict[str, _Opened] = OrderedDict()
         self._temp_files = itertools.count()
 
@@ -67,12 +72,12 @@ class Trees:
         return self.store.own / "folders"
 
     def private_path(self, digest: Digest) -> str:
-        """Where a folder without a path of its own lies, relative to the root."""
+        """Return the path of a directory's private copy, relative to the root."""
         suffix = f".{self.store.node}" if self.store.shared else ""
         return f"{OWN_FOLDER}/folders/{digest.hex()}{suffix}/"
 
     def temp_file(self) -> Path:
-        """A fresh path for a folder that is being made."""
+        """Return a fresh path for a temp directory."""
         with suppress(FileExistsError):
             self.files.mkdir(self.folder)
             self.files.fsync_dir(self.store.own)
@@ -81,15 +86,14 @@ class Trees:
         return path
 
     def discard(self, temp_file: Path) -> None:
-        """Remove a draft if it is there. One that cannot be removed means nothing, and the next start clears it."""
+        """Remove a temp directory, ignoring errors: the next start removes leftovers."""
         with suppress(OSError):
             remove_tree(temp_file)
 
-    # What lies here
+    # Reading
 
     def open(self, place: Place) -> FolderBlob | None:
-        """The archive of the folder at a place, if it is what it was. One that has other files withdraws it; where only
-        their times differ, all are read."""
+        """Open a directory as an archive. If its stat changed, hash it, and withdraw it if its content differs."""
         opened = self._lately(place)
         if opened is None:
             with self._opening[hash(place.path) % OPENED_MAX]:
@@ -109,7 +113,7 @@ class Trees:
             self.withdraw(place, f"{place.path} is not there any more")
             return None
         except OSError:
-            return None  # it may well be readable again: nothing is withdrawn for a passing failure
+            return None  # the failure may be transient, so the location is not withdrawn
         with self._lock:
             known = self._opened.get(place.path)
         same_files = known is not None and known.place.digest == place.digest and known.tree.mark == tree.mark
@@ -134,7 +138,7 @@ class Trees:
         return found
 
     def seen(self, place: Place, tree: Tree, layout: Layout) -> None:
-        """What stands at a place now: it will be asked for in a moment."""
+        """Cache a directory's listing, because requests for it will follow."""
         self._keep(_Opened(place, tree, layout, time.monotonic()))
 
     def _keep(self, opened: _Opened) -> None:
@@ -149,20 +153,22 @@ class Trees:
         return FolderBlob(opened.place, folder, opened.tree, opened.layout, self._forget, from_disk)
 
     def _forget(self, place: Place, why: str) -> None:
-        """A file changed while it was served: the next look decides what the folder is now."""
+        """Revalidate a directory in which a file changed while it was served."""
         with self._lock:
             self._opened.pop(place.path, None)
         self.open(place)
 
     def forget_opened(self, age_seconds: float = OPENED_SECONDS) -> None:
-        """Give back the memory of listings that nobody has asked for lately."""
+        """Drop the cached listings that are older than `age_seconds`."""
         with self._lock:
             for path in [p for p, o in self._opened.items() if time.monotonic() - o.at > age_seconds]:
                 del self._opened[path]
 
     def proved(self, place: Place, pace: Pace | None = None) -> Place | None:
-        """The place as its folder is now, after all of it was read from the disk; None when it is gone or has other
-        files. Raises StorageFailedError, and WrongBytesError for damage."""
+        """Hash a directory from disk and return its current location; None if it is missing or was modified.
+
+        Raises StorageFailedError, or WrongBytesError if it is corrupt.
+        """
         opened = self._open(place)
         if opened is None:
             return None
@@ -175,8 +181,7 @@ class Trees:
         return opened.place
 
     def hash(self, folder: Path, tree: Tree, layout: Layout) -> Hashed:
-        """The digests of a folder of which nobody knows yet. Raises BlobChangedError when a file in it changes
-        meanwhile."""
+        """Hash a directory that has no location yet. Raises BlobChangedError if a file changes meanwhile."""
         nowhere = Place("", bytes(32), 0, 0, 0, 0)
         return hash_blob(FolderBlob(nowhere, folder, tree, layout, lambda place, why: None))
 
@@ -188,7 +193,7 @@ class Trees:
         return Place(relpath, digest, tree.device, tree.mark, size, tree.mtime_ns, private)
 
     def existing(self, digest: Digest, size: int) -> Place | None:
-        """The folder of this digest that has no path of its own, if it is there and is what it says."""
+        """Return the private copy of a digest if it exists and is intact."""
         relpath = self.private_path(digest)
         known = self.places.at(relpath)
         if known is None or known.digest != digest:
@@ -196,7 +201,7 @@ class Trees:
                 known = self.place_at(relpath, digest, size, read_tree(self.store.root / relpath))
             except OSError:
                 return None
-            known = replace(known, inode=0)  # an earlier life left it: all of it is read
+            known = replace(known, inode=0)  # left by a previous run: force a full hash
         opened = self._open(known)
         if opened is not None:
             self.places.remember(opened.place)
@@ -205,7 +210,7 @@ class Trees:
     # Listings
 
     def save_listing(self, digest: Digest, listing: Listing) -> None:
-        """Keep it, durably after the next sync of the folder."""
+        """Save a listing. It is durable after the next sync of `folder`."""
         path, temp_file = self.folder / f"{digest.hex()}.json", self.folder / f"draft-{self.store.node}-listing"
         with self._lock:
             remove_if_there(self.files, temp_file)
@@ -218,7 +223,7 @@ class Trees:
             self.files.rename(temp_file, path)
 
     def is_rest_of(self, digest: Digest, tree: Tree) -> bool:
-        """Whether a folder has nothing but files of a version that lay here, and not all of them."""
+        """Return whether a directory contains a proper subset of the files of a version that was stored here."""
         try:
             listing = Listing.decode((self.folder / f"{digest.hex()}.json").read_bytes())
         except (OSError, InvalidListingError):
@@ -229,10 +234,10 @@ class Trees:
     def _layout(self, digest: Digest, tree: Tree) -> Layout:
         return layout_of(self.folder / f"{digest.hex()}.json", tree)
 
-    # What goes
+    # Removing
 
     def remove(self, place: Place, keep: Callable[[Path, Path], object] | None = None) -> None:
-        """Remove a folder of ours, if nobody changed anything in it. It vanishes whole. Raises StoreError.
+        """Atomically remove an unmodified directory. Raises StoreError.
 
         `keep` gets the detached directory and its listing file, and may move the directory to the trash.
         """
@@ -248,8 +253,8 @@ class Trees:
             self.files.rename(folder, temp_file)
             try:
                 _require_ours(place, temp_file)
-            except (StoreError, OSError):  # somebody wrote to it in the same moment, or it cannot be read
-                self.files.rename(temp_file, folder)  # over an empty folder at worst
+            except (StoreError, OSError):  # it was modified concurrently, or is unreadable
+                self.files.rename(temp_file, folder)  # at worst this replaces an empty directory
                 raise
             self.files.fsync_dir(folder.parent)
         if keep is not None:
@@ -257,7 +262,7 @@ class Trees:
         self.discard(temp_file)
 
     def set_aside(self, place: Place) -> str:
-        """Move a damaged folder to `.spore/quarantine/`, whole; what became of it, in a sentence."""
+        """Move a corrupt directory to `.spore/quarantine/`, and return a message."""
         why = f"{place.path} is damaged: its bytes are not those of its digest"
         aside = self.store.own / "quarantine"
         try:
@@ -272,13 +277,14 @@ class Trees:
         return f"{why}; it was moved to {OWN_FOLDER}/quarantine"
 
     def held(self) -> tuple[str, ...]:
-        """The folders of second names that we keep."""
+        """Return the paths of this node's directories of hard links."""
         names = self._names()
         return tuple(f"{OWN_FOLDER}/folders/{name}/" for name in names if f"+{self.store.node}+" in name)
 
     def unrecorded(self) -> tuple[Place, ...]:
-        """Folders that made room for newer ones just before a crash: the manifest still says that they lie where those
-        lie now."""
+        """Return directories that were displaced just before a crash, which the manifest still lists at their old
+        paths.
+        """
         found = []
         for name in self._names():
             digest = bytes.fromhex(name[:64]) if _DIGEST.match(name) and not name.endswith(".json") else b""
@@ -295,9 +301,9 @@ class Trees:
             return False
 
     def sweep(self, keep: Collection[str] | None) -> None:
-        """At a start: remove drafts and, where `keep` has the paths that the log names, what nothing speaks of.
+        """At startup, delete temp directories and, if `keep` has the WAL's paths, orphaned directories and listings.
 
-        Where the manifest names none of all that lie here, it was just rebuilt, or is empty: then it proves nothing.
+        Orphans are kept if the manifest lists none of the directories, because it may have just been rebuilt.
         """
         names = self._names()
         for name in names:
@@ -314,11 +320,11 @@ class Trees:
                     self._clear(name)
 
     def _needs_listing(self, digest: Digest) -> bool:
-        """A version that lies elsewhere only may have left a part of itself here (see `is_rest_of`)."""
+        """Keep the listing of every known version, because `is_rest_of` needs it even without a local copy."""
         return bool(self.places.of(digest)) or self.places.is_recorded(digest)
 
     def _is_ours(self, name: str) -> bool:
-        """In a shared store the folders of other members bear other suffixes and are left alone."""
+        """In a shared store, other nodes' directories have other suffixes."""
         digest = bytes.fromhex(name[:64])
         return self.private_path(digest).endswith(f"/{name}/") or f"+{self.store.node}+" in name
 
@@ -337,8 +343,10 @@ class Trees:
 
 
 def _require_ours(place: Place, folder: Path) -> None:
-    """Raises StoreError when a user has changed anything in a folder that we made, and OSError. One of second names
-    keeps nothing for its user: what was written to a file since has the user's own name."""
+    """Raise StoreError if a user modified the directory. Raises OSError.
+
+    A directory of hard links may always be removed, because the user has other links to its files.
+    """
     if is_held(place.path):
         os.stat(folder)
         return
@@ -348,7 +356,7 @@ def _require_ours(place: Place, folder: Path) -> None:
 
 
 def layout_of(kept: Path, tree: Tree) -> Layout:
-    """That of the listing which was kept in a file, if the folder has just these files; else what the folder says."""
+    """Return the layout from a saved listing if it has the same files as `tree`, else from the tree itself."""
     with suppress(OSError, InvalidListingError):
         listing = Listing.decode(kept.read_bytes())
         if without_modes(listing) == without_modes(tree.listing):
@@ -357,9 +365,9 @@ def layout_of(kept: Path, tree: Tree) -> Layout:
 
 
 def hash_blob(blob: FolderBlob, pace: Pace | None = None) -> Hashed:
-    """The digests of an archive, in one pass over its files."""
+    """Hash an archive in one pass over its files."""
     in_order = blob.from_disk or pace is not None
-    if not in_order and blob.size >= len(blob.layout.contents) * CHUNK_BYTES:  # small files gain nothing
+    if not in_order and blob.size >= len(blob.layout.contents) * CHUNK_BYTES:  # threads do not help with small files
         return finish(hashed_in_turns(read_by(blob.read_into)))
     hasher, buffer = Hasher(), memoryview(bytearray(CHUNK_BYTES))
     while count := blob.read_into(buffer, hasher.size):
@@ -370,5 +378,5 @@ def hash_blob(blob: FolderBlob, pace: Pace | None = None) -> Hashed:
 
 
 def without_modes(listing: Listing) -> list[tuple[str, int, str, str]]:
-    """What a file system shows of a folder even where it keeps no modes."""
+    """Return a listing's entries without their modes, which some file systems do not keep."""
     return [(entry.path, entry.size, entry.type, entry.target) for entry in listing.entries]

@@ -1,8 +1,8 @@
-"""A folder on its way in: its small files are made while the rest of its bytes is still to come.
+"""Extracts the small files of a directory artifact while its other chunks are still arriving.
 
-The listing stands at the end of the archive and is asked for first. From then on each chunk that arrives gives the
-files that stand whole in it; those that cross a border, and large ones, are made at publication. Staging keeps all
-bytes until then, so what was made here may be thrown away at any time.
+The listing at the end of the archive is requested first. After that, each chunk yields the files that it contains
+completely. Files that cross a chunk boundary are extracted at publication. Staging keeps all data until then, so the
+extracted files may be discarded at any time.
 """
 
 from __future__ import annotations
@@ -31,26 +31,26 @@ class Unpacking:
         self._trees, self._space, self._record = trees, space, record
         self._staged, self._lacking = staged, lacking
         self._changed = threading.Condition()
-        self._busy = 0  # threads that make files now
+        self._busy = 0  # threads that are extracting
         self._maker: TreeMaker | None = None
-        self.layout: Layout | None = None  # once the listing has come
+        self.layout: Layout | None = None  # set once the listing has arrived
         self._ended = self._failed = False
         last = chunk_count(record.size) - 1
-        self._listing = ChunkRange(last, 1)  # where it stands, as far as that is known
+        self._listing = ChunkRange(last, 1)  # the listing's chunks, as far as known
 
     def wanted(self) -> tuple[ChunkRange, ...]:
-        """The chunks to ask for first: those of the listing that are not here."""
+        """Return the missing chunks of the listing, which should be fetched first."""
         with self._changed:
             if self._ended or self._maker is not None:
                 return ()
             try:
                 return self._lacking(self._listing) or self._find()
             except (StoreError, OSError):
-                self._ended = True  # publication says what is wrong
+                self._ended = True  # publication reports the error
                 return ()
 
     def on_chunk(self, index: int, chunk: memoryview) -> None:
-        """It was verified, and is in staging."""
+        """Extract the files of a chunk that was verified and written to staging."""
         with self._changed:
             maker = self._maker
             self._busy += maker is not None
@@ -61,7 +61,7 @@ class Unpacking:
             maker.take(chunk, index * CHUNK_BYTES)
             failed = False
         except (StoreError, OSError):
-            pass  # publication makes all of it anew, or says what is wrong
+            pass  # publication extracts everything again, or reports the error
         finally:
             with self._changed:
                 self._busy -= 1
@@ -71,7 +71,7 @@ class Unpacking:
             self.discard()
 
     def taken(self) -> TreeMaker | None:
-        """What was made, for whoever finishes it; nothing is made here from then on."""
+        """Stop extracting and hand the result over to the caller."""
         with self._changed:
             maker, self._maker, self._ended = self._maker, None, True
             self._changed.wait_for(lambda: not self._busy)
@@ -86,11 +86,11 @@ class Unpacking:
             self._throw_away(maker)
 
     def _throw_away(self, maker: TreeMaker) -> None:
-        """Not here and now, for it may be thousands of files."""
+        """Delete in a background thread, because there may be thousands of files."""
         threading.Thread(target=self._trees.discard, args=(maker.folder,), name="discard", daemon=True).start()
 
     def _find(self) -> tuple[ChunkRange, ...]:
-        """Begin to make files once all of the listing is here; else what of it is still to come."""
+        """Start extracting if the listing is complete; else return its missing chunks."""
         size, read = self._record.size, self._staged.read
         first = find_listing(size, read)[0] // CHUNK_BYTES
         self._listing = ChunkRange(first, chunk_count(size) - first)
@@ -102,7 +102,7 @@ class Unpacking:
 
 
 def begin_tree(trees: Trees, space: DiskSpace, record: Record, read: Read, path: Path) -> TreeMaker:
-    """Begin to make the folder of an archive at a fresh path. Raises StoreError, as where there is no room for it."""
+    """Start extracting an archive at a fresh path. Raises StoreError, for example if the disk is full."""
     layout = Layout(read_listing(record.size, read))
     space.require_local(sum(entry.size for entry in layout.listing.entries))
     return TreeMaker(trees.files, layout, path, modified_ns(record))

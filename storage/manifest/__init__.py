@@ -1,9 +1,9 @@
-"""The SQLite database of records, holdings, members and places.
+"""The SQLite database of records, holdings, members and local locations. `manifest.Manifest` is the entry point.
 
-`manifest` is the whole of it for the agent. `writer` commits groups of changes (`writes` has the rules), `lookups` and
-`queries` read, `ledger` and `sketchbook` count what changed, `file` opens, `tables` has pages for newcomers.
-`migrations` has the tables, step by step, and `rows` their columns: a new column is a new step in the one and a name in
-the other, with a field in `protocol.values` and `protocol.wire.rows`. Older releases refuse a file with a new step, so
-prefer a record's `meta`.
-Knows neither the log nor the depot.
+`file` opens the database, `writer` commits batches by the rules in `writes`, and `lookups` and `queries` read.
+`counters` and `sketch_store` track changes; `set_diff` and `snapshot_pages` serve reconciliation with peers.
+
+A new column needs a step in `migrations`, a name in `rows`, and a field in `protocol.values` and `protocol.wire.rows`.
+Older releases reject a file with a new step, so prefer a record's `meta`. The package imports neither the WAL nor the
+blob store.
 """

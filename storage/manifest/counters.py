@@ -1,13 +1,11 @@
-"""What the manifest counts while rows change: fingerprints that come and go, totals per kind, our own highest stamp.
+"""Tracks what a transaction changes: added and removed fingerprints, totals per kind, and this node's highest stamp.
 
-Temporary triggers on the one writing connection note every row that really changes in a temporary table, inside the
-statement that changes it. Whatever the replacement rules let through is counted, nothing else is, and a rollback,
-also of a savepoint, takes the notes with it. Before the commit they are read, as one value, and added up. Records and
-holdings under new keys, a million of which a newcomer hears, are counted as they were given: their writer knows them.
+Temporary triggers on the writing connection log each changed row in a temporary table. Only rows that pass the
+replacement rules are logged, and a rollback, also to a savepoint, undoes the log. It is read as one value before the
+commit. New records and holdings, of which a new node receives a million, are counted directly by the writer.
 
-Rejected: reading the old rows before each batch. That is a second statement of the same rules, and it has
-to know what earlier rows of the same batch did. Calling Python from the triggers: beside busy threads every call waits
-for the interpreter, several times a row.
+Two alternatives were rejected. Reading the old rows before each batch would duplicate the replacement rules, including
+the effects of earlier rows in the batch. Calling Python from triggers would wait for the GIL several times per row.
 """
 
 from __future__ import annotations
@@ -49,7 +47,7 @@ SCHEMA = (
     f"""CREATE TEMP TRIGGER place_dropped AFTER DELETE ON main.places BEGIN
     {_NOTE} (4, 0, '', 0, '', old.digest, x'', 0, 0); END""",
 )
-READ_NOTES = (  # one row, however many notes: SQLite gives up the interpreter once
+READ_NOTES = (  # returns one row, so SQLite releases the GIL only once
     "SELECT json_group_array(json_array(what, sign, name, stamp, node, hex(digest), hex(store), state, size)) "
     "FROM noted"
 )
@@ -61,18 +59,18 @@ _LIVE = int(State.LIVE)  # compared a million times in a rebuild
 
 @dataclass(slots=True)
 class Counts:
-    """What one transaction has counted."""
+    """The changes of one transaction."""
 
     last_hlc: int
     added: list[int] = field(default_factory=list)  # fingerprints
     removed: list[int] = field(default_factory=list)
-    note: int = 0  # the number under which the sketchbook noted these two
-    kinds: dict[str, tuple[int, int]] = field(default_factory=dict)  # change of (live records, bytes)
+    note: int = 0  # the id of the `unsketched` row that stores these two lists
+    kinds: dict[str, tuple[int, int]] = field(default_factory=dict)  # the change in (live records, bytes)
     loose: dict[Digest, None] = field(default_factory=dict)  # digests whose chunk list may now be unneeded
 
 
 class Ledger:
-    """Adds up the notes of one transaction at a time, for the writer."""
+    """Sums up the changes of one transaction at a time."""
 
     def __init__(self, cluster: str, node: NodeId) -> None:
         self._key = cluster_key(cluster)
@@ -82,20 +80,20 @@ class Ledger:
         self.new_holdings: list[Row] = []
 
     def begin(self, last_hlc: int) -> None:
-        """A transaction starts; this is the committed stamp."""
+        """Start a transaction. `last_hlc` is the highest committed stamp."""
         self.counts = Counts(last_hlc)
         self.new_records, self.new_holdings = [], []
 
     def mark(self) -> tuple[int, int]:
-        """Where a savepoint stands, for `back_to`."""
+        """Return the position of a savepoint, for `back_to`."""
         return len(self.new_records), len(self.new_holdings)
 
     def back_to(self, mark: tuple[int, int]) -> None:
-        """What came since is rolled back."""
+        """Discard the rows that were added since a savepoint."""
         del self.new_records[mark[0] :], self.new_holdings[mark[1] :]
 
     def stamp(self, batches: Sequence[Batch]) -> None:
-        """Remember our own highest stamp among these rows, also of one that a later batch of the group drops."""
+        """Track this node's highest stamp in these batches, including rows that a later batch drops."""
         for batch in batches:
             rows = batch.rows
             own = [record.hlc for record in rows.records if record.origin == self._node]
@@ -104,7 +102,7 @@ class Ledger:
             self.counts.last_hlc = max(self.counts.last_hlc, *own) if own else self.counts.last_hlc
 
     def add(self, notes: str) -> None:
-        """Count what the transaction has changed; `notes` is the one value of `READ_NOTES`."""
+        """Count the transaction's changes. `notes` is the result of `READ_NOTES`."""
         self.add_new(TableRows(self.new_records, self.new_holdings))
         self.new_records, self.new_holdings = [], []
         for what, sign, name, stamp, node, digest, store, state, size in json.loads(notes):
@@ -121,7 +119,7 @@ class Ledger:
                 self.counts.loose[bytes.fromhex(digest)] = None
 
     def add_new(self, rows: TableRows) -> None:
-        """Count rows under new keys."""
+        """Count newly inserted rows."""
         for name, hlc, origin, digest, _, size, _, state, _, _ in rows.records:
             self._record(1, name, hlc, origin, digest, state, size)
         key = self._key

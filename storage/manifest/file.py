@@ -1,7 +1,7 @@
-"""The manifest as a file: made, migrated and checked before it is used, and moved aside when it is damaged.
+"""Creates, migrates, checks and rebuilds the manifest file.
 
-Everything here is synchronous and runs before the agent serves (or while none runs). A damaged manifest is never
-deleted: it is renamed, and the new one knows that it must be filled again (its `scanned` fact is missing).
+These functions block, and run before the agent serves requests or while it is stopped. A corrupt manifest is renamed,
+never deleted. Its replacement lacks the `scanned` fact, which makes the agent fill it again.
 """
 
 from __future__ import annotations
@@ -18,30 +18,30 @@ from storage.manifest.migrations import SchemaTooNewError, migrate, steps_taken
 from storage.mounts import network_file_system
 
 MODE = 0o600
-SIDECARS = ("-shm", "-wal")  # in the order in which they are moved: a new file must never meet an old log
+SIDECARS = ("-shm", "-wal")  # moved in this order, before the database: a new file must never find an old log
 REBUILD = "stop the agent and run `spore verify --rebuild`"
-REBUILT = "rebuilt"  # this manifest does not know every private file that lies in the store: none is an orphan
-STAMP_MAX = (1 << 63) - 1  # SQLite's largest integer; a salvaged number beyond it is damage, not a fact
-SALVAGED_FACTS = ("boot", "last_hlc")  # what peers remember of us, so that a rebuilt manifest should not say less
+REBUILT = "rebuilt"  # a fact: the manifest may lack private copies, so none may be deleted as an orphan
+STAMP_MAX = (1 << 63) - 1  # SQLite's largest integer; a larger salvaged value is corrupt
+SALVAGED_FACTS = ("boot", "last_hlc")  # peers remember these values, so a rebuild should not lower them
 
 SET_FACT = "INSERT INTO facts (key, value) VALUES (?, ?) ON CONFLICT (key) DO UPDATE SET value = excluded.value"
 
 
 class ManifestRejectedError(SporeError):
-    """This file cannot be the manifest of this node; one sentence says why and what to do."""
+    """The file cannot be used as this node's manifest."""
 
     code = Code.MANIFEST_ERROR
 
 
 class ManifestDamagedError(ManifestRejectedError):
-    """SQLite finds the file damaged; the sentence names the rebuild."""
+    """SQLite reports that the file is corrupt."""
 
 
 def prepare(path: Path, cluster: str, node: str) -> int:
-    """Make or migrate the manifest and count this opening; returns the boot number, 1 for a new file.
+    """Create or migrate the manifest, and return the incremented boot number (1 for a new file).
 
-    Raises `ManifestRejectedError` (network file system, newer schema, another node's file, no way to write there) and
-    `ManifestDamagedError`.
+    Raises `ManifestDamagedError`, or `ManifestRejectedError` for a network file system, a newer schema, another node's
+    file or an unwritable path.
     """
     kind = network_file_system(path.parent)
     if kind is not None:
@@ -64,17 +64,19 @@ def prepare(path: Path, cluster: str, node: str) -> int:
 
 
 def _keep_private(path: Path) -> None:
-    """For the agent's user alone, whatever the umask and whichever release made it: the names of all artifacts are in
-    it, and who can read it can lock it. SQLite makes the files beside a database with the mode of that."""
-    with suppress(OSError):  # it is there, or SQLite says why it cannot be
+    """Restrict the files to the agent's user, regardless of the umask and of the release that created them.
+
+    The manifest lists all artifact names, and any reader can lock it. SQLite gives new sidecars the database's mode.
+    """
+    with suppress(OSError):  # it exists, or SQLite will report the problem
         os.close(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, MODE))
     for each in (path, *(Path(f"{path}{end}") for end in SIDECARS)):
-        with suppress(OSError):  # not there, or another user's, who let us in
+        with suppress(OSError):  # missing, or owned by another user
             each.chmod(MODE)
 
 
 def _prepare(connection: sqlite3.Connection, path: Path, cluster: str, node: str) -> int:
-    known = steps_taken(connection) > 0  # first of all: a file of a newer release is not touched
+    known = steps_taken(connection) > 0  # first, so that a newer release's file is not modified
     if connection.execute("PRAGMA journal_mode=WAL").fetchone()[0] != "wal":
         raise ManifestRejectedError(f"the manifest {path} cannot use a write-ahead log: give the agent a local disk")
     connection.execute("PRAGMA synchronous=FULL")
@@ -87,14 +89,14 @@ def _prepare(connection: sqlite3.Connection, path: Path, cluster: str, node: str
 
 
 def _check(connection: sqlite3.Connection, path: Path) -> None:
-    """Read every page. Only after an unclean end: a clean one leaves no doubt, and large files take seconds."""
+    """Check every page. This takes seconds for a large file, so it runs only after an unclean shutdown."""
     finding = str(connection.execute("PRAGMA quick_check(1)").fetchone()[0])
     if finding != "ok":
         raise ManifestDamagedError(f"the manifest {path} is damaged ({' '.join(finding.split())}): {REBUILD}")
 
 
 def _claim(connection: sqlite3.Connection, path: Path, cluster: str, node: str) -> None:
-    """Fingerprints and sequences in the file are of one node in one cluster: nobody else can use it."""
+    """Bind the file to one cluster and node, because its fingerprints and sequence numbers depend on them."""
     for key, ours in (("cluster", cluster), ("node", node)):
         theirs = _fact(connection, key)
         if theirs is None:
@@ -106,7 +108,7 @@ def _claim(connection: sqlite3.Connection, path: Path, cluster: str, node: str) 
 
 
 def _count_boot(connection: sqlite3.Connection) -> int:
-    """One transaction says both: this is boot N, and until the manifest is closed the file is not clean."""
+    """Increment the boot number and clear the `clean` fact, in one transaction."""
     boot = int(_fact(connection, "boot") or 0) + 1
     connection.execute("BEGIN IMMEDIATE")
     connection.executemany(SET_FACT, [("boot", str(boot)), ("clean", "0")])
@@ -120,9 +122,9 @@ def _fact(connection: sqlite3.Connection, key: str) -> str | None:
 
 
 def rebuild(path: Path, files: FileLayer | None = None) -> Path | None:
-    """Move the manifest aside and make an empty one, which the next start fills from WAL, files and peers.
+    """Rename the manifest and create an empty one, which the next start fills from the WAL, files and peers.
 
-    No agent may run. Returns where the old file lies now, None when there was none. `OSError` passes through.
+    The agent must be stopped. Return the old file's new path, or None if there was no file. Raises `OSError`.
     """
     layer = files or FileLayer()
     salvaged = _salvage(path) if path.exists() else {}
@@ -138,9 +140,9 @@ def rebuild(path: Path, files: FileLayer | None = None) -> Path | None:
 
 
 def _salvage(path: Path) -> dict[str, str]:
-    """The facts that peers remember us by, as far as the damaged file still tells them; best effort."""
+    """Read `SALVAGED_FACTS` from a corrupt file, as far as possible."""
     try:
-        # Read-only: a writing connection would fold the log into the damaged file when it closes.
+        # Read-only: a writing connection would checkpoint the log into the corrupt file when it closes.
         with closing(connect_reader(path)) as connection:
             facts = {key: _fact(connection, key) for key in SALVAGED_FACTS}
     except (sqlite3.Error, UnicodeDecodeError):
@@ -153,7 +155,7 @@ def _plausible(text: str) -> bool:
 
 
 def _move_aside(path: Path, files: FileLayer) -> Path | None:
-    """The log goes first: a crash in between leaves the old file without it, never a new file beside an old log."""
+    """Rename the files, the log first, so that a crash never leaves an old log beside a new database."""
     present = [part for part in (*(Path(f"{path}{end}") for end in SIDECARS), path) if part.exists()]
     number = 1
     while any(Path(f"{path}.damaged-{number}{end}").exists() for end in ("", *SIDECARS)):

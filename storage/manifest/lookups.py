@@ -1,7 +1,7 @@
-"""Bounded look-ups by key over one SQLite connection: the manifest's side of `protocol.catalog.Catalog`.
+"""Bounded lookups by key, which implement `protocol.catalog.Catalog` on one SQLite connection.
 
-Each look-up is one statement that an index answers, fetched whole, so that no read transaction outlives it and the
-next look-up sees everything committed since.
+Each lookup is one indexed statement whose rows are all fetched. No read transaction stays open, so the next lookup sees
+every commit.
 """
 
 # ruff: noqa: S608 - statements are put together from this package's own column lists; values are always bound
@@ -31,19 +31,19 @@ from storage.manifest.rows import (
     same_digest,
 )
 
-KEYS_PER_STATEMENT = 256  # a power of two, as its parts: few texts, each prepared once
+KEYS_PER_STATEMENT = 256  # batches are powers of two, so that few distinct statements are prepared
 
 Key = TypeVar("Key", str, bytes)
 Value = TypeVar("Value")
 
 BUSY_SECONDS = 10.0  # a second process (spore verify) may hold the write lock for a moment
-READER_CACHE_KIB = 1024  # a look-up touches a handful of pages; the kernel caches the rest
+READER_CACHE_KIB = 1024  # a lookup reads only a few pages, and the kernel caches the rest
 
 _RECORD = f"SELECT {RECORD_COLUMNS} FROM records WHERE name = ? AND hlc = ? AND origin = ?"
 _VERSIONS = f"SELECT {RECORD_COLUMNS} FROM records WHERE name = ? ORDER BY hlc DESC, origin DESC LIMIT {VERSIONS_MAX}"
 _SHARERS = (
     f"SELECT {RECORD_COLUMNS} FROM records WHERE {same_digest('digest', '?1')} AND state = 0 "
-    f"ORDER BY rowid LIMIT {SHARERS_MAX}"  # as the index has them: of all empty files, say, no more are read
+    f"ORDER BY rowid LIMIT {SHARERS_MAX}"  # index order, so a digest with many records (empty files) reads no more
 )
 _HOLDING = f"SELECT {HOLDING_COLUMNS} FROM holdings WHERE digest = ? AND node = ? AND store = ?"
 _HOLDINGS = (
@@ -76,11 +76,12 @@ _STORED = (
 )
 _FACT = "SELECT value FROM facts WHERE key = ?"
 _LEAVES = "SELECT leaves FROM chunks WHERE digest = ?"
-_LEAVES_PAGE = "SELECT digest, leaves FROM chunks WHERE digest > ? ORDER BY digest LIMIT 16"  # 3.2 MB for 100 GiB each
+# a list takes 3.2 MB per 100 GiB
+_LEAVES_PAGE = "SELECT digest, leaves FROM chunks WHERE digest > ? ORDER BY digest LIMIT 16"
 
 
 def connect_reader(path: Path, *, any_thread: bool = False) -> sqlite3.Connection:
-    """A connection that cannot write. `any_thread` lifts Python's check; the caller then serializes."""
+    """Open a read-only connection. With `any_thread`, the caller must serialize access."""
     connection = sqlite3.connect(
         path.absolute().as_uri() + "?mode=ro",
         uri=True,
@@ -93,14 +94,14 @@ def connect_reader(path: Path, *, any_thread: bool = False) -> sqlite3.Connectio
     return connection
 
 
-@lru_cache(maxsize=4096)  # most contents have one of a few sets of holders
+@lru_cache(maxsize=4096)  # most digests have one of a few holder sets
 def _holders(listed: str | None) -> Holders:
     pairs = (each.rpartition(":") for each in listed.split("/")) if listed else ()
     return tuple(sorted((node, bytes.fromhex(store)) for node, _, store in pairs))
 
 
 class ManifestReader:
-    """A `Catalog` over one connection, for one thread. `sqlite3.Error` passes through: the disk failed."""
+    """A `Catalog` for one thread. A disk failure raises `sqlite3.Error`."""
 
     def __init__(self, connection: sqlite3.Connection) -> None:
         self._connection = connection
@@ -109,7 +110,7 @@ class ManifestReader:
         try:
             return self._connection.execute(statement, parameters).fetchall()
         except UnicodeEncodeError:
-            return []  # a text that is not valid UTF-8 stands in no row
+            return []  # invalid UTF-8 matches no row
 
     def record(self, key: RecordKey) -> Record | None:
         rows = self._rows(_RECORD, *key)
@@ -168,8 +169,10 @@ class ManifestReader:
         return set(self._many(_STATS_AT, paths))
 
     def _any_between(self, statement: str, keys: Collection[Key]) -> bool:
-        """One look instead of one for each key: what a newcomer hears comes in order, and none of it is known; nor are
-        the names of what was made together."""
+        """Return whether any row is in the range of the keys, which saves a lookup per key if none is.
+
+        That is common: a new node receives rows in key order, and names that were created together are adjacent.
+        """
         return not keys or bool(self._rows(statement, min(keys), max(keys)))
 
     def _grouped(
@@ -180,7 +183,9 @@ class ManifestReader:
         key_of: Callable[[Value], Key],
         count_max: int,
     ) -> dict[Key, tuple[Value, ...]] | None:
-        """The rows of each key in the statement's order, at most `count_max` each; None when they are too many."""
+        """Group rows by key, with at most `count_max` each. Return None if there are more than `MANY_ROWS_MAX` in
+        all.
+        """
         found: dict[Key, list[Value]] = {key: [] for key in keys}
         total = 0
         for value in map(value_of, self._many(statement, keys)):
@@ -191,7 +196,7 @@ class ManifestReader:
         return {key: tuple(values[:count_max]) for key, values in found.items()}
 
     def _many(self, statement: str, keys: Collection[Key]) -> Iterator[Row]:
-        """Rows of many keys, with one statement for hundreds of them; stops one row above `MANY_ROWS_MAX`."""
+        """Yield the rows of many keys in batches, and stop at one row more than `MANY_ROWS_MAX`."""
         waiting = list(keys)
         left = MANY_ROWS_MAX + 1
         while waiting and left > 0:
@@ -216,17 +221,17 @@ class ManifestReader:
         return place_of(rows[0]) if rows else None
 
     def fact(self, key: str) -> str | None:
-        """A local fact (see docs/formats.md), None when it was never set."""
+        """Return a value from the `facts` table, or None if it is not set."""
         rows = self._rows(_FACT, key)
         return str(rows[0][0]) if rows else None
 
     def stored_leaves(self, digest: Digest) -> bytes | None:
-        """The committed chunk list of a digest: its 32-byte leaves one behind the other."""
+        """Return a digest's committed chunk list as concatenated 32-byte digests."""
         rows = self._rows(_LEAVES, digest)
         return bytes(rows[0][0]) if rows else None
 
     def chunk_lists(self) -> Iterator[tuple[Digest, bytes]]:
-        """Every committed chunk list, as `stored_leaves` gives it, in pages."""
+        """Yield every committed chunk list in the format of `stored_leaves`."""
         after = b""
         while rows := self._rows(_LEAVES_PAGE, after):
             for digest, leaves in rows:
@@ -235,9 +240,9 @@ class ManifestReader:
 
 
 class SharedLookups(ManifestReader):
-    """The same look-ups for any number of threads, one at a time over a connection that only they use.
+    """The same lookups for worker threads, serialized by a lock.
 
-    The event loop keeps a connection of its own: it never waits for a thread whose look-up waits for the disk.
+    The event loop has its own connection, so it never waits for a thread that is waiting for the disk.
     """
 
     def __init__(self, connection: sqlite3.Connection) -> None:

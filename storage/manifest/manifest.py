@@ -1,10 +1,8 @@
-"""The manifest: the node's SQLite database of records, holdings, members, and of where our own bytes lie.
+"""The manifest: a node's SQLite database of records, holdings, members and local locations.
 
-Four connections, each with one job: the event loop's own read-only one for bounded look-ups (`ManifestReader`), one
-aiosqlite writer whose transactions follow one another, one aiosqlite reader for pages and the command line's
-questions, and one behind a lock for the depot's threads (`shelf`).
-
-A transaction is all or nothing, and durable when `apply` returns (see `storage.manifest.writer`).
+It has four connections: the event loop's reader for bounded lookups (`ManifestReader`), the writer, an aiosqlite reader
+for scans and CLI queries, and a locked reader for worker threads (`thread_catalog`). Each transaction is atomic, and
+durable when `apply` returns.
 """
 
 # ruff: noqa: S608 - statements are put together from this package's own column lists; values are always bound
@@ -77,7 +75,7 @@ _MEMBER_PAGE = f"SELECT {MEMBER_COLUMNS} FROM members WHERE node > ? ORDER BY no
 
 
 class Manifest(ManifestReader):
-    """Made by `Manifest.open`; used from the thread of the loop that opened it, except for `shelf`."""
+    """Create it with `Manifest.open`. Use it only in the event loop's thread, except for `thread_catalog`."""
 
     def __init__(
         self,
@@ -92,7 +90,7 @@ class Manifest(ManifestReader):
     ) -> None:
         super().__init__(reader)
         self.path = path
-        self.boot = boot  # counts the openings of this file, from 1
+        self.boot = boot  # how often the file has been opened
         self.thread_catalog = thread_catalog
         self.queries = Queries(scanner)
         self._writer = writer
@@ -103,14 +101,14 @@ class Manifest(ManifestReader):
 
     @classmethod
     async def open(cls, path: Path, *, cluster: str, node: NodeId) -> Manifest:
-        """Open, make or migrate the manifest of `node`. Raises `ManifestRejectedError` and `ManifestDamagedError`."""
+        """Open, create or migrate the manifest of `node`. Raises `ManifestRejectedError` or `ManifestDamagedError`."""
         boot = await asyncio.to_thread(prepare, path, cluster, node)
         async with AsyncExitStack() as closers:
             writing = RowWriter(path, BUSY_SECONDS)
             closers.push_async_callback(writing.close)
             thread_catalog = ThreadLookups(closers.enter_context(closing(connect_reader(path, any_thread=True))))
             reader = closers.enter_context(closing(connect_reader(path)))
-            # A connection of aiosqlite's is made and closed in a thread of its own.
+            # aiosqlite opens and closes its connection in its own thread.
             scanner = await closers.enter_async_context(
                 aiosqlite.Connection(lambda: connect_reader(path), iter_chunk_size=64)
             )
@@ -122,9 +120,9 @@ class Manifest(ManifestReader):
         return manifest
 
     async def close(self) -> None:
-        """Commit waiting chunk lists, mark the file clean, close every connection. Safe to call twice.
+        """Commit pending chunk lists, mark the file clean and close all connections. Idempotent.
 
-        Raises `ManifestFailedError` when the disk does not take that; the connections are closed all the same.
+        Raises `ManifestFailedError` if the commit fails; the connections are closed anyway.
         """
         try:
             await self._writer.leave()
@@ -132,46 +130,45 @@ class Manifest(ManifestReader):
             await self._closers.aclose()
 
     async def apply(self, batches: Sequence[Batch]) -> Applied:
-        """Commit a group in one transaction, durable on return; reports rows that could not be taken.
+        """Durably commit batches in one transaction, and report the rows that were rejected.
 
-        Batches count in order; within one, what is dropped is dropped first (the rules are in `writes`).
-        Raises `ManifestFailedError` when the disk does not take the group: then nothing of it is applied.
+        Batches apply in order, each with its deletions first (see `writes`). Raises `ManifestFailedError` if the write
+        fails; then nothing is applied.
         """
         return await self._writer.apply(batches)
 
     async def take(self, pages: Sequence[TableRows], more: bool = False) -> list[tuple[TableRows, TableRows]]:
-        """Commit what is new of a peer's checked rows, none of them our own, in one transaction, durable on return.
+        """Durably commit the new rows among a peer's validated pages, which contain none of this node's rows.
 
-        For each page (what was new, what is left since its name or key is known); all is left where SQLite refuses a
-        row. With `more` another call follows at once, and the cache is kept for it. Raises `ManifestFailedError` as
-        `apply`.
+        Return (inserted rows, remaining rows) per page. A row remains if its name or key is already known; all remain
+        if SQLite rejects any row. `more` keeps the larger cache for an immediate next call. Raises like `apply`.
         """
         return await self._writer.take(pages, more)
 
     async def save_waiting_leaves(self) -> None:
-        """Commit the chunk lists saved so far, without waiting for the next group."""
+        """Commit the pending chunk lists now."""
         await self._writer.apply(())
 
     async def forget_withdrawn(self, before: Hlc) -> bool:
-        """Drop some of the holdings that were withdrawn before a stamp; whether there may be more.
+        """Delete a batch of the holdings that were withdrawn before a stamp. Return whether more may remain.
 
-        They are in no sketch, and keep out nothing but older statements of the same node: after 120 days nobody has
-        such, as for tombstones.
+        They are in no sketch, and only override older holdings of the same node. As with tombstones, no peer has such
+        holdings after 120 days.
         """
         return await self._writer.forget_withdrawn(before)
 
     def sketch(self) -> Sketch:
-        """Of all committed rows. Only to be read, on the loop's thread."""
+        """Return the sketch of all committed rows. Do not modify it, and use it only in the event loop's thread."""
         return self._sketch_store.sketch
 
     # Facts
 
     def last_hlc(self) -> int:
-        """The highest stamp or sequence that a row of our own ever carried; 0 when there was none."""
+        """Return the highest stamp or sequence number of any row that this node wrote, or 0."""
         return int(self.fact("last_hlc") or 0)
 
     def scanned(self) -> bool:
-        """Whether the folders were read to the end since this file was made: only then is "unknown" new."""
+        """Return whether the first scan has finished. Only after it does an unknown file count as new."""
         return self.fact("scanned") == "1"
 
     async def set_scanned(self) -> None:
@@ -181,26 +178,26 @@ class Manifest(ManifestReader):
         """Set a local fact, or clear it with None. Raises `ManifestFailedError` as `apply` does."""
         await self._writer.set_fact(key, value)
 
-    # Chunk lists and places, for the depot's threads
+    # Chunk lists and locations, for worker threads
 
     def save_leaves(self, digest: Digest, leaves: Sequence[Digest]) -> None:
-        """From any thread: see `ThreadLookups.save_leaves`."""
+        """Thread-safe. See `ThreadLookups.save_leaves`."""
         self.thread_catalog.save_leaves(digest, leaves)
 
     def load_leaves(self, digest: Digest) -> tuple[Digest, ...] | None:
-        """From any thread."""
+        """Thread-safe."""
         return self.thread_catalog.load_leaves(digest)
 
     def places_of(self, digest: Digest) -> tuple[Place, ...]:
-        """From any thread: committed places, as `places` tells the event loop."""
+        """The thread-safe form of `places`."""
         return self.thread_catalog.places(digest)
 
     # Pages
 
     async def scan(self, after: tuple[str, int, str], limit: int) -> tuple[Page, bool]:
-        """At most `limit` records after a key, in key order, with their present holdings; True when none follow.
+        """Return up to `limit` records after a key, with their present holdings, and whether this is the last page.
 
-        Begin with `START`. Raises `ManifestFailedError` when the file cannot be read.
+        Begin with `START`. Raises `ManifestFailedError` if the file cannot be read.
         """
         rows = await self._all(_SCAN, (*after, limit + 1))
         page: list[tuple[Record, list[Holding]]] = []
@@ -214,11 +211,11 @@ class Manifest(ManifestReader):
         return tuple((record, tuple(holdings)) for record, holdings in page[:limit]), len(page) <= limit
 
     async def rows_pages(self, page_rows: int = PAGE_ROWS_MAX) -> AsyncIterator[Rows]:
-        """Every committed row, withdrawn holdings too, in pages of one table each; records last: whoever hears of one
-        then knows who holds it, and does not think that it lacks copies.
+        """Yield all committed rows in pages, including withdrawn holdings.
 
-        Each page is a read of its own, so that a slow receiver keeps no transaction open; rows committed behind the
-        cursor meanwhile are not seen (they are told to every session as they come).
+        Records come last, so that the receiver knows their holders and does not consider them under-replicated. Each
+        page is a separate read, so a slow receiver keeps no transaction open. Rows that are committed behind the cursor
+        are missed here; gossip sends them.
         """
         after: tuple[object, ...] = ("",)
         while rows := await self._all(_MEMBER_PAGE, (*after, page_rows)):
@@ -234,13 +231,13 @@ class Manifest(ManifestReader):
             yield Rows(records=tuple(map(record_of, rows)))
 
     async def quarantined(self) -> tuple[tuple[str, str], ...]:
-        """(row as text, reason) of what was set aside, oldest first."""
+        """Return (row as text, reason) for each quarantined row, oldest first."""
         rows = await self._all("SELECT row, reason FROM quarantine ORDER BY id")
         return tuple((str(row), str(reason)) for row, reason in rows)
 
     async def _all(self, statement: str, parameters: Sequence[object] = ()) -> list[Row]:
         try:
             return [tuple(row) for row in await self._scanner.execute_fetchall(statement, parameters)]
-        except (sqlite3.Error, ValueError) as error:  # aiosqlite says ValueError of a closed connection
+        except (sqlite3.Error, ValueError) as error:  # aiosqlite raises ValueError for a closed connection
             self._writer.doubted = True
             raise ManifestFailedError(f"the manifest {self.path} cannot be read ({error}): check the disk") from error

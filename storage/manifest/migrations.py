@@ -1,7 +1,7 @@
-"""The manifest's schema, as numbered steps: `user_version` counts how many of them a file has taken.
+"""The manifest's schema as numbered migrations. `user_version` counts the migrations that a file has had.
 
-A released step is never edited: a change of the schema is a new step at the end. Types are checked by the
-tables themselves, so that a row which reached us damaged is refused by name and not stored half.
+Never edit a released migration; append a new one. The tables check their column types, so a corrupt row is rejected as
+a whole.
 """
 
 # ruff: noqa: S608 - steps are put together from this module's own text
@@ -12,7 +12,7 @@ import sqlite3
 
 from protocol.errors import Code, SporeError
 
-# Parts of several steps, as unchangeable as these.
+# Used by several migrations, so never edit these either.
 _RECORDS = """CREATE TABLE records (
     name   TEXT    NOT NULL CHECK (typeof(name) = 'text'),
     hlc    INTEGER NOT NULL CHECK (typeof(hlc) = 'integer'),
@@ -92,27 +92,27 @@ CREATE INDEX records_gone ON records (state) WHERE state <> 0;
 DELETE FROM facts WHERE key = 'fold';
 """
 
-# What we published for others may go again, a user's own file may not: of older rows nobody can tell, so they stay.
-# The index answers `age`: the newest version below each kind and first folder (or origin), without reading the others.
+# Replicas may be evicted, but users' files may not. Existing rows cannot be told apart, so they count as users' files.
+# The index serves `age`: it finds the newest version below each kind and first directory (or origin).
 _POLICY = f"""
 ALTER TABLE places ADD COLUMN published INTEGER NOT NULL DEFAULT 0 CHECK (published IN (0, 1));
 {_BY_AGE}
 """
 
-# With the size in it the index alone tells how much is held: an eighth of the time that reading the places takes.
+# With the size in the index, summing the stored bytes takes an eighth of the time.
 _SIZES = """
 DROP INDEX places_by_digest;
 CREATE INDEX places_by_digest ON places (digest, size);
 """
 
-# Withdrawn holdings go after as long as tombstones do; the index finds them by age, and has no others.
+# Withdrawn holdings expire like tombstones. This partial index finds them by age.
 _WITHDRAWN = """
 CREATE INDEX holdings_withdrawn ON holdings (seq) WHERE present = 0;
 """
 
-# Digests scatter: nearly every new record changes another page of their index. Its entries carried the whole digest and
-# the record's key, and now carry 8 bytes and a row number, so that far fewer pages have them all. A million records
-# are put in half the time, and take 270 MB instead of 345 in a new file; one that was there keeps its size.
+# Digests are random, so nearly every insert changes another index page. An entry now has 8 digest bytes and a rowid
+# instead of the whole digest and key. A million records are inserted in half the time, and take 270 MB instead of 345
+# MB in a new file. An existing file does not shrink.
 _SHORT_DIGESTS = f"""
 ALTER TABLE records RENAME TO keyed;
 DROP INDEX records_live_by_digest;
@@ -131,13 +131,13 @@ MIGRATIONS: tuple[str, ...] = (_FIRST, _SKETCH, _POLICY, _SIZES, _WITHDRAWN, _SH
 
 
 class SchemaTooNewError(SporeError):
-    """The file was written by a later release; one sentence says what to do."""
+    """A newer release wrote the file."""
 
     code = Code.FORMAT_TOO_NEW
 
 
 def steps_taken(connection: sqlite3.Connection) -> int:
-    """How many steps the file has taken, 0 for a new one. Raises `SchemaTooNewError`; changes nothing."""
+    """Return the number of applied migrations, 0 for a new file. Raises `SchemaTooNewError`; changes nothing."""
     taken = int(connection.execute("PRAGMA user_version").fetchone()[0])
     if taken > len(MIGRATIONS):
         raise SchemaTooNewError(
@@ -148,13 +148,10 @@ def steps_taken(connection: sqlite3.Connection) -> int:
 
 
 def migrate(connection: sqlite3.Connection) -> None:
-    """Take every step that the file has not taken yet, each in a transaction of its own.
-
-    Raises `SchemaTooNewError`, and `sqlite3.Error` as SQLite reports it (that step then is not taken).
-    """
+    """Apply the missing migrations, each in its own transaction. Raises `SchemaTooNewError` or `sqlite3.Error`."""
     for number in range(steps_taken(connection), len(MIGRATIONS)):
         try:
-            # executescript runs many statements as they stand, so the transaction is part of the script.
+            # executescript opens no transaction, so the script must.
             connection.executescript(f"BEGIN IMMEDIATE;{MIGRATIONS[number]};PRAGMA user_version={number + 1};COMMIT;")
         except BaseException:
             if connection.in_transaction:

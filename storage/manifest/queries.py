@@ -1,7 +1,6 @@
-"""The command line's questions to the manifest: what is listed, who holds it, how much there is.
+"""Queries for the CLI: listings, holders and totals.
 
-They may read many rows, so they run in the thread of the manifest's aiosqlite reader, never on the event loop.
-Patterns and names are bound parameters; no text from a user ever becomes part of a statement.
+They may read many rows, so they run in the aiosqlite reader's thread. User input is always passed as a bound parameter.
 """
 
 # ruff: noqa: S608 - statements are put together from this package's own column lists; values are always bound
@@ -37,10 +36,10 @@ from storage.manifest.rows import (
     same_digest,
 )
 
-GLOB_BYTES_MAX = 1_024  # as long as a name may be
-GLOB_STARS_MAX = 8  # matching may try every split of a name between the stars: eight keep it far below a second
-DIGESTS_AT_ONCE = 500  # in one statement
-LIST_ROWS_MAX = 10_000  # one answer of a few megabytes; more is asked for by offset
+GLOB_BYTES_MAX = 1_024  # the maximum length of a name
+GLOB_STARS_MAX = 8  # matching may try every split between the stars; eight keep it well below a second
+DIGESTS_AT_ONCE = 500  # per statement
+LIST_ROWS_MAX = 10_000  # a response of a few megabytes; callers page for more
 
 _NEWEST = (
     "r.state = 0 AND NOT EXISTS (SELECT 1 FROM records AS n "
@@ -49,12 +48,12 @@ _NEWEST = (
 _COPIES = "(SELECT count(DISTINCT h.store) FROM holdings AS h WHERE h.digest = r.digest AND h.present = 1)"
 _RECORD = ", ".join(f"r.{column}" for column in RECORD_COLUMNS.split(", "))
 _MEMBER = ", ".join(f"m.{column}" for column in MEMBER_COLUMNS.split(", "))
-# The bounds are given, not left to GLOB: so a page begins where the last one ended, and ends with what can match.
+# Explicit bounds make the index scan start after the previous page and stop after the last possible match.
 _LIST = (
     f"SELECT {_RECORD}, {_COPIES} FROM records AS r WHERE r.name >= ? AND r.name < ? AND +r.name GLOB ? AND {_NEWEST} "
     "ORDER BY r.name LIMIT ?"
 )
-_LAST = "\U0010ffff"  # sorts behind every character of a name
+_LAST = "\U0010ffff"  # sorts after every character of a name
 _WHERE = (
     f"SELECT {_RECORD}, (SELECT count(*) FROM records AS v WHERE v.name = r.name AND v.state = 0) "
     f"FROM records AS r WHERE r.name = ? AND {_NEWEST}"
@@ -72,11 +71,11 @@ _HELD_FOR_OTHERS = (
     f"(SELECT 1 FROM records AS r WHERE {same_digest('r.digest', 'p.digest')} AND r.state = 0 AND r.origin = ?) "
     "GROUP BY p.digest)"
 )
-_SIBLINGS = (  # the field is there, whatever it says; MessagePack writes it so
+_SIBLINGS = (  # searches the MessagePack bytes for the field's key
     "SELECT count(*), coalesce(sum(size), 0) FROM records "
     f"WHERE state = 0 AND instr(name, '~') AND instr(meta, X'{pack_value(CONFLICT_OF).hex()}')"
 )
-# The sign keeps SQLite from looking for each node by itself. Whoever put a version may have asked for more copies.
+# The unary plus stops SQLite from doing one lookup per node. A put may have requested extra copies.
 _HELD_BY_FEW = (
     f"SELECT {_RECORD}, (SELECT count(DISTINCT h.store) FROM holdings AS h WHERE h.digest = r.digest AND h.present = 1 "
     "AND +h.node IN (SELECT value FROM json_each(?))) AS there FROM records AS r "
@@ -94,12 +93,12 @@ _WRITTEN = (
     "AND (r.origin IN (SELECT value FROM json_each(?)) "
     "OR EXISTS (SELECT 1 FROM places AS p WHERE p.digest = r.digest AND NOT p.published AND NOT p.private))"
 )
-SLICE_ROWS = 2_000  # looked at by one statement: a few hundredths of a second, then other questions have their turn
-SLICES = 256  # of all digests, by their first byte: other questions come between, however many files there are
-QUICK_SECONDS = 0.05  # a count that takes no longer is made for each question
-HELD_SHARE = 50  # counting such sums takes at most one part in so many of the time
+SLICE_ROWS = 2_000  # rows per statement: tens of milliseconds, after which other queries can run
+SLICES = 256  # digest ranges by first byte, so that other queries can run in between
+QUICK_SECONDS = 0.05  # faster sums are not cached
+HELD_SHARE = 50  # slower sums are cached so that they take at most 1/50 of the time
 _PREFIX = "substr(name, 1, instr(name, '/') + max(instr(substr(name, instr(name, '/') + 1), '/') - 1, -1))"
-# Jumps from one prefix to the next along the index `records_by_age`, and reads one record below each.
+# Skips from prefix to prefix along the index `records_by_age`, and reads one record for each.
 _NEWEST_BELOW = (
     "WITH RECURSIVE below(prefix) AS ("
     f"SELECT (SELECT {_PREFIX} FROM records WHERE state = 0 ORDER BY {_PREFIX} LIMIT 1) UNION ALL "
@@ -108,7 +107,7 @@ _NEWEST_BELOW = (
     f"SELECT prefix, {_RECORD} FROM below JOIN records AS r ON (r.name, r.hlc, r.origin) = ("
     f"SELECT name, hlc, origin FROM records WHERE state = 0 AND {_PREFIX} = below.prefix ORDER BY hlc DESC LIMIT 1)"
 )
-# Before a folder's name stands a word of ours, so that index has one prefix for all of a kind. These are read through.
+# Directory artifacts have an internal name prefix, so the index has one entry point per kind. They are scanned.
 _NEWEST_FOLDERS = (
     f"SELECT prefix, {_RECORD} FROM (SELECT {_PREFIX} AS prefix, whole, max(hlc) AS stamp, origin AS writer FROM ("
     "SELECT substr(name, length(?1) + 1) AS name, name AS whole, hlc, origin FROM records "
@@ -116,18 +115,18 @@ _NEWEST_FOLDERS = (
     "JOIN records AS r ON (r.name, r.hlc, r.origin) = (whole, stamp, writer)"
 )
 _WILD = re.compile(r"[*?\[]")
-PREFIXES_MAX = 1_000  # kinds times nodes, or times first folders
+PREFIXES_MAX = 1_000  # kinds times nodes, or kinds times top-level directories
 
 
 class InvalidQueryError(SporeError, ValueError):
-    """A question that cannot be asked this way; one sentence says why and what to do."""
+    """A query is invalid or cannot be run."""
 
     code = Code.INVALID_REQUEST
 
 
 @dataclass(frozen=True, slots=True)
 class Listed:
-    """The newest version of a name, and in how many distinct stores its bytes are."""
+    """The newest version of a name, and the number of distinct stores that hold it."""
 
     record: Record
     copies: int
@@ -135,7 +134,7 @@ class Listed:
 
 @dataclass(frozen=True, slots=True)
 class Holder:
-    """Who says to hold a digest; `member` is None for a node that was never heard of itself."""
+    """A holder of a digest. `member` is None if the manifest has no member row for the node."""
 
     holding: Holding
     member: Member | None
@@ -143,7 +142,7 @@ class Holder:
 
 @dataclass(frozen=True, slots=True)
 class Whereabouts:
-    """The newest version of one name, how many live versions it has, and every holder of the newest."""
+    """The newest version of a name, its holders, and the name's number of live versions."""
 
     record: Record
     versions: int
@@ -159,7 +158,7 @@ class KindTotal:
 
 @dataclass(frozen=True, slots=True)
 class Totals:
-    """All live records of the cluster as this node knows them, every version counted."""
+    """Totals over all live versions that this node knows."""
 
     artifacts: int
     size_bytes: int
@@ -167,11 +166,11 @@ class Totals:
 
 
 class Queries:
-    """Asked over a connection that the manifest opens and closes. `sqlite3.Error` passes through: the disk failed."""
+    """Runs on a connection that the manifest owns. A disk failure raises `sqlite3.Error`."""
 
     def __init__(self, connection: aiosqlite.Connection) -> None:
         self._connection = connection
-        self._sums: dict[str, tuple[float, tuple[int, int]]] = {}  # by statement: until when it is not asked anew
+        self._sums: dict[str, tuple[float, tuple[int, int]]] = {}  # by statement: (expiry time, cached result)
 
     async def list_artifacts(
         self,
@@ -180,10 +179,10 @@ class Queries:
         limit: int = LIST_ROWS_MAX,
         after: str = "",
     ) -> tuple[Listed, ...]:
-        """The newest version of every name that matches, by name; names whose newest version is deleted are left out.
+        """Return the newest version of each matching name, in name order, omitting deleted names.
 
-        `glob` knows `*` (any characters, "/" too), `?` and `[abc]`. `after` is the last name of the page before. Raises
-        `InvalidQueryError`.
+        `glob` supports `*` (which also matches "/"), `?` and `[abc]`. `after` is the last name of the previous page.
+        Raises `InvalidQueryError`.
         """
         pattern = check_glob(glob)
         beginning = _WILD.split(pattern, maxsplit=1)[0]
@@ -192,9 +191,8 @@ class Queries:
         return tuple(Listed(record_of(row[:RECORD_WIDTH]), int(row[RECORD_WIDTH])) for row in rows)
 
     async def all_artifacts(self, glob: str | None = None, page: int = 1_000) -> AsyncIterator[tuple[Listed, ...]]:
-        """The same, page by page, each as things stand when it is read; files that match, then folders that users call
-        so. Raises `InvalidQueryError` at the first."""
-        told: set[str] = set()  # a glob that begins with a star matches both
+        """Yield all pages of `list_artifacts`: files first, then directory artifacts. Each page is a separate read."""
+        told: set[str] = set()  # a pattern that starts with a star matches directories in both passes
         for pattern in (glob, folder_name(glob)) if glob else (glob,):
             after = ""
             while listed := await self.list_artifacts(pattern, limit=page, after=after):
@@ -205,8 +203,11 @@ class Queries:
     async def held_by_few(
         self, after: int, nodes: Collection[NodeId], few: int, asked: int
     ) -> tuple[tuple[Listed, ...], int | None]:
-        """Of the next slice of all versions the live ones that at most `few` stores of these nodes hold (`asked`, where
-        whoever put it has asked for a number), and where to go on, None at the end. Begin with 0."""
+        """Return the live versions in the next slice that at most `few` stores of these nodes hold, and the next
+        cursor.
+
+        The limit is `asked` for versions with a requested copy count. Begin with 0; the cursor is None at the end.
+        """
         last = int((await self._rows("SELECT coalesce(max(rowid), 0) FROM records"))[0][0])
         until = after + SLICE_ROWS
         rows = await self._rows(_HELD_BY_FEW, (json.dumps(sorted(nodes)), after, until, asked, few))
@@ -214,15 +215,17 @@ class Queries:
         return found, until if until < last else None
 
     async def written_by(self, nodes: Collection[NodeId]) -> AsyncIterator[list[tuple[Record, bool]]]:
-        """In pages, the live versions of these origins, and those that a user's own file here has: each with whether it
-        lies here or is held by anybody."""
+        """Yield pages of the live versions that these nodes wrote or that match a user's file here.
+
+        Each version is paired with whether any copy of it exists.
+        """
         last = int((await self._rows("SELECT coalesce(max(rowid), 0) FROM records"))[0][0])
         for after in range(0, last, SLICE_ROWS):
             rows = await self._rows(_WRITTEN, (after, after + SLICE_ROWS, json.dumps(sorted(nodes))))
             yield [(record_of(row[:RECORD_WIDTH]), bool(row[-1])) for row in rows]
 
     async def where(self, name: str) -> Whereabouts | None:
-        """Every holder of the newest version of a name, by (node, store); None when there is no such live name."""
+        """Return the newest version of a name with its holders; None if the name is unknown or deleted."""
         found = await self._rows(_WHERE, (name,))
         if not found:
             return None
@@ -231,28 +234,30 @@ class Queries:
         return Whereabouts(record, int(found[0][RECORD_WIDTH]), tuple(map(_holder, rows)))
 
     async def newest_below(self) -> tuple[tuple[str, Record], ...]:
-        """For each kind and first folder (or origin) below it: that prefix, and the newest live version there. One
-        that has files and folders stands twice."""
+        """Return (prefix, newest live version) for each kind and first directory or origin.
+
+        A prefix with both files and directory artifacts appears twice.
+        """
         folders = folder_name("")
         rows = [row for row in await self._rows(_NEWEST_BELOW, (PREFIXES_MAX + 1,)) if not is_folder(str(row[0]))]
         rows += await self._rows(_NEWEST_FOLDERS, (folders, folders + _LAST, PREFIXES_MAX + 1))
         return tuple((str(row[0]), record_of(row[1 : 1 + RECORD_WIDTH])) for row in rows)
 
     async def totals(self) -> Totals:
-        """Kept while rows change, so that asking costs the same with ten records and with a million."""
+        """Return the totals per kind. They are maintained incrementally, so this takes constant time."""
         kinds = tuple(KindTotal(str(kind), int(count), int(size)) for kind, count, size in await self._rows(_KINDS))
         return Totals(sum(kind.artifacts for kind in kinds), sum(kind.size_bytes for kind in kinds), kinds)
 
     async def held(self) -> tuple[int, int]:
-        """(distinct digests, their bytes) that lie in our own store."""
+        """Return the number and total size of the distinct digests in the local store."""
         return await self._sum(_HELD)
 
     async def siblings(self) -> tuple[int, int]:
-        """(versions, their bytes) that stay under names of their own, since others went on without them."""
+        """Return the number and total size of the conflict copies."""
         return await self._sum(_SIBLINGS)
 
     async def _sum(self, statement: str) -> tuple[int, int]:
-        """A count and a size over a whole table; an answer that took long is given for a while."""
+        """Run a (count, size) query over a whole table, caching the result if the query was slow."""
         until, known = self._sums.get(statement, (0.0, (0, 0)))
         began = time.monotonic()
         if began < until:
@@ -264,8 +269,8 @@ class Queries:
         return known
 
     async def beginning(self, prefix: str) -> tuple[Record, ...]:
-        """The newest live version of every name that begins so."""
-        rows = await self._rows(_LIST, (prefix, prefix + _LAST, "*", -1))  # SQLite: a negative limit is none
+        """Return the newest live version of every name with this prefix."""
+        rows = await self._rows(_LIST, (prefix, prefix + _LAST, "*", -1))  # a negative limit means no limit
         return tuple(record_of(row[:RECORD_WIDTH]) for row in rows)
 
     async def deleted_not_dropped(self) -> tuple[Record, ...]:
@@ -277,14 +282,14 @@ class Queries:
         return tuple(map(record_of, await self._rows(statement)))
 
     async def held_for_others(self, node: NodeId) -> int:
-        """Bytes in our own store of artifacts that none of ours shares; each digest once."""
+        """Return the size of the stored digests that no live record of `node` has."""
         total = 0
         for first, end in _slices(SLICES):
             total += int((await self._rows(_HELD_FOR_OTHERS, (first, end, node)))[0][0])
         return total
 
     async def places_of(self, digest: Digest) -> list[Place]:
-        """Every place with this digest, however many there are."""
+        """Return every location of a digest."""
         rows = await self._rows(f"SELECT {PLACE_COLUMNS} FROM places WHERE digest = ?", (digest,))
         return [place_of(row) for row in rows]
 
@@ -293,7 +298,7 @@ class Queries:
         return [place_of(row) for row in await self._rows(_UNRECORDED)]
 
     async def recorded(self, digests: Collection[Digest]) -> frozenset[Digest]:
-        """Which of these have a place in our own store."""
+        """Return the digests that have a local location."""
         found, asked = set[Digest](), list(digests)
         for first in range(0, len(asked), DIGESTS_AT_ONCE):
             page = asked[first : first + DIGESTS_AT_ONCE]
@@ -304,12 +309,12 @@ class Queries:
         return frozenset(found)
 
     async def count_places(self) -> tuple[int, int]:
-        """(files, bytes) of our own store, as `places` lists them."""
+        """Return the number and total size of all local locations."""
         count, size_bytes = (await self._rows("SELECT count(*), coalesce(sum(size), 0) FROM places"))[0]
         return int(count), int(size_bytes)
 
     async def places(self, after: str, limit: int) -> tuple[Place, ...]:
-        """A page of our own places, by path."""
+        """Return a page of local locations, ordered by path."""
         rows = await self._rows(
             f"SELECT {PLACE_COLUMNS} FROM places WHERE path > ? ORDER BY path LIMIT ?", (after, limit)
         )
@@ -319,18 +324,18 @@ class Queries:
         try:
             return [tuple(row) for row in await self._connection.execute_fetchall(statement, parameters)]
         except UnicodeEncodeError:
-            return []  # a text that is not valid UTF-8 stands in no row
+            return []  # invalid UTF-8 matches no row
         except sqlite3.ProgrammingError as error:
             raise InvalidQueryError(f"this cannot be looked up ({error}): ask again once the agent runs") from error
 
 
 def _slices(count: int) -> Iterable[tuple[bytes, bytes]]:
-    """All digests, in so many ranges."""
+    """Split the digest space into `count` ranges."""
     return pairwise([*(bytes([first]) for first in range(0, 256, 256 // count)), b"\xff" * (DIGEST_BYTES + 1)])
 
 
 def check_glob(glob: str | None) -> str:
-    """A pattern that is safe to match against a million names; None means all."""
+    """Validate that a pattern is cheap enough to match against a million names. None matches all."""
     if not glob:
         return "*"
     try:

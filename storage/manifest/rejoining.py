@@ -1,14 +1,14 @@
-"""What a node forgets when it joins anew: whatever it knew of the cluster. What lies on its own disk it keeps.
+"""Clears a node's replicated metadata when the node rejoins the cluster.
 
-A tombstone lives for 120 days, a certificate for at most 90: whoever was away for longer has to join. Its manifest may
-have rows of artifacts that were deleted meanwhile and whose tombstones are gone; told to the others they would rise
-from their graves. So records, holdings and members go, and are learnt anew from the others.
+Tombstones last 120 days and certificates at most 90, so a node that was offline for longer must rejoin. Its manifest
+may list artifacts whose tombstones have expired, and gossip would resurrect them. Records, holdings and members are
+therefore deleted and learned again from peers.
 
-It may join under another name: its folder was copied, or moved to another machine. From then on the manifest is that
-node's, and what the log still owes is adopted from the one before (protocol/transfers/adoption.py).
+A copied or moved data directory may rejoin under another name. The manifest then belongs to the new name, which adopts
+the pending WAL entries (protocol/transfers/adoption.py).
 
-What stays: the WAL, whose entries are still to be delivered; the places, so that a file which was published here is not
-taken for a user's new one; chunk lists; the boot number and the last stamp, above which everything new is said.
+The node keeps its WAL, its locations (so that replicas are not ingested as new files), its chunk lists, its boot number
+and its last stamp.
 """
 
 from __future__ import annotations
@@ -22,15 +22,14 @@ from storage.manifest.lookups import BUSY_SECONDS
 from storage.manifest.migrations import migrate
 
 _FORGET = ("records", "holdings", "members", "totals", "sketch", "unsketched", "quarantine")
-_FORGET_SCAN = "DELETE FROM facts WHERE key = 'scanned'"  # a file without a place is no news: old never beats new
+_FORGET_SCAN = "DELETE FROM facts WHERE key = 'scanned'"  # so that old files rank as pre-existing, not as new
 _RENAME = "UPDATE facts SET value = ? WHERE key = 'node'"
 
 
 def forget_cluster(path: Path, node: str) -> int:
-    """Drop the rows of a manifest that no agent uses, and let it be this node's.
+    """Atomically clear the replicated rows of a stopped node's manifest, and assign the manifest to `node`.
 
-    Returns how many records it had, 0 when there is no file.
-    All or nothing. Raises `SchemaTooNewError`, and `sqlite3.Error` as SQLite reports it.
+    Return its previous number of records, 0 if there is no file. Raises `SchemaTooNewError` or `sqlite3.Error`.
     """
     if not path.exists():
         return 0
@@ -43,6 +42,6 @@ def forget_cluster(path: Path, node: str) -> int:
             connection.execute(f"DELETE FROM {table}")  # noqa: S608 - our own names
         connection.execute(_FORGET_SCAN)
         connection.execute(_RENAME, (node,))
-        connection.execute(SET_FACT, (REBUILT, "1"))  # private files whose rows are gone are nobody's orphans
+        connection.execute(SET_FACT, (REBUILT, "1"))  # private copies without rows must not be deleted as orphans
         connection.execute("COMMIT")
     return known

@@ -1,10 +1,8 @@
-"""The writing connection of the manifest: rows on the loop's thread in slices, what may wait for the disk in a thread.
+"""The manifest's writing connection. It writes rows on the event loop and waits for the disk in a thread.
 
-Every row that SQLite steps through gives up the interpreter several times and must win it back: beside a busy thread a
-group of 768 rows takes half as long here as through a thread of its own. So rows are put many to a statement. Slices
-let other work in. COMMIT, ROLLBACK and a BEGIN that has to wait for the lock run in a thread of this connection's own.
-
-It has the part of aiosqlite's interface that `writer` uses; scans and questions stay with aiosqlite.
+SQLite releases and reacquires the GIL several times per row. Next to a busy thread, 768 rows take half as long on the
+loop as in a separate thread. Rows are therefore written on the loop, many per statement, in slices that let other tasks
+run. COMMIT, ROLLBACK and a contended BEGIN run in a dedicated thread. The interface is a subset of aiosqlite's.
 """
 
 # ruff: noqa: S608 - statements are put together from this package's own constants; values are always bound
@@ -22,22 +20,22 @@ from typing import Any, TypeVar
 
 from storage.manifest.rows import Row
 
-SLICE_ROWS = 1_000  # 25 ms of work at most between two turns of the loop; a turn under load takes longer than a slice
-FEW_ROWS = 8  # take less time than a turn of the loop
-ROWS_PER_STATEMENT = 256  # 2,560 parameters for records; SQLite takes 32,766
-ROWS_PER_TURN = 2_048  # the same in the thread, which waits for the interpreter after each statement
+SLICE_ROWS = 1_000  # at most 25 ms of work per loop iteration; under load an iteration takes longer anyway
+FEW_ROWS = 8  # fewer rows are not worth yielding to the loop
+ROWS_PER_STATEMENT = 256  # 2,560 parameters for records; SQLite allows 32,766
+ROWS_PER_TURN = 2_048  # rows per statement in the thread, which waits for the GIL after each statement
 KEYED = re.compile(r"INSERT INTO (\w+) \((\w+), (\w+), (\w+)")
 INSERTED = re.compile(r"VALUES (\(\?(?:, \?)*\))")
 WAITING = ("BEGIN", "COMMIT", "ROLLBACK")  # statements that may wait for a lock or the disk
 
 T = TypeVar("T")
 
-# Bytes are bound as they are, with or without this. Without, `sqlite3` first asks each for two methods in vain.
+# Without this adapter, `sqlite3` looks up two missing methods on every bytes parameter.
 sqlite3.register_adapter(bytes, bytes)
 
 
 class RowWriter:
-    """Used by one task at a time; the manifest's lock sees to that."""
+    """The writer's lock ensures that only one task uses this at a time."""
 
     def __init__(self, path: Path, timeout_seconds: float) -> None:
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="manifest")
@@ -57,7 +55,7 @@ class RowWriter:
             self._database.execute(statement, parameters)
 
     def _begins_at_once(self, statement: str) -> bool:
-        """Begin without a thread, as nearly always, unless another process has the lock."""
+        """Try to begin without waiting. This fails only if another process holds the lock."""
         self._database.execute("PRAGMA busy_timeout=0")
         try:
             self._database.execute(statement)
@@ -71,9 +69,9 @@ class RowWriter:
         return self._database.execute(statement, parameters).fetchall()
 
     async def executemany(self, statement: str, rows: Iterable[Row], new: list[Row] | None = None) -> None:
-        """As sqlite3's, many rows to a statement where it is an INSERT, with a turn of the loop after each slice.
+        """Execute a statement for many rows, batching INSERTs and yielding to the loop after each slice.
 
-        Those under whose keys there was nothing come to `new`. Of all others the triggers tell (see counters.py).
+        Rows with new keys are appended to `new`. Triggers report all other changes (see counters.py).
         """
         waiting, all_new = iter(rows), True
         while part := list(islice(waiting, SLICE_ROWS)):
@@ -87,21 +85,21 @@ class RowWriter:
                 await asyncio.sleep(0)
 
     async def in_thread(self, work: Callable[[sqlite3.Connection], T]) -> T:
-        """Whatever takes long and hands out few rows."""
+        """Run slow work that returns few rows in the connection's thread."""
         return await self._in_thread(lambda: work(self._database))
 
     async def put_beside(self, puts: Iterable[tuple[str, Sequence[Row]]], meanwhile: Callable[[], None]) -> None:
-        """Put rows in the thread, each by its statement, and do other work in this one."""
+        """Write rows in the connection's thread while `meanwhile` runs in the caller's."""
         await self._in_thread(lambda: [self._write(*put, ROWS_PER_TURN) for put in puts], meanwhile)
 
     def _write(self, statement: str, rows: Sequence[Row], together: int = ROWS_PER_STATEMENT) -> int:
-        """How many rows it changed, those of triggers left out."""
+        """Write rows and return the number changed, not counting triggers."""
         marks = INSERTED.search(statement)
         if marks is None:
             return self._database.executemany(statement, rows).rowcount
         begin, row_marks, end = statement[: marks.start(1)], marks[1], statement[marks.end(1) :]
         at = changed = 0
-        while at < len(rows):  # powers of two: few texts, each prepared once
+        while at < len(rows):  # batches are powers of two, so that few distinct statements are prepared
             count = min(together, 1 << ((len(rows) - at).bit_length() - 1))
             several = f"{begin}{', '.join([row_marks] * count)}{end}"
             fields = list(chain.from_iterable(rows[at : at + count]))
@@ -110,8 +108,10 @@ class RowWriter:
         return changed
 
     def _insert_new(self, statement: str, rows: list[Row]) -> bool:
-        """Put these rows if all of them are new, as they nearly always are, else none: new are as many as were changed,
-        when no trigger has written anything."""
+        """Insert the rows if all are new, which is the usual case; else roll back and return False.
+
+        All rows are new if each changed one row and no trigger fired.
+        """
         self._database.execute("SAVEPOINT slice")
         before = self._database.total_changes
         all_new = self._write(statement, rows) == len(rows) == self._database.total_changes - before
@@ -121,15 +121,15 @@ class RowWriter:
         return all_new
 
     def _insert_mixed(self, statement: str, rows: list[Row]) -> list[Row]:
-        """Put these rows; which of them are new."""
+        """Write the rows and return the new ones."""
         known = self._known_keys(statement, rows)
-        new = {row[:3]: row for row in reversed(rows) if row[:3] not in known}  # of several under a key the first
+        new = {row[:3]: row for row in reversed(rows) if row[:3] not in known}  # the first row of each key wins
         self._write(statement, list(new.values()))
         self._write(statement, [row for row in rows if new.get(row[:3]) is not row])
         return list(new.values())
 
     def _known_keys(self, statement: str, rows: list[Row]) -> set[Row]:
-        """Which of these rows' keys, their first three columns, are in the table that an INSERT is for."""
+        """Return the rows' keys (their first three columns) that exist in the INSERT's table."""
         found = KEYED.match(statement)
         assert found is not None, "the tables whose new rows are counted have keys of three columns"
         table, *columns = found.groups()
@@ -143,7 +143,7 @@ class RowWriter:
         self._thread.shutdown(wait=True)
 
     async def _in_thread(self, work: Callable[[], T], meanwhile: Callable[[], None] = lambda: None) -> T:
-        """A cancelled caller still waits for the thread: the connection is never used by two at once."""
+        """Run work in the thread. A cancelled caller still waits for it, so the connection is never shared."""
         running = asyncio.get_running_loop().run_in_executor(self._thread, work)
         try:
             meanwhile()

@@ -1,4 +1,4 @@
-"""How a value becomes a row of the manifest and a row becomes a value: columns, in one order, known only here."""
+"""Converts between values and manifest rows, and defines the column order."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ _UNSIGNED_SPAN = 1 << 64
 
 
 def digest_head(digest: str) -> str:
-    """What the index of live records has of a digest, which is given as SQL, as the answer is."""
+    """Return the SQL expression for the digest prefix that the index of live records stores."""
     return f"substr({digest}, 1, 8)"
 
 
 def same_digest(ours: str, theirs: str) -> str:
-    """Whether a live record's digest is another one, so that the index finds it; all in SQL."""
+    """Return an SQL condition that compares two digests and can use the index of live records."""
     return f"{digest_head(ours)} = {digest_head(theirs)} AND {ours} = {theirs}"
 
 

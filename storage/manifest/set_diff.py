@@ -1,7 +1,7 @@
-"""What another node lacks of the manifest, and what it has that we lack: rows by fingerprint, pages of fingerprints.
+"""Finds rows by fingerprint, and compares pages of fingerprints with a peer's.
 
-A fingerprint begins with its row's digest (see `protocol.sketch.fingerprints`), so the indexes by digest find rows of
-records and holdings. Rows without bytes (tombstones, declarations, members) are few, and are all looked through.
+A fingerprint starts with its row's digest (see `protocol.sketch.fingerprints`), so the digest indexes find records and
+holdings. Rows without content (tombstones, control records, members) are few and are scanned.
 """
 
 # ruff: noqa: S608 - statements are put together from this package's own column lists; values are always bound
@@ -32,17 +32,18 @@ from storage.manifest.rows import (
     same_digest,
 )
 
-SEARCHED_AT_ONCE = 400  # prefixes in one statement: some milliseconds of the reading thread
-PAGE_PRINTS = 2_000  # fingerprints in a page, on average: 18 kB, and 10 ms of work for the other side
-WIDEST_PREFIXES = PREFIXES >> 4  # of one page: a manifest of a few rows sends 17 messages
+SEARCHED_AT_ONCE = 400  # prefixes per statement: a few milliseconds in the reader thread
+PAGE_PRINTS = 2_000  # average fingerprints per page: 18 kB, and 10 ms of work for the peer
+WIDEST_PREFIXES = PREFIXES >> 4  # per page, so a nearly empty manifest sends 17 messages
 
 Read = Callable[[str, Sequence[object]], Awaitable[list[Row]]]
-Printed = dict[int, Rows]  # each row by its fingerprint
+Printed = dict[int, Rows]  # rows by fingerprint
 
 _RECORDS_LIKE = (
     f"WITH wanted (low, high) AS (VALUES {{}}) SELECT {', '.join('r.' + c for c in RECORD_COLUMNS.split(', '))} "
     "FROM wanted JOIN records AS r ON r.state = 0 "
-    f"AND {digest_head('r.digest')} >= wanted.low AND {digest_head('r.digest')} < wanted.high"  # as bounds are prefixes
+    # the bounds are prefixes too
+    f"AND {digest_head('r.digest')} >= wanted.low AND {digest_head('r.digest')} < wanted.high"
 )
 _HOLDINGS_LIKE = (
     f"WITH wanted (low, high) AS (VALUES {{}}) SELECT {', '.join('h.' + c for c in HOLDING_COLUMNS.split(', '))} "
@@ -56,7 +57,7 @@ _MEMBERS = f"SELECT {MEMBER_COLUMNS} FROM members"
 
 
 class Differences:
-    """Questions of `Manifest`'s reading connection; `read` runs a statement there."""
+    """`read` runs a statement on the manifest's reading connection."""
 
     def __init__(self, read: Read, key: bytes, count_rows: Callable[[], int]) -> None:
         self._read = read
@@ -64,7 +65,7 @@ class Differences:
         self._count_rows = count_rows
 
     async def rows_of(self, fingerprints: Iterable[int]) -> AsyncIterator[Rows]:
-        """The rows with these fingerprints, as far as they are here, some hundred at a time."""
+        """Yield the rows that have these fingerprints, a few hundred at a time."""
         wanted = dict.fromkeys(fingerprints)
         prefixes = sorted({prefix_of(fingerprint) for fingerprint in wanted})
         for start in range(0, len(prefixes), SEARCHED_AT_ONCE):
@@ -80,7 +81,7 @@ class Differences:
                 yield joined(bare)
 
     async def prints_pages(self) -> AsyncIterator[Prints]:
-        """All fingerprints, ascending, in pages that leave no gap between them."""
+        """Yield all fingerprints in ascending order, in contiguous pages."""
         step = min(WIDEST_PREFIXES, max(1, PREFIXES * PAGE_PRINTS // (self._count_rows() + 1)))
         for first in range(0, PREFIXES, step):
             end = min(first + step, PREFIXES)
@@ -88,7 +89,7 @@ class Differences:
         yield Prints(PREFIXES, PREFIXES + 1, tuple(sorted(await self._bare())))
 
     async def compare(self, page: Prints) -> tuple[Rows, tuple[int, ...]]:
-        """(our rows that the page lacks, fingerprints in it that we lack)."""
+        """Return the local rows that the page lacks, and the page's fingerprints that are missing here."""
         bare = page.first >= PREFIXES
         ours = await self._bare() if bare else await self._spanned([(page.first, page.end)])
         theirs = dict.fromkeys(page.fingerprints)
@@ -96,7 +97,7 @@ class Differences:
         return joined(row for print_, row in ours.items() if print_ not in theirs), lacking
 
     async def _spanned(self, spans: list[tuple[int, int]]) -> Printed:
-        """Rows with bytes whose prefixes lie in these spans."""
+        """Return the rows with content whose prefixes are in these ranges."""
         bounds = [digest_bound(prefix) for span in spans for prefix in span]
         marks = ", ".join(["(?, ?)"] * len(spans))
         printed: Printed = {}
@@ -110,7 +111,7 @@ class Differences:
         return printed
 
     async def _bare(self) -> Printed:
-        """Rows without bytes, all of them."""
+        """Return all rows without content."""
         records = map(record_of, await self._read(_BARE_RECORDS, (NO_DIGEST,)))
         printed = {record_fingerprint(self._key, record): Rows(records=(record,)) for record in records}
         members = map(member_of, await self._read(_MEMBERS, ()))

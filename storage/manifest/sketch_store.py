@@ -1,8 +1,8 @@
-"""The sketch of the committed rows: kept with every commit, saved now and then, complete again after any crash.
+"""Maintains the sketch of the committed rows and persists it across crashes.
 
-Each transaction writes which fingerprints came and went beside the rows themselves (`unsketched`), 8 bytes each. Now
-and then, and when the agent stops, one writes the sketch instead and empties that list. So a start reads the saved
-sketch and folds the tail; only a file without a usable sketch has every row read.
+Each transaction appends its added and removed fingerprints to the table `unsketched`, 8 bytes each. Periodically and at
+shutdown, a transaction saves the whole sketch and empties that table. Startup loads the sketch and replays the table.
+All rows are read only if there is no usable sketch.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ from protocol.sketch.sketch import Sketch, SketchDamagedError
 from storage.manifest.counters import Counts
 from storage.manifest.lookups import connect_reader
 
-TAIL_MAX = 100_000  # changes beside the saved sketch: half a second of a start, 800 kB of the file
-READ_ROWS = 10_000  # folded at once when every row is read
+TAIL_MAX = 100_000  # unsaved changes: half a second at startup, and 800 kB in the file
+READ_ROWS = 10_000  # batch size when the sketch is rebuilt from all rows
 
 READ_SAVED = "SELECT frame FROM sketch"
 READ_TAIL = "SELECT id, added, removed FROM unsketched ORDER BY id"
@@ -36,16 +36,16 @@ NOTE = "INSERT INTO unsketched (id, added, removed) VALUES (?, ?, ?)"
 
 
 class SketchStore:
-    """The sketch in memory, and what of it is in the file. The writer tells it of each transaction."""
+    """The sketch in memory and its persistence state. The writer reports each transaction to it."""
 
     def __init__(self, sketch: Sketch, tail: int, noted: int) -> None:
         self.sketch = sketch
         self._tail = tail  # changes in `unsketched`
-        self._noted = noted  # the number of its last row; never used twice in one life
+        self._noted = noted  # the id of its last row; ids are not reused within a run
 
     @classmethod
     def load(cls, path: Path, cluster: str, cells: int = CELLS_MAX) -> SketchStore:
-        """The sketch of what is committed in a manifest. `sqlite3.Error` passes through."""
+        """Load the sketch of a manifest's committed rows. Raises `sqlite3.Error`."""
         key = cluster_key(cluster)
         with closing(connect_reader(path)) as reader:
             saved = reader.execute(READ_SAVED).fetchone()
@@ -56,7 +56,7 @@ class SketchStore:
                 for fingerprints in _every_row(reader, key):
                     sketch.apply(fingerprints)
                 last = reader.execute(LAST_NOTE).fetchone()[0]
-                return cls(sketch, TAIL_MAX, last or 0)  # to be saved by the first transaction
+                return cls(sketch, TAIL_MAX, last or 0)  # the first transaction saves it
             tail = noted = 0
             for noted, added, removed in reader.execute(READ_TAIL):  # noqa: B007 - the last one is needed
                 sketch.apply(_unpacked(added), _unpacked(removed))
@@ -64,21 +64,21 @@ class SketchStore:
         return cls(sketch, tail, noted)
 
     def due(self, leaving: bool = False) -> bool:
-        """Whether the next transaction should save the sketch."""
+        """Return whether the next transaction should save the sketch."""
         return self._tail > 0 if leaving else self._tail >= TAIL_MAX
 
     def note(self, counts: Counts) -> tuple[int, bytes, bytes]:
-        """The row of `unsketched` that this transaction writes; its number tells afterwards whether it is committed."""
+        """Return the transaction's row for `unsketched`. Its id later shows whether the transaction committed."""
         self._noted += 1
         counts.note = self._noted
         return counts.note, _packed(counts.added), _packed(counts.removed)
 
     def saved(self) -> None:
-        """A transaction that wrote the sketch, and cleared the list, is committed."""
+        """Note that a transaction that saved the sketch has committed."""
         self._tail = 0
 
     def committed(self, counts: Counts) -> None:
-        """A transaction that changed these rows, and noted them, is committed."""
+        """Apply the changes of a committed transaction."""
         self.sketch.apply(counts.added, counts.removed)
         self._tail += len(counts.added) + len(counts.removed)
 

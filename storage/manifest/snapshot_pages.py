@@ -1,7 +1,7 @@
-"""The tables of records and holdings by the page: read for a peer that lacks very many rows, and held against a peer's.
+"""Reads pages of records and holdings for snapshot sync, and compares a peer's pages with the local rows.
 
-Each row that SQLite hands out costs a turn of the interpreter's lock. So rows are read as one, with each column
-joined into one value. All here is synchronous, and for threads.
+SQLite reacquires the GIL for each result row, so a page is read as one row of concatenated columns. All functions block
+and belong in a worker thread.
 """
 
 # ruff: noqa: S608 - statements are put together from this package's own column lists; values are always bound
@@ -22,21 +22,21 @@ from protocol.wire.tables import TABLE_ROWS_MAX
 from storage.manifest.lookups import connect_reader
 from storage.manifest.rows import HOLDING_COLUMNS, RECORD_COLUMNS, Row
 
-RECORD_ROWS = TABLE_ROWS_MAX // 2  # in a page: as many bytes as one of holdings
-VARYING_BYTES_MAX = 1 << 20  # of the names and metas in a page: with all the rest, far below a message's bound
+RECORD_ROWS = TABLE_ROWS_MAX // 2  # makes a page of records about as large as a page of holdings
+VARYING_BYTES_MAX = 1 << 20  # names and metadata per page, which keeps it far below the message limit
 
 _WIDTHS = {"digest": DIGEST_BYTES, "blake3": DIGEST_BYTES, "store": STORE_BYTES}
 _RECORDS_AFTER = "records WHERE (name, hlc, origin) > (?, ?, ?) AND hlc >= ? ORDER BY name, hlc, origin LIMIT ?"
 _HOLDINGS_AFTER = "holdings WHERE (digest, node, store) > (?, ?, ?) AND seq >= ? ORDER BY digest, node, store LIMIT ?"
 _RECORDS_NAMED = "records WHERE name IN (SELECT value FROM json_each(?))"
-_HOLDINGS_OF = (  # `json_each` counts the digests, which stand one behind the other
+_HOLDINGS_OF = (  # `json_each` supplies an index into the concatenated digests
     f"json_each(?2) AS each CROSS JOIN holdings ON digest = substr(?1, each.key * {DIGEST_BYTES} + 1, {DIGEST_BYTES})"
 )
 
 
 def read_page(path: Path, wanted: TableWanted) -> TablePage:
-    """The committed rows that follow a key. `sqlite3.Error` passes through."""
-    with closing(connect_reader(path)) as reader:  # its own: passing over old rows may take seconds
+    """Read the committed rows after a key. Raises `sqlite3.Error`."""
+    with closing(connect_reader(path)) as reader:  # a separate connection: skipping old rows may take seconds
         if not isinstance(wanted.after, RecordKey):
             holdings = _columns(reader, HOLDING_COLUMNS, _HOLDINGS_AFTER, *wanted.after, wanted.since, TABLE_ROWS_MAX)
             return TablePage(wanted.after, holdings)
@@ -47,8 +47,7 @@ def read_page(path: Path, wanted: TableWanted) -> TablePage:
 
 
 def sift(connection: sqlite3.Connection, page: TableRows) -> tuple[TableRows, TableRows]:
-    """(the new rows, the records of names and the holdings of keys that are known); what stands here just so is in
-    neither."""
+    """Split a page into new rows and rows whose name or key is known. Identical rows are omitted."""
     records, holdings = _sift_records(connection, page.records), _sift_holdings(connection, page.holdings)
     return TableRows(records[0], holdings[0]), TableRows(records[1], holdings[1])
 
@@ -83,7 +82,8 @@ def _columns(connection: sqlite3.Connection, columns: str, source: str, *paramet
 
 def _joined(column: str) -> str:
     if column in _WIDTHS:
-        whole = sqlite3.sqlite_version_info >= (3, 37)  # before, joined bytes end at a zero; hex takes twice as long
+        # older versions truncate at a zero byte; hex takes twice as long
+        whole = sqlite3.sqlite_version_info >= (3, 37)
         return f"CAST(group_concat({column}, '') AS BLOB)" if whole else f"group_concat(hex({column}), '')"
     return "json_group_array(hex(meta))" if column == "meta" else f"json_group_array({column})"
 

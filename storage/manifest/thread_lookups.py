@@ -1,7 +1,4 @@
-"""The manifest for threads that move bytes: look-ups, and chunk lists on their way to the next group commit.
-
-The depot's threads use this and nothing else of the manifest; every method may be called from any thread.
-"""
+"""The blob store's view of the manifest: thread-safe lookups, and chunk lists that await the next commit."""
 
 from __future__ import annotations
 
@@ -12,14 +9,14 @@ from collections.abc import Mapping, Sequence
 from protocol.values import DIGEST_BYTES, Digest, State
 from storage.manifest.lookups import SharedLookups
 
-NEAR_ROWS_MAX = 2_000  # read at each of two places, about a millisecond: a hundred checkpoints of twenty files
+NEAR_ROWS_MAX = 2_000  # per range, about a millisecond: a hundred checkpoints of twenty files
 _NAMES_BELOW = f"""SELECT name FROM (
     SELECT name FROM records WHERE name >= ?1 AND name < ?2 ORDER BY name DESC LIMIT {NEAR_ROWS_MAX}
 ) WHERE substr(name, length(name) - length(?3) + 1) = ?3"""  # noqa: S608 - a constant
 
 
 class ThreadLookups(SharedLookups):
-    """Look-ups of committed rows for any thread; chunk lists are also seen while they wait to be committed."""
+    """Thread-safe lookups of committed rows and of pending chunk lists."""
 
     def __init__(self, connection: sqlite3.Connection) -> None:
         super().__init__(connection)
@@ -27,7 +24,7 @@ class ThreadLookups(SharedLookups):
         self._waiting_lock = threading.Lock()
 
     def save_leaves(self, digest: Digest, leaves: Sequence[Digest]) -> None:
-        """Keep a chunk list; it is committed with the next group. Lost in a crash before, it is computed anew."""
+        """Queue a chunk list for the next commit. If a crash loses it, it is computed again."""
         if any(len(part) != DIGEST_BYTES for part in (digest, *leaves)):
             raise ValueError(f"a chunk list holds digests of {DIGEST_BYTES} bytes each; verify it before saving it")
         with self._waiting_lock:
@@ -43,22 +40,24 @@ class ThreadLookups(SharedLookups):
         return tuple(joined[start : start + DIGEST_BYTES] for start in range(0, len(joined), DIGEST_BYTES))
 
     def digests_of(self, name: str) -> tuple[Digest, ...]:
-        """Of the live versions of a name, the newest first."""
+        """Return the digests of a name's live versions, newest first."""
         return tuple(record.digest for record in self.versions(name) if record.state is State.LIVE)
 
     def numbered_near(self, name: str, beginning: str, ending: str) -> set[str]:
-        """Other names with this beginning, then a digit, and this ending: those that sort just before `name`, and the
-        last of all, for 900 sorts behind 1000."""
-        ends = (name, f"{beginning}:")  # the colon follows the digits
+        """Return other names that have this prefix, then a digit, and this suffix.
+
+        The search covers the names just before `name` and the last names of all, because 900 sorts after 1000.
+        """
+        ends = (name, f"{beginning}:")  # the colon sorts right after the digits
         return {str(row[0]) for end in ends for row in self._rows(_NAMES_BELOW, f"{beginning}0", end, ending)} - {name}
 
     def waiting_leaves(self) -> dict[Digest, bytes]:
-        """What the next transaction writes."""
+        """Return the chunk lists for the next transaction to write."""
         with self._waiting_lock:
             return dict(self._waiting)
 
     def leaves_committed(self, written: Mapping[Digest, bytes]) -> None:
-        """These chunk lists are in the file; one that was replaced meanwhile goes on waiting."""
+        """Dequeue committed chunk lists, except those that were replaced meanwhile."""
         with self._waiting_lock:
             for digest, joined in written.items():
                 if self._waiting.get(digest) == joined:

@@ -1,7 +1,7 @@
-"""The one writer of the manifest: transactions that follow one another, all or nothing, durable when they return.
+"""The manifest's only writer. Transactions are serial, atomic, and durable on return.
 
-A row that SQLite will not take is set aside in the table `quarantine` and reported, and the others go on; a failing
-disk raises `ManifestFailedError`, and nothing of the group is applied.
+A row that SQLite rejects is stored in the table `quarantine` and reported, and the other rows are committed. A disk
+failure raises `ManifestFailedError` and applies nothing.
 """
 
 # ruff: noqa: S608 - statements are put together from this package's own constants; values are always bound
@@ -28,17 +28,17 @@ from storage.manifest.snapshot_pages import sift
 from storage.manifest.thread_lookups import ThreadLookups
 from storage.manifest.writes import ADD_HOLDING, ADD_RECORD, PUT_HOLDING, PUT_RECORD, single_rows, statements
 
-QUARANTINE_ROWS_MAX = 1_000  # newest kept: enough to see what a peer sends wrong, bounded whatever it sends
-ROW_TEXT_MAX = 4_096  # of a quarantined row: a record with the longest name and full meta fits
-SENTENCE_ROW_MAX = 300  # of the row in a log line: its name and what is wrong with it
-WRITER_CACHE_KIB = 8_192  # pages of one group; a larger group spills into the write-ahead log, which is slower only
-TABLES_CACHE_KIB = 24_576  # while pages of tables are taken: the index of a million digests, all of which they change
-LOG_BYTES_KEPT = 64 << 20  # a write-ahead log grown by one large group is cut back to this at the next checkpoint
-CHECKPOINT_PAGES = 4_000  # 16 MB: digests scatter, so that a page is often written again before it is checkpointed
+QUARANTINE_ROWS_MAX = 1_000  # the newest rows are kept: enough to diagnose a peer that sends bad rows
+ROW_TEXT_MAX = 4_096  # fits a record with the longest name and full metadata
+SENTENCE_ROW_MAX = 300  # characters of a row in a log message
+WRITER_CACHE_KIB = 8_192  # a larger transaction spills into SQLite's log, which is only slower
+TABLES_CACHE_KIB = 24_576  # during snapshot sync, which touches the whole index of a million digests
+LOG_BYTES_KEPT = 64 << 20  # SQLite truncates its log to this size at a checkpoint
+CHECKPOINT_PAGES = 4_000  # 16 MB: digests are random, so this lets a page be rewritten several times per checkpoint
 
 T = TypeVar("T")
 
-# What SQLite or Python raises when a row, not the disk, is at fault.
+# Exceptions that are caused by a bad row, not by the disk.
 _POISON = (
     sqlite3.IntegrityError,
     sqlite3.DataError,
@@ -67,7 +67,7 @@ _FORGET_WITHDRAWN = (
     "DELETE FROM holdings WHERE (digest, node, store) IN "
     "(SELECT digest, node, store FROM holdings WHERE present = 0 AND seq < ? ORDER BY seq LIMIT ?)"
 )
-FORGOTTEN_ROWS = 1_000  # at once: some ten milliseconds
+FORGOTTEN_ROWS = 1_000  # per transaction: about ten milliseconds
 _PUT_ASIDE = "INSERT INTO quarantine (row, reason) VALUES (?, ?) ON CONFLICT DO NOTHING"
 _TRIM_ASIDE = (
     "DELETE FROM quarantine WHERE id <= (SELECT id FROM quarantine ORDER BY id DESC "
@@ -76,14 +76,14 @@ _TRIM_ASIDE = (
 
 
 class ManifestFailedError(SporeError):
-    """The disk did not take a transaction: nothing of it is applied. One sentence says why and what to do."""
+    """A transaction could not be written, and nothing of it was applied."""
 
     code = Code.MANIFEST_ERROR
 
 
 @dataclass(frozen=True, slots=True)
 class Quarantined:
-    """A row that the manifest could not take; made by `apply`, read by whoever gave it and by people."""
+    """A row that the manifest rejected."""
 
     row: object
     reason: str
@@ -91,13 +91,13 @@ class Quarantined:
 
 @dataclass(frozen=True, slots=True)
 class Applied:
-    """What became of a group: everything is committed but these rows."""
+    """The result of a commit: everything was applied except the `refused` rows."""
 
     refused: tuple[Quarantined, ...] = ()
 
     @property
     def quarantined(self) -> tuple[str, ...]:
-        """One sentence for each refused row."""
+        """A message for each rejected row."""
         return tuple(
             f"a row cannot be stored and is quarantined ({found.reason}): {ascii(found.row)[:SENTENCE_ROW_MAX]}"
             for found in self.refused
@@ -105,7 +105,7 @@ class Applied:
 
 
 class Writer:
-    """Owns the writing connection. Tasks that shared it would mix their transactions, so each waits for the lock."""
+    """Owns the writing connection. A lock keeps the transactions of concurrent tasks apart."""
 
     def __init__(
         self,
@@ -122,12 +122,12 @@ class Writer:
         self._sketch_store = sketch_store
         self._writing = asyncio.Lock()
         self._open = True
-        self.doubted = False  # a disk error was seen: the file is then checked at the next start
+        self.doubted = False  # a disk error occurred, so the next start checks the file
 
     async def equip(self) -> None:
-        """Set the connection up; once, before the first transaction."""
+        """Configure the connection. Call this once, before the first transaction."""
         for pragma in (
-            "synchronous=FULL",  # a commit must survive a power loss; groups pay for the fsync
+            "synchronous=FULL",  # a commit must survive a power loss; group commit amortizes the fsync
             f"cache_size=-{WRITER_CACHE_KIB}",
             f"journal_size_limit={LOG_BYTES_KEPT}",
             f"wal_autocheckpoint={CHECKPOINT_PAGES}",
@@ -148,14 +148,14 @@ class Writer:
                 return Applied(tuple(await self._transaction(lambda: self._write_apart(batches))))
 
     async def take(self, pages: Sequence[TableRows], more: bool) -> list[tuple[TableRows, TableRows]]:
-        """Commit what is new in one transaction; see `Manifest.take`."""
+        """Commit a peer's new rows in one transaction; see `Manifest.take`."""
         async with self._writing:
             self._check_open()
             await self._connection.execute(f"PRAGMA cache_size=-{TABLES_CACHE_KIB}")
             sifted = []
             try:
                 sifted = await self._transaction(lambda: self._take(pages))
-            except _POISON:  # the way of all news sets that row aside
+            except _POISON:  # the caller retries through `apply`, which quarantines the bad row
                 return [(TableRows(), page) for page in pages]
             finally:
                 if not (sifted and more):
@@ -169,15 +169,15 @@ class Writer:
             await self._transaction(lambda: self._put_fact(key, value))
 
     async def forget_withdrawn(self, before: Hlc) -> bool:
-        """Drop some of the holdings that were withdrawn before a stamp; whether there may be more."""
+        """See `Manifest.forget_withdrawn`."""
         async with self._writing:
             self._check_open()
             return await self._transaction(lambda: self._forget_withdrawn(before)) == FORGOTTEN_ROWS
 
     async def leave(self) -> bool:
-        """The last transaction: waiting chunk lists, and the mark that the file needs no check. False the second time.
+        """Commit the pending chunk lists and mark the file clean. Return False if the writer was already closed.
 
-        Raises `ManifestFailedError` as the others do; unmarked, the file is checked at the next start.
+        Raises `ManifestFailedError`; the next start then checks the file.
         """
         async with self._writing:
             was_open, self._open = self._open, False
@@ -190,10 +190,10 @@ class Writer:
             raise ManifestFailedError(f"the manifest {self._path} is closed: nothing can be committed any more")
 
     async def _transaction(self, work: Callable[[], Awaitable[T]], leaving: bool = False) -> T:
-        """Run `work` between BEGIN and COMMIT; on any exception, cancellation included, nothing remains."""
+        """Run `work` between BEGIN and COMMIT. Any exception, including cancellation, rolls back."""
         leaves = self._shelf.waiting_leaves()
         saving = self._sketch_store.due(leaving)
-        self._ledger.begin(0)  # so that what is broken off before it begins has counted nothing
+        self._ledger.begin(0)  # reset, in case BEGIN is interrupted
         try:
             await self._connection.execute("BEGIN IMMEDIATE")
             stamps = await self._connection.execute_fetchall(_LAST_HLC)
@@ -220,11 +220,11 @@ class Writer:
         return result
 
     async def _look_what_stands(self, saving: bool) -> None:
-        """A transaction that was broken off may be committed all the same: the sketch follows the file."""
+        """Update the sketch if an interrupted transaction was committed after all."""
         counts = self._ledger.counts
         try:
             last_note = (await self._connection.execute_fetchall(LAST_NOTE))[0][0]
-        except sqlite3.Error:  # the disk fails: what stands there, the next start reads
+        except sqlite3.Error:  # the disk is failing; the next start reloads the sketch
             self.doubted = True
             return
         if counts.note and counts.note == last_note:
@@ -233,12 +233,12 @@ class Writer:
             self._sketch_store.committed(counts)
 
     async def _roll_back(self) -> None:
-        """Leave no transaction open, not even one whose cancelled BEGIN still stands in the writer's queue."""
+        """Roll back, even if a cancelled BEGIN is still queued in the writer's thread."""
         try:
             await self._connection.execute("ROLLBACK")
         except sqlite3.Error:
-            # No transaction is open (a full disk makes SQLite roll back by itself), or the disk fails again: then the
-            # error that brought us here is the one to report, and the next BEGIN shows whether it lasts.
+            # Either no transaction is open (SQLite rolls back by itself on a full disk), or the disk failed again. The
+            # caller reports the original error, and the next BEGIN shows whether it persists.
             return
 
     def _sentence(self, problem: sqlite3.Error) -> str:
@@ -258,7 +258,7 @@ class Writer:
             await self._connection.executemany(statement, rows, counted.get(statement))
 
     async def _take(self, pages: Sequence[TableRows]) -> list[tuple[TableRows, TableRows]]:
-        """SQLite puts the rows in its thread while they are counted in this one."""
+        """Insert the rows in SQLite's thread while this thread counts them."""
         sifted = []
         for page in pages:
             new, known = await self._connection.in_thread(partial(sift, page=page))
@@ -268,7 +268,7 @@ class Writer:
         return sifted
 
     async def _write_apart(self, batches: Sequence[Batch]) -> list[Quarantined]:
-        """The same group with a row in it that SQLite does not take: narrow it down, keep everything else."""
+        """Write the batches separately, then row by row, to isolate and quarantine the rows that SQLite rejects."""
         aside: list[Quarantined] = []
         for batch in batches:
             if await self._try([batch]) is None:
@@ -284,7 +284,7 @@ class Writer:
         return aside
 
     async def _try(self, batches: Sequence[Batch]) -> str | None:
-        """Write inside a savepoint; returns why the rows were refused and are gone again, None when they went in."""
+        """Write inside a savepoint. Return None on success; else roll back and return the reason."""
         await self._connection.execute("SAVEPOINT apart")
         mark = self._ledger.mark()
         try:
@@ -299,7 +299,7 @@ class Writer:
         return None
 
     async def _settle(self) -> None:
-        """Write what the ledger counted, and drop the chunk lists of bytes that nothing refers to any more."""
+        """Write the counters, and delete the chunk lists that nothing refers to."""
         notes = await self._connection.execute_fetchall(READ_NOTES)
         self._ledger.add(str(notes[0][0]))
         await self._connection.execute(CLEAR_NOTES)

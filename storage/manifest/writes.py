@@ -1,10 +1,11 @@
-"""The statements that a group of batches comes down to, and the rules by which rows replace each other.
+"""Translates batches into SQL statements, and defines when a row replaces another.
 
-Within a batch, what is dropped is dropped first, then rows are put. Batches count in order. The rules stand in
-the statements themselves (ON CONFLICT), so that no caller can go round them:
-- a record replaces the one under its key only with a higher state (live < deleted < expired), else the first stays;
-- a holding and a member replace theirs only with a higher sequence;
-- a place replaces the place at its path.
+Batches apply in order, each with its deletions first. The rules are in the ON CONFLICT clauses, so no caller can bypass
+them:
+
+- A record replaces one with the same key only if its state is higher (live < deleted < expired).
+- A holding or member replaces another only if its sequence number is higher.
+- A location replaces the location with the same path.
 """
 
 # ruff: noqa: S608 - statements are put together from this package's own column lists; values are always bound
@@ -29,7 +30,7 @@ from storage.manifest.rows import (
     record_row,
 )
 
-Statement = tuple[str, Iterable[Row]]  # for executemany; the rows are made in the writer's thread
+Statement = tuple[str, Iterable[Row]]  # the arguments of executemany
 
 
 def _marks(count: int) -> str:
@@ -37,7 +38,7 @@ def _marks(count: int) -> str:
 
 
 def _put(table: str, columns: str, *key: str) -> str:
-    """Insert a row, or replace the one under its key. SQLite before 3.35, as that of RHEL 9, needs the key named."""
+    """Build an upsert. SQLite before 3.35, as in RHEL 9, requires the conflict key to be named."""
     names = columns.split(", ")
     replaced = ", ".join(f"{name} = excluded.{name}" for name in names if name not in key)
     inserted = f"INSERT INTO {table} ({columns}) VALUES ({_marks(len(names))})"
@@ -49,7 +50,7 @@ _FORGET_PLACE = "DELETE FROM places WHERE path = ?"
 _FORGET_WITHDRAWN = "DELETE FROM holdings WHERE digest = ? AND node = ? AND store = ? AND present = 0"
 PUT_RECORD = _put("records", RECORD_COLUMNS, "name", "hlc", "origin") + " WHERE excluded.state > records.state"
 PUT_HOLDING = _put("holdings", HOLDING_COLUMNS, "digest", "node", "store") + " WHERE excluded.seq > holdings.seq"
-# For rows known to be new. What fails ends the transaction, so SQLite need not copy each page that a statement changes.
+# For rows that are known to be new. A failure aborts the transaction anyway, so OR FAIL saves the statement journal.
 ADD_RECORD = f"INSERT OR FAIL INTO records ({RECORD_COLUMNS}) VALUES ({_marks(RECORD_WIDTH)})"
 ADD_HOLDING = f"INSERT OR FAIL INTO holdings ({HOLDING_COLUMNS}) VALUES ({_marks(HOLDING_WIDTH)})"
 _PUT_MEMBER = _put("members", MEMBER_COLUMNS, "node") + " WHERE excluded.seq > members.seq"
@@ -57,7 +58,7 @@ _PUT_PLACE = _put("places", PLACE_COLUMNS, "path")
 
 
 def statements(batches: Sequence[Batch]) -> list[Statement]:
-    """One `executemany` per table and direction, however many batches there are."""
+    """Return one `executemany` per table and operation, for any number of batches."""
     forgotten, records = _net_records(batches)
     dropped, places = _net_places(batches)
     found: list[tuple[bool, Statement]] = [
@@ -75,7 +76,7 @@ def statements(batches: Sequence[Batch]) -> list[Statement]:
 
 
 def _net_records(batches: Sequence[Batch]) -> tuple[list[RecordKey], Iterable[Record]]:
-    """Which keys to drop first and which records to put then, for the same end as one batch after the other."""
+    """Return the keys to delete and the records to write afterwards, equivalent to applying the batches in order."""
     if not any(batch.forget_records for batch in batches):
         return [], chain.from_iterable(batch.rows.records for batch in batches)
     forgotten: dict[RecordKey, None] = {}
@@ -90,7 +91,9 @@ def _net_records(batches: Sequence[Batch]) -> tuple[list[RecordKey], Iterable[Re
 
 
 def _of_holdings(batches: Sequence[Batch]) -> Iterator[Statement]:
-    """In the order of the batches: what one forgets, a later one may state anew. Few forget any."""
+    """Yield holding statements in batch order, because a later batch may restore a deleted holding. Deletions are
+    rare.
+    """
     stated: list[Holding] = []
     for batch in batches:
         if batch.forget_holdings:
@@ -103,7 +106,7 @@ def _of_holdings(batches: Sequence[Batch]) -> Iterator[Statement]:
 
 
 def _net_places(batches: Sequence[Batch]) -> tuple[list[str], list[Place]]:
-    """The same for places: of each path only the last word counts."""
+    """Like `_net_records` for locations: the last change of each path wins."""
     words: dict[str, Place | None] = {}
     for batch in batches:
         for path in batch.forget_places:
@@ -114,7 +117,7 @@ def _net_places(batches: Sequence[Batch]) -> tuple[list[str], list[Place]]:
 
 
 def single_rows(batch: Batch) -> Iterator[tuple[object, Batch]]:
-    """Each row of a batch as a batch of its own, in the order in which they count."""
+    """Split a batch into single-row batches, in the order in which the rows apply."""
     for key in batch.forget_records:
         yield key, Batch(forget_records=(key,))
     for path in batch.forget_places:

@@ -1,5 +1,5 @@
-"""The write-ahead log: what was accepted here and is not yet safe elsewhere.
+"""The write-ahead log of artifacts that were ingested here and are not yet replicated.
 
-`log` appends and releases, `recovery` finds out at start what still holds, `table` keeps where each entry stands, and
-`format` and `entries` are the bytes. Knows neither the manifest nor the depot.
+`log` appends and releases entries, `recovery` reads the log at startup, `table` indexes it in memory, and `format` and
+`entries` define the encoding. The package imports neither the manifest nor the blob store.
 """

@@ -1,7 +1,7 @@
-"""The payload of a WAL entry: one accepted artifact, with the bytes themselves or with where they lie.
+"""Encodes a WAL entry: an artifact's record, with its content or the content's location.
 
-On disk: msgpack `[1, record, source, path, device, inode, size, mtime_ns, private, content]`, where source is 0 inline,
-1 kept, 2 referenced, and the fields that a source does not have are empty (see docs/formats.md).
+The format is msgpack `[1, record, source, path, device, inode, size, mtime_ns, private, content]`. `source` is 0 for
+inline content, 1 for a private copy and 2 for a referenced file. Unused fields are empty.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ from protocol.wire.fields import WireError
 from protocol.wire.rows import pack_record, unpack_record
 
 ENTRY_VERSION = 1
-ENTRY_BYTES_MAX = 1 << 18  # 64 KiB of bytes, a name of 1 KiB, 2 KiB of meta, and room for later fields
+ENTRY_BYTES_MAX = 1 << 18  # 64 KiB of content, a name of 1 KiB, 2 KiB of metadata, and space for future fields
 
 
 class EntryUnreadableError(SporeError, ValueError):
-    """A WAL entry that this version cannot read; it is kept where it is and reported."""
+    """This release cannot decode a WAL entry. The entry is kept and reported."""
 
     code = Code.WAL_ERROR
 
@@ -36,7 +36,7 @@ def encode_entry(entry: Entry) -> bytes:
 
 
 def inline_bytes(payload: bytes) -> tuple[Digest, bytes] | None:
-    """The digest and the bytes of an entry that holds them, without a look at all the rest; None for any other."""
+    """Return the digest and content of an inline entry without decoding its record; None for other entries."""
     try:
         version, row, kind, *_, content = cast(list[object], unpack_value(payload, ENTRY_BYTES_MAX))[:10]
         if (version, kind) != (ENTRY_VERSION, 0):

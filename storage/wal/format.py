@@ -1,10 +1,8 @@
-"""The write-ahead log's bytes: how one frame is written, checked and found again after damage.
+"""Encodes, validates and scans WAL frames, as the manual's page on formats specifies. This module never writes.
 
-`docs/formats.md`, section "WAL", is the specification; this module is the only one that knows it. A segment is
-nothing but frames from its first byte to its last. Nothing here keeps state, decides what is live, or writes.
-
-A frame is valid only at its own offset of its own segment, because the checksum covers both. So a payload that
-happens to hold frames (somebody archives a WAL) is never taken for frames while the scan looks for its footing.
+A segment consists only of frames. The checksum covers the segment number and the offset, so a frame is valid only at
+its own position. A scan that resynchronizes after corruption thus never accepts frames inside a payload, as in an
+archived WAL.
 """
 
 from __future__ import annotations
@@ -18,10 +16,10 @@ from dataclasses import dataclass
 from storage.files import FileLayer
 
 MAGIC = b"SPW1"  # "spore WAL, version 1": another version of the format gets another magic
-BEGIN, ENTRY, RELEASE, OLDEST = 1, 2, 3, 4  # what a frame says; see docs/formats.md
+BEGIN, ENTRY, RELEASE, OLDEST = 1, 2, 3, 4  # frame kinds
 
-PAYLOAD_BYTES_MAX = 128 * 1024  # an inline artifact of 64 KiB and its record fit twice; bounds a scan's memory
-RELEASED_IDS_MAX = PAYLOAD_BYTES_MAX // 8  # as many ids as one release frame can hold
+PAYLOAD_BYTES_MAX = 128 * 1024  # twice the largest inline artifact with its record; bounds a scan's memory
+RELEASED_IDS_MAX = PAYLOAD_BYTES_MAX // 8  # ids per release frame
 
 _FIXED = struct.Struct("<4sI")  # magic, checksum
 _CHECKED = struct.Struct("<QIB3x")  # id, payload length, kind, three zero bytes
@@ -29,13 +27,13 @@ _POSITION = struct.Struct("<QQ")  # segment sequence and offset: in the checksum
 _BEGIN = struct.Struct("<QQQ")  # oldest segment kept, predecessor's sequence, predecessor's length
 HEADER_BYTES = _FIXED.size + _CHECKED.size
 
-_WINDOW_BYTES = 1 << 20  # a scan reads this much at a time: few system calls, little memory
-_BLOCK_BYTES = 4096  # what a disk that reports EIO loses at least; the blocks around it are still read
+_WINDOW_BYTES = 1 << 20  # a scan's read size, which balances system calls and memory
+_BLOCK_BYTES = 4096  # the granularity of read errors: after EIO, the neighbouring blocks are still read
 
 
 @dataclass(frozen=True, slots=True)
 class Frame:
-    """One valid frame, made by `frame_at` and `scan`."""
+    """A valid frame."""
 
     offset: int
     kind: int
@@ -49,7 +47,7 @@ class Frame:
 
 @dataclass(frozen=True, slots=True)
 class BadRange:
-    """Bytes between two valid frames, or after the last one, that are not frames."""
+    """A range of a segment that contains no valid frame."""
 
     start: int
     end: int
@@ -57,7 +55,7 @@ class BadRange:
 
 @dataclass(frozen=True, slots=True)
 class Begin:
-    """What the first frame of a segment says about its neighbours; zero stands for "there is none"."""
+    """The payload of a segment's first frame, which describes earlier segments. Zero means none."""
 
     oldest: int
     previous: int
@@ -65,12 +63,12 @@ class Begin:
 
 
 def frame_bytes(payload_bytes: int) -> int:
-    """How much of a segment a payload of this size takes."""
+    """Return the size of a frame with a payload of this size."""
     return HEADER_BYTES + payload_bytes
 
 
 def header(sequence: int, offset: int, kind: int, entry_id: int, payload: bytes) -> bytes:
-    """The 24 bytes before a payload that goes to `offset` of segment `sequence`."""
+    """Return the 24-byte header for a payload at `offset` of segment `sequence`."""
     checked = _CHECKED.pack(entry_id, len(payload), kind)
     return _FIXED.pack(MAGIC, _checksum(sequence, offset, checked, payload)) + checked
 
@@ -83,11 +81,11 @@ def begin_of(frame: Frame) -> Begin | None:
     """Read a begin frame; None when the frame is of another kind or shape."""
     if frame.kind != BEGIN or len(frame.payload) < _BEGIN.size:
         return None
-    return Begin(*_BEGIN.unpack_from(frame.payload))  # a later version may say more after these
+    return Begin(*_BEGIN.unpack_from(frame.payload))  # later versions may append fields
 
 
 def release_payloads(ids: list[int]) -> list[bytes]:
-    """Payloads of the release frames for these ids, as few as can be."""
+    """Pack ids into as few release payloads as possible."""
     groups = (ids[start : start + RELEASED_IDS_MAX] for start in range(0, len(ids), RELEASED_IDS_MAX))
     return [struct.pack(f"<{len(group)}Q", *group) for group in groups]
 
@@ -98,7 +96,7 @@ def released_ids(frame: Frame) -> tuple[int, ...]:
 
 
 def decode(sequence: int, offset: int, raw: bytes) -> Frame | None:
-    """The frame in `raw`, which was read at `offset` of segment `sequence`; None unless it is intact."""
+    """Decode a frame that was read at `offset` of segment `sequence`; None if it is invalid."""
     length = payload_length(raw)
     if length is None or len(raw) < HEADER_BYTES + length:
         return None
@@ -112,7 +110,7 @@ def decode(sequence: int, offset: int, raw: bytes) -> Frame | None:
 
 
 def payload_length(raw: bytes) -> int | None:
-    """The length that a header claims, not yet verified; None when no frame of ours can start like this."""
+    """Return a header's unverified payload length; None if the header is invalid."""
     if len(raw) < HEADER_BYTES or not raw.startswith(MAGIC):
         return None
     length: int = _CHECKED.unpack_from(raw, _FIXED.size)[1]
@@ -124,10 +122,10 @@ def _checksum(sequence: int, offset: int, checked: bytes, payload: bytes) -> int
 
 
 class Window:
-    """Forward reading of one file through a small buffer. A block that the disk cannot read appears as zeros."""
+    """Buffered forward reading of a file. Unreadable blocks appear as zeros."""
 
     def __init__(self, files: FileLayer, fd: int, size_bytes: int = _WINDOW_BYTES) -> None:
-        """`size_bytes`: how much is read at a time."""
+        """`size_bytes` is the size of each read."""
         self._files = files
         self._fd = fd
         self._size_bytes = size_bytes
@@ -143,7 +141,7 @@ class Window:
         return self._block[inside : inside + size_bytes]
 
     def find(self, needle: bytes, start: int, limit: int) -> int:
-        """The first offset in [start, limit) at which the needle begins, or -1."""
+        """Return the first offset of the needle in [start, limit), or -1."""
         while start < limit:
             block = self.at(start, min(_WINDOW_BYTES, limit - start))
             found = block.find(needle)
@@ -151,7 +149,7 @@ class Window:
                 return start + found
             if len(block) < len(needle):
                 return -1
-            start += len(block) - len(needle) + 1  # the needle may lie across the edge
+            start += len(block) - len(needle) + 1  # the needle may span two blocks
         return -1
 
     def _read(self, offset: int, size_bytes: int) -> bytes:
@@ -174,7 +172,7 @@ class Window:
 
 
 def _blocks(offset: int, size_bytes: int) -> Iterator[int]:
-    """Where the pieces of a range start when it is cut at the disk's block boundaries."""
+    """Yield the start offsets of a range's pieces when it is split at block boundaries."""
     end = offset + size_bytes
     while offset < end:
         yield offset
@@ -182,7 +180,7 @@ def _blocks(offset: int, size_bytes: int) -> Iterator[int]:
 
 
 def frame_at(window: Window, sequence: int, offset: int, limit: int) -> Frame | None:
-    """The valid frame that starts here and ends within `limit`, or None."""
+    """Return the valid frame that starts at `offset` and ends within `limit`, or None."""
     length = payload_length(window.at(offset, HEADER_BYTES))
     if length is None or offset + HEADER_BYTES + length > limit:
         return None
@@ -190,7 +188,7 @@ def frame_at(window: Window, sequence: int, offset: int, limit: int) -> Frame | 
 
 
 def scan(window: Window, sequence: int, limit: int) -> Iterator[Frame | BadRange]:
-    """Everything in [0, limit) of a segment, in order and without gaps."""
+    """Yield the frames and bad ranges that cover [0, limit) of a segment, in order."""
     offset = 0
     while offset < limit:
         frame = frame_at(window, sequence, offset, limit)
@@ -204,7 +202,7 @@ def scan(window: Window, sequence: int, limit: int) -> Iterator[Frame | BadRange
 
 
 def _next_footing(window: Window, sequence: int, offset: int, limit: int) -> int:
-    """Where the next valid frame starts, or `limit`."""
+    """Return the offset of the next valid frame, or `limit`."""
     while (offset := window.find(MAGIC, offset, limit)) >= 0:
         if frame_at(window, sequence, offset, limit) is not None:
             return offset

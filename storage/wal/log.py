@@ -1,24 +1,19 @@
-"""The write-ahead log: what this node has accepted and not yet handed to enough others.
+"""The write-ahead log: append-only segments of checksummed frames with opaque payloads.
 
-Append-only segments of checksummed frames, one fdatasync for a whole group of entries, release entry by entry,
-and live entries moved forward so that one which cannot be delivered never pins a segment. Entries are opaque
-bytes. The bytes on disk are `storage.wal.format`'s, what a start finds is `storage.wal.recovery`'s.
+One fdatasync commits a group of entries. Entries are released individually, and compaction copies live entries forward,
+so an undeliverable entry never pins a segment. Correctness depends on these ordering rules:
 
-Order is everything here:
+- A segment's first frame and its name are synced before it issues ids. An id is the segment number plus a counter, so
+  ids are never reused, even after a crash.
+- A segment is synced before its successor starts, and the successor records its length.
+- Compaction syncs the copied entries, then syncs an OLDEST frame, and only then deletes the segment. Segments are
+  deleted oldest first, so a release never disappears before its entry.
+- After a failed write or sync, the segment is truncated to its last synced length and never written again, and all
+  entries since the last `sync` are lost. After a failed fsync the kernel may mark the lost pages clean, so that the
+  next fsync succeeds without them (Rebello et al., "Can Applications Recover from fsync Failures?", USENIX ATC 2020).
 
-- A segment's first frame and its name are synced before an id is taken from it. Ids are the segment's sequence
-  and a count, so that an id is never used twice, even one whose entry a crash has swallowed.
-- A segment is synced before its successor begins, and the successor says where it ended.
-- A live entry is copied forward and synced, then a frame that says so is synced, then the old segment goes.
-  Segments go oldest first, so a release never disappears before what it releases.
-- After a failed write or sync the segment is ended where the last successful sync left it and is never written
-  again: after a failed fsync the kernel may call the lost pages clean, and the next fsync succeeds without them
-  (Rebello et al., "Can Applications Recover from fsync Failures?", USENIX ATC 2020). All entries appended since
-  the last `sync` are then not live.
-
-Threads: `append`, `sync`, `release`, `compact` and `close` may come from any thread and take turns under one lock,
-which is held during disk writes. `read`, `live`, `room`, `usage` and `damaged` never wait for a write: they use
-`storage.wal.table`, whose own lock covers look-ups alone, and `pread`.
+All methods are thread-safe. `append`, `sync`, `release`, `compact` and `close` hold one lock during disk writes.
+`read`, `live`, `space`, `usage` and `damaged` never wait for a write: they use only the in-memory table and `pread`.
 """
 
 from __future__ import annotations
@@ -48,48 +43,46 @@ __all__ = [
     "WalWriteFailedError",
 ]
 
-ENTRY_BYTES_MAX = fmt.PAYLOAD_BYTES_MAX  # an inline artifact is 64 KiB at most, its record far less
-SEGMENT_BYTES = 64 << 20  # 16 of them at the default bound: removal gives room back in useful steps
-SEGMENT_BYTES_MIN = 4 << 10  # below this the frames that describe segments would outweigh the entries
-SIZE_BYTES_MAX = 1 << 30  # hours of records for a node cut off from the fleet, and a small part of any disk
+ENTRY_BYTES_MAX = fmt.PAYLOAD_BYTES_MAX  # an inline artifact has at most 64 KiB, and its record far less
+SEGMENT_BYTES = 64 << 20  # 16 segments at the default size, so that deleting one frees a useful amount
+SEGMENT_BYTES_MIN = 4 << 10  # below this, segment headers would outweigh the entries
+SIZE_BYTES_MAX = 1 << 30  # hours of records for a partitioned node, and a small part of any disk
 ENTRIES_MAX = 200_000  # a live entry costs about 180 bytes of memory: 34 MiB when nothing can be delivered
-MOVE_BYTES_MAX = 4 << 20  # one `compact` call copies this much, about 20 ms, so that appends need not wait long
+MOVE_BYTES_MAX = 4 << 20  # one `compact` call takes about 20 ms, which bounds the delay of appends
 
 _ID_SHIFT = 32  # an id is sequence << 32 | count: no segment holds 2**32 frames, and 2**31 segments fit SQLite
 
 
 class WalFullError(SporeError):
-    """The log has reached its bound; nothing of this append was written. Release entries, then `compact`."""
+    """The log is full, and nothing was appended. Release entries, then call `compact`."""
 
     code = Code.WAL_FULL
 
 
 class WalEntryTooLargeError(SporeError, ValueError):
-    """An entry is larger than `ENTRY_BYTES_MAX`; nothing of this append was written."""
+    """An entry exceeds `ENTRY_BYTES_MAX`, and nothing was appended."""
 
     code = Code.LIMIT_EXCEEDED
 
 
 class WalEntryNotLiveError(SporeError, LookupError):
-    """The id was released, was lost with a failed group, or never existed."""
+    """The entry was released, was lost in a failed write, or never existed."""
 
     code = Code.WAL_ERROR
 
 
 class WalDamagedError(SporeError):
-    """A live entry's bytes are not what was written."""
+    """A live entry is corrupt."""
 
     code = Code.WAL_ERROR
 
 
 class WalWriteFailedError(SporeError, OSError):
-    """A write or sync failed. `lost_ids` are the entries since the last `sync`, which are not live any more.
+    """A write or sync failed. `lost_ids` are the entries since the last `sync`, which are no longer live.
 
-    They include entries of a failing `append` whose ids nobody has seen, and not those that `compact` synced before
-    it failed: what the caller holds and does not find here is still live.
-
-    As after any interrupted write, a kill or a power loss right after this may still leave some of them on disk, and
-    a start would then find them live: deliver such an entry, or release it.
+    They include entries of the failing `append`, but not entries that `compact` had synced. All other entries remain
+    live. A crash right after this error may leave some lost entries on disk. The next start then finds them live, and
+    the caller must deliver or release them.
     """
 
     code = Code.WAL_ERROR
@@ -105,7 +98,7 @@ class WalWriteFailedError(SporeError, OSError):
 
 
 class Wal:
-    """One log in one folder. Two processes on one folder are kept out by the agent's lock, not here."""
+    """A log in one directory. The agent's lock, not this class, keeps other processes out."""
 
     def __init__(self, directory: Path, files: FileLayer, bounds: Bounds, state: Recovered) -> None:
         """Use `Wal.open`."""
@@ -114,13 +107,13 @@ class Wal:
         self._files = files
         self._bounds = bounds
         self._table = EntryTable(files, bounds, state.segments, state.places)
-        self._writing = threading.RLock()  # whoever changes the log, and all fields below
+        self._writing = threading.RLock()  # held while the log changes; guards all fields below
         self._current: Segment | None = None  # a recovered segment is never written to again
         self._next_sequence = state.next_sequence
         self._next_id = 0
         self._group: list[int] = []  # appended since the last `sync`; bounded by entries_max
-        self._unwritten: list[int] = []  # released here, release frame not written yet; bounded as _group
-        self._unsynced_releases: list[int] = []  # written, not synced: owed again if the group fails
+        self._unwritten: list[int] = []  # released ids without a release frame yet; bounded like _group
+        self._unsynced_releases: list[int] = []  # written but not synced; written again after a failure
         self._closed = False
 
     @staticmethod
@@ -132,10 +125,10 @@ class Wal:
         size_bytes_max: int = SIZE_BYTES_MAX,
         entries_max: int = ENTRIES_MAX,
     ) -> Wal:
-        """Recover the log in `directory`, making the folder if need be (its parent must exist).
+        """Recover the log in `directory`, which is created if necessary. Its parent must exist.
 
-        Nothing but the folder is made until the first append or release. Raises `ValueError` for bounds that
-        contradict each other, `OSError` when the folder cannot be used at all.
+        No segment is created before the first write. Raises `ValueError` for inconsistent bounds, and `OSError` if the
+        directory is unusable.
         """
         if segment_bytes < SEGMENT_BYTES_MIN or size_bytes_max < 4 * segment_bytes or entries_max < 1:
             raise ValueError(
@@ -145,18 +138,16 @@ class Wal:
         for folder in (directory, directory / "quarantine"):
             with suppress(FileExistsError):
                 files.mkdir(folder)
-            files.fsync_dir(folder.parent)  # also for a folder that a crash had left without
+            files.fsync_dir(folder.parent)  # also if it exists: an earlier run may have crashed before this sync
         bounds = Bounds(segment_bytes, size_bytes_max, entries_max)
         return Wal(directory, files, bounds, recover(directory, files))
 
     # Writing
 
     def append(self, entries: Sequence[bytes]) -> list[int]:
-        """Write a group in one stream and return its ids, ascending. Durable only once `sync` has returned.
+        """Append entries and return their ascending ids. They are durable only after `sync`.
 
-        All or nothing: raises `WalEntryTooLargeError` or `WalFullError` before anything is written,
-        `WalWriteFailedError`
-        when the disk refuses.
+        All or nothing. Raises `WalEntryTooLargeError` or `WalFullError` before writing, or `WalWriteFailedError`.
         """
         with self._writing:
             self._require_open()
@@ -179,10 +170,10 @@ class Wal:
             self._unsynced_releases.clear()
 
     def release(self, ids: Iterable[int]) -> None:
-        """Forget entries; ids that are not live are ignored. Needs no sync: a lost release only delivers again.
+        """Release entries, ignoring ids that are not live. No sync is needed: a lost release only repeats a delivery.
 
-        The entries are not live after this even if `WalWriteFailedError` is raised; the frame that says so is then
-        written by the next call that writes, or by `sync`.
+        The entries are released even if `WalWriteFailedError` is raised. The next write or `sync` then writes the
+        release frame.
         """
         with self._writing:
             self._require_open()
@@ -190,10 +181,10 @@ class Wal:
             self._write_releases()
 
     def compact(self) -> bool:
-        """Do one bounded step of making room, if there is something worth doing; True when another may follow.
+        """Do one bounded step of compaction if it is worthwhile. Return True if another step may follow.
 
-        Syncs what was appended (as `sync` does), copies at most `MOVE_BYTES_MAX` of the oldest segment's live
-        entries forward, and removes that segment once nothing live is left in it.
+        A step syncs the log, copies up to `MOVE_BYTES_MAX` of live entries out of the oldest segment, and deletes that
+        segment once it has no live entries.
         """
         with self._writing:
             self._require_open()
@@ -219,19 +210,18 @@ class Wal:
     # Reading
 
     def read(self, entry_id: int) -> bytes:
-        """The bytes of a live entry, verified. Raises `WalEntryNotLiveError`, `WalDamagedError` or `OSError`."""
+        """Read and verify a live entry. Raises `WalEntryNotLiveError`, `WalDamagedError` or `OSError`."""
         with self._reading(entry_id) as place:
             return self._payload(entry_id, place)
 
     def read_run(self, entry_id: int, size_bytes: int) -> list[bytes]:
-        """As `read`, and then the entries written right behind it, live or not, as far as `size_bytes` reach. Only the
-        first one raises."""
+        """Read an entry and those that follow it within `size_bytes`, live or not. Only the first can raise."""
         with self._reading(entry_id) as place:
             sequence, end = place.segment.sequence, place.offset + max(size_bytes, place.frame_bytes)
             window = fmt.Window(self._files, place.segment.fd, size_bytes)
             frame = fmt.frame_at(window, sequence, place.offset, end)
             if frame is None or frame.id != entry_id:
-                return [self._payload(entry_id, place)]  # says what is wrong with it
+                return [self._payload(entry_id, place)]  # raises the appropriate error
             found = []
             while frame is not None:
                 found += [frame.payload] if frame.kind == fmt.ENTRY else []
@@ -246,24 +236,23 @@ class Wal:
             yield place
 
     def live(self) -> Iterator[tuple[int, bytes]]:
-        """Every entry that is appended and not released, in the order of the ids, read one at a time.
+        """Yield the live entries in id order, reading one at a time.
 
-        What is released while this runs may be left out. An entry that has become unreadable is passed over
-        and stands in `damaged()`.
+        Entries that are released meanwhile may be omitted. Unreadable entries are skipped and listed by `damaged`.
         """
         for entry_id in self._table.live_ids():
             with suppress(WalEntryNotLiveError, WalDamagedError):
                 yield entry_id, self.read(entry_id)
 
     def space(self, entry_bytes: int, others: int = 0, others_bytes: int = 0) -> bool:
-        """Whether an append of one entry of this size would be taken now, beside others that are on their way."""
+        """Return whether an entry of this size fits now, in addition to `others` that are about to be appended."""
         return self._table.fits(1 + others, fmt.frame_bytes(entry_bytes) + others * fmt.frame_bytes(0) + others_bytes)
 
     def usage(self) -> WalUsage:
         return self._table.usage()
 
     def damaged(self) -> dict[int, str]:
-        """Entries found unreadable since the start, each with a sentence for a person."""
+        """Return a message for each entry that was found unreadable since startup."""
         return self._table.damaged()
 
     # Bounds
@@ -289,12 +278,12 @@ class Wal:
             "other nodes have received some."
         )
 
-    # Frames to disk (all of these run under `_writing`)
+    # Writing frames, always under `_writing`
 
     def _write(
         self, kind: int, payloads: Sequence[bytes], ids: Sequence[int] | None = None
     ) -> Iterator[dict[int, EntryPlace]]:
-        """Write frames, a segment's share at a time, and yield where each id of the share now stands."""
+        """Write frames, one segment at a time, and yield the positions of the ids in each segment."""
         start = 0
         while start < len(payloads):
             segment = self._writable(len(payloads[start]))
@@ -321,7 +310,7 @@ class Wal:
         return places
 
     def _share(self, segment: Segment, payloads: Sequence[bytes], start: int) -> int:
-        """How many payloads from `start` go into this segment: what fits, and one in any case."""
+        """Return how many payloads from `start` fit into this segment, but at least one."""
         left_bytes = self._bounds.segment_bytes - segment.size_bytes
         count = 0
         for payload in payloads[start:]:
@@ -337,7 +326,7 @@ class Wal:
         return taken
 
     def _writable(self, payload_bytes: int) -> Segment:
-        """The segment that the next frame goes to; a full one is synced and followed by a new one."""
+        """Return the segment for the next frame. A full segment is synced, and a new one is started."""
         current = self._current
         if current is not None:
             if current.size_bytes + fmt.frame_bytes(payload_bytes) <= self._bounds.segment_bytes:
@@ -347,7 +336,7 @@ class Wal:
 
     def _begin_segment(self) -> Segment:
         sequence = self._next_sequence
-        self._next_sequence += 1  # also when this fails: half a file of this name may stay
+        self._next_sequence += 1  # even if this attempt fails, because it may leave a partial file
         path = segment_path(self._directory, sequence)
         self._current = None
         fd = None
@@ -377,12 +366,12 @@ class Wal:
         return fmt.Begin(oldest.sequence, newest.sequence, newest.size_bytes)
 
     def _write_releases(self) -> None:
-        """Write the release frames that are due. They stay owed until they are written."""
+        """Write the pending release frames. After a failure they remain pending."""
         if not self._unwritten:
             return
         payloads = fmt.release_payloads(self._unwritten)
         for _ in self._write(fmt.RELEASE, payloads, ids=range(len(payloads))):
-            pass  # a release frame has no place to remember
+            pass  # the position of a release frame is not needed
         self._unsynced_releases += self._unwritten
         self._unwritten = []
 
@@ -397,25 +386,25 @@ class Wal:
         current.durable_bytes = current.size_bytes
 
     def _fail(self, error: OSError) -> WalWriteFailedError:
-        """Give up what is not known to be durable, and never write to this segment again."""
+        """Discard everything that is not known to be durable, and stop writing to the current segment."""
         failed, self._current = self._current, None
         if failed is not None:
             with suppress(OSError):
-                self._files.ftruncate(failed.fd, failed.durable_bytes)  # if not, the next begin frame says so
+                self._files.ftruncate(failed.fd, failed.durable_bytes)  # else the next begin frame records the length
             failed.size_bytes = failed.durable_bytes
         lost_ids = tuple(self._group)
         self._group.clear()
         for entry_id, place in self._table.forget(lost_ids).items():
             if place.segment is not failed:
-                self._unwritten.append(entry_id)  # synced when its segment was full, and now unwanted
+                self._unwritten.append(entry_id)  # it was synced with a full segment, so it needs a release frame
         self._unwritten += self._unsynced_releases
         self._unsynced_releases.clear()
         return WalWriteFailedError(error, self._directory, lost_ids)
 
-    # Making room
+    # Compaction
 
     def _move_forward(self, victim: Segment) -> bool:
-        """Copy some live entries of this segment to the end of the log; True when none is left in it."""
+        """Copy some live entries of a segment to the end of the log. Return True if none remain."""
         moved_ids: list[int] = []
         payloads: list[bytes] = []
         moved_bytes = 0
@@ -437,13 +426,13 @@ class Wal:
         return finished
 
     def _remove(self, victim: Segment) -> None:
-        """Say durably that the log now starts later, then remove the file.
+        """Durably record the new start of the log, then delete the segment.
 
-        The removal itself is not synced: a start that still finds the file knows that it is not wanted.
+        The deletion is not synced, because recovery deletes a segment that precedes the start.
         """
         successor = self._table.after(victim) or self._next_sequence
         for _ in self._write(fmt.OLDEST, [b""], ids=[successor]):
-            pass  # this frame has no place to remember
+            pass  # the position of this frame is not needed
         self._sync_current()
         self._table.retire(victim)
         self._files.unlink(victim.path)
@@ -457,7 +446,7 @@ class Wal:
             if frame is not None and frame.kind == fmt.ENTRY and frame.id == entry_id:
                 return frame.payload
         except OSError as error:
-            if error.errno != errno.EIO:  # anything else may pass, and the entry is still there then
+            if error.errno != errno.EIO:  # other errors may be transient, so the entry stays live
                 raise
             trouble = "cannot be read"
         message = (
@@ -468,7 +457,7 @@ class Wal:
         raise WalDamagedError(message)
 
     def _payload_or_give_up(self, entry_id: int, place: EntryPlace) -> bytes | None:
-        """One bad entry must not hold up the others: its bytes go to quarantine, and `damaged()` tells of it."""
+        """Read an entry. A corrupt one is quarantined and listed by `damaged`, so that compaction can continue."""
         try:
             return self._payload(entry_id, place)
         except WalDamagedError as damage:

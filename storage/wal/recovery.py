@@ -1,11 +1,11 @@
-"""Finding out, at start, what a write-ahead log still promises.
+"""Reads the WAL at startup and finds its live entries.
 
-`recover` reads every segment once. It never refuses to start because of a bad frame: whatever is damaged is
-copied aside, reported in a sentence, and the rest is used. It loses nothing by being interrupted and run again.
+`recover` reads each segment once and never fails because of a bad frame: corrupt ranges are quarantined and reported,
+and the rest is used. It can be interrupted and repeated safely.
 
-What it relies on (and `storage.wal.log` provides): a segment is synced before its successor begins; the first frame
-of a segment names its predecessor and where that one ends; an "oldest" frame is durable before the segments
-below it are removed; an entry is released in the segment that holds it or in a later one.
+It relies on `storage.wal.log` for these invariants: a segment is synced before its successor starts; the first frame
+records the predecessor and its length; an OLDEST frame is durable before earlier segments are deleted; and a release is
+in the entry's segment or a later one.
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ from storage.wal import format as fmt
 from storage.wal.table import EntryPlace, Segment
 
 _SEGMENT_NAME = re.compile(r"[0-9a-f]{16}\.wal")
-QUARANTINE_BYTES_MAX = 256 << 20  # evidence for people; four whole segments, and never what fills a disk
+QUARANTINE_BYTES_MAX = 256 << 20  # four segments' worth of evidence, which does not fill a disk
 
 
 @dataclass(frozen=True, slots=True)
 class Recovery:
-    """What opening a WAL found. `reports` are sentences for a person; there are none when all is well."""
+    """A summary of recovery. `reports` has a message for each problem."""
 
     live_entries: int
     torn_bytes: int
@@ -38,7 +38,7 @@ class Recovery:
 
 @dataclass(slots=True)
 class Recovered:
-    """The state in which a `Wal` goes on."""
+    """The initial state of a `Wal`."""
 
     segments: dict[int, Segment] = field(default_factory=dict)  # by sequence, ascending
     places: dict[int, EntryPlace] = field(default_factory=dict)  # by entry id, ascending
@@ -64,7 +64,7 @@ def segment_path(directory: Path, sequence: int) -> Path:
 
 
 def recover(directory: Path, files: FileLayer) -> Recovered:
-    """Read the log. Raises `OSError` only when the folder itself or a whole file cannot be opened."""
+    """Read the log. Raises `OSError` only if the directory or a whole file cannot be opened."""
     state = Recovered()
     try:
         for sequence in _sequences(directory, files):
@@ -102,12 +102,12 @@ def _begin(files: FileLayer, segment: Segment) -> fmt.Begin | None:
 
 
 def _seal(state: Recovered, begins: Iterable[fmt.Begin | None], files: FileLayer) -> None:
-    """End each segment where its successor says it ended: frames behind that belong to a group that failed."""
+    """Truncate each segment to the length that its successor records. Later frames belong to a failed write."""
     for begin in begins:
         if begin is None:
             continue
         state.oldest = max(state.oldest, begin.oldest)
-        sealed = state.segments.get(begin.previous)  # there is no segment 0, so "none before" finds none
+        sealed = state.segments.get(begin.previous)  # 0 means no predecessor, and no segment has that number
         if sealed is None:
             continue
         if sealed.size_bytes < begin.previous_bytes:
@@ -121,7 +121,7 @@ def _seal(state: Recovered, begins: Iterable[fmt.Begin | None], files: FileLayer
 
 
 def _cut(segment: Segment, size_bytes: int, files: FileLayer) -> None:
-    """End a segment here. When the disk refuses, the successor's begin frame will say the same."""
+    """Truncate a segment. If that fails, the successor's begin frame still records the length."""
     if segment.size_bytes != size_bytes:
         with suppress(OSError):
             files.ftruncate(segment.fd, size_bytes)
@@ -143,7 +143,7 @@ def _read_segment(state: Recovered, segment: Segment, files: FileLayer, director
 
 
 def _settle(state: Recovered, segment: Segment, files: FileLayer) -> None:
-    """Sync what a killed process had written and not synced: what is live from now on must not vanish later."""
+    """Sync the unsynced writes of a killed process, so that entries reported as live cannot vanish later."""
     try:
         files.fsync(segment.fd)
     except OSError as error:
@@ -161,11 +161,11 @@ def _apply(state: Recovered, segment: Segment, frame: fmt.Frame) -> None:
             state.places.pop(entry_id, None)
     elif frame.kind == fmt.OLDEST:
         state.oldest = max(state.oldest, frame.id)
-    # Other kinds are begin frames, read before, and what a later version may add: intact, and not for us.
+    # Begin frames were read earlier. Unknown kinds from later versions are ignored.
 
 
 def _cut_tail(state: Recovered, segment: Segment, bad: fmt.BadRange, files: FileLayer, directory: Path) -> None:
-    """What a crash leaves: bytes whose sync never returned. A copy is kept, as rot looks the same."""
+    """Truncate a torn write. A copy is quarantined, because bit rot looks the same."""
     where = quarantine(directory, files, segment, bad)
     torn_bytes = bad.end - bad.start
     state.torn_bytes += torn_bytes
@@ -186,7 +186,7 @@ def _set_aside(state: Recovered, segment: Segment, bad: fmt.BadRange, files: Fil
 
 
 def quarantine(directory: Path, files: FileLayer, segment: Segment, bad: fmt.BadRange) -> str:
-    """Copy a damaged range to `quarantine/`, once; says what became of it and never raises `OSError`."""
+    """Copy a corrupt range to `quarantine/` once, and return a description of the result. Never raises `OSError`."""
     folder = directory / "quarantine"
     path = folder / f"{segment.sequence:016x}-{bad.start}-{bad.end - bad.start}.bad"
     try:
@@ -203,7 +203,7 @@ def _kept_bytes(folder: Path, files: FileLayer) -> int:
 
 
 def _copy_range(files: FileLayer, segment: Segment, bad: fmt.BadRange, path: Path) -> None:
-    """Write the range to `path` durably. A copy that is there already, from an earlier start, is left alone."""
+    """Durably write the range to `path`, unless an earlier start has already done so."""
     with suppress(FileNotFoundError):
         if files.stat(path).st_size == bad.end - bad.start:
             return
@@ -219,10 +219,10 @@ def _copy_range(files: FileLayer, segment: Segment, bad: fmt.BadRange, path: Pat
 
 
 def _forget_removed(state: Recovered, files: FileLayer) -> None:
-    """Finish the removal of segments whose live entries had been moved forward and synced."""
+    """Finish deleting the segments that compaction had emptied."""
     removed = [segment for segment in state.segments.values() if segment.sequence < state.oldest]
     if len(removed) == len(state.segments):
-        return  # an oldest frame always stands in a segment that is kept, so this mark is not to be believed
+        return  # impossible for a valid log, whose OLDEST frame is in a kept segment, so ignore the frame
     for segment in removed:
         del state.segments[segment.sequence]
         files.close(segment.fd)

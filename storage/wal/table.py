@@ -1,8 +1,7 @@
-"""What a write-ahead log knows in memory: its segments, and where each live entry stands.
+"""The WAL's in-memory index of segments and live entries.
 
-The only state of the log that several threads touch. Every method takes the lock for the look-up alone and never
-holds it during a system call that may wait for the disk. Whoever reads from a segment counts itself in and out; a
-segment that is removed meanwhile is closed by its last reader.
+This is the only state that several threads share. The lock is never held during disk I/O. Readers of a segment are
+counted, and the last reader closes a segment that was removed meanwhile.
 """
 
 from __future__ import annotations
@@ -19,13 +18,13 @@ from storage.wal import format as fmt
 
 @dataclass(slots=True, eq=False)
 class Segment:
-    """One open segment file. `EntryTable` alone changes the last three fields, the writer the two before."""
+    """An open segment file. The writer changes the two sizes, and `EntryTable` the last three fields."""
 
     sequence: int
     path: Path
     fd: int
-    size_bytes: int  # where the next frame goes; what the log counts, whatever may lie behind it
-    durable_bytes: int  # up to here a sync has returned
+    size_bytes: int  # the logical length, where the next frame goes; the file may be longer
+    durable_bytes: int  # the synced length
     live_bytes: int = 0
     readers: int = 0
     retired: bool = False
@@ -33,7 +32,7 @@ class Segment:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class EntryPlace:
-    """Where a live entry stands. Made by whoever wrote or found its frame."""
+    """The position of a live entry."""
 
     segment: Segment
     offset: int
@@ -46,7 +45,7 @@ class EntryPlace:
 
 @dataclass(frozen=True, slots=True)
 class WalUsage:
-    """How much the log holds. `bytes` is what lies on disk, `live_bytes` the part that is not released."""
+    """The size of the log. `bytes` is its size on disk, and `live_bytes` the part that is not released."""
 
     bytes: int
     live_bytes: int
@@ -56,7 +55,7 @@ class WalUsage:
 
 @dataclass(frozen=True, slots=True)
 class Bounds:
-    """How large the log may become; `Wal.open` says what is sensible."""
+    """The size limits of the log, which `Wal.open` validates."""
 
     segment_bytes: int
     size_bytes_max: int
@@ -74,7 +73,7 @@ class EntryTable:
         self._lock = threading.Lock()
         self._segments = segments
         self._places = places
-        self._damaged: dict[int, str] = {}  # bounded: an id comes here from `places` at most once
+        self._damaged: dict[int, str] = {}  # bounded, because only live ids are added, once each
         for place in places.values():
             place.segment.live_bytes += place.frame_bytes
 
@@ -82,7 +81,7 @@ class EntryTable:
 
     @contextmanager
     def reading(self, entry_id: int) -> Iterator[EntryPlace | None]:
-        """The place of a live entry, whose segment stays open inside the block; None when it is not live."""
+        """Yield an entry's position, or None if it is not live. Its segment stays open inside the block."""
         with self._lock:
             place = self._places.get(entry_id)
             if place is not None:
@@ -94,7 +93,7 @@ class EntryTable:
                 self._leave(place.segment)
 
     def settle(self, places: dict[int, EntryPlace]) -> None:
-        """Remember where entries stand, for new ones and for moved ones."""
+        """Record the positions of new or moved entries."""
         with self._lock:
             for entry_id, place in places.items():
                 former = self._places.get(entry_id)
@@ -104,7 +103,7 @@ class EntryTable:
                 place.segment.live_bytes += place.frame_bytes
 
     def forget(self, ids: Iterable[int]) -> dict[int, EntryPlace]:
-        """These entries are not live any more; returns those that were."""
+        """Remove entries, and return those that were live."""
         with self._lock:
             forgotten = {entry_id: place for entry_id in ids if (place := self._places.pop(entry_id, None))}
             for place in forgotten.values():
@@ -112,7 +111,7 @@ class EntryTable:
         return forgotten
 
     def note_damage(self, entry_id: int, message: str) -> None:
-        """Remember what was found wrong, unless the entry has ceased to be live while it was read."""
+        """Record that an entry is corrupt, unless it was released during the read."""
         with self._lock:
             if entry_id in self._places:
                 self._damaged[entry_id] = message
@@ -126,7 +125,7 @@ class EntryTable:
             return list(self._places)
 
     def live_in(self, segment: Segment) -> list[tuple[int, EntryPlace]]:
-        """The live entries of one segment; looks at all live entries, which compaction can afford."""
+        """Return a segment's live entries. This scans all live entries, which is acceptable for compaction."""
         with self._lock:
             return [(entry_id, place) for entry_id, place in self._places.items() if place.segment is segment]
 
@@ -144,12 +143,12 @@ class EntryTable:
             return self._segments[min(self._segments)], self._segments[max(self._segments)]
 
     def after(self, segment: Segment) -> int | None:
-        """The sequence of the next younger segment."""
+        """Return the number of the next segment."""
         with self._lock:
             return min((sequence for sequence in self._segments if sequence > segment.sequence), default=None)
 
     def retire(self, segment: Segment) -> None:
-        """Take a segment off the table; its file is closed now or by its last reader."""
+        """Remove a segment from the table. Its file is closed now or by its last reader."""
         with self._lock:
             self._segments.pop(segment.sequence, None)
             segment.retired = True
@@ -171,7 +170,7 @@ class EntryTable:
         if unused:
             self._files.close(segment.fd)
 
-    # Room
+    # Space
 
     def usage(self) -> WalUsage:
         with self._lock:
@@ -183,17 +182,18 @@ class EntryTable:
             )
 
     def fits(self, entries: int, added_bytes: int) -> bool:
-        """One segment's worth stays free, so that `release` and `compact`, which make room, always have some."""
+        """Return whether entries fit. One segment's worth is reserved, so `release` and `compact` can always write."""
         limit_bytes = self._bounds.size_bytes_max - self._bounds.segment_bytes
-        with self._lock:  # asked before each put: no more is added up than is needed
+        with self._lock:  # called before every put, so it sums only what it needs
             size_bytes = sum([segment.size_bytes for segment in self._segments.values()])
             return len(self._places) + entries <= self._bounds.entries_max and size_bytes + added_bytes <= limit_bytes
 
     def victim(self, current: Segment | None) -> Segment | None:
-        """The oldest closed segment, if removing it is worth the copying.
+        """Return the oldest closed segment if compacting it is worthwhile, which is the case if:
 
-        It is when half of what is closed is dead (a byte is then copied at most once per byte gained), when room is
-        short and an eighth of the log would be gained, or when many short segments have come together.
+        - half of the closed bytes are dead, so at most one byte is copied per byte freed;
+        - space is short, and an eighth of the log's limit is dead; or
+        - there are many short segments.
         """
         with self._lock:
             closed = [segment for segment in self._segments.values() if segment is not current]
@@ -203,7 +203,8 @@ class EntryTable:
         closed_bytes = sum(segment.size_bytes for segment in closed)
         dead_bytes = closed_bytes - sum(segment.live_bytes for segment in closed)
         space_is_short = closed_bytes + 3 * segment_bytes > size_bytes_max
-        segments_max = 2 * size_bytes_max // segment_bytes + 16  # two neighbours that are full fill one at least
+        # two consecutive full segments hold at least one segment's worth
+        segments_max = 2 * size_bytes_max // segment_bytes + 16
         worth = (
             2 * dead_bytes >= closed_bytes
             or (space_is_short and 8 * dead_bytes >= size_bytes_max)
