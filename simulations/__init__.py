@@ -1,19 +1,17 @@
-"""Simulated fleets: the same core as the agents run, in virtual time, on disks and networks that fail.
+"""Deterministic simulation: the real core in virtual time, with failing disks and networks.
 
-A run is a function of (scenario, nodes, seed): it draws its options from the seed, lets users work while faults
-strike, heals everything, waits until all has settled, and lets an oracle outside of the nodes judge. `reproduce` names
-the command that runs it again, bit for bit, on any machine.
+A run is a function of (scenario, nodes, seed). It draws its options from the seed, runs a workload while it injects
+faults, heals all faults, waits for convergence, and checks the result with an oracle. `Report.reproduce` is the command
+that repeats the run exactly, on any machine.
 
-Follow one run: `scenarios` names them → `options` and `fleets` draw faults and fleet → `world` builds nodes (`driver`
-performs the core's effects on `disks`, `depot`, `network` and `streams`) → `clients` (in a rehearsal `workers`) put,
-`faults` and `script` strike → `oracle` listens all the while → `verdict` looks at the end → `report` says what it was.
-`losses` and `remedies` explain a rehearsal, `samples` keeps its course, `shrink` makes a failing one smaller.
+From the lowest layer up:
 
-In the scenario `safety`, `operators` run the other commands: `departures` drains nodes, and `destruction` destroys them
-after a yes of `safe`. `buckets` uploads to a bucket, and `tables` serves nodes that lack many rows.
-
-Only the files of `savers` have chunks (`contents`). They travel by `guessing` and `differences`; `shortcuts` has the
-rules for both.
+- `engine`: virtual time, disks and the network.
+- `checks`: the oracle, which tracks what was promised and what is on the disks.
+- `fakes`: the simulated node, which executes the core's effects.
+- `compat`, `inspection`, `workloads`: older releases, checks of the nodes' state, and users and faults.
+- `world` assembles and executes a run, `reporting` summarizes it, and `scenarios` is the entry point.
+- `remedies` and `shrink` repeat a run with other settings or a smaller case.
 """
 
 from __future__ import annotations

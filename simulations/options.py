@@ -1,4 +1,4 @@
-"""What a seed decides before time begins: the workload, and which faults there are and how bad. Fleets: `fleets`."""
+"""The options of each scenario: its workload, and its faults with their rates, drawn from the seed."""
 
 from __future__ import annotations
 
@@ -11,27 +11,27 @@ from simulations.workloads.fleets import USUAL, Shape
 from simulations.workloads.script import Action
 
 GIB = 1 << 30
-LARGE_STORM = 50  # from here on the machines of a storm have known each other before
-LARGE_FLEET = 100  # above, what goes to every node makes a run long and says nothing new
+LARGE_STORM = 50  # from this size on, a storm's cluster starts converged
+LARGE_FLEET = 100  # above this size, broadcast kinds make a run slow without testing anything new
 
 
 @dataclass(frozen=True, slots=True)
 class Options:
-    """One run. Rates are per second of virtual time over the whole fleet; chances are per message, step or try."""
+    """The options of one run. Rates are per virtual second and cluster; chances are per message, step or attempt."""
 
     nodes: int
-    busy_ms: int = 30_000  # the safety phase: users work and faults strike
-    heal_ms_max: int = 400_000  # the liveness phase: everything must have settled by then
-    operations: int = 40  # of users, spread over the safety phase
-    commands: int = 0  # of operators, spread over the safety phase (see operators.py)
+    busy_ms: int = 30_000  # the safety phase, with workload and faults
+    heal_ms_max: int = 400_000  # the liveness phase: the cluster must converge within this time
+    operations: int = 40  # user operations, spread over the safety phase
+    commands: int = 0  # operator commands, spread over the safety phase (see operators.py)
     bucket: bool = False  # every node uploads what it accepts to one bucket
     many_rows: int = 0  # a node that lacks this many rows reads a peer's tables; 0: nobody serves tables
-    trainers: int = 0  # who save whole checkpoint folders, beside these
-    hooks: int = 0  # trainers whose checkpoints are put, as rotated ones
-    checkpoint_bytes: int = 0  # of each checkpoint of one more trainer, whose run fills the fleet
-    savers: int = 0  # programs that save weights for seconds, again and again
-    broadcasts: bool = True  # users write kinds that go to every node, too
-    large_share: float = 0.15  # of new artifacts are large; one in five of these is accepted by reference
+    trainers: int = 0  # trainers that save checkpoint directories
+    hooks: int = 0  # trainers that put their checkpoints with rotation
+    checkpoint_bytes: int = 0  # the checkpoint size of one more trainer, which fills the cluster
+    savers: int = 0  # programs that repeatedly save weights, slowly
+    broadcasts: bool = True  # users also write kinds that are replicated to every node
+    large_share: float = 0.15  # the share of large artifacts; a fifth of those are ingested by reference
     capacity_bytes: int = 40 * GIB
     faults_per_second: float = 0.0
     loss: float = 0.0
@@ -40,24 +40,24 @@ class Options:
     stream_lies: float = 0.0
     stream_stalls: float = 0.0
     disk_trouble: float = 0.0
-    weights: tuple[tuple[str, int], ...] = ()  # of the faults that strike one node
-    clock_ms_max: int = 0  # of a jump
-    skew_ms_max: int = 0  # of each clock, from the start
-    cloned_disks: float = 0.0  # of machines were made from another's image: their roots have its UUID
-    shape: Shape = USUAL  # of the fleet that is invented when none is given
-    script: tuple[Action, ...] = ()  # what happens at a stated moment, beside what the seed draws
-    storm: bool = False  # every ephemeral machine is taken away, within seconds
-    besides: float = 0.0  # chance that after it some persistent machines die too, before all copies are made again
+    weights: tuple[tuple[str, int], ...] = ()  # the relative frequency of each node fault
+    clock_ms_max: int = 0  # the largest clock jump
+    skew_ms_max: int = 0  # the largest initial clock offset
+    cloned_disks: float = 0.0  # the share of machines whose root has another machine's UUID
+    shape: Shape = USUAL  # the shape of the generated cluster, if none is given
+    script: tuple[Action, ...] = ()  # faults at fixed times, in addition to the random ones
+    storm: bool = False  # all ephemeral machines are destroyed within seconds
+    besides: float = 0.0  # the chance that persistent machines also die before the repair is done
     released: float = 0.0  # the share of nodes that run the released core (see released.py)
-    upgrade: bool = False  # one node after the other is restarted with a later version
-    absence: bool = False  # one node is away for longer than deletes are remembered, and joins anew
-    deletes: int = 4  # how often users delete names, where all they do together is some 95
-    rehearsal: bool = False  # the users only add; what is lost is reported, not judged
-    settled: bool = False  # the nodes have known each other for long when time begins
-    budgets: bool = False  # uplinks are shared by budgets and priorities, as in the agent
-    broadcast_bytes: int = 0  # of the one artifact that goes to all; 0: users are at work instead
-    deaths: int = 0  # of its receivers, on the way
-    equal_latency_ms: int = 0  # every message takes so long; 0: as the domains have it
+    upgrade: bool = False  # nodes are restarted one by one with a future version
+    absence: bool = False  # one node is offline for longer than tombstones last, and rejoins
+    deletes: int = 4  # the weight of deletes; the other operations sum to about 100
+    rehearsal: bool = False  # users only add artifacts, and losses are reported instead of failing the run
+    settled: bool = False  # the cluster starts converged
+    budgets: bool = False  # uplinks use the agent's rate limits and priorities
+    broadcast_bytes: int = 0  # the size of a single broadcast artifact, which replaces the workload unless 0
+    deaths: int = 0  # receivers that die during the broadcast
+    equal_latency_ms: int = 0  # a fixed message latency; 0 means by domain
 
 
 EVERY_FAULT = (
@@ -75,7 +75,7 @@ EVERY_FAULT = (
 
 
 def first_light(random: Random, nodes: int | None) -> Options:
-    """Everything at once, as bad as the seed says."""
+    """All basic faults at once, at rates drawn from the seed."""
     return Options(
         nodes=nodes or random.randint(5, 12),
         operations=random.randint(25, 50),
@@ -91,10 +91,9 @@ def first_light(random: Random, nodes: int | None) -> Options:
 
 
 def convergence(random: Random, nodes: int | None) -> Options:
-    """No fault: how fast, and at what cost, does everybody know and hold what they should.
+    """No faults: measures the time and the cost of convergence.
 
-    In a large fleet nobody writes models: each is a holding of every node, told to every node. And it has settled
-    before: that all meet for the first time is another figure.
+    A large cluster starts converged and writes no models, because each model would create a holding on every node.
     """
     large = (nodes or 0) > LARGE_FLEET
     return Options(
@@ -108,7 +107,7 @@ def convergence(random: Random, nodes: int | None) -> Options:
 
 
 def crash(random: Random, nodes: int | None) -> Options:
-    """Few nodes that die all the time, between any two effects and inside commits and publications."""
+    """A few nodes that crash constantly, between effects and inside commits and publications."""
     return Options(
         nodes=nodes or random.randint(4, 6),
         operations=60,
@@ -132,7 +131,7 @@ def disk_full(random: Random, nodes: int | None) -> Options:
 
 
 def partition(random: Random, nodes: int | None) -> Options:
-    """Two halves that do not meet for longer than any heartbeat, and users at work in both."""
+    """A partition that outlasts the heartbeat timeout, with users active on both sides."""
     start_ms = random.randint(3_000, 8_000)
     end_ms = start_ms + random.randint(15_000, 40_000)
     return Options(
@@ -146,10 +145,10 @@ def partition(random: Random, nodes: int | None) -> Options:
 
 
 def spot_storm(random: Random, nodes: int | None) -> Options:
-    """A third of the fleet is ephemeral and goes at once: half with a notice, half with none. In some runs persistent
-    machines die besides; what that may cost is reported, and not judged.
+    """An ephemeral third of the cluster is preempted at once, half of it with a notice.
 
-    A large fleet has settled before, and nobody writes models there, as in `convergence`.
+    In some runs persistent machines die too; the resulting losses are reported but are not violations. A large cluster
+    starts converged and writes no models, as in `convergence`.
     """
     large = (nodes or 0) >= LARGE_STORM
     return Options(
@@ -166,7 +165,7 @@ def spot_storm(random: Random, nodes: int | None) -> Options:
 
 
 def nfs_fleet(random: Random, nodes: int | None) -> Options:
-    """Groups of machines that share one root: one copy, many writers, and claims that outlive their claimers."""
+    """Groups of machines that share a root, with concurrent writers and stale claims."""
     return Options(
         nodes=nodes or random.randint(6, 12),
         operations=70,
@@ -177,8 +176,10 @@ def nfs_fleet(random: Random, nodes: int | None) -> Options:
 
 
 def deletes(random: Random, nodes: int | None) -> Options:
-    """Names that are deleted and written again, while halves of the fleet part, and nodes die and come back: with what
-    they knew, with what an old image knew, and, in every second run, after 125 days, when the deletes are forgotten."""
+    """Names are deleted and rewritten during a partition, while nodes crash or are restored from old images.
+
+    In half of the runs, one node returns after 125 days, when the tombstones have expired.
+    """
     first_ms = random.randint(2_000, 5_000)
     end_ms = first_ms + random.randint(6_000, 15_000)
     return Options(
@@ -195,12 +196,12 @@ def deletes(random: Random, nodes: int | None) -> Options:
 
 
 def rolling_restart(random: Random, nodes: int | None) -> Options:
-    """An upgrade: one node after the other stops, with notice, and comes back saying more than the others know."""
+    """An upgrade: each node in turn shuts down gracefully and returns sending unknown fields."""
     return Options(nodes=nodes or random.randint(5, 9), busy_ms=60_000, operations=70, upgrade=True)
 
 
 def flaky_wan(random: Random, nodes: int | None) -> Options:
-    """Links that lose, delay, clog, work one way only, and part the fleet now and then."""
+    """Links with loss, delay, congestion, one-way cuts and occasional partitions."""
     return Options(
         nodes=nodes or random.randint(5, 10),
         busy_ms=40_000,
@@ -229,7 +230,7 @@ STORE_FAULTS = ("replace", "wipe", "lose_backup")  # they destroy persistent cop
 
 
 def swarm(random: Random, nodes: int | None) -> Options:
-    """Anything: the fleet, the faults that exist at all in this run, and how often they strike, all from the seed."""
+    """Swarm testing: the seed chooses the cluster, the set of faults and their rates."""
     weights = tuple((kind, weight) for kind, weight in SWARM_WEIGHTS if random.random() < 0.5)
     return Options(
         nodes=nodes or random.randint(3, 9),
@@ -260,12 +261,12 @@ def swarm(random: Random, nodes: int | None) -> Options:
 
 
 def half_upgraded(random: Random, nodes: int | None) -> Options:
-    """Anything, as in `swarm`, in a fleet whose other half still runs the released version."""
+    """Like `swarm`, with half of the nodes on the released version."""
     return replace(swarm(random, nodes), released=0.5, trainers=3)
 
 
 def checkpoints(random: Random, nodes: int | None) -> Options:
-    """Anything, as in `swarm`, while trainers save whole checkpoint folders, and hooks put rotated ones."""
+    """Like `swarm`, while trainers save checkpoint directories and hooks put rotated checkpoints."""
     return replace(swarm(random, nodes), trainers=3, hooks=2)
 
 
@@ -299,12 +300,12 @@ def _with_expiry(options: Options) -> Options:
 
 
 def _with_full_disks(options: Options) -> Options:
-    """Each store has room for four checkpoints of a run that saves eight."""
+    """Each store has space for four checkpoints of a run that saves eight."""
     return replace(options, capacity_bytes=288 * MIB, checkpoint_bytes=40 * MIB, large_share=0.0, trainers=0)
 
 
 def weights(random: Random, nodes: int | None) -> Options:
-    """Programs that save weights for seconds, and little else, while nodes die and part and small disks fill up."""
+    """Mostly slow saves of weights, with crashes, partitions and small disks that fill up."""
     return Options(
         nodes=nodes or random.randint(4, 7),
         operations=15,
@@ -319,7 +320,7 @@ def weights(random: Random, nodes: int | None) -> Options:
 
 
 def broadcast(random: Random, nodes: int | None) -> Options:
-    """100 GB from one node to all, over uplinks that differ, while one in twenty dies."""
+    """100 GB from one node to all, over unequal uplinks, while one node in twenty dies."""
     count = nodes or random.randint(8, 30)
     return Options(
         nodes=count,
@@ -334,18 +335,18 @@ def broadcast(random: Random, nodes: int | None) -> Options:
 
 
 def rehearsal(random: Random, nodes: int | None) -> Options:
-    """No fault but those that the user names."""
+    """A what-if run, with only the faults that the user specifies."""
     return Options(nodes=nodes or 9, rehearsal=True)
 
 
 def only(options: Options, faults: tuple[str, ...]) -> Options:
-    """The same run with no other faults than these: names of `FAULT_NAMES`, or none."""
+    """Restrict a run to these faults, which are names from `FAULT_NAMES`."""
     rates: dict[str, Any] = {field: getattr(options, field) if name in faults else 0 for name, field in RATES.items()}
     weights = tuple((kind, weight) for kind, weight in options.weights if kind in faults)
     return replace(options, weights=weights, **rates)
 
 
-RATES = {  # faults that are a chance of every message, step or try
+RATES = {  # faults that have a chance per message, step or attempt
     "loss": "loss",
     "packets": "packet_loss",
     "breaks": "stream_breaks",

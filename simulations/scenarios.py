@@ -1,4 +1,4 @@
-"""The scenarios by name, and a run of one: from a case to its report."""
+"""The named scenarios, and the functions that run a case and return its report."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ from simulations.workloads.script import Action, Request, actions_of
 from simulations.world import World
 
 NODES_MIN = 3  # an origin and two stores for its copies
-REST_MS = 5_000  # users go on for so long after the last thing that was asked for
-NODES_MAX = 10_000  # the largest fleet that the protocol has bounds for
+REST_MS = 5_000  # the workload continues this long after the last scripted fault
+NODES_MAX = 10_000  # the largest cluster that the protocol's limits allow
 
-Watch = Callable[[float, float], None]  # virtual seconds so far, and how long users work; it may end the run by raising
-LOOK_MS = 250  # of virtual time between two calls of it: a large fleet takes a second for as much
+Watch = Callable[[float, float], None]  # gets (virtual seconds, workload duration); may raise to abort the run
+LOOK_MS = 250  # virtual time between progress calls: about a real second in a large cluster
 SCENARIOS: dict[str, str] = {
     "first-light": "users work while nodes crash, disks fill, clocks jump and the network breaks; then all heals",
     "convergence": "no fault: how fast and at what cost everybody knows and holds what they should",
@@ -65,17 +65,17 @@ _OPTIONS: dict[str, Callable[[Random, int | None], Options]] = {
 
 
 class UnknownScenarioError(SporeError, ValueError):
-    """There is no scenario of this name; the message lists those there are."""
+    """No scenario has this name."""
 
     code = Code.INVALID_REQUEST
 
 
 @dataclass(frozen=True, slots=True)
 class Case:
-    """All that a run follows from. What is None is drawn from the seed, or as the scenario has it.
+    """All inputs of a run. Fields that are None come from the seed or the scenario.
 
-    `fleet` replaces the invented one (`hosts` is the file it came from, for `command`); `requests` are what a person
-    asked for on the command line. `watch` is told how far the run is, and changes nothing in it.
+    `fleet` replaces the generated cluster, and `hosts` names its file for `command`. `requests` are faults from the
+    command line. `watch` receives progress and does not affect the run.
     """
 
     scenario: str = "first-light"
@@ -91,7 +91,7 @@ class Case:
 
     @property
     def command(self) -> str:
-        """What reproduces this run, bit for bit."""
+        """The command that reproduces this run exactly."""
         words = ["spore simulate", self.scenario]
         if self.hosts:
             words.append(f"--hosts {quote(self.hosts)}")
@@ -110,20 +110,17 @@ class Case:
 def run(
     scenario: str = "first-light", nodes: int | None = None, seed: int = 1, fleet: Fleet | None = None, hosts: str = ""
 ) -> Report:
-    """Run one seed.
-
-    Raises UnknownScenarioError for a name that is not in `SCENARIOS`, ValueError for a count that cannot be simulated.
-    """
+    """Run one seed. Raises UnknownScenarioError, or ValueError for an unsupported number of nodes."""
     return run_case(Case(scenario, seed, nodes, fleet, hosts))
 
 
 def run_case(case: Case) -> Report:
-    """Run one case. Raises as `run` does, and ValueError for requests that the fleet cannot meet."""
+    """Run one case. Raises like `run`, and ValueError for requests that do not fit the cluster."""
     return _run(build_case(case), case)
 
 
 def run_sampled(case: Case) -> tuple[Report, Samples]:
-    """The same run, looked at over time."""
+    """Like `run_case`, and also return samples over time."""
     world = build_case(case)
     samples = Samples(world)
     samples.start()
@@ -139,7 +136,7 @@ def _run(world: World, case: Case) -> Report:
 
 def _look(world: World, watch: Watch) -> None:
     watch(world.schedule.now_ms / 1000, world.options.busy_ms / 1000)
-    world.schedule.steps -= bool(world.schedule.now_ms)  # looking is none of the run's; the first time is before it
+    world.schedule.steps -= bool(world.schedule.now_ms)  # progress calls are not steps; the first is not scheduled
     world.schedule.after(LOOK_MS, _look, world, watch)
 
 
@@ -162,7 +159,7 @@ def build_case(case: Case, keep_trace: int = 0) -> World:
 
 
 def _as_asked(options: Options, case: Case, fleet: Fleet) -> Options:
-    """The scenario's options with what the case says otherwise."""
+    """Apply the case's overrides to the scenario's options."""
     script = (*options.script, *actions_of(case.requests, fleet))
     options = replace(options, script=script, busy_ms=max(options.busy_ms, _end_ms(script) + REST_MS))
     if case.operations is not None:

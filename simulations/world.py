@@ -1,7 +1,7 @@
-"""A world: nodes on disks and links, users, faults, and the oracle, run from a seed to a verdict.
+"""Assembles the nodes, workloads, faults and checks of one seed, and runs them.
 
-Two phases. In the first, users work and faults strike: nothing promised may be broken. In the second everything is
-healed and the users are silent: within a bound all must have settled, and stay so.
+In the safety phase, users work and faults are injected, and no promise may be broken. In the liveness phase, all faults
+are healed and the users stop, and the cluster must converge within a time limit and stay converged.
 """
 
 from __future__ import annotations
@@ -38,13 +38,13 @@ from simulations.workloads.script import Script
 from simulations.workloads.settled import start_settled
 from simulations.workloads.workers import Workers
 
-LOOK_MS = 1_000  # between looks at whether all has settled
-STEADY_MS = 6_000  # it must stay settled for so long
+LOOK_MS = 1_000  # the interval of convergence checks
+STEADY_MS = 6_000  # the cluster must stay converged this long
 
 
 @contextmanager
 def uncollected() -> Iterator[None]:
-    """A run leaves few cycles behind and millions of values alive: looking for garbage costs a tenth of its time."""
+    """Disable the garbage collector. A run creates few cycles, and collection would take a tenth of its time."""
     was = gc.isenabled()
     gc.disable()
     try:
@@ -107,7 +107,7 @@ class World:
             self.oracle.join(name, store, disk)
 
     def _versions(self) -> dict[NodeId, Version]:
-        """Of the nodes that are not upgraded yet."""
+        """Choose the nodes that run the released version."""
         if not self.options.released:
             return {}
         from simulations.compat.released import released_version  # it reads the repository's history
@@ -117,10 +117,10 @@ class World:
         return dict.fromkeys(Random(f"{self.seed}/released").sample(names, share), released_version())
 
     def _uuids(self) -> dict[str, StoreId]:
-        """Of each root, by its group or its node. A machine made from another's image has that one's.
+        """Return each root's UUID, by group or node. A cloned machine has the UUID of its original.
 
-        Both lie in one domain, and both can vanish or neither. Else what one store promises would depend on who says
-        so, and some of it would stay at risk until somebody heeds the contradiction that `status` names.
+        A clone has its original's domain and ephemeral flag. Otherwise the store's properties would depend on which
+        node reports them, and artifacts would stay at risk until an operator resolves the conflict that `status` shows.
         """
         random, found = Random(f"{self.seed}/images"), dict[str, StoreId]()
         images: dict[tuple[str, bool], list[StoreId]] = {}
@@ -136,7 +136,7 @@ class World:
     # --- the run ---
 
     def start(self) -> None:
-        """Start every node: all at once where they have settled, else one after the other."""
+        """Start the nodes: all at once if the cluster starts converged, else one by one."""
         if self.options.settled:
             start_settled(self.nodes)
             return
@@ -168,7 +168,9 @@ class World:
         self.inspection.judge()
 
     def settle(self) -> None:
-        """Wait until nothing is open any more, and stays so. Then check the traffic, unless the fleet was not idle."""
+        """Wait until the cluster has converged and stays so. Then check the traffic, unless the cluster was not
+        idle.
+        """
         end = self.schedule.now_ms + self.options.heal_ms_max
         steady_since, sent_bytes, given_up = -1, 0, 0
         while self.schedule.now_ms < end:

@@ -1,1 +1,1 @@
-"""The oracle and the invariants that every simulation must satisfy. Start at `oracle`."""
+"""The oracle, which observes disks and messages and reports broken guarantees. Start at `oracle`."""

@@ -1,4 +1,4 @@
-"""The verdict: what must be true once everything is healed, and what must be true in the end."""
+"""The liveness and safety checks that must pass after all faults are healed."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from simulations.fakes.node import SimNode
 
 
 class Verdict:
-    """Looks at all nodes at once, as no node can."""
+    """Checks the state of all nodes together."""
 
     def __init__(self, around: Environment, nodes: dict[NodeId, SimNode]) -> None:
         self.around = around
@@ -27,7 +27,7 @@ class Verdict:
     # --- liveness ---
 
     def open_matters(self) -> list[str]:
-        """What is not settled yet, cheapest questions first; empty when all is well."""
+        """Describe what has not converged yet, cheapest checks first. Empty if the cluster has converged."""
         absent = [f"{node.name} has not come back yet" for node in self.nodes.values() if node.away]
         absent += [f"{node.name} has no root yet" for node in self.nodes.values() if node.store.gone and not node.gone]
         if absent:
@@ -56,7 +56,7 @@ class Verdict:
         return bool(self._futile_digests()) or any(has_expired(self.oracle, record) for record in pending)
 
     def _agree(self, living: list[SimNode]) -> bool:
-        """Whether the manifests differ only in left-over rows. A row that every node has is no difference."""
+        """Whether the manifests differ only in left-over rows. A row that every node has is not a difference."""
         common = frozenset.intersection(*(frozenset(node.disk.catalog.tables.prints) for node in living))
         return len({self._prints(node) | common for node in living}) == 1
 
@@ -65,9 +65,10 @@ class Verdict:
         return frozenset(key for key, row in rows if not (isinstance(row, Record) and self.is_left_over(node, row)))
 
     def is_left_over(self, node: SimNode, record: Record) -> bool:
-        """The released core does not know that a sibling can be void, and lists it until its node is upgraded.
+        """Whether a row may legitimately exist on only some nodes.
 
-        A version that expires before it is replicated stays on its origin alone: the peers refuse it.
+        The released core lists a void conflict copy until its node is upgraded. A version that expires before it is
+        replicated stays on its origin alone, because the peers reject it.
         """
         if node.disk.protects(record.digest) and has_expired(self.oracle, record):
             return True
@@ -95,14 +96,16 @@ class Verdict:
         return matters + self.around.shortcuts.left_behind(node)
 
     def _futile_digests(self) -> set[Digest]:
-        """The pending bytes that were lost with a root. Their origin keeps offering them, in case the root returns."""
+        """The pending digests that were lost with a root. Their origin keeps offering them, in case the root
+        returns.
+        """
         pending = (
             (name, entry.record.digest) for name in self.oracle.former for entry in self.nodes[name].disk.pending()
         )
         return {digest for name, digest in pending if self.oracle.lost_with_root(name, digest)}
 
     def _unfitting_digests(self, node: SimNode) -> set[Digest]:
-        """The bytes that a node offers or fetches again and again, because too few stores have room for them."""
+        """The digests that a node keeps offering or fetching, because too few stores have space for them."""
         offered = [
             record for lane in node.core.outbound.lanes.values() for o in lane.offers.values() for record in o.records
         ]
@@ -114,7 +117,7 @@ class Verdict:
         return {record.digest for record in full if self._hopeless(record)}
 
     def _former_holdings(self, node: SimNode) -> int:
-        """How many holdings of a lost store the node still states for versions that exist."""
+        """Count the holdings of a lost store that the node still announces for existing versions."""
         former = [store.store for store in self.oracle.former.get(node.name, ()) if self._is_unused(store.store)]
         tables = node.disk.catalog.tables
         stated = (h for h in tables.holdings.values() if h.node == node.name and h.present) if former else ()
@@ -124,9 +127,9 @@ class Verdict:
         return all(node.store.store != store for node in self.living())
 
     def _hopeless(self, record: Record) -> bool:
-        """Fewer stores or domains have room for it than it needs receipts from: it stays at risk, and says so.
+        """Whether a version can never be fully replicated.
 
-        So does a version whose only copy was lost with a root, or that has expired before it was replicated.
+        That is so if too few stores or domains have space, if its only copy was lost with a root, or if it has expired.
         """
         if self.oracle.lost_with_root(record.origin, record.digest) or has_expired(self.oracle, record):
             return True
@@ -136,7 +139,7 @@ class Verdict:
         return len(eligible) < needed or len({domains[store] for store in eligible}) < domains_needed
 
     def _needed(self, record: Record) -> int:
-        """The copies that the latest hosts file asks for. Promises go by the first one, which asks for no more."""
+        """The copies that the latest hosts file requires. Guarantees follow the first file, which requires no more."""
         kind, fleet = self.oracle.kind(record.name), self.around.fleet
         stated = fleet.min_copies(kind, record.origin) if kind and fleet.min_copies_stated else 0
         return max(self.oracle.needed(record), stated)
@@ -145,9 +148,11 @@ class Verdict:
         return [store for store, space in self._taking(record).items() if space]
 
     def _taking(self, record: Record) -> dict[StoreId, bool]:
-        """Stores that take anything, and whether they have room for it; ephemeral ones where the others are too few."""
+        """Map each accepting store to whether the record fits. Ephemeral stores count only if the others are too
+        few.
+        """
         own = self.oracle.stores[record.origin].store
-        persistent: dict[StoreId, bool] = {}  # whether it has room
+        persistent: dict[StoreId, bool] = {}  # whether the record fits
         ephemeral: dict[StoreId, bool] = {}
         taking = [n for n in self.living() if n.blobstore.accepting and not self.around.fleet.host(n.name).excluded]
         holding = {node.store.store for node in taking if node.store.holds(record.digest)}
@@ -161,7 +166,7 @@ class Verdict:
         return persistent if len(persistent) >= self._needed(record) else persistent | ephemeral
 
     def _few_copies(self) -> list[str]:
-        """Every live version has its receipts, on disks and not only in rows."""
+        """Describe the live versions that have too few copies on the actual disks."""
         matters = []
         for record in self._live_records():
             own = self.oracle.stores[record.origin].store
@@ -173,14 +178,14 @@ class Verdict:
         return matters
 
     def _can_be_found(self, digest: Digest) -> bool:
-        """Whether a node that is up knows where it has these bytes: a file whose commit failed is known to nobody."""
+        """Whether a running node has a location for this digest. A file whose commit failed has none."""
         return any(
             any(node.store.stands(place) for place in node.disk.catalog.places(digest)) or node.disk.inline(digest)
             for node in self.living()
         )
 
     def _live_records(self) -> list[Record]:
-        """What the nodes agree on, versions that retention keeps only."""
+        """The live versions that retention keeps."""
         catalog = self.living()[0].disk.catalog
         names = dict.fromkeys(key.name for key in sorted(self.oracle.records))
         live = []
@@ -190,7 +195,7 @@ class Verdict:
             live += versions[: kind.versions if kind else 1]
         return [record for record in live if not has_expired(self.oracle, record)]
 
-    # --- safety, seen at the end ---
+    # --- safety at the end of the run ---
 
     def judge(self) -> None:
         if not self.living():
@@ -207,7 +212,7 @@ class Verdict:
                 self.oracle.violation(f"{request.node} never answered a {request.what} of {request.name}")
 
     def _judge_promise(self, name: str, promise: Promise) -> None:
-        """What was accepted is not lost while the disk of anybody who accepted it lives."""
+        """An accepted version must not be lost while the disk of a node that accepted it exists."""
         record = self.oracle.newest_with(promise)
         if self.oracle.superseded(record) or self.oracle.elsewhere(record.digest):
             return
@@ -216,35 +221,33 @@ class Verdict:
         keepers = [n for n in alive if not (self._handed_on(n, record) or self._taken_away(n, record))]
         broken = promise.referenced and any(record.digest in self.oracle.stores[n].by_user for n in keepers)
         outlives = (promise.outlives or alive) and self._once_held(record)
-        # Of what newer ones took the place of, one copy was left beside that of its user, who may have removed it.
+        # A superseded checkpoint keeps only one remote copy, and its user may have deleted the original.
         if (keepers and not broken) or (not keepers and outlives and not is_outgrown(self.oracle, record)):
             self.lost.append(name)
             who = ", ".join(promise.guarantors)
             self.oracle.violation(f"{name} ({record.digest.hex()[:12]}) was accepted by {who} and is lost")
 
     def _handed_on(self, node: NodeId, record: Record) -> bool:
-        """An excluded node keeps nothing once an artifact is durable, and no origin a rotated one that is outgrown:
-        from then on its holders answer for it."""
+        """Whether a node may drop a replicated version: it is excluded, or the version is rotated and superseded."""
         rotated = ROTATED_MARK in record.meta and is_outgrown(self.oracle, record)
         return (rotated or self.around.fleet.host(node).excluded) and self.oracle.copies(record) >= self.oracle.needed(
             record
         )
 
     def _taken_away(self, node: NodeId, record: Record) -> bool:
-        """Once it is durable its file is its user's again: who removes it counts on the other copies, and they may die.
-        What still stood in the log was not removed with the file."""
+        """Whether a user deleted the file after its WAL entry was released, and so relies on the other copies."""
         disk = self.oracle.disks[node]
         answers = record.key in disk.wal and record.key not in disk.released
         return not answers and record.digest in self.oracle.stores[node].by_user
 
     def _once_held(self, record: Record) -> bool:
-        """Whether a disk that is still there has held these bytes, and no user took them away."""
+        """Whether a disk that still exists has held this content, and no user deleted it there."""
         keeping = [n for n in sorted(self.oracle.stores) if not self.around.fleet.host(n).excluded]
         stores = [self.oracle.stores[node] for node in keeping]
         return any(record.digest in s.held_since and record.digest not in s.by_user and not s.gone for s in stores)
 
     def _judge_name(self, name: str) -> None:
-        """All agree on the newest version; nothing below a tombstone lives."""
+        """All nodes must agree on the newest version, and no deleted version may be live."""
         known = [r for r in self.oracle.by_name[name].values() if self._reached_somebody(r.key)]
         known.sort(key=lambda record: record.order)
         for node in self.living():
@@ -259,23 +262,23 @@ class Verdict:
                 self.oracle.violation(f"{node.name} has {found} as newest {name}, not {newest}")
 
     def _is_risen(self, version: Record, known: list[Record]) -> bool:
-        """Whether it lives although it was deleted, and nobody brought it along who was away for months."""
+        """Whether a deleted version is live again, unless a node that rejoined after months brought it back."""
         brought = (version.origin, version.digest) in self.oracle.brought
         return version.state is State.LIVE and not brought and self.oracle.deleted(version, known)
 
     def _is_void(self, version: Record) -> bool:
-        """Whether it got a name of its own while a user deleted those bytes, and nobody has them any more."""
+        """Whether a conflict copy was created while a user deleted its content, and no node has the content."""
         named = self.oracle.by_name.get(version.conflict_of, {}).values()
         stated = any(node.disk.catalog.holdings(version.digest) for node in self.living())
         return not stated and any(tombstone.deletes(version.digest) for tombstone in named)
 
     def _outlived(self, node: SimNode, record: Record) -> bool:
-        """Whether it is a tombstone that may have gone by now, or was deleted by one."""
+        """Whether a version is, or was deleted by, a tombstone that may have expired."""
         tombstones = [r for r in self.oracle.by_name[record.name].values() if r.state is State.DELETED]
         return any(r.order >= record.order and node.clock_ms() - stamp_ms(r.hlc) > TOMBSTONE_MS for r in tombstones)
 
     def _reached_somebody(self, key: RecordKey) -> bool:
-        """A record whose every disk has gone is not expected anywhere."""
+        """Whether a running node ever had this record. If not, no node is expected to have it."""
         return any(node.disk.catalog.record(key) or key in node.disk.wal for node in self.living()) or any(
             key in self.oracle.committed_by(node.name) for node in self.living()
         )
@@ -294,10 +297,9 @@ class Verdict:
                 self.oracle.violation(f"{node.name} goes on stating {digest.hex()[:12]}, and knows no file with it")
 
     def _judge_path(self, node: SimNode, path: str) -> None:
-        """A copy under its name is of the newest version of all, if this store has it; what its own user made stays.
+        """A published path must show the newest version that its store has. A user's own file is exempt.
 
-        Not asked of NFS groups, whose members take turns at a path, nor of bytes that several names or versions share,
-        or once did.
+        So are shared roots, whose nodes take turns at a path, and content that several names or versions have shared.
         """
         catalog = node.disk.catalog
         place = catalog.place(path)
@@ -309,7 +311,7 @@ class Verdict:
             alone = self.oracle.names_with(versions[0].digest) == [name]
             again = sum(r.digest == versions[0].digest for r in self.oracle.by_name[name].values()) > 1
             promise = self.oracle.promises.get((name, versions[0].digest))
-            put_here = promise is not None and node.name in promise.guarantors  # by hand, over nothing
+            put_here = promise is not None and node.name in promise.guarantors  # a manual put does not replace the file
             newer = versions[0].order > shown and self._has_place(node, versions[0]) and alone
             if (
                 newer
@@ -324,7 +326,7 @@ class Verdict:
         return any(node.store.stands(place) for place in node.disk.catalog.places(record.digest))
 
     def _names_of(self, path: str, node: NodeId) -> list[str]:
-        """The names that are published at this path: those of two kinds may share one, and the first keeps it."""
+        """The names that are published at this path. Two kinds may share a path, and the first name keeps it."""
         return [
             name
             for name, records in sorted(self.oracle.by_name.items())

@@ -1,8 +1,8 @@
-"""Rules about what a node has in memory and says of itself, looked at while the run goes on, a few nodes at a time.
+"""Invariants of the nodes' internal state, checked for a few nodes at a time during the run.
 
-The oracle hears what is said and done; here it is seen whether a node's sketch is the fold of its committed rows, its
-queues and maps keep their bounds, incarnations are its own and never fall, no stamp stands for two things, and what it
-finds by comparing really differs. At the end: who counts as alive lives, and the traffic is that of an idle fleet.
+A sketch matches the committed rows, queues stay within their bounds, incarnations never decrease, stamps are unique,
+and reconciliation requests only rows that are really missing. At the end, membership is accurate and the traffic is
+that of an idle cluster.
 """
 
 from __future__ import annotations
@@ -25,12 +25,10 @@ from simulations.fakes.manifest import CELLS, SharedSketch
 from simulations.fakes.node import SimNode
 
 LOOK_MS = 1_000
-NODES_PER_LOOK = 2  # in turn
-NODES_AT_END = 50  # of a large fleet, whose nodes were compared with each other before; each is folded from nothing
-IDLE_BYTES_PER_SECOND = (
-    2_048  # sent by one node, before TLS and TCP: a probe and an answer a second, cells now and then
-)
-DEADLINES = 4_000  # debts, offers and waits of one node: more than all users of a run ask for
+NODES_PER_LOOK = 2  # round-robin
+NODES_AT_END = 50  # each check rebuilds a sketch, and a large cluster's nodes were already compared
+IDLE_BYTES_PER_SECOND = 2_048  # per node, before TLS and TCP: a probe and an ack each second, and some sketch cells
+DEADLINES = 4_000  # pending replications or waits per node: more than a whole run requests
 
 BOUNDS: tuple[tuple[str, Callable[[NodeCore], int], int], ...] = (
     ("transfers coming in", lambda r: len(r.inbound.incoming), inbound.INCOMING_MAX),
@@ -49,25 +47,25 @@ BOUNDS: tuple[tuple[str, Callable[[NodeCore], int], int], ...] = (
 
 
 class Inspection:
-    """Looks at nodes in turn; every finding is a violation told to the oracle."""
+    """Checks the nodes in turn and reports violations to the oracle."""
 
     def __init__(self, around: Environment, nodes: dict[NodeId, SimNode]) -> None:
         self.around = around
         self.nodes = nodes
         self._fingerprints = Fingerprints.of_cluster(around.fleet.cluster)
-        self._folded: set[int] = set()  # the fingerprints that `_fold` is the sketch of
+        self._folded: set[int] = set()  # the fingerprints in `_fold`
         self._fold = SharedSketch(self._fingerprints.key, CELLS)
         self._names = sorted(nodes)
         self._next = 0
-        self._highest: dict[NodeId, tuple[int, int]] = {}  # of each node: the life, and its highest incarnation so far
-        self._said: dict[tuple[NodeId, int], object] = {}  # what a stamp stands for
-        self._prints: dict[int, None] = {}  # of every row that any node ever had
-        self.differences = 0  # fingerprints asked for, each looked at
+        self._highest: dict[NodeId, tuple[int, int]] = {}  # per node: (run, highest incarnation so far)
+        self._said: dict[tuple[NodeId, int], object] = {}  # the row key for each stamp
+        self._prints: dict[int, None] = {}  # the fingerprints of all rows that ever existed
+        self.differences = 0  # the number of requested fingerprints that were checked
 
     def start(self) -> None:
         self.around.oracle.on_commit = self.committed
         self.around.oracle.on_sending = self.sending
-        for node in self.nodes.values():  # a fleet that has settled has rows that nobody commits any more
+        for node in self.nodes.values():  # a pre-converged cluster starts with rows that are never committed
             self._prints |= dict.fromkeys(node.disk.catalog.tables.prints)
         self.around.schedule.after(LOOK_MS, self._look)
 
@@ -86,7 +84,7 @@ class Inspection:
     # --- one node ---
 
     def _look_at_sketch(self, node: SimNode) -> None:
-        """The fold of the node looked at before is brought to these rows: nodes differ in few."""
+        """Compare a node's sketch with its rows. The previous node's sketch is reused, because few rows differ."""
         tables = node.disk.catalog.tables
         committed = {self._fingerprints.of(record) for record in tables.records.values()}
         committed |= {self._fingerprints.of(holding) for holding in tables.holdings.values() if holding.present}
@@ -98,16 +96,16 @@ class Inspection:
 
     def _look_at_bounds(self, node: SimNode) -> None:
         if type(node.core) is not NodeCore:
-            return  # a released one, whose parts had other names
+            return  # the released core has other attribute names
         for what, count, most in BOUNDS:
             if count(node.core) > most:
                 self._violation(f"{node.name} has {count(node.core)} {what}, and {most} is the bound")
 
     def _look_at_incarnations(self, node: SimNode) -> None:
-        """Its own never falls in one life; of others it believes nothing that they have not said."""
+        """A node's incarnation never decreases within a run, and no peer sees a higher one than the node announced."""
         ours = node.core.members.swim.incarnation
         life, before = self._highest.get(node.name, (node.life, 0))
-        has_forgotten = self.around.oracle.has_forgotten  # then the others may remember more of it than it does
+        has_forgotten = self.around.oracle.has_forgotten  # peers may then remember more than the node itself
         if ours < before and life == node.life and not has_forgotten(node.name):
             self._violation(f"the incarnation of {node.name} fell from {before} to {ours}")
         self._highest[node.name] = (node.life, max(ours, before))
@@ -119,12 +117,13 @@ class Inspection:
             if entry.incarnation > said and not has_forgotten(peer):
                 self._violation(f"{node.name} believes an incarnation of {peer} that {peer} never raised itself to")
 
-    # --- what is said and committed ---
+    # --- commits and messages ---
 
     def committed(self, node: NodeId, batch: Batch) -> None:
         for record in batch.rows.records:
             self._prints[self._fingerprints.of(record)] = None
-            if record.origin == node and record.hlc >= SCANNED_MAX and not record.conflict_of:  # it has a stamp already
+            # a conflict copy reuses a stamp
+            if record.origin == node and record.hlc >= SCANNED_MAX and not record.conflict_of:
                 self._stamped_version(node, record)
         for holding in batch.rows.holdings:
             self._prints[self._fingerprints.of(holding)] = None
@@ -136,17 +135,17 @@ class Inspection:
                 self._stamped(node, member.seq, member.node)
 
     def _stamped_version(self, node: NodeId, record: Record) -> None:
-        """One above a version whose clock was far ahead: ours does not follow there, and may come to it by itself."""
+        """Skip a stamp that only outranks a version from a fast clock: the node's own clock may reach it later."""
         if record.hlc <= self.nodes[node].core.ctx.clock.last:
             self._stamped(node, record.hlc, record.key)
 
     def _stamped(self, node: NodeId, stamp: int, row: object) -> None:
-        """By keys, for what expires keeps its stamp. Who was set back has forgotten what it stamped."""
+        """Compare keys, because an expired record keeps its stamp. A restored node may reuse stamps."""
         if self._said.setdefault((node, stamp), row) != row and not self.around.oracle.has_forgotten(node):
             self._violation(f"{node} used its stamp {stamp} for two things")
 
     def sending(self, node: NodeId, peer: NodeId, message: m.Message) -> None:
-        """Whoever asks for rows lacks them, and somebody has them: nothing is read off a sketch that is not there."""
+        """A node may request only rows that it lacks and that exist. Anything else is a sketch decoding error."""
         if isinstance(message, m.Lacking):
             have = self.nodes[node].disk.catalog.tables.prints
             self.differences += len(message.fingerprints)
@@ -159,10 +158,10 @@ class Inspection:
     def _exists(self, fingerprint: int) -> bool:
         return any(fingerprint in node.disk.catalog.tables.prints for node in self.nodes.values())
 
-    # --- the end ---
+    # --- the end of the run ---
 
     def membership(self, living: Iterable[SimNode]) -> list[str]:
-        """Who counts as alive lives, and the other way round."""
+        """Describe the nodes whose view of the live members is wrong."""
         there = {node.name for node in living}
         matters = []
         for node in self.nodes.values():
@@ -172,7 +171,7 @@ class Inspection:
         return matters
 
     def traffic(self, sent_bytes: int, during_ms: int) -> None:
-        """In a fleet that has nothing to do any more."""
+        """Check the traffic of an idle cluster."""
         rate = sent_bytes * 1000 / max(1, during_ms) / max(1, len([n for n in self.nodes.values() if n.up]))
         if rate > IDLE_BYTES_PER_SECOND:
             self._violation(f"an idle node sends {rate:.0f} bytes a second")

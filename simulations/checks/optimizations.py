@@ -1,9 +1,9 @@
-"""The oracle's rules for the two shortcuts, guesses and differences: they may save time and bytes, and change nothing.
+"""The oracle's rules for speculative uploads and delta transfers, which may save time but must change no outcome.
 
-1. No chunk that a wrong guess or a wrong older version made is published, so none gets a receipt.
+1. A wrong speculative chunk or a wrong delta base never leads to a publication or a receipt.
 2. A file that is never finished leaves nothing behind.
-3. Neither takes room or rate from real work.
-4. Guesses go only to nodes that know them and may hold something.
+3. Neither optimization takes disk space or bandwidth from regular transfers.
+4. Speculative uploads go only to nodes that support them and may store replicas.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 class Shortcuts:
-    """Looks at disks and wires, and tells the oracle."""
+    """Checks the rules and reports violations to the oracle."""
 
     def __init__(self, oracle: Oracle) -> None:
         self.oracle = oracle
@@ -31,7 +31,9 @@ class Shortcuts:
                 self.oracle.violation(f"{node.name} publishes {record.name} with wrong bytes, and sends a receipt")
 
     def left_behind(self, node: SimNode) -> list[str]:
-        """Once the writers have ended. What has become an artifact may wait until that is durable."""
+        """Describe the uploads that remain after their writers ended. A finished file's upload may await
+        replication.
+        """
         nodes, left = node.around.streams.nodes, []
         for (origin, number), guess in node.store.guesses.items():
             file = nodes[origin].guessing.files.get(number) if nodes[origin].up else None
@@ -40,12 +42,12 @@ class Shortcuts:
         return left
 
     def short_of_space(self, node: SimNode) -> None:
-        """A node refuses bytes for their size, stops taking any, or gives up copies."""
+        """Called when a node rejects data for lack of space, stops accepting replicas, or evicts."""
         if spare_bytes := node.store.spare_bytes():
             self.oracle.violation(f"{node.name} is short of room, and keeps {spare_bytes} bytes that nobody needs")
 
     def sending(self, node: SimNode, busy: bool) -> None:
-        """A guessed chunk begins to leave."""
+        """Called when a node starts sending a speculative chunk."""
         if busy:
             self.oracle.violation(f"{node.name} sends a guess while real bytes wait for its uplink")
 

@@ -1,9 +1,8 @@
-"""The oracle: stands outside the nodes, notes what was promised, and says which promise was broken.
+"""The oracle records what the nodes have promised and reports broken promises.
 
-It sees what a user and a peer see (answers, messages) and what is really on the disks, never what a node believes. Most
-rules are checked at the moment when a node says or does something; `simulations.checks.final` checks the rest at the
-end.
-Convergence alone would pass vacuously: the oracle also counts what was accepted.
+It sees responses, messages and the actual disks, never a node's beliefs. Most rules are checked when a node acts;
+`simulations.checks.final` checks the rest at the end. The oracle also counts accepted artifacts, because an empty
+cluster would converge trivially.
 """
 
 from __future__ import annotations
@@ -40,22 +39,22 @@ from simulations.engine.disks import LocalDisk, SimFile, StoreDisk, is_users
 from simulations.engine.schedule import Schedule
 
 DECIDED_MS = 13_000  # from the decision to delete until the unlink: a commit, during which the process may stall
-VIOLATIONS_MAX = 50  # more say nothing new about a seed
+VIOLATIONS_MAX = 50  # more add no information about a seed
 
 
 @dataclass(slots=True)
 class Promise:
-    """Bytes were accepted under a name; whoever said so answers for them while its disk lives."""
+    """Content that was accepted under a name. Each guarantor must preserve it for as long as its disk exists."""
 
     record: Record
     guarantors: dict[NodeId, Record] = field(default_factory=dict)  # each with the version that it accepted
     referenced: bool = False
-    outlives: bool = False  # when its last guarantor vanished, another disk had it and knew its name
+    outlives: bool = False  # when its last guarantor vanished, another node had the content and the record
 
 
 @dataclass(slots=True)
 class Request:
-    """A client that waits for an answer."""
+    """A client request that awaits its answer."""
 
     node: NodeId
     what: str
@@ -63,11 +62,11 @@ class Request:
     digest: Digest | None
     copies: int = 0
     deadline_ms: int = 0
-    then: Callable[[Answer], None] | None = None  # checks the answer, and may go on with the next request
+    then: Callable[[Answer], None] | None = None  # checks the answer, and may send the next request
 
 
 class Oracle:
-    """What was promised, by whom, and whether it was kept so far."""
+    """Tracks promises and collects violations."""
 
     def __init__(self, schedule: Schedule, fleet: Fleet) -> None:
         self.schedule = schedule
@@ -78,46 +77,45 @@ class Oracle:
         self.promises: dict[tuple[str, Digest], Promise] = {}
         self.records: dict[RecordKey, Record] = {}  # every record that any disk ever had
         self.by_name: dict[str, dict[RecordKey, Record]] = {}
-        self.siblings: dict[RecordKey, Record] = {}  # versions under names of their own, by what they were
+        self.siblings: dict[RecordKey, Record] = {}  # conflict copies, by their original key
         self.requests: dict[int, Request] = {}
         self.reports: dict[str, int] = {}
         self.answers: dict[str, int] = {}
         self.accepted_at_ms: dict[RecordKey, int] = {}
-        self.depth: dict[tuple[NodeId, RecordKey], int] = {}  # messages a record took to a node
+        self.depth: dict[tuple[NodeId, RecordKey], int] = {}  # the hops that a record took to reach a node
         self._hop: dict[RecordKey, dict[NodeId, int]] = {}
         self._committed: dict[NodeId, dict[RecordKey, None]] = {}
         self._stated: dict[tuple[HoldingKey, int], bool] = {}
         self._authored: dict[tuple[HoldingKey, int], None] = {}
-        self.gone: dict[NodeId, int] = {}  # machines that will not come back, since when
-        self.unknown_files: dict[tuple[NodeId, str], None] = {}  # private ones that an old image's manifest lacks
+        self.gone: dict[NodeId, int] = {}  # destroyed machines, with the time
+        self.unknown_files: dict[tuple[NodeId, str], None] = {}  # private copies that a restored manifest lacks
         self.delays_ms: Counter[int] = Counter()  # from a record's first commit to its commit at each other node
         self.first_ms: dict[RecordKey, int] = {}
-        self.were_set_back: dict[NodeId, None] = {}  # machines that run from an old image
-        self.forgotten: dict[NodeId, dict[Digest, None]] = {}  # what those held, until they speak of it again
+        self.were_set_back: dict[NodeId, None] = {}  # machines that were restored from an old image
+        self.forgotten: dict[NodeId, dict[Digest, None]] = {}  # what those lost, until they announce it again
         self.on_commit: Callable[[NodeId, Batch], None] = lambda node, batch: None
         self.on_sending: Callable[[NodeId, NodeId, Message], None] = lambda node, peer, message: None
-        self.old_nodes: dict[NodeId, None] = {}  # that run the released core
-        self.brought: dict[tuple[NodeId, Digest], None] = {}  # by origin: what came back after months with no history
+        self.old_nodes: dict[NodeId, None] = {}  # nodes that run the released core
+        self.brought: dict[tuple[NodeId, Digest], None] = {}  # by origin: versions that a rejoining node brought back
         self.closed: dict[NodeId, dict[str, None]] = {}  # why a running node must accept no copies for others
-        self.salvage: list[
-            list[Record]
-        ] = []  # the artifacts on each disk whose machine is gone, until they are adopted
+        self.salvage: list[list[Record]] = []  # the artifacts on each destroyed machine's disk, until they are adopted
         self.former: dict[NodeId, list[StoreDisk]] = {}  # the stores that a node had before it was replaced
-        self.bucket: dict[RecordKey, Record] = {}  # the versions that the fleet's bucket has now
-        self.lost_backups: dict[Digest, int] = {}  # when somebody last deleted these bytes from the bucket
+        self.bucket: dict[RecordKey, Record] = {}  # the versions that are in the bucket now
+        self.lost_backups: dict[Digest, int] = {}  # when this content was last deleted from the bucket
         self._salvaged: dict[tuple[int, NodeId], None] = {}  # the stamps and origins of everything in `salvage`
-        self._destroyed: dict[Digest, list[tuple[int, StoreDisk]]] = {}  # when a fault took these bytes from a store
-        self._written_on: dict[tuple[int, NodeId], StoreDisk] = {}  # by stamp and origin, which a sibling shares
+        # when a fault removed this content from a store
+        self._destroyed: dict[Digest, list[tuple[int, StoreDisk]]] = {}
+        self._written_on: dict[tuple[int, NodeId], StoreDisk] = {}  # by stamp and origin, which a conflict copy shares
         self._request = 0
         self._promised: dict[Digest, list[tuple[str, Digest]]] = {}  # the keys of `promises`, by digest
         self._distinct: list[StoreDisk] = []
-        self._checked: tuple[NodeId, Rows, int] | None = None  # whose news was looked at last, and when
+        self._checked: tuple[NodeId, Rows, int] | None = None  # the sender, rows and time of the last checked message
 
     def join(self, node: NodeId, store: StoreDisk, disk: LocalDisk) -> None:
         self.stores[node] = store
         self.disks[node] = disk
         self._committed.setdefault(node, {})
-        if all(known is not store for known in self._distinct):  # a copied root has the UUID of another
+        if all(known is not store for known in self._distinct):  # by identity: a cloned root has the same UUID
             self._distinct.append(store)
 
     def violation(self, message: str) -> None:
@@ -125,7 +123,7 @@ class Oracle:
         if len(self.violations) < VIOLATIONS_MAX and line not in self.violations:
             self.violations.append(line)
 
-    # --- what is accepted ---
+    # --- ingestion ---
 
     def ask(self, request: Request) -> int:
         number = self.next_request()
@@ -137,20 +135,20 @@ class Oracle:
         return self._request
 
     def logging(self, node: NodeId, record: Record) -> None:
-        """A version written with knowledge ranks above all that its node knows: no clock may put it below."""
+        """A new version must rank above every version that its node knows, regardless of clocks."""
         versions = self.disks[node].catalog.versions(record.name)
         adopted = (record.hlc, record.origin) in self._salvaged  # it keeps its stamp
         if not adopted and record.hlc >= SCANNED_MAX and versions and versions[0].order > record.order:
             self.violation(f"{node} stamped a new version of {record.name} below the one it replaces")
 
     def published_file_found(self, node: NodeId, name: str, digest: Digest) -> None:
-        """Old never beats new: what we published ourselves must not come back as a user's new version."""
+        """A node must not ingest an old replica that it published itself as a user's new version."""
         versions = self.disks[node].catalog.versions(name)
         if versions and versions[0].digest != digest:
             self.violation(f"{node} takes a file of {name} that it published for a new version")
 
     def logged(self, node: NodeId, entry: Entry) -> None:
-        """The WAL entry is on the disk and the node has been told so: from now on it answers for the bytes."""
+        """A WAL entry is durable and the core knows it. From now on the node guarantees the content."""
         self._know(entry.record)
         self.accepted_at_ms.setdefault(entry.record.key, self.schedule.now_ms)
         self._hop.setdefault(entry.record.key, {})[node] = 0
@@ -171,7 +169,7 @@ class Oracle:
             self._hop.setdefault(entry.record.key, {})[node] = 0
 
     def committed(self, node: NodeId, batch: Batch) -> None:
-        """A group of this node reached its manifest."""
+        """A batch was committed to this node's manifest."""
         self.on_commit(node, batch)
         for record in batch.rows.records:
             self._know(record)
@@ -218,7 +216,7 @@ class Oracle:
         if before != holding.present:
             self.violation(f"{holding.node} stated two things under the number {holding.seq}")
 
-    # --- what is said ---
+    # --- messages ---
 
     def sending(self, node: NodeId, peer: NodeId, message: Message) -> None:
         self.on_sending(node, peer, message)
@@ -234,7 +232,7 @@ class Oracle:
                 self.violation(f"{node} offered artifacts to {peer}, which is excluded from sync")
 
     def _told_rows(self, node: NodeId, peer: NodeId, rows: Rows) -> None:
-        """What goes to many peers in one moment is looked at once; how far each record came is noted for each."""
+        """Check the holdings once per broadcast, but count each record's hops for every peer."""
         for record in rows.records:
             self._told_record(node, peer, record)
         said = self._checked
@@ -271,7 +269,7 @@ class Oracle:
     def hops(self) -> int:
         return max((hop for hops in self._hop.values() for hop in hops.values()), default=0)
 
-    # --- what is answered ---
+    # --- answers ---
 
     def answered(self, node: NodeId, answer: Answer) -> None:
         request = self.requests.pop(answer.request, None)
@@ -297,7 +295,7 @@ class Oracle:
         lost_ms = [at_ms for at_ms, where in self._destroyed.get(record.digest, ()) if where is store]
         if not safe and store.gone and self.schedule.now_ms in lost_ms:
             return  # the root vanished in the instant of the answer, which no node can know
-        if not safe and record.digest not in store.by_user and not self.superseded(record):  # while somebody waited
+        if not safe and record.digest not in store.by_user and not self.superseded(record):  # during the wait
             self.violation(f"{node} answered that {request.name} is accepted, and its disk does not have it")
         self._promise(node, record, False)
 
@@ -318,7 +316,7 @@ class Oracle:
         return self.fleet.kind_of(name)
 
     def copies(self, record: Record) -> int:
-        """Distinct stores, the origin's left out, that have or once had these bytes verified and synced."""
+        """Count the stores, other than the origin's, that have or once had a durable copy."""
         own = self.stores[record.origin].store
         former = self.former.get(record.origin, ())
         return sum(record.digest in s.held_since for s in self._distinct if s.store != own and s not in former)
@@ -327,12 +325,12 @@ class Oracle:
         return any(record.digest == digest for record in self.bucket.values())
 
     def rests_in_bucket(self, digest: Digest) -> bool:
-        """Whether a node without peers may delete these bytes: the bucket has them, or had them a moment ago."""
+        """Whether a single-node cluster may delete this content: the bucket has it, or had it a moment ago."""
         just_lost = self.schedule.now_ms - self.lost_backups.get(digest, -DECIDED_MS) < DECIDED_MS
         return len(self.stores) == 1 and (self.in_bucket(digest) or just_lost)
 
     def lose_backup(self, key: RecordKey) -> Record:
-        """Somebody deletes a version from the bucket. Nobody answers for it if no disk has it any more."""
+        """Delete a version from the bucket. If no disk has it, the promise is void."""
         record = self.bucket.pop(key)
         self.lost_backups[record.digest] = self.schedule.now_ms
         self._excuse_lost_backup(record.digest)
@@ -352,7 +350,7 @@ class Oracle:
         return [self.stores[node], *self.former.get(node, ())]
 
     def ever_held(self, node: NodeId, digest: Digest) -> bool:
-        """Whether a store that this node has or had, or one with the same UUID, ever had these bytes."""
+        """Whether any current or former store of this node, or one with the same UUID, ever had this content."""
         uuids = [store.store for store in self.stores_of(node)]
         return any(store.store in uuids and digest in store.held_since for store in self._distinct)
 
@@ -379,10 +377,10 @@ class Oracle:
         """Every store once, in the order in which their first nodes joined."""
         return self._distinct
 
-    # --- what is done ---
+    # --- actions ---
 
     def released(self, node: NodeId, record: Record) -> None:
-        """A WAL entry may go only when the artifact is durable, superseded, or lost through its user."""
+        """A WAL entry may be released only if its artifact is replicated, superseded, or destroyed by its user."""
         if record.key not in self.disks[node].wal or record.key in self.disks[node].released:
             return
         if self.rests_in_bucket(record.digest):
@@ -393,31 +391,31 @@ class Oracle:
             self.violation(f"{node} released {record.name} from its WAL with {have}")
 
     def lost_with_root(self, node: NodeId, digest: Digest) -> bool:
-        """Whether a node had these bytes in a store that is gone, and does not have them now."""
+        """Whether a node had this content in a store that is lost, and does not have it now."""
         lost = any(store.gone and digest in store.held_since for store in self.stores_of(node))
         return lost and not self.stores[node].holds(digest) and not self.has_inline(self.disks[node], digest)
 
     def kept(self, record: Record) -> int:
-        """As `copies`, of stores that know what they hold the bytes for: others drop them with what they know.
+        """Like `copies`, but only for stores that also know the record. Others delete the content with its other names.
 
-        One member may have the bytes and another the record, also where a copied disk only seems to be the same store.
+        One node of a store may have the content and another the record. Cloned disks count as one store.
         """
         own, have, know = self.stores[record.origin].store, set[StoreId](), set[StoreId]()
-        keys = {record.key, self.siblings.get(record.key, record).key}  # either name keeps the bytes
+        keys = {record.key, self.siblings.get(record.key, record).key}  # either name retains the content
         for node in self.stores:
             for store in self.stores_of(node) if node != record.origin else (self.stores[node],):
                 if record.digest in store.held_since:
                     have.add(store.store)
-                if keys & self._committed[node].keys() or self.has_forgotten(node):  # then what it knew is not told
+                if keys & self._committed[node].keys() or self.has_forgotten(node):  # it may have known the record
                     know.add(store.store)
         return len(have & know - {own})
 
     def superseded(self, record: Record, but: Digest = NO_DIGEST) -> bool:
-        """Whether the rules let this version go; `but`: were it not for newer ones with certain bytes."""
+        """Whether retention may drop this version. Newer versions with the digest `but` do not count."""
         return retention.superseded(self, record, but)
 
     def replacing(self, node: NodeId, path: str, there: SimFile, record: Record) -> None:
-        """A file makes room for an artifact."""
+        """A publication is about to replace a file."""
         if not retention.may_replace(self, node, there, record):
             self.violation(f"{node} replaced its user's own file {path} with {record.name} of {record.origin}")
 
@@ -441,45 +439,44 @@ class Oracle:
                 self._giving_up(node, store, place.digest)
 
     def _was_known(self, digest: Digest) -> bool:
-        """Whether these bytes were a version of a name at the moment when that name was deleted."""
+        """Whether this content was a version of a name when that name was deleted."""
         versions = [record for record in self.records.values() if record.digest == digest]
         return any(self.deleted(version, self.by_name[version.name].values()) for version in versions)
 
     def deleted(self, version: Record, known: Iterable[Record]) -> bool:
-        """Whether somebody deleted this version: its bytes were known under the name by then."""
+        """Whether a tombstone in `known` deletes this version."""
         return retention.deleted(self, version, known)
 
     def _giving_up(self, node: NodeId, store: StoreDisk, digest: Digest) -> None:
-        """A copy made for others goes only while enough other disks have one; unless one of those was just taken away
-        by a user or with its machine, which nobody can have known."""
+        """A replica may be evicted only if enough other disks have one, unless a user or a fault destroyed a copy."""
         taken = [s for s in self._distinct if digest in s.by_user or (s.gone and digest in s.held_since)]
         for record in self.required(digest) if not taken else ():
             if (record.origin == node and ROTATED_MARK not in record.meta) or self.fleet.host(node).excluded:
                 continue
             if self.disks[node].catalog.record(record.key) is None:
-                continue  # put again elsewhere, which it has not heard of: it goes by a delete, or by its count
+                continue  # it was put again elsewhere, which this node does not know yet
             own = self.stores[record.origin].store
             left = [s for s in self._distinct if s is not store and s.store != own and s.holds(digest)]
             if len(left) < retention.copies_kept(self, record):
                 self.violation(f"{node} gave up its copy of {record.name} while only {len(left)} others have one")
 
     def required(self, digest: Digest) -> list[Record]:
-        """The accepted records with these bytes that no rule lets go."""
+        """The accepted records with this content that retention must keep."""
         answered_for = [p for p in self.promised(digest) if p.outlives or p.guarantors.keys() - self.gone.keys()]
         return [promise.record for promise in answered_for if not self.superseded(self.newest_with(promise))]
 
     def promised(self, digest: Digest) -> list[Promise]:
-        """Every promise of these bytes, under whichever name."""
+        """Every promise of this content, under any name."""
         return [self.promises[key] for key in self._promised.get(digest, ())]
 
     def newest_with(self, promise: Promise) -> Record:
-        """Bytes put again under the same name are a new version: that one counts."""
+        """The newest version with a promise's name and content. Putting the same content again creates a version."""
         named = self.by_name.get(promise.record.name, {}).values()
         same = [record for record in named if record.digest == promise.record.digest]
         return max(same, key=lambda record: record.order, default=promise.record)
 
     def elsewhere(self, digest: Digest, but: StoreDisk | None = None) -> bool:
-        """Whether the bucket has the bytes, or any disk that still exists, where its node can find them."""
+        """Whether the bucket or an existing disk has this content, where its node can find it."""
         if self.in_bucket(digest):
             return True
         if any(self._has(node, digest) for node, store in sorted(self.stores.items()) if store is not but):
@@ -511,7 +508,7 @@ class Oracle:
             self.violation(f"{node} is excluded from sync and publishes {effect.items[0].record.name}")
 
     def left(self, node: NodeId, unsafe: tuple[Record, ...]) -> None:
-        """A node that leaves names everything that only it has; what was set apart, by the name that it has since."""
+        """A node that shuts down must list every under-replicated version, a conflict copy under its new name."""
         named = {record.key: None for record in unsafe}
         for key, entry in self.disks[node].wal.items():
             record, apart = entry.record, self.siblings.get(key, entry.record)
@@ -520,7 +517,7 @@ class Oracle:
                 self.violation(f"{node} left without naming {record.name}, which is not durable")
 
     def vanished(self, node: NodeId) -> None:
-        """A machine is gone for good: what others held at that moment must stay, the rest died with it."""
+        """A machine is destroyed. Versions that other nodes hold now must survive, and the rest are excused."""
         self.gone[node] = self.schedule.now_ms
         self._outlive()
         disk, store = self.disks[node], self.stores[node]
@@ -531,7 +528,7 @@ class Oracle:
         self._salvaged |= dict.fromkeys((record.hlc, record.origin) for record in self.salvage[-1])
 
     def lost_root(self, node: NodeId) -> None:
-        """A node loses its root and keeps its WAL. From now on it answers only for bytes that are in the WAL itself."""
+        """A node loses its root and keeps its WAL. From now on it guarantees only inline content."""
         store, disk = self.stores[node], self.disks[node]
         self._note_destroyed(store, store.held())
         store.gone = True
@@ -546,7 +543,7 @@ class Oracle:
         self.join(node, store, disk)
 
     def replaced(self, node: NodeId, store: StoreDisk, disk: LocalDisk) -> None:
-        """A new machine takes the name of one that is gone. It has made none of that machine's promises."""
+        """A new machine takes the name of a destroyed one, but none of its promises."""
         self.renewed(node, store, disk)
         self._committed[node] = {}
         del self.gone[node]
@@ -566,8 +563,7 @@ class Oracle:
                 )
 
     def set_back(self, node: NodeId, held: Iterable[Digest]) -> None:
-        """A machine that held this was restored from an old image: it answers for what that image has, and for nothing
-        later."""
+        """A machine that stored `held` was restored from an old image. It guarantees only what the image contains."""
         store, disk = self.stores[node], self.disks[node]
         self.were_set_back[node] = None
         self._committed[node] = dict.fromkeys(disk.catalog.tables.records)
@@ -579,7 +575,8 @@ class Oracle:
             if accepted is None:
                 continue
             there = self._has(node, accepted.digest) or self.has_inline(disk, accepted.digest)
-            named = accepted.key in disk.wal or accepted.key in disk.catalog.tables.records  # else it was put later
+            # else it was put after the image
+            named = accepted.key in disk.wal or accepted.key in disk.catalog.tables.records
             if not (there and named):
                 del promise.guarantors[node]
                 self._unlearn(accepted)
@@ -592,15 +589,18 @@ class Oracle:
         self._outlive()
 
     def _unlearn(self, record: Record) -> None:
-        """A version that its machine has forgotten, and nobody else had heard of, is none any more."""
+        """Forget a version that its node has lost and that no other node had received."""
         heard = any(record.key in known for known in self._committed.values())
         if not heard and all(record.key not in disk.wal for disk in self.disks.values()):
             self.by_name[record.name].pop(record.key, None)
             self.siblings = {key: sibling for key, sibling in self.siblings.items() if sibling.key != record.key}
 
     def _excuse_forgotten(self, digest: Digest, but: StoreDisk | None = None) -> None:
-        """All the machines whose receipts let its guarantor give it up forgot it before one of them could say so: no
-        other could know, and copy it anew. Nor had it to keep them for a name that nobody answers for any more."""
+        """Excuse a loss if all acknowledging nodes were restored to images without the content before any could report
+        it.
+
+        No other node could have noticed and repaired that, or had to keep the content for a name without a guarantor.
+        """
         forgetful = {self.stores[node].store for node, digests in self.forgotten.items() if digest in digests}
         if forgetful and but is None:
             forgetful |= self._just_vanished_with(digest)
@@ -613,19 +613,23 @@ class Oracle:
                     other.outlives = other.outlives and bool(other.guarantors)
 
     def _just_vanished_with(self, digest: Digest) -> set[StoreId]:
-        """The stores that had these bytes when their machines vanished, so recently that no repair is due yet."""
+        """The stores that had this content when their machines vanished, so recently that no repair is due yet."""
         since_ms = self.schedule.now_ms - REPAIR_GRACE_MS
         vanished = [self.stores[node] for node, at_ms in self.gone.items() if at_ms > since_ms]
         return {store.store for store in vanished if store.gone and store.paths_of(digest)}
 
     def excuse(self, promise: Promise) -> None:
-        """The same bytes were put again, and that is forgotten: who let an older version go answers for nothing."""
+        """Release the guarantors whose own version is superseded. A later put of the same content may have been
+        lost.
+        """
         accepted = list(promise.guarantors.items())
         promise.guarantors = {n: record for n, record in accepted if not self.superseded(record, but=record.digest)}
 
     def forgot_cluster(self, node: NodeId) -> None:
-        """A node joins anew: what it knew and nobody else had heard of is known to nobody now. What its log still has
-        to deliver, and files that its manifest does not name (of an old image, or after a crash), are news to all."""
+        """A node rejoins, so the records that only it knew are lost.
+
+        Its pending WAL entries, and files that its manifest lacks (after a restore or a crash), are new to the cluster.
+        """
         disk, files = self.disks[node], self.stores[node].files
         self._committed[node] = dict.fromkeys(disk.catalog.tables.records)
         self.brought |= dict.fromkeys((entry.record.origin, entry.record.digest) for entry in disk.wal.values())
@@ -636,7 +640,7 @@ class Oracle:
         self._outlive()
 
     def down(self, node: NodeId) -> None:
-        """Its clients lost their connections; what they were not told was not promised."""
+        """A node stopped. Its clients are disconnected, and their unanswered requests promise nothing."""
         self.closed.pop(node, None)
         for number in [number for number, request in self.requests.items() if request.node == node]:
             del self.requests[number]

@@ -1,9 +1,10 @@
-"""What may go, and for what: versions, and the files of users. The rules that the oracle holds every node to.
+"""The oracle's retention rules: when a version may be dropped, and when a user's file may be replaced.
 
-A version goes by its user's word, or once its own writer has a newer one that is durable and enough newer ones exist.
-What newer ones of its series have taken the place of keeps one copy elsewhere, and no more.
-A file of a user's makes room only for what the same store wrote under that name, or if another store recorded the same
-bytes under it, or a user removed the version that it has.
+A version may be dropped if a user deleted it, or if enough newer versions exist and its own writer has a replicated
+newer one. A checkpoint that is superseded within its series needs only one remote copy.
+
+A user's file may be replaced only by a name under which its content is recorded, and only if the new version is from
+the same store, another store recorded that content, or a user deleted that version.
 """
 
 from __future__ import annotations
@@ -23,8 +24,10 @@ if TYPE_CHECKING:
 
 
 def superseded(oracle: Oracle, record: Record, but: Digest) -> bool:
-    """What has a name of its own goes by the rules of that name, unless its writer had gone on under the first one:
-    then somebody named it who had not heard of that."""
+    """Whether a version may be dropped. Newer versions with the digest `but` do not count.
+
+    A conflict copy follows the rules of its new name, unless its writer had already continued under the old name.
+    """
     known = oracle.by_name.get(record.name, {}).values()
     if has_expired(oracle, record) or any(r.order > record.order and r.deletes(record.digest) for r in known):
         return True
@@ -38,13 +41,13 @@ def superseded(oracle: Oracle, record: Record, but: Digest) -> bool:
         return bool(newer)
     if len(newer) < kind.versions:
         return False
-    if oracle.old_nodes or kind.handover or apart is not None:  # old nodes go by the count, and may have all copies
+    if oracle.old_nodes or kind.handover or apart is not None:  # old nodes only count versions, and may have all copies
         return True
     return goes_on
 
 
 def _succeeds(oracle: Oracle, newer: Record, record: Record) -> bool:
-    """Whether a newer version has the same bytes, or is a durable one of the same writer."""
+    """Whether a newer version has the same content, or is a replicated version of the same writer."""
     if newer.digest == record.digest:
         return True
     safe = oracle.copies(newer) >= oracle.needed(newer)
@@ -81,13 +84,15 @@ def _series_names(oracle: Oracle, name: str) -> list[str]:
 
 
 def copies_kept(oracle: Oracle, record: Record) -> int:
-    """How many copies elsewhere a version has for good, once it was durable."""
+    """The number of remote copies that a replicated version must keep."""
     return 1 if is_outgrown(oracle, record) else oracle.needed(record)
 
 
 def is_outgrown(oracle: Oracle, record: Record) -> bool:
-    """Whether so many newer ones of its series have been durable as its kind keeps. They may have been deleted since,
-    and whoever gave up copies for them not have heard of that."""
+    """Whether `keep` newer checkpoints of its series have been replicated.
+
+    They count even if they were deleted since, because an evicting node may not know that yet.
+    """
     kind, series = oracle.kind(record.name), series_of(record.name)
     if kind is None or series is None or not kind.newest_kept or record.copies_asked:
         return False
@@ -104,7 +109,8 @@ def _follows(oracle: Oracle, newer: Record, record: Record) -> bool:
     """Whether this is a later, complete checkpoint of the same node or NFS group."""
     if newer.state is not State.LIVE or newer.size * WHOLE_SHARE < record.size:
         return False
-    same_store = oracle.written_on(newer).store == oracle.written_on(record).store  # one may be replaced since
+    # a store may have been replaced since
+    same_store = oracle.written_on(newer).store == oracle.written_on(record).store
     if not same_store and oracle.stores[newer.origin].store != oracle.stores[record.origin].store:
         return False
     if newer.hlc < SCANNED_MAX and _rank(newer)[2] <= _rank(record)[2]:  # it may be a fresh copy of an old checkpoint
@@ -121,13 +127,13 @@ def _rank(record: Record) -> tuple[int, int, int, int]:
 
 
 def just_taken(oracle: Oracle, digest: Digest) -> bool:
-    """Whether a user took a copy away after its holder had said, to whoever gives up another, that it is there."""
+    """Whether a user deleted a copy so recently that its holder may already have confirmed it for an eviction."""
     since_ms = oracle.schedule.now_ms - ASK_MS
     return any(store.by_user.get(digest, -1) >= since_ms for store in oracle.distinct_stores())
 
 
 def may_replace(oracle: Oracle, node: NodeId, there: SimFile, record: Record) -> bool:
-    """Whether a file may make room for this version."""
+    """Whether this version may replace a file."""
     own = oracle.stores[node].store
     ours = oracle.stores[record.origin].store == own
     named = oracle.by_name.get(record.name, {}).values()
@@ -136,7 +142,7 @@ def may_replace(oracle: Oracle, node: NodeId, there: SimFile, record: Record) ->
 
 
 def deleted(oracle: Oracle, version: Record, known: Iterable[Record]) -> bool:
-    """Whether a delete among these means a version: its bytes were known under the name by then."""
+    """Whether a tombstone in `known` deletes a version. The content must have been known under the name by then."""
     named = oracle.by_name[version.name].values()
     known_ms = min(oracle.first_ms.get(r.key, oracle.schedule.now_ms) for r in named if r.digest == version.digest)
     return any(

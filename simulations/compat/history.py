@@ -1,7 +1,6 @@
-"""The core as it was at an earlier commit, loaded beside today's under a name of its own.
+"""Loads the core of an earlier commit from the git history, under another package name.
 
-It comes out of the repository's own history, so that nothing of it is kept twice. Its modules say `from protocol.x
-import …`: on loading the package gets its new name there.
+Its `from protocol.x import …` statements are rewritten to that name on loading.
 """
 
 from __future__ import annotations
@@ -24,13 +23,13 @@ IMPORTS = re.compile(rf"^(\s*(?:from|import) ){CORE}\b", re.MULTILINE)
 
 
 class NoHistoryError(SporeError, ValueError):
-    """The repository is not here, or has not this commit; the message says what needs it."""
+    """The git repository or the commit is not available."""
 
     code = Code.NOT_FOUND
 
 
 def sources(commit: str, *paths: str) -> dict[str, bytes]:
-    """The files below these paths as they were at a commit. Raises `NoHistoryError`."""
+    """Return the files below these paths at a commit. Raises `NoHistoryError`."""
     try:
         root = _git(Path(__file__).parent, "rev-parse", "--show-toplevel").decode().strip()
         packed = _git(Path(root), "archive", "--format=tar", commit, "--", *paths)
@@ -53,7 +52,7 @@ def load_core(commit: str, name: str) -> None:
 
 
 class Finder:
-    """Finds and loads the modules of one package in the sources it was given."""
+    """An import finder and loader for one package whose sources are in memory."""
 
     def __init__(self, name: str, files: dict[str, bytes]) -> None:
         self.name = name
@@ -69,7 +68,7 @@ class Finder:
         return None
 
     def create_module(self, spec: ModuleSpec) -> None:
-        """A usual one."""
+        """Use the default module object."""
 
     def exec_module(self, module: ModuleType) -> None:
         assert module.__spec__ is not None

@@ -1,7 +1,7 @@
-"""Nodes of the released version among nodes of today's, so that a fleet is rehearsed while it is being upgraded.
+"""Simulated nodes that run the released version, for clusters in the middle of an upgrade.
 
-The released core is the real one, out of the repository's history (`history`); its values cross by their names, its
-messages by both codecs (`crossing`). What the agent around it does with files in its way is kept here as it was.
+The core is the real one, loaded by `history`. `value_mapping` converts its values and messages. This module reproduces
+how the released agent handled files that block a publication.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ PARTS = {"inbound": "receiving", "outbound": "sending", "swarms": "swarming", "b
 
 
 class Released:
-    """The released core, and the way to it and back."""
+    """The released core, and the value converters in both directions."""
 
     def __init__(self) -> None:
         load_core(COMMIT, PACKAGE)
@@ -45,7 +45,7 @@ class Released:
         self._look_ups = [name for name in vars(contract) if not name.startswith("_")]
 
     def catalog(self, catalog: Catalog) -> SimpleNamespace:
-        """Today's catalogue as the released core asks one."""
+        """Wrap a current catalog in the released core's interface."""
         return SimpleNamespace(**{name: self._look_up(getattr(catalog, name)) for name in self._look_ups})
 
     def _look_up(self, asked: Any) -> Any:
@@ -54,12 +54,12 @@ class Released:
 
 @lru_cache(maxsize=1)
 def released() -> Released:
-    """Loaded once a process. Raises `NoHistoryError`."""
+    """Load the released core once per process. Raises `NoHistoryError`."""
     return Released()
 
 
 class ReleasedCore:
-    """The replica of the released version, for whoever drives today's; what else is asked of it is its own."""
+    """Adapts the released core to the interface of `NodeCore`. Other attributes are forwarded."""
 
     def __init__(
         self,
@@ -75,8 +75,7 @@ class ReleasedCore:
         self._core = there.core(node, store, there.out(fleet), there.catalog(catalog), random, boot, there.out(base))
 
     def handle(self, event: Event, now_ms: int) -> Effects:
-        """As `NodeCore.handle`. What the released agent never tells its core is passed over, and a message of a kind
-        that it does not know is ignored, as its session does."""
+        """Like `NodeCore.handle`. Events and message types that the release does not know are ignored."""
         if type(event).__name__ not in self._released.events:
             return []
         try:
@@ -93,7 +92,7 @@ class ReleasedCore:
 
 
 class ReleasedBlobStore(SimBlobStore):
-    """Which files the released agent replaces: those that it knows as its own, or as a mate's. Its copies are new."""
+    """The released agent replaces only files that it or a shared-root peer recorded, and does not preserve mtimes."""
 
     def mtime_ns(self, record: Record) -> None:
         return None
@@ -103,7 +102,7 @@ class ReleasedBlobStore(SimBlobStore):
         path = item.path or self.version_path(record.digest)
         private = item.path is None
         there = self.store.files.get(path)
-        ours = self.place_at(path) is not None or path.startswith(PEERS_FOLDER + "/")  # nobody else writes there
+        ours = self.place_at(path) is not None or path.startswith(PEERS_FOLDER + "/")  # only spore writes there
         ours = ours or (there is not None and self.recorded(path, there.inode))
         if there is not None and there.digest == record.digest and (ours or private):
             work.renamed.append(Renamed(record, path, private))
@@ -117,11 +116,10 @@ class ReleasedBlobStore(SimBlobStore):
 
 
 class ReleasedWatching(Watching):
-    """What the released agent does with a file that is in the way: it is accepted, and outranks nothing. It knows no
-    folders."""
+    """The released agent ingests a blocking file at the lowest rank, and has no directory artifacts."""
 
     def begin_with_folders(self) -> None:
-        """Each file goes by itself."""
+        """Each file is a separate artifact."""
 
     def in_the_way(self, path: str, kind: Kind | None) -> None:
         file = self.node.store.files.get(path)
@@ -130,6 +128,6 @@ class ReleasedWatching(Watching):
 
 
 def released_version() -> Version:
-    """What a node of the released version is made of. Raises `NoHistoryError`."""
+    """Return the components of a released node. Raises `NoHistoryError`."""
     released()
     return Version(ReleasedCore, ReleasedBlobStore, ReleasedWatching)

@@ -1,7 +1,7 @@
-"""Values of one version of the core as those of another: by the names of their classes and of their fields.
+"""Converts values between two versions of the core, by class and field name.
 
-A field that the other side does not know is left out, one that this side does not know has its default there. What
-nodes say to each other crosses as it does between machines: encoded by the one version and decoded by the other.
+Fields that the target lacks are dropped, and fields that the source lacks get their defaults. Messages are encoded by
+one version and decoded by the other, as between real nodes.
 """
 
 from __future__ import annotations
@@ -16,17 +16,18 @@ from typing import Any, get_args
 from protocol.errors import Reason
 
 PLAIN = (Reason, int, str, bytes, float, bool, NoneType)
-HOMES = ("values", "fleet", "messages", "effects", "events")  # where a class is looked for that has moved
-ASKED_AGAIN = ("Record", "Holding", "Member", "Place", "Fleet")  # rows are looked up all the time, and never change
+HOMES = ("values", "fleet", "messages", "effects", "events")  # modules to search for a class that has moved
+# immutable and looked up often, so conversions are cached
+ASKED_AGAIN = ("Record", "Holding", "Member", "Place", "Fleet")
 RENAMED = {
     "PrivateCopy": "Kept",
     "ChunkRange": "Stripe",
     "ClaimFiles": "Share",
     "Belief": "Entry",
     "OfferItem": "Parcel",
-}  # today's names, and those in the released core
+}  # current class names and their released names
 OTHER_NAMES = RENAMED | {old: new for new, old in RENAMED.items()}
-KEPT_MAX = 50_000  # of them; about 20 MB
+KEPT_MAX = 50_000  # cached conversions: about 20 MB
 
 Way = Callable[[Any], Any]
 
@@ -36,7 +37,7 @@ class Unknown(LookupError):
 
 
 def _codec(core: str) -> Any:
-    """What encodes messages: a module of a package today, and one beside the others in the released core."""
+    """Return the codec module, which has another path in the released core."""
     try:
         return import_module(f"{core}.wire.codec")
     except ModuleNotFoundError:
@@ -44,7 +45,7 @@ def _codec(core: str) -> Any:
 
 
 class Crossing:
-    """From the core that is the package `here` to the one that is `there`."""
+    """Converts values from the package `here` to the package `there`."""
 
     def __init__(self, here: str, there: str) -> None:
         self.here, self.there = here, there
@@ -57,10 +58,10 @@ class Crossing:
             list: lambda value: [self(item) for item in value],
             dict: lambda value: {self(key): self(item) for key, item in value.items()},
         }
-        self._kept: dict[int, tuple[object, object]] = {}  # by identity; kept, so that no other value takes it
+        self._kept: dict[int, tuple[object, object]] = {}  # by id; the value is kept so that its id is not reused
 
     def __call__(self, value: Any) -> Any:
-        """The value over there. Raises `Unknown`."""
+        """Convert a value. Raises `Unknown`."""
         kind = type(value)
         way = self._ways.get(kind)
         if way is None:
@@ -71,7 +72,7 @@ class Crossing:
         if kind in self._messages:
             return lambda message: self._decode(self._encode(message))
         if kind.__module__.partition(".")[0] != self.here:
-            return _as_it_is  # a catalogue's sketch, a source of chance
+            return _as_it_is  # such as a sketch or a random generator
         target = self._counterpart(kind)
         if issubclass(kind, enum.Enum):
             return {member: target[member.name] for member in kind}.__getitem__  # type: ignore[index]
@@ -112,7 +113,7 @@ def _as_it_is(value: Any) -> Any:
 
 
 def _fields(kind: type) -> list[str]:
-    """What its constructor takes."""
+    """Return the names of a class's constructor fields."""
     if is_dataclass(kind):
         return [field.name for field in fields(kind) if field.init]
     return list(kind._fields)  # type: ignore[attr-defined]  # a named tuple

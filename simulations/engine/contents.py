@@ -1,7 +1,6 @@
-"""Contents in miniature, for the files whose chunks matter: sixteen bytes stand for a chunk, and for its digest.
+"""Miniature content for files whose chunks matter: sixteen bytes represent a chunk and its digest.
 
-That is enough to compare samples, to take the XOR of two versions, and to tell a wrong chunk from the right one. All
-other contents are their digests and no more.
+That is enough to compare samples, XOR two versions and detect a wrong chunk. All other content is only a digest.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ def xor(one: bytes, other: bytes) -> bytes:
 
 
 def changed(chunk: bytes, count: int, random: Random) -> bytes:
-    """With so many of its bytes different."""
+    """Return the chunk with `count` bytes changed."""
     made = bytearray(chunk)
     for at in random.sample(range(MINIATURE_BYTES), count):
         made[at] ^= random.randint(1, 255)
@@ -34,5 +33,5 @@ def changed(chunk: bytes, count: int, random: Random) -> bytes:
 
 
 def packed_percent(difference: bytes) -> int:
-    """Zeros pack to next to nothing, and the rest not at all."""
+    """Model compression: zeros compress to almost nothing, and other bytes not at all."""
     return max(1, 100 * (MINIATURE_BYTES - difference.count(0)) // MINIATURE_BYTES)

@@ -1,8 +1,8 @@
-"""Simulated disks: what is on them, what of it would survive a crash, and how full they are.
+"""Simulated disks: their files, their free space, and what survives a crash.
 
-A `StoreDisk` is a root folder (one for each NFS group), a `LocalDisk` is a node's own folder: WAL and manifest.
-Contents are symbolic, a digest stands for its bytes. What was not synced may be lost when the power goes; which part of
-it, the seed decides. Bytes of one digest are counted once, since copies within a store are reflinks.
+A `StoreDisk` is a root, shared by an NFS group. A `LocalDisk` is a node's data directory, with its WAL and manifest. A
+digest stands in for the content. The seed decides which unsynced writes a power loss destroys. Each digest uses space
+once, as if copies within a store were reflinks.
 """
 
 from __future__ import annotations
@@ -18,44 +18,44 @@ from protocol.names import OWN_FOLDER, is_held
 from protocol.values import NO_DIGEST, ChunkRange, Digest, NodeId, Place, Record, RecordKey, StoreId
 from simulations.fakes.manifest import MemoryCatalog, Tables
 
-EPOCH_MS = 1_760_000_000_000  # virtual time begins in October 2025: stamps look like real ones
+EPOCH_MS = 1_760_000_000_000  # virtual time begins in October 2025, so that stamps look realistic
 DEVICE = 1  # every simulated root is one file system
 
 
 def folder_digest(files: Iterable[Digest]) -> Digest:
-    """What stands for a whole folder, as one artifact."""
+    """Return the digest of a directory artifact."""
     return blake2b(b"".join(files), digest_size=32).digest()
 
 
 def is_users(source: Source) -> bool:
-    """Whether what was accepted is its user's own file, which has no other name: it goes when that is removed."""
+    """Whether the source is a user's file without a hard link, so that deleting the file loses the version."""
     return isinstance(source, Referenced) and not is_held(source.place.path)
 
 
 @dataclass(slots=True, eq=False)
 class SimFile:
-    """A file below a root. `before` is what a rename that is not synced yet would fall back to."""
+    """A file below a root. `before` is the file that reappears if an unsynced rename is lost."""
 
     digest: Digest
     size: int
     inode: int
     mtime_ns: int
-    synced_by: NodeId = ""  # who has renamed it and not synced the folder yet; empty: it is durable
+    synced_by: NodeId = ""  # the node that still has to sync the rename; empty if it is durable
     before: SimFile | None = None
-    users: bool = False  # a user wrote it; else we published it
-    open: list[bytes] | None = None  # its chunks so far, while a program that takes its time is writing it
+    users: bool = False  # written by a user, not published by spore
+    open: list[bytes] | None = None  # its chunks so far, while a program is still writing it
 
 
 @dataclass(slots=True, eq=False)
 class Staged:
-    """A partial: the chunks written, and those of them that are marked in the durable chunk map, as bits."""
+    """A partial, with bitmaps of the written chunks and of those in the durable chunk map."""
 
     record: Record
     written: int = 0
     marked: int = 0
     reserved: bool = False
-    listed: bool = False  # since it was reserved, its chunk list has come
-    made: dict[int, bytes] = field(default_factory=dict)  # what stands in chunks that were guessed, or made of others
+    listed: bool = False  # the chunk list has arrived since the reservation
+    made: dict[int, bytes] = field(default_factory=dict)  # chunks from a speculative upload or a delta
 
     @property
     def chunks(self) -> int:
@@ -74,13 +74,13 @@ class Staged:
         return (1 << self.chunks) - 1
 
     def take(self, made: dict[int, bytes]) -> None:
-        """These count as written, and are not marked yet."""
+        """Add chunks as written but not marked."""
         for index, chunk in made.items():
             self.made[index] = chunk
             self.written |= 1 << index
 
     def missing(self, but: ChunkRange | None = None) -> tuple[ChunkRange, ...]:
-        """Runs of chunks that are not written."""
+        """Return the ranges of unwritten chunks."""
         runs = []
         left = self.all & ~self.written & ~((1 << but.count) - 1 << but.first if but else 0)
         while left:
@@ -93,7 +93,7 @@ class Staged:
 
 @dataclass(slots=True, eq=False)
 class Guess:
-    """A draft with chunks of a file that another node is still writing."""
+    """A speculative upload: chunks of a file that another node is still writing."""
 
     name: str
     heard_seconds: float
@@ -102,7 +102,7 @@ class Guess:
 
 @dataclass(slots=True, eq=False)
 class StoreDisk:
-    """One root: files by path, staging by node, and the room there is."""
+    """One root, with its files, each node's staging directory, and its capacity."""
 
     store: StoreId
     shared: bool
@@ -111,27 +111,26 @@ class StoreDisk:
     files: dict[str, SimFile] = field(default_factory=dict)
     staging: dict[NodeId, dict[Digest, Staged]] = field(default_factory=dict)
     held_since: dict[Digest, int] = field(default_factory=dict)  # every digest ever verified and synced here
-    by_user: dict[Digest, int] = field(default_factory=dict)  # what users have changed or removed, and when they did
-    marks: dict[NodeId, bytes] = field(default_factory=dict)  # by whoever uses this root
+    by_user: dict[Digest, int] = field(default_factory=dict)  # when a user modified or deleted each digest
+    marks: dict[NodeId, bytes] = field(default_factory=dict)  # the marker file of each node
     by_root_peer: dict[Digest, NodeId] = field(
         default_factory=dict
-    )  # in a shared store: who removed or renamed it last
+    )  # in a shared store: the node that last removed or renamed each digest
     guesses: dict[tuple[NodeId, int], Guess] = field(default_factory=dict)  # by origin and number
-    last_saves: dict[str, SimFile] = field(default_factory=dict)  # replaced at these paths, and kept open
-    rotten: dict[Digest, dict[int, bytes]] = field(default_factory=dict)  # what is read in place of some chunks
+    last_saves: dict[str, SimFile] = field(default_factory=dict)  # replaced files that are kept open as delta bases
+    rotten: dict[Digest, dict[int, bytes]] = field(default_factory=dict)  # corrupt chunks, as they are read
     ephemeral: bool = False
-    gone: bool = False  # the machine and its disk will not come back
+    gone: bool = False  # destroyed for good
     _inode: int = 0
-    _paths: dict[Digest, dict[str, None]] = field(default_factory=dict)  # where each digest lies
-    _file_bytes: int = 0  # of all digests, each counted once
+    _paths: dict[Digest, dict[str, None]] = field(default_factory=dict)  # the paths of each digest
+    _file_bytes: int = 0  # counts each digest once
 
     # --- files ---
 
     def write(
         self, path: str, digest: Digest, size: int, now_ms: int, synced_by: NodeId = "", mtime_ns: int | None = None
     ) -> SimFile:
-        """Put a file at a path, modified now or at another time. With `synced_by` the rename is not durable until
-        `sync`."""
+        """Write a file, by default with the current mtime. With `synced_by` it is not durable until `sync`."""
         self._inode += 1
         modified_ns = (EPOCH_MS + now_ms) * 1_000_000 if mtime_ns is None else mtime_ns
         file = SimFile(digest, size, self._inode, modified_ns, synced_by)
@@ -146,7 +145,7 @@ class StoreDisk:
         return self.files[path].open if path in self.files else None
 
     def link(self, path: str, another: str) -> None:
-        """A second name of ours for the same file."""
+        """Create a hard link that spore owns."""
         self._put(another, replace(self.files[path], synced_by="", before=None, users=False))
 
     def remove(self, path: str) -> None:
@@ -155,7 +154,7 @@ class StoreDisk:
             self._unlist(path, file)
 
     def _put(self, path: str, file: SimFile) -> None:
-        """Every file comes and goes by here, so that its bytes are found and counted without looking at all files."""
+        """Add or replace a file, and update the digest index and the byte count."""
         before = self.files.get(path)
         if before is not None:
             self._unlist(path, before)
@@ -180,19 +179,19 @@ class StoreDisk:
         return Place(path, file.digest, DEVICE, file.inode, file.size, file.mtime_ns, private)
 
     def stands(self, place: Place) -> bool:
-        """Whether the file at this place has its bytes, whatever else is new about it."""
+        """Whether the file at this location has the recorded content, regardless of its stat."""
         file = self.files.get(place.path)
-        if file is not None and place.digest == NO_DIGEST:  # a user's file that is left alone: only its stat is known
+        if file is not None and place.digest == NO_DIGEST:  # an ignored file has only a stat
             return (file.mtime_ns, file.size) == (place.mtime_ns, place.size)
         return file is not None and (file.digest, file.size) == (place.digest, place.size)
 
     def is_same(self, place: Place) -> bool:
-        """Whether it is the very file, as nobody has written to it since."""
+        """Whether the file has both the recorded content and the recorded stat."""
         file = self.files.get(place.path)
         return file is not None and (file.inode, file.mtime_ns) == (place.inode, place.mtime_ns) and self.stands(place)
 
     def renumber(self) -> None:
-        """The disk was copied, or its backup restored: the same files, with other inodes."""
+        """Give all files new inodes, as copying the disk or restoring a backup does."""
         for file in self.files.values():
             self._inode += 1
             file.inode = self._inode
@@ -202,27 +201,26 @@ class StoreDisk:
         return paths is not None and not self.gone and any(not self.files[path].synced_by for path in paths)
 
     def holds_for(self, node: NodeId, digest: Digest) -> bool:
-        """Whether one node of this store may count on these bytes: not if all that is there is a mate's private copy,
-        which goes by the names that the mate has heard of."""
+        """Whether a node can rely on this content. A shared-root peer's private copy may be deleted at any time."""
         private = f"{OWN_FOLDER}/" if self.shared else "/"
         ours = (not path.startswith(private) or path.endswith(f".{node}") for path in self.paths_of(digest))
         return self.holds(digest) and any(ours)
 
     def paths_of(self, digest: Digest) -> list[str]:
-        """Where these bytes lie, synced or not."""
+        """Return the paths of a digest, synced or not."""
         return list(self._paths.get(digest, ()))
 
     def held(self) -> list[Digest]:
         return [digest for digest in self._paths if self.holds(digest)]
 
     def digests(self) -> int:
-        """How many different artifacts lie here."""
+        """Return the number of distinct digests."""
         return len(self._paths)
 
-    # --- room ---
+    # --- space ---
 
     def below(self, folder: str) -> dict[str, SimFile]:
-        """The files in a folder, whose path ends in "/"."""
+        """Return the files below a directory, whose path ends in "/"."""
         return {path: file for path, file in self.files.items() if path.startswith(folder) and path != folder}
 
     def used_bytes(self) -> int:
@@ -230,7 +228,7 @@ class StoreDisk:
         return self.other_bytes + self._file_bytes + staged + self.spare_bytes()
 
     def spare_bytes(self) -> int:
-        """Of guesses and last saves."""
+        """Return the space that speculative uploads and cached delta bases use."""
         if not (self.guesses or self.last_saves):
             return 0
         saved = sum(file.size for file in self.last_saves.values() if file.digest not in self._paths)
@@ -239,10 +237,10 @@ class StoreDisk:
     def free_bytes(self) -> int:
         return self.capacity_bytes - self.used_bytes()
 
-    # --- an image of the machine ---
+    # --- machine images ---
 
     def image(self) -> dict[str, SimFile]:
-        """The files as they are now, for a machine that is set back to this moment."""
+        """Return a snapshot of the files, for `set_back`."""
         return {path: replace(file, synced_by="", before=None, open=None) for path, file in self.files.items()}
 
     def set_back(self, image: dict[str, SimFile]) -> None:
@@ -252,10 +250,10 @@ class StoreDisk:
             self._put(path, replace(file))
         self.staging.clear()
 
-    # --- a crash ---
+    # --- crashes ---
 
     def crash(self, node: NodeId, power: bool, random: Random, now_ms: int) -> None:
-        """What this node had not synced: kept by the page cache when only the process died, else as chance has it."""
+        """Resolve a node's unsynced writes: a process crash keeps them, and a power loss keeps a random part."""
         for path in sorted(self.files):
             file = self.files[path]
             if file.synced_by != node:
@@ -278,16 +276,16 @@ class StoreDisk:
 
 @dataclass(slots=True, eq=False)
 class LocalDisk:
-    """A node's folder: the WAL, the manifest and the count of boots; all that outlives the process."""
+    """A node's data directory: the WAL, the manifest and the boot count."""
 
     catalog: MemoryCatalog
     boots: int = 0
     wal: dict[RecordKey, Entry] = field(default_factory=dict)
-    released: dict[RecordKey, None] = field(default_factory=dict)  # not written down yet
-    known: bool = True  # the manifest knows what lay here before; False after it was rebuilt
+    released: dict[RecordKey, None] = field(default_factory=dict)  # releases that are not written yet
+    known: bool = True  # False after the manifest was rebuilt and has lost its history
 
     def image(self) -> tuple[Tables, int, dict[RecordKey, Entry]]:
-        """Manifest, count of boots and WAL as they are now."""
+        """Return a snapshot of the manifest, the boot count and the WAL."""
         return self.catalog.snapshot(), self.boots, dict(self.wal)
 
     def set_back(self, image: tuple[Tables, int, dict[RecordKey, Entry]]) -> None:
@@ -297,7 +295,7 @@ class LocalDisk:
         self.released.clear()
 
     def forget_cluster(self) -> None:
-        """What joining anew does to a manifest: its rows go, places, stamps and the WAL stay (see its rejoining.py)."""
+        """Clear the replicated rows as rejoining does, keeping the locations, the last stamp and the WAL."""
         tables = self.catalog.tables
         self.catalog.restore(Tables(places=tables.places, paths=tables.paths, last_hlc=tables.last_hlc))
         self.known = False
@@ -306,11 +304,11 @@ class LocalDisk:
         return [entry for key, entry in self.wal.items() if key not in self.released]
 
     def protects(self, digest: Digest) -> bool:
-        """Whether an entry is live for these bytes."""
+        """Whether a live WAL entry has this digest."""
         return any(entry.record.digest == digest for entry in self.pending())
 
     def inline(self, digest: Digest) -> bool:
-        """Whether the bytes of this digest stand in an entry that is not released."""
+        """Whether a live WAL entry has this digest's content inline."""
         return any(
             entry.record.digest == digest and isinstance(entry.source, Inline) and key not in self.released
             for key, entry in self.wal.items()
@@ -322,7 +320,9 @@ class LocalDisk:
         self.released.clear()
 
     def crash(self, unsynced: list[Entry], power: bool, random: Random) -> int:
-        """A prefix of the group that was being written survives; a release may be forgotten. Returns entries lost."""
+        """Keep a prefix of the unsynced entries and a random part of the releases. Return the number of lost
+        entries.
+        """
         survivors = random.randint(0, len(unsynced)) if power else len(unsynced)
         for entry in unsynced[:survivors]:
             self.wal[entry.record.key] = entry

@@ -1,7 +1,6 @@
-"""Fingerprints of rows, worked out once for all nodes of a process.
+"""A cache of row fingerprints for all simulated nodes, which share the same immutable row objects.
 
-A row never changes, and a thousand simulated nodes share each. It is known by its identity, and kept, so that no other
-takes its place in memory.
+The cache is keyed by `id`, and keeps each row alive so that its id is not reused.
 """
 
 from __future__ import annotations
@@ -11,7 +10,7 @@ from functools import lru_cache
 from protocol.sketch.fingerprints import cluster_key, holding_fingerprint, member_fingerprint, record_fingerprint
 from protocol.values import Holding, Member, Record
 
-KEPT_MAX = 200_000  # about 30 MB beside the rows; beyond, they are worked out anew
+KEPT_MAX = 200_000  # about 30 MB without the rows; a full cache is cleared
 
 Row = Record | Holding | Member
 
@@ -26,7 +25,7 @@ class Fingerprints:
     @staticmethod
     @lru_cache(maxsize=4)
     def of_cluster(cluster: str) -> Fingerprints:
-        """The one that all nodes of a cluster use."""
+        """Return the instance that all nodes of a cluster share."""
         return Fingerprints(cluster)
 
     def of(self, row: Row) -> int:

@@ -1,8 +1,7 @@
-"""Messages through their wire form: every run exercises encoding, decoding and their bounds.
+"""Passes messages through the real codec, so that every run tests encoding, decoding and their limits.
 
-A message that goes to many is encoded once. What a receiver gets is what was decoded; where that equals what was sent,
-it is the sender's own (immutable) value, so that a thousand nodes share one record in memory. A row that has come
-through unchanged once is not decoded again: decoding is a function of its bytes.
+A broadcast is encoded once. If the decoded message equals the original, the receiver gets the original, so that a
+thousand nodes share one record in memory. Rows that have survived one round trip are not decoded again.
 """
 
 from __future__ import annotations
@@ -15,27 +14,27 @@ from protocol.values import Holding, Member, Record
 from protocol.wire import codec as wire
 from protocol.wire.fields import UnknownMessageError
 
-PROVEN_MAX = 200_000  # rows remembered as proven: about 20 MB; beyond, they are proven anew
+PROVEN_MAX = 200_000  # cached round trips: about 20 MB; a full cache is cleared
 
-LATER_FIELD = {"later": [1, "what a later version says"]}  # appended wherever fields may be appended
-ROW_FIELDS_MIN = 5  # a holding has five fields, stripes and pairs have two
-LATER_MESSAGE = 120  # no version up to now has a message of this number
+LATER_FIELD = {"later": [1, "what a later version says"]}  # appended wherever the format allows new fields
+ROW_FIELDS_MIN = 5  # a holding has five fields; chunk ranges and pairs have two
+LATER_MESSAGE = 120  # an unused message type
 
 Row = Record | Holding | Member
 
 
 class Frames:
-    """The wire of one world. `bites` counts, as everywhere, what really struck."""
+    """The codec of one world. `bites` counts the faults that took effect."""
 
     def __init__(self, bites: dict[str, int]) -> None:
         self.bites = bites
-        self._last: object = None  # the message, or the rows of the message, that was encoded last
+        self._last: object = None  # the last encoded message, or its rows
         self._frame = b""
         self._decoded: Message | None = None
-        self._proven: dict[int, Row] = {}  # by identity; kept, so that no other row takes it
+        self._proven: dict[int, Row] = {}  # by id; the row is kept so that its id is not reused
 
     def through(self, message: Message, newer: bool = False) -> tuple[bytes, Message]:
-        """The wire form of a message and what its receiver decodes; with `newer` as a later version says it."""
+        """Return a message's frame and its decoded form. `newer` simulates a sender of a future version."""
         if newer:
             return self._from_later(message)
         content = message.rows if isinstance(message, RowsMessage) and not message.backlog else message
@@ -48,9 +47,9 @@ class Frames:
         return self._frame, self._decoded
 
     def _from_later(self, message: Message) -> tuple[bytes, Message]:
-        """A later version adds fields to every message and row, and sends messages of kinds that nobody knows yet."""
+        """Append an unknown field to the message and to each row, and try an unknown message type."""
         version, number, *fields = cast("list[object]", wire.unpack_value(wire.encode(message)))
-        by_column = isinstance(message, TablePage)  # its lists are columns: a later field is one more column
+        by_column = isinstance(message, TablePage)  # its lists are columns, so a new field is a new column
         said = [version, number, *(fields if by_column else map(_with_more, fields)), LATER_FIELD]
         frame = wire.pack_value(said)
         try:
@@ -81,12 +80,12 @@ class Frames:
 
 
 def _with_more(field: object) -> object:
-    """Rows are lists within lists of messages: each gets one more field at its end."""
+    """Append a field to each row if this is a list of rows."""
     if isinstance(field, list) and field and all(_is_row(row) for row in field):
         return [[*row, LATER_FIELD] for row in field]
     return field
 
 
 def _is_row(row: object) -> bool:
-    """A list of many stripes is none, long as it may be: it holds nothing but lists."""
+    """Distinguish a row from a long list of chunk ranges, which contains only lists."""
     return isinstance(row, list) and len(row) >= ROW_FIELDS_MIN and not all(isinstance(part, list) for part in row)

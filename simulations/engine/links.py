@@ -1,8 +1,7 @@
-"""The wires between simulated nodes: how long a message takes, and what is wrong with them now.
+"""The latency and the current faults of the links between simulated nodes.
 
-Latency is drawn once for each pair of domains; every message adds its own jitter. A session is an ordered stream (TCP):
-a lost, doubled or reordered packet never reaches it as such. It shows as a delay of all that follows (`packet_loss`),
-and, when retransmission does not help, as a broken session (`loss`).
+Latency is drawn once per pair of domains, and each message adds jitter. Sessions are ordered streams, like TCP. Packet
+loss therefore appears as a delay (`packet_loss`) or, if retransmission fails, as a broken session (`loss`).
 """
 
 from __future__ import annotations
@@ -15,13 +14,13 @@ from simulations.engine.rng import between
 
 NEAR_MS = (1, 3)  # within a domain
 FAR_MS = (10, 90)  # between domains: one continent to half the globe
-RETRANSMIT_MS = (200, 1_600)  # TCP's first time-out, and after three doublings
+RETRANSMIT_MS = (200, 1_600)  # TCP's first retransmission timeout, and its value after three doublings
 BYTES_PER_MS = 12_500  # 100 Mbit/s for control messages
 
 
 @dataclass(frozen=True, slots=True)
 class Cut:
-    """No packet goes from these nodes to those; with `both`, none comes back either."""
+    """Drops packets from `here` to `there` and, with `both`, in the other direction too."""
 
     here: dict[NodeId, None]
     there: dict[NodeId, None]
@@ -34,15 +33,16 @@ class Cut:
 
 @dataclass(slots=True)
 class Weather:
-    """How bad the network is now. Zero and empty everywhere: it is healed."""
+    """The current network faults. The defaults describe a healthy network."""
 
-    loss: float = 0.0  # of messages, each breaking its session
-    packet_loss: float = 0.0  # of messages, each held up until a packet of it is sent again
-    sides: dict[NodeId, int] = field(default_factory=dict)  # a partition: nodes on different sides do not meet
+    loss: float = 0.0  # the chance that a message breaks its session
+    packet_loss: float = 0.0  # the chance that a message waits for a retransmission
+    sides: dict[NodeId, int] = field(default_factory=dict)  # a partition: nodes on different sides cannot communicate
     cuts: list[Cut] = field(default_factory=list)
-    clogged: dict[tuple[NodeId, NodeId], int] = field(default_factory=dict)  # nothing gets through before this time
-    deaf: dict[NodeId, None] = field(default_factory=dict)  # cannot be dialled (behind NAT); they dial out
-    walled: dict[NodeId, None] = field(default_factory=dict)  # the same for a while, though they state an address
+    clogged: dict[tuple[NodeId, NodeId], int] = field(default_factory=dict)  # messages are delayed until this time
+    deaf: dict[NodeId, None] = field(default_factory=dict)  # behind NAT: these nodes can only dial out
+    # temporarily firewalled, although they announce an address
+    walled: dict[NodeId, None] = field(default_factory=dict)
 
     def passes(self, a: NodeId, b: NodeId) -> bool:
         """Whether packets from `a` arrive at `b`."""
@@ -59,18 +59,18 @@ class Weather:
 
 
 class Links:
-    """Latency and bandwidth by domain, the same for a seed whichever nodes talk first."""
+    """Latency and bandwidth by domain. They depend on the seed, not on which nodes communicate first."""
 
     def __init__(self, seed: int | str, random: Random, equal_ms: int = 0, bytes_per_ms: int = BYTES_PER_MS) -> None:
         self.seed = seed
         self.random = random
-        self.equal_ms = equal_ms  # every message takes exactly so long: for figures in hops; 0: as drawn
+        self.equal_ms = equal_ms  # a fixed latency, for measuring hops; 0 means random
         self.bytes_per_ms = bytes_per_ms
         self.domains: dict[NodeId, str] = {}
         self._base_ms: dict[tuple[str, str], int] = {}
 
     def latency_ms(self, a: NodeId, b: NodeId) -> int:
-        """For one message, jitter included."""
+        """Draw the latency of one message, including jitter."""
         if self.equal_ms:
             return self.equal_ms
         base_ms = self.base_ms(self.domains[a], self.domains[b])
@@ -80,13 +80,14 @@ class Links:
         base_ms = self._base_ms.get((a, b))
         if base_ms is None:
             low, high = min(a, b), max(a, b)
-            drawn = Random(f"{self.seed}/{low}/{high}")  # of its own, so that the order of first use does not matter
+            # a separate generator, so the order of first use does not matter
+            drawn = Random(f"{self.seed}/{low}/{high}")
             base_ms = between(drawn, *(NEAR_MS if a == b else FAR_MS))
             self._base_ms[a, b] = self._base_ms[b, a] = base_ms
         return base_ms
 
     def mean_ms(self) -> float:
-        """What a message takes on average between two nodes picked at random."""
+        """Return the mean latency between two random nodes."""
         counts: dict[str, int] = {}
         for domain in self.domains.values():
             counts[domain] = counts.get(domain, 0) + 1

@@ -1,8 +1,7 @@
-"""The simulated network: sessions like TCP, latency, loss, partitions.
+"""The simulated control network: TCP-like sessions with latency, loss and partitions.
 
-A session delivers in order or not at all. A lost message breaks it: what is in flight is gone, and each end finds out
-after a while. Each end has its own view of which session stands, as two real processes have. Messages pass through
-their wire form (see `frames`), over wires with latency and faults (see `links`).
+A session delivers in order or not at all. A lost message breaks it, and each end notices after a delay. Each end has
+its own view of the current session, as real processes do. Messages pass through `frames` and `links`.
 """
 
 from __future__ import annotations
@@ -19,16 +18,16 @@ from simulations.engine.links import RETRANSMIT_MS, Cut, Links, Weather
 from simulations.engine.rng import between
 from simulations.engine.schedule import Schedule
 
-DIAL_MS_MAX = 10_000  # what a dial into nothing takes (see `dial_seconds_max` of the hosts file)
+DIAL_MS_MAX = 10_000  # the timeout of an unanswered dial (`dial_seconds_max` in the hosts file)
 RESET_MS_MAX = 50  # a killed process resets its connections at once
-SILENCE_MS = (2_000, 10_000)  # a peer that just fell silent is noticed by its missing heartbeats
-CONTEST_MS = 1_000  # two dials that began within this have crossed
-IN_FLIGHT_MAX = 4_096  # messages queued to one peer, as in the agent: more break the session
+SILENCE_MS = (2_000, 10_000)  # the time until missing heartbeats are noticed
+CONTEST_MS = 1_000  # two dials that start within this time are simultaneous
+IN_FLIGHT_MAX = 4_096  # messages queued per peer, as in the agent; more break the session
 SILENT = "the heartbeat is missing"
 
 
 class Endpoint(Protocol):
-    """What the network needs of a node."""
+    """The network's view of a node."""
 
     name: NodeId
     up: bool
@@ -50,12 +49,12 @@ class Session:
     broken: bool = False
     busy_until_ms: dict[NodeId, int] = field(default_factory=dict)
     in_flight: dict[NodeId, int] = field(default_factory=dict)
-    mute: dict[NodeId, None] = field(default_factory=dict)  # ends that nothing reaches any more
-    lives: dict[NodeId, int] = field(default_factory=dict)  # by end: with which life of the other it stands
+    mute: dict[NodeId, None] = field(default_factory=dict)  # ends that receive nothing any more
+    lives: dict[NodeId, int] = field(default_factory=dict)  # for each end, the instance of its peer
 
 
 class Network:
-    """All links and sessions."""
+    """The sessions between all nodes."""
 
     def __init__(self, schedule: Schedule, links: Links, random: Random, bites: dict[str, int]) -> None:
         self.schedule = schedule
@@ -68,14 +67,14 @@ class Network:
         self.bytes = 0
         self.frames = Frames(bites)
         self._sessions_made = 0
-        self._views: dict[NodeId, dict[NodeId, Session]] = {}  # by whose view it is, and by peer
-        self._dialling: dict[NodeId, dict[NodeId, int]] = {}  # since when
-        self._apis: dict[NodeId, dict[tuple[NodeId, int], Hello]] = {}  # newcomers that a core is looking at
+        self._views: dict[NodeId, dict[NodeId, Session]] = {}  # each node's view of its sessions, by peer
+        self._dialling: dict[NodeId, dict[NodeId, int]] = {}  # the start time of each dial
+        self._apis: dict[NodeId, dict[tuple[NodeId, int], Hello]] = {}  # hellos that await the core's decision
 
     # --- links ---
 
     def join(self, node: Endpoint, domain: str) -> None:
-        """Add a node; within a domain links are short."""
+        """Add a node in a domain."""
         self.links.domains[node.name] = domain
         self.nodes[node.name] = node
         self._views[node.name] = {}
@@ -86,7 +85,7 @@ class Network:
         return self.links.latency_ms(a, b)
 
     def reachable(self, a: NodeId, b: NodeId) -> bool:
-        """Whether the two can talk now, a question and its answer."""
+        """Whether a request and its response would get through now."""
         node = self.nodes[b]
         return node.up and not node.stalled and self.weather.passes(a, b) and self.weather.passes(b, a)
 
@@ -94,12 +93,12 @@ class Network:
         return b not in self.weather.deaf and b not in self.weather.walled and self.reachable(a, b)
 
     def partition(self, sides: dict[NodeId, int]) -> None:
-        """Cut the network in parts; sessions across fall silent. No sides: it is whole again."""
+        """Partition the network, silencing the sessions between sides. An empty mapping heals it."""
         self.weather.sides = sides
         self._silence("partition_cut")
 
     def cut(self, cut: Cut) -> None:
-        """Lose what some nodes send to some others, until `mend`."""
+        """Drop the packets that a cut covers, until `mend`."""
         self.weather.cuts.append(cut)
         self._silence("partition_cut" if cut.both else "one_way_cut")
 
@@ -108,7 +107,7 @@ class Network:
             self.weather.cuts.remove(cut)
 
     def _silence(self, knob: str) -> None:
-        """What is sent across a cut is gone; both ends of a session find out by the missing heartbeat."""
+        """Mute the sessions that cross a cut. Both ends notice through the missing heartbeat."""
         for session in self._sessions():
             ends = (session.dialler, session.acceptor)
             mute = [b for a, b in (ends, ends[::-1]) if not self.weather.passes(a, b) and b not in session.mute]
@@ -121,16 +120,16 @@ class Network:
                     self.schedule.after(between(self.random, *SILENCE_MS), self._break, session, SILENT, False)
 
     def clog(self, a: NodeId, b: NodeId, until_ms: int) -> None:
-        """Nothing from one node gets to another before this time; it is late, not lost."""
+        """Delay all messages from `a` to `b` until this time."""
         self.weather.clogged[a, b] = until_ms
 
     def lose_touch(self, node: NodeId) -> None:
-        """A process that stands still for long: its peers miss its heartbeat."""
+        """Break the sessions of a process that stalls for longer than the heartbeat timeout."""
         for session in [s for s in self._sessions() if node in (s.dialler, s.acceptor)]:
             self._break(session, SILENT, quick=False)
 
     def _sessions(self) -> list[Session]:
-        """Each once, the oldest first."""
+        """Return every session once, oldest first."""
         unique = {session.number: session for view in self._views.values() for session in view.values()}
         return [unique[number] for number in sorted(unique)]
 
@@ -161,14 +160,14 @@ class Network:
             self.nodes[node].handle(DialFailed(peer, "no answer"))
 
     def _greet(self, node: NodeId, peer: NodeId) -> None:
-        """The dialler's hello arrives at the acceptor, which keeps one session of two."""
+        """Deliver the dialler's hello to the acceptor, which keeps at most one session per peer."""
         if not self.nodes[node].up:
             return
         if not self.dialable(node, peer):
             self._fail_dial(node, peer, DIAL_MS_MAX)
             return
         if self._keeps_its_own(node, peer):
-            self._fail_dial(node, peer, self.latency_ms(peer, node))  # told only if that session is gone by then
+            self._fail_dial(node, peer, self.latency_ms(peer, node))  # reported only if no session exists by then
             return
         hello, standing = self.nodes[node].hello(), self._views[peer].get(node)
         if standing is None or standing.lives[peer] == hello.instance:
@@ -179,7 +178,7 @@ class Network:
             self.nodes[peer].handle(Challenged(node, hello.incarnation, hello.instance))
 
     def admit(self, peer: NodeId, node: NodeId, instance: int, refusal: str) -> None:
-        """The acceptor's core has judged a newcomer."""
+        """Apply the acceptor's decision on a hello from a new instance."""
         hello = self._apis[peer].pop((node, instance), None)
         if hello is None or not self.nodes[node].up:
             return
@@ -189,7 +188,7 @@ class Network:
             self._let_in(node, peer, hello)
 
     def introduce(self, node: NodeId, peer: NodeId) -> None:
-        """A session that stands at both ends, as if it had for long."""
+        """Create a session at both ends without a handshake."""
         self._sessions_made += 1
         session = Session(node, peer, self._sessions_made)
         hello, answer = self.nodes[node].hello(), self.nodes[peer].hello()
@@ -201,11 +200,12 @@ class Network:
         session = Session(node, peer, self._sessions_made)
         answer, back = self.nodes[peer].hello(), self.latency_ms(node, peer)
         session.busy_until_ms[node] = self.schedule.now_ms + back
-        self.schedule.after(back, self._answered, session, node, peer, answer)  # before all that the acceptor sends now
+        # scheduled first, so it precedes the acceptor's messages
+        self.schedule.after(back, self._answered, session, node, peer, answer)
         self._install(session, peer, node, hello)
 
     def _keeps_its_own(self, node: NodeId, peer: NodeId) -> bool:
-        """Whether the acceptor turns the dial down: a session stands at both ends, or its own dial has precedence."""
+        """Whether the acceptor rejects a dial, because a session exists or its own dial has precedence."""
         standing = self._views[peer].get(node)
         if standing is not None and not standing.broken:
             return self._views[node].get(peer) is standing or standing.dialler == peer
@@ -227,7 +227,7 @@ class Network:
         if old is not None:
             self._break(old, "replaced by a new session", quick=True)
             self._down(old, at, peer, "replaced by a new session")
-        if not self.nodes[at].up:  # it died over the news
+        if not self.nodes[at].up:  # it crashed while handling `SessionDown`
             self._break(session, "the connection was reset", quick=True)
             return
         self._views[at][peer] = session
@@ -235,14 +235,14 @@ class Network:
         self.nodes[at].handle(SessionUp(peer, self.frames.hello(hello, self.nodes[peer].newer)))
 
     def connected(self, a: NodeId, b: NodeId) -> bool:
-        """Whether either end believes that a session with the other stands."""
+        """Whether either end believes that it has a session with the other."""
         return b in self._views[a] or a in self._views[b]
 
     def _standing(self, node: NodeId, peer: NodeId) -> Session | None:
         return self._views[node].get(peer)
 
     def hangup(self, node: NodeId, peer: NodeId, why: str) -> None:
-        """Close after what was sent: the other end sees it once that has arrived."""
+        """Close a session gracefully. The peer notices after the queued messages have arrived."""
         session = self._views[node].get(peer)
         if session is None:
             return
@@ -251,7 +251,7 @@ class Network:
         self.schedule.after(until - self.schedule.now_ms + 1, self._break, session, why, True)
 
     def node_down(self, node: NodeId, quick: bool) -> None:
-        """A process or a machine died: its own views are gone with it."""
+        """Break the sessions of a node that crashed."""
         self._dialling[node].clear()
         self._apis[node].clear()
         views, self._views[node] = self._views[node], {}
@@ -275,7 +275,7 @@ class Network:
     # --- messages ---
 
     def send(self, node: NodeId, peer: NodeId, message: Message) -> bytes:
-        """Put a message on its way; returns its wire form, b"" when there is no session."""
+        """Send a message and return its frame, or b"" if there is no session."""
         session = self._views[node].get(peer)
         if session is None:
             return b""

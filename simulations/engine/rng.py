@@ -1,4 +1,4 @@
-"""Chance, drawn from a seeded generator at the price that a simulation of thousands of nodes can pay."""
+"""Seeded random numbers that are fast enough for thousands of nodes."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from random import Random
 
 
 def between(random: Random, low: int, high: int) -> int:
-    """`random.randint(low, high)`, the same number for the same seed, without four calls and their checks."""
+    """Return the same number as `random.randint(low, high)`, without its four calls and their checks."""
     span = high - low + 1
     bits = span.bit_length()
     value = random.getrandbits(bits)

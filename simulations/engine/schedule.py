@@ -1,7 +1,7 @@
-"""Virtual time: what happens next is what was first planned for the earliest moment.
+"""The virtual clock and the trace of a run.
 
-Nothing here waits. What is due in the same millisecond happens in the order in which it was planned, so that a run is a
-function of its seed alone. The trace is a running hash of what happened, for comparing runs.
+Actions that are due in the same millisecond run in the order in which they were scheduled, so a run depends only on its
+seed.
 """
 
 from __future__ import annotations
@@ -12,20 +12,20 @@ from heapq import heappop, heappush
 from typing import Any
 
 Act = Callable[..., None]
-NOTES_MAX = 1_024  # notes hashed at once: one call for many costs a third of a call each
+NOTES_MAX = 1_024  # hashing notes in batches is three times as fast
 
 
 class Schedule:
-    """The world's clock and everything that is still to happen."""
+    """The current time and the queue of future actions."""
 
     def __init__(self) -> None:
         self.now_ms = 0
         self.steps = 0
-        self._moments: list[int] = []  # a heap of those at which something happens
-        self._acts: dict[int, list[tuple[Act, tuple[Any, ...]]]] = {}  # by moment, in the order in which they were made
+        self._moments: list[int] = []  # a heap of the times that have actions
+        self._acts: dict[int, list[tuple[Act, tuple[Any, ...]]]] = {}  # by time, in scheduling order
 
     def after(self, delay_ms: int, act: Act, *args: Any) -> None:
-        """Call `act(*args)` after so long; what is in the past happens as soon as it can."""
+        """Call `act(*args)` after a delay. A negative delay counts as zero."""
         at_ms = self.now_ms + delay_ms if delay_ms > 0 else self.now_ms
         acts = self._acts.get(at_ms)
         if acts is None:
@@ -34,12 +34,12 @@ class Schedule:
         acts.append((act, args))
 
     def run_until(self, at_ms: int) -> None:
-        """Let everything up to and including this moment happen."""
+        """Run all actions up to and including this time."""
         moments = self._moments
         while moments and moments[0] <= at_ms:
             self.now_ms = moments[0]
             acts = self._acts[self.now_ms]
-            for act, args in acts:  # what they want done at once is added at the end, and done too
+            for act, args in acts:  # an action may append to this list
                 act(*args)
             self.steps += len(acts)
             del self._acts[heappop(moments)]
@@ -47,12 +47,12 @@ class Schedule:
 
 
 class Trace:
-    """A hash over (time, node, what happened), the same for a seed on every machine."""
+    """A hash of all events, which is the same for a seed on every machine."""
 
     def __init__(self, keep: int = 0) -> None:
         self._hash = blake2b(digest_size=16)
         self._notes: list[bytes] = []  # not hashed yet
-        self.lines: list[str] = []  # the last `keep` lines, for looking at a failing seed
+        self.lines: list[str] = []  # the last `keep` lines, for debugging
         self._keep = keep
 
     def note(self, now_ms: int, node: str, what: str, content: bytes = b"") -> None:

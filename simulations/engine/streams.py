@@ -1,7 +1,7 @@
-"""Simulated bulk streams: uploads, fetches and guessed chunks, their pace, and how they break.
+"""Simulated bulk streams: uploads, fetches and speculative chunks, with their timing and failures.
 
-Bytes are symbolic, so a stream is a list of steps: so many chunks of that artifact after so many milliseconds. Every
-step looks again whether both ends live and reach each other; what arrived before a break stays in staging.
+A stream is a list of steps, each of which delivers some chunks after a delay. Every step checks that both ends are up
+and connected. Chunks that arrived before a failure stay in staging.
 """
 
 from __future__ import annotations
@@ -21,15 +21,15 @@ from simulations.engine.uplinks import Uplinks
 from simulations.fakes.node import SimNode
 from simulations.fakes.xor_delta import Asked, Differences
 
-BYTES_PER_MS = 125_000  # 1 Gbit/s: a host without a limit is bound by its link
+BYTES_PER_MS = 125_000  # 1 Gbit/s, the link speed of a host without a limit
 BATCH_BYTES = 8 << 20  # small artifacts written at once, as in the agent
-STALL_MS = 30_000  # a stream that does not move is cut by the watchdog after this
-STEPS_MAX = 4  # of one large artifact: enough for a break in the middle
+STALL_MS = 30_000  # the watchdog aborts a stalled stream after this time
+STEPS_MAX = 4  # per large artifact: enough to fail in the middle
 
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """Once so many more bytes have come, these chunks of these artifacts stand in staging."""
+    """The chunks that are in staging once `size_bytes` more bytes have arrived."""
 
     size_bytes: int
     parts: tuple[tuple[Record, ChunkRange], ...]
@@ -37,16 +37,16 @@ class Step:
 
 @dataclass(slots=True)
 class Weather:
-    """How often streams go wrong."""
+    """The probabilities of stream faults."""
 
-    breaks: float = 0.0  # at each step
+    breaks: float = 0.0  # per step
     stalls: float = 0.0
-    lies: float = 0.0  # the sender's bytes are not those of the digest
+    lies: float = 0.0  # the sender's data does not match the digest
 
 
 @dataclass(slots=True)
 class Run:
-    """One stream between two lives."""
+    """One upload, tied to the current runs of both processes."""
 
     transfer: int
     sender: SimNode
@@ -62,7 +62,7 @@ class Run:
 
 
 class Streams:
-    """Performs `Upload` and `Fetch` for all nodes."""
+    """Executes `Upload`, `Fetch` and `Pull` for all nodes."""
 
     def __init__(self, network: Network, random: Random, nodes: dict[NodeId, SimNode]) -> None:
         self.network = network
@@ -70,17 +70,17 @@ class Streams:
         self.nodes = nodes
         self.weather = Weather()
         self.payload_bytes = 0
-        self.uplinks: Uplinks | None = None  # where budgets and priorities are rehearsed; None: shared evenly
+        self.uplinks: Uplinks | None = None  # simulates rate limits and priorities; if None, bandwidth is shared evenly
         self._sending: dict[NodeId, int] = {}  # steps that each node is sending now
-        self._guessing: dict[NodeId, int] = {}  # those of them that are guessed chunks
+        self._guessing: dict[NodeId, int] = {}  # the speculative chunks among them
         self.differences = Differences()
         self._rates: dict[NodeId, int] = {}
-        self._busy_until_ms: dict[NodeId, float] = {}  # when all that was pulled from a node has left it
-        self._cut: dict[tuple[NodeId, int], None] = {}  # pulls that their node gave up
-        self.sent_bytes: dict[NodeId, int] = {}  # to those who pulled
+        self._busy_until_ms: dict[NodeId, float] = {}  # when each node will have served its queued pulls
+        self._cut: dict[tuple[NodeId, int], None] = {}  # cancelled pulls
+        self.sent_bytes: dict[NodeId, int] = {}  # bytes served to pulls, by source
 
     def _paced_ms(self, sender: NodeId, size_bytes: int) -> int:
-        """How long these bytes take from now: what a node sends at the same time shares its egress limit evenly."""
+        """Return the time to send these bytes. Concurrent sends share the node's egress limit evenly."""
         sharing = self._sending[sender] = self._sending.get(sender, 0) + 1
         duration_ms = size_bytes * sharing // self._bytes_per_ms(sender) + 1
         self.network.schedule.after(duration_ms, self._has_sent, sender)
@@ -104,7 +104,7 @@ class Streams:
         return rate
 
     def gets_through(self, caller: NodeId, called: NodeId) -> bool:
-        """Whether one request and its answer do."""
+        """Decide whether one request and its response get through."""
         return self.network.dialable(caller, called) and self.random.random() >= self.weather.breaks
 
     def lies(self, sender: SimNode, digest: Digest = b"") -> bool:
@@ -113,16 +113,16 @@ class Streams:
     def _ask(self, node: SimNode, source: NodeId, record: Record, run: ChunkRange) -> Asked:
         return self.differences.ask(node, self.nodes[source], record, run, self._bytes_per_ms(source) * 1000)
 
-    # --- guesses ---
+    # --- speculative uploads ---
 
     def is_busy(self, sender: NodeId) -> bool:
-        """Whether real bytes are leaving a node, or wait to."""
+        """Whether a node has regular transfers in progress or queued."""
         sends = self._sending.get(sender, 0) if self.uplinks is None else self.uplinks.under_way(sender)
         pulled = self._busy_until_ms.get(sender, 0) > self.network.schedule.now_ms
         return pulled or sends > self._guessing.get(sender, 0)
 
     def guess(self, node: SimNode, peer: NodeId, then: Callable[..., None], *arguments: Any) -> None:
-        """Call `then` when one guessed chunk has left."""
+        """Send one speculative chunk and then call `then`."""
         node.around.shortcuts.sending(node, self.is_busy(node.name))
         self._guessing[node.name] = self._guessing.get(node.name, 0) + 1
         self._send(node.name, peer, CHUNK_BYTES, self._guessed, node, node.life, then, arguments)
@@ -141,7 +141,7 @@ class Streams:
         node.later(2 * self.network.latency_ms(node.name, effect.peer), self._begin, node, effect)
 
     def abandon(self, node: SimNode, effect: Abandon) -> None:
-        """The sender closes the connection: the receiver takes no further step of it."""
+        """Close the sender's connection, so that the receiver accepts no further steps."""
         for name in sorted(self.nodes):
             self.nodes[name].expected.pop((node.name, effect.transfer), None)
             self.nodes[name].receiving_now.pop((node.name, effect.transfer), None)
@@ -159,7 +159,7 @@ class Streams:
             self._next(run)
 
     def _next(self, run: Run) -> None:
-        """Walk on to the next step, or end."""
+        """Start the next step, or end the stream."""
         if not run.steps:
             self._end(run, "")
             return
@@ -215,7 +215,7 @@ class Streams:
         self._from_next(node, effect, list(effect.sources))
 
     def _from_next(self, node: SimNode, effect: Fetch, sources: list[NodeId]) -> None:
-        """Range requests to one source; the next one is tried when it fails."""
+        """Fetch from the next source, and fail over to the others."""
         if not sources:
             why = "no source could deliver it"
             node.handle(Arrived(node.name, effect.transfer, (), ((effect.record, why),)))
@@ -231,7 +231,7 @@ class Streams:
         node.later(duration, self._fetched, node, effect, source, sources, asked)
 
     def _arrive(self, node: SimNode, life: int, latency_ms: int, then: Callable[..., None], *arguments: Any) -> None:
-        """What left a sender comes to a node, if that still lives."""
+        """Deliver data after the link's latency, if the receiving process still runs."""
         if node.lives(life):
             node.later(latency_ms, then, *arguments)
 
@@ -255,7 +255,7 @@ class Streams:
     # --- pulls ---
 
     def pull(self, node: SimNode, effect: Pull) -> None:
-        """One run from one source: bytes leave it one after the other, in the order in which they were asked for."""
+        """Pull a chunk range from one source, which serves its requests in order."""
         self._cut.pop((node.name, effect.number), None)
         there_ms = self.network.latency_ms(node.name, effect.source)
         if effect.source not in self.nodes or not self.network.dialable(node.name, effect.source):
@@ -315,7 +315,7 @@ def _whole(record: Record) -> ChunkRange:
 
 
 def _steps(parcels: Sequence[OfferItem]) -> list[Step]:
-    """Small artifacts many to a step, large ones in a few steps each, only the chunks that are missing."""
+    """Split the missing chunks into steps: many small artifacts per step, and a few steps per large one."""
     steps: list[Step] = []
     batch: list[tuple[Record, ChunkRange]] = []
     batch_bytes = 0

@@ -1,7 +1,7 @@
-"""The uplinks of simulated nodes, shared as in the agent: the same scheduler, the same budgets and priorities.
+"""Simulated uplinks, which use the agent's egress scheduler with its rate limits and priorities.
 
-Bytes leave in pieces; a sender asks for its next piece when the last one has left, as a thread of the agent does. An
-outside account of what left whom, and when, says whether a window of five seconds held more than a budget allows.
+A sender requests its next piece when the previous one has left, as the agent's threads do. An independent counter
+checks that no five-second window exceeds the rate limit.
 """
 
 from __future__ import annotations
@@ -17,15 +17,15 @@ from protocol.values import NodeId
 from simulations.checks.oracle import Oracle
 from simulations.engine.schedule import Schedule
 
-LINK_BYTES_PER_SECOND = 125_000_000  # 1 Gbit/s: a host without a limit is bound by its link
-PIECES = 16  # of one step at most: enough for a more urgent one to go between
+LINK_BYTES_PER_SECOND = 125_000_000  # 1 Gbit/s, the link speed of a host without a limit
+PIECES = 16  # per step at most: enough for a more urgent transfer to overtake
 WINDOW_MS = 5_000
-EXCESS = 1.05  # of a budget, in any window, the piece that is leaving aside
+EXCESS = 1.05  # the allowed ratio to the limit in any window, not counting the current piece
 
 
 @dataclass(slots=True)
 class Send:
-    """Bytes on their way out: what is left of them, and what happens when all have left."""
+    """A send in progress, and the callback for its completion."""
 
     flow: Flow
     left_bytes: int
@@ -36,18 +36,18 @@ class Send:
 
 @dataclass(slots=True)
 class Uplink:
-    """One node's."""
+    """The egress state of one node."""
 
     egress: Egress
-    asked: dict[int, tuple[Send, int]] = field(default_factory=dict)  # by ticket; the bytes of the piece
-    sends: int = 0  # under way
+    asked: dict[int, tuple[Send, int]] = field(default_factory=dict)  # by ticket: (send, piece size)
+    sends: int = 0  # in progress
     wakes_ms: int = -1
-    window: deque[tuple[int, int]] = field(default_factory=deque)  # (when, bytes) that left in the last five seconds
+    window: deque[tuple[int, int]] = field(default_factory=deque)  # (time, bytes) of the last five seconds
     window_bytes: int = 0
 
 
 class Uplinks:
-    """All of them."""
+    """The uplinks of all nodes."""
 
     def __init__(self, schedule: Schedule, fleet: Fleet, oracle: Oracle) -> None:
         self.schedule = schedule
@@ -57,7 +57,7 @@ class Uplinks:
         self._sends = 0
 
     def send(self, sender: NodeId, peer: NodeId, size_bytes: int, then: Callable[..., None], *arguments: Any) -> None:
-        """Call `then` when so many bytes have left."""
+        """Send these bytes and then call `then`."""
         host = self.fleet.host(peer)
         self._sends += 1
         flow = Flow(peer, host.provider or "", host.sync_priority, self._sends)
@@ -87,7 +87,8 @@ class Uplinks:
         for ticket in uplink.egress.grant(now_ms / 1000):
             send, piece_bytes = uplink.asked.pop(ticket)
             self._account(sender, uplink, piece_bytes)
-            leaves_ms = int(piece_bytes * 1000 / self._rate(uplink.egress.budgets, send.flow)) - 1  # it asks in time
+            # 1 ms early, to request the next piece in time
+            leaves_ms = int(piece_bytes * 1000 / self._rate(uplink.egress.budgets, send.flow)) - 1
             self.schedule.after(leaves_ms, self._left, sender, send, piece_bytes)
         wake = uplink.egress.wake_at(now_ms / 1000)
         if wake is not None and uplink.wakes_ms <= now_ms:

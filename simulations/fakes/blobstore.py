@@ -1,9 +1,8 @@
-"""A simulated depot: the storage contract the core relies on, over a simulated disk.
+"""A simulated blob store, with the storage guarantees that the core relies on.
 
-Bytes are verified as they arrive, marked in a durable map after a sync, and renamed to their final name only when
-complete. A file that does not look as the manifest says is the user's and is never overwritten. Room is reserved before
-the first byte, up to the cap for what is held for others. Guesses and last saves go before any answer about room that
-they could change.
+Chunks are verified on arrival and marked after a sync, and only complete artifacts are renamed into place. A file that
+does not match the manifest belongs to a user and is never overwritten. Space is reserved up to the cap before the first
+byte. Speculative uploads and cached delta bases are dropped before any space decision that they could affect.
 """
 
 from __future__ import annotations
@@ -21,16 +20,16 @@ from protocol.replication.speculative import Waste
 from protocol.values import ChunkRange, Digest, NodeId, OfferItem, Place, Record
 from simulations.engine.disks import LocalDisk, SimFile, Staged, StoreDisk
 
-MARK_CHUNKS = 8  # chunks between two syncs of a partial; a crash costs at most these
-STAGED_MAX = 2_000  # partials of one node: more than 64 transfers of any size leave behind here
-HYSTERESIS_PERCENT = 2.0  # between stopping and resuming to accept, as in the agent
+MARK_CHUNKS = 8  # chunks between syncs of a partial, which is the most that a crash loses
+STAGED_MAX = 2_000  # partials per node: more than 64 transfers of any size leave behind
+HYSTERESIS_PERCENT = 2.0  # as in the agent
 
 Reserved = tuple[tuple[tuple[ChunkRange, ...], ...], tuple[str, ...]]
 
 
 @dataclass(slots=True)
 class Renamed:
-    """One item of a publication that has its name and is not durable yet."""
+    """A publication item that is renamed but not synced."""
 
     record: Record
     path: str
@@ -44,7 +43,7 @@ class Publishing:
     renamed: list[Renamed]
     failed: list[tuple[Record, str]]
     moved: list[tuple[str, Place]]
-    local: list[tuple[str, Record]]  # where a user's file is in the way of what: it is accepted first
+    local: list[tuple[str, Record]]  # users' files that block a publication and are ingested first
 
 
 class SimBlobStore:
@@ -56,23 +55,24 @@ class SimBlobStore:
         self.disk = disk
         self.routing = routing
         self.random = random
-        self.trouble = 0.0  # how often a reservation or a rename meets ENOSPC or EIO
+        self.trouble = 0.0  # the chance that a reservation or rename fails with ENOSPC or EIO
         self.on_trouble: Callable[[str], None] = lambda knob: None
         self.on_replace: Callable[[str, SimFile, Record], None] = lambda path, there, record: None
-        self.recorded: Callable[[str, int], bool] = lambda path, inode: False  # by another member of the NFS group
+        # whether a shared-root peer recorded the file
+        self.recorded: Callable[[str, int], bool] = lambda path, inode: False
         self.on_full: Callable[[], None] = lambda: None
         self.seconds: Callable[[], float] = lambda: 0.0
         self.accepting = True
         self.emergency = False
-        self.waste: dict[NodeId, Waste] = {}  # of the guesses of each origin
+        self.waste: dict[NodeId, Waste] = {}  # unused speculative bytes, by origin
         self._reserved: dict[tuple[NodeId, int], list[Digest]] = {}
-        self._remembered: dict[str, Place] = {}  # published or kept in this life, perhaps not committed yet
+        self._remembered: dict[str, Place] = {}  # locations from this run, perhaps not committed yet
 
     @property
     def staged(self) -> dict[Digest, Staged]:
         return self.store.staging.setdefault(self.node, {})
 
-    # --- room ---
+    # --- space ---
 
     def cap_bytes(self) -> int:
         return int(self.store.capacity_bytes * self.routing.disk_cap_percent / 100)
@@ -81,14 +81,14 @@ class SimBlobStore:
         return self.store.free_bytes() > self.routing.min_free_bytes
 
     def look(self) -> bool:
-        """Whether bytes for others are taken now, with hysteresis."""
+        """Update and return whether replicas are accepted, with hysteresis."""
         self._give_way(0)
         slack = 0 if self.accepting else int(self.store.capacity_bytes * HYSTERESIS_PERCENT / 100)
         self.accepting = self.store.used_bytes() + slack < self.cap_bytes() and self.local_space()
         return self.accepting
 
     def excess_bytes(self) -> int:
-        """What must go to end an emergency, as the agent's `DiskSpace` says it."""
+        """Return the bytes to free to end an emergency, as `DiskSpace` does."""
         percent = max(self.routing.emergency_disk_percent, self.routing.disk_cap_percent + HYSTERESIS_PERCENT)
         used, capacity = self.store.used_bytes(), self.store.capacity_bytes
         stop = self.routing.min_free_bytes
@@ -99,7 +99,7 @@ class SimBlobStore:
         return excess if self.emergency else 0
 
     def is_ample(self, coming_bytes: int) -> bool:
-        """Whether so much more leaves the disk where everything that had stopped would resume."""
+        """Whether the disk stays within all resume thresholds after adding these bytes."""
         used, capacity = self.store.used_bytes() + coming_bytes, self.store.capacity_bytes
         below_cap = used * 100 < capacity * (self.routing.disk_cap_percent - HYSTERESIS_PERCENT)
         return below_cap and capacity - used >= self.routing.min_free_bytes * 9 // 8
@@ -112,7 +112,7 @@ class SimBlobStore:
                 self.drop_guess(key)
 
     def drop_guess(self, key: tuple[NodeId, int]) -> None:
-        """It was of no use."""
+        """Drop a speculative upload and count it as waste."""
         size_bytes = len(self.store.guesses.pop(key).chunks) * CHUNK_BYTES
         self.waste.setdefault(key[0], Waste()).add(size_bytes, self.seconds())
 
@@ -155,7 +155,7 @@ class SimBlobStore:
         return bool(self._reserved)
 
     def has_space(self, size_bytes: int) -> bool:
-        """For so much more of what others made."""
+        """Whether a replica of this size fits below the cap."""
         return self.store.used_bytes() + size_bytes <= self.cap_bytes()
 
     def _missing(self, record: Record) -> tuple[ChunkRange, ...]:
@@ -163,7 +163,7 @@ class SimBlobStore:
         return (staged.missing() or (ChunkRange(0, 0),)) if staged.written else ()
 
     def unreserve(self, peer: NodeId, transfer: int) -> None:
-        """Give back the room; verified chunks stay, so that the next try needs fewer."""
+        """Release a reservation. Verified chunks stay for the next attempt."""
         for digest in self._reserved.pop((peer, transfer), []):
             staged = self.staged.get(digest)
             if staged is None or any(digest in others for others in self._reserved.values()):
@@ -173,20 +173,20 @@ class SimBlobStore:
                 del self.staged[digest]
 
     def forget_reservations(self) -> None:
-        """The process died; what is staged stays."""
+        """Clear the in-memory state after a crash. Staged chunks stay."""
         self._reserved.clear()
         self._remembered.clear()
         self.waste.clear()
 
     def place_at(self, path: str) -> Place | None:
-        """What we know to lie at a path, if it still does: published in this life, or committed."""
+        """Return the location of a path, committed or from this run, if the file still matches it."""
         for place in (self._remembered.get(path), self.disk.catalog.place(path)):
             if place is not None and self.store.stands(place):
                 return place
         return None
 
     def write(self, record: Record, run: ChunkRange) -> bool:
-        """A run of chunks of an artifact, verified; False when nothing is reserved for it."""
+        """Write a range of verified chunks. Return False if the artifact has no reservation."""
         staged = self.staged.get(record.digest)
         if staged is None or not staged.reserved:
             return False
@@ -199,7 +199,7 @@ class SimBlobStore:
     # --- reading ---
 
     def readable(self, digest: Digest, withdrawn: Callable[[Place], None]) -> bool:
-        """Whether the bytes can be served; places that are no longer true are reported and passed over."""
+        """Whether the content can be served. Stale locations are passed to `withdrawn`."""
         for place in self.disk.catalog.places(digest):
             if self.store.stands(place):
                 return True
@@ -209,7 +209,7 @@ class SimBlobStore:
         return any(self.store.stands(place) for place in recent) or self.disk.inline(digest)
 
     def has_run(self, digest: Digest, run: ChunkRange) -> bool:
-        """Whether this run of an artifact that is being fetched is written."""
+        """Whether this range of an artifact that is being fetched is written."""
         staged = self.staged.get(digest)
         wanted = (1 << run.count) - 1 << run.first
         return staged is not None and staged.reserved and staged.written & wanted == wanted
@@ -217,7 +217,7 @@ class SimBlobStore:
     # --- publication ---
 
     def rename(self, items: tuple[Publication, ...], now_ms: int) -> Publishing:
-        """Verify and rename; what this returns is visible and not durable yet."""
+        """Verify and rename. The results are visible but not durable."""
         work = Publishing([], [], [], [])
         for item in items:
             if self._has_trouble("publish_failed"):
@@ -227,7 +227,7 @@ class SimBlobStore:
         return work
 
     def _rename_one(self, item: Publication, work: Publishing, now_ms: int) -> None:
-        """At the first of its paths where no user's own file lies; else among the private versions."""
+        """Publish at the first path that no user's file blocks, or else as a private copy."""
         record = item.record
         for path in [path for path in (item.path, item.beside) if path]:
             there = self.store.files.get(path)
@@ -239,7 +239,7 @@ class SimBlobStore:
         self._put_at(record, path, True, self.store.files.get(path), work, now_ms)
 
     def _may_replace(self, path: str, there: SimFile, item: Publication) -> bool:
-        """Whether what lies there is a copy, as the core knows it, or was made by us or another member of our group."""
+        """Whether the existing file is replaceable according to the core, or was published by spore."""
         if path.startswith(PEERS_FOLDER + "/") or (self.recorded(path, there.inode) and not there.users):
             return True
         recent, known = self._remembered.get(path), self.place_at(path)
@@ -259,7 +259,7 @@ class SimBlobStore:
     def _replace(
         self, record: Record, path: str, private: bool, there: SimFile | None, work: Publishing, now_ms: int
     ) -> None:
-        """The older version gets a durable name among the versions before it loses this one."""
+        """Keep the displaced version as a durable private copy, then rename the new one into place."""
         if there is not None and there.digest != record.digest:
             self.on_replace(path, there, record)
             aside = self.version_path(there.digest)
@@ -274,7 +274,7 @@ class SimBlobStore:
         work.renamed.append(Renamed(record, path, private))
 
     def mtime_ns(self, record: Record) -> int | None:
-        """The time that a copy gets; None is now."""
+        """Return the mtime for a replica; None means the current time."""
         return modified_ns(record)
 
     def _has_bytes(self, digest: Digest) -> bool:
@@ -284,12 +284,12 @@ class SimBlobStore:
         return self.readable(digest, lambda place: None)
 
     def sync(self, work: Publishing, now_ms: int) -> tuple[list[tuple[Record, Place]], list[tuple[Record, str]]]:
-        """The folders are synced: what was renamed is durable. A file that a user changed meanwhile is not ours."""
+        """Make the renames durable. An item fails if a user changed its file meanwhile."""
         done, failed = [], list(work.failed)
         for item in work.renamed:
             there = self.store.files.get(item.path)
             if there is not None and there.digest == item.record.digest:
-                self.store.sync(item.path, there, now_ms)  # also one that was there: who made it may not have synced
+                self.store.sync(item.path, there, now_ms)  # also an existing file, whose writer may not have synced it
             if there is None or there.digest != item.record.digest:
                 failed.append((item.record, "the file was changed while it was published"))
             else:
@@ -297,12 +297,12 @@ class SimBlobStore:
         return done, failed
 
     def version_path(self, digest: Digest) -> str:
-        """Members of an NFS group remove only their own versions, so these carry the member's name."""
+        """Return the path of a private copy. In a shared root it carries the node's name."""
         suffix = f".{self.node}" if self.store.shared else ""
         return f".spore/versions/{digest.hex()}{suffix}"
 
     def unrecorded(self) -> tuple[Place, ...]:
-        """As the agent's depot: what made room just before a crash."""
+        """Like `BlobStore.unrecorded`."""
         found = []
         for path, file in self.store.files.items():
             if path == self.version_path(file.digest) and self.disk.catalog.place(path) is None:
@@ -312,7 +312,7 @@ class SimBlobStore:
         return tuple(found)
 
     def followed(self, entries: list[Entry]) -> list[Entry]:
-        """As the agent's depot: a referenced file may have made room just before a crash."""
+        """Like `BlobStore.followed`."""
         return [self._follow(entry) for entry in entries]
 
     def _follow(self, entry: Entry) -> Entry:
@@ -323,7 +323,7 @@ class SimBlobStore:
         return entry
 
     def aside(self, digest: Digest) -> Place | None:
-        """What made room for a newer version: by our doing, or, under a second name of ours, by a mate's."""
+        """Return the private copy of a displaced version, hard-linking a shared-root peer's copy if necessary."""
         path = self.version_path(digest)
         moved = [p for p in self.store.paths_of(digest) if p.startswith(".spore/versions/")]
         if moved and path not in moved:
@@ -331,7 +331,7 @@ class SimBlobStore:
         return self.store.place(path, True) if moved else None
 
     def keep(self, digest: Digest, size: int, now_ms: int) -> Place:
-        """A private copy of what is being accepted, synced."""
+        """Create a durable private copy during ingestion."""
         path = self.version_path(digest)
         if path not in self.store.files:
             self.store.write(path, digest, size, now_ms)

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 BUCKET = "s3://simulated"
 UPLOAD_MS = (50, 4_000)
-FAILURE_CHANCE = 0.2  # of one upload; it is tried again
+FAILURE_CHANCE = 0.2  # per attempt; a failed upload is retried
 
 
 def with_bucket(fleet: Fleet) -> Fleet:
@@ -28,14 +28,14 @@ def with_bucket(fleet: Fleet) -> Fleet:
 
 
 class Uploader:
-    """Uploads the versions that one machine accepted. `ledger` lists the verified ones and survives restarts."""
+    """Uploads the versions that one machine accepted. `verified` lists the finished ones and survives restarts."""
 
     def __init__(self, node: SimNode) -> None:
         self.node = node
         self.ledger: dict[RecordKey, None] = {}
 
     def boot(self, pending: list[Record]) -> tuple[BackupVerified, ...]:
-        """Resume the uploads of pending versions. Returns those that the ledger has, for `Boot`."""
+        """Resume the uploads of pending versions. Return the verified ones, for `Boot`."""
         for record in pending:
             self.accepted(record)
         verified = tuple(record.key for record in pending if record.key in self.ledger)
@@ -59,7 +59,7 @@ class Uploader:
         node.handle(BackupVerified(BUCKET, (record.key,)))
 
     def lose(self, everything: bool) -> None:
-        """Somebody deletes one of this node's objects, or all of them. The node notices at once and uploads again."""
+        """Delete one or all of this node's objects from the bucket. The node notices at once and uploads again."""
         node, oracle = self.node, self.node.around.oracle
         keys = [key for key in self.ledger if key in oracle.bucket]
         if not keys or not node.up or node.stalled:

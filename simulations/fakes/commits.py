@@ -1,8 +1,7 @@
-"""Simulated group commit: the contract of `node.runtime.group_commit`, with a crash possible between any two of its
-steps.
+"""Simulates `node.runtime.group_commit`, with a possible crash between any two steps.
 
-Durable effects queue; one group at a time is written: the WAL and its sync, then the manifest, then `Durable`. What
-comes meanwhile makes the next group. When the disk fails, the whole group fails and none of it is remembered.
+One group is written at a time: the WAL is synced, the manifest is committed, and the core gets `Durable`. Effects that
+arrive meanwhile form the next group. A disk failure fails the whole group.
 """
 
 from __future__ import annotations
@@ -19,11 +18,11 @@ from simulations.engine.rng import between
 from simulations.engine.schedule import Act
 
 GROUP_MAX = 2_000  # as in the agent
-SYNC_MS = (1, 8)  # a disk of 4 ms, more or less
+SYNC_MS = (1, 8)  # about 4 ms per sync
 
 
 class Owner(Protocol):
-    """What a committer needs of its node."""
+    """The committer's view of its node."""
 
     name: str
     io_fails: bool
@@ -38,7 +37,7 @@ class Owner(Protocol):
 
 
 class SimCommitter:
-    """One node's writer of WAL and manifest, for one life."""
+    """Writes the WAL and the manifest for one run of a node."""
 
     def __init__(self, owner: Owner, disk: LocalDisk, random: Random, oracle: Oracle) -> None:
         self.owner = owner
@@ -70,7 +69,7 @@ class SimCommitter:
         self.owner.later(between(self.random, *SYNC_MS), self._synced, group)
 
     def _synced(self, group: list[Log | Commit]) -> None:
-        """The WAL is on the disk; releases are written down after it."""
+        """Make the group's WAL entries durable, then write the releases."""
         self.owner.burn("crash_in_commit")
         if self.owner.io_fails and group:
             self.unsynced = []
@@ -87,7 +86,7 @@ class SimCommitter:
         self.owner.later(between(self.random, 0, 3), self._apply, group, keys)
 
     def _apply(self, group: list[Log | Commit], keys: list[RecordKey]) -> None:
-        """The manifest's transaction, or its failure: then the entries of this group protect nothing."""
+        """Commit to the manifest. If that fails, release the group's WAL entries."""
         self.owner.burn("crash_in_commit")
         if self.owner.io_fails and group:
             for key in keys:

@@ -1,4 +1,4 @@
-"""What a simulated node stands in: time, network, streams, the fleet, the oracle, and the counters of what bit."""
+"""The objects that all simulated nodes share: time, network, streams, cluster config and oracle."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from simulations.engine.network import Network
 from simulations.engine.schedule import Schedule, Trace
 from simulations.reporting.further_failures import Copies
 
-if TYPE_CHECKING:  # streams move bytes between nodes, and nodes start streams
+if TYPE_CHECKING:  # streams and nodes refer to each other
     from simulations.engine.streams import Streams
 
 
 @dataclass(slots=True, eq=False)
 class Environment:
-    """Shared by all nodes of one world. `bites` counts, for each fault, how often it really struck."""
+    """`bites` counts how often each fault or rare code path occurred."""
 
     fleet: Fleet
     schedule: Schedule
@@ -30,9 +30,9 @@ class Environment:
     bites: dict[str, int]
     streams: Streams = field(init=False)
     shortcuts: Shortcuts = field(init=False)
-    chunks: dict[Digest, Chunks] = field(default_factory=dict)  # of the contents that have any
-    folders: bool = False  # somebody saves some, so nodes say at each start that they know them
+    chunks: dict[Digest, Chunks] = field(default_factory=dict)  # the content that has miniature chunks
+    folders: bool = False  # the workload has directory artifacts, so nodes declare their support
     has_bucket: bool = False
     many_rows: int = 0  # a node that lacks this many rows reads a peer's tables; 0: nobody serves tables
     events: dict[type, None] = field(default_factory=dict)  # the types of all events that any core has handled
-    left: Copies | None = None  # when the last machines were taken, if any were
+    left: Copies | None = None  # the copy counts after the last machines were destroyed, if any were

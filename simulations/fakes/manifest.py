@@ -1,8 +1,7 @@
-"""The manifest in memory, for simulated nodes: the same look-ups and the same rules as `storage.manifest.manifest`.
+"""An in-memory manifest with the lookups and rules of `storage.manifest`. One contract suite tests both.
 
-One contract suite tests both. Everything that is iterated is sorted or was put in order, so that a seed gives the same
-trace everywhere. `snapshot` and `restore` stand for a crash: what was committed when the snapshot was taken is what the
-node finds when it comes up again.
+All iteration is in sorted or insertion order, so a seed gives the same trace everywhere. `snapshot` and `restore`
+simulate machine images.
 """
 
 from __future__ import annotations
@@ -37,10 +36,10 @@ from protocol.values import (
 )
 from simulations.engine.fingerprints import Fingerprints, Row
 
-PAGE_ROWS_MAX = 1_000  # as the agent's manifest pages them
-SHELF_BITS = 14  # of a page's 24: a thousand shelves
-LAST_PAGE = (PREFIXES, PREFIXES + 1)  # of rows without bytes
-CELLS = 512  # resolves 300 differences; beyond, pages of fingerprints. A thousand nodes of 16,384 cells would be 260 MB
+PAGE_ROWS_MAX = 1_000  # as in the agent's manifest
+SHELF_BITS = 14  # low bits of the 24-bit prefix to ignore, which gives a thousand buckets
+LAST_PAGE = (PREFIXES, PREFIXES + 1)  # for rows without content
+CELLS = 512  # resolves 300 differences; a thousand nodes with 16,384 cells each would need 260 MB
 
 Page = tuple[tuple[Record, tuple[Holding, ...]], ...]
 Key = TypeVar("Key", RecordKey, HoldingKey, str)
@@ -49,7 +48,7 @@ Value = TypeVar("Value")
 
 
 class SharedSketch(Sketch):
-    """A sketch of one node among many: in which cells an item is, is worked out once for all of them."""
+    """A sketch that caches each item's cell positions for all nodes."""
 
     __slots__ = ()
 
@@ -57,7 +56,7 @@ class SharedSketch(Sketch):
         return _found(self.key, len(self), item)
 
 
-@lru_cache(maxsize=1 << 17)  # some 60 MB when full
+@lru_cache(maxsize=1 << 17)  # about 60 MB when full
 def _found(key: int, cells: int, item: int) -> tuple[int, list[int]]:
     seed = seed_of(item, key)
     return tag_of(seed), places_of(seed, cells)
@@ -65,18 +64,18 @@ def _found(key: int, cells: int, item: int) -> tuple[int, list[int]]:
 
 @dataclass(slots=True)
 class Tables:
-    """All that is committed. Values are immutable, so that a copy of the dictionaries is a copy of the state."""
+    """The committed state. Values are immutable, so a shallow copy is a snapshot."""
 
     records: dict[RecordKey, Record] = field(default_factory=dict)
     names: dict[str, tuple[RecordKey, ...]] = field(default_factory=dict)
-    sharers: dict[Digest, tuple[RecordKey, ...]] = field(default_factory=dict)  # of live records
+    sharers: dict[Digest, tuple[RecordKey, ...]] = field(default_factory=dict)  # live records only
     holdings: dict[HoldingKey, Holding] = field(default_factory=dict)
     statements: dict[Digest, tuple[HoldingKey, ...]] = field(default_factory=dict)
-    holders: dict[Digest, tuple[HoldingKey, ...]] = field(default_factory=dict)  # present ones
+    holders: dict[Digest, tuple[HoldingKey, ...]] = field(default_factory=dict)  # present holdings only
     members: dict[NodeId, Member] = field(default_factory=dict)
     places: dict[str, Place] = field(default_factory=dict)
     paths: dict[Digest, tuple[str, ...]] = field(default_factory=dict)
-    prints: dict[int, Row] = field(default_factory=dict)  # every row that has a fingerprint, by it
+    prints: dict[int, Row] = field(default_factory=dict)  # rows by fingerprint
     last_hlc: int = 0
 
     def copy(self) -> Tables:
@@ -96,42 +95,42 @@ class Tables:
 
 
 class MemoryCatalog:
-    """A `Catalog` over dictionaries that also takes batches, as the manifest of `node` in `cluster` would."""
+    """A `Catalog` that stores its rows in dictionaries and applies batches like the manifest."""
 
     def __init__(self, cluster: str, node: NodeId, cells: int = CELLS) -> None:
         self._fingerprints = Fingerprints.of_cluster(cluster)
         self._node = node
         self._tables = Tables()
         self._sketch = SharedSketch(self._fingerprints.key, cells)
-        self._sorted: list[RecordKey] | None = None  # record keys in order; None when they changed
-        self._shelves: dict[int, dict[int, Row]] | None = None  # rows by page, roughly; from the first comparison on
+        self._sorted: list[RecordKey] | None = None  # the sorted record keys; None after a change
+        self._shelves: dict[int, dict[int, Row]] | None = None  # rows by prefix bucket; built on the first comparison
 
-    # A crash
+    # Snapshots
 
     def snapshot(self) -> Tables:
-        """What is committed now; later batches do not reach it."""
+        """Return a copy of the committed state."""
         return self._tables.copy()
 
     @property
     def tables(self) -> Tables:
-        """What is committed, to be read at once: a look at all rows need not copy them."""
+        """The committed state without a copy. Read it before the next batch."""
         return self._tables
 
     def restore(self, tables: Tables) -> None:
-        """Be what the snapshot was; it can be restored again."""
+        """Reset to a snapshot, which remains usable."""
         self._tables = tables.copy()
         self._sorted = self._shelves = None
         self._sketch = SharedSketch(self._fingerprints.key, len(self._sketch))
         self._sketch.apply(list(tables.prints))
 
     def adopt(self, other: MemoryCatalog) -> None:
-        """Have what another has: a thousand nodes that know the same are made from one."""
+        """Copy another catalog's state, to initialize many identical nodes quickly."""
         self._tables, self._sketch = other._tables.copy(), other._sketch.copy()
         self._sorted = self._shelves = None
         own = self._tables.members.get(self._node)
         self._tables.last_hlc = own.seq if own is not None else 0
 
-    # Look-ups
+    # Lookups
 
     def record(self, key: RecordKey) -> Record | None:
         return self._tables.records.get(RecordKey(*key))
@@ -202,7 +201,7 @@ class MemoryCatalog:
     # Batches
 
     def apply(self, batches: Sequence[Batch]) -> None:
-        """Commit batches in order; within each, what is dropped is dropped first."""
+        """Commit batches in order, each with its deletions first."""
         for batch in batches:
             for key in batch.forget_records:
                 self._drop_record(RecordKey(*key))
@@ -302,7 +301,7 @@ class MemoryCatalog:
     # Pages
 
     def scan(self, after: tuple[str, int, str], limit: int) -> tuple[Page, bool]:
-        """At most `limit` records after a key, in key order, with their present holdings; True when none follow."""
+        """Like `Manifest.scan`."""
         if self._sorted is None:
             self._sorted = sorted(self._tables.records)
         start = bisect_right(self._sorted, RecordKey(*after))
@@ -314,7 +313,7 @@ class MemoryCatalog:
         return tuple(self._tables.holdings[key] for key in self._tables.holders.get(digest, ()))
 
     def rows_pages(self, page_rows: int = PAGE_ROWS_MAX) -> Iterator[Rows]:
-        """Every committed row, withdrawn holdings too, in pages of one table each, records last."""
+        """Like `Manifest.rows_pages`."""
         for member_page in _pages(self._tables.members, page_rows):
             yield Rows(members=member_page)
         for holding_page in _pages(self._tables.holdings, page_rows):
@@ -322,15 +321,15 @@ class MemoryCatalog:
         for record_page in _pages(self._tables.records, page_rows):
             yield Rows(records=record_page)
 
-    # Differences
+    # Set differences
 
     def rows_of(self, fingerprints: Iterable[int]) -> Rows:
-        """The rows with these fingerprints, as far as they are here."""
+        """Return the rows that have these fingerprints."""
         prints = self._tables.prints
         return _rows([prints[fingerprint] for fingerprint in fingerprints if fingerprint in prints])
 
     def prints_pages(self, page_rows: int = PAGE_ROWS_MAX) -> Iterator[Prints]:
-        """All fingerprints, ascending, in pages that leave no gap between them."""
+        """Yield all fingerprints in ascending order, in contiguous pages."""
         printed = sorted((_page_of(row), fingerprint) for fingerprint, row in self._tables.prints.items())
         step = max(1, PREFIXES * page_rows // (len(printed) + 1))
         for first, end in [*((at, min(at + step, PREFIXES)) for at in range(0, PREFIXES, step)), LAST_PAGE]:
@@ -338,7 +337,7 @@ class MemoryCatalog:
             yield Prints(first, end, tuple(fingerprint for _, fingerprint in printed[within]))
 
     def compare(self, page: Prints) -> tuple[Rows, tuple[int, ...]]:
-        """(our rows that the page lacks, fingerprints in it that we lack)."""
+        """Return the local rows that the page lacks, and the page's fingerprints that are missing here."""
         theirs = dict.fromkeys(page.fingerprints)
         ours = self._tables.prints
         if self._shelves is None:
@@ -357,7 +356,7 @@ def _shelf_of(row: Row) -> int:
 
 
 def _page_of(row: Row) -> int:
-    """The prefix of its digest; rows without live bytes are on the page behind all prefixes."""
+    """Return a row's digest prefix. Rows without live content come after all prefixes."""
     gone = isinstance(row, Record) and row.state is not State.LIVE
     if isinstance(row, Member) or gone or row.digest == NO_DIGEST:
         return PREFIXES
@@ -383,14 +382,14 @@ def _pages(table: dict[Key, Value], page_rows: int) -> Iterator[tuple[Value, ...
 
 
 def _insert(index: dict[Indexed, tuple[Key, ...]], at: Indexed, key: Key) -> None:
-    """Add to a sorted entry of an index; entries are short, and immutable for the sake of snapshots."""
+    """Add a key to an index entry, which is a short sorted tuple so that snapshots can share it."""
     keys = list(index[at]) if at in index else []
     insort(keys, key)
     index[at] = tuple(keys)
 
 
 def _remove(index: dict[Indexed, tuple[Key, ...]], at: Indexed, key: Key) -> None:
-    """Take out of an index what may not be in it; an entry that becomes empty goes."""
+    """Remove a key from an index entry if it is there, and delete an empty entry."""
     if at in index:
         index[at] = tuple(entry for entry in index[at] if entry != key)
         if not index[at]:

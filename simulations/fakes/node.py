@@ -1,8 +1,7 @@
-"""A simulated node: the real core, driven on simulated disks and network.
+"""A simulated node, which executes the real core's effects on simulated disks and networks.
 
-Performs every effect in order, as the agent does, and may die between any two of them: `fuse` counts down at each
-effect and at each step of a commit or a publication, and at zero the process is gone. What survives is what the disks
-say.
+The node may crash between any two effects: `fuse` counts down at each effect and at each step of a commit or
+publication, and the process dies at zero. Only the state on its disks survives.
 """
 
 from __future__ import annotations
@@ -45,23 +44,23 @@ from simulations.fakes.snapshot_sync import SimTables
 from simulations.fakes.speculative import Desk, SimSpeculativeUploader
 from simulations.fakes.watcher import Watching
 
-HEARTBEAT_MS = 8_000  # a process that stands still for longer loses its sessions
-SPACE_MS = 2_000  # the disk is looked at this often
-SPACE_TOLD_MS = 10_000  # and told at least this often
+HEARTBEAT_MS = 8_000  # a process that stalls for longer loses its sessions
+SPACE_MS = 2_000  # the interval of disk checks
+SPACE_TOLD_MS = 10_000  # the core gets the disk state at least this often
 RESERVE_MS = 2
 PUBLISH_MS = 6  # fdatasync and rename of a batch
 PAGE_ROWS = 200  # smaller than in the agent, so that small runs stream several pages
 
 
 class Died(Exception):
-    """The process of this node ends here and now."""
+    """Raised to crash the node's process immediately."""
 
 
 @dataclass(frozen=True, slots=True)
 class Version:
-    """What a node is made of: the core, and what the agent around it does with the files of its root."""
+    """The components of one release: its core, its blob store and its watcher."""
 
-    core: Callable[..., Any] = NodeCore  # or a released one, which is no subclass: compiled code would refuse it
+    core: Callable[..., Any] = NodeCore  # or `ReleasedCore`, which is no subclass because compiled code forbids that
     blobstore: type[SimBlobStore] = SimBlobStore
     watching: type[Watching] = Watching
 
@@ -70,7 +69,7 @@ TODAY = Version()
 
 
 class SimNode:
-    """One node, through all its lives."""
+    """One node, across all its restarts."""
 
     def __init__(
         self,
@@ -90,7 +89,7 @@ class SimNode:
         self.blobstore = self._new_blobstore()
         self.watching = version.watching(self)
         self.uploader = Uploader(self)
-        self.is_recent = version is TODAY  # it knows guesses and differences
+        self.is_recent = version is TODAY  # supports speculative uploads and deltas
         self.core: NodeCore | Any
         self.committer: SimCommitter
         self.tables = SimTables(self)
@@ -98,18 +97,18 @@ class SimNode:
         self.desk: Desk
         self.up = False
         self.gone = False
-        self.away = False  # switched off: nobody starts it for now
+        self.away = False  # switched off, so `start` does nothing
         self.life = 0
-        self.seed = 0  # of the next life, where it is drawn before
-        self.fuse = 0  # effects left to live; 0: no crash is planned
-        self.power = False  # whether the planned crash takes what was not synced
+        self.seed = 0  # the next run's seed, if it was drawn in advance
+        self.fuse = 0  # steps until the planned crash; 0 means none
+        self.power = False  # whether the planned crash is a power loss
         self.io_fails = False
         self.clock_offset_ms = 0
-        self.stalled = False  # the process stands still; what happens meanwhile happens to it afterwards
+        self.stalled = False  # the process is paused, and its events are queued
         self._performing = False
-        self.newer = False  # it runs a later version, which says more than the others understand
+        self.newer = False  # it simulates a future version, whose messages have unknown fields
         self._image: tuple[dict[str, SimFile], tuple[Tables, int, dict[RecordKey, Entry]]] | None = None
-        self._waiting: list[tuple[int, Act, tuple[Any, ...]]] = []  # for the end of a stall
+        self._waiting: list[tuple[int, Act, tuple[Any, ...]]] = []  # actions queued during a stall
         self.expected: dict[tuple[NodeId, int], None] = {}
         self.receiving_now: dict[tuple[NodeId, int], None] = {}
         self._anchor_ms = 0
@@ -129,10 +128,10 @@ class SimNode:
         blobstore.recorded = lambda path, inode: (path, inode) in self.watching.claims.recorded
         return blobstore
 
-    # --- life ---
+    # --- starting and stopping ---
 
     def start(self, base: Base = NOTHING) -> None:
-        """A new process on what survived. `base`: whom it knows to be alive, in a fleet that has long settled."""
+        """Start a process on the surviving state. `base` is the initial membership of a pre-converged cluster."""
         if self.up or self.gone or self.away:
             return
         self.up = True
@@ -161,7 +160,7 @@ class SimNode:
         self.watching.start()
 
     def crash(self, power: bool) -> None:
-        """The process dies; with `power` the machine does, and what was not synced is a matter of chance."""
+        """Kill the process. With `power`, unsynced writes may be lost too."""
         if not self.up:
             return
         self.bite("power_lost" if power else "killed")
@@ -185,12 +184,12 @@ class SimNode:
         self.around.oracle.down(self.name)
 
     def vanish(self) -> None:
-        """The machine and its disk are gone for good."""
+        """Destroy the machine and its disk."""
         if self.gone:
             return
         self.crash(power=True)
         self.gone = True
-        self.store.gone = not self.store.shared  # a shared root lies on a server that outlives its clients
+        self.store.gone = not self.store.shared  # a shared root is on a server that outlives its clients
         self.around.oracle.vanished(self.name)
         self.bite("vanished")
 
@@ -217,7 +216,7 @@ class SimNode:
         if self.gone or not self.store.gone:
             return
         self.crash(power=False)
-        self.around.oracle.lost_root(self.name)  # what it was accepting when the root was removed
+        self.around.oracle.lost_root(self.name)  # also void what it accepted since the root was removed
         self._mount_empty_root()
         self.around.oracle.renewed(self.name, self.store, self.disk)
         self.start()
@@ -229,7 +228,7 @@ class SimNode:
         self._image = None
 
     def stall(self, duration_ms: int, clock_too: bool) -> None:
-        """Stand still: swapped out or stopped; with `clock_too` the machine was suspended, and its clock with it."""
+        """Pause the process. With `clock_too`, its clock stops as well, as in a suspended machine."""
         if not self.up or self.stalled:
             return
         self.stalled = True
@@ -239,7 +238,7 @@ class SimNode:
         self.around.schedule.after(duration_ms, self._go_on, self.life, duration_ms if clock_too else 0)
 
     def _go_on(self, life: int, missed_ms: int) -> None:
-        """Everything that piled up happens now, in its order."""
+        """End a stall and run the queued actions in order."""
         if self.life != life:
             return
         self._anchor_ms -= missed_ms
@@ -249,12 +248,12 @@ class SimNode:
             self._in_life(life_of_act, act, args)
 
     def take_image(self) -> None:
-        """Remember this machine as it is now; a store that others share is not one machine's to set back."""
+        """Take an image of the machine, unless its store is shared or lost."""
         if not self.store.shared and not self.store.gone:
             self._image = (self.store.image(), self.disk.image())
 
     def set_back(self) -> bool:
-        """The machine is restored from its old image, and has forgotten all that came after."""
+        """Restore the machine from its image, losing all later state."""
         if self._image is None or self.store.gone:
             return False
         self.crash(power=True)
@@ -267,19 +266,19 @@ class SimNode:
         return True
 
     def is_ready(self) -> bool:
-        """Whether it runs today's core and would handle an event at once."""
+        """Whether the node runs the current core and would handle an event immediately."""
         return self.up and self.is_recent and not self.stalled
 
     def lives(self, life: int) -> bool:
         return self.up and self.life == life
 
     def later(self, delay_ms: int, act: Act, *args: Any) -> None:
-        """Do something in this life, if it lasts so long."""
+        """Schedule an action that runs only if the current process still does."""
         if self.up:
             self.around.schedule.after(delay_ms, self._in_life, self.life, act, args)
 
     def _in_life(self, life: int, act: Act, args: tuple[Any, ...]) -> None:
-        """Run a step in which the process may die."""
+        """Run an action, during which the process may crash."""
         if self.up and self.life == life:
             if self.stalled:
                 self._waiting.append((life, act, args))
@@ -290,7 +289,7 @@ class SimNode:
                 self.crash(self.power)
 
     def burn(self, knob: str) -> None:
-        """One more point at which a crash may fall."""
+        """Count down to the planned crash, and crash here if it is due."""
         if self.fuse:
             self.fuse -= 1
             if not self.fuse:
@@ -301,7 +300,7 @@ class SimNode:
         self.around.bites[knob] = self.around.bites.get(knob, 0) + 1
 
     def clock_ms(self) -> int:
-        """The wall clock as it was at the start, moved on by a monotonic one: it never jumps within a life."""
+        """The wall clock at startup plus monotonic time, so that it never jumps while the process runs."""
         return EPOCH_MS + self.around.schedule.now_ms + self._anchor_ms
 
     # --- the core ---
@@ -314,13 +313,13 @@ class SimNode:
         return self.is_recent and bool(self.around.many_rows)
 
     def handle(self, event: Event) -> None:
-        """Let the core decide and perform what it says, unless the process dies between two effects."""
+        """Pass an event to the core and execute its effects, unless the process crashes in between."""
         if not self.up:
             return
         if self.stalled:
             self._waiting.append((self.life, self.handle, (event,)))
             return
-        if self._performing:  # what an effect brings about comes after the others of its event
+        if self._performing:  # an event caused by an effect waits for the remaining effects
             self.later(0, self.handle, event)
             return
         now_ms = self.around.schedule.now_ms
@@ -361,7 +360,8 @@ class SimNode:
             f.Publish: self._publish,
             f.Unlink: self._unlink,
             f.CheckHeld: self._check_held,
-            f.ReadAgain: lambda effect: None,  # streams lie, and what rots is found a moment later anyway
+            # not needed: stream faults are random, and corruption is found soon anyway
+            f.ReadAgain: lambda effect: None,
             f.Mark: lambda effect: self.store.marks.update({self.name: effect.nonce}),
             f.LookForMark: lambda effect: self.later(RESERVE_MS, self._mark_seen, effect),
             f.ClaimFiles: lambda effect: None,
@@ -409,7 +409,7 @@ class SimNode:
 
     def _compare_prints(self, effect: f.ComparePrints) -> None:
         rows, lacking = self.disk.catalog.compare(effect.prints)
-        if lacking:  # at once: what is asked for later may have come meanwhile
+        if lacking:  # immediately: later, the rows might have arrived already
             self.send(f.Send(effect.peer, Lacking(lacking, backlog=True)))
         self._send_slowly(effect.peer, [RowsMessage(page, backlog=True) for page in pages(rows)] if rows else [])
 
@@ -466,7 +466,7 @@ class SimNode:
     def _mark_seen(self, effect: f.LookForMark) -> None:
         found = self.store.marks.get(effect.peer) == effect.nonce
         if not found:
-            self.bite("cloned_disk")  # the peer's root has the UUID of ours, and is another folder
+            self.bite("cloned_disk")  # the peer's root has the same UUID but is a different directory
         self.handle(MarkSeen(effect.peer, effect.nonce, found))
 
     def _index(self, effect: f.Index) -> None:
@@ -509,12 +509,12 @@ class SimNode:
         self.around.oracle.reported(self.name, effect)
 
     def _exit(self, effect: f.Exit) -> None:
-        """The final flush is over: the process ends of its own will."""
+        """End the process cleanly after its final flush."""
         self.bite("left")
         self.around.oracle.left(self.name, effect.unsafe)
         self.later(0, self._end, False, True)
 
-    # --- the disk, seen from the process ---
+    # --- disk state ---
 
     def _look_at_space(self) -> None:
         self._tell_space()
@@ -536,7 +536,7 @@ class SimNode:
             self.handle(DiskChanged(*space, self.store.capacity_bytes, self.store.used_bytes(), excess))
 
     def reads(self, digest: Digest) -> bool:
-        """Whether this node can serve a digest now; places that are no longer true are withdrawn."""
+        """Whether this node can serve a digest now. Stale locations are withdrawn."""
 
         def withdrawn(place: Place) -> None:
             self.later(0, self.handle, self.withdrawal(place, "the file was changed or removed"))
@@ -544,6 +544,8 @@ class SimNode:
         return self.blobstore.readable(digest, withdrawn)
 
     def withdrawal(self, place: Place, why: str) -> Withdrawn:
-        """As the agent says it: what the log still answers for is looked for among what mates have moved aside."""
+        """Build a `Withdrawn` event as the agent does, looking for a pending version among the peers' private
+        copies.
+        """
         unreplicated = self.store.shared and self.disk.protects(place.digest)
         return Withdrawn(place, why, aside=self.blobstore.aside(place.digest) if unreplicated else None)

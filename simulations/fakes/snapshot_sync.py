@@ -22,7 +22,7 @@ COMMIT_MS = (1, 200)  # long enough for other commits to overtake a page
 
 
 class SimTables:
-    """The table work of one node."""
+    """The snapshot sync of one node."""
 
     def __init__(self, node: SimNode) -> None:
         self.node = node

@@ -1,9 +1,7 @@
-"""Guesses of a simulated node: what it sends of files that still grow, and what it keeps of those of others.
+"""Speculative uploads between simulated nodes: sending and receiving chunks of files that are still growing.
 
-As `node.agent.speculative_upload`, `node.bulk.speculative_sender` and `storage.blobstore.speculative`, with one
-chunk in a request. Who receives, what
-is too much like the save before, how much may be in vain, which guess belongs to an artifact and which of its chunks
-count: that is decided by the agent's own `protocol.replication.speculative`.
+This models `node.agent.speculative_upload`, `node.bulk.speculative_sender` and `storage.blobstore.speculative`, with
+one chunk per request. All decisions come from the real `protocol.replication.speculative`.
 """
 
 from __future__ import annotations
@@ -23,18 +21,18 @@ from simulations.engine.disks import Guess
 if TYPE_CHECKING:
     from simulations.fakes.node import SimNode
 
-CHUNKS_MIN = 16  # a smaller file is not guessed
-PROBED_CHUNKS = 8  # are compared with the save before
+CHUNKS_MIN = 16  # smaller files are not uploaded speculatively
+PROBED_CHUNKS = 8  # compared with the previous save
 LOOK_MS = 200
 RENEW_MS = 5_000
-GONE_MS = 10_000  # a file that is not seen for so long is given up
-STILL_MS = 600_000  # and so is one that has not grown
-FAILURES_MAX = 3  # in a row
+GONE_MS = 10_000  # an upload is abandoned if its file is missing this long
+STILL_MS = 600_000  # or has not grown for this long
+FAILURES_MAX = 3  # consecutive
 
 
 @dataclass(slots=True, eq=False)
 class Unfinished:
-    """One file that is guessed. `chunks` is its writer's own list, which grows."""
+    """A file that is being uploaded speculatively. `chunks` is the writer's own growing list."""
 
     number: int
     path: str
@@ -47,24 +45,24 @@ class Unfinished:
     settled: int = 0
     became: Digest = b""
     sent: list[bytes] = field(default_factory=list)
-    receivers: dict[NodeId, None] = field(default_factory=dict)  # to none of them it begins again
+    receivers: dict[NodeId, None] = field(default_factory=dict)  # the upload is never restarted to one of these
 
 
 @dataclass(slots=True, eq=False)
 class Lane:
-    """To one receiver: for each guess the next chunk, which is -1 until it has begun."""
+    """The uploads to one receiver. `ahead` has each upload's next chunk, or -1 before it starts."""
 
     peer: SimNode
     ahead: dict[int, int] = field(default_factory=dict)
-    said: list[int] = field(default_factory=list)  # what the receiver keeps
+    said: list[int] = field(default_factory=list)  # the uploads that the receiver has confirmed
     said_ms: int = 0
     failures: int = 0
-    waits: bool = False  # the receiver gets real bytes
+    waits: bool = False  # the receiver is busy with regular transfers
     asking: bool = False
 
 
 class SimSpeculativeUploader:
-    """The sending end, for one life of a node."""
+    """The sending side, for one run of a node."""
 
     def __init__(self, node: SimNode) -> None:
         self.node = node
@@ -95,7 +93,7 @@ class SimSpeculativeUploader:
         return are_alike(before, sample)
 
     def finished(self, name: str, digest: Digest) -> tuple[tuple[str, str], ...]:
-        """A file is being put: the field of its record that ranks its stores, if it was guessed or is barred."""
+        """A file is being put. Return the placement metadata for its record, if it was uploaded or barred."""
         final, ranked_by = self.node.around.chunks.get(digest, ()), ""
         for file in self.files.values() if final else ():
             used = sum(chunk in final for chunk in file.sent)
@@ -145,7 +143,7 @@ class SimSpeculativeUploader:
                 self._ask(lane)
 
     def _ask(self, lane: Lane) -> None:
-        """The next request, if there is anything to say."""
+        """Send the next request, if one is due."""
         node, streams = self.node, self.node.around.streams
         due = next((self.files[n] for n, at in lane.ahead.items() if at < self.files[n].settled), None)
         if due is not None and (lane.waits or streams.is_busy(node.name)):
@@ -161,7 +159,7 @@ class SimSpeculativeUploader:
             node.later(2 * node.around.network.latency_ms(node.name, lane.peer.name), self._answered, lane, due, b"")
 
     def _answered(self, lane: Lane, due: Unfinished | None, chunk: bytes) -> None:
-        """The request has come to its receiver, or it has not."""
+        """Deliver a request to the receiver, or count a failure."""
         node, peer, streams = self.node, lane.peer, self.node.around.streams
         node.around.shortcuts.guessing(node, peer)
         lane.asking = False
@@ -188,7 +186,7 @@ class SimSpeculativeUploader:
 
 
 class Desk:
-    """The receiving end, for one life of a node. The drafts lie in its store, and mean nothing to the next life."""
+    """The receiving side, for one run of a node. A restart discards its uploads."""
 
     def __init__(self, node: SimNode) -> None:
         self.node = node
@@ -196,7 +194,7 @@ class Desk:
         self._kept.clear()
 
     def take(self, origin: NodeId, number: int, name: str, index: int, chunk: bytes) -> None:
-        """Begin a guess, where `index` is -1; else keep a chunk of it."""
+        """Start an upload if `index` is -1; else store one of its chunks."""
         node, key = self.node, (origin, number)
         guess, fits = self._kept.get(key), node.blobstore.is_ample(2 * CHUNK_BYTES)
         allowed = node.blobstore.waste.get(origin, Waste()).allows_more(node.blobstore.seconds())
@@ -210,7 +208,7 @@ class Desk:
                 self.node.blobstore.drop_guess(key)
 
     def keep(self, origin: NodeId, numbers: list[int]) -> list[int]:
-        """An origin says which of its guesses live; its others go. Those that are here."""
+        """Renew an origin's listed uploads and drop its others. Return the listed ones that exist here."""
         for key in [key for key in self._kept if key[0] == origin]:
             self._kept[key].heard_seconds = self.node.blobstore.seconds()
             if key[1] not in numbers:
@@ -219,7 +217,7 @@ class Desk:
         return [number for number in numbers if (origin, number) in self._kept]
 
     def fill(self, record: Record, chunks: Chunks) -> None:
-        """The chunk list of an artifact has come: its guess becomes its staging file."""
+        """Move a matching upload into staging, once the artifact's chunk list has arrived."""
         alike = [key for key, guess in self._kept.items() if key[0] == record.origin and is_like(guess.chunks, chunks)]
         if alike:
             guess = self._kept.pop(max(alike, key=lambda key: len(self._kept[key].chunks)))

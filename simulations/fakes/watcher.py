@@ -1,8 +1,7 @@
-"""The watched folder of a simulated node: what users do to files, and how the node finds out.
+"""The watched root of a simulated node: users' file operations, and how the node detects them.
 
-Files are noticed after a while, or by the rescan that follows a start, never at once. A file that changes while it is
-being accepted is looked at again. In an NFS group the members see the same files: a claim says which of them accepts
-one.
+A change is noticed after a delay or by a rescan, never immediately. A file that changes during ingestion is retried. In
+a shared root, a claim decides which node ingests a file.
 """
 
 from __future__ import annotations
@@ -22,35 +21,35 @@ from simulations.engine.rng import between
 if TYPE_CHECKING:
     from simulations.fakes.node import SimNode
 
-INLINE_BYTES_MAX = 64 << 10  # up to this size the bytes stand in the WAL
+INLINE_BYTES_MAX = 64 << 10  # content up to this size is stored in the WAL
 ACCEPT_BYTES_PER_MS = 500_000  # reading, hashing and copying
-NOTICE_MS = (20, 1_500)  # inotify, or a look at stable sizes
+NOTICE_MS = (20, 1_500)  # the delay of inotify or of polling
 RESCAN_FIRST_MS = 1_000
-FOLDERS = "checkpoints/whole/"  # below this trainers save folders, and the file that completes each is the last
+FOLDERS = "checkpoints/whole/"  # trainers save directories here; LAST_FILE completes each one
 LAST_FILE = "trainer_state"
-FLEET_MS = 5_000  # between looks whether all members know folders
-CLAIM_MS_MAX = 30_000  # a claim whose claimer never told of the file is taken over after this
+FLEET_MS = 5_000  # the interval for checking whether all members support directory artifacts
+CLAIM_MS_MAX = 30_000  # a claim without a record is broken after this time
 
 
 @dataclass(slots=True)
 class Claims:
-    """Which member of an NFS group accepts which state of a file; lies in the shared store."""
+    """The claim files of a shared root."""
 
     taken: dict[tuple[str, int], tuple[str, int]] = field(default_factory=dict)
-    recorded: dict[tuple[str, int], None] = field(default_factory=dict)  # the claimer's manifest knows it
+    recorded: dict[tuple[str, int], None] = field(default_factory=dict)  # the claimer has committed the file
 
 
 class Watching:
-    """One node's eyes on its root."""
+    """One node's watcher."""
 
     def __init__(self, node: SimNode) -> None:
         self.node = node
         self.claims = Claims()
-        self.scanned = False  # the first scan of this life is complete: what is new after it is news
-        self.old: dict[tuple[str, int], None] = {}  # what lay here when we first looked and was not known then
-        self.root_known = False  # all of that is known by now
-        self.together = False  # whether a folder is one artifact
-        self.saves: dict[str, SimFile] = {}  # the weights that were accepted last at each path
+        self.scanned = False  # the first scan of this run is complete, so later files are new
+        self.old: dict[tuple[str, int], None] = {}  # unknown files that existed before the first scan
+        self.root_known = False  # all of those are ingested
+        self.together = False  # whether directories are ingested as single artifacts
+        self.saves: dict[str, SimFile] = {}  # the last ingested weights at each path
 
     def start(self) -> None:
         self.scanned = self.root_known = False
@@ -61,12 +60,12 @@ class Watching:
             self.begin_with_folders()
 
     def begin_with_folders(self) -> None:
-        """As the agent does at each start."""
+        """Declare support for directory artifacts, as the agent does at each start."""
         self.follow_fleet()
         if name := self.node.core.capabilities.declaration():
             self.node.handle(Declare(0, name))
 
-    # --- what users do ---
+    # --- user operations ---
 
     def user_writes(self, path: str, digest: Digest, size: int) -> None:
         if self.node.store.gone:
@@ -77,7 +76,7 @@ class Watching:
         self._notice(path)
 
     def user_appends(self, path: str, digest: Digest, chunks: list[bytes]) -> None:
-        """The file stays open; `digest` is that of its chunks so far."""
+        """Append to a file that stays open. `digest` covers its chunks so far."""
         node, kind = self.node, self.node.around.fleet.kind_of_path(path)
         file = node.store.write(path, digest, len(chunks) * CHUNK_BYTES, node.around.schedule.now_ms)
         file.users, file.open = True, chunks
@@ -97,10 +96,10 @@ class Watching:
     def _notice(self, path: str) -> None:
         self.node.later(between(self.node.random, *NOTICE_MS), self._look, path)
 
-    # --- how the node finds out ---
+    # --- detection ---
 
     def _rescan(self) -> None:
-        """Look at every file and every place: events are missed, and nothing was seen while the node was down."""
+        """Check every file and location, because events can be missed and none arrive while the node is down."""
         places = self.node.disk.catalog.tables.places
         for path in sorted({**self.node.store.files, **places}):
             self._look(path)
@@ -110,7 +109,7 @@ class Watching:
         self.node.later(int(interval * 1000), self._rescan)
 
     def _look_whether_all_is_known(self) -> None:
-        """As the agent's intake says it at the end of a scan: of what lay here nothing waits to be taken in."""
+        """Send `RootKnown` once all pre-existing files are ingested, as the agent does after a scan."""
         if not self.root_known and not any(self._waits(path, inode) for path, inode in self.old):
             self.root_known = True
             self.node.handle(RootKnown())
@@ -122,12 +121,12 @@ class Watching:
         return self.claims.taken.get((path, inode), (self.node.name, 0))[0] == self.node.name
 
     def follow_fleet(self) -> None:
-        """As the agent's intake: while a member knows no folders, each file goes by itself."""
+        """Ingest directories file by file while any member lacks support for directory artifacts."""
         self.together = not self.node.core.capabilities.without_folders()
         self.node.later(FLEET_MS, self.follow_fleet)
 
     def _goes_with_folder(self, path: str) -> bool:
-        """Whether a file is of a folder that is one artifact, or will be: not if one of them went by itself."""
+        """Whether a file belongs to a directory artifact. It does not if any file there was ingested separately."""
         if not self.together or not path.startswith(FOLDERS) or is_folder_path(path):
             return False
         files = self.node.store.below(path.rpartition("/")[0] + "/")
@@ -135,7 +134,7 @@ class Watching:
         return not claimed and all(self.node.blobstore.place_at(each) is None for each in files)
 
     def _make_whole(self, folder: str) -> None:
-        """One artifact is made of a folder when it is complete."""
+        """Turn a complete directory into one artifact."""
         store, files = self.node.store, self.node.store.below(folder)
         if folder + LAST_FILE not in files:
             self.node.bite("folder_incomplete")
@@ -165,7 +164,7 @@ class Watching:
             self.node.handle(self.node.withdrawal(place, "the file was removed or changed"))
 
     def _recognise(self, path: str, place: Place) -> None:
-        """As the agent's depot: another file has proved to have the bytes of a place, which is brought up to date."""
+        """Update a location whose file has a new stat but the same content."""
         if place.digest != NO_DIGEST and not self.node.store.is_same(place):
             self.node.bite("recognised")
             now = replace(self.node.store.place(path, place.private), published=place.published)
@@ -181,7 +180,7 @@ class Watching:
         return folder_name(name) if is_folder_path(path) else name
 
     def found(self, path: str, kind: Kind | None) -> None:
-        """A file that is not known as it is now."""
+        """Handle a new or modified file."""
         file = self.node.store.files.get(path)
         place = self.node.disk.catalog.place(path)
         if file is not None and not self.scanned:
@@ -192,26 +191,26 @@ class Watching:
             self.node.handle(self.node.withdrawal(place, "another member of the group has changed the file"))
 
     def in_the_way(self, path: str, kind: Kind | None) -> None:
-        """Something is to be published over a file that we do not know: it is accepted first.
+        """Ingest an unknown file that blocks a publication.
 
-        It may be a user's, another member's of the NFS group, or one that an earlier life published and did not live to
-        commit: so it does not outrank anything, unless the file that we knew at this path was changed.
+        It may be a user's, a shared-root peer's, or an uncommitted replica from an earlier run. It therefore ranks
+        lowest, unless `_is_new` shows that a user wrote it.
         """
         file = self.node.store.files.get(path)
         if file is not None and kind is not None and self._claim(path, file, kind):
             self._accept(path, file, kind, live=False)
 
     def _accept(self, path: str, file: SimFile, kind: Kind, live: bool) -> None:
-        """Copy or reference it, and look whether it changed meanwhile."""
+        """Ingest a file after the time that reading it takes, unless it is still open."""
         delay = file.size // ACCEPT_BYTES_PER_MS + 1
         if file.open is None:
             self.node.later(delay, self._accepted, path, file, kind, live)
 
     def _is_new(self, name: str, path: str, file: SimFile) -> bool:
-        """Whether a file that nobody saw being written is a user's new one, by the rule of the agent's intake.
+        """Whether a file that was not seen being written is a user's new version, by the agent's rule.
 
-        It may be one that an earlier life published and did not live to commit: its bytes are those of a known version
-        then, or no scan has found it, since its path is not watched. Such a file must not outrank anything.
+        An uncommitted replica from an earlier run has a known version's content or an unwatched path, and must not
+        outrank other versions.
         """
         kind = self.node.around.fleet.kind_of_path(path)
         if kind is None or kind_in(name) != kind.name or not self.node.disk.known:
@@ -240,7 +239,7 @@ class Watching:
         self.node.handle(Put(0, name, file.digest, file.digest, file.size, 0o644, source, place, known, meta=meta))
 
     def _keep_last_save(self, path: str, file: SimFile) -> None:
-        """So that these weights can travel as their difference from those that they have replaced."""
+        """Keep the replaced weights as the delta base for the new ones."""
         if file.digest in self.node.around.chunks and self.node.is_recent and not self.node.store.shared:
             if path in self.saves:
                 self.node.store.last_saves[path] = self.saves[path]
@@ -275,7 +274,7 @@ class Watching:
         return True
 
     def published(self, path: str) -> None:
-        """What is published is claimed too, in the moment it gets its name, so that the other members let it be."""
+        """Claim a replica as it is published, so that shared-root peers do not ingest it."""
         if self.node.store.shared:
             inode = self.node.store.files[path].inode
             self.claims.taken.setdefault((path, inode), (self.node.name, 0))

@@ -1,8 +1,7 @@
-"""What travels of an artifact whose chunks are known (`contents`): not what was guessed, and of the rest the difference
-from the version before, where both ends have that and it pays.
+"""Simulated delta transfers, as in `node.bulk.puller` and `node.bulk.range_reader`.
 
-As `node.bulk.puller` and `node.bulk.range_reader`. A chunk is made of what the two ends read of their older versions
-when it arrives: either may have rotted or gone since it was asked for.
+Chunks from a speculative upload are skipped. The others are sent as deltas if both ends have the base and that is
+cheaper. Both ends read the base when the chunk arrives, by which time it may be corrupt or deleted.
 """
 
 from __future__ import annotations
@@ -20,23 +19,23 @@ from simulations.fakes.node import SimNode
 
 @dataclass(frozen=True, slots=True)
 class Asked:
-    """What a request for a run brings. `packed`: the chunks that come as differences from `older`."""
+    """The plan for one range request. `packed` has the chunks that are sent as deltas against `older`."""
 
     size_bytes: int
-    missing: tuple[ChunkRange, ...] | None = None  # once it has come; told when the chunk list comes with it
+    missing: tuple[ChunkRange, ...] | None = None  # the chunks still missing afterwards; set with the chunk list
     older: Digest = b""
     packed: tuple[int, ...] = ()
 
 
 class Differences:
-    """Of all nodes."""
+    """The delta transfers of all nodes."""
 
     def __init__(self) -> None:
         self.on_asked: Callable[[SimNode, SimNode, Digest], None] = lambda node, source, older: None
-        self._refused: dict[tuple[NodeId, NodeId, Digest], None] = {}  # wrong chunks came of them
+        self._refused: dict[tuple[NodeId, NodeId, Digest], None] = {}  # transfers whose deltas produced wrong chunks
 
     def ask(self, node: SimNode, source: SimNode, record: Record, run: ChunkRange, bytes_per_second: int) -> Asked:
-        """A node asks a source for a run."""
+        """Plan a node's request for a chunk range from a source."""
         chunks, staged = node.around.chunks.get(record.digest), node.blobstore.staged.get(record.digest)
         if chunks is None or staged is None or not staged.reserved or not (node.is_recent and source.up):
             return Asked(min(run.count * CHUNK_BYTES, record.size - run.first * CHUNK_BYTES))
@@ -57,14 +56,14 @@ class Differences:
         return Asked(len(lacking) * CHUNK_BYTES - saved_bytes, missing, older, packed)
 
     def take(self, node: SimNode, source: SimNode, record: Record, asked: Asked) -> bool:
-        """The differences have come. False when some made wrong chunks: those are fetched whole, without blame."""
+        """Apply the deltas. Return False if some gave wrong chunks, which are then fetched whole without a penalty."""
         staged = node.blobstore.staged.get(record.digest)
         if not asked.packed or staged is None or not staged.reserved:
             return True
         chunks, made = node.around.chunks[record.digest], dict[int, bytes]()
         for index in asked.packed:
             there, here = _read(source, asked.older, index), _read(node, asked.older, index)
-            whole = there == ZEROS  # of an older version that has gone, a source makes no difference
+            whole = there == ZEROS  # a source that lost the base sends the whole chunk
             made[index] = chunks[index] if whole else xor(xor(chunks[index], there), here)
         right = {index: chunk for index, chunk in made.items() if chunk == chunks[index]}
         staged.take(right)
@@ -74,7 +73,7 @@ class Differences:
         return right == made
 
     def predecessor(self, node: SimNode, name: str, but: Digest = b"") -> Digest:
-        """The best one that lies at a node: a version of this name, else of the latest in its series; or nothing."""
+        """Return the best base that a node stores: a version of this name, else the latest of its series; or b""."""
         catalog, series = node.disk.catalog, series_of(name)
         numbered = [(series_of(other), other) for other in catalog.tables.names] if series else []
         steps = [(found[1], other) for found, other in numbered if found and series and found[0] == series[0]]
@@ -86,7 +85,7 @@ class Differences:
 
 
 def _read(node: SimNode, digest: Digest, index: int) -> bytes:
-    """A chunk of an older version as it lies there; zeros behind its end, and when it has gone."""
+    """Read a chunk of a base as it is on the node's disk; zeros past its end or if it was deleted."""
     chunks, store = node.around.chunks[digest], node.store
     kept = store.holds(digest) or any(file.digest == digest for file in store.last_saves.values())
     return store.rotten.get(digest, {}).get(index, chunks[index]) if kept and index < len(chunks) else ZEROS

@@ -1,1 +1,1 @@
-"""Builds the report of a simulation, estimates further losses, and shrinks failing runs."""
+"""Builds the report of a simulation, and samples its progress for plots."""

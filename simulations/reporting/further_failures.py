@@ -1,9 +1,8 @@
-"""What further deaths would lose: the arithmetic of a fleet that has just lost machines.
+"""Estimates what further machine failures would lose before repair is complete.
 
-Until copies are made again, every durable artifact has copies on so many of the machines that are left. If `d` more of
-these `m` die, an artifact with `c` copies is lost when all its holders are among the dead: in C(m - c, d - c) of the
-C(m, d) ways in which they can be drawn. Summed over all artifacts this is what is lost on average; those with at most
-`d` copies are the most that can be lost. What a shared root holds outlives its machines and is in no danger.
+If `d` of the `m` remaining machines die, an artifact with `c` copies is lost in C(m - c, d - c) of the C(m, d) cases.
+The sum over all artifacts is the expected loss, and the number with at most `d` copies is the worst case. A shared root
+outlives its machines, so its artifacts are not at risk.
 """
 
 from __future__ import annotations
@@ -15,12 +14,12 @@ from math import comb
 from protocol.values import Record, State
 from simulations.checks.oracle import Oracle
 
-DEATHS = (1, 2, 3)  # more at once is another storm
+DEATHS = (1, 2, 3)  # more simultaneous failures would be another storm
 
 
 @dataclass(frozen=True, slots=True)
 class FurtherFailure:
-    """If so many more machines died at that moment: what would be lost on average, and at most."""
+    """The expected and the largest number of lost artifacts if `deaths` more machines fail."""
 
     deaths: int
     lost_mean: float
@@ -29,7 +28,7 @@ class FurtherFailure:
 
 @dataclass(frozen=True, slots=True)
 class Copies:
-    """How many durable artifacts had how many copies on the machines that were left at a moment."""
+    """A histogram of copy counts over the replicated artifacts, on the remaining machines."""
 
     machines: int
     artifacts: tuple[tuple[int, int], ...]  # (copies, artifacts), fewest copies first
@@ -44,12 +43,12 @@ class Copies:
 
 
 def _chance(machines: int, deaths: int, copies: int) -> float:
-    """That all holders are among the dead."""
+    """Return the probability that all holders are among the failed machines."""
     return comb(machines - copies, deaths - copies) / comb(machines, deaths)
 
 
 def count_copies(oracle: Oracle) -> Copies:
-    """Of every durable artifact that is still somewhere and that no rule lets go."""
+    """Count the copies of every replicated artifact that still exists and that retention keeps."""
     left = [store for store in oracle.distinct_stores() if not store.gone]
     mortal = [store for store in left if not store.shared]
     found: Counter[int] = Counter()

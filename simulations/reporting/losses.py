@@ -1,4 +1,4 @@
-"""What a rehearsal or a storm lost: which accepted artifacts no disk has any more, and why each was not safe."""
+"""Lists the accepted artifacts that a what-if run or a storm lost, each with the reason."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from simulations.checks.oracle import Oracle
 
 @dataclass(frozen=True, slots=True)
 class Loss:
-    """One artifact that was accepted and is on no disk. `receipts` counts stores other than the origin's, as ever."""
+    """An accepted artifact that no disk has. `receipts` does not count the origin's store."""
 
     name: str
     size: int
@@ -22,19 +22,18 @@ class Loss:
 
 
 def losses(oracle: Oracle) -> tuple[Loss, ...]:
-    """In the order in which they were accepted."""
+    """Return the losses in the order of their acceptance."""
     found = [_loss(oracle, record) for record in _lost(oracle)]
     return tuple(sorted(found, key=lambda loss: (loss.accepted_seconds, loss.name)))
 
 
 def durable_losses(oracle: Oracle) -> tuple[Loss, ...]:
-    """Those that had all their receipts, and died with the machines that had given them."""
+    """Return the lost artifacts that had been fully replicated."""
     return tuple(loss for loss in losses(oracle) if loss.receipts >= loss.needed)
 
 
 def judge_storm(oracle: Oracle) -> None:
-    """However many ephemeral machines go, they take nothing durable along: persistent ones gave the receipts. Of those
-    that were set back to an image older than that copy, nothing can be asked."""
+    """Losing ephemeral machines must not lose a replicated artifact, unless a holder was restored from an old image."""
     for record in _lost(oracle):
         holders = _holders(oracle, record)
         set_back = [node for node in oracle.were_set_back if record.digest in oracle.stores[node].held_since]
@@ -43,7 +42,7 @@ def judge_storm(oracle: Oracle) -> None:
 
 
 def _lost(oracle: Oracle) -> list[Record]:
-    """Accepted, wanted, and on no disk."""
+    """Return the accepted, retained versions that no disk has."""
     newest = [oracle.newest_with(promise) for promise in oracle.promises.values()]
     return [r for r in newest if not oracle.superseded(r) and not oracle.elsewhere(r.digest)]
 
@@ -80,14 +79,14 @@ def _all_ephemeral(oracle: Oracle, nodes: list[NodeId]) -> bool:
 
 
 def _holders(oracle: Oracle, record: Record) -> list[NodeId]:
-    """One node for each store that had these bytes and is gone (an excluded origin hands them on, and stays)."""
+    """Return one node for each destroyed store that had this content."""
     stores = [store for store in oracle.distinct_stores() if store.gone and record.digest in store.held_since]
     had = [(node, store) for node in sorted(oracle.stores) for store in oracle.stores_of(node)]
     return [next(node for node, its in had if its is store) for store in stores]
 
 
 def at_risk(oracle: Oracle) -> int:
-    """Accepted artifacts that are still there and on fewer live stores than their policy asks for."""
+    """Count the surviving artifacts that have fewer remote copies than their policy requires."""
     count = 0
     for promise in oracle.promises.values():
         record = oracle.newest_with(promise)

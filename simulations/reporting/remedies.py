@@ -1,7 +1,6 @@
-"""Which setting would have saved what a rehearsal lost: tried, not guessed.
+"""Finds settings that reduce the losses of a what-if run.
 
-Each candidate changes one setting of the hosts file and lets the same seed run again: the same artifacts, the same
-kills. What it still loses is what that setting cannot save.
+Each candidate changes one setting of the hosts file and repeats the run with the same seed, artifacts and faults.
 """
 
 from __future__ import annotations
@@ -13,8 +12,8 @@ from protocol.fleet import Bandwidth, Fleet
 from simulations.reporting.report import Report
 from simulations.scenarios import Case, run_case
 
-MORE_COPIES = 3  # beyond today's min_copies: further ones cost more disk than they are worth
-FASTER = 4  # times today's egress: what a better uplink could do
+MORE_COPIES = 3  # added to min_copies; more would cost too much disk space
+FASTER = 4  # the factor by which the egress limit is raised
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,12 +25,12 @@ class Remedy:
 
 
 def remedies(case: Case, report: Report) -> tuple[Remedy, ...]:
-    """Settings with which fewer would have been lost, the best first; empty when none of those tried helps."""
+    """Return the settings that reduce the losses, best first."""
     return tuple(sorted(tried(case, report), key=lambda remedy: remedy.lost))
 
 
 def tried(case: Case, report: Report) -> Iterator[Remedy]:
-    """The same, as they are found: each takes a whole run."""
+    """Yield the settings that reduce the losses. Each candidate takes a whole run."""
     if case.fleet is None or not report.lost:
         return
     for setting, fleet in _candidates(case, report):
@@ -58,7 +57,7 @@ def _more_copies(fleet: Fleet) -> Iterator[tuple[str, Fleet]]:
 
 
 def _known_as_ephemeral(fleet: Fleet, killed: set[str]) -> Iterator[tuple[str, Fleet]]:
-    """Ephemeral stores do not count while enough persistent ones are there."""
+    """Mark the killed hosts as ephemeral, so that their copies do not count while persistent stores are available."""
     names = [name for name in sorted(killed) if name in fleet.hosts and not fleet.hosts[name].ephemeral]
     groups = {fleet.hosts[name].nfs_group for name in names} - {None}
     if names and not groups:
@@ -67,7 +66,7 @@ def _known_as_ephemeral(fleet: Fleet, killed: set[str]) -> Iterator[tuple[str, F
 
 
 def _faster(fleet: Fleet, origins: list[str]) -> Iterator[tuple[str, Fleet]]:
-    """What was on its way when its origin died might have arrived."""
+    """Raise the egress limits of the origins that died with transfers pending."""
     hosts = dict(fleet.hosts)
     shown = []
     for name in origins:

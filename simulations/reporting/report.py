@@ -1,4 +1,4 @@
-"""The report of a run: what was found, in numbers and sentences, and the command that finds it again."""
+"""The report of a run: its measurements, its violations, and the command that reproduces it."""
 
 from __future__ import annotations
 
@@ -14,12 +14,13 @@ from simulations.world import World
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """What a run found. `coverage` is the share of (live node, live record) pairs that know each other.
+    """The result of a run.
 
-    `lost` counts broken promises; in a rehearsal every accepted artifact that is on no disk any more (`losses`). After
-    a storm `losses` are durable artifacts whose persistent holders died besides, which breaks no promise. `perils` say
-    what further deaths would have cost when the last machines were taken.
-    `bites` says how often each fault really struck.
+    - `coverage`: the share of (live node, live record) pairs in which the node has the record.
+    - `lost`: the broken promises; in a what-if run, all accepted artifacts that no disk has, as listed in `losses`.
+    - `losses`, after a storm: replicated artifacts whose persistent holders died too, which is not a violation.
+    - `perils`: what further failures would have lost right after the last machines were destroyed.
+    - `bites`: how often each fault or rare code path occurred.
     """
 
     scenario: str
@@ -41,7 +42,7 @@ class Report:
     at_risk: int = 0
     refused: int = 0
     steps: int = 0
-    figures: tuple[tuple[str, float], ...] = ()  # of a broadcast
+    figures: tuple[tuple[str, float], ...] = ()  # the measurements of a broadcast
 
     @property
     def passed(self) -> bool:
@@ -79,8 +80,7 @@ def report(world: World, scenario: str, command: str) -> Report:
 
 
 def _coverage(world: World) -> float:
-    """Tables are compared as sets of keys: a thousand nodes with a million pairs take a second. Where users have
-    deleted all that there was, nobody lacks anything."""
+    """Compute `Report.coverage` with key sets, which takes a second for a million pairs. It is 1 if all was deleted."""
     living, may_differ = world.verdict.living(), world.verdict.may_differ()
     tables = [node.disk.catalog.tables.records for node in living]
     live = {

@@ -1,7 +1,4 @@
-"""What a run looks like over time: read off the world at even intervals, without touching it.
-
-Sampling draws nothing and changes nothing: a run has the same trace with and without it.
-"""
+"""Samples a run at regular intervals. Sampling draws no random numbers, so it does not change the trace."""
 
 from __future__ import annotations
 
@@ -13,12 +10,12 @@ from simulations.checks.oracle import Promise
 from simulations.world import World
 
 SAMPLES_MAX = 400  # more than a plot has pixels for; long runs are sampled less often
-COMMIT_MS = 7  # the group commit that each node makes before it tells: sync, transaction, answer, on average
+COMMIT_MS = 7  # the mean time of the group commit that precedes gossip at each hop
 
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """One moment. Copies are stores that hold an artifact now, over all accepted artifacts that are wanted."""
+    """The state at one time. The copy counts cover all accepted artifacts that retention keeps."""
 
     seconds: float
     up: int
@@ -30,14 +27,14 @@ class Sample:
 
 @dataclass(slots=True)
 class Samples:
-    """A run's samples, and how long records took to other nodes."""
+    """A run's samples, and the propagation delays of its records."""
 
     world: World
     every_ms: int = 0
     rows: list[Sample] = field(default_factory=list)
 
     def start(self) -> None:
-        """Sample from now on, more densely while users work; the healed phase may last many times as long."""
+        """Start sampling, at an interval that suits the safety phase. The healing phase may be much longer."""
         self.every_ms = max(100, self.world.options.busy_ms // (SAMPLES_MAX // 2))
         self._take()
 
@@ -58,7 +55,7 @@ class Samples:
         )
 
     def _copies(self, record: Record) -> int:
-        """Stores that hold it; small bytes that stand in the log of their origin, and nowhere else there, count too."""
+        """Count the stores that hold a record, including the origin if it has the content only in its WAL."""
         oracle, origin = self.world.oracle, record.origin
         held = sum(store.holds(record.digest) for store in oracle.distinct_stores())
         logged = origin not in oracle.gone and oracle.has_inline(oracle.disks[origin], record.digest)
@@ -77,7 +74,7 @@ def wanted(world: World) -> list[Record]:
 
 
 def theory(nodes: int, hop_ms: float) -> list[tuple[float, float]]:
-    """(milliseconds, share of nodes that know): who knows doubles each hop, so that log2 n hops reach all."""
+    """Return the ideal (milliseconds, share of nodes reached) curve, in which the share doubles with each hop."""
     points = []
     known, hop = 1, 0
     while True:

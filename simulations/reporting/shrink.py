@@ -1,4 +1,4 @@
-"""Make a failing case smaller while it still fails in the same way: few nodes and few faults are easier to follow."""
+"""Shrinks a failing case to fewer nodes and faults, for as long as it fails in the same way."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ Runner = Callable[[Case], Report]
 
 
 def shrink(case: Case, found: Report, run: Runner) -> tuple[Case, Report]:
-    """The smallest case that was found, and its report. Greedy: what still fails is the new beginning."""
+    """Return the smallest failing case that a greedy search finds, and its report."""
     wanted = rules(found)
     tries = 0
     going = True
@@ -33,12 +33,12 @@ def shrink(case: Case, found: Report, run: Runner) -> tuple[Case, Report]:
 
 
 def rules(report: Report) -> set[str]:
-    """What was broken: the sentences without times, names and numbers."""
+    """Return the violation messages without their times, names and numbers."""
     return {" ".join(word for word in line.split() if word.isalpha()) for line in report.violations}
 
 
 def _smaller(case: Case) -> Iterator[Case]:
-    """Cases a step smaller, the greatest steps first."""
+    """Yield smaller cases, with the largest reductions first."""
     options = build_case(case).options
     if case.fleet is None:
         for nodes in dict.fromkeys((NODES_MIN, (NODES_MIN + options.nodes) // 2, options.nodes - 1)):
@@ -59,7 +59,7 @@ def _smaller(case: Case) -> Iterator[Case]:
 
 
 def _active(case: Case) -> list[str]:
-    """The faults that exist in this case at all."""
+    """Return the faults that are enabled in a case."""
     options = build_case(case).options
     kinds = [kind for kind, _ in options.weights] if options.faults_per_second else []
     return kinds + [name for name, field in RATES.items() if getattr(options, field)]

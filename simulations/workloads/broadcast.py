@@ -1,7 +1,7 @@
-"""One large artifact from one node to all: what the scenario `broadcast` does, and what it demands.
+"""The workload and the checks of the scenario `broadcast`, which sends one large artifact from one node to all.
 
-Nodes have uplinks that differ by five, lie in three domains, and some die on the way. Whoever may hold it and lives has
-it in the end, in little more than the least time that the uplinks allow, for little more than the bytes that it takes.
+Uplinks differ by a factor of five, nodes are in three domains, and some die. Every surviving eligible node must get the
+artifact, in little more than the minimum time and with little more than the minimum traffic.
 """
 
 from __future__ import annotations
@@ -18,15 +18,15 @@ from simulations.fakes.environment import Environment
 from simulations.fakes.node import SimNode
 from simulations.options import Options
 
-FIRST_MS = 5_000  # the agents have found each other
+FIRST_MS = 5_000  # by then the nodes have connected
 NAME = "model/everywhere"
-TIMES_MAX = 1.6  # of the bound: figures for equal uplinks are in docs/performance.md
+TIMES_MAX = 1.6  # the allowed multiple of the minimum time
 TIMES_MAX_DEATHS = 2.0
-WIRE_MAX = 1.05  # bytes that left uplinks, for each byte that arrived; what went to the dead counts for nothing
+WIRE_MAX = 1.05  # bytes sent per byte received, including those that dead nodes had received
 
 
 class Broadcast:
-    """The one user of such a run; afterwards its judge."""
+    """Puts the artifact, kills some receivers and checks the result."""
 
     def __init__(self, around: Environment, nodes: dict[NodeId, SimNode], options: Options, seed: int) -> None:
         self.around = around
@@ -57,10 +57,10 @@ class Broadcast:
         kept = node.blobstore.keep(self.digest, self.size, now_ms)
         node.handle(Put(request, NAME, self.digest, self.digest, self.size, 0o644, PrivateCopy(kept)))
 
-    # --- afterwards ---
+    # --- results ---
 
     def receivers(self) -> list[NodeId]:
-        """One living node for each store that may hold it, the source's left out."""
+        """Return one surviving node for each eligible store, except the source's."""
         stores: dict[StoreId, NodeId] = {}
         for name in sorted(self.nodes):
             node = self.nodes[name]
@@ -69,7 +69,7 @@ class Broadcast:
         return [name for store, name in stores.items() if store != self.nodes[self.source].store.store]
 
     def bound(self) -> Bound:
-        """The least time, given that bytes cross into a domain once: within it its own uplinks do the rest."""
+        """Return the minimum time, given that the data enters each domain only once."""
         receivers = self.receivers()
         least = bound(self.size, self._uplinks([self.source, *receivers]), self.source, len(receivers))
         return max([least, *self._bounds_within(receivers)], key=lambda known: known.seconds)
@@ -87,12 +87,12 @@ class Broadcast:
         return found
 
     def _uplinks(self, names: list[NodeId]) -> dict[NodeId, int | None]:
-        """Of those that others can dial: the rest get bytes and pass none on."""
+        """Return the egress limits of the nodes that can be dialled. The others only receive."""
         fleet = self.around.fleet
         return {name: fleet.egress_bytes_per_second(name) for name in names if fleet.host(name).dial_address}
 
     def figures(self) -> dict[str, float]:
-        """Seconds until the last living node had it, the least they could be, and the bytes it took."""
+        """Return the time until the last survivor had the artifact, the minimum time, and the traffic ratios."""
         arrived = [self.nodes[name].store.held_since.get(self.digest) for name in self.receivers()]
         known = [at for at in arrived if at is not None]
         seconds = (max(known) - self.last_ms) / 1000 if len(known) == len(arrived) and known else 0.0

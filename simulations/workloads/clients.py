@@ -1,7 +1,7 @@
-"""The users of a simulated fleet: what they put, change, remove and wait for, drawn from the seed.
+"""Simulated users, who put, modify, delete and wait for artifacts at random.
 
-They obey one rule that the oracle needs: nobody destroys by hand the last copies of what was promised, unless the
-artifact was accepted by reference, where a change before it is durable is an announced loss.
+They never destroy the last copies of an accepted artifact, because the oracle would report a loss. The exception is an
+artifact that was ingested by reference, where such a loss is documented behaviour.
 """
 
 from __future__ import annotations
@@ -29,14 +29,15 @@ COPY_BYTES_MAX = 64 * MIB
 WAIT_MS_MAX = 30_000
 PATHS = ("models/{}.pth", "training/{}.npz", "checkpoints/{}")
 KINDS = ("model", "npz", "checkpoint")
-RUNS = 2  # few, so that one is begun anew
-SAVES = 8  # of a run: more than have all their copies
+RUNS = 2  # few, so that training runs are restarted
+SAVES = 8  # per training run: more than the number that keeps all copies
 SAVE_MS_MAX = 3_000
-OWN_PATHS = ("{}/{}", "common/{1}", ".{}/{}")  # where users keep what `spore` was never given, and puts have names
+# unwatched paths of users' files, which the names of puts may collide with
+OWN_PATHS = ("{}/{}", "common/{1}", ".{}/{}")
 
 
 class Clients:
-    """Draws operations and performs them on nodes that are up (and on the disks of those that are not)."""
+    """Runs random operations through running nodes, and on the disks of stopped ones."""
 
     def __init__(self, around: Environment, nodes: dict[NodeId, SimNode], options: Options, seed: int) -> None:
         self.around = around
@@ -49,7 +50,7 @@ class Clients:
         self._contents = 0
         self.trainers = Trainers(self)
         self.savers = Savers(self)
-        first = 0 if options.broadcasts else 1  # models are the kind that goes to every node
+        first = 0 if options.broadcasts else 1  # models are replicated to every node
         self._kinds, self._paths = KINDS[first:], PATHS[first:]
 
     def schedule(self) -> None:
@@ -92,12 +93,12 @@ class Clients:
         return digest, self.random.randint(1 << 20, COPY_BYTES_MAX)
 
     def _node(self) -> SimNode | None:
-        """Any node that is up; users of a dead one go away."""
+        """Choose a running node."""
         up = [self.nodes[name] for name in sorted(self.nodes) if self.nodes[name].up]
         return self.random.choice(up) if up else None
 
     def _machine(self) -> SimNode:
-        """Any node whose machine is there, though its agent may be down."""
+        """Choose a machine that exists, although its agent may be down."""
         return self.random.choice([node for _, node in sorted(self.nodes.items()) if not node.gone])
 
     def _name(self, node: SimNode) -> str:
@@ -105,7 +106,7 @@ class Clients:
         if self.random.random() < 0.2:
             return f"game/{node.name}/games/g{index}.db"
         kind = self.random.choice(self._kinds)
-        if self.random.random() < 0.1:  # over a path that programs write to, on whichever node
+        if self.random.random() < 0.1:  # a name whose path programs also write to
             return f"{kind}/{PATHS[KINDS.index(kind)].format(f'w{index}')}"
         folder = self.random.choices((kind, "common", f".{kind}"), weights=(8, 1, 1))[0]  # two kinds may share a path
         return f"{kind}/{folder}/{index}"
@@ -123,7 +124,7 @@ class Clients:
             self._put_bytes(node, self._name(node), digest, min(size, COPY_BYTES_MAX))
 
     def _put_again(self) -> None:
-        """The same bytes once more: under the same name from another node, or under another name."""
+        """Put earlier content again, under the same name or another one."""
         node = self._node()
         if node is None or not self.put:
             return
@@ -134,7 +135,7 @@ class Clients:
         self._put_bytes(node, name, digest, size)
 
     def _begin_anew(self) -> None:
-        """A database is begun anew under its name: what the last snapshot has is in none that follows."""
+        """Reset a database under its name, so that its last snapshot must be kept under another name."""
         node = self._node()
         if node is None:
             return
@@ -146,7 +147,7 @@ class Clients:
         self._put_bytes(node, name, digest, min(size, COPY_BYTES_MAX), apart)
 
     def _keep_own(self) -> None:
-        """A user writes a file where no kind watches, and where the name of a put may have its path."""
+        """Write a user's file at an unwatched path that a put may also be published at."""
         node, kind = self._machine(), self.random.choice(self._kinds)
         path = self.random.choice(OWN_PATHS).format(kind, self.random.randrange(NAMES))
         there = node.store.files.get(path)
@@ -170,7 +171,7 @@ class Clients:
         apart: tuple[tuple[Record, str], ...] = (),
         rotated: bool = False,
     ) -> None:
-        """A put through the socket of a node that is up, which waits for so many copies."""
+        """Send a put to a running node, and wait for `copies` remote copies."""
         deadline = node.clock_ms() + WAIT_MS_MAX if copies else 0
         request = self.around.oracle.ask(
             Request(node.name, "put", name, digest, copies, self.around.schedule.now_ms + WAIT_MS_MAX)
@@ -178,22 +179,22 @@ class Clients:
         source: Source = Inline(digest)
         if size > INLINE_BYTES_MAX:
             source = PrivateCopy(node.blobstore.keep(digest, size, self.around.schedule.now_ms))
-        meta = (("later", 1),) if node.newer else ()  # what a later version adds, older ones carry along
+        meta = (("later", 1),) if node.newer else ()  # older versions must preserve unknown metadata
         put = Put(request, name, digest, digest, size, 0o644, source, meta=meta + (ROTATED_MARK,) * rotated)
         node.handle(replace(put, apart=apart, wait_copies=copies, deadline_ms=deadline))
 
     def _write(self) -> None:
-        """A program closes a file in the watched folder; the agent may be down at that moment."""
+        """Write a file in the watched root, even if the agent is down."""
         node = self._machine()
         path = self.random.choice(self._paths).format(f"w{self.random.randrange(NAMES)}")
         if self.may_destroy(node, path):
             digest, size = self._content()
             node.watching.user_writes(path, digest, size)
 
-    # --- runs ---
+    # --- training runs ---
 
     def _train(self) -> None:
-        """A program begins to save a checkpoint every few seconds, and keeps the last two files of its own."""
+        """Start a program that saves a checkpoint every few seconds and keeps its last two."""
         node, run = self._machine(), self.random.randrange(RUNS)
         size = self.random.choice((1 << 10, 1 << 20, 4 << 20))
         for save in range(SAVES):
@@ -217,7 +218,7 @@ class Clients:
             node.watching.user_removes(old)
 
     def may_rotate(self, node: SimNode, path: str) -> bool:
-        """Another copy is enough where newer ones have taken its place: its program does not ask."""
+        """Whether a trainer may delete this checkpoint. A superseded one needs only one other copy."""
         oracle, digest = self.around.oracle, node.store.files[path].digest
         outgrown = all(is_outgrown(oracle, promise.record) for promise in oracle.promised(digest))
         return self.may_destroy(node, path) or (outgrown and oracle.elsewhere(digest, node.store))
@@ -231,7 +232,7 @@ class Clients:
         self._touch(remove=True)
 
     def _touch(self, remove: bool) -> None:
-        """A user changes or removes a file that is there, their own or one that was published."""
+        """Modify or delete an existing file, which may be a replica."""
         living = [node for name, node in sorted(self.nodes.items()) if not node.gone and node.store.files]
         if not living:
             return

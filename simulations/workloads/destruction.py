@@ -1,8 +1,8 @@
-"""Simulated users of `spore safe`, who destroy the machines that it said yes to, disks included.
+"""Simulated users of `spore safe`, who destroy machines and their disks after it answers yes.
 
-The scope of a question is every version that the asked nodes list and have the bytes of when it is asked. After a yes,
-each of them must be on a disk outside the group or in the bucket: when the machines are destroyed, and at the end of
-the run. The oracle excuses a version only if a user or another fault destroyed one of its copies after the question.
+A check covers every version that the nodes list and store at that time. After a yes, each of them must be on a disk
+outside the group or in the bucket, both when the machines are destroyed and at the end of the run. The oracle excuses a
+version only if a user or another fault destroyed one of its copies after the check.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ class Question:
 
 
 class Destruction:
-    """Asks, destroys, and checks what survives."""
+    """Runs `spore safe`, destroys the machines, and checks what survives."""
 
     def __init__(self, around: Environment, nodes: dict[NodeId, SimNode], busy_ms: int, random: Random) -> None:
         self.around = around
@@ -115,7 +115,7 @@ class Destruction:
                 self.around.schedule.after(self.random.randint(*AWAY_MS), node.replace_machine)
 
     def judge(self) -> None:
-        """At the end of the run, after repair and eviction have had their time."""
+        """Check again at the end of the run, after repair and eviction."""
         for question in self._destroyed:
             for record in self._promised(question):
                 if not self.oracle.elsewhere(record.digest):

@@ -1,4 +1,4 @@
-"""Faults: what goes wrong during the safety phase, drawn from the seed, and how all of it is healed again."""
+"""Injects random faults during the safety phase, and heals them at its end."""
 
 from __future__ import annotations
 
@@ -15,28 +15,28 @@ from simulations.options import Options
 from simulations.reporting.further_failures import count_copies
 
 AWAY_MS = (500, 15_000)  # from a crash to the restart
-FUSE_MAX = 60  # effects and steps a doomed process still gets through
+FUSE_MAX = 60  # the most steps before a planned crash
 TROUBLE_MS = (2_000, 12_000)  # how long a disk fails or is full
-PARTED_MS = (4_000, 20_000)  # how long a partition lasts: most outlast the heartbeat, so that both sides dial in vain
-STALL_MS = (500, 12_000)  # a garbage collection, to a laptop's lid; most end before the heartbeat is missed
+PARTED_MS = (4_000, 20_000)  # most partitions outlast the heartbeat timeout, so that both sides try to redial
+STALL_MS = (500, 12_000)  # from a GC pause to a suspended laptop; most end before the heartbeat timeout
 WIPED_MS = (1_000, 45_000)  # from the removal of a root to the restart; a store stops counting after 30 s
 CLOG_MS = (1_000, 8_000)
-IMAGE_AGE_MS = (2_000, 10_000)  # how old an image is when a machine is set back to it
-STORM_MS = (5_000, 20_000)  # when the storm comes
-STORM_SPREAD_MS = 3_000  # from the first machine taken to the last
-BESIDES_MS = (0, 3_000)  # from the end of the storm to further deaths
+IMAGE_AGE_MS = (2_000, 10_000)  # the age of an image when it is restored
+STORM_MS = (5_000, 20_000)  # the start of the storm
+STORM_SPREAD_MS = 3_000  # from the first preempted machine to the last
+BESIDES_MS = (0, 3_000)  # from the end of the storm to the further failures
 BESIDES_MAX = 3
-BESIDES_SHARE = 4  # one persistent machine in so many, at most
-NOTICE_MS = 10_000  # shorter than any provider's, so that not everything gets away
+BESIDES_SHARE = 4  # at most one in this many persistent machines
+NOTICE_MS = 10_000  # shorter than any provider's, so that the final flush is sometimes incomplete
 LEAVE_MS = 4_000  # the deadline of a SIGTERM
-ABSENT_FROM_MS = (3_000, 8_000)  # when a node goes away for long
-SETTLED_MS = 1_000  # between looks whether the others have heard of all
+ABSENT_FROM_MS = (3_000, 8_000)  # the start of a long absence
+SETTLED_MS = 1_000  # the interval for checking whether the other nodes have converged
 ABSENCE_DAYS = 125  # tombstones live for 120, certificates for at most 90
-FORGOTTEN_MS = (2_000, 30_000)  # from the end of those days to its return: the others drop tombstones meanwhile
+FORGOTTEN_MS = (2_000, 30_000)  # from the clock jump to the node's return, during which the others drop tombstones
 
 
 class Faults:
-    """Strikes one node, or the network, at a time; several may overlap."""
+    """Injects faults into single nodes or the network. Faults may overlap."""
 
     def __init__(self, around: Environment, nodes: dict[NodeId, SimNode], options: Options, seed: int) -> None:
         self.around = around
@@ -70,7 +70,7 @@ class Faults:
         return [self.nodes[name] for name in sorted(self.nodes)]
 
     def _skew(self) -> None:
-        """No two machines agree on the time, from their first start on."""
+        """Give every machine a random clock offset from its first start."""
         for node in self._nodes():
             node.clock_offset_ms = between(self.random, -self.options.skew_ms_max, self.options.skew_ms_max)
             self._bite("clock_skewed")
@@ -91,7 +91,7 @@ class Faults:
     # --- crashes ---
 
     def _fuse(self, node: SimNode) -> None:
-        """The process dies after so many more effects: between any two of them."""
+        """Plan a crash after a random number of further steps."""
         node.fuse = self.random.randint(1, FUSE_MAX)
         node.power = self.random.random() < 0.5
         self._later(AWAY_MS, node.start)
@@ -106,7 +106,7 @@ class Faults:
         self._later(AWAY_MS, node.start)
 
     def _move(self, node: SimNode) -> None:
-        """The machine is switched off and its disk copied, or put into another one."""
+        """Stop the machine and copy its disk, which changes the inodes."""
         if not node.store.shared:
             node.crash(power=False)
             node.store.renumber()
@@ -114,26 +114,26 @@ class Faults:
             self._later(AWAY_MS, node.start)
 
     def _leave(self, node: SimNode) -> None:
-        """SIGTERM: a last flush, then the process ends; somebody starts it again."""
+        """Send SIGTERM, which triggers a final flush, and restart the node later."""
         if node.up:
             node.handle(Flush(0, node.clock_ms() + LEAVE_MS, leave=True))
             self.around.schedule.after(LEAVE_MS + self.random.randint(*AWAY_MS), node.start)
 
     def _vanish(self, node: SimNode) -> None:
-        """An ephemeral machine is taken away with its disk."""
+        """Destroy an ephemeral machine with its disk."""
         ephemeral = [n for n in self._nodes() if self.around.fleet.host(n.name).ephemeral and not n.gone]
         if ephemeral and self.random.random() < 0.5:
             self.random.choice(ephemeral).vanish()
 
     def _replace(self, node: SimNode) -> None:
-        """Destroy a machine with its disk; a new one joins under the same name, maybe before anybody misses it."""
+        """Destroy a machine with its disk. A new one joins under the same name, maybe before peers notice."""
         if not (node.store.shared or node.gone or node.away):
             node.vanish()
             node.away = True
             self._later(AWAY_MS, node.replace_machine)
 
     def _wipe(self, node: SimNode) -> None:
-        """Remove the root of a running agent. Somebody restarts it later, sometimes after its peers have given up."""
+        """Remove the root of a running agent, and restart the agent later, sometimes after its store stops counting."""
         if node.is_ready() and not (node.store.shared or node.store.gone):
             node.lose_root()
             self._later(WIPED_MS, node.renew_root)
@@ -142,7 +142,7 @@ class Faults:
         node.uploader.lose(everything=self.random.random() < 0.2)
 
     def _clock(self, node: SimNode) -> None:
-        """The wall clock jumps; the agent sees it at its next start, which follows."""
+        """Change the wall clock and restart the agent, which reads it only at startup."""
         node.clock_offset_ms = self.random.randint(-self.options.clock_ms_max, self.options.clock_ms_max)
         self._bite("clock_jumped")
         self._kill(node)
@@ -154,7 +154,7 @@ class Faults:
         node.stall(between(self.random, *STALL_MS), clock_too=True)
 
     def _set_back(self, node: SimNode) -> None:
-        """An image is taken now and restored a while later."""
+        """Take an image now and restore it later."""
         node.take_image()
         self._later(IMAGE_AGE_MS, lambda: self._restore(node))
 
@@ -163,17 +163,17 @@ class Faults:
             self._later(AWAY_MS, node.start)
 
     def _go_away(self) -> None:
-        """One node is switched off; the others go on; when the users rest and all have heard of all, months pass."""
+        """Switch one node off. Once the others have converged after the workload, months pass."""
         node = self.random.choice(self._nodes())
         node.crash(power=False)
         node.away = True
         self.around.schedule.after(SETTLED_MS, self._months_later, node)
 
     def _months_later(self, absent: SimNode) -> None:
-        """Clocks move at a start: so everybody else is restarted. Whoever was away has no certificate any more."""
+        """Advance all clocks by months and restart the other nodes. The absent node must then rejoin."""
         others = [node for node in self._nodes() if node is not absent]
         agreed = len({node.disk.catalog.sketch().fold() for node in others}) == 1
-        swept = all(_is_swept(node.disk.catalog) for node in others)  # work of seconds, for which there were months
+        swept = all(_is_swept(node.disk.catalog) for node in others)  # a real cluster would have had months to sweep
         if not (self.healed and agreed and swept and all(node.up for node in others)):
             self.around.schedule.after(SETTLED_MS, self._months_later, absent)
             return
@@ -192,7 +192,7 @@ class Faults:
         node.start()
 
     def _storm(self) -> None:
-        """The provider takes all its spot machines back: every second one is told, a little before."""
+        """Preempt all ephemeral machines, and give every second one a notice."""
         doomed = [n for n in self._nodes() if self.around.fleet.host(n.name).ephemeral and not n.gone]
         for index, node in enumerate(doomed):
             notice_ms = NOTICE_MS if index % 2 else 0
@@ -203,7 +203,7 @@ class Faults:
         self.around.schedule.after(NOTICE_MS + STORM_SPREAD_MS + 1, self._after_storm)
 
     def _after_storm(self) -> None:
-        """What further deaths would cost is reckoned; and in some runs there are some."""
+        """Count the remaining copies, and in some runs destroy persistent machines too."""
         self.around.left = count_copies(self.around.oracle)
         random = Random(f"{self.seed}/besides")
         if random.random() < self.options.besides:
@@ -216,7 +216,7 @@ class Faults:
         return self.around.fleet.host(node.name).excluded
 
     def _upgrade(self) -> None:
-        """One after the other: SIGTERM, and back with a later version; the last one is back before the users rest."""
+        """Restart each node in turn with a future version, before the workload ends."""
         nodes = self._nodes()
         gap_ms = self.options.busy_ms // (len(nodes) + 1)
         for index, node in enumerate(nodes):
@@ -230,7 +230,7 @@ class Faults:
     # --- networks ---
 
     def _one_way(self, node: SimNode) -> None:
-        """A route that works in one direction only."""
+        """Cut the network in one direction only."""
         here = {name: None for name in sorted(self.nodes) if self.random.random() < 0.5}
         there = {name: None for name in sorted(self.nodes) if name not in here}
         cut = Cut(here, there, both=False)
@@ -238,14 +238,14 @@ class Faults:
         self._later(PARTED_MS, lambda: self.around.network.mend(cut))
 
     def _firewall(self, node: SimNode) -> None:
-        """The port of this node is closed to all. What it dials itself works, and sessions that stand go on."""
+        """Block a node's inbound connections. Outbound dials and existing sessions still work."""
         walled = self.around.network.weather.walled
         walled[node.name] = None
         self._bite("port_closed")
         self._later(PARTED_MS, lambda: walled.pop(node.name, None))
 
     def _clog(self, node: SimNode) -> None:
-        """All that this node sends stands in a queue for a while."""
+        """Delay everything that a node sends for a while."""
         until_ms = self.around.schedule.now_ms + between(self.random, *CLOG_MS)
         for peer in sorted(self.nodes):
             self.around.network.clog(node.name, peer, until_ms)
@@ -258,7 +258,7 @@ class Faults:
     # --- disks ---
 
     def _fill(self, node: SimNode) -> None:
-        """Somebody else fills the disk, up to the cap or up to the brim."""
+        """Fill the disk with other data, to around the cap or almost completely."""
         share = self.random.choice((0.69, 0.72, 0.9, 0.999))
         node.store.other_bytes = max(0, int(node.store.capacity_bytes * share))
         self._bite("disk_filled")
@@ -275,10 +275,10 @@ class Faults:
     def _io_ends(self, node: SimNode) -> None:
         node.io_fails = False
 
-    # --- the end ---
+    # --- healing ---
 
     def heal(self) -> None:
-        """Everything works again and everybody who can come back does."""
+        """Clear all faults and start every node that can start."""
         self.around.streams.weather.breaks = self.around.streams.weather.lies = 0.0
         self.around.streams.weather.stalls = 0.0
         self.healed = True
@@ -293,6 +293,6 @@ class Faults:
 
 
 def _is_swept(catalog: MemoryCatalog) -> bool:
-    """Whether every delete has taken the versions that it is about."""
+    """Whether retention has dropped every version that a tombstone deletes."""
     tables = catalog.tables
     return all(tables.records[key].state is State.LIVE for keys in tables.names.values() for key in keys[1:])

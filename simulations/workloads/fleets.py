@@ -1,4 +1,4 @@
-"""Fleets that a seed invents: a few domains, roles, and every kind of host that there is."""
+"""Generates cluster configs from a seed, with several domains, roles and every type of host."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ PROVIDERS = (("nebius", "eu-north1"), ("lambda", "us-east-3"), ("hetzner", "fsn1
 
 @dataclass(frozen=True, slots=True)
 class Shape:
-    """What an invented fleet has more of than the usual one."""
+    """The parameters of a generated cluster."""
 
     ephemeral_share: float = 0.0
-    nfs_size: int = 0  # members of each group; about half of the fleet is in one
+    nfs_size: int = 0  # members per NFS group; about half of the nodes are in a group
     domains: int = 2
-    priorities: bool = False  # hosts of all four, and narrow budgets towards some
-    uplinks: tuple[int, ...] = ()  # megabytes per second, one drawn for each host; none: as the provider has it
+    priorities: bool = False  # use all four priorities, and low rate limits towards some hosts
+    uplinks: tuple[int, ...] = ()  # choices for each host's limit in MB/s; empty means the provider's default
     expire_seconds: int = 0  # `expire_after` of checkpoints; 0: they never expire
     default_copies: bool = False  # the hosts file does not state `min_copies`, so a fleet of two needs one copy
 
@@ -32,7 +32,9 @@ USUAL = Shape()
 
 
 def invent_fleet(random: Random, count: int, shape: Shape = USUAL) -> Fleet:
-    """Two domains; an excluded node, an ephemeral one, an NFS pair and one that cannot be dialled, as far as fit."""
+    """Generate a cluster. If large enough, it has an excluded node, an ephemeral one, an NFS pair and one behind
+    NAT.
+    """
     hosts: dict[str, Host] = {}
     for index in range(count):
         provider, region = PROVIDERS[index % shape.domains]
@@ -76,14 +78,14 @@ def _more_priorities(hosts: dict[str, Host], names: list[str], shape: Shape) -> 
 
 
 def _more_ephemeral(hosts: dict[str, Host], names: list[str], shape: Shape) -> None:
-    """From the end of the list on, the excluded one left out."""
+    """Make the last hosts ephemeral, skipping the excluded one."""
     wanted = int(len(names) * shape.ephemeral_share)
     for name in [name for name in reversed(names) if not hosts[name].excluded][:wanted]:
         hosts[name] = replace(hosts[name], ephemeral=True)
 
 
 def _more_shared(hosts: dict[str, Host], names: list[str], shape: Shape) -> None:
-    """Groups within one domain, from the beginning of the list on: whole ones, of the first half of the fleet."""
+    """Form at most one full NFS group per domain, from the first hosts and up to half of the cluster."""
     if not shape.nfs_size:
         return
     for name in names:

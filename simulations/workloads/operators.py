@@ -1,7 +1,7 @@
-"""Simulated operators: they run `get`, `get --here`, `sync` and `adopt`, give up on requests, and edit the hosts file.
+"""Simulated operators, who run `get`, `get --here`, `sync` and `adopt`, cancel requests, and edit the hosts file.
 
-Each command is followed by a check of what its answer promises, against the simulated disks. The commands that take a
-node out of service are in `departures` and `destruction`.
+Each answer is checked against the simulated disks. `shutdowns` and `destruction` have the commands that take a node out
+of service.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from simulations.workloads.destruction import Destruction
 from simulations.workloads.shutdowns import Departures
 
 ANSWER_MS = 60_000  # for a request without a deadline of its own; a stalled stream alone takes half of it
-POLL_MS = 250  # between looks at the progress of a sync
+POLL_MS = 250  # the interval for polling a sync's progress
 SYNC_RECORDS_MAX = 6
 ADOPT_RECORDS_MAX = 8
 ROLLOUT_MS_MAX = 8_000  # until the last node has reloaded a changed hosts file
@@ -96,7 +96,7 @@ class Operators:
             node.later(0, self._follow, node, record)
 
     def _follow(self, node: SimNode, record: Record) -> None:
-        """Ask for the name at its path, unless a user's file is there: the agent would first give that another name."""
+        """Request a name at its path, unless a user's file is there, which the agent would have to rename first."""
         path = node.core.policy.wished_path(record)
         there = node.store.files.get(path) if path is not None else None
         if path is not None and (there is None or not there.users):
@@ -154,7 +154,7 @@ class Operators:
     # --- adopt ---
 
     def _adopt(self, node: SimNode) -> None:
-        """Mount the disk of a machine that is gone, and offer its artifacts, first those that were never delivered."""
+        """Mount a destroyed machine's disk and adopt its artifacts, the unreplicated ones first."""
         if not self.oracle.salvage:
             return
         found = self.oracle.salvage.pop(0)

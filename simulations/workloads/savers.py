@@ -1,8 +1,8 @@
-"""Simulated programs that save weights again and again, for seconds each time: what guesses and differences are for.
+"""Simulated programs that save weights slowly and repeatedly, to exercise speculative uploads and deltas.
 
-They write in place, under a temporary name, or a new file for each step; the same weights a little trained, or others.
-They go back to the header, cut the end off, begin anew, remove what they began, and die with half a file. Meanwhile
-the version before is removed or rots, at either end of a transfer that rests on it.
+They write in place, through a temp file, or to a new file per step, with small or complete changes. They rewrite
+headers, truncate, restart, abandon files and crash mid-write. Meanwhile delta bases are deleted or corrupted at either
+end of a transfer.
 """
 
 from __future__ import annotations
@@ -22,18 +22,18 @@ if TYPE_CHECKING:
 
 PATHS = ("models/best{0}.pth", "training/set{0}.npz", "checkpoints/saver{0}/step-{1}.pt")
 CHUNKS = (30, 40, 50, 70)  # the last is more than `copy_max`
-WRITES = 8  # of one save
+WRITES = 8  # per save
 WRITE_MS = (100, 900)
 PAUSE_MS = (1_000, 6_000)
-CHANGED_BYTES = (1, 1, 6, MINIATURE_BYTES, MINIATURE_BYTES)  # of each chunk: an adapter, all weights, another model
-MISHAP = 0.04  # at each write
-OLDER_MISHAP = 0.1  # at each request for differences
-SCRUBBED_MS = (1_000, 5_000)  # from the rot until it is found
+CHANGED_BYTES = (1, 1, 6, MINIATURE_BYTES, MINIATURE_BYTES)  # per chunk: an adapter, all weights, or another model
+MISHAP = 0.04  # the chance of a failure per write
+OLDER_MISHAP = 0.1  # the chance of losing the base per delta request
+SCRUBBED_MS = (1_000, 5_000)  # from a corruption until it is detected
 
 
 @dataclass(slots=True, eq=False)
 class Saver:
-    """One program. `open` is where it writes now, `written` what it has written there."""
+    """One program. `open` is the path that it is writing, and `written` has the chunks so far."""
 
     node: SimNode
     number: int
@@ -50,7 +50,7 @@ class Saver:
 
 
 class Savers:
-    """Some of the users; they go on while the agent of their machine is down."""
+    """Runs the programs, which continue while their machine's agent is down."""
 
     def __init__(self, clients: Clients) -> None:
         self.clients = clients
@@ -93,7 +93,7 @@ class Savers:
 
     def _go_on(self, saver: Saver) -> None:
         node = saver.node
-        if node.gone or node.store.growing(saver.open) is not saver.written:  # removed, or its machine was set back
+        if node.gone or node.store.growing(saver.open) is not saver.written:  # deleted, or the machine was restored
             self._pause(saver)
         elif self.random.random() < MISHAP or self._is_over():
             self._fail(saver)
@@ -103,7 +103,7 @@ class Savers:
             self._finish(saver)
 
     def _fail(self, saver: Saver) -> None:
-        """It removes what it began, and may try again at once; or it is killed, which closes half a file."""
+        """Abandon a save and maybe retry at once, or crash and leave half a file."""
         node, what = saver.node, self.random.choice(("save_given_up", "save_begun_anew", "save_torn"))
         node.bite(what)
         node.store.remove(saver.open)
@@ -137,10 +137,10 @@ class Savers:
         self.around.chunks[digest] = chunks
         return digest
 
-    # --- the version before ---
+    # --- delta bases ---
 
     def _meddle(self, receiver: SimNode, source: SimNode, older: Digest) -> None:
-        """Differences are under way. Only where the older version has copies enough, and no log rests on this one."""
+        """Sometimes delete or corrupt the base of a transfer, if it has enough copies and no pending WAL entry."""
         if self._is_over() or self.random.random() >= OLDER_MISHAP:
             return
         node, stores = self.random.choice((receiver, source)), self.around.oracle.distinct_stores()
@@ -156,7 +156,7 @@ class Savers:
             node.watching.user_removes(path)
 
     def _rot(self, node: SimNode, digest: Digest) -> None:
-        """For the oracle it is as if a user had changed it: its node cannot know before it reads it again."""
+        """Corrupt a copy. The oracle treats this as a user's change, because the node cannot know before it reads."""
         chunks = self.around.chunks[digest]
         node.bite("older_rotted")
         node.store.rotten[digest] = {at: changed(chunks[at], 1, self.random) for at in range(0, len(chunks), 3)}

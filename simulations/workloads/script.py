@@ -1,4 +1,4 @@
-"""What happens at a stated moment: kills, partitions and full disks that a person (or a scenario) asked for."""
+"""Scripted faults at fixed times: the kills, partitions and full disks that a user or a scenario specifies."""
 
 from __future__ import annotations
 
@@ -12,14 +12,16 @@ from simulations.fakes.environment import Environment
 from simulations.fakes.node import SimNode
 from simulations.reporting.further_failures import count_copies
 
-PARTITION_SECONDS = "10-40"  # longer than any heartbeat, when no time is given
-SECONDS_MAX = 3_600  # an hour of virtual time is minutes of real time for a large fleet
-FULL_SHARE = 0.9999  # of the disk, used by somebody else: not even the node's own artifacts fit
+PARTITION_SECONDS = "10-40"  # the default, which outlasts the heartbeat timeout
+SECONDS_MAX = 3_600  # an hour of virtual time takes minutes in a large cluster
+FULL_SHARE = 0.9999  # so full that not even the node's own artifacts fit
 
 
 @dataclass(frozen=True, slots=True)
 class Action:
-    """One event of a script: `kill` (machine and disk are gone), `part`, `halve`, `fill`; `there` is the other side."""
+    """One scripted fault: `kill` (destroys the disk too), `part`, `halve` or `fill`. `there` is a partition's other
+    side.
+    """
 
     what: str
     at_ms: int
@@ -30,18 +32,18 @@ class Action:
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """What a person asked for: `option` is kill, partition or fill, `text` as it was written."""
+    """A fault from the command line. `option` is kill, partition or fill, and `text` is its argument."""
 
     option: str
     text: str
 
     def actions(self, fleet: Fleet) -> list[Action]:
-        """What it means in this fleet. Raises ValueError with one sentence when it means nothing."""
+        """Resolve the request for a cluster. Raises ValueError if it is invalid."""
         return [{"kill": _kill, "partition": _partition, "fill": _fill}[self.option](self.text, fleet)]
 
 
 def actions_of(requests: tuple[Request, ...], fleet: Fleet) -> list[Action]:
-    """All that was asked for. Raises ValueError with one sentence for what means nothing, or leaves nobody."""
+    """Resolve all requests. Raises ValueError if one is invalid or if they kill every host."""
     actions = [action for request in requests for action in request.actions(fleet)]
     killed = {name for action in actions if action.what == "kill" for name in action.here}
     if killed == set(fleet.hosts):
@@ -88,14 +90,14 @@ def _matching(glob: str, fleet: Fleet, what: str) -> tuple[NodeId, ...]:
 
 
 def _ms(seconds: str, what: str) -> int:
-    """A moment of the run, in milliseconds."""
+    """Parse a time in seconds and return milliseconds."""
     if not seconds.isascii() or not seconds.isdigit() or int(seconds) > SECONDS_MAX:
         raise ValueError(f"{what}: {seconds!r} is no time; write whole seconds from 0 to {SECONDS_MAX}")
     return int(seconds) * 1000
 
 
 class Script:
-    """Performs actions; those with an end are ended even when the run is healed before."""
+    """Executes actions. An action with an end time ends then, even if the run was healed earlier."""
 
     def __init__(self, around: Environment, nodes: dict[NodeId, SimNode], actions: tuple[Action, ...]) -> None:
         self.around = around
@@ -123,7 +125,7 @@ class Script:
         self.around.schedule.after(action.until_ms - action.at_ms, self.around.network.mend, cut)
 
     def _halve(self, action: Action) -> None:
-        """The even against the odd half of the names, which mixes domains and roles."""
+        """Partition the even from the odd nodes, which mixes domains and roles."""
         names = sorted(self.nodes)
         halves = Action("part", action.at_ms, action.until_ms, tuple(names[::2]), tuple(names[1::2]))
         self._part(halves)

@@ -1,7 +1,7 @@
-"""A fleet that has known each other for long: what every node has when time begins.
+"""Starts a cluster in a converged state.
 
-Every node has every member's row, believes everybody alive, and has its sessions along the rings; nothing is left to be
-told. A fleet that meets for the first time tells n rows to n nodes, which for thousands is most of a run.
+Every node has all member rows, sees all peers as alive and has its ring sessions. A cold start would send n rows to n
+nodes, which dominates a run with thousands of nodes.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from simulations.engine.disks import EPOCH_MS
 from simulations.fakes.manifest import MemoryCatalog
 from simulations.fakes.node import SimNode
 
-BEFORE_MS = 3_600_000  # when each node said what it says of itself
+BEFORE_MS = 3_600_000  # the age of the member rows
 
 
 def start_settled(nodes: dict[NodeId, SimNode]) -> None:
-    """Start all nodes, in the first moment, as a fleet that has settled."""
+    """Start all nodes at once in a converged state."""
     everybody = list(nodes.values())
     around = everybody[0].around
     known = MemoryCatalog(around.fleet.cluster, "")
@@ -38,13 +38,13 @@ def start_settled(nodes: dict[NodeId, SimNode]) -> None:
 
 
 def _entry(node: SimNode) -> Belief:
-    """As its first life will be: its chance is drawn here, and its instance from that."""
+    """Draw the seed of a node's first run in advance, and return the SWIM state that the node will have."""
     node.seed = node.random.getrandbits(32) | 1
     return Belief(Standing.ALIVE, first_incarnation(1), draw_instance(Random(node.seed)))
 
 
 def _row(node: SimNode) -> Member:
-    """What the node would say of itself."""
+    """Return the member row that the node would announce."""
     fleet = node.around.fleet
     host = fleet.host(node.name)
     return Member(

@@ -1,9 +1,8 @@
-"""Simulated trainers: programs that save whole checkpoint folders, file by file, and keep the last one only.
+"""Simulated trainers, which save checkpoint directories file by file and keep only the last one.
 
-A folder is its files until its node takes it in, and one file at a path that ends in "/" from then on, as every copy
-is. Trainers know which folders they completed: no other may ever stand under the name of a folder.
-
-Others save outside the root, and a hook puts each checkpoint, mostly as a rotated one: its origin's copy goes, too.
+Once ingested, a directory is modelled as one file whose path ends in "/", as are its replicas. Only a directory that a
+trainer completed may become an artifact. Other trainers save outside the root, and a hook puts each checkpoint, usually
+with rotation, which also deletes the origin's copy.
 """
 
 from __future__ import annotations
@@ -23,12 +22,12 @@ if TYPE_CHECKING:
 
 FILES = ("model", "optimizer", LAST_FILE)
 FILE_MS = (20, 1_500)  # from one file to the next
-STEP_MS = (500, 3_000)  # from one checkpoint to the next, and from a death to the next start
-STEPS = 8  # of a run, which is begun anew then
+STEP_MS = (500, 3_000)  # between checkpoints, and from a crash to the restart
+STEPS = 8  # per training run, which then restarts
 
 
 class Trainers:
-    """Some of the users, each on a machine of its own. `complete` has the folders that were ever whole."""
+    """Runs the trainers. `complete` has the digests of all directories that were ever complete."""
 
     def __init__(self, clients: Clients) -> None:
         self.clients = clients
@@ -48,8 +47,10 @@ class Trainers:
             self.around.schedule.after(self.hooks.randint(*STEP_MS), self._hook, None, f"hook{number}", 0)
 
     def _hook(self, node: SimNode | None, run: str, step: int) -> None:
-        """Put the next checkpoint; on another machine where this one is down. Now and then its user has the same bytes
-        at the path of its name, as a trainer has whose container sees the root under another path."""
+        """Put the next checkpoint, on another machine if this one is down.
+
+        Sometimes the same content is already at the name's path, as when a container mounts the root elsewhere.
+        """
         up = [each for _, each in sorted(self.clients.nodes.items()) if each.up]
         if self.around.schedule.now_ms > self.clients.options.busy_ms:
             return
@@ -65,7 +66,7 @@ class Trainers:
         self.around.schedule.after(self.hooks.randint(*STEP_MS), self._hook, node, run, step)
 
     def _begin(self, node: SimNode, run: str, size: int) -> None:
-        """Among older members, once its node has met them: before, that cannot tell which ones know folders."""
+        """Start a trainer, after its node has learned whether older members lack support for directory artifacts."""
         older = [name for name in self.around.oracle.old_nodes if not self.around.fleet.host(name).excluded]
         if older and node.watching.together:
             self.around.schedule.after(FLEET_MS, self._begin, node, run, size)
@@ -73,13 +74,15 @@ class Trainers:
             self._save(node, run, 0, size, ())
 
     def _save(self, node: SimNode, run: str, step: int, size: int, saved: tuple[Digest, ...]) -> None:
-        """Write the next file of a checkpoint. The program may die before any, and then goes on where it was or begins
-        its run anew; what lies half written there makes room."""
+        """Write a checkpoint's next file. The trainer may crash first, then delete the partial directory and start
+        over.
+        """
         if node.gone or self.around.schedule.now_ms > self.clients.options.busy_ms:
             return
         folder = f"{FOLDERS}{run}/step-{step}/"
         written = [node.store.files.get(folder + name) for name in FILES[: len(saved)]]
-        if self.random.random() < 0.05 or tuple(file and file.digest for file in written) != saved:  # it was set back
+        # the machine was restored
+        if self.random.random() < 0.05 or tuple(file and file.digest for file in written) != saved:
             node.bite("trainer_died")
             again = self.random.choice((step, step, 0))
             self.around.schedule.after(self.random.randint(*STEP_MS), self._save, node, run, again, size, ())
@@ -100,7 +103,7 @@ class Trainers:
         self.around.schedule.after(self.random.randint(*pause), self._save, node, run, step, size, saved)
 
     def _remove(self, node: SimNode, folder: str) -> bool:
-        """Unless that would take the last copy of what was promised."""
+        """Delete a checkpoint directory, unless that would destroy the last copy of an accepted version."""
         paths = [path for path in node.store.files if path.startswith(folder)]
         if not all(self.clients.may_rotate(node, path) for path in paths):
             return False
@@ -109,7 +112,9 @@ class Trainers:
         return True
 
     def judge(self) -> None:
-        """Half a checkpoint never has the name of one; a whole one lies nowhere as a file, and none is left out."""
+        """Check that only complete directories became artifacts, that none is stored as a file, and that none was
+        missed.
+        """
         oracle, known = self.around.oracle, dict[Digest, None]()
         for record in oracle.records.values():
             known[record.digest] = None
@@ -119,6 +124,6 @@ class Trainers:
             for path, file in node.store.below(FOLDERS).items():
                 if is_folder_path(path) != (file.digest in self.complete):
                     oracle.violation(f"{node.name} has a folder as a file, or the reverse: {path}")
-                waits = not node.up or node.store.shared  # for a mate that has claimed it
+                waits = not node.up or node.store.shared  # a shared-root peer may have claimed it
                 if is_folder_path(path) and file.digest not in known and not waits:
                     oracle.violation(f"{node.name} has not taken in {path}")

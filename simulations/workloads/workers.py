@@ -1,7 +1,7 @@
-"""The users of a rehearsal: every node of the fleet adds artifacts, and nobody changes or removes any.
+"""The workload of a what-if run: every node adds artifacts, and none are modified or deleted.
 
-So whatever is missing in the end was lost to what was rehearsed. What is added depends on the seed and the hosts alone:
-the same fleet with another setting is asked to keep the very same artifacts.
+Any loss is therefore caused by the specified faults. The artifacts depend only on the seed and the hosts, so runs with
+other settings are comparable.
 """
 
 from __future__ import annotations
@@ -20,11 +20,12 @@ from simulations.fakes.node import SimNode
 from simulations.fakes.watcher import INLINE_BYTES_MAX
 from simulations.options import Options
 
-FIRST_MS = 2_000  # the agents have found each other
-BETWEEN_MS = (3_000, 7_000)  # of one node: a game, an epoch, a checkpoint
-TO_ALL_MAX = 240  # hosts that add kinds of which every host gets a copy, times hosts: the work grows with both
-TO_ALL_BYTES_MAX = 32 * MIB  # of one such artifact, in a fleet that reaches this bound: each MiB of each copy is a step
-SIZES = (  # share of what is added, and its bytes: games and models, sets of samples, checkpoints
+FIRST_MS = 2_000  # by then the nodes have connected
+BETWEEN_MS = (3_000, 7_000)  # between the artifacts of one node
+TO_ALL_MAX = 240  # limits (hosts that add broadcast kinds) times (all hosts), which determines the work
+# the largest broadcast artifact in a cluster at that limit: each MiB of each copy is a step
+TO_ALL_BYTES_MAX = 32 * MIB
+SIZES = (  # (share, min, max): games and models, sample sets, checkpoints
     (0.6, 1 << 10, MIB),
     (0.3, MIB, 32 * MIB),
     (0.1, 64 * MIB, 512 * MIB),
@@ -32,7 +33,7 @@ SIZES = (  # share of what is added, and its bytes: games and models, sets of sa
 
 
 class Workers:
-    """Draws what each node adds and when, before time begins."""
+    """Schedules all puts before the run starts."""
 
     def __init__(self, around: Environment, nodes: dict[NodeId, SimNode], options: Options, seed: int) -> None:
         self.around = around
@@ -40,7 +41,7 @@ class Workers:
         self.options = options
         self.seed = seed
         self.last_ms = 0
-        self.refused = 0  # nobody accepted it: its maker knows, so it is not lost
+        self.refused = 0  # rejected puts, which are not losses because the writer knows
 
     def schedule(self) -> None:
         kinds = self.around.fleet.kinds
