@@ -7,7 +7,6 @@ from dataclasses import dataclass, field, replace
 from random import Random
 from shlex import quote
 
-from protocol.errors import Code, SporeError
 from protocol.fleet import Fleet
 from simulations import options as o
 from simulations.fakes.buckets import with_bucket
@@ -15,7 +14,7 @@ from simulations.options import FAULT_NAMES, Options
 from simulations.reporting.report import Report, report
 from simulations.reporting.samples import Samples
 from simulations.workloads.fleets import invent_fleet
-from simulations.workloads.script import Action, Request, actions_of
+from simulations.workloads.script import Action, InvalidCaseError, Request, actions_of
 from simulations.world import World
 
 NODES_MIN = 3  # an origin and two stores for its copies
@@ -64,12 +63,6 @@ _OPTIONS: dict[str, Callable[[Random, int | None], Options]] = {
 }
 
 
-class UnknownScenarioError(SporeError, ValueError):
-    """No scenario has this name."""
-
-    code = Code.INVALID_REQUEST
-
-
 @dataclass(frozen=True, slots=True)
 class Case:
     """All inputs of a run. Fields that are None come from the seed or the scenario.
@@ -110,12 +103,12 @@ class Case:
 def run(
     scenario: str = "first-light", nodes: int | None = None, seed: int = 1, fleet: Fleet | None = None, hosts: str = ""
 ) -> Report:
-    """Run one seed. Raises UnknownScenarioError, or ValueError for an unsupported number of nodes."""
+    """Run one seed. Raises InvalidCaseError."""
     return run_case(Case(scenario, seed, nodes, fleet, hosts))
 
 
 def run_case(case: Case) -> Report:
-    """Run one case. Raises like `run`, and ValueError for requests that do not fit the cluster."""
+    """Run one case. Raises InvalidCaseError."""
     return _run(build_case(case), case)
 
 
@@ -146,9 +139,9 @@ def build(scenario: str, nodes: int | None, seed: int, fleet: Fleet | None = Non
 
 def build_case(case: Case, keep_trace: int = 0) -> World:
     if case.scenario not in _OPTIONS:
-        raise UnknownScenarioError(f"there is no scenario {case.scenario!r}; use one of {', '.join(SCENARIOS)}")
+        raise InvalidCaseError(f"there is no scenario {case.scenario!r}; use one of {', '.join(SCENARIOS)}")
     if case.nodes is not None and not NODES_MIN <= case.nodes <= NODES_MAX:
-        raise ValueError(f"{case.nodes} nodes cannot be simulated; use {NODES_MIN} to {NODES_MAX:,}")
+        raise InvalidCaseError(f"{case.nodes} nodes cannot be simulated; use {NODES_MIN} to {NODES_MAX:,}")
     random = Random(f"{case.seed}/{case.scenario}")
     options = _OPTIONS[case.scenario](random, case.nodes)
     fleet = case.fleet or invent_fleet(random, options.nodes, options.shape)
@@ -169,7 +162,7 @@ def _as_asked(options: Options, case: Case, fleet: Fleet) -> Options:
     if case.faults is not None:
         unknown = [name for name in case.faults if name not in FAULT_NAMES]
         if unknown:
-            raise ValueError(f"there is no fault {unknown[0]!r}; use none, or some of {', '.join(FAULT_NAMES)}")
+            raise InvalidCaseError(f"there is no fault {unknown[0]!r}; use none, or some of {', '.join(FAULT_NAMES)}")
         options = o.only(options, case.faults)
     return options
 

@@ -34,8 +34,10 @@ from simulations.workloads.broadcast import Broadcast
 from simulations.workloads.clients import Clients
 from simulations.workloads.faults import Faults
 from simulations.workloads.operators import Operators
+from simulations.workloads.savers import Savers
 from simulations.workloads.script import Script
 from simulations.workloads.settled import start_settled
+from simulations.workloads.trainers import Trainers
 from simulations.workloads.workers import Workers
 
 LOOK_MS = 1_000  # the interval of convergence checks
@@ -78,6 +80,7 @@ class World:
         self._build()
         users = Broadcast if options.broadcast_bytes else Workers if options.rehearsal else Clients
         self.clients: Clients | Workers | Broadcast = users(self.around, self.nodes, options, seed)
+        self.trainers = Trainers(self.clients) if isinstance(self.clients, Clients) else None
         self.faults = Faults(self.around, self.nodes, options, seed)
         self.operators = Operators(self.around, self.nodes, options, seed)
         self.script = Script(self.around, self.nodes, options.script)
@@ -148,6 +151,9 @@ class World:
         self.start()
         self.inspection.start()
         self.clients.schedule()
+        if self.trainers is not None:
+            self.trainers.schedule()
+            Savers(self.trainers.clients).schedule()
         self.faults.schedule()
         self.operators.schedule()
         self.script.schedule()
@@ -161,8 +167,8 @@ class World:
         self.operators.destruction.judge()
         if isinstance(self.clients, Broadcast):
             self.clients.judge()
-        if isinstance(self.clients, Clients):
-            self.clients.trainers.judge()
+        if self.trainers is not None:
+            self.trainers.judge()
         if self.options.storm:
             judge_storm(self.oracle)
         self.inspection.judge()

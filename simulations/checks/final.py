@@ -93,7 +93,16 @@ class Verdict:
             ("requests waiting", core.backlog.waiting()),
         )
         matters = [f"{node.name} still has {count} {what}" for what, count in counts if count]
-        return matters + self.around.shortcuts.left_behind(node)
+        return matters + self._abandoned_uploads(node)
+
+    def _abandoned_uploads(self, node: SimNode) -> list[str]:
+        """Describe the speculative uploads of unfinished files. A finished file's upload may await replication."""
+        left = []
+        for (origin, number), guess in node.store.guesses.items():
+            file = self.nodes[origin].guessing.files.get(number) if self.nodes[origin].up else None
+            if file is None or not file.became:
+                left.append(f"{node.name} still keeps a guess of {guess.name}, which {origin} never finished")
+        return left
 
     def _futile_digests(self) -> set[Digest]:
         """The pending digests that were lost with a root. Their origin keeps offering them, in case the root

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from protocol import messages as m
 from protocol.clock import SCANNED_MAX
 from protocol.effects import Answer, Entry, Inline, Publish, Report
-from protocol.fleet import Fleet, Kind
+from protocol.fleet import Fleet
 from protocol.gossip.members import REPAIR_GRACE_MS
 from protocol.messages import Message
 from protocol.names import OWN_FOLDER
@@ -65,19 +65,15 @@ class Request:
     then: Callable[[Answer], None] | None = None  # checks the answer, and may send the next request
 
 
-class Oracle:
+class Oracle(retention.History):
     """Tracks promises and collects violations."""
 
     def __init__(self, schedule: Schedule, fleet: Fleet) -> None:
-        self.schedule = schedule
-        self.fleet = fleet
-        self.stores: dict[NodeId, StoreDisk] = {}
+        super().__init__(schedule, fleet)
         self.disks: dict[NodeId, LocalDisk] = {}
         self.violations: list[str] = []
         self.promises: dict[tuple[str, Digest], Promise] = {}
         self.records: dict[RecordKey, Record] = {}  # every record that any disk ever had
-        self.by_name: dict[str, dict[RecordKey, Record]] = {}
-        self.siblings: dict[RecordKey, Record] = {}  # conflict copies, by their original key
         self.requests: dict[int, Request] = {}
         self.reports: dict[str, int] = {}
         self.answers: dict[str, int] = {}
@@ -90,25 +86,20 @@ class Oracle:
         self.gone: dict[NodeId, int] = {}  # destroyed machines, with the time
         self.unknown_files: dict[tuple[NodeId, str], None] = {}  # private copies that a restored manifest lacks
         self.delays_ms: Counter[int] = Counter()  # from a record's first commit to its commit at each other node
-        self.first_ms: dict[RecordKey, int] = {}
         self.were_set_back: dict[NodeId, None] = {}  # machines that were restored from an old image
         self.forgotten: dict[NodeId, dict[Digest, None]] = {}  # what those lost, until they announce it again
         self.on_commit: Callable[[NodeId, Batch], None] = lambda node, batch: None
         self.on_sending: Callable[[NodeId, NodeId, Message], None] = lambda node, peer, message: None
-        self.old_nodes: dict[NodeId, None] = {}  # nodes that run the released core
         self.brought: dict[tuple[NodeId, Digest], None] = {}  # by origin: versions that a rejoining node brought back
         self.closed: dict[NodeId, dict[str, None]] = {}  # why a running node must accept no copies for others
         self.salvage: list[list[Record]] = []  # the artifacts on each destroyed machine's disk, until they are adopted
-        self.former: dict[NodeId, list[StoreDisk]] = {}  # the stores that a node had before it was replaced
         self.bucket: dict[RecordKey, Record] = {}  # the versions that are in the bucket now
         self.lost_backups: dict[Digest, int] = {}  # when this content was last deleted from the bucket
         self._salvaged: dict[tuple[int, NodeId], None] = {}  # the stamps and origins of everything in `salvage`
         # when a fault removed this content from a store
         self._destroyed: dict[Digest, list[tuple[int, StoreDisk]]] = {}
-        self._written_on: dict[tuple[int, NodeId], StoreDisk] = {}  # by stamp and origin, which a conflict copy shares
         self._request = 0
         self._promised: dict[Digest, list[tuple[str, Digest]]] = {}  # the keys of `promises`, by digest
-        self._distinct: list[StoreDisk] = []
         self._checked: tuple[NodeId, Rows, int] | None = None  # the sender, rows and time of the last checked message
 
     def join(self, node: NodeId, store: StoreDisk, disk: LocalDisk) -> None:
@@ -195,10 +186,6 @@ class Oracle:
             self.siblings[RecordKey(record.conflict_of, record.hlc, record.origin)] = record
         if known.digest != record.digest:
             self.violation(f"the stamp {record.hlc} of {record.origin} stands for two digests of {record.name}")
-
-    def written_on(self, record: Record) -> StoreDisk:
-        """The store that the origin of a version had when it accepted that version."""
-        return self._written_on.get((record.hlc, record.origin)) or self.stores[record.origin]
 
     def _making_space(self, tombstone: Record) -> None:
         """A node deletes a checkpoint by itself only if its trainer did so, and enough newer ones are durable."""
@@ -306,21 +293,6 @@ class Oracle:
                 f"{node} answered that {request.name} has {request.copies} receipts, and {have} other stores have it"
             )
 
-    def needed(self, record: Record) -> int:
-        kind = self.kind(record.name)
-        policy = self.fleet.min_copies(kind, record.origin) if kind else self.fleet.routing.min_copies
-        pair = len(self.stores) == 2 and not self.fleet.states_min_copies(kind, record.origin)
-        return max(1 if pair else policy, record.copies_asked)
-
-    def kind(self, name: str) -> Kind | None:
-        return self.fleet.kind_of(name)
-
-    def copies(self, record: Record) -> int:
-        """Count the stores, other than the origin's, that have or once had a durable copy."""
-        own = self.stores[record.origin].store
-        former = self.former.get(record.origin, ())
-        return sum(record.digest in s.held_since for s in self._distinct if s.store != own and s not in former)
-
     def in_bucket(self, digest: Digest) -> bool:
         return any(record.digest == digest for record in self.bucket.values())
 
@@ -372,10 +344,6 @@ class Oracle:
     def names_with(self, digest: Digest) -> list[str]:
         """Every name under which these bytes were ever accepted."""
         return [name for name, _ in self._promised.get(digest, ())]
-
-    def distinct_stores(self) -> list[StoreDisk]:
-        """Every store once, in the order in which their first nodes joined."""
-        return self._distinct
 
     # --- actions ---
 

@@ -123,7 +123,7 @@ class Streams:
 
     def guess(self, node: SimNode, peer: NodeId, then: Callable[..., None], *arguments: Any) -> None:
         """Send one speculative chunk and then call `then`."""
-        node.around.shortcuts.sending(node, self.is_busy(node.name))
+        node.around.shortcuts.sending(node.name, self.is_busy(node.name))
         self._guessing[node.name] = self._guessing.get(node.name, 0) + 1
         self._send(node.name, peer, CHUNK_BYTES, self._guessed, node, node.life, then, arguments)
 

@@ -31,7 +31,7 @@ from protocol.events import (
 from protocol.gossip.rumors import pages
 from protocol.messages import Hello, Lacking, Message, RowsMessage
 from protocol.swim.view import NOTHING, Base
-from protocol.values import STORE_BYTES, Batch, Digest, NodeId, OfferItem, Place, RecordKey
+from protocol.values import STORE_BYTES, Batch, Digest, Inline, NodeId, OfferItem, Place, PrivateCopy, RecordKey, Source
 from simulations.engine.disks import EPOCH_MS, LocalDisk, SimFile, StoreDisk
 from simulations.engine.rng import between
 from simulations.engine.schedule import Act
@@ -42,7 +42,7 @@ from simulations.fakes.environment import Environment
 from simulations.fakes.manifest import MemoryCatalog, Tables
 from simulations.fakes.snapshot_sync import SimTables
 from simulations.fakes.speculative import Desk, SimSpeculativeUploader
-from simulations.fakes.watcher import Watching
+from simulations.fakes.watcher import INLINE_BYTES_MAX, Watching
 
 HEARTBEAT_MS = 8_000  # a process that stalls for longer loses its sessions
 SPACE_MS = 2_000  # the interval of disk checks
@@ -121,7 +121,7 @@ class SimNode:
         around, name = self.around, self.name
         blobstore = self.version.blobstore(name, self.store, self.disk, around.fleet.routing_for(name), self.random)
         blobstore.on_trouble = self.bite
-        blobstore.on_full = lambda: around.shortcuts.short_of_space(self)
+        blobstore.on_full = lambda: around.shortcuts.short_of_space(self.name)
         blobstore.seconds = lambda: self.clock_ms() / 1000
         if self.version is TODAY:
             blobstore.on_replace = lambda path, there, record: around.oracle.replacing(name, path, there, record)
@@ -442,7 +442,7 @@ class SimNode:
 
     def _rename(self, effect: f.Publish) -> None:
         self.burn("crash_in_publish")
-        self.around.shortcuts.publishing(self, effect.items)
+        self.around.shortcuts.publishing(self.name, effect.items, self.around.chunks)
         work = self.blobstore.rename(effect.items, self.around.schedule.now_ms)
         for item in work.renamed:
             self.watching.published(item.path)
@@ -528,12 +528,18 @@ class SimNode:
         now = self.around.schedule.now_ms
         space, excess = (self.blobstore.look(), self.blobstore.local_space()), self.blobstore.excess_bytes()
         if excess or not all(space):
-            self.around.shortcuts.short_of_space(self)
+            self.around.shortcuts.short_of_space(self.name)
         if excess or space != self._told_space or now - self._told_space_ms >= SPACE_TOLD_MS:
             if self._told_space is not None and not space[0]:
                 self.bite("cap_reached")
             self._told_space, self._told_space_ms = space, now
             self.handle(DiskChanged(*space, self.store.capacity_bytes, self.store.used_bytes(), excess))
+
+    def spool(self, digest: Digest, size: int) -> Source:
+        """Make the content of a put durable: inline if it is small, else as a private copy."""
+        if size <= INLINE_BYTES_MAX:
+            return Inline(digest)
+        return PrivateCopy(self.blobstore.keep(digest, size, self.around.schedule.now_ms))
 
     def reads(self, digest: Digest) -> bool:
         """Whether this node can serve a digest now. Stale locations are withdrawn."""

@@ -161,7 +161,7 @@ class SimSpeculativeUploader:
     def _answered(self, lane: Lane, due: Unfinished | None, chunk: bytes) -> None:
         """Deliver a request to the receiver, or count a failure."""
         node, peer, streams = self.node, lane.peer, self.node.around.streams
-        node.around.shortcuts.guessing(node, peer)
+        node.around.shortcuts.guessing(node.name, peer.name)
         lane.asking = False
         index = lane.ahead.get(due.number) if due is not None else None
         if due is not None and index is not None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from protocol.errors import Code, Reason
 from protocol.values import NodeId, Record, State
 from simulations.checks.oracle import Oracle
 
@@ -18,7 +19,7 @@ class Loss:
     accepted_seconds: float
     receipts: int
     needed: int
-    why: str
+    why: Reason
 
 
 def losses(oracle: Oracle) -> tuple[Loss, ...]:
@@ -51,27 +52,21 @@ def _loss(oracle: Oracle, record: Record) -> Loss:
     receipts = oracle.copies(record)
     needed = oracle.needed(record)
     accepted_ms = oracle.accepted_at_ms.get(record.key, 0)
-    return Loss(
-        record.name,
-        record.size,
-        record.origin,
-        accepted_ms / 1000,
-        receipts,
-        needed,
-        _why(oracle, record, receipts, needed, accepted_ms),
-    )
+    why = _why(oracle, record, receipts, needed, accepted_ms)
+    return Loss(record.name, record.size, record.origin, accepted_ms / 1000, receipts, needed, why)
 
 
-def _why(oracle: Oracle, record: Record, receipts: int, needed: int, accepted_ms: int) -> str:
+def _why(oracle: Oracle, record: Record, receipts: int, needed: int, accepted_ms: int) -> Reason:
     holders = _holders(oracle, record)
     gone = oracle.gone.get(record.origin)
     if receipts < needed and gone is not None:
         after = (gone - accepted_ms) / 1000
-        return f"{record.origin} was gone {after:.1f} s after accepting it, with {receipts} of {needed} receipts"
+        text = f"{record.origin} was gone {after:.1f} s after accepting it, with {receipts} of {needed} receipts"
+        return Reason(Code.UNDER_REPLICATED, text)
     if receipts < needed:
-        return f"it had {receipts} of {needed} receipts"
-    only = ", all ephemeral" if _all_ephemeral(oracle, holders) else ""
-    return f"it was durable, and all {len(holders)} holders are gone{only}: {', '.join(holders)}"
+        return Reason(Code.UNDER_REPLICATED, f"it had {receipts} of {needed} receipts")
+    code, only = (Code.EPHEMERAL_ONLY, ", all ephemeral") if _all_ephemeral(oracle, holders) else (Code.LOST, "")
+    return Reason(code, f"it was durable, and all {len(holders)} holders are gone{only}: {', '.join(holders)}")
 
 
 def _all_ephemeral(oracle: Oracle, nodes: list[NodeId]) -> bool:

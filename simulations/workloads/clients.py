@@ -10,7 +10,6 @@ from dataclasses import replace
 from hashlib import blake2b
 from random import Random
 
-from protocol.effects import Inline, PrivateCopy, Source
 from protocol.events import Await, Flush, Put, Remove
 from protocol.fleet import MIB, is_reserved
 from protocol.values import ROTATED_MARK, Digest, NodeId, Record, State
@@ -19,10 +18,8 @@ from simulations.checks.retention import is_outgrown
 from simulations.engine.disks import is_users
 from simulations.fakes.environment import Environment
 from simulations.fakes.node import SimNode
-from simulations.fakes.watcher import FOLDERS, INLINE_BYTES_MAX
+from simulations.fakes.watcher import FOLDERS
 from simulations.options import Options
-from simulations.workloads.savers import Savers
-from simulations.workloads.trainers import Trainers
 
 NAMES = 12  # few, so that names get several versions from several nodes
 COPY_BYTES_MAX = 64 * MIB
@@ -48,8 +45,6 @@ class Clients:
         self.put: list[tuple[str, Digest, int]] = []
         self.last_ms = 0
         self._contents = 0
-        self.trainers = Trainers(self)
-        self.savers = Savers(self)
         first = 0 if options.broadcasts else 1  # models are replicated to every node
         self._kinds, self._paths = KINDS[first:], PATHS[first:]
 
@@ -58,8 +53,6 @@ class Clients:
             self.around.schedule.after(self.random.randint(500, self.options.busy_ms), self._operate)
         if self.options.checkpoint_bytes:
             self._fill_fleet()
-        self.trainers.schedule()
-        self.savers.schedule()
 
     def _operate(self) -> None:
         if all(node.gone for node in self.nodes.values()):
@@ -131,7 +124,7 @@ class Clients:
         name, digest, size = self.random.choice(self.put)
         if name.startswith("game/") or self.random.random() < 0.5:
             name = self._name(node)
-        self.around.bites["put_again"] = self.around.bites.get("put_again", 0) + 1
+        node.bite("put_again")
         self._put_bytes(node, name, digest, size)
 
     def _begin_anew(self) -> None:
@@ -176,9 +169,7 @@ class Clients:
         request = self.around.oracle.ask(
             Request(node.name, "put", name, digest, copies, self.around.schedule.now_ms + WAIT_MS_MAX)
         )
-        source: Source = Inline(digest)
-        if size > INLINE_BYTES_MAX:
-            source = PrivateCopy(node.blobstore.keep(digest, size, self.around.schedule.now_ms))
+        source = node.spool(digest, size)
         meta = (("later", 1),) if node.newer else ()  # older versions must preserve unknown metadata
         put = Put(request, name, digest, digest, size, 0o644, source, meta=meta + (ROTATED_MARK,) * rotated)
         node.handle(replace(put, apart=apart, wait_copies=copies, deadline_ms=deadline))
@@ -244,10 +235,10 @@ class Clients:
         if not self.may_destroy(node, path):
             return
         if remove:
-            self.around.bites["user_removed"] = self.around.bites.get("user_removed", 0) + 1
+            node.bite("user_removed")
             node.watching.user_removes(path)
         else:
-            self.around.bites["user_changed"] = self.around.bites.get("user_changed", 0) + 1
+            node.bite("user_changed")
             digest, size = self._content()
             node.watching.user_writes(path, digest, min(size, 1 << 20))
 

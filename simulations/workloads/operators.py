@@ -11,13 +11,12 @@ from dataclasses import replace
 from functools import partial
 from random import Random
 
-from protocol.effects import Answer, Inline, PrivateCopy, Source
+from protocol.effects import Answer, PrivateCopy, Source
 from protocol.events import Adopt, Await, Cancel, FleetChanged, Follow, Sync, Want
 from protocol.values import NO_DIGEST, NodeId, Record, State
 from simulations.checks.oracle import Request
 from simulations.fakes.environment import Environment
 from simulations.fakes.node import SimNode
-from simulations.fakes.watcher import INLINE_BYTES_MAX
 from simulations.options import Options
 from simulations.workloads.destruction import Destruction
 from simulations.workloads.shutdowns import Departures
@@ -162,9 +161,7 @@ class Operators:
             node.later(self.random.randint(0, 500), self._adopt_one, node, record)
 
     def _adopt_one(self, node: SimNode, record: Record) -> None:
-        source: Source = Inline(record.digest)
-        if record.size > INLINE_BYTES_MAX:
-            source = PrivateCopy(node.blobstore.keep(record.digest, record.size, self.around.schedule.now_ms))
+        source = node.spool(record.digest, record.size)
         node.handle(
             Adopt(self._ask(node, "adopt", record, partial(self._adopted, node, record, source)), record, source)
         )

@@ -9,16 +9,13 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from random import Random
-from typing import TYPE_CHECKING
 
 from protocol.chunks import CHUNK_BYTES
 from protocol.fleet import is_reserved
 from protocol.values import Digest
 from simulations.engine.contents import MINIATURE_BYTES, Chunks, changed, digest_of
 from simulations.fakes.node import SimNode
-
-if TYPE_CHECKING:
-    from simulations.workloads.clients import Clients
+from simulations.workloads.clients import Clients
 
 PATHS = ("models/best{0}.pth", "training/set{0}.npz", "checkpoints/saver{0}/step-{1}.pt")
 CHUNKS = (30, 40, 50, 70)  # the last is more than `copy_max`

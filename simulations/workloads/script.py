@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 
+from protocol.errors import Code, SporeError
 from protocol.fleet import Fleet
 from protocol.values import NodeId
 from simulations.engine.links import Cut
@@ -15,6 +16,12 @@ from simulations.reporting.further_failures import count_copies
 PARTITION_SECONDS = "10-40"  # the default, which outlasts the heartbeat timeout
 SECONDS_MAX = 3_600  # an hour of virtual time takes minutes in a large cluster
 FULL_SHARE = 0.9999  # so full that not even the node's own artifacts fit
+
+
+class InvalidCaseError(SporeError, ValueError):
+    """The scenario, size or faults of a run cannot be simulated."""
+
+    code = Code.INVALID_REQUEST
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,24 +45,24 @@ class Request:
     text: str
 
     def actions(self, fleet: Fleet) -> list[Action]:
-        """Resolve the request for a cluster. Raises ValueError if it is invalid."""
+        """Resolve the request for a cluster. Raises InvalidCaseError if it is invalid."""
         return [{"kill": _kill, "partition": _partition, "fill": _fill}[self.option](self.text, fleet)]
 
 
 def actions_of(requests: tuple[Request, ...], fleet: Fleet) -> list[Action]:
-    """Resolve all requests. Raises ValueError if one is invalid or if they kill every host."""
+    """Resolve all requests. Raises InvalidCaseError if one is invalid or if they kill every host."""
     actions = [action for request in requests for action in request.actions(fleet)]
     killed = {name for action in actions if action.what == "kill" for name in action.here}
     if killed == set(fleet.hosts):
         kills = " ".join(f"--kill {request.text}" for request in requests if request.option == "kill")
-        raise ValueError(f"{kills}: this kills every host, and nobody is left who could lose anything; spare one")
+        raise InvalidCaseError(f"{kills}: this kills every host, and nobody is left who could lose anything; spare one")
     return actions
 
 
 def _kill(text: str, fleet: Fleet) -> Action:
     glob, colon, seconds = text.rpartition(":")
     if not colon:
-        raise ValueError(f"--kill {text}: write GLOB:SECONDS, such as 'vast-*:20'")
+        raise InvalidCaseError(f"--kill {text}: write GLOB:SECONDS, such as 'vast-*:20'")
     return Action("kill", _ms(seconds, f"--kill {text}"), here=_matching(glob, fleet, f"--kill {text}"))
 
 
@@ -64,17 +71,17 @@ def _partition(text: str, fleet: Fleet) -> Action:
     sides, colon, times = text.partition(":")
     left, bar, right = sides.partition("|")
     if not bar:
-        raise ValueError(f"{what}: write 'A|B' or 'A|B:FROM-TO', two globs and from when to when in seconds")
+        raise InvalidCaseError(f"{what}: write 'A|B' or 'A|B:FROM-TO', two globs and from when to when in seconds")
     start, dash, end = (times if colon else PARTITION_SECONDS).partition("-")
     if not dash:
-        raise ValueError(f"{what}: write the time as FROM-TO in seconds, such as :10-40")
+        raise InvalidCaseError(f"{what}: write the time as FROM-TO in seconds, such as :10-40")
     here, there = _matching(left, fleet, what), _matching(right, fleet, what)
     both = [name for name in here if name in there]
     if both:
-        raise ValueError(f"{what}: {both[0]} is on both sides; write globs that do not overlap")
+        raise InvalidCaseError(f"{what}: {both[0]} is on both sides; write globs that do not overlap")
     start_ms, end_ms = _ms(start, what), _ms(end, what)
     if end_ms <= start_ms:
-        raise ValueError(f"{what}: it must end after it begins; write FROM-TO, such as :10-40")
+        raise InvalidCaseError(f"{what}: it must end after it begins; write FROM-TO, such as :10-40")
     return Action("part", start_ms, end_ms, here, there)
 
 
@@ -85,14 +92,14 @@ def _fill(text: str, fleet: Fleet) -> Action:
 def _matching(glob: str, fleet: Fleet, what: str) -> tuple[NodeId, ...]:
     names = tuple(name for name in sorted(fleet.hosts) if fnmatchcase(name, glob))
     if not names:
-        raise ValueError(f"{what}: no host matches {glob!r}; the hosts are {', '.join(sorted(fleet.hosts)[:12])}")
+        raise InvalidCaseError(f"{what}: no host matches {glob!r}; the hosts are {', '.join(sorted(fleet.hosts)[:12])}")
     return names
 
 
 def _ms(seconds: str, what: str) -> int:
     """Parse a time in seconds and return milliseconds."""
     if not seconds.isascii() or not seconds.isdigit() or int(seconds) > SECONDS_MAX:
-        raise ValueError(f"{what}: {seconds!r} is no time; write whole seconds from 0 to {SECONDS_MAX}")
+        raise InvalidCaseError(f"{what}: {seconds!r} is no time; write whole seconds from 0 to {SECONDS_MAX}")
     return int(seconds) * 1000
 
 

@@ -8,7 +8,6 @@ with rotation, which also deletes the origin's copy.
 from __future__ import annotations
 
 from random import Random
-from typing import TYPE_CHECKING
 
 from protocol.gossip.capabilities import PATIENCE_MS
 from protocol.names import called, is_folder, is_folder_path
@@ -16,9 +15,7 @@ from protocol.values import Digest, State
 from simulations.engine.disks import folder_digest
 from simulations.fakes.node import SimNode
 from simulations.fakes.watcher import FLEET_MS, FOLDERS, INLINE_BYTES_MAX, LAST_FILE
-
-if TYPE_CHECKING:
-    from simulations.workloads.clients import Clients
+from simulations.workloads.clients import Clients
 
 FILES = ("model", "optimizer", LAST_FILE)
 FILE_MS = (20, 1_500)  # from one file to the next

@@ -9,7 +9,6 @@ from __future__ import annotations
 from hashlib import blake2b
 from random import Random
 
-from protocol.effects import Inline, PrivateCopy, Source
 from protocol.events import Put
 from protocol.fleet import MIB, Kind
 from protocol.values import NodeId
@@ -71,10 +70,7 @@ class Workers:
             self.refused += 1
             return
         request = self.around.oracle.ask(Request(node.name, "put", name, digest, 0, now_ms + 30_000))
-        source: Source = Inline(digest)
-        if size > INLINE_BYTES_MAX:
-            source = PrivateCopy(node.blobstore.keep(digest, size, now_ms))
-        node.handle(Put(request, name, digest, digest, size, 0o644, source))
+        node.handle(Put(request, name, digest, digest, size, 0o644, node.spool(digest, size)))
 
 
 def _size(random: Random) -> int:

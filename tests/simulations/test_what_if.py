@@ -15,6 +15,7 @@ from click.testing import CliRunner, Result
 from node.cli.app import spore
 from node.cli.cmd import simulate as rehearsing
 from node.config import load_fleet
+from protocol.errors import Code
 from protocol.fleet import Bandwidth, Fleet, Host, Routing
 from simulations import SCENARIOS, Case, Report, Request, run, run_case, run_sampled
 from simulations.reporting.remedies import remedies
@@ -151,6 +152,7 @@ def test_what_dies_with_its_holders_is_lost_and_the_report_says_why() -> None:
     for loss in report.losses:
         assert (loss.receipts, loss.needed) == (1, 1)
         assert loss.why == "it was durable, and all 2 holders are gone: a, b"
+        assert loss.why.code is Code.LOST
         assert loss.accepted_seconds < 90
 
 
@@ -161,6 +163,7 @@ def test_what_was_on_its_way_when_its_maker_died_is_lost_and_the_report_says_so(
     undelivered = [loss for loss in report.losses if loss.receipts < loss.needed]
     assert undelivered
     assert all(loss.why.startswith("a was gone ") for loss in undelivered)
+    assert all(loss.why.code is Code.UNDER_REPLICATED for loss in undelivered)
 
 
 def test_the_setting_that_would_have_saved_it_is_found_by_trying() -> None:
