@@ -1,4 +1,4 @@
-"""The same seed gives the same trace: on any run, in any process, whatever the hash seed."""
+"""A seed gives the same trace in every run and process, regardless of the hash seed."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import sys
 
 from simulations import run
 
-# Cheap seeds of every way to run a fleet; each has a dozen kinds of faults, but for the rehearsal.
+# Fast seeds of several scenarios. Each has about a dozen fault types, except the what-if run.
 SEEDS = {
     **{"swarm": (3, 8), "first-light": (6,), "crash": (4,)},
     **{"disk-full": (4,), "rolling-restart": (12,), "rehearsal": (4,)},

@@ -1,4 +1,4 @@
-"""What the simulator looks at inside of nodes: each rule is broken by hand once, and noticed."""
+"""The simulator's invariants of node state: each test breaks one and expects a violation."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ RECORD = Record("npz/a", STAMP, "node-00", b"d" * 32, b"b" * 32, 5)
 
 @pytest.fixture
 def world() -> World:
-    """A few nodes that have known each other for long."""
+    """A small cluster that starts converged."""
     world = World(Options(nodes=5, settled=True), invent_fleet(Random(1), 5), 1)
     world.inspection.start()
     for name in world.nodes:
@@ -34,12 +34,12 @@ def world() -> World:
 
 
 def found(world: World, node: SimNode | None = None) -> list[str]:
-    """What is wrong, without the moment at which it was seen."""
+    """Return the violations without their times."""
     world.inspection.look_at(node or world.nodes["node-00"])
     return [violation.partition(": ")[2] for violation in world.oracle.violations]
 
 
-def test_a_sketch_that_is_not_the_fold_of_the_rows_is_noticed(world: World) -> None:
+def test_a_sketch_that_does_not_match_the_rows_is_reported(world: World) -> None:
     world.nodes["node-00"].disk.catalog.sketch().add(12_345)
     assert found(world) == ["the sketch of node-00 is not that of its 5 committed rows"]
 
@@ -62,7 +62,7 @@ def test_an_incarnation_that_its_owner_never_had_is_noticed(world: World) -> Non
     assert found(world) == ["node-00 believes an incarnation of node-01 that node-01 never raised itself to"]
 
 
-def test_a_stamp_that_stands_for_two_things_is_noticed(world: World) -> None:
+def test_a_reused_stamp_is_reported(world: World) -> None:
     holding = Holding("node-00", b"s" * 16, b"d" * 32, STAMP)
     world.nodes["node-00"].core.ctx.clock.restate(STAMP)
     world.inspection.committed("node-00", Batch(Rows((RECORD,))))
@@ -72,7 +72,7 @@ def test_a_stamp_that_stands_for_two_things_is_noticed(world: World) -> None:
     assert found(world) == [f"node-00 used its stamp {STAMP} for two things"]
 
 
-def test_a_difference_that_is_none_is_noticed(world: World) -> None:
+def test_a_request_for_a_row_that_is_not_missing_is_reported(world: World) -> None:
     has = next(iter(world.nodes["node-00"].disk.catalog.tables.prints))
     world.inspection.sending("node-00", "node-01", Lacking((has, 77)))
     assert found(world) == [
@@ -81,21 +81,21 @@ def test_a_difference_that_is_none_is_noticed(world: World) -> None:
     ]
 
 
-def test_whoever_is_wrong_about_who_is_alive_is_named(world: World) -> None:
+def test_a_node_with_a_wrong_membership_view_is_reported(world: World) -> None:
     living = list(world.nodes.values())
     assert world.inspection.membership(living) == []
     del world.nodes["node-02"].core.members.alive["node-04"]
     assert world.inspection.membership(living) == ["node-02 is wrong about who is alive: node-04"]
 
 
-def test_an_idle_fleet_that_talks_is_noticed(world: World) -> None:
+def test_traffic_in_an_idle_cluster_is_reported(world: World) -> None:
     world.inspection.traffic(5 * 6 * 2_048, 6_000)
     assert found(world) == []
     world.inspection.traffic(5 * 6 * 2_060, 6_000)
     assert found(world) == ["an idle node sends 2060 bytes a second"]
 
 
-def test_runs_ask_for_differences_so_that_the_rule_about_them_says_something() -> None:
+def test_runs_request_missing_rows_so_the_check_is_not_vacuous() -> None:
     world = build("partition", None, 1)
     world.options = replace(world.options, heal_ms_max=200_000)
     world.run()

@@ -1,4 +1,4 @@
-"""The picture of a run: well-formed, labelled with units, readable in light and dark, made by the command it names."""
+"""The plot of a run is valid SVG with units, works on light and dark pages, and names its command."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def test_the_style_serves_light_and_dark_pages() -> None:
         assert look in dark
 
 
-def test_values_lie_where_the_axes_say() -> None:
+def test_values_are_drawn_at_their_axis_positions() -> None:
     svg = ElementTree.fromstring(picture("t", "c", (PANEL,)))
     curve = next(line for line in svg.iter(f"{SVG}polyline") if "line" in line.attrib["class"])
     (x0, y0), (x5, y2), (x10, y4) = points(curve)
@@ -87,7 +87,7 @@ def test_a_logarithmic_axis_has_a_tick_for_each_power_of_ten() -> None:
     assert x10 - x1 == pytest.approx((x1000 - x1) / 3, abs=0.2)
 
 
-def test_a_long_command_is_broken_into_lines_and_its_signs_are_escaped() -> None:
+def test_a_long_command_is_wrapped_and_escaped() -> None:
     command = "spore simulate --partition 'a*|<b>:1-2' " + " ".join(f"--kill 'host-{i}:10'" for i in range(20))
     svg = ElementTree.fromstring(picture("t", command, (PANEL,)))
     lines = [text.text or "" for text in svg.iter(f"{SVG}text") if text.attrib.get("class") == "code"]
@@ -96,7 +96,7 @@ def test_a_long_command_is_broken_into_lines_and_its_signs_are_escaped() -> None
 
 
 @pytest.mark.parametrize(("nodes", "hops"), [(1, 0), (2, 1), (100, 7), (1024, 10)])
-def test_theory_doubles_each_hop_until_all_know(nodes: int, hops: int) -> None:
+def test_the_ideal_curve_doubles_each_hop(nodes: int, hops: int) -> None:
     ideal = theory(nodes, 50.0)
     assert ideal[-1] == (hops * 50.0, 1.0)
     assert [share for _, share in ideal] == sorted(share for _, share in ideal)
@@ -111,14 +111,14 @@ def test_the_command_writes_the_file_and_the_file_names_the_command(tmp_path: Pa
     assert re.search(r"PASSED: of \d+ accepted artifacts none was lost \(3 nodes\)", said)
 
 
-def test_a_file_that_cannot_be_written_is_one_sentence(tmp_path: Path) -> None:
+def test_an_unwritable_file_gives_a_one_line_error(tmp_path: Path) -> None:
     words = ["simulate", "convergence", "--nodes", "3", "--plot", str(tmp_path / "no" / "run.svg")]
     done = CliRunner().invoke(spore, words)
     assert done.exit_code != 0
     assert "cannot be written" in done.stderr
 
 
-def test_the_page_that_shows_a_rehearsal_uses_options_that_exist_and_a_picture_of_one_of_its_commands() -> None:
+def test_the_what_if_guide_uses_real_options_and_a_plot_of_one_of_its_commands() -> None:
     docs = ROOT / "docs"
     page = (docs / "simulation.md").read_text()
     commands = re.findall(r"^\$ (spore simulate .*)$", page, re.MULTILINE)

@@ -1,4 +1,4 @@
-"""Seeds through the simulator: nothing promised is broken while faults strike, and all settles once they are healed."""
+"""Runs seeds through the simulator: no guarantee is broken under faults, and the cluster converges after healing."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from simulations import SCENARIOS, Report, run
 from simulations.scenarios import UnknownScenarioError
 from tests.support.paths import ROOT
 
-SEEDS_MAX = 60  # of a scenario, until each of its faults has struck
-FAULTS = {  # by the scenario that is quick to show them
+SEEDS_MAX = 60  # per scenario, until each of its faults has occurred
+FAULTS = {  # by the scenario that triggers them soonest
     "crash": (
         "accepted_inline",
         "accepted_privatecopy",
@@ -46,8 +46,8 @@ def assert_kept(report: Report) -> None:
 
 
 @pytest.mark.parametrize(("scenario", "seeds"), [("first-light", 5), ("crash", 8), ("disk-full", 4)])
-def test_nothing_promised_is_broken_and_every_fault_really_strikes(scenario: str, seeds: int) -> None:
-    """Runs in which a fault does not strike prove less than they say."""
+def test_no_promise_is_broken_and_every_fault_occurs(scenario: str, seeds: int) -> None:
+    """A run proves nothing about a fault that never occurred in it."""
     missing = set(FAULTS[scenario])
     for seed in range(1, SEEDS_MAX + 1):
         if seed > seeds and not missing:
@@ -69,7 +69,7 @@ def test_many_more_seeds_break_no_promise(scenario: str, first: int, last: int) 
         assert_kept(run(scenario, seed=seed))
 
 
-def test_without_faults_everybody_knows_at_once() -> None:
+def test_without_faults_records_spread_in_logarithmic_hops() -> None:
     report = run("convergence", seed=1)
     assert_kept(report)
     assert report.seconds_to_full <= 60
@@ -77,7 +77,7 @@ def test_without_faults_everybody_knows_at_once() -> None:
     assert report.copies_per_node > 1
 
 
-# A seed finds its bug only as long as the code around it stays: what each of these found is its name.
+# Each id names the bug that the seed found. Changes to the code may stop a seed from reaching that bug.
 @pytest.mark.parametrize(
     ("scenario", "nodes", "seed"),
     [
@@ -148,7 +148,7 @@ def test_a_seed_that_found_a_bug_stays_clean(scenario: str, nodes: int | None, s
     assert_kept(run(scenario, nodes, seed))
 
 
-def test_a_fleet_from_a_hosts_file_can_be_rehearsed() -> None:
+def test_a_cluster_from_a_hosts_file_can_be_simulated() -> None:
     hosts_file = ROOT / "distributed_hosts.yaml"
     report = run("first-light", seed=1, fleet=load_fleet(hosts_file), hosts="distributed_hosts.yaml")
     assert_kept(report)

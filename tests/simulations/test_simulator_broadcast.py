@@ -1,4 +1,4 @@
-"""The scenario `broadcast` at a size that a test can pay for: the agent's own decisions, on simulated uplinks."""
+"""The scenario `broadcast` at a small size: the real core's decisions on simulated uplinks."""
 
 from __future__ import annotations
 
@@ -21,23 +21,23 @@ def broadcast(nodes: int, seed: int, gigabytes: int = 4, deaths: int = 0) -> tup
 
 
 @pytest.mark.parametrize("seed", [1, 2])
-def test_everybody_has_it_in_little_more_than_the_uplinks_allow(seed: int) -> None:
+def test_a_broadcast_takes_little_more_than_the_minimum_time(seed: int) -> None:
     world, figures = broadcast(8, seed)
     assert world.oracle.violations == []
     assert 1.0 <= figures["times_bound"] <= 1.3
     assert figures["wire"] <= 1.02
-    assert figures["source_sent"] <= 1.6  # it also fills gaps once everything is out
+    assert figures["source_sent"] <= 1.6  # the source also fills gaps after sending everything once
 
 
-def test_a_receiver_that_dies_on_the_way_holds_the_others_up_little() -> None:
+def test_a_dying_receiver_barely_delays_the_others() -> None:
     world, figures = broadcast(8, 3, deaths=1)
     assert [node.name for node in world.nodes.values() if node.gone]
     assert world.oracle.violations == []
     assert figures["times_bound"] <= 1.6
 
 
-def test_who_never_gets_it_is_named() -> None:
-    """The judge is no ornament: what a run that broke off left undone, it says."""
+def test_a_node_that_never_gets_the_artifact_is_reported() -> None:
+    """The check must report what an aborted run left undone."""
     world = build_case(Case("broadcast", 1, 6))
     clients = world.clients
     assert isinstance(clients, Broadcast)

@@ -1,4 +1,4 @@
-"""What the oracle excuses when machines are set back to old images, and what it does not."""
+"""Which losses the oracle excuses when machines are restored from old images."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def passing(world: World, ms: int) -> None:
 
 
 def keepers(world: World) -> tuple[SimNode, SimNode]:
-    """A user writes a file; once it is durable they change it, so that two other machines alone have the first."""
+    """Write a file and overwrite it once it is replicated, so that only two other machines have the first version."""
     writer = world.nodes["node-00"]
     writer.watching.user_writes(PATH, OLD, 100)
     passing(world, 5_000)
@@ -47,14 +47,14 @@ def lost(world: World) -> bool:
     return any(f"{NAME} ({OLD.hex()[:12]}) was accepted" in line for line in world.oracle.violations)
 
 
-def test_all_receipts_forgotten_at_once_excuse_who_let_its_own_copy_go(world: World) -> None:
+def test_a_loss_is_excused_if_all_holders_are_restored_at_once(world: World) -> None:
     """Found by `deletes --seed 3939`."""
     for keeper in keepers(world):
         keeper.set_back()
     assert not lost(world)
 
 
-def test_a_machine_that_has_said_so_excuses_nobody(world: World) -> None:
+def test_a_loss_is_not_excused_after_a_restored_node_has_withdrawn_its_copy(world: World) -> None:
     first, second = keepers(world)
     first.set_back()
     first.start()
@@ -64,7 +64,7 @@ def test_a_machine_that_has_said_so_excuses_nobody(world: World) -> None:
     assert lost(world)
 
 
-def test_one_forgotten_copy_excuses_nobody_who_dropped_the_other(world: World) -> None:
+def test_one_restored_holder_does_not_excuse_dropping_the_other_copy(world: World) -> None:
     first, second = keepers(world)
     for path in second.store.paths_of(OLD):
         second.store.remove(path)

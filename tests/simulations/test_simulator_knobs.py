@@ -1,4 +1,4 @@
-"""Every knob of the simulator bites: what each of them breaks is counted, or changes the outcome."""
+"""Every fault and option of the simulator has an effect that is counted or changes the outcome."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def finished(options: Options, seed: int = 1) -> World:
     return world
 
 
-# --- faults that strike now and then ---
+# --- random faults ---
 
 
 @pytest.mark.parametrize(
@@ -63,7 +63,7 @@ def finished(options: Options, seed: int = 1) -> World:
         ("fuse", "crash_between_effects"),
     ],
 )
-def test_a_fault_that_is_drawn_strikes(fault: str, knob: str) -> None:
+def test_an_enabled_fault_occurs(fault: str, knob: str) -> None:
     options = replace(SHORT, faults_per_second=2.0, weights=((fault, 1),), clock_ms_max=60_000)
     assert finished(options).around.bites.get(knob, 0) > 0
     assert knob not in finished(SHORT).around.bites
@@ -82,19 +82,19 @@ def test_a_fault_that_is_drawn_strikes(fault: str, knob: str) -> None:
         ("disk_trouble", 0.3, "reserve_refused"),
     ],
 )
-def test_a_rate_that_is_set_strikes(field: str, value: float, knob: str) -> None:
+def test_a_fault_with_a_rate_occurs(field: str, value: float, knob: str) -> None:
     assert finished(replace(SHORT, **{field: value})).around.bites.get(knob, 0) > 0
     assert knob not in finished(SHORT).around.bites
 
 
-def test_every_fault_that_can_be_drawn_or_set_is_known_by_name() -> None:
+def test_every_fault_has_a_name() -> None:
     assert set(FAULT_NAMES) == {kind for kind, _ in SWARM_WEIGHTS} | {"firewall", *STORE_FAULTS} | set(RATES)
     options = swarm(Random(3), None)
     assert only(options, ()).weights == ()
     assert [getattr(only(options, ()), field) for field in RATES.values()] == [0] * len(RATES)
 
 
-def test_a_storm_takes_every_ephemeral_machine_and_tells_every_second_one() -> None:
+def test_a_storm_destroys_every_ephemeral_machine_and_notifies_half() -> None:
     options = replace(SHORT, nodes=9, shape=Shape(ephemeral_share=1 / 3), storm=True, busy_ms=25_000)
     world = finished(options)
     ephemeral = [name for name in world.nodes if world.fleet.host(name).ephemeral]
@@ -103,14 +103,14 @@ def test_a_storm_takes_every_ephemeral_machine_and_tells_every_second_one() -> N
     assert world.around.bites["notice_given"] == 1
 
 
-def test_an_upgrade_restarts_every_node_and_the_others_bear_what_it_says() -> None:
+def test_an_upgrade_restarts_every_node_and_peers_tolerate_unknown_fields() -> None:
     world = finished(replace(SHORT, upgrade=True, busy_ms=40_000, operations=40))
     assert all(node.newer for node in world.nodes.values())
     assert world.around.bites["upgraded"] == world.around.bites["left"] == len(world.nodes)
     assert world.around.bites["unknown_message"] > 0
     later = [key for key, record in world.oracle.records.items() if record.meta]
     assert later
-    for node in world.verdict.living():  # what a later version adds to a record survives nodes that do not know it
+    for node in world.verdict.living():  # older nodes preserve unknown metadata
         assert all(node.disk.catalog.record(key) in (None, world.oracle.records[key]) for key in later)
 
 
@@ -118,7 +118,7 @@ def test_an_upgrade_restarts_every_node_and_the_others_bear_what_it_says() -> No
 
 
 def started(nodes: int = 4) -> World:
-    """A small world whose nodes have met."""
+    """A small cluster whose nodes are connected."""
     world = world_of(replace(SHORT, nodes=nodes))
     for node in world.nodes.values():
         node.start()
@@ -126,7 +126,7 @@ def started(nodes: int = 4) -> World:
     return world
 
 
-def test_a_stalled_process_does_nothing_and_then_everything_in_its_order() -> None:
+def test_a_stalled_process_queues_its_events_in_order() -> None:
     world = started()
     node = world.nodes["node-00"]
     done: list[int] = []
@@ -139,7 +139,7 @@ def test_a_stalled_process_does_nothing_and_then_everything_in_its_order() -> No
     assert done == [1, 2]
 
 
-def test_a_frozen_clock_stands_still_and_a_stalled_one_goes_on() -> None:
+def test_a_freeze_stops_the_clock_and_a_stall_does_not() -> None:
     world = started()
     frozen, stalled = world.nodes["node-00"], world.nodes["node-01"]
     frozen_ms, stalled_ms = frozen.clock_ms(), stalled.clock_ms()
@@ -150,7 +150,7 @@ def test_a_frozen_clock_stands_still_and_a_stalled_one_goes_on() -> None:
     assert stalled.clock_ms() == stalled_ms + 5_000
 
 
-def test_a_process_that_stands_still_for_long_loses_its_sessions_and_finds_them_again() -> None:
+def test_a_long_stall_breaks_sessions_which_then_reconnect() -> None:
     world = started()
     node, peer = world.nodes["node-00"], world.nodes["node-01"]
     assert node.name in peer.core.members.alive
@@ -171,7 +171,7 @@ def test_a_crash_ends_a_stall() -> None:
     assert not node.stalled
 
 
-def test_a_machine_that_is_set_back_has_the_files_and_rows_of_its_image() -> None:
+def test_a_restored_machine_has_the_files_and_rows_of_its_image() -> None:
     world = started()
     node = world.nodes["node-00"]
     node.watching.user_writes("models/a.pth", b"a" * 32, 100)
@@ -187,8 +187,8 @@ def test_a_machine_that_is_set_back_has_the_files_and_rows_of_its_image() -> Non
     assert {record.digest for record in node.disk.catalog.tables.records.values()} == {b"a" * 32}
 
 
-def test_what_a_page_of_fingerprints_shows_to_be_lacking_is_asked_for_before_it_can_come() -> None:
-    """Found by `swarm --seed 100164`: asked for a little later, some of it had come meanwhile."""
+def test_rows_missing_from_a_fingerprint_page_are_requested_immediately() -> None:
+    """Found by `swarm --seed 100164`: a delayed request asked for rows that had arrived meanwhile."""
     world = started()
     node, said = world.nodes["node-00"], list[Message]()
     world.oracle.on_sending = lambda sender, peer, message: said.append(message)
@@ -196,8 +196,8 @@ def test_what_a_page_of_fingerprints_shows_to_be_lacking_is_asked_for_before_it_
     assert said == [Lacking((7,), backlog=True)]
 
 
-def test_bytes_are_known_by_every_name_under_which_they_were_accepted() -> None:
-    """Found by `swarm --seed 100201`: what came for one name was missed under another, once the first had gone."""
+def test_the_oracle_knows_every_name_of_a_digest() -> None:
+    """Found by `swarm --seed 100201`: content fetched for a since-deleted name was expected under another name."""
     world = started()
     node = world.nodes["node-00"]
     for name in ("model/a", "npz/b"):
@@ -226,7 +226,7 @@ def test_latency_is_drawn_by_domain_and_jitters() -> None:
     assert world.base_ms("x", "y") == links().base_ms("y", "x")
 
 
-def test_equal_latencies_are_equal() -> None:
+def test_a_fixed_latency_applies_to_every_message() -> None:
     assert {links(20).latency_ms(a, b) for a in "abc" for b in "abc"} == {20}
     assert links(20).mean_ms() == 20
 
@@ -242,7 +242,7 @@ def test_a_cut_of_one_way_stops_one_way_only() -> None:
     assert weather.passes("a", "b")
 
 
-def test_across_a_cut_nobody_meets_and_those_outside_of_it_meet_everybody() -> None:
+def test_a_cut_separates_only_its_two_sides() -> None:
     world = started(6)
     names = sorted(world.nodes)
     cut = Cut({names[0]: None}, {names[1]: None})
@@ -257,8 +257,8 @@ def test_across_a_cut_nobody_meets_and_those_outside_of_it_meet_everybody() -> N
     assert network.reachable(names[0], names[1])
 
 
-def test_what_cannot_be_sent_to_a_closed_port_is_fetched_by_who_is_behind_it() -> None:
-    """The session stands, so the offer is taken; the upload is dialled and fails; message 29 says so."""
+def test_a_node_behind_a_closed_port_fetches_instead_of_receiving_uploads() -> None:
+    """The existing session carries the offer, the upload's dial fails, and message 29 reports that."""
     world = started()
     network, behind = world.around.network, world.nodes["node-01"]
     network.weather.walled[behind.name] = None
@@ -279,7 +279,7 @@ def _listening(handle: Callable[[Event], None], said: list[tuple[str, str]]) -> 
     return listen
 
 
-def test_what_a_clogged_link_carries_is_late_and_not_lost() -> None:
+def test_a_clogged_link_delays_messages_without_losing_them() -> None:
     world = started()
     network = world.around.network
     heard: list[int] = []
@@ -309,7 +309,7 @@ def test_all_that_a_node_sends_shares_its_egress_limit() -> None:
 # --- the wire ---
 
 
-def test_a_row_that_came_through_once_is_shared_and_not_decoded_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_row_is_decoded_once_and_then_shared(monkeypatch: pytest.MonkeyPatch) -> None:
     frames = Frames({})
     message = RowsMessage(Rows(holdings=(Holding("a", b"s" * 16, b"d" * 32, 1),)))
     assert frames.through(message) == (wire.encode(message), message)
@@ -318,11 +318,11 @@ def test_a_row_that_came_through_once_is_shared_and_not_decoded_again(monkeypatc
     assert frames.through(again)[1] is again
 
 
-def test_a_receiver_gets_what_was_decoded_where_the_wire_changes_it() -> None:
+def test_a_receiver_gets_the_decoded_message_if_it_differs() -> None:
     assert Frames({}).through(Goodbye("x" * 600))[1] == Goodbye("x" * 499 + "…")
 
 
-def test_a_later_version_says_more_and_is_understood_all_the_same() -> None:
+def test_messages_with_unknown_fields_are_decoded() -> None:
     bites: dict[str, int] = {}
     message = RowsMessage(Rows(holdings=(Holding("a", b"s" * 16, b"d" * 32, 1),)))
     frame, decoded = Frames(bites).through(message, newer=True)
@@ -335,7 +335,7 @@ def test_a_later_version_says_more_and_is_understood_all_the_same() -> None:
 # --- disks ---
 
 
-def test_bytes_of_a_digest_count_once_and_are_found_wherever_they_lie() -> None:
+def test_a_digest_uses_space_once_and_is_found_at_any_path() -> None:
     store = StoreDisk(b"s" * 16, shared=False, capacity_bytes=1_000)
     store.write("a", b"1" * 32, 100, 0)
     store.write("b", b"1" * 32, 100, 0)
@@ -348,7 +348,7 @@ def test_bytes_of_a_digest_count_once_and_are_found_wherever_they_lie() -> None:
     assert (store.used_bytes(), store.paths_of(b"1" * 32), store.holds(b"3" * 32)) == (60, [], True)
 
 
-def test_a_power_cut_takes_back_a_rename_that_was_not_synced() -> None:
+def test_a_power_loss_undoes_an_unsynced_rename() -> None:
     survived = set()
     for seed in range(20):
         store = StoreDisk(b"s" * 16, shared=False, capacity_bytes=1_000)
@@ -379,7 +379,7 @@ def test_shapes_of_fleets() -> None:
     assert all(len({fleet.host(name).own_domain for name in members}) == 1 for members in groups.values())
 
 
-def test_a_script_halves_the_fleet_and_mends_it() -> None:
+def test_a_script_partitions_the_cluster_and_heals_it() -> None:
     world = finished(replace(SHORT, script=(Action("halve", 2_000, 6_000),)))
     assert world.around.bites["partition_cut"] > 0
     assert world.around.network.weather.cuts == []

@@ -1,4 +1,4 @@
-"""Large fleets in virtual time: they begin as settled, and everybody knows everything at once."""
+"""Large clusters start converged, and spread changes in few hops."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from simulations.world import World
 QUIET = Options(nodes=30, operations=0, busy_ms=8_000, settled=True)
 
 
-def test_a_settled_fleet_has_its_sessions_and_nothing_to_tell(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_converged_cluster_has_its_sessions_and_nothing_to_gossip(monkeypatch: pytest.MonkeyPatch) -> None:
     world = World(QUIET, invent_fleet(Random(1), 30), 1)
     told: list[Message] = []
     network = world.around.network
@@ -38,7 +38,7 @@ def test_a_settled_fleet_has_its_sessions_and_nothing_to_tell(monkeypatch: pytes
         assert set(members.sessions) >= set(members.swim.kept())
 
 
-def test_a_node_of_a_settled_fleet_that_dies_is_known_to_be_dead_everywhere() -> None:
+def test_every_node_of_a_converged_cluster_detects_a_failure() -> None:
     world = World(replace(QUIET, busy_ms=40_000), invent_fleet(Random(1), 30), 1)
     victim = world.nodes["node-07"]
     world.schedule.after(2_000, victim.vanish)
@@ -55,4 +55,4 @@ def test_a_thousand_nodes_agree() -> None:
     assert report.coverage == 1.0
     assert report.accepted >= 10
     assert report.seconds_to_full <= 60
-    assert report.hops <= 2 * log2(1_000) + 1  # of any record to any node; see docs/performance.md for the usual
+    assert report.hops <= 2 * log2(1_000) + 1  # the worst case over all records and nodes

@@ -1,4 +1,4 @@
-"""Origins that give up their own copies, in a fleet with faults and under the oracle's eyes."""
+"""Origins evict their own copies of rotated puts, under faults and checked by the oracle."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from simulations.scenarios import Case, build_case, run_case
 CASE = Case("checkpoints", seed=1, nodes=4, operations=10)
 
 
-def test_origins_give_up_rotated_puts_and_nothing_is_lost() -> None:
+def test_origins_evict_rotated_puts_and_nothing_is_lost() -> None:
     world = build_case(CASE)
     world.run()
     oracle = world.around.oracle
@@ -21,7 +21,7 @@ def test_origins_give_up_rotated_puts_and_nothing_is_lost() -> None:
     assert any(not oracle.stores[each.origin].holds(each.digest) and oracle.elsewhere(each.digest) for each in rotated)
 
 
-def test_the_oracle_notices_when_origin_and_holders_give_up_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_oracle_reports_when_origin_and_holders_evict_together(monkeypatch: pytest.MonkeyPatch) -> None:
     def consider(self: Eviction, record: Record, _: object) -> None:
         if ROTATED_MARK in record.meta and self.ctx.holds(record.digest) and self.series.is_outgrown(record):
             self._candidates[record.digest] = Candidate(record, False, 1)

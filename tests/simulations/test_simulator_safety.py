@@ -1,4 +1,4 @@
-"""The scenario `safety`: it hands the core every event that exists, and its commands and faults really take effect."""
+"""The scenario `safety` sends the core every event type, and its commands and faults take effect."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def test_every_command_succeeds_in_some_seed(worlds: list[World]) -> None:
     assert {"get:ok", "follow:ok", "safe:ok", "adopt:ok", "drain:ok", "undrain:ok"} - answers == set()
 
 
-def test_every_fault_strikes_in_some_seed(worlds: list[World]) -> None:
+def test_every_fault_occurs_in_some_seed(worlds: list[World]) -> None:
     struck = {fault for world in worlds for fault in world.around.bites}
     faults = {"machine_replaced", "backed_up", "backup_lost", "hosts_file_edited", "notice_withdrawn", "synced"}
     assert faults - struck == set()
@@ -53,7 +53,7 @@ def test_every_rule_of_deletion_deletes_something(worlds: list[World]) -> None:
     assert {"deleted", "expired", "superseded", "copy_given_up", "made_room"} - reported == set()
 
 
-def test_a_cloned_disk_with_room_does_not_count_while_its_twin_is_full() -> None:
+def test_a_cloned_disk_with_space_does_not_count_while_its_twin_is_full() -> None:
     world = build("safety", None, 100601)
     world.run()
     assert world.around.bites["cloned_disk"] > 0

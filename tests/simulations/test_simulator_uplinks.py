@@ -1,4 +1,4 @@
-"""Simulated uplinks keep budgets as the agent does, and an account outside them would see it if they did not."""
+"""Simulated uplinks obey rate limits as the agent does, and an independent counter checks that."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ FLEET = Fleet(
 
 
 class Account:
-    """What the oracle is asked for here."""
+    """A stub of the oracle that collects violations."""
 
     def __init__(self) -> None:
         self.violations: list[str] = []
@@ -32,7 +32,7 @@ class Account:
 
 
 def run(sends: list[tuple[str, int]], until_ms: int) -> tuple[dict[str, int], list[str]]:
-    """Send these from node a at once; when each had left, and what the account found."""
+    """Start these sends on node a together. Return their finish times and the violations."""
     schedule, account = Schedule(), Account()
     uplinks = Uplinks(schedule, FLEET, account)  # type: ignore[arg-type]  # one method of the oracle
     left: dict[str, int] = {}
@@ -42,24 +42,24 @@ def run(sends: list[tuple[str, int]], until_ms: int) -> tuple[dict[str, int], li
     return left, account.violations
 
 
-def test_bytes_leave_at_the_rate_of_the_budget() -> None:
+def test_bytes_are_sent_at_the_rate_limit() -> None:
     left, found = run([("c", 100 * MB)], 10_000)
     assert 3_700 <= left["c"] <= 4_200
     assert found == []
 
 
-def test_transfers_of_other_priorities_end_by_their_weights_and_all_end() -> None:
+def test_transfers_share_bandwidth_by_priority_and_all_finish() -> None:
     left, found = run([(peer, 20 * MB) for peer in PEERS], 20_000)
     assert list(left) == ["e", "d", "c", "b"]
     assert left["e"] < 20 * MB / (25 * MB) * 1_000 * 43 / 36 * 1.3
-    assert left["b"] <= 3_700  # all of it at the rate of the budget
+    assert left["b"] <= 3_700  # everything at the rate limit
     assert (found, tuple(PEERS.values())) == ([], tuple(WEIGHTS))
 
 
-def test_more_than_a_budget_in_five_seconds_is_a_violation(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_exceeding_the_rate_limit_over_five_seconds_is_a_violation(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Egress, "_affords", lambda self, flow, now: True)
     monkeypatch.setattr(Egress, "_held", lambda self, rank, now: False)
     _, found = run([(peer, 100 * MB) for peer in PEERS], 10_000)
     assert found
     assert "a sent" in found[0]
-    assert hasattr(Oracle, "violation")  # what the account stands for
+    assert hasattr(Oracle, "violation")  # the method that the stub replaces

@@ -1,4 +1,4 @@
-"""Guesses and differences in the simulator: they save what they save in agents, and all that can befall them does."""
+"""Simulated speculative uploads and deltas save as much as in agents, and all their failure modes occur."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from simulations.options import Options
 from simulations.workloads.fleets import ROUTING
 from simulations.world import World
 
-SEEDS_MAX = 100  # the rarest of these strikes in one seed of six
+SEEDS_MAX = 100  # the rarest of these occurs in one seed of six
 MISHAPS = {
     *("guess_used", "guess_partly_wrong", "guess_withdrawn", "guess_refused", "guess_expired", "guess_cut_off"),
     *("guess_gave_way", "spare_room_given_up", "save_given_up", "save_begun_anew", "save_torn"),
@@ -28,7 +28,7 @@ TRAINED = tuple(changed(chunk, 1, Random(chunk)) for chunk in WEIGHTS)
 
 
 @pytest.mark.parametrize(("scenario", "wanted"), [("weights", MISHAPS), ("swarm", {"guess_used", "difference_used"})])
-def test_nothing_promised_is_broken_and_every_mishap_really_happens(scenario: str, wanted: set[str]) -> None:
+def test_no_promise_is_broken_and_every_failure_mode_occurs(scenario: str, wanted: set[str]) -> None:
     missing = set(wanted)
     for seed in range(1, SEEDS_MAX + 1):
         report = run(scenario, seed=seed)
@@ -41,10 +41,10 @@ def test_nothing_promised_is_broken_and_every_mishap_really_happens(scenario: st
 
 @pytest.fixture
 def world() -> World:
-    """Seven nodes that have met, and nothing else happens."""
+    """Seven connected, idle nodes."""
     hosts = {name: Host(name, f"10.0.0.{index}:7946", name) for index, name in enumerate("abcdefg", 1)}
     made = World(Options(nodes=len(hosts)), Fleet("simulated", ROUTING, hosts=hosts), 1)
-    made.around.folders = True  # so each says that it is recent, also to those without a session
+    made.around.folders = True  # makes every node declare its capabilities
     made.start()
     wait(made, 5_000)
     return made
@@ -85,7 +85,7 @@ def holders(world: World, digest: Digest) -> set[str]:
     return {name for name, node in world.nodes.items() if name != "a" and node.store.holds(digest)}
 
 
-def test_at_the_close_only_the_header_travels_to_those_who_got_the_guess(world: World) -> None:
+def test_after_a_speculative_upload_only_the_header_is_sent_at_close(world: World) -> None:
     grow(world, WEIGHTS)
     ahead = guessed(world)
     digest = close(world, (TRAINED[0], *WEIGHTS[1:]))
@@ -94,7 +94,7 @@ def test_at_the_close_only_the_header_travels_to_those_who_got_the_guess(world: 
     assert guessed(world) == set()
 
 
-def test_the_guesses_of_a_file_that_was_removed_go_at_the_word_of_their_origin(world: World) -> None:
+def test_the_origin_withdraws_the_speculative_uploads_of_a_deleted_file(world: World) -> None:
     grow(world, WEIGHTS)
     world.nodes["a"].store.remove(PATH)
     assert len(world.verdict.open_matters()) == 2
@@ -102,7 +102,7 @@ def test_the_guesses_of_a_file_that_was_removed_go_at_the_word_of_their_origin(w
     assert guessed(world) == set()
 
 
-def test_the_guesses_of_an_origin_that_died_go_when_their_lease_ends(world: World) -> None:
+def test_the_speculative_uploads_of_a_dead_origin_expire(world: World) -> None:
     grow(world, WEIGHTS)
     world.nodes["a"].vanish()
     wait(world, int(LEASE_SECONDS * 1000) - 10_000)
@@ -112,7 +112,7 @@ def test_the_guesses_of_an_origin_that_died_go_when_their_lease_ends(world: Worl
 
 
 def saved_twice(world: World) -> set[str]:
-    """Up to the second close; only the first save is sent ahead. Those who hold that."""
+    """Save twice, of which only the first is uploaded speculatively. Return the first version's holders."""
     grow(world, WEIGHTS)
     first = close(world, WEIGHTS)
     chunks_sent_until_safe(world)
@@ -121,14 +121,14 @@ def saved_twice(world: World) -> set[str]:
     return holders(world, first)
 
 
-def test_weights_that_were_trained_a_little_go_where_those_before_lie_and_cost_a_little(world: World) -> None:
+def test_slightly_changed_weights_are_sent_as_deltas_to_the_previous_holders(world: World) -> None:
     before = saved_twice(world)
     digest = close(world, TRAINED)
     assert chunks_sent_until_safe(world) < 0.1 * CHUNKS * len(before)
     assert holders(world, digest) == before
 
 
-def test_chunks_that_a_rotten_older_version_made_wrong_come_whole_and_nobody_is_blamed(world: World) -> None:
+def test_a_corrupt_delta_base_causes_whole_chunks_to_be_sent_without_a_penalty(world: World) -> None:
     for name in saved_twice(world):
         world.nodes[name].store.rotten[digest_of(WEIGHTS)] = {7: TRAINED[8]}
     digest = close(world, TRAINED)

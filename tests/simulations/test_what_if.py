@@ -1,4 +1,4 @@
-"""Rehearsing one's own fleet: what is asked for happens, what was lost is explained, and what would have saved it."""
+"""What-if runs inject the requested faults, explain each loss, and find settings that would have prevented it."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ SWARM_SEEDS, CHUNK = 150, 5
 
 
 def fleet_of(*names: str, **routing: Any) -> Fleet:
-    """Persistent hosts in one domain each, which find each other within seconds."""
+    """Persistent hosts, each in its own domain, which connect within seconds."""
     hosts = {name: Host(name, f"10.0.0.{index}:7946", domain=f"domain-{index}") for index, name in enumerate(names, 1)}
     sooner: dict[str, Any] = {"auto_sync_interval_seconds": 10.0, "gossip_interval_seconds": 5.0}
     return Fleet("rehearsed", Routing(**sooner | routing), hosts=hosts)
@@ -53,7 +53,7 @@ def test_a_swarm_of_seeds_breaks_no_promise(first: int) -> None:
         assert report.coverage == 1.0
 
 
-def test_a_node_that_leaves_may_name_what_was_set_apart_by_its_new_name() -> None:
+def test_a_leaving_node_may_list_a_conflict_copy_under_its_new_name() -> None:
     """The first name was deleted just before."""
     assert run("swarm", seed=700186).violations == ()
 
@@ -61,7 +61,7 @@ def test_a_node_that_leaves_may_name_what_was_set_apart_by_its_new_name() -> Non
 @pytest.mark.parametrize(
     "scenario", ["partition", "spot-storm", "nfs-fleet", "deletes", "rolling-restart", "flaky-wan"]
 )
-def test_a_scenario_breaks_no_promise_and_is_what_it_says(scenario: str) -> None:
+def test_a_scenario_breaks_no_promise_and_has_its_faults(scenario: str) -> None:
     knobs = {
         "partition": "partition_cut",
         "spot-storm": "vanished",
@@ -80,7 +80,7 @@ def test_a_scenario_breaks_no_promise_and_is_what_it_says(scenario: str) -> None
     assert knobs[scenario] in struck
 
 
-def test_every_scenario_is_described_in_a_sentence_and_can_be_run_by_name() -> None:
+def test_every_scenario_has_a_description_and_can_be_run_by_name() -> None:
     for scenario, message in SCENARIOS.items():
         assert len(message.split()) > 5
         assert build_case(Case(scenario)).options.nodes >= 3
@@ -92,7 +92,7 @@ def test_an_nfs_fleet_has_groups_and_a_spot_storm_has_ephemeral_hosts() -> None:
     assert sum(host.ephemeral for host in hosts) == 3
 
 
-def test_looking_at_a_run_does_not_change_it() -> None:
+def test_sampling_a_run_does_not_change_it() -> None:
     case = Case("swarm", seed=4)
     sampled, samples = run_sampled(case)
     assert sampled.trace_hash == run_case(case).trace_hash
@@ -100,7 +100,7 @@ def test_looking_at_a_run_does_not_change_it() -> None:
     assert samples.rows[-1].copies_mean >= 1
 
 
-# --- what is asked for ---
+# --- requested faults ---
 
 
 @pytest.mark.parametrize(
@@ -120,14 +120,14 @@ def test_looking_at_a_run_does_not_change_it() -> None:
         (Request("kill", "*:10"), "this kills every host"),
     ],
 )
-def test_what_cannot_be_asked_is_refused_in_one_sentence(request_: Request, says: str) -> None:
+def test_an_invalid_request_is_rejected_with_a_one_line_error(request_: Request, says: str) -> None:
     with pytest.raises(ValueError, match=r"^--") as refused:
         run_case(rehearsal(fleet_of("a", "b", "c"), request_))
     assert says in str(refused.value)
     assert request_.text in str(refused.value)
 
 
-def test_a_rehearsal_without_faults_loses_nothing() -> None:
+def test_a_what_if_run_without_faults_loses_nothing() -> None:
     report = run_case(rehearsal(fleet_of("a", "b", "c")))
     assert (report.lost, report.losses, report.violations, report.at_risk) == (0, (), (), 0)
     assert report.passed
@@ -141,10 +141,10 @@ def test_killed_hosts_are_gone_and_the_others_make_new_copies() -> None:
     assert [name for name in world.nodes if not world.nodes[name].up] == ["d"]
     assert world.oracle.gone == {"d": 30_000}
     assert world.oracle.violations == []
-    assert run_case(case).lost == 0  # all was durable by then
+    assert run_case(case).lost == 0  # everything was replicated by then
 
 
-def test_what_dies_with_its_holders_is_lost_and_the_report_says_why() -> None:
+def test_an_artifact_whose_holders_all_die_is_reported_as_lost() -> None:
     case = rehearsal(fleet_of("a", "b", "c", "d", min_copies=1), Request("kill", "[ab]:90"))
     report = run_case(case)
     assert report.lost == len(report.losses) > 0
@@ -156,7 +156,7 @@ def test_what_dies_with_its_holders_is_lost_and_the_report_says_why() -> None:
         assert loss.accepted_seconds < 90
 
 
-def test_what_was_on_its_way_when_its_maker_died_is_lost_and_the_report_says_so() -> None:
+def test_an_artifact_whose_origin_dies_before_replication_is_reported_as_lost() -> None:
     slow = fleet_of("a", "b", "c", "d")
     hosts = {name: replace(host, bandwidth_limit=Bandwidth.megabytes(1)) for name, host in slow.hosts.items()}
     report = run_case(rehearsal(replace(slow, hosts=hosts), Request("kill", "a:25")))
@@ -166,7 +166,7 @@ def test_what_was_on_its_way_when_its_maker_died_is_lost_and_the_report_says_so(
     assert all(loss.why.code is Code.UNDER_REPLICATED for loss in undelivered)
 
 
-def test_the_setting_that_would_have_saved_it_is_found_by_trying() -> None:
+def test_a_setting_that_prevents_the_loss_is_found() -> None:
     case = rehearsal(fleet_of("a", "b", "c", "d", min_copies=1), Request("kill", "[ab]:90"))
     found = remedies(case, run_case(case))
     assert found[0].lost == 0
@@ -174,7 +174,7 @@ def test_the_setting_that_would_have_saved_it_is_found_by_trying() -> None:
     assert remedies(case, replace(run_case(case), lost=0)) == ()
 
 
-def test_who_watches_a_run_hears_from_the_start_how_far_it_is_and_changes_nothing() -> None:
+def test_progress_is_reported_from_the_start_and_does_not_change_the_run() -> None:
     case, heard = rehearsal(fleet_of("a", "b", "c"), Request("kill", "a:20")), list[tuple[float, float]]()
     watched = run_case(replace(case, watch=lambda at, busy: heard.append((at, busy))))
     assert watched == run_case(case)
@@ -182,13 +182,13 @@ def test_who_watches_a_run_hears_from_the_start_how_far_it_is_and_changes_nothin
     assert max(later[0] - earlier[0] for earlier, later in pairwise(heard)) <= 0.25
 
 
-def test_a_full_host_refuses_its_own_and_the_others_find_room_elsewhere() -> None:
+def test_a_full_host_rejects_its_own_puts_and_replicas_go_elsewhere() -> None:
     report = run_case(rehearsal(fleet_of("a", "b", "c", "d"), Request("fill", "b")))
     assert report.refused > 0
     assert (report.lost, report.violations, report.at_risk) == (0, (), 0)
 
 
-def test_a_partition_of_two_hosts_is_healed_and_everybody_agrees() -> None:
+def test_the_cluster_converges_after_a_partition_of_two_hosts() -> None:
     case = rehearsal(fleet_of("a", "b", "c", "d"), Request("partition", "a|b:5-25"))
     report = run_case(case)
     assert dict(report.bites)["partition_cut"] > 0
@@ -204,7 +204,7 @@ def test_a_shared_root_outlives_its_machines() -> None:
     assert not world.nodes["b"].store.gone
 
 
-def test_the_same_artifacts_are_asked_of_the_same_fleet_with_another_setting() -> None:
+def test_the_workload_does_not_depend_on_the_settings() -> None:
     names = []
     for copies in (1, 2):
         world = build_case(rehearsal(fleet_of("a", "b", "c", min_copies=copies)))
@@ -213,7 +213,7 @@ def test_the_same_artifacts_are_asked_of_the_same_fleet_with_another_setting() -
     assert names[0] == names[1]
 
 
-# --- the command that does it again ---
+# --- reproducing a run ---
 
 
 def test_a_report_names_every_choice_that_made_the_run() -> None:
@@ -228,7 +228,7 @@ def test_a_report_names_every_choice_that_made_the_run() -> None:
     assert Case("crash", nodes=4, faults=()).command == "spore simulate crash --nodes 4 --faults none --seed 1"
 
 
-def test_fewer_faults_operations_and_seconds_are_what_was_asked_for() -> None:
+def test_faults_operations_and_seconds_can_be_overridden() -> None:
     options = build_case(Case("swarm", seed=2, faults=("fuse", "loss"), operations=3, seconds=11)).options
     assert {kind for kind, _ in options.weights} <= {"fuse"}
     assert (options.operations, options.busy_ms, options.stream_breaks, options.disk_trouble) == (3, 11_000, 0, 0)
@@ -251,14 +251,14 @@ def good() -> Report:
 
 
 def failing(case: Case) -> Report:
-    """Stands for a bug: every run with a kill in it and more than four nodes breaks a rule."""
+    """A fake bug: every run with a kill and more than four nodes has a violation."""
     options = build_case(case).options
     broken = options.nodes > 4 and any(kind == "kill" for kind, _ in options.weights)
     lines = (f"at {case.seed} ms: node-{options.nodes:02d} broke a rule",) if broken else ()
     return replace(good(), violations=lines, reproduce=case.command)
 
 
-def test_a_failing_case_is_shrunk_to_what_it_takes() -> None:
+def test_a_failing_case_is_shrunk_to_its_minimum() -> None:
     case = Case("crash", seed=3, nodes=12)
     small, report = shrink(case, failing(case), failing)
     assert small.nodes == 5
@@ -278,7 +278,7 @@ def test_a_smaller_case_that_breaks_another_rule_is_not_taken() -> None:
     assert shrink(case, found, other) == (case, found)
 
 
-def test_rules_are_sentences_without_times_names_and_numbers() -> None:
+def test_rules_are_violations_without_times_names_and_numbers() -> None:
     report = replace(good(), violations=("at 10 ms: node-01 told 3 lies",))
     assert rules(report) == rules(replace(report, violations=("at 99 ms: node-02 told 4 lies",)))
 
@@ -286,7 +286,7 @@ def test_rules_are_sentences_without_times_names_and_numbers() -> None:
 # --- the command line ---
 
 
-def test_people_read_what_was_lost_and_what_would_have_saved_it() -> None:
+def test_the_text_output_lists_losses_and_remedies() -> None:
     result = simulate("--hosts", str(HOSTS), "--kill", "[hv]*:20", "--kill", "nebius*:21", "--operations", "3")
     assert result.exit_code == 1
     assert "lost artifact" in result.stdout
@@ -296,7 +296,7 @@ def test_people_read_what_was_lost_and_what_would_have_saved_it() -> None:
     assert f"--hosts {HOSTS} --kill '[hv]*:20' --kill 'nebius*:21' --operations 3 --seed 1" in result.stdout
 
 
-def test_programs_read_the_same_as_json(tmp_path: Path) -> None:
+def test_the_json_output_lists_losses_and_remedies(tmp_path: Path) -> None:
     hosts = tmp_path / "hosts.yaml"
     there = ", ".join(f"{name}: {{address: 10.0.0.{at}, domain: {name}}}" for at, name in enumerate("abcd", 1))
     hosts.write_text(f"{{cluster: small, hosts: {{{there}}}}}")
@@ -311,7 +311,7 @@ def test_programs_read_the_same_as_json(tmp_path: Path) -> None:
     assert facts["shrunk"] is None
 
 
-def test_losses_are_printed_before_anything_else_is_tried_and_that_ends_in_time(tmp_path: Path) -> None:
+def test_losses_are_printed_before_the_time_limited_search_for_remedies(tmp_path: Path) -> None:
     hosts = tmp_path / "hosts.yaml"
     there = ", ".join(f"{name}: {{address: 10.0.0.{at}, domain: {name}}}" for at, name in enumerate("abcd", 1))
     hosts.write_text(f"{{cluster: small, hosts: {{{there}}}}}")
@@ -323,7 +323,7 @@ def test_losses_are_printed_before_anything_else_is_tried_and_that_ends_in_time(
     assert result.stdout.splitlines()[-1].startswith("FAILED: of ")
 
 
-def test_a_rehearsal_that_passes_is_exit_0() -> None:
+def test_a_passing_what_if_run_exits_with_0() -> None:
     result = simulate("--hosts", str(HOSTS), "--fill", "vultr-sp-1")
     assert result.exit_code == 0
     assert result.stdout.splitlines()[-1].startswith("PASSED: of ")
@@ -343,4 +343,4 @@ def test_the_example_fleet_survives_its_ephemeral_hosts() -> None:
         Case("rehearsal", fleet=load_fleet(HOSTS), requests=(Request("kill", "vast-*:40"), Request("kill", "run*:40")))
     )
     assert report.violations == ()
-    assert all(loss.receipts < loss.needed for loss in report.losses)  # what was durable is safe
+    assert all(loss.receipts < loss.needed for loss in report.losses)  # no replicated artifact is lost

@@ -1,4 +1,4 @@
-"""Acceptance: bytes are safe before anybody hears of them, and what was hashed is what is kept."""
+"""Ingestion makes content durable before it is announced, and keeps exactly the bytes that it hashed."""
 
 from __future__ import annotations
 
@@ -32,14 +32,14 @@ PATH = "games/1.db"
 
 
 class PlainFiles(FileLayer):
-    """A file system that shares no extents, so that tests read the same on every machine."""
+    """A file system without reflinks, so that tests behave the same on every machine."""
 
     def reflink(self, source_fd: int, target_fd: int) -> None:
         raise OSError(errno.EOPNOTSUPP, "no reflink here")
 
 
 class CloningFiles(FileLayer):
-    """A file system that shares extents, imitated by a copy."""
+    """A file system with reflinks, simulated by copying."""
 
     def reflink(self, source_fd: int, target_fd: int) -> None:
         os.pwrite(target_fd, os.pread(source_fd, os.fstat(source_fd).st_size, 0), 0)
@@ -60,7 +60,7 @@ def test_up_to_64_kib_the_bytes_go_into_the_log(tmp_path: Path, size: int) -> No
     assert (accepted.place.path, accepted.place.private) == (PATH, False)
 
 
-def test_above_it_a_private_copy_is_kept_that_nobody_else_writes(tmp_path: Path) -> None:
+def test_a_larger_file_gets_a_private_copy(tmp_path: Path) -> None:
     bench = Bench(tmp_path, PlainFiles())
     path = bench.write(PATH, BIG)
     accepted = bench.blobstore.accept_file(PATH)
@@ -91,7 +91,7 @@ def test_beyond_the_limit_of_copies_the_users_file_is_referenced(tmp_path: Path)
     blob.close()
 
 
-def test_where_extents_can_be_shared_any_size_is_kept(tmp_path: Path) -> None:
+def test_with_reflinks_a_file_of_any_size_gets_a_private_copy(tmp_path: Path) -> None:
     bench = Bench(tmp_path, CloningFiles(), copy_max_bytes=0)
     bench.write(PATH, BIG)
     accepted = bench.blobstore.accept_file(PATH)
@@ -115,21 +115,21 @@ def test_the_same_bytes_accepted_twice_are_kept_once(tmp_path: Path) -> None:
     bench.write("b", BIG)
     first, second = bench.blobstore.accept_file("a"), bench.blobstore.accept_file("b")
     assert first.source == second.source
-    assert Bench(tmp_path).blobstore.accept_bytes(BIG).source == first.source  # also by the next life
+    assert Bench(tmp_path).blobstore.accept_bytes(BIG).source == first.source  # also after a restart
 
 
-def test_a_removal_on_its_way_leaves_alone_what_a_put_counts_on_again(tmp_path: Path) -> None:
+def test_a_pending_removal_skips_a_copy_that_a_new_put_has_pinned(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     old = bench.arrive(BIG)
     [(_, place)] = bench.publish(old, None).done
-    del bench.manifest.places[place.path]  # its last version was deleted: an Unlink is on its way
+    del bench.manifest.places[place.path]  # its last version was deleted, and an Unlink is pending
     accepted = [bench.blobstore.accept_bytes(BIG), bench.blobstore.accept_stream([BIG])]
     assert [a.source for a in accepted] == [PrivateCopy(place)] * 2
 
     [why] = bench.blobstore.unlink([place])
     assert "wanted again" in why
     bench.blobstore.unpin(place)
-    assert bench.blobstore.sweep(starting=False) == 0  # one put was refused, the other still counts on it
+    assert bench.blobstore.sweep(starting=False) == 0  # one put was rejected, but the other still pins it
     assert bench.read(old.digest) == BIG
     bench.manifest.places[place.path] = place
     bench.blobstore.unpin(place)
@@ -137,7 +137,7 @@ def test_a_removal_on_its_way_leaves_alone_what_a_put_counts_on_again(tmp_path: 
     assert bench.read(old.digest) == BIG
 
 
-def test_what_only_refused_puts_wanted_is_removed_by_a_later_sweep(tmp_path: Path) -> None:
+def test_a_later_sweep_removes_a_copy_that_only_rejected_puts_had_pinned(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     source = bench.blobstore.accept_bytes(BIG).source
     assert isinstance(source, PrivateCopy)
@@ -148,7 +148,7 @@ def test_what_only_refused_puts_wanted_is_removed_by_a_later_sweep(tmp_path: Pat
     assert bench.blobstore.sweep(starting=False) == 0
 
 
-def test_a_pin_that_nobody_takes_off_ends_by_itself(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_forgotten_pin_expires(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("storage.blobstore.private.PIN_SECONDS_MAX", 0.0)
     bench = Bench(tmp_path)
     source = bench.blobstore.accept_bytes(BIG).source
@@ -223,7 +223,7 @@ def test_a_file_that_is_replaced_while_it_is_read_is_not_accepted(tmp_path: Path
         bench.blobstore.accept_file(PATH)
 
 
-def test_a_file_that_is_not_as_the_scan_saw_it_is_looked_at_again(tmp_path: Path) -> None:
+def test_a_file_that_changed_since_the_scan_is_retried(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     path = bench.write(PATH, b"first")
     seen = stamp_of(path.stat())
@@ -240,7 +240,7 @@ def test_a_file_that_is_not_as_the_scan_saw_it_is_looked_at_again(tmp_path: Path
 @pytest.mark.parametrize(
     "path", ["../out", "/etc/hosts", "a\0b", "x" * 300, "a/./b", "", ".spore/store", "\udcff", "a/../b"]
 )
-def test_paths_that_leave_the_root_or_are_ours_are_refused(tmp_path: Path, path: str) -> None:
+def test_paths_outside_the_root_or_inside_dot_spore_are_rejected(tmp_path: Path, path: str) -> None:
     with pytest.raises(InvalidPathError):
         Bench(tmp_path).blobstore.accept_file(path)
 
@@ -259,7 +259,7 @@ def test_links_folders_and_pipes_are_refused(tmp_path: Path) -> None:
             bench.blobstore.accept_file(path)
 
 
-def test_of_two_members_that_see_a_file_one_accepts_it(tmp_path: Path) -> None:
+def test_only_one_of_two_shared_root_peers_ingests_a_file(tmp_path: Path) -> None:
     a, b = (Bench(tmp_path, node=node, shared=True) for node in ("node-a", "node-b"))
     a.write(PATH, BIG)
     a.blobstore.accept_file(PATH)
@@ -287,7 +287,7 @@ def test_a_stream_of_any_blocks_is_accepted_as_its_bytes(tmp_path: Path, block: 
     assert bench.staged() == []
 
 
-def test_a_stream_that_breaks_off_leaves_nothing(tmp_path: Path) -> None:
+def test_an_aborted_stream_leaves_nothing(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
 
     def breaking() -> Iterator[bytes]:
@@ -301,7 +301,7 @@ def test_a_stream_that_breaks_off_leaves_nothing(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("content", [b"a small database", BIG])
-def test_a_snapshot_is_accepted_and_its_draft_used_up(tmp_path: Path, content: bytes) -> None:
+def test_a_snapshot_is_ingested_and_its_temp_file_removed(tmp_path: Path, content: bytes) -> None:
     bench = Bench(tmp_path)
     temp_file = bench.blobstore.temp_file()
     temp_file.write_bytes(content)
@@ -311,13 +311,13 @@ def test_a_snapshot_is_accepted_and_its_draft_used_up(tmp_path: Path, content: b
     assert bench.staged() == []
 
 
-def test_what_was_published_is_not_known_any_more_once_a_user_changed_it(tmp_path: Path) -> None:
+def test_a_replica_that_a_user_modified_is_no_longer_known(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     bench.publish(bench.arrive(BIG), PATH)
     bench.manifest.places.clear()
     path = bench.write(PATH, b"a user's own work")
     accepted = bench.blobstore.accept_file(PATH)
-    assert not bench.blobstore.knows(PATH, stamp_of(path.stat()))  # until the driver commits the new place
+    assert not bench.blobstore.knows(PATH, stamp_of(path.stat()))  # until the agent commits the new location
     assert accepted.place is not None
     bench.manifest.places[PATH] = accepted.place
     assert bench.blobstore.knows(PATH, stamp_of(path.stat()))
@@ -348,7 +348,7 @@ def test_a_call_that_fails_loses_nothing_and_the_next_acceptance_works(tmp_path:
     pytest.fail("an acceptance needs fewer calls")
 
 
-def test_a_disk_error_is_one_sentence_that_says_what_to_do(tmp_path: Path) -> None:
+def test_a_disk_error_message_says_what_to_do(tmp_path: Path) -> None:
     failing = FailingFiles(PlainFiles(), verbs={"pwrite"}, at=1, code=errno.ENOSPC)
     bench = Bench(tmp_path, failing)
     bench.write(PATH, BIG)

@@ -1,6 +1,6 @@
-"""One contract for both catalogues: the agent's manifest over SQLite and the simulator's over dictionaries.
+"""One contract for both catalogs: the agent's SQLite manifest and the simulator's in-memory one.
 
-Every test speaks to an `Actor`, which turns both into the same few calls.
+Every test uses an `Actor`, which gives both the same interface.
 """
 
 import asyncio
@@ -52,7 +52,7 @@ from tests.support.catalogs import (
 
 
 class Remembering(Actor):
-    """A catalogue behind the core's memory of it, which hears of every batch after it is durable."""
+    """A catalog behind the core's cache, which is updated after each durable batch."""
 
     def __init__(self, catalog: MemoryCatalog) -> None:
         super().__init__(catalog)
@@ -78,7 +78,7 @@ Tell = Callable[[Story], None]
 
 @pytest.fixture(params=[over_sqlite, in_memory, remembered], ids=["sqlite", "memory", "remembered"])
 def tell(request: pytest.FixtureRequest) -> Tell:
-    """Runs a story with a fresh catalogue of either kind."""
+    """Run a test body with a fresh catalog of either type."""
 
     async def run(story: Story) -> None:
         async with request.param() as actor:
@@ -87,7 +87,7 @@ def tell(request: pytest.FixtureRequest) -> Tell:
     return lambda story: asyncio.run(run(story))
 
 
-def test_an_empty_catalogue_answers_every_question_with_nothing(tell: Tell) -> None:
+def test_an_empty_catalog_returns_nothing_for_every_lookup(tell: Tell) -> None:
     async def story(actor: Actor) -> None:
         catalog = actor.catalog
         assert catalog.record(RecordKey("model/a", 1, "alpha")) is None
@@ -168,7 +168,7 @@ def test_a_record_keeps_its_first_value_and_only_its_state_rises(tell: Tell) -> 
 
 
 @pytest.mark.parametrize("order", [(0, 1, 2), (2, 1, 0), (1, 2, 0), (2, 0, 1)])
-def test_states_end_alike_in_whatever_order_they_arrive(tell: Tell, order: tuple[int, ...]) -> None:
+def test_record_states_converge_in_any_order(tell: Tell, order: tuple[int, ...]) -> None:
     async def story(actor: Actor) -> None:
         for number in order:
             await actor.apply(put(record(state=State(number))))
@@ -199,7 +199,7 @@ def test_sharers_are_live_in_key_order_and_bounded(tell: Tell) -> None:
     tell(story)
 
 
-def test_a_holding_is_replaced_only_by_a_later_word_of_its_node(tell: Tell) -> None:
+def test_a_holding_is_replaced_only_by_a_higher_sequence_number(tell: Tell) -> None:
     async def story(actor: Actor) -> None:
         said, withdrawn = holding(seq=5), holding(seq=6, present=False)
         await actor.apply(put(said), put(holding(seq=4, present=False)), put(holding(seq=5, present=False)))
@@ -224,7 +224,7 @@ def test_only_a_withdrawn_holding_is_forgotten(tell: Tell) -> None:
     tell(story)
 
 
-def test_holdings_are_ordered_by_node_and_store_and_only_the_present_ones_are_told(tell: Tell) -> None:
+def test_holdings_are_sorted_by_node_and_store_and_omit_withdrawn_ones(tell: Tell) -> None:
     async def story(actor: Actor) -> None:
         told = [holding(node=node, store=store) for node in ("alpha", "beta", "beta-2") for store in (S1, S2)]
         others = [holding(D2), holding(node="gamma", present=False)]
@@ -243,7 +243,7 @@ def test_holdings_of_one_digest_are_bounded(tell: Tell) -> None:
     tell(story)
 
 
-def test_a_member_is_replaced_only_by_a_later_word_of_its_own(tell: Tell) -> None:
+def test_a_member_is_replaced_only_by_a_higher_sequence_number(tell: Tell) -> None:
     async def story(actor: Actor) -> None:
         now, earlier = Member("beta", 5, role="training"), Member("beta", 4, role="selfplay")
         other = Member("alpha", 1)
@@ -264,7 +264,7 @@ def test_a_place_is_replaced_by_path_and_leaves_its_old_digest(tell: Tell) -> No
     tell(story)
 
 
-def test_within_a_batch_what_is_dropped_is_dropped_first(tell: Tell) -> None:
+def test_deletions_apply_first_within_a_batch(tell: Tell) -> None:
     async def story(actor: Actor) -> None:
         await actor.apply(put(record(), place("a")))
         again = record(digest=D3)
@@ -277,7 +277,7 @@ def test_within_a_batch_what_is_dropped_is_dropped_first(tell: Tell) -> None:
     tell(story)
 
 
-def test_batches_of_one_group_count_in_order(tell: Tell) -> None:
+def test_batches_of_one_group_apply_in_order(tell: Tell) -> None:
     async def story(actor: Actor) -> None:
         drop = Batch(forget_records=(record().key,), forget_places=("a",))
         await actor.apply(put(record(), place("a")), drop)
@@ -330,7 +330,7 @@ def test_rows_are_found_by_their_fingerprints(tell: Tell) -> None:
     tell(story)
 
 
-def test_pages_of_fingerprints_leave_no_gap_and_show_what_differs(tell: Tell) -> None:
+def test_fingerprint_pages_are_contiguous_and_show_the_differences(tell: Tell) -> None:
     async def story(actor: Actor) -> None:
         await actor.apply(put(*MANY))
         pages = await actor.prints_pages()
@@ -350,7 +350,7 @@ def test_pages_of_fingerprints_leave_no_gap_and_show_what_differs(tell: Tell) ->
     tell(story)
 
 
-def test_the_highest_stamp_of_our_own_is_remembered_after_its_row_is_gone(tell: Tell) -> None:
+def test_the_highest_own_stamp_is_kept_after_its_row_is_deleted(tell: Tell) -> None:
     async def story(actor: Actor) -> None:
         await actor.apply(put(record(hlc=60)), Batch(forget_records=(record(hlc=60).key,)))
         assert actor.last_hlc() == 60
@@ -382,7 +382,7 @@ def test_a_scan_goes_through_all_records_once_in_key_order_with_their_holdings(t
     tell(story)
 
 
-def test_a_scan_that_ends_with_a_full_page_says_so(tell: Tell) -> None:
+def test_a_scan_that_ends_with_a_full_page_reports_the_end(tell: Tell) -> None:
     async def story(actor: Actor) -> None:
         await actor.apply(put(*(record(hlc=number) for number in range(4))))
         page, last = await actor.scan(START, 4)
@@ -391,7 +391,7 @@ def test_a_scan_that_ends_with_a_full_page_says_so(tell: Tell) -> None:
     tell(story)
 
 
-def test_pages_hold_every_row_once_and_no_more_than_asked(tell: Tell) -> None:
+def test_pages_contain_every_row_once_and_respect_the_limit(tell: Tell) -> None:
     async def story(actor: Actor) -> None:
         records = [record(hlc=number) for number in range(7)]
         holdings = [holding(digest, present=present) for digest, present in ((D1, True), (D2, False), (D3, True))]

@@ -1,4 +1,4 @@
-"""Random histories: both catalogues give the same answers after any of them."""
+"""Both catalogs give the same results after any random sequence of batches."""
 
 import asyncio
 
@@ -23,7 +23,7 @@ from tests.support.catalogs import (
 
 @given(groups)
 @settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.too_slow])
-def test_both_catalogues_give_the_same_answers_after_any_history(history: list[list[Batch]]) -> None:
+def test_both_catalogs_agree_after_any_history(history: list[list[Batch]]) -> None:
     async def story() -> None:
         async with over_sqlite() as sqlite, in_memory() as memory:
             for group in history:
@@ -41,7 +41,7 @@ def test_both_catalogues_give_the_same_answers_after_any_history(history: list[l
 
 @given(st.lists(batches_strategy, max_size=5))
 @settings(max_examples=60, deadline=None)
-def test_a_restored_snapshot_is_what_was_committed_then(history: list[Batch]) -> None:
+def test_restoring_a_snapshot_restores_the_committed_state(history: list[Batch]) -> None:
     memory, again = MemoryCatalog(CLUSTER, NODE), MemoryCatalog(CLUSTER, NODE)
     memory.apply(history[:2])
     before, snapshot = answers(memory), memory.snapshot()

@@ -1,4 +1,4 @@
-"""Which version counts as the one before, and how long the last save of a watched file is kept for its successor."""
+"""The choice of a delta base, and how long the previous save of a watched file is cached."""
 
 from __future__ import annotations
 
@@ -63,14 +63,14 @@ def test_the_same_name_comes_first_then_the_nearest_of_its_series(tmp_path: Path
 
 
 @pytest.mark.parametrize("step", [5_000, 10_000])
-def test_of_a_long_series_only_the_near_ones_are_read(tmp_path: Path, step: int) -> None:
+def test_only_the_nearest_names_of_a_long_series_are_read(tmp_path: Path, step: int) -> None:
     found = chosen(tmp_path, f"step-{step}.pt", [f"step-{number}.pt" for number in range(10_000) if number != step])
     assert found[1] == f"step-{step - 1}.pt"
     assert len(found) <= 2 * NEAR_ROWS_MAX + 1
 
 
 class Trainer:
-    """Saves into a depot that gives up its private copies as a core does, once they are durable."""
+    """Saves into a blob store and drops the private copies after replication, as the core does."""
 
     def __init__(self, folder: Path, **more: object) -> None:
         self.bench = Bench(folder, **more)  # type: ignore[arg-type]
@@ -95,7 +95,7 @@ class Trainer:
             return whole(blob)
 
     def spent(self, after_seconds: float = 0.0) -> int:
-        """How many files take room only because they are open here."""
+        """Count the deleted files that use space only because this process has them open."""
         self.now_seconds += after_seconds
         self.saves.tidy()
         count = 0
@@ -114,7 +114,7 @@ def trainer(tmp_path: Path) -> Iterator[Trainer]:
     assert (made.spent(), bool(made.saves)) == (0, False)
 
 
-def test_a_file_replaced_by_rename_is_kept_while_it_is_asked_for_and_costs_nothing_else(trainer: Trainer) -> None:
+def test_a_file_replaced_by_rename_is_cached_only_while_it_is_requested(trainer: Trainer) -> None:
     first = trainer.save(SAVES[0], rename=True)
     assert trainer.spent(10 * SAVING_SECONDS) == 0
     trainer.save(SAVES[1], rename=True)
@@ -123,7 +123,7 @@ def test_a_file_replaced_by_rename_is_kept_while_it_is_asked_for_and_costs_nothi
     assert (trainer.spent(UNUSED_SECONDS), trainer.has(first)) == (0, None)
 
 
-def test_of_a_file_overwritten_in_place_the_copy_is_kept_once_that_was_seen(trainer: Trainer) -> None:
+def test_the_private_copy_is_cached_once_a_file_was_overwritten_in_place(trainer: Trainer) -> None:
     first = trainer.save(SAVES[0], rename=False)
     assert trainer.save(SAVES[0], rename=False) == first
     assert trainer.spent() == 0
@@ -145,7 +145,7 @@ def test_no_copy_is_made_beyond_copy_max(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("rename", [True, False])
 @pytest.mark.parametrize("why", ["it was removed", "one version is kept", "never accepted"])
-def test_nothing_is_kept_that_the_owner_did_not_allow(trainer: Trainer, rename: bool, why: str) -> None:
+def test_the_cache_keeps_nothing_that_retention_or_the_user_dropped(trainer: Trainer, rename: bool, why: str) -> None:
     digests = [trainer.save(content, rename) for content in SAVES]
     assert trainer.spent()
     if why == "it was removed":
@@ -173,8 +173,8 @@ def test_nothing_is_kept_open_in_a_shared_root(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("asked", ["whether there is an emergency", "for a copy of another node", "for a put"])
-def test_a_kept_save_goes_before_any_answer_about_room_that_it_would_change(tmp_path: Path, asked: str) -> None:
-    """Else copies are evicted for its room, and files that only this node has are given up."""
+def test_a_cached_save_is_dropped_before_it_affects_a_space_decision(tmp_path: Path, asked: str) -> None:
+    """Otherwise replicas would be evicted, and unreplicated files dropped, to make space for the cache."""
     others_bytes = 0
 
     def usage() -> DiskUsage:

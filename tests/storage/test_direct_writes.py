@@ -1,4 +1,4 @@
-"""Copies that nobody waits for are written past the page cache, and never while somebody reads them."""
+"""Replicas that will not be read soon bypass the page cache, but never while they are being read."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ RECORD, CHUNKS = record_of(CONTENT), chunks_of(CONTENT)
 
 
 class Noting(FileLayer):
-    """Notes which chunks were written directly; that is pretended where the file system of the tests cannot."""
+    """Records which chunks were written directly, and simulates O_DIRECT if the file system lacks it."""
 
     def __init__(self) -> None:
         self.fds: set[int] = set()
@@ -98,7 +98,7 @@ def published(bench: Bench, partial: Partial) -> bytes:
 
 
 @pytest.mark.parametrize("spare", [True, False])
-def test_a_pull_writes_directly_only_what_no_program_waits_for(world: World, files: Noting, spare: bool) -> None:
+def test_a_pull_uses_direct_writes_only_if_no_program_is_waiting(world: World, files: Noting, spare: bool) -> None:
     a, b = world.node("a"), world.node("b", files=files)
     record = a.thread_catalog.hold(CONTENT)
     b.transfers.pulling.is_spare = lambda record: spare
@@ -115,9 +115,7 @@ def test_the_short_last_chunk_may_come_between_the_others(tmp_path: Path, files:
     assert (published(bench, partial), files.direct, files.fds) == (CONTENT, [2, 3, 0, 1], set())
 
 
-def test_who_reads_waits_for_the_write_under_way_and_the_rest_goes_through_the_cache(
-    tmp_path: Path, files: Noting
-) -> None:
+def test_a_reader_waits_for_the_current_write_and_ends_direct_writes(tmp_path: Path, files: Noting) -> None:
     bench = Bench(tmp_path, files)
     partial, view = spared(bench), memoryview(bytearray(CHUNK_BYTES))
     write(partial, 0)
@@ -142,7 +140,7 @@ def test_who_reads_waits_for_the_write_under_way_and_the_rest_goes_through_the_c
     assert (published(bench, partial), files.direct) == (CONTENT, [0, 1])
 
 
-def test_who_copies_out_of_the_file_reads_it_too(tmp_path: Path, files: Noting) -> None:
+def test_copying_from_the_file_counts_as_reading(tmp_path: Path, files: Noting) -> None:
     bench = Bench(tmp_path, files)
     partial, kit, order = spared(bench), Mock(blobstore=bench.blobstore), Mock(record=RECORD)
     write(partial, 0)
@@ -152,9 +150,7 @@ def test_who_copies_out_of_the_file_reads_it_too(tmp_path: Path, files: Noting) 
     assert (published(bench, partial), files.direct) == (CONTENT, [0])
 
 
-def test_what_the_disk_does_not_take_directly_is_written_as_ever_and_a_failure_is_one(
-    tmp_path: Path, files: Noting
-) -> None:
+def test_an_unsupported_direct_write_falls_back_and_other_errors_are_raised(tmp_path: Path, files: Noting) -> None:
     bench = Bench(tmp_path, files)
     partial, files.failure = spared(bench), errno.EIO
     with pytest.raises(StorageFailedError):
@@ -165,7 +161,7 @@ def test_what_the_disk_does_not_take_directly_is_written_as_ever_and_a_failure_i
     assert (published(bench, partial), files.direct) == (CONTENT, [])
 
 
-def test_a_guess_that_takes_the_place_of_the_file_gets_the_chunks_that_follow(tmp_path: Path, files: Noting) -> None:
+def test_a_speculative_upload_that_replaces_the_file_gets_the_later_chunks(tmp_path: Path, files: Noting) -> None:
     bench = Bench(tmp_path, files)
     bench.blobstore.guesses.begin(RECORD.origin, 1, spare=True)
     for index in (0, 1):
@@ -176,7 +172,7 @@ def test_a_guess_that_takes_the_place_of_the_file_gets_the_chunks_that_follow(tm
     assert (published(bench, partial), files.direct, files.fds) == (CONTENT, [0, 1], set())
 
 
-def test_a_guess_that_is_dropped_leaves_no_descriptor(tmp_path: Path, files: Noting) -> None:
+def test_a_dropped_speculative_upload_leaves_no_descriptor(tmp_path: Path, files: Noting) -> None:
     guesses = Bench(tmp_path, files).blobstore.guesses
     guesses.begin(RECORD.origin, 1, spare=True)
     assert len(files.fds) == 1
@@ -184,7 +180,7 @@ def test_a_guess_that_is_dropped_leaves_no_descriptor(tmp_path: Path, files: Not
     assert files.fds == set()
 
 
-def test_of_a_folder_the_large_files_are_written_directly(tmp_path: Path, files: Noting) -> None:
+def test_the_large_files_of_a_directory_are_written_directly(tmp_path: Path, files: Noting) -> None:
     origin, receiver = Bench(tmp_path / "one"), Bench(tmp_path / "two", files)
     contents = {"config.json": b"{}", "model.bin": some_bytes(ALIGNED_BYTES + 5), "z.bin": CONTENT}
     folders.write_folder(origin.root / folders.PATH, contents)
@@ -205,7 +201,7 @@ def test_of_a_folder_the_large_files_are_written_directly(tmp_path: Path, files:
     assert sorted(files.direct) == list(range(ALIGNED_BYTES // CHUNK_BYTES + 1))
 
 
-def test_not_on_a_network_file_system_nor_a_database(
+def test_no_direct_writes_on_a_network_file_system_or_for_a_database(
     tmp_path: Path, files: Noting, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     database = spared(Bench(tmp_path / "one", files), replace(RECORD, meta=(SNAPSHOT_MARK,)))
@@ -216,7 +212,7 @@ def test_not_on_a_network_file_system_nor_a_database(
     assert files.direct == []
 
 
-def test_no_second_descriptor_is_kept_where_they_run_short(
+def test_no_second_descriptor_is_kept_if_descriptors_are_scarce(
     tmp_path: Path, files: Noting, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     bench = Bench(tmp_path, files)
@@ -227,7 +223,7 @@ def test_no_second_descriptor_is_kept_where_they_run_short(
     assert (published(bench, partial), files.direct) == (CONTENT, [])
 
 
-def test_nothing_goes_into_another_file_that_has_taken_the_name(tmp_path: Path, files: Noting) -> None:
+def test_nothing_is_written_to_another_file_at_the_same_path(tmp_path: Path, files: Noting) -> None:
     (tmp_path / "other").touch()
     with (tmp_path / "ours").open("wb") as ours:
         direct = DirectWrites(files)

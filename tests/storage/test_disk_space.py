@@ -1,4 +1,4 @@
-"""Disk room: one arithmetic, counted as df counts, with reservations counted once."""
+"""Disk limits: usage is computed as in df, and each reservation is counted once."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from storage.blobstore.disk_space import BLOCK_BYTES, Allowance, DiskLimits, Dis
 from storage.errors import NoSpaceError
 from storage.files import FileLayer
 
-K = 100 * BLOCK_BYTES  # a disk of 100 such units makes a unit one percent
+K = 100 * BLOCK_BYTES  # one percent of the test disk
 A, B, C = (bytes([n]) * 32 for n in (1, 2, 3))
 
 
@@ -33,7 +33,7 @@ def _space(disk: Disk, **limits: object) -> DiskSpace:
     return DiskSpace(DiskLimits(**chosen), disk)  # type: ignore[arg-type]
 
 
-def test_used_percent_is_what_df_prints(tmp_path: Path) -> None:
+def test_used_percent_matches_df(tmp_path: Path) -> None:
     usage = disk_usage(FileLayer(), tmp_path)
     status = os.statvfs(tmp_path)
     assert usage is not None
@@ -47,7 +47,7 @@ def test_the_stricter_of_both_percentages_is_the_cap() -> None:
     assert DiskLimits.of(Routing(max_disk_usage_percent=60, min_free_disk_percent=30)).cap_percent == 60
 
 
-def test_what_would_go_over_the_cap_is_refused_before_a_byte_comes() -> None:
+def test_a_replica_that_would_exceed_the_cap_is_rejected_in_advance() -> None:
     space = _space(Disk(used=60))
     assert space.reserve(1, A, 9 * K) == ""
     assert "its cap is 70%" in space.reserve(1, B, 2 * K)
@@ -75,7 +75,7 @@ def test_allocated_blocks_are_counted_by_the_file_system_and_not_twice() -> None
     assert space.state().reserved_bytes == 0
 
 
-def test_a_digest_that_two_transfers_bring_is_reserved_once_and_until_both_end() -> None:
+def test_a_digest_in_two_transfers_is_reserved_once_until_both_end() -> None:
     space = _space(Disk(used=60))
     assert space.reserve(1, A, 8 * K) == ""
     assert space.reserve(2, A, 8 * K) == ""
@@ -110,7 +110,7 @@ def test_local_acceptance_stops_at_min_free_bytes_and_resumes_above_it() -> None
     assert space.state().local
 
 
-def test_a_full_node_accepts_nothing_for_others_but_still_its_own() -> None:
+def test_a_node_at_its_cap_rejects_replicas_but_accepts_local_data() -> None:
     state = _space(Disk(used=80), min_free_bytes=8 * K).state()
     assert (state.accepting, state.local) == (False, True)
 
@@ -124,13 +124,13 @@ def test_an_unknown_capacity_refuses_everything(usage: DiskUsage | None) -> None
     assert (space.state().accepting, space.state().local) == (False, False)
 
 
-def test_a_folder_that_is_gone_or_a_file_system_without_blocks_is_unknown(tmp_path: Path) -> None:
+def test_usage_is_unknown_for_a_missing_directory_or_zero_blocks(tmp_path: Path) -> None:
     assert disk_usage(FileLayer(), tmp_path / "gone") is None
     if os.path.isdir("/proc/self"):
         assert disk_usage(FileLayer(), Path("/proc/self")) is None
 
 
-def test_the_limit_in_bytes_counts_what_is_held_and_what_is_reserved() -> None:
+def test_max_bytes_counts_stored_and_reserved_bytes() -> None:
     held = [0]
     limits = DiskLimits(min_free_bytes=0, max_bytes=10 * K)
     space = DiskSpace(limits, Disk(used=0), lambda: held[0])
@@ -142,13 +142,13 @@ def test_the_limit_in_bytes_counts_what_is_held_and_what_is_reserved() -> None:
     assert not space.state().accepting
 
 
-def test_new_limits_count_at_once() -> None:
+def test_new_limits_apply_immediately() -> None:
     space = _space(Disk(used=60))
     space.set_limits(DiskLimits(cap_percent=50, min_free_bytes=0))
     assert space.reserve(1, A, K) != ""
 
 
-def test_many_are_reserved_with_one_look_at_the_disk_and_each_counts_for_the_next() -> None:
+def test_a_batch_of_reservations_measures_the_disk_once_and_accumulates() -> None:
     looks: list[None] = []
     disk = Disk(68)
 
@@ -162,7 +162,7 @@ def test_many_are_reserved_with_one_look_at_the_disk_and_each_counts_for_the_nex
     assert len(looks) == 1
 
 
-def test_small_files_of_our_own_share_looks_at_the_disk_and_stop_at_min_free_bytes() -> None:
+def test_small_local_files_share_disk_checks_and_stop_at_min_free_bytes() -> None:
     free, looks = [10 << 20], []
 
     def usage() -> DiskUsage:
@@ -195,8 +195,8 @@ STEPS = st.lists(
 
 @settings(deadline=None)
 @given(STEPS)
-def test_what_is_held_for_others_never_passes_a_cap_whatever_comes_between(steps: list[tuple[str, int, int]]) -> None:
-    """Reservations, publications, counts and other programs' writes in any order: our own share never makes it more."""
+def test_replicas_never_exceed_a_cap_in_any_interleaving(steps: list[tuple[str, int, int]]) -> None:
+    """Mixes reservations, publications, recounts and other programs' writes in any order."""
     held: dict[bytes, int] = {}
     counted = [0]
     other = [0]
@@ -234,7 +234,7 @@ def test_what_is_held_for_others_never_passes_a_cap_whatever_comes_between(steps
         assert sum(held.values()) <= 40 * BLOCK_BYTES
 
 
-def test_what_was_published_counts_before_anybody_has_counted_it_anew() -> None:
+def test_a_published_replica_counts_before_the_next_recount() -> None:
     counted = [0]
     space = DiskSpace(DiskLimits(min_free_bytes=0, max_bytes=10 * K), Disk(used=0), lambda: counted[0])
     assert space.reserve(1, A, 6 * K) == ""
@@ -250,7 +250,7 @@ def test_what_was_published_counts_before_anybody_has_counted_it_anew() -> None:
 # --- emergencies ---
 
 
-def test_an_emergency_begins_above_its_share_and_ends_below_the_hysteresis() -> None:
+def test_an_emergency_begins_above_its_threshold_and_ends_below_the_hysteresis() -> None:
     disk = Disk(used=89)
     space = _space(disk)
     assert space.state().excess_bytes == 0
@@ -264,12 +264,12 @@ def test_an_emergency_begins_above_its_share_and_ends_below_the_hysteresis() -> 
     assert space.state().excess_bytes == 0
 
 
-def test_less_than_min_free_bytes_is_an_emergency_whatever_the_share() -> None:
+def test_less_than_min_free_bytes_is_an_emergency_at_any_percentage() -> None:
     assert _space(Disk(used=95), min_free_bytes=8 * K, cap_percent=99).state().excess_bytes == 4 * K
 
 
-def test_no_cap_makes_an_emergency_by_itself() -> None:
-    """What is held up to the cap is in order: nothing goes for it."""
+def test_reaching_the_cap_is_never_an_emergency() -> None:
+    """Replicas up to the cap are allowed, so nothing is evicted for them."""
     assert _space(Disk(used=94), cap_percent=95, emergency_disk_percent=80).state().excess_bytes == 0
 
 
@@ -277,7 +277,7 @@ def test_a_disk_that_cannot_be_measured_is_no_emergency() -> None:
     assert DiskSpace(DiskLimits(), lambda: None).state().excess_bytes == 0
 
 
-def test_a_refusal_below_the_cap_says_what_would_pass_it() -> None:
+def test_a_rejection_below_the_cap_names_the_bytes_that_do_not_fit() -> None:
     space = _space(Disk(used=60))
     assert space.reserve(1, A, 9 * K) == ""
     assert space.reserve(1, B, 2 * K) == (
@@ -286,7 +286,7 @@ def test_a_refusal_below_the_cap_says_what_would_pass_it() -> None:
     )
 
 
-def test_who_must_not_wait_gives_room_back_unless_somebody_looks_at_the_disk() -> None:
+def test_a_non_blocking_release_fails_only_while_the_disk_is_measured() -> None:
     meanwhile: list[bool] = []
 
     def usage() -> DiskUsage | None:

@@ -1,4 +1,4 @@
-"""A disk that is away or fails: what cannot be seen is not taken for deleted, and comes back with the disk."""
+"""Files on an unmounted or failing disk do not count as deleted, and return with the disk."""
 
 from __future__ import annotations
 
@@ -16,9 +16,7 @@ PATH = "models/best.pth"
 
 
 @pytest.mark.parametrize("mount_point", ["missing", "empty", "another disk"])
-def test_a_mount_that_is_away_withdraws_nothing_and_its_files_come_back_with_it(
-    tmp_path: Path, mount_point: str
-) -> None:
+def test_an_unmounted_disk_withdraws_nothing_and_its_files_return_with_it(tmp_path: Path, mount_point: str) -> None:
     bench = Bench(tmp_path)
     record = bench.arrive(CONTENT)
     [(_, place)] = bench.publish(record).done
@@ -40,7 +38,7 @@ def test_a_mount_that_is_away_withdraws_nothing_and_its_files_come_back_with_it(
     assert bench.read(record.digest) == CONTENT
 
 
-def test_a_deleted_file_is_missing_and_withdrawn_while_the_disk_is_there(tmp_path: Path) -> None:
+def test_a_deleted_file_is_missing_and_withdrawn_if_the_disk_is_mounted(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     record = bench.arrive(CONTENT)
     [(_, place)] = bench.publish(record).done
@@ -55,7 +53,7 @@ def test_a_deleted_file_is_missing_and_withdrawn_while_the_disk_is_there(tmp_pat
     assert [withdrawn for withdrawn, _ in bench.withdrawn] == [place]
 
 
-def test_a_file_that_is_left_alone_is_nobodys_copy_and_never_damaged(tmp_path: Path) -> None:
+def test_an_ignored_file_is_not_a_copy_and_never_damaged(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     [(_, place)] = bench.publish(bench.arrive(CONTENT)).done
     assert bench.blobstore.verify(place.left_alone()) == ""
@@ -64,7 +62,7 @@ def test_a_file_that_is_left_alone_is_nobodys_copy_and_never_damaged(tmp_path: P
 
 @pytest.mark.parametrize("code", [errno.EIO, errno.ESTALE, errno.EACCES])
 @pytest.mark.parametrize("verb", ["lstat", "open"])
-def test_a_disk_that_fails_to_answer_does_not_make_a_file_missing(tmp_path: Path, code: int, verb: str) -> None:
+def test_an_io_error_does_not_make_a_file_missing(tmp_path: Path, code: int, verb: str) -> None:
     failing = FailingFiles(verbs={verb}, at=1 << 30, code=code)
     bench = Bench(tmp_path, files=failing)
     [(_, place)] = bench.publish(bench.arrive(CONTENT)).done
@@ -76,7 +74,7 @@ def test_a_disk_that_fails_to_answer_does_not_make_a_file_missing(tmp_path: Path
     assert bench.blobstore.missing([place]) == [place]
 
 
-def test_a_mount_that_goes_while_files_are_looked_for_withdraws_nothing(tmp_path: Path) -> None:
+def test_an_unmount_during_the_search_withdraws_nothing(tmp_path: Path) -> None:
     class Leaving(FileLayer):
         going = False
 
@@ -93,7 +91,7 @@ def test_a_mount_that_goes_while_files_are_looked_for_withdraws_nothing(tmp_path
     assert not bench.root.exists()
 
 
-def test_a_garbled_identity_says_nothing_of_the_files(tmp_path: Path) -> None:
+def test_a_corrupt_store_file_does_not_make_files_missing(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     record = record_of(CONTENT)
     [(_, place)] = bench.publish(bench.arrive(CONTENT, record)).done

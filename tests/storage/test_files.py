@@ -1,4 +1,4 @@
-"""The file layer does what the WAL and publication take for granted."""
+"""The guarantees of the file layer that the WAL and publication rely on."""
 
 import errno
 import os
@@ -69,7 +69,7 @@ def test_every_way_to_sync_succeeds_on_a_real_file_and_fails_on_a_closed_one(fd:
     ("6.1.0-18-amd64", 0xEF53, True), ("5.8.0", 0x58465342, True), ("5.4.0-150-generic", 0xEF53, False),
     ("4.18.0-553.el8_10.x86_64", 0x58465342, False), ("6.1.0", 0x65735546, False), ("6.1.0", 0x6969, False),
 ])  # fmt: skip
-def test_a_syncfs_that_would_not_tell_of_lost_bytes_makes_nothing_durable(
+def test_a_syncfs_that_hides_write_errors_does_not_count_as_durable(
     fd: int, monkeypatch: pytest.MonkeyPatch, kernel: str, file_system: int, durable: bool
 ) -> None:
     monkeypatch.setattr(os, "uname", lambda: SimpleNamespace(release=kernel))
@@ -77,7 +77,7 @@ def test_a_syncfs_that_would_not_tell_of_lost_bytes_makes_nothing_durable(
     assert FileLayer().syncfs(fd) is durable
 
 
-def test_reserved_room_is_counted_and_copies_inside_the_kernel_are_exact(fd: int, tmp_path: Path) -> None:
+def test_fallocate_allocates_blocks_and_kernel_copies_are_exact(fd: int, tmp_path: Path) -> None:
     files = FileLayer()
     files.pwrite(fd, b"content", 0)
     files.fallocate(fd, 0, 1 << 20)
@@ -91,7 +91,7 @@ def test_reserved_room_is_counted_and_copies_inside_the_kernel_are_exact(fd: int
 
 
 @pytest.mark.root
-def test_where_no_room_can_be_reserved_nothing_is_written_instead(tmp_path: Path) -> None:
+def test_an_unsupported_fallocate_does_not_fall_back_to_writing(tmp_path: Path) -> None:
     """As on ext3, and on NFS before 4.2."""
     with loop_disk(tmp_path, 64 << 20, "ext3") as disk:
         fd = FileLayer().open(disk.at / "file", os.O_RDWR | os.O_CREAT)
@@ -102,7 +102,7 @@ def test_where_no_room_can_be_reserved_nothing_is_written_instead(tmp_path: Path
         os.close(fd)
 
 
-def test_a_reflink_shares_the_whole_file_or_says_that_this_file_system_cannot(fd: int, tmp_path: Path) -> None:
+def test_a_reflink_shares_the_whole_file_or_fails_as_unsupported(fd: int, tmp_path: Path) -> None:
     files = FileLayer()
     files.pwrite(fd, b"shared" * 1000, 0)
     target = files.open(tmp_path / "clone", os.O_RDWR | os.O_CREAT)

@@ -1,4 +1,4 @@
-"""A folder as one artifact in the depot: accepted from its user's hands, served as a tar, published whole."""
+"""Directory artifacts in the blob store: ingestion, serving as a tar archive, and atomic publication."""
 
 import errno
 import os
@@ -47,7 +47,7 @@ def test_a_folder_arrives_whole_under_its_name(origin: Bench, receiver: Bench) -
     assert receiver.staged() == []
 
 
-def test_what_is_served_is_a_tar_with_the_plain_hash_of_the_record(origin: Bench, tmp_path: Path) -> None:
+def test_a_directory_is_served_as_a_tar_with_the_plain_hash_of_the_record(origin: Bench, tmp_path: Path) -> None:
     write_folder(origin.root / PATH)
     accepted = origin.blobstore.accept_folder(PATH)
     origin.manifest.places[PATH] = accepted.place
@@ -65,7 +65,7 @@ def test_what_is_served_is_a_tar_with_the_plain_hash_of_the_record(origin: Bench
         assert {member.name for member in members if member.isfile()} == CHECKPOINT.keys()
 
 
-def test_a_trainer_that_deletes_its_folder_takes_names_and_no_bytes(origin: Bench, receiver: Bench) -> None:
+def test_a_directory_survives_deletion_by_its_trainer(origin: Bench, receiver: Bench) -> None:
     write_folder(origin.root / PATH)
     accepted = origin.blobstore.accept_folder(PATH)
     shutil.rmtree(origin.root / PATH)
@@ -74,7 +74,7 @@ def test_a_trainer_that_deletes_its_folder_takes_names_and_no_bytes(origin: Benc
     assert read_folder(receiver.root / PATH) == CHECKPOINT
 
 
-def test_where_extents_cannot_be_shared_second_names_keep_the_files(origin: Bench) -> None:
+def test_without_reflinks_hard_links_keep_the_files(origin: Bench) -> None:
     folder = write_folder(origin.root / PATH)
     accepted = origin.blobstore.accept_folder(PATH)
     if isinstance(accepted.source, Referenced):
@@ -82,8 +82,8 @@ def test_where_extents_cannot_be_shared_second_names_keep_the_files(origin: Benc
         assert inodes(origin.root / accepted.source.place.path) == inodes(folder)
 
 
-def test_second_names_go_though_a_file_was_written_to_since(tmp_path: Path) -> None:
-    """A run logs into its folder: the large files of each older version would stay for good."""
+def test_hard_links_are_removed_even_if_a_file_was_modified(tmp_path: Path) -> None:
+    """Otherwise a run that logs into its directory would keep the large files of every older version."""
     bench = Bench(tmp_path, PlainFiles())
     folder = write_folder(bench.root / PATH)
     accepted = bench.blobstore.accept_folder(PATH)
@@ -94,7 +94,7 @@ def test_second_names_go_though_a_file_was_written_to_since(tmp_path: Path) -> N
     assert read_folder(folder).keys() == CHECKPOINT.keys()
 
 
-def test_a_file_written_to_after_the_look_is_no_part_of_it(origin: Bench) -> None:
+def test_a_file_modified_after_the_scan_is_not_ingested(origin: Bench) -> None:
     folder = write_folder(origin.root / PATH)
     found = read_tree(folder)
     (folder / "model.safetensors").write_bytes(b"half")
@@ -103,7 +103,7 @@ def test_a_file_written_to_after_the_look_is_no_part_of_it(origin: Bench) -> Non
     assert origin.blobstore.trees.held() == ()
 
 
-def test_a_newer_version_takes_the_name_at_once_and_the_older_stays(origin: Bench, receiver: Bench) -> None:
+def test_a_newer_version_replaces_the_path_atomically_and_the_older_is_kept(origin: Bench, receiver: Bench) -> None:
     write_folder(origin.root / PATH)
     old = bring(origin, receiver, origin.blobstore.accept_folder(PATH))
     receiver.publish(old, PATH)
@@ -116,7 +116,7 @@ def test_a_newer_version_takes_the_name_at_once_and_the_older_stays(origin: Benc
     assert read_folder(receiver.root / outcome.moved[0][1].path) == CHECKPOINT
 
 
-def test_the_older_version_outlives_a_disk_that_fails_while_a_newer_one_takes_its_name(
+def test_the_older_version_survives_a_disk_failure_during_the_exchange(
     origin: Bench, receiver: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     write_folder(origin.root / PATH)
@@ -181,7 +181,7 @@ def test_a_users_own_folder_is_neither_replaced_nor_read(origin: Bench, receiver
     assert read_folder(receiver.root / PATH) == {"model.safetensors": b"mine"}
 
 
-def test_a_changed_folder_is_served_no_more(origin: Bench, receiver: Bench) -> None:
+def test_a_modified_directory_is_no_longer_served(origin: Bench, receiver: Bench) -> None:
     write_folder(origin.root / PATH)
     record = bring(origin, receiver, origin.blobstore.accept_folder(PATH))
     receiver.publish(record, PATH)
@@ -191,8 +191,8 @@ def test_a_changed_folder_is_served_no_more(origin: Bench, receiver: Bench) -> N
     assert [place.path for place, _ in receiver.withdrawn] == [PATH]
 
 
-def test_a_version_that_was_changed_where_it_was_set_aside_is_replaced(origin: Bench, receiver: Bench) -> None:
-    """A program that stands in a folder goes on writing there after a newer version has taken its name."""
+def test_a_modified_private_copy_of_a_directory_is_replaced(origin: Bench, receiver: Bench) -> None:
+    """A program whose working directory was displaced by a newer version keeps writing to the old one."""
     write_folder(origin.root / PATH)
     accepted = origin.blobstore.accept_folder(PATH)
     record = bring(origin, receiver, accepted)
@@ -228,7 +228,7 @@ def test_a_removed_version_vanishes_and_a_changed_one_stays(origin: Bench, recei
     assert not (receiver.root / PATH).exists()
 
 
-def test_what_its_user_writes_while_it_is_removed_stays(
+def test_a_directory_that_is_modified_during_removal_is_kept(
     origin: Bench, receiver: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     write_folder(origin.root / PATH)
@@ -239,7 +239,7 @@ def test_what_its_user_writes_while_it_is_removed_stays(
     assert read_folder(receiver.root / PATH) == CHECKPOINT | {"notes.txt": b"mine"}
 
 
-def test_what_cannot_be_read_while_it_is_removed_stays(
+def test_a_directory_that_is_unreadable_during_removal_is_kept(
     origin: Bench, receiver: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     write_folder(origin.root / PATH)
@@ -270,7 +270,7 @@ def test_a_subfolder_that_vanishes_while_a_folder_is_read_is_not_in_it(
     assert [entry.path for entry in read_tree(folder).listing.entries] == ["model.pt"]
 
 
-def test_what_is_left_of_a_version_is_known_while_anybody_has_its_record(
+def test_the_remains_of_a_version_are_recognized_while_its_record_exists(
     origin: Bench, receiver: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(trees, "ORPHAN_SECONDS", -1)
@@ -288,7 +288,7 @@ def test_what_is_left_of_a_version_is_known_while_anybody_has_its_record(
         assert again.blobstore.trees.is_rest_of(record.digest, read_tree(receiver.root / PATH)) == known
 
 
-def test_names_that_people_use_survive(origin: Bench, receiver: Bench) -> None:
+def test_unusual_file_names_are_preserved(origin: Bench, receiver: Bench) -> None:
     files = {"line\nbreak": b"1", "ü" * 120: b"2", "x" * 255: b"3", os.fsdecode(b"latin-\xfc"): b"4", "a/b/c/d": b""}
     folder = write_folder(origin.root / PATH, files)
     (folder / "empty").mkdir()
@@ -319,8 +319,8 @@ def test_a_folder_from_the_command_line_is_kept_and_published(origin: Bench, rec
     assert read_folder(receiver.root / PATH) == CHECKPOINT
 
 
-def test_a_large_file_takes_its_room_once(origin: Bench, receiver: Bench) -> None:
-    """It is written where it stays: the same inode before and after."""
+def test_a_large_file_uses_its_disk_space_once(origin: Bench, receiver: Bench) -> None:
+    """The staging file becomes the published file, with the same inode."""
     files = {"a": os.urandom(10), "large": os.urandom(ALIGNED_BYTES + 7), "more": os.urandom(ALIGNED_BYTES), "z": b"z"}
     write_folder(origin.root / PATH, files)
     accepted = origin.blobstore.accept_folder(PATH)
@@ -335,7 +335,7 @@ def test_a_large_file_takes_its_room_once(origin: Bench, receiver: Bench) -> Non
 
 
 @pytest.mark.parametrize("parts", ["0+1000000", "1+5 1+5", "ffff+1", "x", "1+-4", "1"])
-def test_a_record_that_lies_about_its_large_files_costs_nothing(origin: Bench, receiver: Bench, parts: str) -> None:
+def test_a_wrong_parts_field_is_harmless(origin: Bench, receiver: Bench, parts: str) -> None:
     files = {"a": os.urandom(10), "large": os.urandom(ALIGNED_BYTES + 7), "z": b"z"}
     write_folder(origin.root / PATH, files)
     accepted = replace(origin.blobstore.accept_folder(PATH), meta=(("parts", parts),))
@@ -346,7 +346,7 @@ def test_a_record_that_lies_about_its_large_files_costs_nothing(origin: Bench, r
 
 
 class SyncedEach(FileLayer):
-    """On a file system whose `syncfs` proves nothing; it notes what was synced by itself."""
+    """A file system whose `syncfs` guarantees nothing. Records the individual syncs."""
 
     def __init__(self) -> None:
         self.synced: set[int] = set()
@@ -363,7 +363,7 @@ class SyncedEach(FileLayer):
         self.synced.add(os.stat(path).st_ino)
 
 
-def test_where_the_whole_file_system_cannot_be_synced_each_file_and_folder_is(tmp_path: Path) -> None:
+def test_without_a_reliable_syncfs_each_file_and_directory_is_synced(tmp_path: Path) -> None:
     here, there = SyncedEach(), SyncedEach()
     origin, receiver = Bench(tmp_path / "origin", here, node="origin"), Bench(tmp_path / "receiver", there)
     write_folder(origin.root / PATH, CHECKPOINT | {"a/b/c/deep.pt": b"deep"})

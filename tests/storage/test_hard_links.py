@@ -1,4 +1,4 @@
-"""Files too large to copy are held by a second name until they are sent: their users may remove and replace them."""
+"""Files that are too large to copy are hard-linked until they are replicated, so users may delete or replace them."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ KNOWN = "checkpoints/step-5"
 
 
 class Story:
-    """A checkpoint that was accepted and not sent yet."""
+    """A checkpoint that is ingested but not replicated."""
 
     def __init__(self, folder: Path, files: FileLayer | None = None) -> None:
         self.bench = Bench(folder, files or PlainFiles(), copy_max_bytes=CHUNK_BYTES)
@@ -65,7 +65,7 @@ class Story:
         return accepted
 
 
-def test_the_path_of_a_second_name_tells_whose_it_is_and_is_no_other() -> None:
+def test_the_path_of_a_hard_link_identifies_its_node_and_is_unambiguous() -> None:
     path = held_path(b"d" * 32, "node-1.example", 1_797_800_586_771_765_516)
     assert check_path(path) == path
     assert is_held(path)
@@ -129,7 +129,7 @@ def test_a_checkpoint_that_is_written_to_while_it_is_hashed_is_not_accepted_yet(
 
 
 @pytest.mark.parametrize("content", [NEWER, LARGE + b"more"], ids=["as long", "longer"])
-def test_a_write_in_place_ends_what_the_second_name_kept(tmp_path: Path, content: bytes) -> None:
+def test_a_write_in_place_withdraws_the_hard_link(tmp_path: Path, content: bytes) -> None:
     story = Story(tmp_path)
     held = story.source.place
     with story.file.open("r+b") as file:
@@ -142,7 +142,7 @@ def test_a_write_in_place_ends_what_the_second_name_kept(tmp_path: Path, content
 
 
 @pytest.mark.parametrize("code", [errno.EPERM, errno.EXDEV, errno.EMLINK], ids=["of another user", "elsewhere", "many"])
-def test_where_there_can_be_no_second_name_the_users_own_is_referenced(tmp_path: Path, code: int) -> None:
+def test_without_hard_links_the_users_file_is_referenced(tmp_path: Path, code: int) -> None:
     story = Story(tmp_path, FailingFiles(PlainFiles(), verbs={"link"}, at=1, code=code, times=9))
     assert (story.source.place.path, story.source.place.private) == (PATH, False)
     assert story.bench.staged() == []
@@ -161,11 +161,11 @@ def ready() -> AgentContext:
 
 
 def delivered(alpha: AgentContext, made: Record) -> list[f.Effect]:
-    """Everything that follows once two others have it."""
+    """Return all effects that follow once two peers have the artifact."""
     return [*alpha.receipt("beta", made), *alpha.receipt("gamma", made), *alpha.settle()]
 
 
-def test_what_was_sent_loses_its_second_name_and_its_user_keeps_the_file() -> None:
+def test_replication_removes_the_hard_link_and_keeps_the_users_file() -> None:
     alpha = ready()
     made = alpha.accepted(NAME, 5, source=Referenced(HELD))
     out = delivered(alpha, made)
@@ -189,7 +189,7 @@ def test_a_file_that_its_user_removed_is_sent_and_does_not_come_back(source: f.S
     assert not alpha.core.ctx.holds(digest(5))
 
 
-def test_what_the_disk_has_no_room_for_is_a_loss_by_name() -> None:
+def test_a_version_dropped_for_lack_of_space_is_reported_by_name() -> None:
     alpha = ready()
     alpha.accepted(NAME, 5, source=Referenced(HELD))
     alpha.done(e.Withdrawn(place(KNOWN, 5), "the trainer rotates its checkpoints"))
@@ -202,7 +202,7 @@ def test_what_the_disk_has_no_room_for_is_a_loss_by_name() -> None:
 # --- agents ---
 
 
-def test_every_checkpoint_of_a_trainer_that_rotates_them_becomes_durable_over_a_slow_line() -> None:
+def test_every_rotated_checkpoint_is_replicated_over_a_slow_link() -> None:
     hosts = {**HOSTS, "a": {"provider": "one", "bandwidth_limit": "2 MB/s"}}
     with running(hosts, copy_max="1 MiB") as fleet:
         contents = [some_bytes(6 * CHUNK_BYTES, seed) for seed in range(3)]
@@ -224,7 +224,7 @@ def test_every_checkpoint_of_a_trainer_that_rotates_them_becomes_durable_over_a_
         assert [line for line in lines(fleet, "a") if " lost: " in line or "not_removed" in line] == []
 
 
-def test_second_names_that_a_crash_has_left_go_once_what_they_keep_is_durable() -> None:
+def test_hard_links_left_by_a_crash_are_removed_after_replication() -> None:
     with running() as fleet:
         path = written(fleet, "a", "checkpoints/step-0", LARGE)
         durable(fleet, "a", "checkpoint/checkpoints/step-0")
@@ -236,12 +236,12 @@ def test_second_names_that_a_crash_has_left_go_once_what_they_keep_is_durable() 
         started(fleet, "a")
         fleet.until(lambda: not known.exists(), "nothing needs it", GENEROUS_SECONDS)
         assert path.read_bytes() == LARGE
-        assert unknown.read_bytes() == NEWER  # no record speaks of it: it may be the last copy
+        assert unknown.read_bytes() == NEWER  # it has no record, so it may be the last copy
 
 
-def test_a_disk_that_runs_full_lets_the_oldest_removed_checkpoint_go_and_says_which() -> None:
+def test_a_full_disk_drops_and_reports_the_oldest_deleted_checkpoint() -> None:
     steps = range(4)
-    with running(only=("a",), copy_max="1 MiB") as fleet:  # nobody is there to send it to
+    with running(only=("a",), copy_max="1 MiB") as fleet:  # there is no peer to send it to
         names = [f"checkpoint/checkpoints/step-{step}" for step in steps]
         paths = [written(fleet, "a", f"checkpoints/step-{step}", some_bytes(2 * CHUNK_BYTES, step)) for step in steps]
         for name in names:
@@ -258,7 +258,7 @@ def test_a_disk_that_runs_full_lets_the_oldest_removed_checkpoint_go_and_says_wh
         second = logged(fleet, "a", "step-2", "was lost before it was sent", "min_free_bytes")
         assert lines(fleet, "a").index(first) < lines(fleet, "a").index(second)
         assert {row["name"]: row["kept"] for row in fleet.ask("a", "risk")} == {names[0]: "link", names[3]: "link"}
-        # Of these two the disk has no room to win.
+        # Dropping these two would free no space.
         assert {held.stat().st_ino for held in versions.iterdir()} == {
             (fleet.folder / "moved out of sight").stat().st_ino,
             paths[3].stat().st_ino,

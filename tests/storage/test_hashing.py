@@ -1,4 +1,4 @@
-"""Hashing on several cores gives what one pass gives, and ends whatever a read does."""
+"""Parallel hashing gives the same digests as a single pass, and always terminates."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def in_one_pass(content: bytes) -> Hashed:
 
 @pytest.mark.parametrize("chunks", [0, 1, *range(ALONE_CHUNKS - 1, ALONE_CHUNKS + THREADS_MAX + 2)])
 @pytest.mark.parametrize("more_bytes", [0, 1, CHUNK_BYTES - 1])
-def test_the_digests_are_those_of_one_pass_wherever_the_bytes_end(chunks: int, more_bytes: int) -> None:
+def test_the_digests_match_a_single_pass_for_any_length(chunks: int, more_bytes: int) -> None:
     content = CONTENT[: chunks * CHUNK_BYTES + more_bytes]
 
     def read_into(view: memoryview, offset: int) -> int:
@@ -45,7 +45,7 @@ def test_the_digests_are_those_of_one_pass_wherever_the_bytes_end(chunks: int, m
     assert finish(hashed_in_turns(read_by(read_into))) == in_one_pass(content)
 
 
-def test_chunks_that_are_read_side_by_side_and_come_backwards_are_hashed_in_order() -> None:
+def test_chunks_that_are_read_out_of_order_are_hashed_in_order() -> None:
     done = [threading.Event() for _ in range(THREADS_MAX)]
 
     def read(offset: int) -> bytes:
@@ -70,7 +70,7 @@ def test_a_read_that_fails_in_any_thread_fails_the_whole_and_leaves_no_thread(fa
     assert "hash" not in [thread.name for thread in threading.enumerate()]
 
 
-def test_a_file_system_that_gives_less_than_was_asked_does_not_end_the_file(tmp_path: Path) -> None:
+def test_a_short_read_is_not_taken_for_eof(tmp_path: Path) -> None:
     class Stingy(FileLayer):
         def pread(self, fd: int, size_bytes: int, offset: int) -> bytes:
             return super().pread(fd, min(size_bytes, 300_000), offset)
@@ -83,7 +83,9 @@ def test_a_file_system_that_gives_less_than_was_asked_does_not_end_the_file(tmp_
         os.close(fd)
 
 
-def test_a_folder_is_verified_by_what_the_disk_has(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_directory_is_verified_from_the_disk_and_not_the_cache(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     bench, dropped, early, preadv = Bench(tmp_path), set[int](), list[int](), os.preadv
     folders.write_folder(bench.root / folders.PATH, {"a.bin": CONTENT, "b.bin": CONTENT})
     place = bench.blobstore.accept_folder(folders.PATH).place

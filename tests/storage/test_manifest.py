@@ -1,7 +1,4 @@
-"""The manifest as a database on a disk: what survives, what is refused, and how a damaged one is rebuilt.
-
-What it answers is tested in storage/test_catalog_contract.py, together with the simulator's catalogue.
-"""
+"""The manifest file: durability, rejected files and rebuilding. test_catalog_contract.py tests its lookups."""
 
 import asyncio
 import sqlite3
@@ -73,7 +70,7 @@ asyncio.run(story())
 """
 
 
-def test_what_was_applied_survives_the_death_of_the_process_and_the_rest_is_all_or_nothing(tmp_path: Path) -> None:
+def test_applied_batches_survive_a_kill_and_others_are_atomic(tmp_path: Path) -> None:
     path = tmp_path / "manifest.db"
     ended = subprocess.run([sys.executable, "-c", KILLED, str(path)], cwd=ROOT, check=False)
     assert ended.returncode == 9
@@ -87,7 +84,7 @@ def test_what_was_applied_survives_the_death_of_the_process_and_the_rest_is_all_
     with_manifest(tmp_path, story)
 
 
-def test_closing_twice_is_harmless_and_a_closed_manifest_takes_nothing(tmp_path: Path) -> None:
+def test_close_is_idempotent_and_a_closed_manifest_rejects_writes(tmp_path: Path) -> None:
     async def story() -> None:
         async with opened(tmp_path) as manifest:
             await manifest.close()
@@ -126,7 +123,7 @@ def test_a_newer_schema_is_refused_and_left_as_it_is(tmp_path: Path) -> None:
         assert connection.execute("SELECT count(*) FROM sqlite_schema").fetchone() == (0,)
 
 
-def test_a_migration_that_fails_leaves_no_half_step_behind(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_failed_migration_is_rolled_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def story() -> None:
         async with opened(tmp_path) as manifest:
             await manifest.apply([of(record())])
@@ -165,7 +162,7 @@ def test_the_manifest_of_an_earlier_release_keeps_its_rows(tmp_path: Path, monke
     asyncio.run(story())
 
 
-def test_a_folder_that_cannot_be_written_is_named_in_one_sentence(tmp_path: Path) -> None:
+def test_an_unwritable_directory_is_named_in_the_error(tmp_path: Path) -> None:
     async def story() -> None:
         with pytest.raises(ManifestRejectedError, match=r"cannot be opened .*check the disk"):
             await Manifest.open(tmp_path / "missing" / "manifest.db", cluster="c", node="alpha")
@@ -200,7 +197,7 @@ this line is not one
         ("/mnt/fuse/x", "fuse.bindfs"),
     ],
 )
-def test_the_mount_nearest_above_a_path_tells_its_file_system(path: str, kind: str) -> None:
+def test_the_nearest_mount_above_a_path_determines_its_file_system(path: str, kind: str) -> None:
     assert file_system_type(path, MOUNTS) == kind
 
 
@@ -262,7 +259,7 @@ def test_a_damaged_manifest_is_refused_with_the_way_to_rebuild_it(tmp_path: Path
     asyncio.run(story())
 
 
-def test_a_rebuild_keeps_what_peers_remember_of_us_and_moves_the_log_with_its_file(tmp_path: Path) -> None:
+def test_a_rebuild_keeps_the_boot_number_and_stamp_and_moves_the_log_with_its_file(tmp_path: Path) -> None:
     path = tmp_path / "manifest.db"
     subprocess.run([sys.executable, "-c", KILLED, str(path)], cwd=ROOT, check=False)
     assert Path(f"{path}-wal").exists()

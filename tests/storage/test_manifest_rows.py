@@ -1,4 +1,4 @@
-"""Rows in the manifest: what one bad row or a full disk costs, chunk lists, and questions of the command line."""
+"""The manifest's handling of bad rows and full disks, its chunk lists, and the CLI's queries."""
 
 import asyncio
 import contextlib
@@ -42,7 +42,7 @@ POISON = {
 
 
 @pytest.mark.parametrize("poison", POISON.values(), ids=POISON.keys())
-def test_one_poison_row_is_set_aside_and_the_rest_of_its_group_is_applied(tmp_path: Path, poison: Record) -> None:
+def test_a_bad_row_is_quarantined_and_the_rest_of_its_group_is_applied(tmp_path: Path, poison: Record) -> None:
     async def story(manifest: Manifest) -> None:
         good, beside, after = record("model/1"), record("model/2"), record("model/3", digest=D3)
         rows = Batch(Rows((beside, poison), (holding(),)), (place("a"),), forget_places=("b",))
@@ -62,7 +62,7 @@ def test_one_poison_row_is_set_aside_and_the_rest_of_its_group_is_applied(tmp_pa
     with_manifest(tmp_path, story)
 
 
-def test_what_a_poison_row_was_counted_as_is_taken_back(tmp_path: Path) -> None:
+def test_a_bad_row_is_not_counted(tmp_path: Path) -> None:
     async def story(manifest: Manifest) -> None:
         batch = Batch(Rows((record(), record("model/x", digest=b""))), (place("a"), replace(place("b"), size=None)))
         applied = await manifest.apply([batch])
@@ -94,7 +94,7 @@ def files_no_larger_than(size_bytes: int) -> Iterator[None]:
         resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))
 
 
-def test_a_disk_that_takes_no_more_fails_the_whole_group_and_the_next_one_goes_on(tmp_path: Path) -> None:
+def test_a_full_disk_fails_the_whole_group_and_the_next_one_succeeds(tmp_path: Path) -> None:
     async def story(manifest: Manifest) -> None:
         await manifest.apply([of(record())])
         before = manifest.sketch().fold()
@@ -128,7 +128,7 @@ def test_a_cancelled_apply_leaves_no_transaction_behind(tmp_path: Path) -> None:
         page, last = await manifest.scan(START, 100_000)
         assert last
         assert manifest.sketch().fold()[0] == len(page)
-        assert len(page) % 300 == 25  # every cancelled group is there as a whole or not at all
+        assert len(page) % 300 == 25  # every cancelled group was applied completely or not at all
 
     with_manifest(tmp_path, story)
 
@@ -168,7 +168,7 @@ def test_a_chunk_list_is_found_at_once_and_committed_with_the_next_group(tmp_pat
     asyncio.run(story())
 
 
-def test_a_chunk_list_goes_when_neither_a_record_nor_a_place_needs_it(tmp_path: Path) -> None:
+def test_a_chunk_list_is_deleted_when_no_record_or_location_needs_it(tmp_path: Path) -> None:
     async def story(manifest: Manifest) -> None:
         manifest.save_leaves(D1, [D2])
         await manifest.apply([of(record()), Batch(places=(place("a"),))])
@@ -219,7 +219,7 @@ def test_threads_look_up_places_and_chunk_lists_while_groups_are_applied(tmp_pat
     with_manifest(tmp_path, story)
 
 
-# Questions of the command line
+# CLI queries
 
 
 def test_a_list_shows_the_newest_live_version_of_each_name_with_its_distinct_stores(tmp_path: Path) -> None:
@@ -246,7 +246,7 @@ def test_a_list_shows_the_newest_live_version_of_each_name_with_its_distinct_sto
     with_manifest(tmp_path, story)
 
 
-def test_where_names_every_holder_of_the_newest_version_with_what_it_says_of_itself(tmp_path: Path) -> None:
+def test_where_lists_every_holder_of_the_newest_version_with_its_member_row(tmp_path: Path) -> None:
     async def story(manifest: Manifest) -> None:
         new, beta = record(hlc=2, digest=D2), Member("beta", 1, domain="eu", ephemeral=True)
         held = (holding(D2, "alpha"), holding(D2, "beta", S2), holding(D2, "gamma", present=False), holding(D1, "d"))
@@ -263,7 +263,7 @@ def test_where_names_every_holder_of_the_newest_version_with_what_it_says_of_its
     with_manifest(tmp_path, story)
 
 
-def test_withdrawn_holdings_go_once_they_are_old_and_nothing_else_does(tmp_path: Path) -> None:
+def test_only_old_withdrawn_holdings_are_deleted(tmp_path: Path) -> None:
     async def story(manifest: Manifest) -> None:
         old = [holding(D1, f"n{number}", present=False)._replace(seq=number) for number in range(1_200)]
         young, held = holding(D2, present=False)._replace(seq=5_000), holding(D3)._replace(seq=1)
@@ -289,7 +289,7 @@ def test_totals_follow_every_change_of_a_record(tmp_path: Path) -> None:
     with_manifest(tmp_path, story)
 
 
-def test_our_own_store_is_counted_by_digest_and_listed_by_path(tmp_path: Path) -> None:
+def test_the_local_store_is_counted_by_digest_and_listed_by_path(tmp_path: Path) -> None:
     async def story(manifest: Manifest) -> None:
         places = (place("a"), place("b"), place("c", D2))
         await manifest.apply([Batch(places=places)])
@@ -312,8 +312,8 @@ def test_a_pattern_that_could_cost_minutes_is_refused(tmp_path: Path, glob: str)
     with_manifest(tmp_path, story)
 
 
-def test_of_rows_that_are_new_known_or_refused_the_sketch_has_what_is_committed(tmp_path: Path) -> None:
-    """New rows are counted by who puts them, others by triggers: however they are mixed, nothing is counted twice."""
+def test_the_sketch_matches_the_committed_rows_for_new_known_and_rejected_rows(tmp_path: Path) -> None:
+    """The writer counts new rows and triggers count the others. No mixture may count a row twice."""
     chance = Random(1)
 
     def some_batch(number: int) -> Batch:

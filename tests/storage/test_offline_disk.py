@@ -1,4 +1,4 @@
-"""What lies on a disk that a node left, as somebody else reads it."""
+"""Reading the data directory of a stopped or lost node."""
 
 from contextlib import closing
 from pathlib import Path
@@ -17,7 +17,7 @@ OWED = record("npz/owed.npz", 5)
 
 @pytest.fixture
 def folder(tmp_path: Path) -> Path:
-    """With one artifact that was not delivered."""
+    """A data directory with one unreplicated artifact."""
     left = tmp_path / "left"
     left.mkdir()
     with closing(Wal.open(left / "wal", FileLayer())) as wal:
@@ -27,7 +27,7 @@ def folder(tmp_path: Path) -> Path:
 
 
 @pytest.mark.parametrize("content", [b"no database at all", b"SQLite format 3\0" + bytes(5_000)])
-def test_what_a_node_owed_is_read_though_its_manifest_is_damaged(folder: Path, content: bytes) -> None:
+def test_unreplicated_artifacts_are_read_despite_a_damaged_manifest(folder: Path, content: bytes) -> None:
     (folder / "manifest.db").write_bytes(content)
     with closing(LeftDisk(folder, folder / "files", folder.parent / "scratch")) as disk:
         assert [(unreplicated, list(disk.contents(unreplicated))) for unreplicated in disk.unreplicated()] == [
@@ -37,7 +37,7 @@ def test_what_a_node_owed_is_read_though_its_manifest_is_damaged(folder: Path, c
         assert "its manifest is damaged" in disk.troubles[0]
 
 
-def test_a_disk_is_read_and_never_mended(folder: Path) -> None:
+def test_reading_an_offline_disk_never_modifies_it(folder: Path) -> None:
     with next((folder / "wal").glob("*.wal")).open("ab") as segment:
         segment.write(b"cut short by a cras")
     before = {path: path.stat().st_mtime_ns for path in folder.rglob("*")}

@@ -1,7 +1,7 @@
-"""Power loss in the store: after every prefix of what reached the disk, promises hold and no name lies.
+"""After a power loss at any operation, the store keeps its guarantees and every named file is complete.
 
-The recorder of `recording.py` keeps the journal; each state it permits is laid down as a folder, and a new depot
-opens on it. What lay there before the recorder was made counts as durable.
+A recording file layer journals the operations. Each state that the journal permits is written to a directory and opened
+with a new blob store. Files that existed before the recording count as durable.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ class PlainRecordingFiles(RecordingFiles):
 
 
 def _after(folder: Path, recorder: RecordingFiles) -> Iterator[tuple[CrashState, Bench]]:
-    """Every state after a crash, with a depot opened on it."""
+    """Yield every possible state after a crash, with a blob store opened on it."""
     for number, state in enumerate(crash_states(recorder, random_seeds=SEEDS)):
         laid = state.write_to(folder / "after" / str(number))
         bench = Bench(laid)
@@ -47,7 +47,7 @@ def _after(folder: Path, recorder: RecordingFiles) -> Iterator[tuple[CrashState,
 
 
 def _no_name_lies(bench: Bench, good: dict[str, tuple[bytes, ...]], why: str) -> None:
-    """Whatever lies under a final name, or under a digest in `versions/`, is whole."""
+    """Assert that every file at a final path or in `versions/` is complete."""
     for path, contents in good.items():
         if (bench.root / path).exists():
             assert (bench.root / path).read_bytes() in contents, why
@@ -56,7 +56,7 @@ def _no_name_lies(bench: Bench, good: dict[str, tuple[bytes, ...]], why: str) ->
 
 
 def _recorded(tmp_path: Path, prepare: Callable[[Bench], object] = lambda bench: None) -> tuple[Bench, RecordingFiles]:
-    """A depot whose every operation from now on is recorded; what `prepare` does is durable."""
+    """Return a blob store whose operations are recorded from now on. The work of `prepare` is durable."""
     before = Bench(tmp_path / "disk")
     prepare(before)
     before.blobstore.close()
@@ -76,7 +76,7 @@ def test_a_new_store_keeps_its_uuid(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("how", ["file", "bytes", "snapshot"])
-def test_what_was_accepted_is_there(tmp_path: Path, how: str) -> None:
+def test_ingested_content_survives(tmp_path: Path, how: str) -> None:
     bench, recorder = _recorded(tmp_path, lambda bench: bench.write(PATH, KEPT))
     if how == "file":
         accepted = bench.blobstore.accept_file(PATH)
@@ -98,7 +98,7 @@ def test_what_was_accepted_is_there(tmp_path: Path, how: str) -> None:
         assert isinstance(after.blobstore.accept_bytes(KEPT).source, PrivateCopy), state.why
 
 
-def test_what_was_accepted_by_reference_outlives_its_removal(tmp_path: Path) -> None:
+def test_a_file_ingested_by_reference_survives_its_deletion(tmp_path: Path) -> None:
     bench, recorder = _recorded(tmp_path, lambda bench: bench.write(PATH, KEPT))
     accepted = bench.blobstore.accept_file(PATH, copy_max_bytes=0)
     assert isinstance(accepted.source, Referenced)
@@ -111,7 +111,7 @@ def test_what_was_accepted_by_reference_outlives_its_removal(tmp_path: Path) -> 
             assert (after.root / accepted.source.place.path).read_bytes() == KEPT, state.why
 
 
-def test_a_mark_never_speaks_of_bytes_that_are_not_there(tmp_path: Path) -> None:
+def test_the_chunk_map_never_lists_a_missing_chunk(tmp_path: Path) -> None:
     bench, recorder = _recorded(tmp_path)
     record = record_of(TWO)
     bench.blobstore.reserve(1, [OfferItem(record)])
@@ -134,7 +134,7 @@ def test_a_mark_never_speaks_of_bytes_that_are_not_there(tmp_path: Path) -> None
         assert (after.root / PATH).read_bytes() == TWO, state.why
 
 
-def test_a_stale_map_never_speaks_of_a_new_file(tmp_path: Path) -> None:
+def test_a_stale_map_never_describes_a_new_file(tmp_path: Path) -> None:
     record = record_of(TWO)
     bench, recorder = _recorded(tmp_path)
     bench.blobstore.reserve(1, [OfferItem(record)])
@@ -175,7 +175,7 @@ def _are_right(bench: Bench, record: Record, present: set[int], why: str) -> Non
 
 
 @pytest.mark.parametrize("content", [NEW, TWO], ids=["small", "chunked"])
-def test_a_new_version_takes_the_place_of_the_old_one_and_neither_is_lost(tmp_path: Path, content: bytes) -> None:
+def test_replacing_a_version_loses_neither_the_old_nor_the_new_one(tmp_path: Path, content: bytes) -> None:
     old, new = record_of(OLD, hlc=1), record_of(content, hlc=2)
     bench, recorder = _recorded(tmp_path, lambda bench: bench.publish(bench.arrive(OLD, old)))
     bench.arrive(content, new)
@@ -186,7 +186,7 @@ def test_a_new_version_takes_the_place_of_the_old_one_and_neither_is_lost(tmp_pa
     for state, after in _after(tmp_path, recorder):
         _no_name_lies(after, {PATH: (OLD, content)}, state.why)
         current = (after.root / PATH).read_bytes()
-        old_is_kept = (after.root / kept).exists()  # and whole: no name lies
+        old_is_kept = (after.root / kept).exists()  # and complete, as checked above
         assert current == OLD or old_is_kept, state.why
         if state.marks:
             assert current == content, state.why
@@ -213,7 +213,7 @@ def test_many_files_published_at_once_are_all_there(tmp_path: Path) -> None:
             assert again.failed == (), state.why
 
 
-def test_what_was_unlinked_stays_away_and_the_rest_stays(tmp_path: Path) -> None:
+def test_unlinked_files_stay_deleted_and_others_survive(tmp_path: Path) -> None:
     old, new = record_of(OLD), record_of(NEW)
 
     def prepare(bench: Bench) -> None:

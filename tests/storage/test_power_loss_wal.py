@@ -16,7 +16,7 @@ BOUNDS = {"segment_bytes": 4096, "size_bytes_max": 64 * 1024}
 
 
 class Story:
-    """Drives a log on a recording layer and marks what was promised when."""
+    """Drives a log on a recording layer, and marks in the journal when each entry was promised."""
 
     def __init__(self, files: RecordingFiles, seed: int = 7) -> None:
         self.files = files
@@ -52,7 +52,7 @@ class Story:
 
 
 def promises(state: CrashState) -> tuple[dict[int, bytes], dict[int, bytes], set[int]]:
-    """What must be live, what may be live, and what must not."""
+    """Return the entries that must, may and must not be live."""
     must: dict[int, bytes] = {}
     may: dict[int, bytes] = {}
     must_not: set[int] = set()
@@ -162,7 +162,7 @@ def test_power_loss_after_a_failed_write_or_sync_loses_nothing_that_was_promised
             except WalWriteFailedError as failure:
                 story.unreleased = [entry for entry in story.unreleased if entry not in failure.lost_ids]
         survive_everywhere(story, tmp_path / str(at), random_seeds=1)
-        with suppress(WalWriteFailedError):  # the fault may still be to come
+        with suppress(WalWriteFailedError):  # the fault may not have occurred yet
             story.wal.close()
         if not failing.has_failed:
             return
@@ -184,7 +184,7 @@ def test_a_second_power_loss_during_recovery_loses_nothing_either(tmp_path: Path
 
 
 class NoSync(RecordingFiles):
-    """Believes that a write is durable by itself: the journal shows no sync of any file."""
+    """Skips every file sync."""
 
     def fdatasync(self, fd: int) -> None:
         pass

@@ -1,4 +1,4 @@
-"""Publication: only verified and synced bytes get a final name, and nothing of a user's is ever overwritten."""
+"""Publication gives final paths only to verified, synced content, and never overwrites a user's file."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def _failure(outcome: Outcome) -> str:
     return why
 
 
-def test_a_published_file_has_its_bytes_its_mode_and_a_place_that_says_so(tmp_path: Path) -> None:
+def test_a_published_file_has_its_content_mode_and_location(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     record = bench.arrive(NEW, record_of(NEW, mode=0o4750))
     outcome = bench.publish(record)
@@ -46,7 +46,7 @@ def test_a_published_file_has_its_bytes_its_mode_and_a_place_that_says_so(tmp_pa
 
 
 @pytest.mark.parametrize("content", [b"small", NEW])
-def test_a_copy_has_the_time_of_its_original_and_its_place_knows_it(tmp_path: Path, content: bytes) -> None:
+def test_a_replica_and_its_location_have_the_original_mtime(tmp_path: Path, content: bytes) -> None:
     bench = Bench(tmp_path)
     modified_ns = 1_700_000_000_123_456_789
     record = bench.arrive(content, record_of(content, hlc=1, meta=(("mtime", modified_ns),)))
@@ -56,7 +56,7 @@ def test_a_copy_has_the_time_of_its_original_and_its_place_knows_it(tmp_path: Pa
     assert bench.blobstore.knows(PATH, stamp_of(status))
 
 
-def test_an_older_version_that_gets_its_path_back_has_its_own_time_again(tmp_path: Path) -> None:
+def test_a_republished_older_version_has_its_own_mtime_again(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     old, new = (record_of(content, hlc=hlc) for hlc, content in ((5, OLD), (9, NEW)))
     for record in (bench.arrive(OLD, old), bench.arrive(NEW, new), old):
@@ -74,7 +74,7 @@ def test_without_a_path_it_becomes_a_private_version(tmp_path: Path) -> None:
     assert bench.publish(record, None).done[0][1] == place
 
 
-def test_what_is_not_complete_is_not_published(tmp_path: Path) -> None:
+def test_an_incomplete_artifact_is_not_published(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     record = record_of(NEW)
     assert "not here completely" in _failure(bench.publish(record))
@@ -105,13 +105,13 @@ def test_the_older_version_gets_a_private_name_before_its_path_is_taken(tmp_path
 
 
 def _lies(outcome: Outcome) -> str:
-    """The path at which one artifact came to lie."""
+    """Return the path at which an artifact was published."""
     assert not outcome.failed
     [(_, place)] = outcome.done
     return place.path
 
 
-def test_a_file_that_somebody_changed_stays_and_the_new_version_lies_beside_it(tmp_path: Path) -> None:
+def test_a_modified_file_is_kept_and_the_new_version_is_published_beside_it(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     bench.publish(bench.arrive(OLD))
     bench.write(PATH, b"a user's own work")
@@ -121,7 +121,7 @@ def test_a_file_that_somebody_changed_stays_and_the_new_version_lies_beside_it(t
     assert (bench.root / BESIDE).read_bytes() == bench.read(new.digest) == NEW
 
 
-def test_an_accepted_file_makes_room_only_for_what_the_core_says_may_replace_it(tmp_path: Path) -> None:
+def test_an_ingested_file_is_replaced_only_if_the_core_allows_it(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     bench.write(PATH, OLD)
     accepted = bench.blobstore.accept_file(PATH)
@@ -136,7 +136,7 @@ def test_an_accepted_file_makes_room_only_for_what_the_core_says_may_replace_it(
 
 
 @pytest.mark.parametrize("content", [b"unknown", bytes(len(NEW)), NEW], ids=["another size", "same size", "same bytes"])
-def test_a_file_nobody_knows_is_left_alone_and_not_read(tmp_path: Path, content: bytes) -> None:
+def test_an_unknown_file_is_left_alone_and_not_read(tmp_path: Path, content: bytes) -> None:
     opened = []
 
     class Watching(FileLayer):
@@ -153,7 +153,7 @@ def test_a_file_nobody_knows_is_left_alone_and_not_read(tmp_path: Path, content:
 
 
 @pytest.mark.parametrize("theirs", ["folder", "link", "parent link", "parent file"])
-def test_whatever_stands_at_a_path_is_its_users(tmp_path: Path, theirs: str) -> None:
+def test_any_unknown_entry_at_a_path_is_treated_as_a_users(tmp_path: Path, theirs: str) -> None:
     bench = Bench(tmp_path)
     outside = tmp_path / "outside"
     outside.mkdir()
@@ -168,7 +168,7 @@ def test_whatever_stands_at_a_path_is_its_users(tmp_path: Path, theirs: str) -> 
     assert list(outside.iterdir()) == []
 
 
-def test_where_both_paths_are_taken_it_becomes_a_private_version(tmp_path: Path) -> None:
+def test_if_both_paths_are_taken_it_becomes_a_private_version(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     bench.write(PATH, b"mine")
     (bench.root / BESIDE).mkdir(parents=True)
@@ -189,7 +189,7 @@ def test_a_file_that_appears_in_the_last_moment_is_left_alone(tmp_path: Path) ->
     assert not bench.blobstore.knows(PATH, stamp_of(os.stat(bench.root / PATH)))
 
 
-def test_a_file_that_changes_while_it_makes_room_is_left_alone(tmp_path: Path) -> None:
+def test_a_file_that_changes_while_it_is_displaced_is_left_alone(tmp_path: Path) -> None:
     class Racing(FileLayer):
         armed = False
 
@@ -235,7 +235,7 @@ def test_two_versions_of_a_path_in_one_call_end_with_the_last(tmp_path: Path) ->
     assert bench.read(old.digest) == OLD
 
 
-def test_bytes_that_stand_in_the_wal_are_published_from_there(tmp_path: Path) -> None:
+def test_inline_content_is_published_from_the_wal(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     record = record_of(b"in the log")
     bench.manifest.inline[record.digest] = b"in the log"
@@ -293,7 +293,7 @@ def test_a_snapshot_that_fails_its_check_is_refused(tmp_path: Path) -> None:
         "/".join(["deep"] * 300),
     ],
 )
-def test_paths_that_leave_the_root_or_are_ours_are_refused(tmp_path: Path, path: str) -> None:
+def test_paths_outside_the_root_or_inside_dot_spore_are_rejected(tmp_path: Path, path: str) -> None:
     bench = Bench(tmp_path)
     before = sorted(tmp_path.rglob("*"))
     _failure(bench.publish(bench.arrive(b"x"), path))
@@ -326,8 +326,8 @@ def test_publishing_into_a_shared_store_claims_the_file_for_all_members(tmp_path
     assert place.path.endswith(".node-a")
 
 
-def test_what_another_member_published_makes_room_for_a_newer_version(tmp_path: Path) -> None:
-    """Else a group whose members take turns at receiving would show the first version for ever."""
+def test_a_shared_root_peers_replica_is_replaced_by_a_newer_version(tmp_path: Path) -> None:
+    """Otherwise a group whose members take turns receiving would always show the first version."""
     first, second = (Bench(tmp_path, node=node, shared=True) for node in ("node-a", "node-b"))
     first.publish(first.arrive(OLD))
     outcome = second.publish(second.arrive(NEW))

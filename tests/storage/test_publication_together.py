@@ -1,4 +1,4 @@
-"""Many publications at once: what they cost, and what scans, readers and other threads see meanwhile."""
+"""Batches of publications: their cost, and what scans, readers and other threads see meanwhile."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ PATH, BESIDE = "models/best.pth", "peers/model/best.pth"
 
 @pytest.mark.parametrize("durable", [True, False])
 def test_many_files_cost_one_syncfs_and_one_sync_for_each_folder(tmp_path: Path, durable: bool) -> None:
-    """And one for each file, where `syncfs` proves nothing."""
+    """If `syncfs` guarantees nothing, each file is synced too."""
 
     class Counting(FileLayer):
         def __init__(self) -> None:
@@ -61,7 +61,7 @@ def test_many_files_cost_one_syncfs_and_one_sync_for_each_folder(tmp_path: Path,
 
 
 @pytest.mark.parametrize("others", [0, 10_000])
-def test_many_at_once_heed_what_lies_in_their_folder_however_much_it_is(tmp_path: Path, others: int) -> None:
+def test_a_batch_respects_existing_files_in_a_directory_of_any_size(tmp_path: Path, others: int) -> None:
     bench = Bench(tmp_path)
     for number in range(others):  # more than are worth listing
         bench.write(f"games/other{number}", b"")
@@ -77,7 +77,7 @@ def test_many_at_once_heed_what_lies_in_their_folder_however_much_it_is(tmp_path
     assert not (bench.root / "games/1.db").exists()
 
 
-def test_what_stands_in_the_log_is_read_there_and_the_manifest_is_not_asked(tmp_path: Path) -> None:
+def test_inline_content_is_read_from_the_wal_without_a_manifest_lookup(tmp_path: Path) -> None:
     def asked(_digest: bytes) -> None:
         raise AssertionError("the manifest is asked")
 
@@ -125,7 +125,7 @@ def test_one_bad_item_does_not_stop_the_others(tmp_path: Path) -> None:
     assert [record.name for record, _ in outcome.failed] == ["npz/bad", "npz/good"]
 
 
-def test_a_scan_recognises_what_was_published_before_it_is_committed(tmp_path: Path) -> None:
+def test_a_scan_recognises_a_replica_before_it_is_committed(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     record = bench.arrive(NEW)
     bench.blobstore.publish([Publication(record, PATH)])
@@ -154,9 +154,9 @@ def test_no_scan_ever_sees_a_published_file_as_unknown(tmp_path: Path) -> None:
     assert seen == [True, True]
 
 
-def test_a_version_is_found_while_its_file_makes_way_for_the_next(tmp_path: Path) -> None:
+def test_a_version_can_be_opened_while_it_is_displaced(tmp_path: Path) -> None:
     class Busy(FileLayer):
-        """Between the look-up of a place and the opening of its file, a newer version takes the path."""
+        """Publishes a newer version between the lookup of a location and the opening of its file."""
 
         next_version: Record | None = None
 
@@ -176,7 +176,7 @@ def test_a_version_is_found_while_its_file_makes_way_for_the_next(tmp_path: Path
     assert bench.withdrawn == []
 
 
-def test_publications_from_several_threads_do_not_meet(tmp_path: Path) -> None:
+def test_concurrent_publications_do_not_interfere(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     records = [bench.arrive(some_bytes(1000, n), record_of(some_bytes(1000, n), f"m/{n}", hlc=n + 1)) for n in range(6)]
     outcomes: list[Outcome] = []

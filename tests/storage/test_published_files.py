@@ -1,4 +1,4 @@
-"""What becomes of published files: they are read, checked, set aside when damaged, and found again after a crash."""
+"""Published files are read, verified, quarantined when corrupt, and recovered after a crash."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ PATH, BESIDE = "models/best.pth", "peers/model/best.pth"
 
 
 def _rot(bench: Bench, place: Place) -> None:
-    """Change a byte of NEW as a disk does: the file looks as it did."""
+    """Corrupt one byte of NEW without changing the file's stat."""
     (bench.root / place.path).write_bytes(b"!" + NEW[1:])
     os.utime(bench.root / place.path, ns=(place.mtime_ns, place.mtime_ns))
 
@@ -61,7 +61,7 @@ def test_a_blob_reads_any_range(tmp_path: Path) -> None:
         blob.close()
 
 
-def test_a_place_that_is_not_true_is_withdrawn_and_the_next_one_serves(tmp_path: Path) -> None:
+def test_a_stale_location_is_withdrawn_and_the_next_one_is_used(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     record = bench.arrive(NEW)
     bench.publish(record, "models/a")
@@ -71,7 +71,7 @@ def test_a_place_that_is_not_true_is_withdrawn_and_the_next_one_serves(tmp_path:
     assert [place.path for place, _ in bench.withdrawn] == ["models/a"]
 
 
-def test_verify_finds_bit_rot_and_leaves_are_found_again(tmp_path: Path) -> None:
+def test_verify_finds_bit_rot_and_chunk_lists_are_recomputed(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     record = bench.arrive(NEW)
     [(_, place)] = bench.publish(record).done
@@ -88,7 +88,7 @@ def test_verify_finds_bit_rot_and_leaves_are_found_again(tmp_path: Path) -> None
 def test_a_file_that_is_replaced_while_its_damage_is_found_stays(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A trainer writes its checkpoint under another name and renames it: what is being read is then another file."""
+    """A trainer renames a new checkpoint over the file that is being read."""
     bench = Bench(tmp_path)
     [(_, place)] = bench.publish(bench.arrive(NEW)).done
     _rot(bench, place)
@@ -104,7 +104,7 @@ def test_a_file_that_is_replaced_while_its_damage_is_found_stays(
     assert (bench.root / PATH).read_bytes() == OLD
 
 
-def test_a_damaged_file_that_cannot_be_set_aside_is_no_copy_either(
+def test_a_damaged_file_that_cannot_be_quarantined_is_still_withdrawn(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     bench = Bench(tmp_path)
@@ -119,7 +119,7 @@ def test_a_damaged_file_that_cannot_be_set_aside_is_no_copy_either(
     assert [withdrawn for withdrawn, _ in bench.withdrawn] == [place]
 
 
-def test_only_files_that_are_still_ours_are_unlinked(tmp_path: Path) -> None:
+def test_only_unmodified_files_are_unlinked(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     [(_, mine)] = bench.publish(bench.arrive(OLD), "models/mine").done
     [(_, theirs)] = bench.publish(bench.arrive(NEW), "models/theirs").done
@@ -134,7 +134,7 @@ def test_only_files_that_are_still_ours_are_unlinked(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("code", [errno.ENOSPC, errno.EIO])
-def test_a_failed_unlink_says_so_and_can_be_repeated(tmp_path: Path, code: int) -> None:
+def test_a_failed_unlink_is_reported_and_can_be_repeated(tmp_path: Path, code: int) -> None:
     for verb in ("unlink", "fsync_dir", "lstat"):
         failing = FailingFiles(verbs={verb}, at=10**9, code=code)
         bench = Bench(tmp_path / verb, failing)
@@ -145,7 +145,7 @@ def test_a_failed_unlink_says_so_and_can_be_repeated(tmp_path: Path, code: int) 
         assert not (bench.root / PATH).exists()
 
 
-def test_what_a_crash_left_where_nobody_but_us_writes_makes_room_and_is_kept(tmp_path: Path) -> None:
+def test_an_uncommitted_replica_below_peers_is_displaced_and_kept(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     path = "peers/b/games/live.db"
     older = bench.arrive(OLD)
@@ -170,7 +170,7 @@ def test_a_copy_that_its_user_changed_stays_also_below_peers(tmp_path: Path) -> 
     assert (bench.root / path).read_bytes() == OLD + b"and my own remarks"
 
 
-def test_a_copy_that_a_program_writes_to_makes_no_room(tmp_path: Path) -> None:
+def test_a_replica_that_is_open_for_writing_is_not_replaced(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     older = bench.arrive(OLD)
     bench.publish(older)
@@ -180,7 +180,7 @@ def test_a_copy_that_a_program_writes_to_makes_no_room(tmp_path: Path) -> None:
     assert (bench.root / PATH).read_bytes() == OLD + b"buffered"
 
 
-def test_a_referenced_file_that_a_mate_moved_aside_is_found_again_and_kept_whatever_the_mate_does(
+def test_a_referenced_file_that_a_shared_root_peer_displaced_is_found_and_kept(
     tmp_path: Path,
 ) -> None:
     bench, root_peer = Bench(tmp_path, node="alpha", shared=True), Bench(tmp_path, node="beta", shared=True)
@@ -198,12 +198,12 @@ def test_a_referenced_file_that_a_mate_moved_aside_is_found_again_and_kept_whate
     assert (bench.root / followed.source.place.path).read_bytes() == OLD
 
 
-def test_a_referenced_file_that_made_room_just_before_a_crash_is_found_again(tmp_path: Path) -> None:
+def test_a_referenced_file_displaced_just_before_a_crash_is_found_again(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     bench.write(PATH, OLD)
     accepted = bench.blobstore.accept_file(PATH, copy_max_bytes=0)
     assert accepted.place is not None
-    entry = Entry(record_of(OLD), Referenced(accepted.place))  # as where there can be no second name
+    entry = Entry(record_of(OLD), Referenced(accepted.place))  # as if hard links were impossible
     assert bench.blobstore.followed([entry]) == (entry,)
     bench.manifest.places[PATH] = accepted.place
     bench.blobstore.publish([Publication(bench.arrive(NEW), PATH, over=accepted.digest)])  # nothing of it is committed
@@ -212,8 +212,8 @@ def test_a_referenced_file_that_made_room_just_before_a_crash_is_found_again(tmp
     assert (bench.root / followed.source.place.path).read_bytes() == OLD
 
 
-def test_an_older_version_that_made_room_just_before_a_crash_is_found_by_the_next_start(tmp_path: Path) -> None:
-    """The manifest still looks for it at the path that it lost. Found by `swarm --seed 2058`."""
+def test_a_version_displaced_just_before_a_crash_is_found_by_the_next_start(tmp_path: Path) -> None:
+    """The manifest still lists it at its old path. Found by `swarm --seed 2058`."""
     bench = Bench(tmp_path)
     old = bench.arrive(OLD)
     bench.publish(old, PATH)

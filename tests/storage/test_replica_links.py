@@ -27,7 +27,7 @@ KINDS = {"model": False, "checkpoint": False, "game": True}
 
 
 class Holder(Bench):
-    """A depot whose manifest follows the places that it rescues or recognizes."""
+    """A blob store whose manifest is updated with rescued and revalidated locations."""
 
     def __init__(self, folder: Path, files: FileLayer | None = None) -> None:
         super().__init__(folder, files, on_recognised=self._moved)
@@ -80,7 +80,7 @@ def scan(bench: Bench, *records: Record, watched: bool = False) -> dict[str, Pla
 
 
 def restored(tmp_path: Path, bench: Bench) -> Holder:
-    """Copy the root as a backup does that keeps no hard links, and open it with an empty manifest."""
+    """Copy the root like a backup without hard links, and open it with an empty manifest."""
     shutil.copytree(bench.root, tmp_path / "restored" / "files")
     return Holder(tmp_path / "restored")
 
@@ -193,7 +193,7 @@ def test_a_truncated_replica_is_quarantined_unless_a_program_wrote_to_it(tmp_pat
     assert (quarantined, (bench.root / PATH).exists()) == (([OLD[: len(OLD) // 2]], False) if damaged else ([], True))
 
 
-# --- recognition ---
+# --- inventory ---
 
 
 def test_a_restored_directory_keeps_its_place(tmp_path: Path) -> None:
@@ -235,7 +235,7 @@ def test_the_inventory_finds_every_kind_of_copy_after_the_manifest_is_lost(tmp_p
     assert len(bench.links()) == 4
 
 
-def test_the_inventory_takes_no_other_bytes_and_claims_no_file_of_a_user(tmp_path: Path) -> None:
+def test_the_inventory_ignores_other_content_and_claims_no_file_of_a_user(tmp_path: Path) -> None:
     bench = Holder(tmp_path)
     records = [record_of(b"same", "model/a.pth"), record_of(b"ours", "model/b.pth")]
     bench.write("a.pth", b"same")

@@ -1,4 +1,4 @@
-"""Bytes decide, not the stat: what is the same file after a reboot, a restored backup or a `touch`."""
+"""Files are revalidated by content after a reboot, a restored backup or a `touch` changes their stat."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ NEW_YEAR_NS = 1_767_225_600_000_000_123
 
 
 class Story:
-    """One published file, and what became of it."""
+    """One published file, and the callbacks that it caused."""
 
     def __init__(self, folder: Path, content: bytes, path: str | None = PATH) -> None:
         self.recognised: list[tuple[Place, Place]] = []
@@ -52,7 +52,7 @@ class Story:
         return place_of(self.place.path, self.place.digest, stamp_of(self.file.stat()))
 
     def replaced(self, content: bytes, mtime_ns: int = NEW_YEAR_NS) -> None:
-        """Another file takes the name, as `cp -p`, `rsync -t` and `tar x` leave it."""
+        """Replace the file by another inode, as `cp -p`, `rsync -t` and `tar x` do."""
         temp_file = self.file.with_name("restored")
         temp_file.write_bytes(content)
         os.utime(temp_file, ns=(mtime_ns, mtime_ns))
@@ -66,7 +66,7 @@ class Story:
         return self.blobstore.knows(self.place.path, stamp_of(self.file.stat()))
 
     def scrubbed(self) -> list[Place]:
-        """Read whole what was compared in part, as the scrubber does; what that was."""
+        """Hash the sampled files completely, as the scrubber does, and return them."""
         read = []
         while (place := self.blobstore.recognition.next_in_part()) is not None:
             self.blobstore.verify(place)
@@ -76,15 +76,13 @@ class Story:
 
 
 def changed_in_the_middle(content: bytes) -> bytes:
-    """Bytes that none of the compared chunks shows to be others."""
+    """Return content that differs only outside the sampled chunks."""
     at = 2 * CHUNK_BYTES
     return content[:at] + bytes([content[at] ^ 1]) + content[at + 1 :]
 
 
 @pytest.mark.parametrize("content", [SMALL, LARGE], ids=["small", "large"])
-def test_a_disk_that_is_attached_elsewhere_has_other_device_numbers_and_the_same_files(
-    tmp_path: Path, content: bytes
-) -> None:
+def test_files_stay_valid_when_the_device_number_changes(tmp_path: Path, content: bytes) -> None:
     story = Story(tmp_path, content)
     story.place = story.bench.manifest.places[PATH] = replace(story.place, device=story.place.device + 1)
     assert story.held()
@@ -92,13 +90,15 @@ def test_a_disk_that_is_attached_elsewhere_has_other_device_numbers_and_the_same
     assert story.blobstore.verify(story.place) == ""
     assert story.bench.read(story.record.digest) == content
     newer = story.bench.arrive(b"a newer version", record_of(b"a newer version", hlc=2))
-    outcome = story.bench.publish(newer, PATH)  # it makes room like any other
+    outcome = story.bench.publish(newer, PATH)  # it is displaced like any replica
     assert [path for path, _ in outcome.moved] == [PATH]
     assert (story.bench.withdrawn, story.recognised) == ([], [])
 
 
 @pytest.mark.parametrize("content", [SMALL, LARGE], ids=["small", "large"])
-def test_a_restored_file_makes_room_for_a_newer_version_and_a_users_stays(tmp_path: Path, content: bytes) -> None:
+def test_a_restored_replica_is_replaced_by_a_newer_version_and_a_users_file_is_not(
+    tmp_path: Path, content: bytes
+) -> None:
     newest = b"a newer version"
     for mine, path in ((False, "models/best.pth"), (True, "models/mine.pth")):
         story = Story(tmp_path, content, path)
@@ -109,7 +109,7 @@ def test_a_restored_file_makes_room_for_a_newer_version_and_a_users_stays(tmp_pa
         assert (story.file.read_bytes() == newest) == (not mine)
 
 
-def test_a_disk_with_other_device_numbers_lets_go_of_what_is_to_be_removed(tmp_path: Path) -> None:
+def test_files_can_be_removed_after_the_device_number_changes(tmp_path: Path) -> None:
     story = Story(tmp_path, SMALL)
     assert story.blobstore.unlink([replace(story.place, device=story.place.device + 1)]) == ()
     assert not story.file.exists()
@@ -145,7 +145,7 @@ def test_a_large_file_that_was_touched_is_served_again_once_it_was_read(tmp_path
     story = Story(tmp_path, LARGE)
     story.replaced(LARGE, NEW_YEAR_NS + 10**12)
     assert story.bench.read(story.record.digest) is None
-    assert not story.known()  # a watched file is taken in anew, which reads it too
+    assert not story.known()  # the watcher ingests it again, which also hashes it
     assert story.bench.withdrawn == []
     story.scrubbed()
     assert story.bench.read(story.record.digest) == LARGE
@@ -164,20 +164,20 @@ def test_other_bytes_of_the_same_size_withdraw_the_copy_and_the_file_stays(
     story.scrubbed()
     assert [place for place, _ in story.bench.withdrawn] == [story.place]
     assert story.recognised == []
-    assert story.file.read_bytes() == other  # no damage of ours, and nothing to set aside: a user's file
+    assert story.file.read_bytes() == other  # a user's file, so it is not quarantined
 
 
-def test_a_users_file_with_the_size_and_time_of_ours_is_found_out_though_nobody_asks_for_it(tmp_path: Path) -> None:
+def test_a_users_file_with_a_replicas_size_and_mtime_is_detected_in_the_background(tmp_path: Path) -> None:
     story = Story(tmp_path, LARGE)
     story.replaced(some_bytes(len(LARGE), seed=3))
     assert story.known()  # as far as a scan can see
     assert story.blobstore.recognition.look_at_unseen(10) == 1
     assert [place for place, _ in story.bench.withdrawn] == [story.place]
     del story.bench.manifest.places[PATH]  # the core forgets the place
-    assert not story.known()  # and the next scan takes the file in
+    assert not story.known()  # so the next scan ingests the file
 
 
-def test_what_a_scan_finds_restored_is_read_by_itself(tmp_path: Path) -> None:
+def test_a_restored_file_that_a_scan_finds_is_hashed_in_the_background(tmp_path: Path) -> None:
     story = Story(tmp_path, LARGE)
     story.replaced(LARGE)
     assert story.known()
@@ -188,8 +188,8 @@ def test_what_a_scan_finds_restored_is_read_by_itself(tmp_path: Path) -> None:
     assert story.blobstore.recognition.look_at_unseen(10) == 0
 
 
-def test_a_file_that_is_left_alone_stays_so_when_it_was_restored(tmp_path: Path) -> None:
-    """Of what was deleted by name nobody has a digest: taken for a new file, it would rise from its grave."""
+def test_an_ignored_file_stays_ignored_after_a_restore(tmp_path: Path) -> None:
+    """A deleted name's file has no digest. Ingesting it as a new file would resurrect the name."""
     story = Story(tmp_path, SMALL)
     story.bench.manifest.places[PATH] = story.place.left_alone()
     story.replaced(SMALL)
@@ -203,7 +203,7 @@ def test_a_file_that_is_left_alone_stays_so_when_it_was_restored(tmp_path: Path)
     [(lambda old: old, False), (changed_in_the_middle, True), (lambda old: some_bytes(len(old), seed=4), True)],
     ids=["the same bytes", "a byte in the middle", "other bytes"],
 )
-def test_only_the_very_bytes_are_removed(
+def test_a_lookalike_file_is_removed_only_if_its_content_matches(
     tmp_path: Path, path: str | None, becomes: Callable[[bytes], bytes], stays: bool
 ) -> None:
     story = Story(tmp_path, LARGE, path)
@@ -230,7 +230,7 @@ def test_a_disk_that_fails_while_bytes_are_compared_withdraws_nothing(
 
 
 @given(st.integers(0, 1 << 62), st.integers(1, 1 << 40), st.integers(0, 1 << 63))
-def test_the_times_that_archives_keep_are_alike_and_a_later_write_is_not(mtime_ns: int, size: int, inode: int) -> None:
+def test_mtimes_rounded_by_archivers_match_and_a_later_write_does_not(mtime_ns: int, size: int, inode: int) -> None:
     place = place_of(PATH, b"d" * 32, Stamp(1, inode, size, mtime_ns))
     as_float = round(mtime_ns / 1e9 * 1e9) if mtime_ns < 1 << 61 else mtime_ns
     for restored in (mtime_ns, mtime_ns // 10**9 * 10**9, as_float):
@@ -242,11 +242,11 @@ def test_the_times_that_archives_keep_are_alike_and_a_later_write_is_not(mtime_n
     assert not same_file(place, Stamp(1, inode + 1, size, mtime_ns))
 
 
-def test_a_copied_disk_keeps_its_copies_and_a_users_new_file_on_it_is_taken_in() -> None:
+def test_a_copied_disk_keeps_its_replicas_and_a_users_new_file_is_ingested() -> None:
     kinds = {"npz": {"paths": ["training/*.npz"], "namespace": "node"}}
     games, step = "npz/a/training/x.npz", "checkpoint/checkpoints/step-1"
     with running(sections={"kinds": kinds}) as fleet:
-        written(fleet, "a", "training/x.npz", LARGE)  # elsewhere it lies where no scan looks
+        written(fleet, "a", "training/x.npz", LARGE)  # on other nodes its path is not watched
         written(fleet, "a", "checkpoints/step-1", SMALL)
         durable(fleet, "a", games)
         durable(fleet, "a", step)
@@ -254,7 +254,7 @@ def test_a_copied_disk_keeps_its_copies_and_a_users_new_file_on_it_is_taken_in()
         for node in fleet.nodes:
             fleet.terminate(node)
         root = fleet.nodes["b"].root
-        shutil.copytree(root, root.with_name("copied"))  # with times, and without inodes
+        shutil.copytree(root, root.with_name("copied"))  # keeps mtimes, but not inodes
         shutil.rmtree(root)
         root.with_name("copied").rename(root)
         status = (root / "checkpoints/step-1").stat()

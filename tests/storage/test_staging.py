@@ -1,4 +1,4 @@
-"""Staging through the depot: chunks verified before they are written, progress that survives, room kept in bounds."""
+"""Staging verifies chunks before writing them, keeps its progress across crashes, and stays within its limit."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ class CountingFiles(FileLayer):
 
 
 @pytest.mark.parametrize("punch", [FileLayer.punch, None])
-def test_long_runs_of_zeros_take_no_room_where_the_file_system_can_leave_them_out(
+def test_zero_chunks_use_no_space_if_the_file_system_supports_holes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, punch: object
 ) -> None:
     def cannot(*_: object) -> None:
@@ -161,7 +161,7 @@ def test_a_killed_process_loses_no_chunk_that_was_written(tmp_path: Path) -> Non
     bench = Bench(tmp_path)
     record = record_of(BIG)
     bench.blobstore.reserve(1, [OfferItem(record)])
-    partial = bench.blobstore.partial(record)  # never closed: what it held open dies with the process
+    partial = bench.blobstore.partial(record)  # never closed, as in a killed process
     partial.set_leaves(hashed(BIG)[2])
     for index in (1, 3):
         partial.write_chunk(index, chunks_of(BIG)[index])
@@ -175,7 +175,7 @@ def test_a_killed_process_loses_no_chunk_that_was_written(tmp_path: Path) -> Non
     bench.blobstore._staging._open[record.digest].release()  # type: ignore[attr-defined]
 
 
-def test_a_hint_whose_chunk_is_not_there_is_not_believed(tmp_path: Path) -> None:
+def test_a_hint_for_an_unwritten_chunk_is_ignored(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     record = record_of(BIG)
     bench.blobstore.reserve(1, [OfferItem(record)])
@@ -210,7 +210,7 @@ def test_marks_follow_a_sync_at_most_64_mib_apart(tmp_path: Path) -> None:
     partial.close()
 
 
-def test_a_map_is_not_believed_for_a_file_that_is_not_its_own(tmp_path: Path) -> None:
+def test_the_map_of_another_file_is_ignored(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     record = record_of(BIG)
     bench.blobstore.reserve(1, [OfferItem(record)])
@@ -261,7 +261,7 @@ def test_bytes_without_a_reservation_are_refused(tmp_path: Path) -> None:
         Bench(tmp_path).blobstore.partial(record_of(BIG))
 
 
-def test_a_record_that_lies_about_its_size_does_not_cost_the_progress_of_the_true_one(tmp_path: Path) -> None:
+def test_a_record_with_a_wrong_size_does_not_destroy_the_real_progress(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     record = record_of(BIG)
     bench.blobstore.reserve(1, [OfferItem(record)])
@@ -274,7 +274,7 @@ def test_a_record_that_lies_about_its_size_does_not_cost_the_progress_of_the_tru
     assert bench.blobstore.reserve(1, [OfferItem(record)]).missing == ((ChunkRange(1, 5),),)
 
 
-def test_only_the_missing_part_of_the_stripes_offered_is_asked_for(tmp_path: Path) -> None:
+def test_only_the_missing_part_of_the_offered_ranges_is_requested(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     record = record_of(BIG)
     bench.blobstore.reserve(1, [OfferItem(record)])
@@ -287,7 +287,7 @@ def test_only_the_missing_part_of_the_stripes_offered_is_asked_for(tmp_path: Pat
     assert reserve(1, [OfferItem(record, (ChunkRange(1, 1),))]).missing == (NOTHING_MISSING,)
 
 
-def test_room_is_allocated_before_a_byte_comes_and_a_full_disk_refuses(tmp_path: Path) -> None:
+def test_space_is_allocated_in_advance_and_a_full_disk_rejects(tmp_path: Path) -> None:
     bench = Bench(tmp_path, usage=lambda: DiskUsage(0, 10 * CHUNK_BYTES))
     record = record_of(BIG)
     other = record_of(some_bytes(5 * CHUNK_BYTES, 2), "model/other")
@@ -300,7 +300,7 @@ def test_room_is_allocated_before_a_byte_comes_and_a_full_disk_refuses(tmp_path:
     assert bench.space.state().reserved_bytes in (0, 0 if reservation.refused[1] else 5 * CHUNK_BYTES)
 
 
-def test_a_refused_parcel_leaves_nothing_and_the_others_go_on(tmp_path: Path) -> None:
+def test_a_rejected_offer_item_leaves_nothing_and_the_others_continue(tmp_path: Path) -> None:
     bench = Bench(tmp_path, usage=lambda: DiskUsage(6 * CHUNK_BYTES, 4 * CHUNK_BYTES))
     small = record_of(b"small", "model/small")
     reservation = bench.blobstore.reserve(1, [OfferItem(record_of(BIG)), OfferItem(small)])
@@ -311,7 +311,7 @@ def test_a_refused_parcel_leaves_nothing_and_the_others_go_on(tmp_path: Path) ->
     assert bench.space.state().reserved_bytes == 0
 
 
-def test_staging_is_bounded_and_the_oldest_leftovers_make_room(tmp_path: Path) -> None:
+def test_staging_is_bounded_and_the_oldest_leftovers_are_evicted(tmp_path: Path) -> None:
     bench = Bench(tmp_path, staging_bytes_max=2 * len(BIG))
     records = [record_of(some_bytes(len(BIG), seed), f"model/{seed}") for seed in range(4)]
     for record in records[:2]:
@@ -322,7 +322,7 @@ def test_staging_is_bounded_and_the_oldest_leftovers_make_room(tmp_path: Path) -
     assert bench.staged() == sorted(record.digest.hex() for record in records[1:3])
 
 
-def test_the_sweep_at_start_clears_drafts_and_what_nobody_resumed_for_a_week(tmp_path: Path) -> None:
+def test_the_startup_sweep_removes_temp_files_and_week_old_partials(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     old, new = (record_of(some_bytes(len(BIG), seed), f"model/{seed}") for seed in range(2))
     bench.blobstore.reserve(1, [OfferItem(old), OfferItem(new)])
@@ -342,9 +342,7 @@ def _private(bench: Bench, content: bytes) -> tuple[Record, Path]:
     return record, bench.root / place.path
 
 
-def test_the_sweep_at_start_removes_old_private_versions_that_nothing_names(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_the_startup_sweep_removes_old_orphaned_private_copies(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     bench = Bench(tmp_path, shared=True)
     (_, named), (_, pending), (_, orphan) = (_private(bench, some_bytes(100, seed)) for seed in range(3))
     names = {path: str(path.relative_to(bench.root)) for path in (named, pending, orphan)}
@@ -372,7 +370,7 @@ def test_the_sweep_at_start_removes_old_private_versions_that_nothing_names(
     )
 
 
-def test_a_private_version_that_a_put_counts_on_is_no_orphan(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_pinned_private_copy_is_not_an_orphan(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("storage.blobstore.private.ORPHAN_SECONDS", 0.0)
     bench = Bench(tmp_path)
     _private(bench, BIG[:100])
@@ -450,7 +448,7 @@ def _try_to_bring(bench: Bench, record: Record) -> bool:
     return partial.complete
 
 
-def test_after_a_failed_sync_what_was_not_marked_counts_as_missing(tmp_path: Path) -> None:
+def test_after_a_failed_sync_unmarked_chunks_count_as_missing(tmp_path: Path) -> None:
     failing = FailingFiles(verbs={"fdatasync"}, at=10**9, code=errno.EIO)
     bench = Bench(tmp_path, failing)
     record = record_of(BIG)
@@ -467,7 +465,7 @@ def test_after_a_failed_sync_what_was_not_marked_counts_as_missing(tmp_path: Pat
     partial.close()
 
 
-def test_a_node_over_its_cap_takes_nothing_even_if_it_would_fit(tmp_path: Path) -> None:
+def test_a_node_over_its_cap_rejects_even_a_replica_that_would_fit(tmp_path: Path) -> None:
     bench = Bench(tmp_path, usage=lambda: None, limits=DiskLimits())
     assert "cannot be measured" in bench.blobstore.reserve(1, [OfferItem(record_of(b"x"))]).refused[0]
 

@@ -1,4 +1,4 @@
-"""The store and its claims: one UUID for a shared root, and one acceptor for a file that several members see."""
+"""The store and its claims: a shared root has one UUID, and only one node ingests each file."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def test_members_that_open_a_shared_root_together_agree_on_one_uuid(tmp_path: Pa
 
 
 @pytest.mark.parametrize("content", [b"", b"not a uuid", b"\xff\xfe", b"x" * 4096])
-def test_a_garbled_store_file_is_refused_with_what_to_do(tmp_path: Path, content: bytes) -> None:
+def test_a_corrupt_store_file_is_rejected_with_advice(tmp_path: Path, content: bytes) -> None:
     open_store(tmp_path / "files", "node-a", FileLayer())
     (tmp_path / "files/.spore/store").write_bytes(content)
 
@@ -58,7 +58,7 @@ def test_a_garbled_store_file_is_refused_with_what_to_do(tmp_path: Path, content
         open_store(tmp_path / "files", "node-a", FileLayer())
 
 
-def test_an_own_folder_that_is_a_link_is_refused(tmp_path: Path) -> None:
+def test_a_dot_spore_that_is_a_symlink_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "files").mkdir()
     (tmp_path / "elsewhere").mkdir()
     (tmp_path / "files/.spore").symlink_to(tmp_path / "elsewhere")
@@ -95,14 +95,14 @@ def test_a_file_is_claimed_by_one_member_only(tmp_path: Path) -> None:
     b.claim("games/1.db", 11, 78)  # another state of the file is another claim
 
 
-def test_what_one_member_publishes_no_other_claims(tmp_path: Path) -> None:
+def test_a_published_replica_cannot_be_claimed_by_another_member(tmp_path: Path) -> None:
     _claims(tmp_path, "node-a").note("models/m", 10, 77, MINE)
 
     with pytest.raises(ClaimedElsewhereError):
         _claims(tmp_path, "node-b").claim("models/m", 10, 77)
 
 
-def test_a_copy_that_looks_as_a_users_file_once_did_is_claimed_as_a_copy(tmp_path: Path) -> None:
+def test_a_replica_replaces_the_claim_of_an_identical_earlier_file(tmp_path: Path) -> None:
     a, b = _claims(tmp_path, "node-a"), _claims(tmp_path, "node-b")
     a.claim("models/m", 10, 77)
     a.record("models/m", 10, 77, MINE)
@@ -113,10 +113,10 @@ def test_a_copy_that_looks_as_a_users_file_once_did_is_claimed_as_a_copy(tmp_pat
     assert a.proves("models/m", 10, 77, MINE)
 
 
-def test_a_member_says_what_it_has_recorded_and_of_no_other_bytes(tmp_path: Path) -> None:
+def test_a_recorded_claim_proves_only_its_own_digest(tmp_path: Path) -> None:
     a, b = _claims(tmp_path, "node-a"), _claims(tmp_path, "node-b")
     a.claim("models/m", 10, 77)
-    b.record("models/m", 10, 77, MINE)  # it is not b's to say
+    b.record("models/m", 10, 77, MINE)  # b does not own the claim
     assert not b.proves("models/m", 10, 77, MINE)
     for _ in range(2):
         a.record("models/m", 10, 77, MINE)
@@ -127,7 +127,7 @@ def test_a_member_says_what_it_has_recorded_and_of_no_other_bytes(tmp_path: Path
         b.claim("models/m", 10, 77, take_over=True)
 
 
-def test_a_claim_tells_what_a_member_made_for_others_from_what_its_user_wrote(tmp_path: Path) -> None:
+def test_a_claim_distinguishes_replicas_from_users_files(tmp_path: Path) -> None:
     a, b = _claims(tmp_path, "node-a"), _claims(tmp_path, "node-b")
     a.claim("models/users", 10, 77)
     a.record("models/users", 10, 77, MINE)
@@ -145,7 +145,7 @@ def test_a_claim_can_be_taken_over_once(tmp_path: Path) -> None:
         c.claim("games/1.db", 10, 77)
 
 
-def test_a_recorded_claim_is_released_when_it_is_old_and_none_of_what_was_published(tmp_path: Path) -> None:
+def test_an_old_recorded_claim_is_released_unless_it_is_for_a_replica(tmp_path: Path) -> None:
     a, b = _claims(tmp_path, "node-a"), _claims(tmp_path, "node-b")
     for path in ("old", "new"):
         a.claim(path, 10, 77)

@@ -1,4 +1,4 @@
-"""The files of a folder that are made while its bytes are still coming."""
+"""Extracting a directory artifact's files while its chunks are still arriving."""
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -26,7 +26,7 @@ def receiver(tmp_path: Path) -> Bench:
 
 
 def sent(tmp_path: Path, contents: dict[str, bytes]) -> tuple[Record, bytes]:
-    """A folder somewhere else: its record and its archive."""
+    """Return the record and the archive of a directory on another node."""
     origin = Bench(tmp_path / "origin", node="origin")
     write_folder(origin.root / PATH, contents)
     accepted = origin.blobstore.accept_folder(PATH)
@@ -36,7 +36,7 @@ def sent(tmp_path: Path, contents: dict[str, bytes]) -> tuple[Record, bytes]:
 
 
 def begun(receiver: Bench, record: Record, archive: bytes) -> ChunkedPartial:
-    """A partial whose listing has come, as it was asked for."""
+    """Return a partial that has received its listing."""
     assert receiver.blobstore.reserve(1, [OfferItem(record)]).refused == ("",)
     partial = receiver.blobstore.partial(record)
     assert isinstance(partial, ChunkedPartial)
@@ -65,7 +65,7 @@ def test_chunks_in_any_order_from_several_threads_make_the_folder(tmp_path: Path
     (temp_file,) = temp_files(receiver)
     made = read_folder(temp_file)
     assert made.items() <= FILES.items()
-    assert len(made) >= len(FILES) - len(chunks)  # at most one crosses each border
+    assert len(made) >= len(FILES) - len(chunks)  # at most one file crosses each chunk boundary
     partial.close()
     assert receiver.publish(record, PATH).failed == ()
     assert read_folder(receiver.root / PATH) == FILES | LARGE
@@ -73,7 +73,7 @@ def test_chunks_in_any_order_from_several_threads_make_the_folder(tmp_path: Path
     assert (temp_files(receiver), receiver.staged()) == ([], [])
 
 
-def test_a_transfer_that_is_given_up_leaves_nothing_of_it(tmp_path: Path, receiver: Bench) -> None:
+def test_an_abandoned_transfer_leaves_no_extracted_files(tmp_path: Path, receiver: Bench) -> None:
     record, archive = sent(tmp_path, FILES)
     partial = begun(receiver, record, archive)
     partial.write_chunk(0, chunks_of(archive)[0])
@@ -84,7 +84,7 @@ def test_a_transfer_that_is_given_up_leaves_nothing_of_it(tmp_path: Path, receiv
     assert temp_files(receiver) == []
 
 
-def test_a_disk_that_fails_meanwhile_costs_the_head_start_and_nothing_else(
+def test_a_disk_failure_during_early_extraction_does_not_prevent_publication(
     tmp_path: Path, receiver: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     record, archive = sent(tmp_path, FILES)
@@ -99,7 +99,7 @@ def test_a_disk_that_fails_meanwhile_costs_the_head_start_and_nothing_else(
     assert read_folder(receiver.root / PATH) == FILES
 
 
-def test_what_is_no_folder_is_refused_at_publication_as_ever(receiver: Bench) -> None:
+def test_an_invalid_archive_is_rejected_at_publication(receiver: Bench) -> None:
     content = some_bytes(3 * CHUNK_BYTES)
     record = record_of(content, NAME)
     partial = begun(receiver, record, content)

@@ -1,4 +1,4 @@
-"""The write-ahead log through its front door: groups, releases, room, bounds, threads."""
+"""The public interface of the write-ahead log: groups, releases, compaction, limits and threads."""
 
 import threading
 from pathlib import Path
@@ -122,7 +122,7 @@ def test_an_entry_larger_than_a_segment_gets_one_of_its_own(tmp_path: Path) -> N
     again.close()
 
 
-def test_ids_rise_and_are_never_used_twice_even_when_everything_was_released(tmp_path: Path) -> None:
+def test_ids_increase_and_are_never_reused_even_when_everything_was_released(tmp_path: Path) -> None:
     seen: list[int] = []
     for restart in range(5):
         wal = open_small(tmp_path)
@@ -141,7 +141,7 @@ def test_ids_rise_and_are_never_used_twice_even_when_everything_was_released(tmp
     assert seen == sorted(seen)
 
 
-def test_the_size_bound_pushes_back_with_a_sentence_and_release_makes_room(tmp_path: Path) -> None:
+def test_a_full_log_rejects_appends_until_entries_are_released(tmp_path: Path) -> None:
     wal = open_small(tmp_path)
     ids: list[int] = []
     while wal.space(1000):
@@ -181,7 +181,7 @@ def test_the_number_of_entries_is_bounded_too(tmp_path: Path) -> None:
     "bounds",
     [{"segment_bytes": 100}, {"segment_bytes": 65536, "size_bytes_max": 65536}, {"entries_max": 0}],
 )
-def test_bounds_that_cannot_work_are_refused_with_a_sentence(bounds: dict[str, int], tmp_path: Path) -> None:
+def test_inconsistent_bounds_are_rejected(bounds: dict[str, int], tmp_path: Path) -> None:
     with pytest.raises(ValueError, match="cannot work"):
         open_small(tmp_path, **bounds)
 
@@ -262,7 +262,7 @@ def test_one_step_of_compaction_copies_a_bounded_amount(tmp_path: Path) -> None:
     wal.close()
 
 
-def test_an_entry_that_rots_while_the_log_is_open_is_reported_and_holds_up_nobody(tmp_path: Path) -> None:
+def test_an_entry_corrupted_while_the_log_is_open_is_reported_and_blocks_nothing(tmp_path: Path) -> None:
     wal = open_small(tmp_path)
     good, rotten, also_good = wal.append([b"good", b"rotten", b"also good"])
     wal.append([b"x" * 3000] * 2)
@@ -315,7 +315,7 @@ def test_readers_in_other_threads_see_each_entry_whole_while_the_writer_compacts
     wal.close()
 
 
-def test_a_closed_log_refuses_with_a_sentence_and_closes_twice(tmp_path: Path) -> None:
+def test_a_closed_log_rejects_calls_and_close_is_idempotent(tmp_path: Path) -> None:
     wal = open_small(tmp_path)
     ids = wal.append([b"x"])
     wal.close()

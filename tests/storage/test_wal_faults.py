@@ -1,4 +1,4 @@
-"""A disk that is full or fails, at each single call: what was synced stays, what failed is not live, and it goes on."""
+"""A disk error at any call: synced entries survive, failed ones are not live, and the log remains usable."""
 
 import errno
 from pathlib import Path
@@ -13,7 +13,7 @@ SMALL = {"segment_bytes": 4096, "size_bytes_max": 64 * 1024}
 
 
 class Book:
-    """Runs a fixed programme on a log and keeps the account of what it was told."""
+    """Runs a fixed sequence of calls on a log and records their results."""
 
     def __init__(self, wal: Wal) -> None:
         self.wal = wal
@@ -55,16 +55,14 @@ class Book:
 @pytest.mark.parametrize("times", [1, 3])
 @pytest.mark.parametrize("code", [errno.ENOSPC, errno.EIO])
 @pytest.mark.parametrize("verb", ["writev", "fdatasync", "fsync", "fsync_dir", "open", "ftruncate", "unlink"])
-def test_a_fault_at_any_call_loses_only_the_group_it_was_told_about(
-    verb: str, code: int, times: int, tmp_path: Path
-) -> None:
+def test_a_fault_at_any_call_loses_only_the_reported_group(verb: str, code: int, times: int, tmp_path: Path) -> None:
     for at in range(1, 200):
         folder = tmp_path / str(at)
         faulty = FailingFiles(verbs={verb}, at=10**9, code=code, times=times)
         book = Book(Wal.open(folder, faulty, **SMALL))
         faulty.calls, faulty.at = 0, at
         book.run()
-        faulty.verbs = set()  # the disk is well again
+        faulty.verbs = set()  # the disk works again
         book.attempt(book.put, [b"room is back"])
         book.attempt(book.wal_sync)
         assert dict(book.wal.live()) == book.synced
@@ -80,7 +78,7 @@ def test_a_fault_at_any_call_loses_only_the_group_it_was_told_about(
     raise AssertionError("the faults never came to an end")
 
 
-def test_the_failure_is_a_sentence_that_names_the_cause_and_the_entries(tmp_path: Path) -> None:
+def test_the_error_names_the_cause_and_the_lost_entries(tmp_path: Path) -> None:
     faulty = FailingFiles(verbs={"fdatasync"}, at=1, code=errno.ENOSPC)
     wal = Wal.open(tmp_path / "wal", faulty, **SMALL)
     ids = wal.append([b"one", b"two"])
@@ -134,7 +132,7 @@ def test_a_group_that_failed_is_not_live_after_a_kill_either(tmp_path: Path) -> 
     wal.close()
 
 
-def test_a_group_that_failed_is_not_live_even_when_it_could_not_be_cut_off(tmp_path: Path) -> None:
+def test_a_failed_group_is_not_live_even_if_truncation_fails(tmp_path: Path) -> None:
     faulty = FailingFiles(
         FailingFiles(verbs={"ftruncate"}, at=1, code=errno.EIO, times=99), verbs={"fdatasync"}, at=2, code=errno.EIO
     )

@@ -17,7 +17,7 @@ BOUNDS = {"segment_bytes": 4096, "size_bytes_max": 40 * 1024, "entries_max": 200
 
 
 class LogAgainstDictionary(RuleBasedStateMachine):
-    """`synced` must be live after anything; `unsynced` may vanish, `released` may come back, only at a power loss."""
+    """`synced` entries are always live. Only a power loss may drop `unsynced` ones or bring back `released` ones."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -28,13 +28,13 @@ class LogAgainstDictionary(RuleBasedStateMachine):
         self.released: dict[int, bytes] = {}
         self.refused: set[bytes] = set()
         self.highest_id = -1
-        self.killed: list[Wal] = []  # a kernel closes what a killed process had open; here the teardown does
+        self.killed: list[Wal] = []  # closed by the teardown, as the kernel would for a killed process
         self.open_in(Path(self.temporary.name) / "0")
 
     def teardown(self) -> None:
         self.failing.verbs = set()
         for wal in self.killed:
-            with suppress(WalWriteFailedError):  # it meets the files of the log that came after it
+            with suppress(WalWriteFailedError):  # a later log now owns its files
                 wal.close()
         self.wal.close()
         self.temporary.cleanup()
@@ -59,7 +59,7 @@ class LogAgainstDictionary(RuleBasedStateMachine):
             assert not self.wal.space(max(sizes) * len(sizes) + 24 * len(sizes))
             return
         except WalWriteFailedError as failure:
-            self.refused |= set(payloads)  # a crash may find a part of it, under ids that nobody has seen
+            self.refused |= set(payloads)  # a crash may leave some of them, under ids that were never returned
             self.lose(failure)
             return
         assert ids == sorted(ids)

@@ -1,4 +1,4 @@
-"""What the write-ahead log makes of a damaged disk: it starts, keeps every intact entry, and says what is wrong."""
+"""Recovery of a damaged write-ahead log: it starts, keeps every intact entry, and reports the damage."""
 
 import errno
 import os
@@ -19,7 +19,7 @@ from tests.support.paths import ROOT
 from tests.support.recording import FailingFiles
 
 SMALL = {"segment_bytes": 4096, "size_bytes_max": 256 * 1024}
-HEADER_BYTES = 24  # docs/formats.md
+HEADER_BYTES = 24  # as the format specifies
 
 
 def open_small(folder: Path, files: FileLayer | None = None) -> Wal:
@@ -94,7 +94,7 @@ def test_a_tail_torn_at_any_byte_of_the_last_group_is_cut_and_the_rest_survives(
 
 
 def _ends(payloads: list[bytes], at: int) -> int:
-    """Where frame `at` of a group ends, from the group's start."""
+    """Return the end offset of frame `at`, relative to the start of its group."""
     return sum(HEADER_BYTES + len(payload) for payload in payloads[: at + 1])
 
 
@@ -204,7 +204,7 @@ def test_a_missing_segment_is_reported_and_the_others_are_used(tmp_path: Path) -
         assert f"{gone.name} is missing" in wal.recovered.reports[0]
 
 
-def test_removed_segments_are_not_reported_missing_and_ones_that_come_back_are_not_believed(tmp_path: Path) -> None:
+def test_deleted_segments_are_not_reported_missing_and_are_ignored_if_they_reappear(tmp_path: Path) -> None:
     wal = open_small(tmp_path)
     ids = wal.append([b"x" * 3000, b"y" * 3000, b"z" * 3000])
     first = segments(tmp_path)[0]
@@ -242,7 +242,7 @@ def test_frames_inside_a_payload_are_never_taken_for_entries(tmp_path: Path) -> 
     assert wal.recovered.quarantined_bytes == HEADER_BYTES + len(archive)
 
 
-def test_a_block_that_the_disk_cannot_read_costs_only_what_it_holds(tmp_path: Path) -> None:
+def test_an_unreadable_block_loses_only_its_own_entries(tmp_path: Path) -> None:
     files = FileLayer()
     payloads = [bytes([number]) * 1000 for number in range(60)]
     wal = Wal.open(tmp_path / "wal", files)
@@ -281,7 +281,7 @@ def test_a_segment_of_rubbish_is_reported_and_never_stops_the_start(content: byt
     assert live == {**written, new_id: b"goes on"}
 
 
-def test_a_frame_of_a_later_version_is_passed_over(tmp_path: Path) -> None:
+def test_a_frame_of_a_later_version_is_skipped(tmp_path: Path) -> None:
     from storage.wal import format as fmt
 
     written = write_log(tmp_path, [b"good"])
@@ -294,7 +294,7 @@ def test_a_frame_of_a_later_version_is_passed_over(tmp_path: Path) -> None:
     assert wal.recovered.reports == ()
 
 
-def test_what_a_killed_process_had_not_synced_is_synced_at_the_start(tmp_path: Path) -> None:
+def test_unsynced_writes_of_a_killed_process_are_synced_at_startup(tmp_path: Path) -> None:
     wal = open_small(tmp_path)
     wal.append([b"in the page cache"])
     synced: list[str] = []
@@ -311,10 +311,10 @@ def test_what_a_killed_process_had_not_synced_is_synced_at_the_start(tmp_path: P
     wal.close()
 
 
-def test_the_next_entry_is_found_wherever_it_lies_after_more_than_a_mebibyte_of_damage(tmp_path: Path) -> None:
+def test_the_next_entry_is_found_at_any_offset_after_a_mebibyte_of_damage(tmp_path: Path) -> None:
     folder = tmp_path / "log"
     folder.mkdir()
-    for shift in range(8):  # the search reads in steps of 1 MiB: let the next frame's magic lie across an edge
+    for shift in range(8):  # the search reads in steps of 1 MiB, so make the next magic span two steps
         wal = Wal.open(folder / str(shift), FileLayer())
         edge = 48 + 1 + (1 << 20) - 4 + shift  # near where the second step begins
         entries = [b"d" * 131_072] * 7 + [b"d" * (edge - 48 - 7 * (HEADER_BYTES + 131_072) - HEADER_BYTES)]

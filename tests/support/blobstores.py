@@ -1,4 +1,4 @@
-"""Helpers for tests of the store: records of given bytes, a manifest in memory, and a depot over a folder."""
+"""Helpers for blob store tests: records for given content, an in-memory manifest, and a store in a directory."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def chunks_of(content: bytes) -> list[bytes]:
 
 @dataclass
 class Manifest:
-    """What a manifest and a WAL would answer, in dictionaries."""
+    """An in-memory stand-in for the manifest and the WAL."""
 
     places: dict[str, Place] = field(default_factory=dict)
     inline: dict[Digest, bytes] = field(default_factory=dict)
@@ -75,7 +75,7 @@ class Manifest:
 
 
 def failing_once(call: Callable[[], object]) -> bool:
-    """Whether a call failed; if it did, in one sentence."""
+    """Return whether a call failed, and check that its error message is one line."""
     try:
         call()
     except StoreError as error:
@@ -92,7 +92,7 @@ def empty_disk() -> DiskUsage:
 
 
 class Bench:
-    """A depot over `folder/files`, with everything a test wants to look at."""
+    """A blob store in `folder/files`, with its parts exposed for tests."""
 
     def __init__(
         self,
@@ -127,7 +127,7 @@ class Bench:
         return path
 
     def arrive(self, content: bytes, record: Record | None = None, transfer: int = 1) -> Record:
-        """Bring an artifact into staging whole."""
+        """Write a complete artifact to staging."""
         record = record or record_of(content)
         assert self.blobstore.reserve(transfer, [OfferItem(record)]).refused == ("",)
         partial = self.blobstore.partial(record)
@@ -144,7 +144,7 @@ class Bench:
     def publish(
         self, record: Record, path: str | None = "models/best.pth", over: Digest = NO_DIGEST, beside: str | None = None
     ) -> Outcome:
-        """Publish one record, and commit what came of it."""
+        """Publish one record and commit the outcome."""
         outcome = self.blobstore.publish([Publication(record, path, over, beside)])
         self.manifest.commit(outcome)
         return outcome

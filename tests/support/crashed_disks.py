@@ -1,15 +1,15 @@
-"""The disk under a journal: what is certain, what is still open, and what a crash makes of it."""
+"""A model of a disk that replays a journal of file operations and yields the states that a crash can leave."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
 from random import Random
 
-SECTOR_BYTES = 512  # the unit that a disk writes whole or not at all
+SECTOR_BYTES = 512  # the unit that a disk writes atomically
 ROOT = 0  # the folder given to the recorder
 
 
-# The journal: one value for each thing that happened. Files and folders are numbered; names lead to numbers.
+# The journal has one value per operation. Files and directories have numbers, like inodes, and names map to them.
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,7 +37,7 @@ class Attributes:
 
 @dataclass(frozen=True, slots=True)
 class Named:
-    """A change of names that happens whole: (folder, name) now leads to a node, or to nothing."""
+    """An atomic change of directory entries: each (directory, name) now maps to a node, or to nothing."""
 
     verb: str
     changes: tuple[tuple[int, str, int | None], ...]
@@ -68,7 +68,7 @@ Content = Wrote | Resized | Attributes
 Operation = Content | Named | SyncedFile | SyncedFolder | SyncedAll | Marked
 
 
-# The disk that the journal leads to.
+# The disk state that results from the journal.
 
 
 @dataclass(slots=True)
@@ -99,7 +99,7 @@ class File:
 
 @dataclass(slots=True)
 class OpenNaming:
-    """A change of names that is not certain until each of `folders` has been synced."""
+    """A change of names that is not durable until each of `folders` has been synced."""
 
     change: Named
     folders: set[int]
@@ -107,7 +107,7 @@ class OpenNaming:
 
 @dataclass(slots=True)
 class Disk:
-    """Durable state and the operations since then, fed with a journal one operation at a time."""
+    """The durable state and the unsynced operations, built from a journal one operation at a time."""
 
     names: dict[tuple[int, str], int] = field(default_factory=dict)
     contents: dict[int, File] = field(default_factory=dict)
@@ -189,7 +189,7 @@ def _rename(names: dict[tuple[int, str], int], change: Named) -> None:
 
 
 class Survival:
-    """How much of what was not synced survives. `chance` 0 is nothing, 1 everything, between them a seeded mixture."""
+    """Decides which unsynced operations survive: none if `chance` is 0, all if it is 1, else a seeded mixture."""
 
     def __init__(self, chance: float, seed: int = 0) -> None:
         self._chance = chance
@@ -209,7 +209,7 @@ class Survival:
         return self._sectors(change) if fate == 1 else []
 
     def _sectors(self, change: Wrote) -> list[Content]:
-        """Some of the write's sectors, each whole."""
+        """Return a random subset of the write's sectors."""
         pieces: list[Content] = []
         offset, end = change.offset, change.offset + len(change.content)
         while offset < end:

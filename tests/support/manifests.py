@@ -1,4 +1,4 @@
-"""Manifests on a disk, and rows to put into them."""
+"""Helpers that open manifests on disk and build rows for them."""
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
