@@ -14,20 +14,20 @@ from random import Random
 
 from protocol.fleet import Fleet
 from protocol.values import NodeId, StoreId
-from simulations.checks.final import Verdict
-from simulations.checks.invariants import Inspection
 from simulations.checks.optimizations import Shortcuts
 from simulations.checks.oracle import Oracle
 from simulations.engine.disks import LocalDisk, StoreDisk
 from simulations.engine.links import Links
 from simulations.engine.network import Network
 from simulations.engine.schedule import Schedule, Trace
-from simulations.engine.streams import Streams
-from simulations.engine.uplinks import Uplinks
 from simulations.fakes.environment import Environment
 from simulations.fakes.manifest import MemoryCatalog
 from simulations.fakes.node import TODAY, SimNode, Version
+from simulations.fakes.streams import Streams
+from simulations.fakes.uplinks import Uplinks
 from simulations.fakes.watcher import Claims
+from simulations.inspection.final import Verdict
+from simulations.inspection.invariants import Inspection
 from simulations.options import Options
 from simulations.reporting.losses import judge_storm
 from simulations.workloads.broadcast import Broadcast

@@ -1,7 +1,7 @@
 """The oracle records what the nodes have promised and reports broken promises.
 
 It sees responses, messages and the actual disks, never a node's beliefs. Most rules are checked when a node acts;
-`simulations.checks.final` checks the rest at the end. The oracle also counts accepted artifacts, because an empty
+`simulations.inspection.final` checks the rest at the end. The oracle also counts accepted artifacts, because an empty
 cluster would converge trivially.
 """
 

@@ -15,7 +15,7 @@ from simulations.engine.schedule import Schedule, Trace
 from simulations.reporting.further_failures import Copies
 
 if TYPE_CHECKING:  # streams and nodes refer to each other
-    from simulations.engine.streams import Streams
+    from simulations.fakes.streams import Streams
 
 
 @dataclass(slots=True, eq=False)

@@ -14,7 +14,7 @@ from typing import Any
 
 from protocol import effects as f
 from protocol.core import NodeCore
-from protocol.effects import Entry
+from protocol.effects import Entry, Inline, PrivateCopy, Source
 from protocol.events import (
     Boot,
     DiskChanged,
@@ -31,7 +31,7 @@ from protocol.events import (
 from protocol.gossip.rumors import pages
 from protocol.messages import Hello, Lacking, Message, RowsMessage
 from protocol.swim.view import NOTHING, Base
-from protocol.values import STORE_BYTES, Batch, Digest, Inline, NodeId, OfferItem, Place, PrivateCopy, RecordKey, Source
+from protocol.values import STORE_BYTES, Batch, Digest, NodeId, OfferItem, Place, RecordKey
 from simulations.engine.disks import EPOCH_MS, LocalDisk, SimFile, StoreDisk
 from simulations.engine.rng import between
 from simulations.engine.schedule import Act

@@ -8,7 +8,7 @@ import pytest
 
 from node.config import load_fleet
 from simulations import SCENARIOS, Report, run
-from simulations.scenarios import UnknownScenarioError
+from simulations.workloads.script import InvalidCaseError
 from tests.support.paths import ROOT
 
 SEEDS_MAX = 60  # per scenario, until each of its faults has occurred
@@ -163,7 +163,7 @@ def test_a_report_names_the_command_that_reproduces_it() -> None:
 
 
 def test_an_unknown_scenario_is_refused_with_the_known_ones() -> None:
-    with pytest.raises(UnknownScenarioError, match="use one of first-light, convergence, crash, disk-full, "):
+    with pytest.raises(InvalidCaseError, match="use one of first-light, convergence, crash, disk-full, "):
         run("no-such")
     assert list(SCENARIOS) == [
         *("first-light", "convergence", "crash", "disk-full", "partition", "spot-storm", "nfs-fleet"),

@@ -8,7 +8,7 @@ from protocol.fleet import Bandwidth, Fleet, Host, Priority
 from protocol.links.egress import WEIGHTS, Egress
 from simulations.checks.oracle import Oracle
 from simulations.engine.schedule import Schedule
-from simulations.engine.uplinks import Uplinks
+from simulations.fakes.uplinks import Uplinks
 
 MB = 1_000_000
 PEERS: dict[str, Priority] = {"b": "low", "c": "normal", "d": "high", "e": "critical"}

@@ -17,8 +17,8 @@ from protocol.events import Arrived, Pulled, Uploaded
 from protocol.values import ChunkRange, Digest, NodeId, OfferItem, Record
 from simulations.engine.network import Network
 from simulations.engine.rng import between
-from simulations.engine.uplinks import Uplinks
 from simulations.fakes.node import SimNode
+from simulations.fakes.uplinks import Uplinks
 from simulations.fakes.xor_delta import Asked, Differences
 
 BYTES_PER_MS = 125_000  # 1 Gbit/s, the link speed of a host without a limit

@@ -1,0 +1,1 @@
+"""Checks that read the internal state of the nodes: `invariants` during a run, and `final` at its end."""
