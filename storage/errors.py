@@ -11,16 +11,21 @@ import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from protocol.errors import Code, SporeError, code_of_errno
+from protocol.errors import Code, Reason, SporeError, code_of_errno
 
 # Follows "a database is in use". The last connection to close checkpoints the log (sqlite.org/wal.html, section 4).
 LEFT_BEHIND = "or a killed program left its log; end its program, or read it once with sqlite3"
 
 
 class StoreError(SporeError):
-    """The base class of the store's errors."""
+    """The base class of the store's errors. A message that is a `Reason` sets the code."""
 
     code = Code.IO_ERROR
+
+    def __init__(self, message: str) -> None:
+        super().__init__(message)
+        if isinstance(message, Reason):
+            self.code = message.code
 
 
 class InvalidPathError(StoreError):

@@ -15,7 +15,8 @@ import fcntl
 import os
 import re
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from functools import cache
 from itertools import islice
 from pathlib import Path
@@ -133,8 +134,7 @@ class FileLayer:
             os.sync()
             return False
         if _libc().syncfs(fd) != 0:
-            code = ctypes.get_errno()
-            raise OSError(code, os.strerror(code))
+            raise _libc_error()
         return _linux() >= SYNCFS_TELLS_SINCE and file_system_of(fd) in SYNCED_AS_A_WHOLE
 
     def sync_file_range(self, fd: int, offset: int, size_bytes: int) -> None:
@@ -144,8 +144,7 @@ class FileLayer:
         start_write_back = 2  # SYNC_FILE_RANGE_WRITE
         arguments = (ctypes.c_int(fd), ctypes.c_int64(offset), ctypes.c_int64(size_bytes), start_write_back)
         if _libc().sync_file_range(*arguments) != 0:
-            code = ctypes.get_errno()
-            raise OSError(code, os.strerror(code))
+            raise _libc_error()
 
     def fsync_dir(self, path: Path) -> None:
         """Make earlier creations, renames, links and unlinks in a directory durable."""
@@ -225,6 +224,29 @@ class FileLayer:
         return _copy_file_range(source_fd, target_fd, size_bytes, source_offset, target_offset)
 
 
+@contextmanager
+def opened(files: FileLayer, path: Path, flags: int, mode: int = 0o600) -> Iterator[int]:
+    """Open a file for the duration of a block."""
+    fd = files.open(path, flags, mode)
+    try:
+        yield fd
+    finally:
+        files.close(fd)
+
+
+def write_synced(files: FileLayer, path: Path, content: bytes) -> None:
+    """Create a world-readable file, which must not exist, and sync its content. Its name is not durable yet."""
+    with opened(files, path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o644) as fd:
+        files.write(fd, content)
+        files.fsync(fd)
+
+
+def _libc_error() -> OSError:
+    """Return the exception for the last failed call into the C library."""
+    code = ctypes.get_errno()
+    return OSError(code, os.strerror(code))
+
+
 def _copy_file_range(source_fd: int, target_fd: int, size_bytes: int, source_offset: int, target_offset: int) -> int:
     """Call libc directly, for a Python that was built against glibc before 2.27, as conda-forge's is."""
     if sys.platform != "linux" or not hasattr(_libc(), "copy_file_range"):
@@ -233,8 +255,7 @@ def _copy_file_range(source_fd: int, target_fd: int, size_bytes: int, source_off
     size = ctypes.c_size_t(min(size_bytes, 1 << 30))  # ctypes reads the result as an int
     count: int = _libc().copy_file_range(source_fd, source, target_fd, target, size, 0)
     if count < 0:
-        code = ctypes.get_errno()
-        raise OSError(code, os.strerror(code))
+        raise _libc_error()
     return count
 
 

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Protocol
 
 from protocol.chunks import CHUNK_BYTES
-from protocol.values import ChunkRange, Place
+from protocol.values import ChunkRange, Digest, Place
 from storage.archive.layout import Layout
 from storage.blobstore.partials import ChunkedPartial
 from storage.blobstore.safe_paths import Stamp, stamp_of
@@ -40,6 +40,9 @@ class Blob(Protocol):
         ...
 
     def close(self) -> None: ...
+
+
+OpenBlob = Callable[[Digest], Blob | None]
 
 
 class InlineBlob:

@@ -14,6 +14,7 @@ from pathlib import Path
 
 from protocol.chunks import chunk_count, chunk_digest, overlap
 from protocol.effects import Entry, PrivateCopy, Publication, Referenced
+from protocol.errors import reason_of
 from protocol.fleet import GIB, MIB
 from protocol.names import is_folder, is_folder_path, is_held
 from protocol.values import ChunkRange, Digest, OfferItem, Place, Record
@@ -30,6 +31,7 @@ from storage.blobstore.folder_ingest import FolderAcceptance
 from storage.blobstore.folder_publication import FolderPublisher
 from storage.blobstore.ingest import Accepted, Spool
 from storage.blobstore.locations import BlobStoreLookups, Places
+from storage.blobstore.member_markers import SharedRoot
 from storage.blobstore.partials import Chunk, ChunkedPartial, Partial
 from storage.blobstore.private import PrivateFiles
 from storage.blobstore.publication import Outcome, Publisher, QuickCheck
@@ -37,7 +39,6 @@ from storage.blobstore.removal import Removal
 from storage.blobstore.reuse import Reuse
 from storage.blobstore.revalidation import Likeness, Recognition
 from storage.blobstore.safe_paths import Stamp, entry_status, place_of, remove_if_there, same_file, stamp_of
-from storage.blobstore.shared_root import SharedRoot
 from storage.blobstore.speculative import SpeculativeStaging
 from storage.blobstore.staged_bytes import parts_of
 from storage.blobstore.staging import NOTHING_MISSING, Reservation, Staging
@@ -45,7 +46,7 @@ from storage.blobstore.store import Store
 from storage.blobstore.trash import Dropped, Trash
 from storage.blobstore.trees import Trees, hash_blob
 from storage.blobstore.unpacking import Unpacking
-from storage.errors import StorageFailedError, StoreError, sentences
+from storage.errors import NoSpaceError, StorageFailedError, StoreError, sentences
 from storage.files import FileLayer
 
 
@@ -349,7 +350,7 @@ class BlobStore:
                 stripes = stripes if refusal else self._missing(parcel)
             except StoreError as error:
                 self.space.release(transfer, parcel.record.digest)
-                refusal = str(error)
+                refusal = reason_of(error)
             refused.append(refusal)
             missing.append(stripes)
         return Reservation(tuple(missing), tuple(refused))
@@ -487,7 +488,7 @@ class BlobStore:
             self._staging.allocate(record)
         except StoreError as error:
             self.space.release(transfer, record.digest)
-            return str(error)
+            return reason_of(error)
         self.space.allocated(record.digest)
         return ""
 
@@ -497,7 +498,7 @@ class BlobStore:
             self.guesses.drop_all()
         if excess_bytes > 0 and self._staging.make_space(excess_bytes, time.time()) < excess_bytes:
             limit = f"its limit of {self._staging_bytes_max} bytes"
-            raise StorageFailedError(f"staging holds {limit}; other transfers come first")
+            raise NoSpaceError(f"staging holds {limit}; other transfers come first")
 
     def _missing(self, parcel: OfferItem) -> tuple[ChunkRange, ...]:
         record = parcel.record

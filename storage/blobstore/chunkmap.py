@@ -13,7 +13,7 @@ from pathlib import Path
 
 from protocol.chunks import chunk_count
 from protocol.values import DIGEST_BYTES, ChunkRange, Digest
-from storage.files import FileLayer
+from storage.files import FileLayer, opened
 
 MAGIC = b"SPOREMAP"
 VERSION = 1
@@ -90,12 +90,9 @@ def decode_map(content: bytes, digest: Digest, size: int) -> ChunkSet | None:
 def replace_file(files: FileLayer, path: Path, content: bytes) -> None:
     """Replace a small file atomically. After a crash the path has either the old or the new content."""
     temp_file = path.with_name(path.name + ".new")
-    fd = files.open(temp_file, os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
-    try:
+    with opened(files, temp_file, os.O_WRONLY | os.O_CREAT | os.O_TRUNC) as fd:
         files.write(fd, content)
         files.fdatasync(fd)
-    finally:
-        files.close(fd)
     files.rename(temp_file, path)
 
 

@@ -22,7 +22,7 @@ from protocol.values import Digest
 from storage.blobstore.safe_paths import remove_if_there
 from storage.blobstore.store import Store
 from storage.errors import ClaimedElsewhereError
-from storage.files import FileLayer
+from storage.files import FileLayer, opened
 
 CLAIM_SECONDS_MAX = 7 * 86_400  # by then every node has the record, or the file is no longer relevant
 UNHEARD_SECONDS = 600.0  # records spread in seconds; one that is missing this long was lost with its node
@@ -86,11 +86,8 @@ class Claims:
         path = self._path(relpath, size, mtime_ns)
         if not self.store.shared or self._content(path) != self.store.node.encode():
             return  # not shared, not claimed by this node, or already recorded
-        fd = self.files.open(path, os.O_WRONLY | os.O_APPEND | os.O_NOFOLLOW)
-        try:
+        with opened(self.files, path, os.O_WRONLY | os.O_APPEND | os.O_NOFOLLOW) as fd:
             self.files.write(fd, b" " + _mark(digest) + word)
-        finally:
-            self.files.close(fd)
 
     def proves(self, relpath: str, size: int, mtime_ns: int, digest: Digest) -> bool:
         """Return whether a recorded claim states that this state of the file has this digest."""

@@ -8,7 +8,7 @@ the base by digest. A poor choice costs little, because each chunk is sampled be
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import islice
@@ -16,7 +16,7 @@ from itertools import islice
 from protocol.chunks import CHUNK_BYTES
 from protocol.replication.series import series_of
 from protocol.values import Digest
-from storage.blobstore.blobs import Blob, PartialBlob
+from storage.blobstore.blobs import Blob, OpenBlob, PartialBlob
 from storage.blobstore.delta_base_cache import DeltaBaseCache
 from storage.blobstore.folder_blob import FolderBlob, RearrangedBlob
 from storage.blobstore.locations import BlobStoreLookups
@@ -41,32 +41,22 @@ class Predecessor:
 class DeltaBases:
     """Finds and opens delta bases. Thread-safe. The caller closes the blobs."""
 
-    def __init__(
-        self, lookups: BlobStoreLookups, open_blob: Callable[[Digest], Blob | None], saves: DeltaBaseCache
-    ) -> None:
+    def __init__(self, lookups: BlobStoreLookups, open_blob: OpenBlob, saves: DeltaBaseCache) -> None:
         self._lookups = lookups
         self._open_blob = open_blob
         self.saves = saves
 
     def of(self, partial: Partial) -> Predecessor | None:
         """For the receiver: open the best base that is stored here."""
-        record = partial.record
-        for digest in islice(self.digests(record.name, series=record.size >= SERIES_BYTES_MIN), TRIED_MAX):
-            blob = self._open(digest) if digest != record.digest else None
-            if isinstance(blob, FolderBlob) and partial.layout is not None:
-                return Predecessor(digest, RearrangedBlob(blob, partial.layout), by_path=True)
-            if blob is not None and blob.size > CHUNK_BYTES:
-                return Predecessor(digest, blob, by_path=False)
-            if blob is not None:
-                blob.close()
-        return None
+        digests = self.digests(partial.record.name, series=partial.record.size >= SERIES_BYTES_MIN)
+        return open_base(self._open_blob, partial, islice(digests, TRIED_MAX))
 
     def beside(self, newer: Blob, digest: Digest, by_path: bool) -> Blob | None:
         """For the sender: open the base that the receiver chose, in the receiver's layout."""
         if not by_path:
-            return self.saves.open(digest) or self._open(digest)
+            return self.saves.open(digest) or try_open(self._open_blob, digest)
         layout = newer.layout if isinstance(newer, FolderBlob | PartialBlob) else None
-        blob = self._open(digest)
+        blob = try_open(self._open_blob, digest)
         if isinstance(blob, FolderBlob) and layout is not None:
             return RearrangedBlob(blob, layout)
         if blob is not None:
@@ -95,10 +85,25 @@ class DeltaBases:
                 found.append(((sum(map(bool, apart)), theirs > ours, apart), name))
         return [name for _, name in sorted(found)]
 
-    def _open(self, digest: Digest) -> Blob | None:
-        with suppress(StoreError, OSError):
-            return self._open_blob(digest)
-        return None
+
+def open_base(open_blob: OpenBlob, partial: Partial, digests: Iterable[Digest]) -> Predecessor | None:
+    """Open the first of these digests that is stored here and can serve as a base for an incoming artifact."""
+    for digest in digests:
+        blob = try_open(open_blob, digest) if digest != partial.record.digest else None
+        if isinstance(blob, FolderBlob) and partial.layout is not None:
+            return Predecessor(digest, RearrangedBlob(blob, partial.layout), by_path=True)
+        if blob is not None and blob.size > CHUNK_BYTES:
+            return Predecessor(digest, blob, by_path=False)
+        if blob is not None:
+            blob.close()
+    return None
+
+
+def try_open(open_blob: OpenBlob, digest: Digest) -> Blob | None:
+    """Open a digest, ignoring errors: a missing base only makes a transfer larger."""
+    with suppress(StoreError, OSError):
+        return open_blob(digest)
+    return None
 
 
 def _numbers(part: str) -> list[int]:

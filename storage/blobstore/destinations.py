@@ -19,7 +19,7 @@ from storage.blobstore.locations import Places
 from storage.blobstore.safe_paths import Folder, checked_parts, entry_status, place_of, refuse_own, stamp_of, walk
 from storage.blobstore.store import Store
 from storage.errors import InvalidPathError
-from storage.files import FileLayer
+from storage.files import FileLayer, opened
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,13 +106,10 @@ class Destinations:
         alone = relpath.partition("/")[0] == PEERS_FOLDER and not self._store.shared
         if not (alone or self._claims.published(relpath, now.st_size, now.st_mtime_ns)):
             return None
-        fd = self._files.open(self._store.root / relpath, os.O_RDONLY | os.O_NOFOLLOW)
-        try:
+        with opened(self._files, self._store.root / relpath, os.O_RDONLY | os.O_NOFOLLOW) as fd:
             stamp = stamp_of(self._files.fstat(fd))
             digest = hash_file(self._files, fd).digest
             unchanged = stamp == stamp_of(self._files.fstat(fd)) == stamp_of(now)
-        finally:
-            self._files.close(fd)
         if not unchanged or (alone and not self._places.is_version(name, digest)):
             return None
         place = place_of(relpath, digest, stamp, published=True)

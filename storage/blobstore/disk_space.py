@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
+from protocol.errors import Code, Reason
 from protocol.fleet import Routing
 from protocol.values import Digest
 from storage.errors import NoSpaceError
@@ -353,7 +354,7 @@ class DiskSpace:
 
     def _refusal(self, usage: DiskUsage | None, size_bytes: int) -> str:
         if usage is None:
-            return "the free space of the disk cannot be measured"
+            return Reason(Code.STORE_UNAVAILABLE, "the free space of the disk cannot be measured")
         if self._trouble:
             return self._trouble
         used_bytes = usage.used_bytes + self._pending_bytes + size_bytes
@@ -364,12 +365,12 @@ class DiskSpace:
                 why += f": {size_bytes} bytes more do not fit"
                 if self._pending_bytes:
                     why += f", beside {self._pending_bytes} that are reserved for what is arriving"
-            return why
+            return Reason(Code.DISK_FULL, why)
         if usage.total_bytes - used_bytes < self._limits.min_free_bytes:
-            return f"less than min_free_bytes ({self._limits.min_free_bytes}) would stay free"
+            return Reason(Code.DISK_FULL, f"less than min_free_bytes ({self._limits.min_free_bytes}) would stay free")
         max_bytes = self._limits.max_bytes
         if max_bytes is not None and self._held_and_reserved_bytes() + size_bytes > max_bytes:
-            return f"this node holds its limit of {max_bytes} bytes for others"
+            return Reason(Code.DISK_FULL, f"this node holds its limit of {max_bytes} bytes for others")
         return ""
 
     def _decide(self, usage: DiskUsage | None) -> None:

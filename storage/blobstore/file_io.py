@@ -66,6 +66,13 @@ def copy_hashed(files: FileLayer, source_fd: int, target_fd: int) -> Hashed:
     return finish(hasher)
 
 
+def clone_hashed(files: FileLayer, source_fd: int, target_fd: int) -> Hashed:
+    """Like `copy_hashed`, but with a reflink where the file system supports it."""
+    if try_reflink(files, source_fd, target_fd):
+        return hash_file(files, target_fd)
+    return copy_hashed(files, source_fd, target_fd)
+
+
 def finish(hasher: Hasher) -> Hashed:
     size = hasher.size
     digest, plain, leaves = hasher.finish()

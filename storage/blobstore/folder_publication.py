@@ -17,15 +17,17 @@ from threading import Lock
 from typing import NamedTuple
 
 from protocol.effects import Publication
+from protocol.errors import reason_of
 from protocol.values import Place, Record
 from storage.archive.layout import Layout
 from storage.archive.tree import ArchiveFile, Source, Tree, TreeMaker, read_tree, sync_tree
 from storage.blobstore.access import umask_of
+from storage.blobstore.blobs import OpenBlob
 from storage.blobstore.claims import Claims
 from storage.blobstore.disk_space import DiskSpace
 from storage.blobstore.folder_blob import FolderBlob
 from storage.blobstore.locations import BlobStoreLookups
-from storage.blobstore.publication import OpenBlob, Outcome
+from storage.blobstore.publication import Outcome
 from storage.blobstore.replica_links import ReplicaLinks
 from storage.blobstore.safe_paths import checked_parts, entry_status, refuse_own, walk
 from storage.blobstore.staged_bytes import StagedBytes, are_there, remove_parts
@@ -114,7 +116,7 @@ class FolderPublisher:
                 while (named := self._name(item, temp_file)) is None:
                     temp_file = self._make(record)
         except StoreError as error:
-            return Outcome(failed=((record, str(error)),))
+            return Outcome(failed=((record, reason_of(error)),))
         finally:
             if temp_file is not None:
                 self.trees.discard(temp_file.path)

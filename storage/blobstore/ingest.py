@@ -41,7 +41,7 @@ from storage.blobstore.safe_paths import (
 from storage.blobstore.staging import Staging
 from storage.blobstore.store import Store
 from storage.errors import FileChangingError, NoSpaceError, sentences
-from storage.files import FileLayer
+from storage.files import FileLayer, opened
 
 INLINE_BYTES_MAX = 64 << 10  # above this, a separate file is cheaper than copying the entry in WAL compaction
 SPACE_LOOK_BYTES = 64 << 20  # a stream of unknown length checks the free space this often
@@ -148,13 +148,10 @@ class Spool:
         """Ingest a file, such as a snapshot, at a path from `Staging.temp_file`. The temp file is removed."""
         try:
             with sentences("accept a snapshot"):
-                fd = self._files.open(temp_file, os.O_RDONLY | os.O_NOFOLLOW)
-                try:
+                with opened(self._files, temp_file, os.O_RDONLY | os.O_NOFOLLOW) as fd:
                     hashed = hash_file(self._files, fd)
                     content = self._files.pread(fd, hashed.size, 0) if hashed.size <= INLINE_BYTES_MAX else None
                     source = Inline(content) if content is not None else self._keep(temp_file, fd, hashed)
-                finally:
-                    self._files.close(fd)
                 return _accepted(hashed, mode, source, None)
         finally:
             discard_temp_file(self._files, temp_file)

@@ -34,6 +34,7 @@ from storage.blobstore.replica_links import MARKER_SUFFIX, ReplicaLinks, saved_l
 from storage.blobstore.safe_paths import FILE_FLAGS, Stamp, place_of, stamp_of
 from storage.blobstore.trees import Trees
 from storage.errors import StoreError
+from storage.files import opened
 
 UNRECORDED_SECONDS = 24 * 3600  # a link or marker without a record is kept this long: its record may still arrive
 HASHED_MAX = 50_000  # files whose digest or mismatch is remembered, so that the next pass does not hash them again
@@ -204,12 +205,9 @@ class Inventory:
 
     def _hash_link(self, link: Path) -> Place:
         files = self.trees.files
-        fd = files.open(link, FILE_FLAGS)
-        try:
+        with opened(files, link, FILE_FLAGS) as fd:
             stamp = stamp_of(files.fstat(fd))
             digest = self._digests.get(stamp) or hash_from_disk(files, fd, self.pace)
-        finally:
-            files.close(fd)
         if len(self._digests) < HASHED_MAX:
             self._digests[stamp] = digest
         return place_of(link.name, digest, stamp)

@@ -1,6 +1,6 @@
-"""Marker files in `.spore/members/`, by which nodes discover that they share a root.
+"""Operations on a root that several nodes share: marker files, and indexing the files of shared-root peers.
 
-A marker is named after its node, contains the nonce of the node's current run in hex, and is replaced atomically. Each
+A node's marker, `.spore/members/<node>`, contains the nonce of its current run in hex and is replaced atomically. Each
 check reopens it, which makes an NFS client ask the server once its directory cache has expired.
 """
 
@@ -8,58 +8,114 @@ from __future__ import annotations
 
 import os
 import time
-from dataclasses import dataclass
+from contextlib import suppress
+from dataclasses import dataclass, replace
 from pathlib import Path
 
-from protocol.names import NODE_PATTERN
-from protocol.values import NodeId
-from storage.blobstore.safe_paths import ensure_folder, remove_if_there
+from protocol.names import NODE_PATTERN, is_folder_path
+from protocol.values import NodeId, Place, Record
+from storage.archive.layout import Layout
+from storage.archive.tree import read_tree
+from storage.blobstore.claims import Claims
+from storage.blobstore.file_io import hash_file
+from storage.blobstore.locations import Places
+from storage.blobstore.safe_paths import (
+    ensure_folder,
+    entry_status,
+    open_below,
+    place_of,
+    remove_if_there,
+    same_file,
+    stamp_of,
+)
 from storage.blobstore.store import Store
-from storage.errors import sentences
-from storage.files import FileLayer
+from storage.blobstore.trees import Trees
+from storage.errors import BlobChangedError, FileGoneError, sentences
+from storage.files import FileLayer, opened, write_synced
 
 NONCE_BYTES_MAX = 64
 MARK_SECONDS_MAX = 30 * 86_400  # a node that has not started for this long no longer counts as sharing the root
 
 
 @dataclass(frozen=True, slots=True)
-class MemberMarks:
-    """The markers of one store."""
+class SharedRoot:
+    """All methods block, may be called from any thread, and raise StoreError."""
 
     store: Store
     files: FileLayer
+    places: Places
+    trees: Trees
 
-    @property
-    def folder(self) -> Path:
-        return self.store.own / "members"
-
-    def write(self, nonce: bytes) -> None:
-        """Write this node's marker. Raises StoreError."""
-        with sentences("write our mark into the root"):
-            ensure_folder(self.files, self.folder)
-            temp_file = self.folder / f"{self.store.node}.new"
+    def mark(self, nonce: bytes) -> None:
+        """Write this node's marker file."""
+        folder = self.store.own / "members"
+        with sentences("write this node's marker into the root"):
+            ensure_folder(self.files, folder)
+            temp_file = folder / f"{self.store.node}.new"
             remove_if_there(self.files, temp_file)
-            fd = self.files.open(temp_file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o644)
-            try:
-                self.files.write(fd, nonce.hex().encode())
-                self.files.fsync(fd)
-            finally:
-                self.files.close(fd)
-            self.files.rename(temp_file, self.folder / self.store.node)
-            self.files.fsync_dir(self.folder)
+            write_synced(self.files, temp_file, nonce.hex().encode())
+            self.files.rename(temp_file, folder / self.store.node)
+            self.files.fsync_dir(folder)
 
-    def shows(self, node: NodeId, nonce: bytes) -> bool:
-        """Return whether a node's marker exists and has this nonce. Raises StoreError."""
-        with sentences(f"look for the mark of {node}"):
+    def sees_mark(self, node: NodeId, nonce: bytes) -> bool:
+        """Return whether a node's marker is in this root, which proves that the root is shared with it."""
+        with sentences(f"read the marker of {node}"):
             try:
-                fd = self.files.open(self.folder / node, os.O_RDONLY | os.O_NOFOLLOW)
+                with opened(self.files, self.store.own / "members" / node, os.O_RDONLY | os.O_NOFOLLOW) as fd:
+                    return self.files.pread(fd, NONCE_BYTES_MAX, 0) == nonce.hex().encode()
             except FileNotFoundError:
                 self.files.listdir(self.store.own)  # prompts an NFS client to refresh its cache
                 return False
+
+    def share(self) -> None:
+        """Mark the root as shared. From now on, files are claimed before they are ingested."""
+        self.store.shared = True
+
+    def index(self, record: Record, relpath: str) -> Place | None:
+        """Return the location of a file that a shared-root peer published or ingested, if it has the record's content.
+
+        The file is hashed unless a claim states its digest. Older releases write no digest, and a mount that rounds
+        mtimes to seconds hides the claim.
+        """
+        if is_folder_path(relpath):
+            return self._index_folder(record, relpath)
+        with sentences(f"look for {relpath}"):
+            status = entry_status(self.files, self.store.root / relpath)
+            if status is None or status.st_size != record.size:
+                return None
+            stamp = stamp_of(status)
+            claims, state = Claims(self.store, self.files), (relpath, stamp.size, stamp.mtime_ns)
+            claimed, published = claims.proves(*state, record.digest), claims.published(*state)
+        place = replace(place_of(relpath, record.digest, stamp), published=published)
+        if not claimed and not self._hashes_to(place):
+            return None
+        self.places.remember(place)
+        return place
+
+    def _index_folder(self, record: Record, relpath: str) -> Place | None:
+        with sentences(f"look for {relpath}"), suppress(FileNotFoundError, NotADirectoryError, BlobChangedError):
+            folder = self.store.root / relpath
+            tree = read_tree(folder)
+            claims, state = Claims(self.store, self.files), (relpath, record.size, tree.mtime_ns)
+            if (
+                claims.proves(*state, record.digest)
+                or self.trees.hash(folder, tree, Layout(tree.listing)).digest == record.digest
+            ):
+                place = self.trees.place_at(relpath, record.digest, record.size, tree)
+                place = replace(place, published=claims.published(*state))
+                self.places.remember(place)
+                return place
+        return None
+
+    def _hashes_to(self, place: Place) -> bool:
+        with suppress(FileGoneError), sentences(f"hash {place.path}"):
+            fd, _ = open_below(self.files, self.store.root, place.path)
             try:
-                return self.files.pread(fd, NONCE_BYTES_MAX, 0) == nonce.hex().encode()
+                digest = hash_file(self.files, fd).digest
+                return digest == place.digest and same_file(place, stamp_of(self.files.fstat(fd)))
             finally:
                 self.files.close(fd)
+        return False
 
 
 def others(files: FileLayer, own: Path, node: NodeId) -> list[NodeId]:

@@ -18,13 +18,13 @@ from pathlib import Path
 
 from protocol.names import OWN_FOLDER, held_path
 from protocol.values import Digest, Place
-from storage.blobstore.file_io import copy_hashed, create_temp_file, hash_file, try_reflink
+from storage.blobstore.file_io import clone_hashed, create_temp_file, hash_file
 from storage.blobstore.locations import Places
 from storage.blobstore.safe_paths import Stamp, discard_temp_file, entry_status, place_of, same_file, stamp_of
 from storage.blobstore.staging import Staging
 from storage.blobstore.store import Store
 from storage.errors import FileChangingError
-from storage.files import FileLayer
+from storage.files import FileLayer, opened
 
 PIN_SECONDS_MAX = 600.0  # a put finishes in seconds; a forgotten pin expires after this time
 
@@ -231,17 +231,13 @@ class PrivateFiles:
 
     def _recognise(self, path: Path, relpath: str, digest: Digest) -> Place | None:
         """Hash a file that a previous run left at this path. The WAL may still refer to it."""
-        with suppress(OSError):
-            fd = self._files.open(path, os.O_RDONLY | os.O_NOFOLLOW)
-            try:
-                stamp = stamp_of(self._files.fstat(fd))
-                if hash_file(self._files, fd).digest == digest:
-                    self._files.fsync(fd)
-                    place = place_of(relpath, digest, stamp)
-                    self._places.remember(place)
-                    return place
-            finally:
-                self._files.close(fd)
+        with suppress(OSError), opened(self._files, path, os.O_RDONLY | os.O_NOFOLLOW) as fd:
+            stamp = stamp_of(self._files.fstat(fd))
+            if hash_file(self._files, fd).digest == digest:
+                self._files.fsync(fd)
+                place = place_of(relpath, digest, stamp)
+                self._places.remember(place)
+                return place
         return None
 
     def _give_name(self, temp_file: Path, target: Path) -> None:
@@ -271,21 +267,12 @@ class PrivateFiles:
         return stamp
 
     def _copy(self, path: Path, temp_file: Path, place: Place) -> Stamp:
-        source_fd = self._files.open(path, os.O_RDONLY | os.O_NOFOLLOW)
-        try:
+        with opened(self._files, path, os.O_RDONLY | os.O_NOFOLLOW) as source_fd:
             temp_file_fd = create_temp_file(self._files, temp_file)
             try:
-                cloned = try_reflink(self._files, source_fd, temp_file_fd)
-                hashed = (
-                    hash_file(self._files, temp_file_fd)
-                    if cloned
-                    else copy_hashed(self._files, source_fd, temp_file_fd)
-                )
-                if hashed.digest != place.digest:
+                if clone_hashed(self._files, source_fd, temp_file_fd).digest != place.digest:
                     raise FileChangingError(f"{place.path} changed while it made room for a newer version")
                 self._files.fsync(temp_file_fd)
                 return stamp_of(self._files.fstat(temp_file_fd))
             finally:
                 self._files.close(temp_file_fd)
-        finally:
-            self._files.close(source_fd)

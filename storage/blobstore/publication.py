@@ -20,14 +20,15 @@ from pathlib import Path
 from protocol.chunks import CHUNK_BYTES, chunk_count
 from protocol.clock import modified_ns
 from protocol.effects import Publication
+from protocol.errors import reason_of
 from protocol.values import SNAPSHOT_MARK, Digest, Place, Record
 from storage.archive.tree import MODE_MASK
 from storage.blobstore.access import umask_of
-from storage.blobstore.blobs import Blob, FileBlob, whole
+from storage.blobstore.blobs import FileBlob, OpenBlob, whole
 from storage.blobstore.claims import Claims
 from storage.blobstore.destinations import Destinations
 from storage.blobstore.disk_space import Allowance, DiskSpace
-from storage.blobstore.file_io import copy_hashed, create_temp_file, hash_file, try_reflink
+from storage.blobstore.file_io import clone_hashed, create_temp_file
 from storage.blobstore.leases import OpenState, writer_of
 from storage.blobstore.locations import BlobStoreLookups, Places
 from storage.blobstore.private import NO_LINK, PrivateFiles
@@ -45,7 +46,7 @@ from storage.blobstore.safe_paths import (
 from storage.blobstore.staging import Staging
 from storage.blobstore.store import Store
 from storage.errors import FileChangingError, InvalidPathError, StoreError, WrongBytesError, failure, sentences
-from storage.files import FileLayer
+from storage.files import FileLayer, opened
 
 TAKEN = "a user's own file has this path"  # internal: triggers a retry at the next path
 NAMES_PER_ITEM = 32  # up to this many entries per item, listing a directory is cheaper than four stats per item
@@ -55,7 +56,6 @@ DAMAGED = "the copy of {} that lies here is damaged; it is fetched again"
 _READ = os.O_RDONLY | os.O_NOFOLLOW
 
 QuickCheck = Callable[[Path], str | None]
-OpenBlob = Callable[[bytes], Blob | None]
 
 
 @dataclass(frozen=True, slots=True)
@@ -180,9 +180,9 @@ class Publisher:
         try:
             step(job)
         except StoreError as error:
-            job.error = str(error)
+            job.error = reason_of(error)
         except OSError as error:
-            job.error = str(failure(error, f"publish {job.record.name}"))
+            job.error = reason_of(failure(error, f"publish {job.record.name}"))
 
     # Preparing
 
@@ -229,10 +229,7 @@ class Publisher:
         """Copy local content to a temp file and verify it."""
         fd = create_temp_file(self._files, temp_file)
         try:
-            if try_reflink(self._files, blob.fileno(), fd):
-                hashed = hash_file(self._files, fd)
-            else:
-                hashed = copy_hashed(self._files, blob.fileno(), fd)
+            hashed = clone_hashed(self._files, blob.fileno(), fd)
         finally:
             self._files.close(fd)
         blob.check()
@@ -252,13 +249,10 @@ class Publisher:
         status = self._staging.small_status(job.record.digest) if not job.is_temp_file else None
         status = status or self._files.lstat(job.source)
         if (stat.S_IMODE(status.st_mode), status.st_mtime_ns) != (mode, mtime_ns):
-            fd = self._files.open(job.source, _READ)
-            try:
+            with opened(self._files, job.source, _READ) as fd:
                 self._files.fchmod(fd, mode)
                 self._files.futime_ns(fd, mtime_ns)
                 status = self._files.fstat(fd)
-            finally:
-                self._files.close(fd)
         job.stamp = stamp_of(status)
 
     # Committing
@@ -276,25 +270,19 @@ class Publisher:
     def _sync_all(self, jobs: list[_Job]) -> bool:
         """Call syncfs. Return False if each file must also be synced individually."""
         try:
-            fd = self._files.open(self._store.staging, _READ)
-            try:
+            with opened(self._files, self._store.staging, _READ) as fd:
                 return self._files.syncfs(fd)
-            finally:
-                self._files.close(fd)
         except OSError as error:
             for job in jobs:
                 self._fail_sync(job, error)
             return True
 
     def _sync_one(self, path: Path) -> None:
-        fd = self._files.open(path, _READ)
-        try:
+        with opened(self._files, path, _READ) as fd:
             self._files.fsync(fd)  # not fdatasync: the location records the mtime, which must be durable too
-        finally:
-            self._files.close(fd)
 
     def _fail_sync(self, job: _Job, error: OSError) -> None:
-        job.error = str(failure(error, f"sync {job.record.name}"))
+        job.error = reason_of(failure(error, f"sync {job.record.name}"))
         if not job.is_temp_file and job.source:
             self._staging.distrust(job.record.digest)
 
@@ -308,7 +296,7 @@ class Publisher:
                 self._private.sync()
             except OSError as error:
                 for job in older:
-                    job.error = job.error or str(failure(error, f"keep the older version at {job.relpath}"))
+                    job.error = job.error or reason_of(failure(error, f"keep the older version at {job.relpath}"))
 
     def _keep_older(self, job: _Job) -> None:
         assert job.older is not None
@@ -398,7 +386,7 @@ class Publisher:
                 self._files.fsync_dir(self._store.staging)
             except OSError as error:
                 for job in renamed:
-                    job.error = str(failure(error, "sync staging"))
+                    job.error = reason_of(failure(error, "sync staging"))
         by_folder: dict[str, list[_Job]] = {}
         for job in jobs:
             by_folder.setdefault(_required(job.place).path.rpartition("/")[0], []).append(job)
@@ -408,7 +396,7 @@ class Publisher:
                     self._sync_folder(parent, sharers)
             except StoreError as error:
                 for job in sharers:
-                    job.error = str(error)
+                    job.error = reason_of(error)
 
     def _sync_folder(self, parent: str, sharers: list[_Job]) -> None:
         self._files.fsync_dir(self._store.root / parent)

@@ -10,6 +10,7 @@ from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
 
+from protocol.errors import reason_of
 from protocol.names import is_folder_path, is_held
 from protocol.values import Digest, Place
 from storage.blobstore.disk_space import DiskSpace
@@ -67,12 +68,12 @@ class Removal:
                     folders.add(place.path.rstrip("/").rpartition("/")[0])
                 self.recognition.links.release(place.path)  # also if a user had deleted the replica already
             except StoreError as error:
-                stayed.append(str(error))
+                stayed.append(reason_of(error))
         for folder in sorted(folders):
             try:
                 self._files.fsync_dir(self.store.root / folder)
             except OSError as error:
-                stayed.append(str(failure(error, f"sync the folder {folder or '.'}")))
+                stayed.append(reason_of(failure(error, f"sync the folder {folder or '.'}")))
         for each in reversed(ranked):
             self._trash.refer(each)
         if dropped:

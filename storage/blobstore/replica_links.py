@@ -27,7 +27,7 @@ from storage.blobstore.safe_paths import FILE_FLAGS, ensure_folder, entry_status
 from storage.blobstore.store import Store
 from storage.blobstore.trees import Trees, hash_blob, layout_of
 from storage.errors import BlobChangedError, FileChangingError, StoreError
-from storage.files import FileLayer
+from storage.files import FileLayer, opened
 
 LINKS_FOLDER = f"{OWN_FOLDER}/links"
 MARKER_SUFFIX = ".deleted"
@@ -240,8 +240,7 @@ def verified(trees: Trees, path: Path, expected: Place, pace: Pace | None = None
             except BlobChangedError:
                 return None
         return trees.place_at(expected.path, expected.digest, expected.size, tree)
-    fd = trees.files.open(path, FILE_FLAGS)
-    try:
+    with opened(trees.files, path, FILE_FLAGS) as fd:
         stamp = stamp_of(trees.files.fstat(fd))
         if not same_file(expected, stamp):
             if stamp.size != expected.size or hash_from_disk(trees.files, fd, pace) != expected.digest:
@@ -250,5 +249,3 @@ def verified(trees: Trees, path: Path, expected: Place, pace: Pace | None = None
                 return None
             trees.files.fsync(fd)  # a restored file may still be in the page cache only
         return place_of(expected.path, expected.digest, stamp)
-    finally:
-        trees.files.close(fd)

@@ -10,14 +10,15 @@ version's files are therefore rearranged by the new listing before chunks are co
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import closing, suppress
 from itertools import islice
 
 from protocol.chunks import CHUNK_BYTES, chunk_length, split_leaves
 from protocol.values import Digest, Record
-from storage.blobstore.blobs import Blob
-from storage.blobstore.folder_blob import FolderBlob, RearrangedBlob
+from storage.blobstore.blobs import Blob, OpenBlob
+from storage.blobstore.delta_base import open_base, try_open
+from storage.blobstore.folder_blob import RearrangedBlob
 from storage.blobstore.locations import BlobStoreLookups
 from storage.blobstore.partials import ChunkedPartial, Partial
 from storage.errors import StoreError, WrongBytesError
@@ -30,7 +31,7 @@ Places = dict[Digest, list[int]]  # the indexes at which each chunk digest is ne
 class Reuse:
     """Finds and copies local chunks. Thread-safe."""
 
-    def __init__(self, lookups: BlobStoreLookups, open_blob: Callable[[Digest], Blob | None]) -> None:
+    def __init__(self, lookups: BlobStoreLookups, open_blob: OpenBlob) -> None:
         self._lookups = lookups
         self._open_blob = open_blob
 
@@ -63,16 +64,8 @@ class Reuse:
 
     def older(self, partial: Partial) -> Blob | None:
         """Open the newest other multi-chunk version of the same name that is stored here. The caller closes it."""
-        record = partial.record
-        for digest in self._lookups.versions_of(record.name):
-            blob = self._open(digest) if digest != record.digest else None
-            if isinstance(blob, FolderBlob) and partial.layout is not None:
-                return RearrangedBlob(blob, partial.layout)
-            if blob is not None and blob.size > CHUNK_BYTES:
-                return blob
-            if blob is not None:
-                blob.close()
-        return None
+        base = open_base(self._open_blob, partial, self._lookups.versions_of(partial.record.name))
+        return base.blob if base else None
 
     def chunks(self, count_max: int) -> frozenset[Digest]:
         """Return the digests of up to `count_max` chunks from the local chunk lists."""
@@ -96,7 +89,7 @@ class Reuse:
                 yield digest, leaves
 
     def _copy(self, partial: ChunkedPartial, digest: Digest, leaves: Sequence[Digest], wanted: Places) -> int:
-        blob = self._open(digest)
+        blob = try_open(self._open_blob, digest)
         if blob is None:
             return 0
         copied = 0
@@ -120,12 +113,6 @@ class Reuse:
         for target in targets:
             partial.write_chunk(target, chunk)
         return len(chunk) * len(targets)
-
-    def _open(self, digest: Digest) -> Blob | None:
-        try:
-            return self._open_blob(digest)
-        except (StoreError, OSError):
-            return None
 
 
 def _wanted(partial: ChunkedPartial) -> Places:

@@ -9,21 +9,33 @@ from __future__ import annotations
 
 import enum
 import threading
+import time
 from collections import OrderedDict
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 
 from protocol.chunks import CHUNK_BYTES, chunk_count, chunk_digest
-from protocol.names import is_folder_path
+from protocol.errors import Code, Reason, reason_of
+from protocol.names import OWN_FOLDER, is_folder_path
 from protocol.values import NO_DIGEST, Place
 from storage.archive.tree import Tree
 from storage.blobstore.blobs import FileBlob
 from storage.blobstore.file_io import Pace, hash_file, hash_from_disk
 from storage.blobstore.folder_blob import FolderBlob
 from storage.blobstore.locations import BlobStoreLookups, Places
-from storage.blobstore.quarantine import set_aside
 from storage.blobstore.replica_links import ReplicaLinks
-from storage.blobstore.safe_paths import Stamp, is_truncated, looks_like, open_below, same_file, stamp_of
+from storage.blobstore.safe_paths import (
+    Stamp,
+    checked_parts,
+    entry_status,
+    is_truncated,
+    looks_like,
+    open_below,
+    same_file,
+    stamp_of,
+    walk,
+)
 from storage.blobstore.store import Store
 from storage.blobstore.trees import Trees
 from storage.errors import FileGoneError, InvalidPathError, StorageFailedError, StoreError, WrongBytesError, sentences
@@ -106,7 +118,7 @@ class Recognition:
         try:
             fd, status = open_below(self.files, self.store.root, place.path)
         except (FileGoneError, InvalidPathError) as error:
-            self.withdraw_if_present(place, str(error))
+            self.withdraw_if_present(place, reason_of(error))
             return None
         except StorageFailedError:
             return None  # the failure may be transient, so the location is not withdrawn
@@ -146,9 +158,9 @@ class Recognition:
         if place.digest == NO_DIGEST:
             return ""  # an ignored file of a user, which does not count as a copy
         try:
-            return "" if self.proved(place, pace) else f"{place.path} is gone or was changed"
+            return "" if self.proved(place, pace) else _missing(place)
         except StoreError as error:
-            return str(error)
+            return reason_of(error)
 
     def proved(self, place: Place, pace: Pace | None = None) -> Place | None:
         """Hash a file and return its current location; None if it is missing or was modified.
@@ -267,11 +279,40 @@ class Recognition:
 
     def found_damaged(self, place: Place) -> str:
         """Quarantine a corrupt file, unless a user replaced it before or during the read. Return a message."""
-        folder = is_folder_path(place.path)
-        why = self.trees.set_aside(place) if folder else set_aside(self.files, self.store, self.places, place)
+        why = self._quarantine(place)
         if not why:
             self.withdraw_if_present(place, f"{place.path} was changed after it was accepted")
-            return f"{place.path} is gone or was changed"
+            return _missing(place)
         self.places.drop(place.path)
         self.on_damaged(place, why)
         return why
+
+    def _quarantine(self, place: Place) -> str:
+        """Durably move corrupt content to `.spore/quarantine/`, so that no scan ingests it as a user's new version.
+
+        Return a message, or "" if a user has deleted or replaced the file meanwhile.
+        """
+        files, path, quarantine = self.files, self.store.root / place.path, self.store.own / "quarantine"
+        why = f"{place.path} is damaged: its bytes are not those of its digest"
+        try:
+            with sentences("move it"):
+                with suppress(FileExistsError):
+                    files.mkdir(quarantine)
+                if not is_folder_path(place.path):
+                    *parents, name = checked_parts(place.path)
+                    status = entry_status(files, walk(files, self.store.root, parents).path / name)
+                    if status is None or not (
+                        same_file(place, stamp_of(status)) or is_truncated(place, stamp_of(status))
+                    ):
+                        return ""
+                self.places.taking_away(place.path)
+                files.rename(path, quarantine / f"{place.digest.hex()}-{time.time_ns()}")
+                files.fsync_dir(quarantine)
+                files.fsync_dir(path.parent)
+        except StoreError as error:
+            return Reason(Code.DATA_DAMAGED, f"{why}, and stays there: {error}")
+        return Reason(Code.DATA_DAMAGED, f"{why}; it was moved to {OWN_FOLDER}/quarantine")
+
+
+def _missing(place: Place) -> Reason:
+    return Reason(Code.FILE_MISSING, f"{place.path} is gone or was changed")

@@ -22,6 +22,7 @@ from pathlib import Path
 
 from protocol.chunks import CHUNK_BYTES, chunk_count, chunk_digest, digest_of, root_digest, split_leaves
 from protocol.clock import modified_ns
+from protocol.errors import reason_of
 from protocol.values import ChunkRange, Digest, Record
 from storage.archive.tree import MODE_MASK, TreeMaker
 from storage.blobstore.chunkmap import read_file
@@ -171,7 +172,7 @@ class Staging:
                 except StoreError as error:
                     if strict:
                         raise
-                    failed.append((record, str(error)))
+                    failed.append((record, reason_of(error)))
         return failed
 
     def here(self, record: Record) -> bool:

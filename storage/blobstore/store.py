@@ -13,11 +13,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from uuid import UUID, uuid4
 
+from protocol.errors import NO_REASON, Code, Reason, reason_of
 from protocol.names import OWN_FOLDER, check_node
 from protocol.values import Digest, NodeId, StoreId
 from storage.blobstore.safe_paths import ensure_folder, remove_if_there
 from storage.errors import StoreRejectedError, failure
-from storage.files import FileLayer
+from storage.files import FileLayer, opened, write_synced
 
 STORE_FILE_BYTES_MAX = 64  # a UUID is 36 characters and a newline
 
@@ -27,7 +28,7 @@ class Health:
     """The result of checking a store. `trouble` is "" if the store works. `lost` is true if the store was removed or
     replaced, which waiting does not repair."""
 
-    trouble: str = ""
+    trouble: Reason = NO_REASON
     lost: bool = False
 
 
@@ -69,7 +70,7 @@ class Store:
         except (OSError, StoreRejectedError):
             return False
 
-    def trouble(self, files: FileLayer) -> str:
+    def trouble(self, files: FileLayer) -> Reason:
         """Return why the store is not writable, or "". Makes a few system calls."""
         return self.health(files).trouble
 
@@ -80,17 +81,23 @@ class Store:
         """
         try:
             if _read_id(files, self.own / "store") != self.uuid:
-                return Health(f"the store at {self.root} was replaced by another one", lost=True)
+                return Health(
+                    Reason(Code.STORE_UNAVAILABLE, f"the store at {self.root} was replaced by another one"), lost=True
+                )
             if files.statvfs(self.root).f_flag & os.ST_RDONLY:
-                return Health(str(failure(OSError(errno.EROFS, ""), f"write below {self.root}")))
+                return Health(reason_of(failure(OSError(errno.EROFS, ""), f"write below {self.root}")))
         except FileNotFoundError:
             if os.path.ismount(self.mount_point):
-                return Health(f"the store at {self.root} was removed", lost=True)
-            return Health(f"the store is not at {self.root} any more: check that its disk is mounted")
+                return Health(Reason(Code.STORE_UNAVAILABLE, f"the store at {self.root} was removed"), lost=True)
+            return Health(
+                Reason(
+                    Code.STORE_UNAVAILABLE, f"the store is not at {self.root} any more: check that its disk is mounted"
+                )
+            )
         except OSError as error:
-            return Health(str(failure(error, f"read the store at {self.root}")))
+            return Health(reason_of(failure(error, f"read the store at {self.root}")))
         except StoreRejectedError as refused:
-            return Health(str(refused))
+            return Health(reason_of(refused))
         return Health()
 
 
@@ -127,7 +134,7 @@ def _store_id(files: FileLayer, own: Path, node: NodeId) -> StoreId:
         return _read_id(files, path)
     except FileNotFoundError:
         remove_if_there(files, temp_file)
-    _write_temp_file(files, temp_file, f"{uuid4()}\n".encode())
+    write_synced(files, temp_file, f"{uuid4()}\n".encode())
     try:
         files.link(temp_file, path)
     except FileExistsError:
@@ -139,21 +146,9 @@ def _store_id(files: FileLayer, own: Path, node: NodeId) -> StoreId:
     return _read_id(files, path)
 
 
-def _write_temp_file(files: FileLayer, temp_file: Path, content: bytes) -> None:
-    fd = files.open(temp_file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o644)
-    try:
-        files.write(fd, content)
-        files.fsync(fd)
-    finally:
-        files.close(fd)
-
-
 def _read_id(files: FileLayer, path: Path) -> StoreId:
-    fd = files.open(path, os.O_RDONLY | os.O_NOFOLLOW)
-    try:
+    with opened(files, path, os.O_RDONLY | os.O_NOFOLLOW) as fd:
         content = files.pread(fd, STORE_FILE_BYTES_MAX + 1, 0)
-    finally:
-        files.close(fd)
     try:
         return UUID(content.decode("ascii").strip()).bytes
     except ValueError as error:

@@ -39,7 +39,7 @@ from storage.blobstore.safe_paths import FILE_FLAGS, Stamp, place_of, stamp_of
 from storage.blobstore.store import Store
 from storage.blobstore.trees import layout_of
 from storage.errors import StoreError
-from storage.files import FileLayer
+from storage.files import FileLayer, opened
 
 SECOND_NS = 1_000_000_000
 KEPT_SECONDS = 24 * 3600
@@ -225,13 +225,10 @@ class Trash:
                 pass
 
     def _write(self, path: Path, fill: Callable[[int], object], synced: bool) -> None:
-        fd = self._files.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL)
-        try:
+        with opened(self._files, path, os.O_WRONLY | os.O_CREAT | os.O_EXCL) as fd:
             fill(fd)
             if synced:
                 self._files.fsync(fd)
-        finally:
-            self._files.close(fd)
 
     def _displaced_by(self, entry: _Entry, snapshot: bool) -> list[_Entry]:
         """The earlier entries of the same name that a new entry makes unnecessary, or pushes over the limit.

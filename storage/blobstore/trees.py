@@ -33,8 +33,8 @@ from storage.blobstore.hashing import hashed_in_turns, read_by
 from storage.blobstore.locations import Places
 from storage.blobstore.safe_paths import entry_status, remove_if_there
 from storage.blobstore.store import Store
-from storage.errors import BlobChangedError, StorageFailedError, StoreError, WrongBytesError, failure, sentences
-from storage.files import FileLayer
+from storage.errors import BlobChangedError, StorageFailedError, StoreError, WrongBytesError, sentences
+from storage.files import FileLayer, write_synced
 
 OPENED_MAX = 2  # cached listings; one with 100,000 files takes 20 MB
 OPENED_SECONDS = 10.0  # requests for the ranges of one artifact arrive in quick succession
@@ -214,12 +214,7 @@ class Trees:
         path, temp_file = self.folder / f"{digest.hex()}.json", self.folder / f"draft-{self.store.node}-listing"
         with self._lock:
             remove_if_there(self.files, temp_file)
-            fd = self.files.open(temp_file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o644)
-            try:
-                self.files.write(fd, listing.encode())
-                self.files.fsync(fd)
-            finally:
-                self.files.close(fd)
+            write_synced(self.files, temp_file, listing.encode())
             self.files.rename(temp_file, path)
 
     def is_rest_of(self, digest: Digest, tree: Tree) -> bool:
@@ -260,21 +255,6 @@ class Trees:
         if keep is not None:
             keep(temp_file, self.folder / f"{place.digest.hex()}.json")
         self.discard(temp_file)
-
-    def set_aside(self, place: Place) -> str:
-        """Move a corrupt directory to `.spore/quarantine/`, and return a message."""
-        why = f"{place.path} is damaged: its bytes are not those of its digest"
-        aside = self.store.own / "quarantine"
-        try:
-            with suppress(FileExistsError):
-                self.files.mkdir(aside)
-            self.places.taking_away(place.path)
-            self.files.rename(self.store.root / place.path, aside / f"{place.digest.hex()}-{time.time_ns()}")
-            self.files.fsync_dir(aside)
-            self.files.fsync_dir((self.store.root / place.path).parent)
-        except OSError as error:
-            return f"{why}, and stays there: {failure(error, 'move it')}"
-        return f"{why}; it was moved to {OWN_FOLDER}/quarantine"
 
     def held(self) -> tuple[str, ...]:
         """Return the paths of this node's directories of hard links."""

@@ -23,7 +23,7 @@ from protocol.sketch.sketch import Sketch
 from protocol.values import Batch, Digest, Hlc, Holding, NodeId, Place, Record, Rows
 from storage.manifest.counters import Ledger
 from storage.manifest.file import ManifestDamagedError, ManifestRejectedError, prepare, rebuild
-from storage.manifest.lookups import BUSY_SECONDS, ManifestReader, connect_reader
+from storage.manifest.lookups import BUSY_SECONDS, ManifestReader, ThreadLookups, connect_reader
 from storage.manifest.queries import Queries
 from storage.manifest.row_writer import RowWriter
 from storage.manifest.rows import (
@@ -38,7 +38,6 @@ from storage.manifest.rows import (
 )
 from storage.manifest.set_diff import Differences
 from storage.manifest.sketch_store import SketchStore
-from storage.manifest.thread_lookups import ThreadLookups
 from storage.manifest.writer import Applied, ManifestFailedError, Quarantined, Writer
 
 __all__ = [

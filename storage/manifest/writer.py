@@ -21,11 +21,11 @@ from protocol.messages import TableRows
 from protocol.values import Batch, Hlc
 from storage.manifest.counters import CLEAR_NOTES, READ_NOTES, SCHEMA, Ledger
 from storage.manifest.file import REBUILD, SET_FACT
+from storage.manifest.lookups import ThreadLookups
 from storage.manifest.row_writer import RowWriter
 from storage.manifest.rows import same_digest
 from storage.manifest.sketch_store import CLEAR_TAIL, LAST_NOTE, NOTE, SAVE, SketchStore
 from storage.manifest.snapshot_pages import sift
-from storage.manifest.thread_lookups import ThreadLookups
 from storage.manifest.writes import ADD_HOLDING, ADD_RECORD, PUT_HOLDING, PUT_RECORD, single_rows, statements
 
 QUARANTINE_ROWS_MAX = 1_000  # the newest rows are kept: enough to diagnose a peer that sends bad rows

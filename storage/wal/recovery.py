@@ -17,7 +17,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from storage.files import FileLayer
+from storage.files import FileLayer, opened
 from storage.wal import format as fmt
 from storage.wal.table import EntryPlace, Segment
 
@@ -208,13 +208,10 @@ def _copy_range(files: FileLayer, segment: Segment, bad: fmt.BadRange, path: Pat
         if files.stat(path).st_size == bad.end - bad.start:
             return
     window = fmt.Window(files, segment.fd)
-    fd = files.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
-    try:
+    with opened(files, path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC) as fd:
         for offset in range(bad.start, bad.end, fmt.PAYLOAD_BYTES_MAX):
             files.write(fd, window.at(offset, min(fmt.PAYLOAD_BYTES_MAX, bad.end - offset)))
         files.fsync(fd)
-    finally:
-        files.close(fd)
     files.fsync_dir(path.parent)
 
 

@@ -17,8 +17,8 @@ from storage.blobstore.delta_base import DeltaBases
 from storage.blobstore.delta_base_cache import SAVING_SECONDS, UNUSED_SECONDS
 from storage.blobstore.disk_space import DiskLimits, DiskUsage
 from storage.blobstore.locations import BlobStoreLookups
+from storage.manifest.lookups import NEAR_ROWS_MAX
 from storage.manifest.manifest import Manifest
-from storage.manifest.thread_lookups import NEAR_ROWS_MAX
 from tests.support.blobstores import Bench, some_bytes
 from tests.support.manifests import of, record, with_manifest
 
