@@ -76,7 +76,7 @@ class ClaimedElsewhereError(StoreError):
     code = Code.SHARED_ROOT
 
     def __init__(self, claimer: str, age_seconds: float) -> None:
-        super().__init__(f"{claimer} claimed this file {age_seconds:.0f} s ago and accepts it")
+        super().__init__(f"{claimer} claimed this file {age_seconds:.0f} s ago and will ingest it")
         self.claimer = claimer
         self.age_seconds = age_seconds
 

@@ -107,7 +107,7 @@ class LeftDisk:
             unreadable = wal.usage().live_entries - len(entries)
         if unreadable:
             self.troubles.append(
-                f"{unreadable} entries of its log cannot be read; `spore put` what is missing of {self._root}"
+                f"{unreadable} entries of its log cannot be read; use `spore put` for the missing files in {self._root}"
             )
         return entries
 
@@ -121,7 +121,7 @@ class LeftDisk:
             connection = sqlite3.connect(scratch / MANIFEST, isolation_level=None)
             migrate(connection)
         except SchemaTooNewError as error:
-            self.troubles.append(f"{error}; until then only what its node still owed comes back")
+            self.troubles.append(f"{error}; until then only the node's unreplicated artifacts are recovered")
         except OSError as error:
             self.troubles.append(f"its manifest cannot be copied to {scratch} ({error.strerror}); set TMPDIR")
         except sqlite3.Error as error:
@@ -132,6 +132,6 @@ class LeftDisk:
 
     def _damaged(self, problem: sqlite3.Error) -> None:
         self.troubles.append(
-            f"its manifest is damaged ({problem}), so only a part came back; `spore verify --rebuild --dir "
-            f"{self._folder}`, then an agent started there, bring the rest"
+            f"its manifest is damaged ({problem}), so recovery is incomplete; run `spore verify --rebuild --dir "
+            f"{self._folder}` and start an agent there to recover the rest"
         )

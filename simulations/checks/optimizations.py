@@ -32,13 +32,13 @@ class Shortcuts:
     def short_of_space(self, node: NodeId) -> None:
         """Called when a node rejects data for lack of space, stops accepting replicas, or evicts."""
         if spare_bytes := self.oracle.stores[node].spare_bytes():
-            self.oracle.violation(f"{node} is short of room, and keeps {spare_bytes} bytes that nobody needs")
+            self.oracle.violation(f"{node} is short of space, and keeps {spare_bytes} bytes of optional data")
 
     def sending(self, node: NodeId, busy: bool) -> None:
         """Called when a node starts sending a speculative chunk."""
         if busy:
-            self.oracle.violation(f"{node} sends a guess while real bytes wait for its uplink")
+            self.oracle.violation(f"{node} sends a speculative chunk while regular transfers wait for its uplink")
 
     def guessing(self, node: NodeId, peer: NodeId) -> None:
         if peer in self.oracle.old_nodes or self.oracle.fleet.host(peer).excluded:
-            self.oracle.violation(f"{node} guesses at {peer}, which knows no guesses or holds nothing")
+            self.oracle.violation(f"{node} uploads speculatively to {peer}, which is too old or is excluded")

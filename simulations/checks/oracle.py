@@ -136,7 +136,7 @@ class Oracle(retention.History):
         """A node must not ingest an old replica that it published itself as a user's new version."""
         versions = self.disks[node].catalog.versions(name)
         if versions and versions[0].digest != digest:
-            self.violation(f"{node} takes a file of {name} that it published for a new version")
+            self.violation(f"{node} ingests its own replica of {name} as a new version")
 
     def logged(self, node: NodeId, entry: Entry) -> None:
         """A WAL entry is durable and the core knows it. From now on the node guarantees the content."""
@@ -185,23 +185,23 @@ class Oracle(retention.History):
         if record.conflict_of:
             self.siblings[RecordKey(record.conflict_of, record.hlc, record.origin)] = record
         if known.digest != record.digest:
-            self.violation(f"the stamp {record.hlc} of {record.origin} stands for two digests of {record.name}")
+            self.violation(f"the stamp {record.hlc} of {record.origin} is used for two digests of {record.name}")
 
     def _making_space(self, tombstone: Record) -> None:
         """A node deletes a checkpoint by itself only if its trainer did so, and enough newer ones are durable."""
         for record in [r for r in self.by_name[tombstone.name].values() if tombstone.deletes(r.digest)][-1:]:
             store = self.stores[record.origin]
             if not retention.is_outgrown(self, record):
-                self.violation(f"{tombstone.origin} deleted {record.name} to make room, and too few newer are durable")
+                self.violation(f"{tombstone.origin} deleted {record.name} to free space, and too few newer are durable")
             if any(store.files[path].users for path in store.paths_of(record.digest)):
-                self.violation(f"{tombstone.origin} deleted {record.name} to make room, and its trainer still has it")
+                self.violation(f"{tombstone.origin} deleted {record.name} to free space, and its trainer still has it")
 
     def _state(self, holding: Holding) -> None:
         self._authored[holding.key, holding.seq] = None
         self.forgotten.get(holding.node, {}).pop(holding.digest, None)
         before = self._stated.setdefault((holding.key, holding.seq), holding.present)
         if before != holding.present:
-            self.violation(f"{holding.node} stated two things under the number {holding.seq}")
+            self.violation(f"{holding.node} committed two different holdings with the sequence number {holding.seq}")
 
     # --- messages ---
 
@@ -230,14 +230,14 @@ class Oracle(retention.History):
 
     def _told_record(self, node: NodeId, peer: NodeId, record: Record) -> None:
         if record.key not in self._committed[node]:
-            self.violation(f"{node} told {peer} of {record.name} before it was on its disk")
+            self.violation(f"{node} sent {record.name} to {peer} before committing it")
         hops = self._hop.setdefault(record.key, {})
         if node in hops and peer not in hops:
             hops[peer] = hops[node] + 1
 
     def _told_holding(self, node: NodeId, holding: Holding) -> None:
         if (holding.key, holding.seq) not in self._authored:
-            self.violation(f"{node} told a holding of {holding.node} that {holding.node} never committed")
+            self.violation(f"{node} sent a holding of {holding.node} that {holding.node} never committed")
         if self.fleet.host(holding.node).excluded and holding.present:
             self.violation(f"{holding.node} is excluded from sync and states that it holds something")
         store = self.stores[node]
@@ -393,7 +393,7 @@ class Oracle(retention.History):
             if not store.is_same(place):
                 continue
             if store.files[place.path].users and not self._was_known(place.digest):
-                self.violation(f"{node} removed a user's file that whoever deleted its name cannot have meant")
+                self.violation(f"{node} removed a user's file whose content was unknown when its name was deleted")
             here = any(path != place.path for path in store.paths_of(place.digest))
             if not here:
                 self._excuse_forgotten(place.digest, store)
@@ -426,7 +426,7 @@ class Oracle(retention.History):
             own = self.stores[record.origin].store
             left = [s for s in self._distinct if s is not store and s.store != own and s.holds(digest)]
             if len(left) < retention.copies_kept(self, record):
-                self.violation(f"{node} gave up its copy of {record.name} while only {len(left)} others have one")
+                self.violation(f"{node} evicted its copy of {record.name} while only {len(left)} others have one")
 
     def required(self, digest: Digest) -> list[Record]:
         """The accepted records with this content that retention must keep."""
@@ -460,16 +460,16 @@ class Oracle(retention.History):
 
     def reserving(self, node: NodeId, peer: NodeId, space: tuple[bool, bool] | None, digests: list[Digest]) -> None:
         if peer != node and not (space and space[0]):
-            self.violation(f"{node} takes bytes of {peer} although its disk was said to be at its cap")
+            self.violation(f"{node} accepts data from {peer} although its disk is at its cap")
         for reason in self.closed.get(node, ()) if peer != node else ():
-            self.violation(f"{node} {reason} and takes bytes of {peer}")
+            self.violation(f"{node} {reason} and accepts data from {peer}")
         fetching = [r.digest for r in self.requests.values() if r.node == node and r.what == "get"]
         if peer != node and self.fleet.host(node).excluded and any(digest not in fetching for digest in digests):
-            self.violation(f"{node} is excluded from sync and takes bytes of {peer}")
+            self.violation(f"{node} is excluded from sync and accepts data from {peer}")
 
     def reserved(self, node: NodeId, used_bytes: int, cap_bytes: int, refused: tuple[str, ...]) -> None:
         if not all(refused) and used_bytes > cap_bytes:
-            self.violation(f"{node} reserved room up to {used_bytes} bytes, over its cap of {cap_bytes}")
+            self.violation(f"{node} reserved space up to {used_bytes} bytes, over its cap of {cap_bytes}")
 
     def publishing(self, node: NodeId, effect: Publish) -> None:
         if self.fleet.host(node).excluded:
@@ -482,7 +482,7 @@ class Oracle(retention.History):
             record, apart = entry.record, self.siblings.get(key, entry.record)
             forgotten = named.keys().isdisjoint((key, apart.key)) and key not in self.disks[node].released
             if forgotten and self.copies(record) < self.needed(record) and not self.superseded(record):
-                self.violation(f"{node} left without naming {record.name}, which is not durable")
+                self.violation(f"{node} shut down without listing {record.name}, which is not durable")
 
     def vanished(self, node: NodeId) -> None:
         """A machine is destroyed. Versions that other nodes hold now must survive, and the rest are excused."""

@@ -34,7 +34,7 @@ def sources(commit: str, *paths: str) -> dict[str, bytes]:
         root = _git(Path(__file__).parent, "rev-parse", "--show-toplevel").decode().strip()
         packed = _git(Path(root), "archive", "--format=tar", commit, "--", *paths)
     except (OSError, subprocess.CalledProcessError) as error:
-        why = f"this needs a checkout of the repository with its whole history: version {commit[:7]} comes out of it"
+        why = f"this needs a checkout of the repository with its whole history, to load version {commit[:7]}"
         raise NoHistoryError(why) from error
     with tarfile.open(fileobj=io.BytesIO(packed)) as archive:
         files = ((member.name, archive.extractfile(member)) for member in archive)

@@ -112,6 +112,6 @@ class Uplinks:
         while uplink.window and uplink.window[0][0] <= now_ms - WINDOW_MS:
             uplink.window_bytes -= uplink.window.popleft()[1]
         if uplink.window_bytes > allowed:
-            self.oracle.violation(f"{sender} sent {uplink.window_bytes} bytes within 5 s, and its budget is less")
+            self.oracle.violation(f"{sender} sent {uplink.window_bytes} bytes within 5 s, which exceeds its rate limit")
         uplink.window.append((now_ms, piece_bytes))
         uplink.window_bytes += piece_bytes

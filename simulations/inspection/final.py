@@ -28,7 +28,7 @@ class Verdict:
 
     def open_matters(self) -> list[str]:
         """Describe what has not converged yet, cheapest checks first. Empty if the cluster has converged."""
-        absent = [f"{node.name} has not come back yet" for node in self.nodes.values() if node.away]
+        absent = [f"{node.name} has not restarted yet" for node in self.nodes.values() if node.away]
         absent += [f"{node.name} has no root yet" for node in self.nodes.values() if node.store.gone and not node.gone]
         if absent:
             return absent
@@ -81,12 +81,12 @@ class Verdict:
         incoming = [each for each in core.inbound.incoming.values() if not _only(each.offered, futile)]
         offers = [offer for lane in core.outbound.lanes.values() for offer in lane.offers.values()]
         counts = (
-            ("unsettled debts", len([d for d in core.backlog.open.values() if not self._hopeless(d.record)])),
-            ("transfers coming in", len(incoming)),
+            ("pending replications", len([d for d in core.backlog.open.values() if not self._hopeless(d.record)])),
+            ("incoming transfers", len(incoming)),
             ("artifacts being pulled", len(core.swarms.under_way.keys() - futile)),
             ("digests arriving", len(core.inbound.arriving.keys() - futile)),
             ("offers open", sum(not _only(offer.records, futile) for offer in offers)),
-            ("commits under way", len(core.ctx._started)),
+            ("commits in progress", len(core.ctx._started)),
             ("rows shown before they are durable", len(core.ctx._records) + len(core.ctx._holdings)),
             ("entries in its WAL", len([e for e in node.disk.pending() if not self._hopeless(e.record)])),
             ("holdings of a former store", self._former_holdings(node)),
@@ -101,7 +101,9 @@ class Verdict:
         for (origin, number), guess in node.store.guesses.items():
             file = self.nodes[origin].guessing.files.get(number) if self.nodes[origin].up else None
             if file is None or not file.became:
-                left.append(f"{node.name} still keeps a guess of {guess.name}, which {origin} never finished")
+                left.append(
+                    f"{node.name} still keeps a speculative upload of {guess.name}, which {origin} never finished"
+                )
         return left
 
     def _futile_digests(self) -> set[Digest]:
@@ -262,7 +264,7 @@ class Verdict:
         for node in self.living():
             versions = node.disk.catalog.versions(name)
             if any(self._is_risen(version, known) for version in versions):
-                self.oracle.violation(f"on {node.name} a deleted version of {name} lives again")
+                self.oracle.violation(f"on {node.name} a deleted version of {name} is live again")
             gone = [v for v in known if self._outlived(node, v) or self._is_void(v) or has_expired(self.oracle, v)]
             expected = [version for version in known if version in versions or version not in gone]
             if expected and (not versions or versions[0] != expected[-1]):
@@ -303,7 +305,7 @@ class Verdict:
             self.oracle.violation(f"{node.name} is excluded from sync and holds {len(held)} artifacts")
         for digest in (holding.digest for holding in held if node.is_recent and not node.store.shared):
             if not catalog.places(digest):
-                self.oracle.violation(f"{node.name} goes on stating {digest.hex()[:12]}, and knows no file with it")
+                self.oracle.violation(f"{node.name} still announces {digest.hex()[:12]}, but has no location for it")
 
     def _judge_path(self, node: SimNode, path: str) -> None:
         """A published path must show the newest version that its store has. A user's own file is exempt.

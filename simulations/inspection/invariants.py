@@ -31,17 +31,17 @@ IDLE_BYTES_PER_SECOND = 2_048  # per node, before TLS and TCP: a probe and an ac
 DEADLINES = 4_000  # pending replications or waits per node: more than a whole run requests
 
 BOUNDS: tuple[tuple[str, Callable[[NodeCore], int], int], ...] = (
-    ("transfers coming in", lambda r: len(r.inbound.incoming), inbound.INCOMING_MAX),
+    ("incoming transfers", lambda r: len(r.inbound.incoming), inbound.INCOMING_MAX),
     ("digests arriving", lambda r: len(r.inbound.arriving), inbound.ARRIVING_MAX),
     ("artifacts wanted", lambda r: len(r.inbound.wanted), inbound_state.WANTED_MAX),
-    ("artifacts that others may still push", lambda r: len(r.inbound.expected), inbound_state.WANTED_MAX),
+    ("expected pushes", lambda r: len(r.inbound.expected), inbound_state.WANTED_MAX),
     ("fingerprints tried", lambda r: len(r.anti_entropy._tried), TRIED_MAX + 1),
     ("members", lambda r: len(r.members.peers), MEMBERS_MAX),
-    ("claims carried", lambda r: len(r.members.swim._dissemination._carried), dissemination.CARRIED_MAX),
-    ("probes for others", lambda r: len(r.members.swim._probes._relays), RELAYS_MAX),
+    ("queued membership updates", lambda r: len(r.members.swim._dissemination._carried), dissemination.CARRIED_MAX),
+    ("indirect probes", lambda r: len(r.members.swim._probes._relays), RELAYS_MAX),
     ("local health", lambda r: r.members.swim.health, state.HEALTH_MAX),
-    ("repairs under way", lambda r: len(r.repair._open), repair.OPEN_MAX),
-    ("debts", lambda r: len(r.backlog.open), DEADLINES),
+    ("repairs in progress", lambda r: len(r.repair._open), repair.OPEN_MAX),
+    ("pending replications", lambda r: len(r.backlog.open), DEADLINES),
     ("waits", lambda r: r.backlog.waiting(), DEADLINES),
 )
 
@@ -115,7 +115,7 @@ class Inspection:
                 continue
             said = max(self._highest.get(peer, (0, 0))[1], other.core.members.swim.incarnation)
             if entry.incarnation > said and not has_forgotten(peer):
-                self._violation(f"{node.name} believes an incarnation of {peer} that {peer} never raised itself to")
+                self._violation(f"{node.name} has an incarnation of {peer} that {peer} never announced")
 
     # --- commits and messages ---
 
@@ -142,7 +142,7 @@ class Inspection:
     def _stamped(self, node: NodeId, stamp: int, row: object) -> None:
         """Compare keys, because an expired record keeps its stamp. A restored node may reuse stamps."""
         if self._said.setdefault((node, stamp), row) != row and not self.around.oracle.has_forgotten(node):
-            self._violation(f"{node} used its stamp {stamp} for two things")
+            self._violation(f"{node} used its stamp {stamp} for two different rows")
 
     def sending(self, node: NodeId, peer: NodeId, message: m.Message) -> None:
         """A node may request only rows that it lacks and that exist. Anything else is a sketch decoding error."""

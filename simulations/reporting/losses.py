@@ -39,7 +39,7 @@ def judge_storm(oracle: Oracle) -> None:
         holders = _holders(oracle, record)
         set_back = [node for node in oracle.were_set_back if record.digest in oracle.stores[node].held_since]
         if not set_back and oracle.kept(record) >= oracle.needed(record) and _all_ephemeral(oracle, holders):
-            oracle.violation(f"{record.name} was durable, and ephemeral machines took it along: {', '.join(holders)}")
+            oracle.violation(f"{record.name} was durable, and was lost with ephemeral machines: {', '.join(holders)}")
 
 
 def _lost(oracle: Oracle) -> list[Record]:

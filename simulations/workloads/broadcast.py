@@ -119,6 +119,6 @@ class Broadcast:
                 oracle.violation(f"{name} never got {NAME}")
         times_max = TIMES_MAX_DEATHS if any(node.gone for node in self.nodes.values()) else TIMES_MAX
         if figures["times_bound"] > times_max:
-            oracle.violation(f"it took {figures['times_bound']} times the least possible")
+            oracle.violation(f"the broadcast took {figures['times_bound']} times the minimum time")
         if figures["wire"] > WIRE_MAX:
-            oracle.violation(f"{figures['wire']} bytes left uplinks for each byte that arrived")
+            oracle.violation(f"{figures['wire']} bytes were sent for each byte received")

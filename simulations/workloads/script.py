@@ -55,7 +55,7 @@ def actions_of(requests: tuple[Request, ...], fleet: Fleet) -> list[Action]:
     killed = {name for action in actions if action.what == "kill" for name in action.here}
     if killed == set(fleet.hosts):
         kills = " ".join(f"--kill {request.text}" for request in requests if request.option == "kill")
-        raise InvalidCaseError(f"{kills}: this kills every host, and nobody is left who could lose anything; spare one")
+        raise InvalidCaseError(f"{kills}: this kills every host; leave at least one running")
     return actions
 
 
@@ -99,7 +99,7 @@ def _matching(glob: str, fleet: Fleet, what: str) -> tuple[NodeId, ...]:
 def _ms(seconds: str, what: str) -> int:
     """Parse a time in seconds and return milliseconds."""
     if not seconds.isascii() or not seconds.isdigit() or int(seconds) > SECONDS_MAX:
-        raise InvalidCaseError(f"{what}: {seconds!r} is no time; write whole seconds from 0 to {SECONDS_MAX}")
+        raise InvalidCaseError(f"{what}: {seconds!r} is not a valid time; write whole seconds from 0 to {SECONDS_MAX}")
     return int(seconds) * 1000
 
 

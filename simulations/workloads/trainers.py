@@ -116,11 +116,11 @@ class Trainers:
         for record in oracle.records.values():
             known[record.digest] = None
             if is_folder(record.name) and record.state is State.LIVE and record.digest not in self.complete:
-                oracle.violation(f"half a checkpoint has the name {called(record.name)}")
+                oracle.violation(f"an incomplete checkpoint was recorded as {called(record.name)}")
         for node in self.clients.nodes.values():
             for path, file in node.store.below(FOLDERS).items():
                 if is_folder_path(path) != (file.digest in self.complete):
                     oracle.violation(f"{node.name} has a folder as a file, or the reverse: {path}")
                 waits = not node.up or node.store.shared  # a shared-root peer may have claimed it
                 if is_folder_path(path) and file.digest not in known and not waits:
-                    oracle.violation(f"{node.name} has not taken in {path}")
+                    oracle.violation(f"{node.name} has not ingested {path}")

@@ -93,7 +93,7 @@ class FileBlob:
             except OSError as error:
                 raise failure(error, f"read {self.place.path}") from error
             if count == 0:
-                raise self._changed("it is shorter than it was")
+                raise self._changed("it was truncated")
             filled += count
         return filled
 
@@ -101,7 +101,7 @@ class FileBlob:
         try:
             now = stamp_of(self._files.fstat(self._fd))
         except OSError as error:
-            raise failure(error, f"look at {self.place.path}") from error
+            raise failure(error, f"stat {self.place.path}") from error
         if now != self.stamp:
             raise self._changed("it was changed after it was accepted")
 
@@ -115,7 +115,7 @@ class FileBlob:
 
     def _changed(self, why: str) -> BlobChangedError:
         self._withdraw(self.place, why)
-        return BlobChangedError(f"{self.place.path} no longer holds what it did: {why}")
+        return BlobChangedError(f"{self.place.path} no longer has its recorded content: {why}")
 
 
 class PartialBlob:

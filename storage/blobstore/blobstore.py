@@ -287,7 +287,7 @@ class BlobStore:
 
     def held(self) -> tuple[str, ...]:
         """Return the paths of the hard links that keep large files until they are replicated."""
-        with sentences("read the private versions"):
+        with sentences("list the private copies"):
             return self._private.held() + self.trees.held()
 
     def sole_links(self) -> tuple[str, ...]:
@@ -463,7 +463,7 @@ class BlobStore:
         with sentences("sweep old claims"):
             Claims(self.store, self._files).sweep(now_seconds)
         if starting and keep is not None:
-            with sentences("sweep the private versions"):
+            with sentences("sweep the private copies"):
                 freed_bytes += self._private.sweep(now_seconds, keep)
         if starting:
             with sentences("sweep the folders"):
@@ -498,7 +498,7 @@ class BlobStore:
             self.guesses.drop_all()
         if excess_bytes > 0 and self._staging.make_space(excess_bytes, time.time()) < excess_bytes:
             limit = f"its limit of {self._staging_bytes_max} bytes"
-            raise NoSpaceError(f"staging holds {limit}; other transfers come first")
+            raise NoSpaceError(f"staging holds {limit}; retry after other transfers finish")
 
     def _missing(self, parcel: OfferItem) -> tuple[ChunkRange, ...]:
         record = parcel.record

@@ -364,7 +364,7 @@ class DiskSpace:
             if usage.used_bytes < cap_bytes < used_bytes:
                 why += f": {size_bytes} bytes more do not fit"
                 if self._pending_bytes:
-                    why += f", beside {self._pending_bytes} that are reserved for what is arriving"
+                    why += f", in addition to {self._pending_bytes} bytes that are reserved for incoming transfers"
             return Reason(Code.DISK_FULL, why)
         if usage.total_bytes - used_bytes < self._limits.min_free_bytes:
             return Reason(Code.DISK_FULL, f"less than min_free_bytes ({self._limits.min_free_bytes}) would stay free")

@@ -9,11 +9,11 @@ from pathlib import Path
 
 from protocol.chunks import CHUNK_BYTES
 from protocol.values import Place
-from storage.archive.headers import ZEROS
 from storage.archive.layout import Layout
 from storage.archive.tree import Tree
 from storage.blobstore.safe_paths import FILE_FLAGS
 from storage.errors import BlobChangedError, failure
+from storage.portable.headers import ZEROS
 
 
 class ArchiveBlob(ABC):
@@ -111,7 +111,7 @@ class FolderBlob(ArchiveBlob):
 
     def _broken(self, why: str) -> BlobChangedError:
         self._changed(self.place, f"{self.place.path}: {why}")
-        return BlobChangedError(f"{self.place.path} no longer holds what it did: {why}")
+        return BlobChangedError(f"{self.place.path} no longer has its recorded content: {why}")
 
 
 class RearrangedBlob(ArchiveBlob):

@@ -67,7 +67,7 @@ class Pins:
             not self.linked or self._copied_bytes or made.inodes == listed.inodes
         )
         if not same or without_modes(made.listing) != without_modes(listed.listing):
-            raise BlobChangedError("a file in it was changed")
+            raise BlobChangedError("a file in the directory was changed")
         return replace(made, listing=listed.listing)
 
     def _pin(self, source: str, target: str, size: int) -> bool:
@@ -79,7 +79,7 @@ class Pins:
                 or self._copy(source, target, size)
             )
         except FileNotFoundError:
-            raise BlobChangedError("a file in it was removed") from None
+            raise BlobChangedError("a file in the directory was removed") from None
 
     def _share(self, source: str, target: str) -> bool:
         """Try to reflink a file."""
@@ -148,7 +148,7 @@ class FolderAcceptance:
                 return self._accept(relpath, folder, tree, temp_file)
             except BlobChangedError as changed:
                 raise FileChangingError(
-                    f"{relpath} changed while it was read; it is accepted when it is quiet"
+                    f"{relpath} changed while it was read; it is retried when it stops changing"
                 ) from changed
             finally:
                 trees.discard(temp_file)
@@ -160,7 +160,7 @@ class FolderAcceptance:
         layout = Layout(tree.listing)
         hashed = trees.hash(temp_file, pinned, layout) if pinned else trees.hash(folder, tree, layout)
         if pinned is None and _read(folder, relpath).mark != tree.mark:
-            raise FileChangingError(f"{relpath} changed while it was read; it is accepted when it is quiet")
+            raise FileChangingError(f"{relpath} changed while it was read; it is retried when it stops changing")
         place = trees.place_at(relpath, hashed.digest, hashed.size, tree)
         sync_tree(trees.files, temp_file if pinned else folder, tree.listing)
         trees.save_listing(hashed.digest, tree.listing)
@@ -191,7 +191,7 @@ class FolderAcceptance:
                 writer.write(block)
             hashed = finish(writer.hasher)
             source = ArchiveFile(self.trees.files, writer.fd)
-            with sentences("keep the folder of a put"):
+            with sentences("store the directory of a put"):
                 layout = Layout(read_listing(hashed.size, source.read))
                 make_tree(self.trees.files, source, layout, temp_file, time.time_ns())
                 sync_tree(self.trees.files, temp_file, layout.listing)
@@ -226,6 +226,6 @@ def _read(folder: Path, relpath: str) -> Tree:
     try:
         return read_tree(folder)
     except FileNotFoundError as error:
-        raise FileGoneError(f"{relpath} is not there any more") from error
+        raise FileGoneError(f"{relpath} no longer exists") from error
     except NotADirectoryError as error:
-        raise StoreError(f"{relpath} is no folder") from error
+        raise StoreError(f"{relpath} is not a directory") from error

@@ -183,7 +183,7 @@ class FolderPublisher:
                 return self._make_of_staged(record, path, maker)
             blob = self.open_blob(record.digest)
             if not isinstance(blob, FolderBlob):
-                raise StoreError(f"the bytes of {record.name} are not here completely; they are fetched again")
+                raise StoreError(f"the bytes of {record.name} are incomplete on this node and will be fetched again")
             return self._sync(record, self._unpack(record, BlobSource(self.trees, blob), path))
         except BaseException:
             self.trees.discard(path)

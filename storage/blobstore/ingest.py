@@ -99,7 +99,7 @@ class Spool:
             with sentences(f"accept {relpath}"):
                 stamp = stamp_of(status)
                 if expected is not None and stamp != expected:
-                    raise FileChangingError(f"{relpath} changed since it was found; it is looked at again")
+                    raise FileChangingError(f"{relpath} changed since the scan and will be scanned again")
                 if expected is not None and self._links.has_link(relpath) and self._places.at(relpath) is None:
                     self._links.wait_for_record(relpath, stamp.mtime_ns)
                 self._claims.claim(relpath, stamp.size, stamp.mtime_ns, take_over)
@@ -157,7 +157,7 @@ class Spool:
             discard_temp_file(self._files, temp_file)
 
     def _take_in(self, intake: TempFileWriter, mode: int) -> Accepted:
-        with sentences("keep the bytes of a put"):
+        with sentences("store the content of a put"):
             hashed = finish(intake.hasher)
             if intake.temp_file is None:
                 return _accepted(hashed, mode, Inline(bytes(intake.inline)), None)
@@ -237,7 +237,7 @@ class Spool:
         entry = entry_status(self._files, self._store.root / relpath) if named else None
         same = not named or (entry is not None and stat.S_ISREG(entry.st_mode) and stamp_of(entry) == stamp)
         if not same or stamp_of(self._files.fstat(fd)) != stamp or hashed.size != stamp.size:
-            raise FileChangingError(f"{relpath} changed while it was read; it is accepted when it is quiet")
+            raise FileChangingError(f"{relpath} changed while it was read; it is retried when it stops changing")
 
 
 class TempFileWriter:
@@ -258,7 +258,7 @@ class TempFileWriter:
         space.require_local(0)
 
     def write(self, block: bytes) -> None:
-        with sentences("keep the bytes of a put"):
+        with sentences("store the content of a put"):
             if self.temp_file is None and len(self.inline) + len(block) > self._in_memory_max:
                 self._begin_temp_file()
             if self.temp_file is None:

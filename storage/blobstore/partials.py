@@ -136,7 +136,7 @@ class ChunkedPartial:
 
     def set_leaves(self, leaves: Sequence[Digest]) -> None:
         if not list_matches(self.record.digest, self.record.size, leaves):
-            raise WrongBytesError(f"the chunk list for {self.record.name} is not that of its digest; it was dropped")
+            raise WrongBytesError(f"the chunk list for {self.record.name} does not match its digest and was discarded")
         with self._marking:
             if self._leaves is None:
                 with sentences(f"keep the chunk list of {self.record.name}"):
@@ -273,7 +273,7 @@ class ChunkedPartial:
             raise WrongBytesError(f"a chunk of {self.record.name} came before its chunk list; send the list first")
         if not 0 <= index < self._total or len(chunk) != chunk_length(self.record.size, index):
             raise WrongBytesError(
-                f"chunk {index} of {self.record.name} has {len(chunk)} bytes, which is not its length"
+                f"chunk {index} of {self.record.name} has {len(chunk)} bytes, which is the wrong length"
             )
         if chunk_digest(chunk) != self._leaves[index]:
             raise WrongBytesError(
@@ -384,7 +384,7 @@ class SmallPartial:
 
     def set_leaves(self, leaves: Sequence[Digest]) -> None:
         if not list_matches(self.record.digest, self.record.size, leaves):
-            raise WrongBytesError(f"the chunk list for {self.record.name} is not that of its digest; it was dropped")
+            raise WrongBytesError(f"the chunk list for {self.record.name} does not match its digest and was discarded")
 
     def fill(self) -> int:
         return 0  # content that is stored under another name is published from there, without a transfer

@@ -263,7 +263,7 @@ class PrivateFiles:
             return self._copy(path, temp_file, place)
         stamp = stamp_of(self._files.lstat(temp_file))
         if not same_file(place, stamp):
-            raise FileChangingError(f"{place.path} changed while it made room for a newer version")
+            raise FileChangingError(f"{place.path} changed while a newer version was replacing it")
         return stamp
 
     def _copy(self, path: Path, temp_file: Path, place: Place) -> Stamp:
@@ -271,7 +271,7 @@ class PrivateFiles:
             temp_file_fd = create_temp_file(self._files, temp_file)
             try:
                 if clone_hashed(self._files, source_fd, temp_file_fd).digest != place.digest:
-                    raise FileChangingError(f"{place.path} changed while it made room for a newer version")
+                    raise FileChangingError(f"{place.path} changed while a newer version was replacing it")
                 self._files.fsync(temp_file_fd)
                 return stamp_of(self._files.fstat(temp_file_fd))
             finally:

@@ -51,7 +51,7 @@ from storage.files import FileLayer, opened
 TAKEN = "a user's own file has this path"  # internal: triggers a retry at the next path
 NAMES_PER_ITEM = 32  # up to this many entries per item, listing a directory is cheaper than four stats per item
 SYNC_EACH_MAX = 8  # up to this many files are synced one by one; above, one syncfs is cheaper even on a busy disk
-DAMAGED = "the copy of {} that lies here is damaged; it is fetched again"
+DAMAGED = "the local copy of {} is damaged and will be fetched again"
 
 _READ = os.O_RDONLY | os.O_NOFOLLOW
 
@@ -209,7 +209,7 @@ class Publisher:
             return
         blob = self._open_blob(job.record.digest)
         if blob is None:
-            raise StoreError(f"the bytes of {job.record.name} are not here completely; they are fetched again")
+            raise StoreError(f"the bytes of {job.record.name} are incomplete on this node and will be fetched again")
         try:
             require_space(blob.size)
             if isinstance(blob, FileBlob):
@@ -240,7 +240,7 @@ class Publisher:
         if SNAPSHOT_MARK in job.record.meta and self._quick_check and job.source:
             complaint = self._quick_check(job.source)
             if complaint:
-                raise StoreError(f"{job.record.name} did not pass the check of its database: {complaint}")
+                raise StoreError(f"{job.record.name} failed the database integrity check: {complaint}")
 
     def _set_mode_and_time(self, job: _Job) -> None:
         """Apply the original's mode and mtime. The location records the mtime as the file system rounded it."""
@@ -402,7 +402,7 @@ class Publisher:
         self._files.fsync_dir(self._store.root / parent)
         reached = walk(self._files, self._store.root, parent.split("/") if parent else [])
         if any(job.folder and job.folder.identity != reached.identity for job in sharers):
-            raise InvalidPathError(f"the folder {parent} was exchanged during publication; it is tried again")
+            raise InvalidPathError(f"the folder {parent} was replaced during publication, which will be retried")
 
     def _clear(self, job: _Job) -> None:
         """Remove the job's temp file and, if the job succeeded, its staging files."""

@@ -116,7 +116,7 @@ class Removal:
                 return self._unlink_one(place, wanted)
         self._unlink_later[place.path] = place
         raise StoreError(
-            f"{place.path} is wanted again by a put under way; if that is refused, a later sweep removes it"
+            f"{place.path} is pinned by a put in progress; if that put is rejected, a later sweep removes it"
         )
 
     def unlink_again(self) -> int:
@@ -150,7 +150,7 @@ class Removal:
             # A held hard link may be deleted even if it was modified, because the user's path has the same bytes.
             if not (is_held(place.path) or same_file(place, stamp) or is_truncated(place, stamp)):
                 refusal = LookalikeFileError if looks_like(place, stamp) else StoreError
-                raise refusal(f"{place.path} was changed since, so it is a user's file now and stays")
+                raise refusal(f"{place.path} was modified by a user, so it is not removed")
             self._places.taking_away(place.path)
             if not (same_file(place, stamp) and self._move_to_trash(place, wanted, folder.path / parts[-1])):
                 self._files.unlink(folder.path / parts[-1])

@@ -293,7 +293,7 @@ class Recognition:
         Return a message, or "" if a user has deleted or replaced the file meanwhile.
         """
         files, path, quarantine = self.files, self.store.root / place.path, self.store.own / "quarantine"
-        why = f"{place.path} is damaged: its bytes are not those of its digest"
+        why = f"{place.path} is damaged: its content does not match its digest"
         try:
             with sentences("move it"):
                 with suppress(FileExistsError):
@@ -310,7 +310,7 @@ class Recognition:
                 files.fsync_dir(quarantine)
                 files.fsync_dir(path.parent)
         except StoreError as error:
-            return Reason(Code.DATA_DAMAGED, f"{why}, and stays there: {error}")
+            return Reason(Code.DATA_DAMAGED, f"{why}, and is still in place: {error}")
         return Reason(Code.DATA_DAMAGED, f"{why}; it was moved to {OWN_FOLDER}/quarantine")
 
 

@@ -38,7 +38,7 @@ class Stamp(NamedTuple):
 def refuse_own(relpath: str) -> None:
     """Raise InvalidPathError for a path inside `.spore`."""
     if relpath.partition("/")[0] == OWN_FOLDER:
-        raise InvalidPathError(f"{relpath} lies in spore's own folder; artifacts lie elsewhere")
+        raise InvalidPathError(f"{relpath} is inside spore's internal directory; choose a path outside it")
 
 
 def stamp_of(status: os.stat_result) -> Stamp:
@@ -129,7 +129,7 @@ def _enter(fd: int, part: str, whole: str, make_at: tuple[FileLayer, Path] | Non
 def _refusal(error: OSError, part: str, whole: str) -> Exception:
     if error.errno in (errno.ELOOP, errno.ENOTDIR):
         return InvalidPathError(
-            f"{part!r} in {whole!r} is a link or a file, not a folder; nothing is followed out of the root"
+            f"{part!r} in {whole!r} is a link or a file, not a folder; spore follows no links below the root"
         )
     return error
 
@@ -141,7 +141,7 @@ def open_below(files: FileLayer, root: Path, relpath: str) -> tuple[int, os.stat
         folder = walk(files, root, parts[:-1])
         fd = files.open(folder.path / parts[-1], FILE_FLAGS)
     except FileNotFoundError as error:
-        raise FileGoneError(f"{relpath} is not there any more") from error
+        raise FileGoneError(f"{relpath} no longer exists") from error
     except OSError as error:
         if error.errno in (errno.ELOOP, errno.ENXIO):
             raise InvalidPathError(f"{relpath} is not a regular file; only plain files are artifacts") from error
@@ -151,7 +151,7 @@ def open_below(files: FileLayer, root: Path, relpath: str) -> tuple[int, os.stat
         if not stat.S_ISREG(status.st_mode):
             raise InvalidPathError(f"{relpath} is not a regular file; only plain files are artifacts")
         if walk(files, root, parts[:-1]).identity != folder.identity:
-            raise InvalidPathError(f"the folder of {relpath} was exchanged while it was opened; try again")
+            raise InvalidPathError(f"the folder of {relpath} was replaced while it was opened; try again")
     except OSError as error:
         files.close(fd)
         raise failure(error, f"open {relpath}") from error

@@ -89,7 +89,7 @@ class Staging:
         """Return a fresh temp path, after removing any file that a previous run left there."""
         with self._lock:
             path = self._folder / f"draft-{next(self._temp_files)}"
-            with sentences("clear an old draft in staging"):
+            with sentences("remove an old temp file in staging"):
                 remove_if_there(self._files, path)
             return path
 
@@ -116,12 +116,12 @@ class Staging:
             shared = self._open.get(record.digest)
             if shared:
                 if shared.record.size != record.size:
-                    raise WrongBytesError(f"two records disagree about the size of {record.name}; one of them lies")
+                    raise WrongBytesError(f"two records disagree about the size of {record.name}; one of them is wrong")
                 shared.users += 1
                 self._complete.pop(record.digest, None)
                 return shared
             if not self._usable(record):
-                raise NotReservedError(f"no room was reserved for {record.name}; reserve it before its bytes come")
+                raise NotReservedError(f"no space was reserved for {record.name} before its data arrived")
             staged = StagedBytes(self._files, self.path(record.digest), record)
             try:
                 partial = ChunkedPartial(
@@ -264,7 +264,7 @@ class Staging:
 
     def make_space(self, need_bytes: int, now_seconds: float) -> int:
         """Delete the oldest unused partials until `need_bytes` are freed. Return the bytes freed."""
-        with self._lock, sentences("make room in staging"):
+        with self._lock, sentences("free space in staging"):
             quiet = [g for g in self._groups() if now_seconds - g.newest_seconds > QUIET_SECONDS]
             return self._remove(quiet, need_bytes)
 
@@ -306,7 +306,7 @@ class Staging:
         packed = read_file(self._files, sidecar(self.path(record.digest), "leaves"), status.st_size)
         if packed and root_digest(status.st_size, split_leaves(packed)) == record.digest:
             raise WrongBytesError(
-                f"{record.name} is said to have {record.size} bytes, but its chunk list proves otherwise"
+                f"{record.name} is recorded with {record.size} bytes, which contradicts its chunk list"
             )
         return False
 

@@ -123,7 +123,7 @@ def _mount_point(root: Path) -> Path:
 def _ensure_real_folder(files: FileLayer, folder: Path) -> None:
     ensure_folder(files, folder)
     if folder.is_symlink() or not folder.is_dir():
-        raise StoreRejectedError(f"{folder} is not a plain folder; move it away, spore makes its own")
+        raise StoreRejectedError(f"{folder} is not a plain folder; move it away so that spore can create one")
 
 
 def _store_id(files: FileLayer, own: Path, node: NodeId) -> StoreId:

@@ -110,7 +110,7 @@ class Trees:
         try:
             tree = read_tree(self.store.root / place.path)
         except (FileNotFoundError, NotADirectoryError):
-            self.withdraw(place, f"{place.path} is not there any more")
+            self.withdraw(place, f"{place.path} no longer exists")
             return None
         except OSError:
             return None  # the failure may be transient, so the location is not withdrawn
@@ -177,7 +177,7 @@ class Trees:
         except BlobChangedError:
             return None
         if digest != place.digest:
-            raise WrongBytesError(f"{place.path} is damaged: its bytes are not those of its digest")
+            raise WrongBytesError(f"{place.path} is damaged: its content does not match its digest")
         return opened.place
 
     def hash(self, folder: Path, tree: Tree, layout: Layout) -> Hashed:
@@ -332,7 +332,7 @@ def _require_ours(place: Place, folder: Path) -> None:
         return
     tree = read_tree(folder)
     if tree.mark != place.inode or tree.left_out:
-        raise StoreError(f"{place.path} was changed since, so it is a user's folder now and stays")
+        raise StoreError(f"{place.path} was modified by a user, so it is not removed")
 
 
 def layout_of(kept: Path, tree: Tree) -> Layout:

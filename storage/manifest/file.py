@@ -46,7 +46,7 @@ def prepare(path: Path, cluster: str, node: str) -> int:
     kind = network_file_system(path.parent)
     if kind is not None:
         raise ManifestRejectedError(
-            f"the manifest {path} would lie on a network file system ({kind}), where SQLite loses data: "
+            f"the manifest {path} would be on a network file system ({kind}), where SQLite loses data: "
             "give the agent a folder on a local disk"
         )
     try:
@@ -57,7 +57,7 @@ def prepare(path: Path, cluster: str, node: str) -> int:
         raise ManifestRejectedError(str(error)) from error
     except sqlite3.OperationalError as error:
         raise ManifestRejectedError(
-            f"the manifest {path} cannot be opened ({error}): check the disk's room and the folder's permissions"
+            f"the manifest {path} cannot be opened ({error}): check the free disk space and the directory's permissions"
         ) from error
     except sqlite3.DatabaseError as error:
         raise ManifestDamagedError(f"the manifest {path} is damaged ({error}): {REBUILD}") from error

@@ -326,7 +326,9 @@ class Queries:
         except UnicodeEncodeError:
             return []  # invalid UTF-8 matches no row
         except sqlite3.ProgrammingError as error:
-            raise InvalidQueryError(f"this cannot be looked up ({error}): ask again once the agent runs") from error
+            raise InvalidQueryError(
+                f"the manifest cannot be queried ({error}): retry when the agent is running"
+            ) from error
 
 
 def _slices(count: int) -> Iterable[tuple[bytes, bytes]]:
@@ -341,7 +343,7 @@ def check_glob(glob: str | None) -> str:
     try:
         length = len(glob.encode())
     except UnicodeEncodeError:
-        raise InvalidQueryError(f"pattern {ascii(glob)[:80]} is not valid UTF-8: type it anew") from None
+        raise InvalidQueryError(f"pattern {ascii(glob)[:80]} is not valid UTF-8: check its encoding") from None
     if length > GLOB_BYTES_MAX or glob.count("*") > GLOB_STARS_MAX:
         raise InvalidQueryError(
             f"pattern {glob[:40]!r} is too long: use at most {GLOB_BYTES_MAX} bytes and {GLOB_STARS_MAX} stars"

@@ -91,7 +91,7 @@ class WalWriteFailedError(SporeError, OSError):
         reason = error.strerror or str(error)
         message = (
             f"The write-ahead log cannot be written in {path} ({reason}): {len(lost_ids)} entries that were not "
-            "synced are given up; free space or check the disk, then accept them again"
+            "synced are lost; free space or check the disk, then accept them again"
         )
         super().__init__(error.errno, message)
         self.lost_ids = lost_ids
@@ -133,7 +133,7 @@ class Wal:
         if segment_bytes < SEGMENT_BYTES_MIN or size_bytes_max < 4 * segment_bytes or entries_max < 1:
             raise ValueError(
                 f"A WAL of {size_bytes_max} bytes in segments of {segment_bytes} bytes cannot work: use segments of "
-                f"at least {SEGMENT_BYTES_MIN} bytes, room for four of them, and at least one entry."
+                f"at least {SEGMENT_BYTES_MIN} bytes, space for four of them, and at least one entry."
             )
         for folder in (directory, directory / "quarantine"):
             with suppress(FileExistsError):

@@ -115,7 +115,7 @@ def _seal(state: Recovered, begins: Iterable[fmt.Begin | None], files: FileLayer
             state.quarantined_bytes += lost_bytes
             state.reports.append(
                 f"WAL segment {sealed.path.name} has lost its last {lost_bytes} bytes, which had been written "
-                "and synced; check the disk, and look at `spore risk` for what is at risk."
+                "and synced; check the disk, and run `spore risk` to list the artifacts at risk."
             )
         _cut(sealed, min(sealed.size_bytes, begin.previous_bytes), files)
 
@@ -171,7 +171,7 @@ def _cut_tail(state: Recovered, segment: Segment, bad: fmt.BadRange, files: File
     state.torn_bytes += torn_bytes
     state.reports.append(
         f"WAL segment {segment.path.name} ended in {torn_bytes} bytes of an unfinished write, which were cut "
-        f"off ({where}); a write that had been reported as accepted cannot end so, unless the disk damaged it."
+        f"off ({where}); no accepted artifact is affected, unless the disk corrupted it."
     )
     _cut(segment, bad.start, files)
 
@@ -236,6 +236,6 @@ def _report_missing(state: Recovered, begins: dict[int, fmt.Begin | None]) -> No
             continue
         state.missing_segments += 1
         state.reports.append(
-            f"WAL segment {begin.previous:016x}.wal is missing, with whatever it held; put it back and start "
+            f"WAL segment {begin.previous:016x}.wal is missing, with all its entries; put it back and start "
             "again if you have it, or compare the watched folders with `spore ls`."
         )

@@ -47,7 +47,7 @@ def test_a_sketch_that_does_not_match_the_rows_is_reported(world: World) -> None
 def test_a_map_beyond_its_bound_is_noticed(world: World) -> None:
     incoming = world.nodes["node-00"].core.inbound.incoming
     incoming.update({("node-01", number): None for number in range(INCOMING_MAX + 1)})  # type: ignore[misc]
-    assert found(world) == ["node-00 has 65 transfers coming in, and 64 is the bound"]
+    assert found(world) == ["node-00 has 65 incoming transfers, and 64 is the bound"]
 
 
 def test_an_incarnation_that_falls_is_noticed(world: World) -> None:
@@ -59,7 +59,7 @@ def test_an_incarnation_that_falls_is_noticed(world: World) -> None:
 def test_an_incarnation_that_its_owner_never_had_is_noticed(world: World) -> None:
     view = world.nodes["node-00"].core.members.swim.view
     view.merge(Claim("node-01", Standing.ALIVE, 1 << 40), 0)
-    assert found(world) == ["node-00 believes an incarnation of node-01 that node-01 never raised itself to"]
+    assert found(world) == ["node-00 has an incarnation of node-01 that node-01 never announced"]
 
 
 def test_a_reused_stamp_is_reported(world: World) -> None:
@@ -69,7 +69,7 @@ def test_a_reused_stamp_is_reported(world: World) -> None:
     world.inspection.committed("node-01", Batch(Rows((RECORD,), (holding,))))
     assert found(world) == []
     world.inspection.committed("node-00", Batch(Rows(holdings=(holding,))))
-    assert found(world) == [f"node-00 used its stamp {STAMP} for two things"]
+    assert found(world) == [f"node-00 used its stamp {STAMP} for two different rows"]
 
 
 def test_a_request_for_a_row_that_is_not_missing_is_reported(world: World) -> None:

@@ -108,7 +108,7 @@ def test_sampling_a_run_does_not_change_it() -> None:
     [
         (Request("kill", "a"), "write GLOB:SECONDS"),
         (Request("kill", "nobody-*:5"), "no host matches 'nobody-*'; the hosts are a, b, c"),
-        (Request("kill", "a:soon"), "'soon' is no time; write whole seconds"),
+        (Request("kill", "a:soon"), "'soon' is not a valid time; write whole seconds"),
         (Request("kill", "a:-5"), "'-5' is no time"),
         (Request("kill", "a:99999"), "write whole seconds from 0 to 3600"),
         (Request("partition", "a"), "write 'A|B' or 'A|B:FROM-TO'"),
@@ -335,7 +335,7 @@ def test_a_broken_rule_is_reported_with_the_smallest_run_that_breaks_it(monkeypa
     assert result.exit_code == 1
     assert "violation: at 3 ms: node-12 broke a rule" in result.stdout
     assert "smallest run found that breaks the same rule: spore simulate crash --nodes 5" in result.stdout
-    assert result.stdout.splitlines()[-1] == "FAILED: 1 broken rule"
+    assert result.stdout.splitlines()[-1] == "FAILED: 1 invariant violation"
 
 
 def test_the_example_fleet_survives_its_ephemeral_hosts() -> None:

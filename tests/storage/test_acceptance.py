@@ -127,7 +127,7 @@ def test_a_pending_removal_skips_a_copy_that_a_new_put_has_pinned(tmp_path: Path
     assert [a.source for a in accepted] == [PrivateCopy(place)] * 2
 
     [why] = bench.blobstore.unlink([place])
-    assert "wanted again" in why
+    assert "pinned by a put" in why
     bench.blobstore.unpin(place)
     assert bench.blobstore.sweep(starting=False) == 0  # one put was rejected, but the other still pins it
     assert bench.read(old.digest) == BIG
@@ -194,7 +194,7 @@ def test_a_file_that_changes_while_it_is_read_is_not_accepted(tmp_path: Path, si
     bench = Bench(tmp_path, writing)
     bench.write(PATH, some_bytes(size))
     writing.armed = True
-    with pytest.raises(FileChangingError, match="accepted when it is quiet"):
+    with pytest.raises(FileChangingError, match="retried when it stops changing"):
         bench.blobstore.accept_file(PATH)
     assert bench.staged() == []
     assert os.listdir(bench.store.versions) == []
@@ -228,7 +228,7 @@ def test_a_file_that_changed_since_the_scan_is_retried(tmp_path: Path) -> None:
     path = bench.write(PATH, b"first")
     seen = stamp_of(path.stat())
     path.write_bytes(b"second")
-    with pytest.raises(FileChangingError, match="looked at again"):
+    with pytest.raises(FileChangingError, match="scanned again"):
         bench.blobstore.accept_file(PATH, seen)
     path.unlink()
     with pytest.raises(FileGoneError):

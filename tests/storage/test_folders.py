@@ -14,7 +14,6 @@ import pytest
 
 from protocol.effects import Referenced
 from protocol.names import is_held
-from storage.archive import tree
 from storage.archive.layout import ALIGNED_BYTES
 from storage.archive.tree import Tree, read_tree
 from storage.blobstore import trees
@@ -222,7 +221,7 @@ def test_a_removed_version_vanishes_and_a_changed_one_stays(origin: Bench, recei
     record = bring(origin, receiver, origin.blobstore.accept_folder(PATH))
     place = receiver.publish(record, PATH).done[0][1]
     (receiver.root / PATH / "notes.txt").write_bytes(b"mine")
-    assert "user's folder" in receiver.blobstore.unlink([place])[0]
+    assert "modified by a user" in receiver.blobstore.unlink([place])[0]
     (receiver.root / PATH / "notes.txt").unlink()
     assert receiver.blobstore.unlink([place]) == ()
     assert not (receiver.root / PATH).exists()
@@ -235,7 +234,7 @@ def test_a_directory_that_is_modified_during_removal_is_kept(
     record = bring(origin, receiver, origin.blobstore.accept_folder(PATH))
     place = receiver.publish(record, PATH).done[0][1]
     monkeypatch.setattr(Places, "taking_away", lambda *_: (receiver.root / PATH / "notes.txt").write_bytes(b"mine"))
-    assert "user's folder" in receiver.blobstore.unlink([place])[0]
+    assert "modified by a user" in receiver.blobstore.unlink([place])[0]
     assert read_folder(receiver.root / PATH) == CHECKPOINT | {"notes.txt": b"mine"}
 
 
@@ -266,7 +265,7 @@ def test_a_subfolder_that_vanishes_while_a_folder_is_read_is_not_in_it(
         return real(path)
 
     real = os.scandir
-    monkeypatch.setattr(tree, "os", SimpleNamespace(**{**vars(os), "scandir": scandir}))
+    monkeypatch.setattr("storage.portable.scan.os", SimpleNamespace(**{**vars(os), "scandir": scandir}))
     assert [entry.path for entry in read_tree(folder).listing.entries] == ["model.pt"]
 
 

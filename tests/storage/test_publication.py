@@ -77,9 +77,9 @@ def test_without_a_path_it_becomes_a_private_version(tmp_path: Path) -> None:
 def test_an_incomplete_artifact_is_not_published(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     record = record_of(NEW)
-    assert "not here completely" in _failure(bench.publish(record))
+    assert "incomplete on this node" in _failure(bench.publish(record))
     bench.blobstore.reserve(1, [OfferItem(record)])
-    assert "not here completely" in _failure(bench.publish(record))
+    assert "incomplete on this node" in _failure(bench.publish(record))
     assert not (bench.root / PATH).exists()
 
 
@@ -87,7 +87,7 @@ def test_a_small_file_that_was_torn_in_staging_is_not_published(tmp_path: Path) 
     bench = Bench(tmp_path)
     record = record_of(b"small")
     (bench.store.staging / record.digest.hex()).write_bytes(b"smal\0")
-    assert "not here completely" in _failure(bench.publish(record))
+    assert "incomplete on this node" in _failure(bench.publish(record))
 
 
 def test_the_older_version_gets_a_private_name_before_its_path_is_taken(tmp_path: Path) -> None:
@@ -313,7 +313,7 @@ def test_a_folder_exchanged_for_a_link_meanwhile_is_noticed(tmp_path: Path) -> N
             super().link(source, target)
 
     bench = Bench(tmp_path, Racing())
-    assert "nothing is followed" in _failure(bench.publish(bench.arrive(NEW)))
+    assert "follows no links" in _failure(bench.publish(bench.arrive(NEW)))
 
 
 def test_publishing_into_a_shared_store_claims_the_file_for_all_members(tmp_path: Path) -> None:

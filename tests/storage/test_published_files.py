@@ -115,7 +115,7 @@ def test_a_damaged_file_that_cannot_be_quarantined_is_still_withdrawn(
         raise OSError(errno.EIO, "Input/output error")
 
     monkeypatch.setattr("storage.blobstore.revalidation.entry_status", fails)
-    assert "stays there" in bench.blobstore.verify(place)
+    assert "still in place" in bench.blobstore.verify(place)
     assert [withdrawn for withdrawn, _ in bench.withdrawn] == [place]
 
 

@@ -97,7 +97,7 @@ def test_wrong_chunks_lists_and_lengths_are_refused_and_leave_no_byte(tmp_path: 
     with pytest.raises(WrongBytesError, match="not those of its digest"):
         partial.write_chunk(0, chunks_of(BIG)[1])
     for index, chunk in ((0, b"short"), (-1, chunks_of(BIG)[0]), (6, b""), (5, chunks_of(BIG)[0])):
-        with pytest.raises(WrongBytesError, match="not its length"):
+        with pytest.raises(WrongBytesError, match="the wrong length"):
             partial.write_chunk(index, chunk)
     assert partial.missing() == (ChunkRange(0, 6),)
     partial.close()
@@ -257,7 +257,7 @@ def test_a_writer_that_comes_late_does_not_touch_the_published_file(tmp_path: Pa
 
 
 def test_bytes_without_a_reservation_are_refused(tmp_path: Path) -> None:
-    with pytest.raises(NotReservedError, match="reserve it before"):
+    with pytest.raises(NotReservedError, match="no space was reserved"):
         Bench(tmp_path).blobstore.partial(record_of(BIG))
 
 
@@ -270,7 +270,7 @@ def test_a_record_with_a_wrong_size_does_not_destroy_the_real_progress(tmp_path:
     partial.write_chunk(0, chunks_of(BIG)[0])
     partial.close()
     liar = replace(record, size=record.size + CHUNK_BYTES)
-    assert "proves otherwise" in bench.blobstore.reserve(2, [OfferItem(liar)]).refused[0]
+    assert "contradicts its chunk list" in bench.blobstore.reserve(2, [OfferItem(liar)]).refused[0]
     assert bench.blobstore.reserve(1, [OfferItem(record)]).missing == ((ChunkRange(1, 5),),)
 
 
