@@ -22,7 +22,7 @@ REST_MS = 5_000  # the workload continues this long after the last scripted faul
 NODES_MAX = 10_000  # the largest cluster that the protocol's limits allow
 
 Watch = Callable[[float, float], None]  # gets (virtual seconds, workload duration); may raise to abort the run
-LOOK_MS = 250  # virtual time between progress calls: about a real second in a large cluster
+POLL_MS = 250  # virtual time between progress calls: about a real second in a large cluster
 SCENARIOS: dict[str, str] = {
     "first-light": "users work while nodes crash, disks fill, clocks jump and the network fails; then faults heal",
     "convergence": "no faults: measures the time and the traffic until all nodes have their records and replicas",
@@ -122,15 +122,15 @@ def run_sampled(case: Case) -> tuple[Report, Samples]:
 
 def _run(world: World, case: Case) -> Report:
     if case.watch is not None:
-        _look(world, case.watch)
+        _poll(world, case.watch)
     world.run()
     return report(world, case.scenario, case.command)
 
 
-def _look(world: World, watch: Watch) -> None:
+def _poll(world: World, watch: Watch) -> None:
     watch(world.schedule.now_ms / 1000, world.options.busy_ms / 1000)
     world.schedule.steps -= bool(world.schedule.now_ms)  # progress calls are not steps; the first is not scheduled
-    world.schedule.after(LOOK_MS, _look, world, watch)
+    world.schedule.after(POLL_MS, _poll, world, watch)
 
 
 def build(scenario: str, nodes: int | None, seed: int, fleet: Fleet | None = None, keep_trace: int = 0) -> World:

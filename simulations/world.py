@@ -14,7 +14,7 @@ from random import Random
 
 from protocol.fleet import Fleet
 from protocol.values import NodeId, StoreId
-from simulations.checks.optimizations import Shortcuts
+from simulations.checks.optimizations import OptimizationRules
 from simulations.checks.oracle import Oracle
 from simulations.engine.disks import LocalDisk, StoreDisk
 from simulations.engine.links import Links
@@ -22,7 +22,7 @@ from simulations.engine.network import Network
 from simulations.engine.schedule import Schedule, Trace
 from simulations.fakes.environment import Environment
 from simulations.fakes.manifest import MemoryCatalog
-from simulations.fakes.node import TODAY, SimNode, Version
+from simulations.fakes.node import CURRENT, SimNode, Version
 from simulations.fakes.streams import Streams
 from simulations.fakes.uplinks import Uplinks
 from simulations.fakes.watcher import Claims
@@ -40,7 +40,7 @@ from simulations.workloads.settled import start_settled
 from simulations.workloads.trainers import Trainers
 from simulations.workloads.workers import Workers
 
-LOOK_MS = 1_000  # the interval of convergence checks
+POLL_MS = 1_000  # the interval of convergence checks
 STEADY_MS = 6_000  # the cluster must stay converged this long
 
 
@@ -73,7 +73,7 @@ class World:
         self.nodes: dict[NodeId, SimNode] = {}
         self.around.folders = bool(options.trainers)
         self.around.many_rows, self.around.has_bucket = options.many_rows, options.bucket
-        self.around.shortcuts = Shortcuts(self.oracle)
+        self.around.optimizations = OptimizationRules(self.oracle)
         self.around.streams = Streams(network, Random(f"{seed}/streams"), self.nodes)
         if options.budgets:
             self.around.streams.uplinks = Uplinks(self.schedule, fleet, self.oracle)
@@ -101,7 +101,7 @@ class World:
             store = stores[group]
             store.ephemeral = host.ephemeral
             disk = LocalDisk(MemoryCatalog(self.fleet.cluster, name))
-            node = SimNode(name, self.around, store, disk, Random(f"{self.seed}/{name}"), versions.get(name, TODAY))
+            node = SimNode(name, self.around, store, disk, Random(f"{self.seed}/{name}"), versions.get(name, CURRENT))
             node.watching.claims = claims.setdefault(group, Claims())
             self.nodes[name] = node
             self.around.network.join(node, self.fleet.domain(name))
@@ -180,8 +180,8 @@ class World:
         end = self.schedule.now_ms + self.options.heal_ms_max
         steady_since, sent_bytes, given_up = -1, 0, 0
         while self.schedule.now_ms < end:
-            self.schedule.run_until(self.schedule.now_ms + LOOK_MS)
-            if self._open_matters():
+            self.schedule.run_until(self.schedule.now_ms + POLL_MS)
+            if self._unconverged():
                 steady_since = -1
             elif steady_since < 0:
                 steady_since, sent_bytes = self.schedule.now_ms, self.around.network.bytes
@@ -191,8 +191,8 @@ class World:
                 if given_up == self.oracle.reports.get("copy_given_up", 0) and not self.verdict.offers_in_vain():
                     self.inspection.traffic(self.around.network.bytes - sent_bytes, self.schedule.now_ms - steady_since)
                 return
-        for matter in self._open_matters()[:10]:
-            self.oracle.violation(f"after {self.options.heal_ms_max // 1000} healthy seconds {matter}")
+        for problem in self._unconverged()[:10]:
+            self.oracle.violation(f"after {self.options.heal_ms_max // 1000} healthy seconds {problem}")
 
-    def _open_matters(self) -> list[str]:
-        return self.verdict.open_matters() or self.inspection.membership(self.verdict.living())
+    def _unconverged(self) -> list[str]:
+        return self.verdict.unconverged() or self.inspection.membership(self.verdict.living())

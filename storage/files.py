@@ -28,7 +28,7 @@ FICLONE = 0x40049409  # ioctl(2) _IOW(0x94, 9, int): share the extents of a whol
 # usually ignores it (fuse_sync_fs in fs/fuse/inode.c), overlayfs misses errors of its upper layer (ovl_sync_fs in
 # fs/overlayfs/super.c), and network clients only flush to a server that may not sync.
 SYNCED_AS_A_WHOLE = frozenset({0xEF53, 0x58465342, 0x9123683E, 0xF2F52010, 0x01021994})
-SYNCFS_TELLS_SINCE = (5, 8)  # older Linux kernels report no write errors from syncfs (sync(2), "NOTES")
+SYNCFS_REPORTS_SINCE = (5, 8)  # older Linux kernels report no write errors from syncfs (sync(2), "NOTES")
 
 Bytes = bytes | bytearray | memoryview
 
@@ -135,7 +135,7 @@ class FileLayer:
             return False
         if _libc().syncfs(fd) != 0:
             raise _libc_error()
-        return _linux() >= SYNCFS_TELLS_SINCE and file_system_of(fd) in SYNCED_AS_A_WHOLE
+        return _linux() >= SYNCFS_REPORTS_SINCE and file_system_of(fd) in SYNCED_AS_A_WHOLE
 
     def sync_file_range(self, fd: int, offset: int, size_bytes: int) -> None:
         """Start the write-back of a range, so that a later fdatasync is faster. Guarantees nothing."""

@@ -16,7 +16,7 @@ from simulations.checks.oracle import Oracle
 from simulations.engine.contents import Chunks
 
 
-class Shortcuts:
+class OptimizationRules:
     """Checks the rules and reports violations to the oracle."""
 
     def __init__(self, oracle: Oracle) -> None:
@@ -39,6 +39,6 @@ class Shortcuts:
         if busy:
             self.oracle.violation(f"{node} sends a speculative chunk while regular transfers wait for its uplink")
 
-    def guessing(self, node: NodeId, peer: NodeId) -> None:
+    def uploading(self, node: NodeId, peer: NodeId) -> None:
         if peer in self.oracle.old_nodes or self.oracle.fleet.host(peer).excluded:
             self.oracle.violation(f"{node} uploads speculatively to {peer}, which is too old or is excluded")

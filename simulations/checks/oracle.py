@@ -183,7 +183,7 @@ class Oracle(retention.History):
         self._written_on.setdefault((record.hlc, record.origin), self.stores[record.origin])
         self.by_name.setdefault(record.name, {})[record.key] = record
         if record.conflict_of:
-            self.siblings[RecordKey(record.conflict_of, record.hlc, record.origin)] = record
+            self.conflict_copies[RecordKey(record.conflict_of, record.hlc, record.origin)] = record
         if known.digest != record.digest:
             self.violation(f"the stamp {record.hlc} of {record.origin} is used for two digests of {record.name}")
 
@@ -208,34 +208,34 @@ class Oracle(retention.History):
     def sending(self, node: NodeId, peer: NodeId, message: Message) -> None:
         self.on_sending(node, peer, message)
         if isinstance(message, m.RowsMessage):
-            self._told_rows(node, peer, message.rows)
+            self._check_rows(node, peer, message.rows)
         elif isinstance(message, m.Receipt):
             for holding in message.holdings:
-                self._told_holding(node, holding)
+                self._check_holding(node, holding)
         elif isinstance(message, m.Offer):
-            for parcel in message.parcels:
-                self._told_record(node, peer, parcel.record)
+            for item in message.parcels:
+                self._check_record(node, peer, item.record)
             if self.fleet.host(peer).excluded and not message.answers:
                 self.violation(f"{node} offered artifacts to {peer}, which is excluded from sync")
 
-    def _told_rows(self, node: NodeId, peer: NodeId, rows: Rows) -> None:
+    def _check_rows(self, node: NodeId, peer: NodeId, rows: Rows) -> None:
         """Check the holdings once per broadcast, but count each record's hops for every peer."""
         for record in rows.records:
-            self._told_record(node, peer, record)
+            self._check_record(node, peer, record)
         said = self._checked
         if said is None or said[1] is not rows or said[0] != node or said[2] != self.schedule.now_ms:
             self._checked = (node, rows, self.schedule.now_ms)
             for holding in rows.holdings:
-                self._told_holding(node, holding)
+                self._check_holding(node, holding)
 
-    def _told_record(self, node: NodeId, peer: NodeId, record: Record) -> None:
+    def _check_record(self, node: NodeId, peer: NodeId, record: Record) -> None:
         if record.key not in self._committed[node]:
             self.violation(f"{node} sent {record.name} to {peer} before committing it")
         hops = self._hop.setdefault(record.key, {})
         if node in hops and peer not in hops:
             hops[peer] = hops[node] + 1
 
-    def _told_holding(self, node: NodeId, holding: Holding) -> None:
+    def _check_holding(self, node: NodeId, holding: Holding) -> None:
         if (holding.key, holding.seq) not in self._authored:
             self.violation(f"{node} sent a holding of {holding.node} that {holding.node} never committed")
         if self.fleet.host(holding.node).excluded and holding.present:
@@ -369,7 +369,7 @@ class Oracle(retention.History):
         One node of a store may have the content and another the record. Cloned disks count as one store.
         """
         own, have, know = self.stores[record.origin].store, set[StoreId](), set[StoreId]()
-        keys = {record.key, self.siblings.get(record.key, record).key}  # either name retains the content
+        keys = {record.key, self.conflict_copies.get(record.key, record).key}  # either name retains the content
         for node in self.stores:
             for store in self.stores_of(node) if node != record.origin else (self.stores[node],):
                 if record.digest in store.held_since:
@@ -404,7 +404,7 @@ class Oracle(retention.History):
             if last and (len(self.stores) == 1 or not retention.just_taken(self, place.digest)):
                 self.violation(f"{node} removed the last copy of {_short(place.digest)} ({place.path})")
             elif not here:
-                self._giving_up(node, store, place.digest)
+                self._check_eviction(node, store, place.digest)
 
     def _was_known(self, digest: Digest) -> bool:
         """Whether this content was a version of a name when that name was deleted."""
@@ -415,7 +415,7 @@ class Oracle(retention.History):
         """Whether a tombstone in `known` deletes this version."""
         return retention.deleted(self, version, known)
 
-    def _giving_up(self, node: NodeId, store: StoreDisk, digest: Digest) -> None:
+    def _check_eviction(self, node: NodeId, store: StoreDisk, digest: Digest) -> None:
         """A replica may be evicted only if enough other disks have one, unless a user or a fault destroyed a copy."""
         taken = [s for s in self._distinct if digest in s.by_user or (s.gone and digest in s.held_since)]
         for record in self.required(digest) if not taken else ():
@@ -479,7 +479,7 @@ class Oracle(retention.History):
         """A node that shuts down must list every under-replicated version, a conflict copy under its new name."""
         named = {record.key: None for record in unsafe}
         for key, entry in self.disks[node].wal.items():
-            record, apart = entry.record, self.siblings.get(key, entry.record)
+            record, apart = entry.record, self.conflict_copies.get(key, entry.record)
             forgotten = named.keys().isdisjoint((key, apart.key)) and key not in self.disks[node].released
             if forgotten and self.copies(record) < self.needed(record) and not self.superseded(record):
                 self.violation(f"{node} shut down without listing {record.name}, which is not durable")
@@ -561,7 +561,11 @@ class Oracle(retention.History):
         heard = any(record.key in known for known in self._committed.values())
         if not heard and all(record.key not in disk.wal for disk in self.disks.values()):
             self.by_name[record.name].pop(record.key, None)
-            self.siblings = {key: sibling for key, sibling in self.siblings.items() if sibling.key != record.key}
+            self.conflict_copies = {
+                key: conflict_copy
+                for key, conflict_copy in self.conflict_copies.items()
+                if conflict_copy.key != record.key
+            }
 
     def _excuse_forgotten(self, digest: Digest, but: StoreDisk | None = None) -> None:
         """Excuse a loss if all acknowledging nodes were restored to images without the content before any could report

@@ -29,7 +29,7 @@ class History:
         self.fleet = fleet
         self.stores: dict[NodeId, StoreDisk] = {}
         self.by_name: dict[str, dict[RecordKey, Record]] = {}
-        self.siblings: dict[RecordKey, Record] = {}  # conflict copies, by their original key
+        self.conflict_copies: dict[RecordKey, Record] = {}  # conflict copies, by their original key
         self.first_ms: dict[RecordKey, int] = {}
         self.old_nodes: dict[NodeId, None] = {}  # nodes that run the released core
         self.former: dict[NodeId, list[StoreDisk]] = {}  # the stores that a node had before it was replaced
@@ -71,7 +71,7 @@ def superseded(history: History, record: Record, but: Digest) -> bool:
     newer = [r for r in known if r.order > record.order and (r.digest != but or r.state is State.DELETED)]
     kind = history.kind(record.name)
     goes_on = kind is not None and len(newer) >= kind.versions and any(_succeeds(history, r, record) for r in newer)
-    apart = history.siblings.get(record.key)
+    apart = history.conflict_copies.get(record.key)
     if apart is not None and not goes_on and not superseded(history, apart, but) and not history.old_nodes:
         return False
     if any(r.state is State.DELETED for r in newer) or kind is None:

@@ -24,7 +24,7 @@ from simulations.compat.history import CORE, load_core
 from simulations.compat.value_mapping import Crossing
 from simulations.fakes.blobstore import Publishing, Renamed, SimBlobStore
 from simulations.fakes.node import Version
-from simulations.fakes.watcher import Watching
+from simulations.fakes.watcher import SimWatcher
 
 COMMIT = "77f4cbbdc18ee93679b4d6399c26815b7c91c8af"
 PACKAGE = "released_protocol"
@@ -42,13 +42,13 @@ class Released:
         self.events = vars(import_module(f"{PACKAGE}.events"))
         self.unknown_message = import_module(f"{PACKAGE}.fields").UnknownMessage
         contract = import_module(f"{PACKAGE}.catalogue").Catalogue
-        self._look_ups = [name for name in vars(contract) if not name.startswith("_")]
+        self._lookups = [name for name in vars(contract) if not name.startswith("_")]
 
     def catalog(self, catalog: Catalog) -> SimpleNamespace:
         """Wrap a current catalog in the released core's interface."""
-        return SimpleNamespace(**{name: self._look_up(getattr(catalog, name)) for name in self._look_ups})
+        return SimpleNamespace(**{name: self._lookup(getattr(catalog, name)) for name in self._lookups})
 
-    def _look_up(self, asked: Any) -> Any:
+    def _lookup(self, asked: Any) -> Any:
         return lambda *given: self.out(asked(*map(self.back, given)))
 
 
@@ -115,7 +115,7 @@ class ReleasedBlobStore(SimBlobStore):
             self._replace(record, path, private, there, work, now_ms)
 
 
-class ReleasedWatching(Watching):
+class ReleasedWatcher(SimWatcher):
     """The released agent ingests a blocking file at the lowest rank, and has no directory artifacts."""
 
     def begin_with_folders(self) -> None:
@@ -130,4 +130,4 @@ class ReleasedWatching(Watching):
 def released_version() -> Version:
     """Return the components of a released node. Raises `NoHistoryError`."""
     released()
-    return Version(ReleasedCore, ReleasedBlobStore, ReleasedWatching)
+    return Version(ReleasedCore, ReleasedBlobStore, ReleasedWatcher)

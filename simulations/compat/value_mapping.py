@@ -29,7 +29,7 @@ RENAMED = {
 OTHER_NAMES = RENAMED | {old: new for new, old in RENAMED.items()}
 KEPT_MAX = 50_000  # cached conversions: about 20 MB
 
-Way = Callable[[Any], Any]
+Converter = Callable[[Any], Any]
 
 
 class Unknown(LookupError):
@@ -52,7 +52,7 @@ class Crossing:
         self._encode = _codec(here).encode
         self._decode = _codec(there).decode
         self._messages = frozenset(get_args(import_module(f"{here}.messages").Message))
-        self._ways: dict[type, Way] = {
+        self._converters: dict[type, Converter] = {
             **dict.fromkeys(PLAIN, _as_it_is),
             tuple: lambda value: tuple([self(item) for item in value]),
             list: lambda value: [self(item) for item in value],
@@ -63,12 +63,12 @@ class Crossing:
     def __call__(self, value: Any) -> Any:
         """Convert a value. Raises `Unknown`."""
         kind = type(value)
-        way = self._ways.get(kind)
-        if way is None:
-            way = self._ways[kind] = self._way_of(kind)
-        return way(value)
+        convert = self._converters.get(kind)
+        if convert is None:
+            convert = self._converters[kind] = self._converter_for(kind)
+        return convert(value)
 
-    def _way_of(self, kind: type) -> Way:
+    def _converter_for(self, kind: type) -> Converter:
         if kind in self._messages:
             return lambda message: self._decode(self._encode(message))
         if kind.__module__.partition(".")[0] != self.here:
@@ -76,8 +76,8 @@ class Crossing:
         target = self._counterpart(kind)
         if issubclass(kind, enum.Enum):
             return {member: target[member.name] for member in kind}.__getitem__  # type: ignore[index]
-        way = self._by_fields(_fields(kind), target)
-        return self._keeping(way) if kind.__name__ in ASKED_AGAIN else way
+        convert = self._by_fields(_fields(kind), target)
+        return self._keeping(convert) if kind.__name__ in ASKED_AGAIN else convert
 
     def _counterpart(self, kind: type) -> type:
         names = (kind.__name__, OTHER_NAMES.get(kind.__name__, ""))
@@ -91,18 +91,18 @@ class Crossing:
                     return found
         raise Unknown(f"{self.there} has no {kind.__name__}")
 
-    def _by_fields(self, names: list[str], target: type) -> Way:
+    def _by_fields(self, names: list[str], target: type) -> Converter:
         known = _fields(target)
         shared = [name for name in names if name in known]
         return lambda value: target(**{name: self(getattr(value, name)) for name in shared})
 
-    def _keeping(self, way: Way) -> Way:
+    def _keeping(self, convert: Converter) -> Converter:
         def kept(value: Any) -> Any:
             known = self._kept.get(id(value))
             if known is None:
                 if len(self._kept) >= KEPT_MAX:
                     self._kept.clear()
-                known = self._kept[id(value)] = (value, way(value))
+                known = self._kept[id(value)] = (value, convert(value))
             return known[1]
 
         return kept

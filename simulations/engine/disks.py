@@ -92,7 +92,7 @@ class Staged:
 
 
 @dataclass(slots=True, eq=False)
-class Guess:
+class SpeculativeUpload:
     """A speculative upload: chunks of a file that another node is still writing."""
 
     name: str
@@ -116,7 +116,7 @@ class StoreDisk:
     by_root_peer: dict[Digest, NodeId] = field(
         default_factory=dict
     )  # in a shared store: the node that last removed or renamed each digest
-    guesses: dict[tuple[NodeId, int], Guess] = field(default_factory=dict)  # by origin and number
+    uploads: dict[tuple[NodeId, int], SpeculativeUpload] = field(default_factory=dict)  # by origin and number
     last_saves: dict[str, SimFile] = field(default_factory=dict)  # replaced files that are kept open as delta bases
     rotten: dict[Digest, dict[int, bytes]] = field(default_factory=dict)  # corrupt chunks, as they are read
     ephemeral: bool = False
@@ -178,7 +178,7 @@ class StoreDisk:
         file = self.files[path]
         return Place(path, file.digest, DEVICE, file.inode, file.size, file.mtime_ns, private)
 
-    def stands(self, place: Place) -> bool:
+    def is_intact(self, place: Place) -> bool:
         """Whether the file at this location has the recorded content, regardless of its stat."""
         file = self.files.get(place.path)
         if file is not None and place.digest == NO_DIGEST:  # an ignored file has only a stat
@@ -188,7 +188,9 @@ class StoreDisk:
     def is_same(self, place: Place) -> bool:
         """Whether the file has both the recorded content and the recorded stat."""
         file = self.files.get(place.path)
-        return file is not None and (file.inode, file.mtime_ns) == (place.inode, place.mtime_ns) and self.stands(place)
+        return (
+            file is not None and (file.inode, file.mtime_ns) == (place.inode, place.mtime_ns) and self.is_intact(place)
+        )
 
     def renumber(self) -> None:
         """Give all files new inodes, as copying the disk or restoring a backup does."""
@@ -229,10 +231,10 @@ class StoreDisk:
 
     def spare_bytes(self) -> int:
         """Return the space that speculative uploads and cached delta bases use."""
-        if not (self.guesses or self.last_saves):
+        if not (self.uploads or self.last_saves):
             return 0
         saved = sum(file.size for file in self.last_saves.values() if file.digest not in self._paths)
-        return saved + CHUNK_BYTES * sum(len(guess.chunks) for guess in self.guesses.values())
+        return saved + CHUNK_BYTES * sum(len(upload.chunks) for upload in self.uploads.values())
 
     def free_bytes(self) -> int:
         return self.capacity_bytes - self.used_bytes()

@@ -32,7 +32,7 @@ class Cut:
 
 
 @dataclass(slots=True)
-class Weather:
+class FaultState:
     """The current network faults. The defaults describe a healthy network."""
 
     loss: float = 0.0  # the chance that a message breaks its session

@@ -14,7 +14,7 @@ from protocol.events import Challenged, DialFailed, Event, Received, SessionDown
 from protocol.messages import Hello, Message
 from protocol.values import NodeId
 from simulations.engine.frames import Frames
-from simulations.engine.links import RETRANSMIT_MS, Cut, Links, Weather
+from simulations.engine.links import RETRANSMIT_MS, Cut, FaultState, Links
 from simulations.engine.rng import between
 from simulations.engine.schedule import Schedule
 
@@ -61,7 +61,7 @@ class Network:
         self.links = links
         self.random = random
         self.bites = bites
-        self.weather = Weather()
+        self.weather = FaultState()
         self.nodes: dict[NodeId, Endpoint] = {}
         self.messages = 0
         self.bytes = 0
@@ -69,7 +69,7 @@ class Network:
         self._sessions_made = 0
         self._views: dict[NodeId, dict[NodeId, Session]] = {}  # each node's view of its sessions, by peer
         self._dialling: dict[NodeId, dict[NodeId, int]] = {}  # the start time of each dial
-        self._apis: dict[NodeId, dict[tuple[NodeId, int], Hello]] = {}  # hellos that await the core's decision
+        self._challenged: dict[NodeId, dict[tuple[NodeId, int], Hello]] = {}  # hellos that await the core's decision
 
     # --- links ---
 
@@ -78,7 +78,7 @@ class Network:
         self.links.domains[node.name] = domain
         self.nodes[node.name] = node
         self._views[node.name] = {}
-        self._apis[node.name] = {}
+        self._challenged[node.name] = {}
         self._dialling[node.name] = {}
 
     def latency_ms(self, a: NodeId, b: NodeId) -> int:
@@ -106,13 +106,13 @@ class Network:
         if cut in self.weather.cuts:
             self.weather.cuts.remove(cut)
 
-    def _silence(self, knob: str) -> None:
+    def _silence(self, point: str) -> None:
         """Mute the sessions that cross a cut. Both ends notice through the missing heartbeat."""
         for session in self._sessions():
             ends = (session.dialler, session.acceptor)
             mute = [b for a, b in (ends, ends[::-1]) if not self.weather.passes(a, b) and b not in session.mute]
             if mute and not session.broken:
-                self._count(knob)
+                self._count(point)
                 session.mute.update(dict.fromkeys(mute))
                 if len(mute) == len(ends):
                     self._break(session, SILENT, quick=False)
@@ -136,7 +136,7 @@ class Network:
     # --- sessions ---
 
     def dial(self, node: NodeId, peer: NodeId) -> None:
-        if self._standing(node, peer) is not None:
+        if self._session(node, peer) is not None:
             return
         if peer not in self.nodes:
             self._fail_dial(node, peer, DIAL_MS_MAX)
@@ -156,7 +156,7 @@ class Network:
 
     def _dial_failed(self, node: NodeId, peer: NodeId) -> None:
         self._dialling[node].pop(peer, None)
-        if self._standing(node, peer) is None:
+        if self._session(node, peer) is None:
             self.nodes[node].handle(DialFailed(peer, "no answer"))
 
     def _greet(self, node: NodeId, peer: NodeId) -> None:
@@ -169,17 +169,17 @@ class Network:
         if self._keeps_its_own(node, peer):
             self._fail_dial(node, peer, self.latency_ms(peer, node))  # reported only if no session exists by then
             return
-        hello, standing = self.nodes[node].hello(), self._views[peer].get(node)
-        if standing is None or standing.lives[peer] == hello.instance:
+        hello, existing = self.nodes[node].hello(), self._views[peer].get(node)
+        if existing is None or existing.lives[peer] == hello.instance:
             self._let_in(node, peer, hello)
-        elif (node, hello.instance) not in self._apis[peer]:
+        elif (node, hello.instance) not in self._challenged[peer]:
             self._count("newcomer_challenged")
-            self._apis[peer][node, hello.instance] = hello
+            self._challenged[peer][node, hello.instance] = hello
             self.nodes[peer].handle(Challenged(node, hello.incarnation, hello.instance))
 
     def admit(self, peer: NodeId, node: NodeId, instance: int, refusal: str) -> None:
         """Apply the acceptor's decision on a hello from a new instance."""
-        hello = self._apis[peer].pop((node, instance), None)
+        hello = self._challenged[peer].pop((node, instance), None)
         if hello is None or not self.nodes[node].up:
             return
         if refusal or not self.dialable(node, peer):
@@ -206,9 +206,9 @@ class Network:
 
     def _keeps_its_own(self, node: NodeId, peer: NodeId) -> bool:
         """Whether the acceptor rejects a dial, because a session exists or its own dial has precedence."""
-        standing = self._views[peer].get(node)
-        if standing is not None and not standing.broken:
-            return self._views[node].get(peer) is standing or standing.dialler == peer
+        existing = self._views[peer].get(node)
+        if existing is not None and not existing.broken:
+            return self._views[node].get(peer) is existing or existing.dialler == peer
         since = self._dialling[peer].get(node)
         return peer < node and since is not None and self.schedule.now_ms - since < CONTEST_MS
 
@@ -238,7 +238,7 @@ class Network:
         """Whether either end believes that it has a session with the other."""
         return b in self._views[a] or a in self._views[b]
 
-    def _standing(self, node: NodeId, peer: NodeId) -> Session | None:
+    def _session(self, node: NodeId, peer: NodeId) -> Session | None:
         return self._views[node].get(peer)
 
     def hangup(self, node: NodeId, peer: NodeId, why: str) -> None:
@@ -253,7 +253,7 @@ class Network:
     def node_down(self, node: NodeId, quick: bool) -> None:
         """Break the sessions of a node that crashed."""
         self._dialling[node].clear()
-        self._apis[node].clear()
+        self._challenged[node].clear()
         views, self._views[node] = self._views[node], {}
         for session in views.values():
             self._break(session, "the connection was reset" if quick else SILENT, quick)
@@ -312,5 +312,5 @@ class Network:
         if self._views[peer].get(node) is session and self.nodes[peer].up:
             self.nodes[peer].handle(Received(node, message))
 
-    def _count(self, knob: str) -> None:
-        self.bites[knob] = self.bites.get(knob, 0) + 1
+    def _count(self, point: str) -> None:
+        self.bites[point] = self.bites.get(point, 0) + 1

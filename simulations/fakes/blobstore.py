@@ -56,7 +56,7 @@ class SimBlobStore:
         self.routing = routing
         self.random = random
         self.trouble = 0.0  # the chance that a reservation or rename fails with ENOSPC or EIO
-        self.on_trouble: Callable[[str], None] = lambda knob: None
+        self.on_trouble: Callable[[str], None] = lambda point: None
         self.on_replace: Callable[[str, SimFile, Record], None] = lambda path, there, record: None
         # whether a shared-root peer recorded the file
         self.recorded: Callable[[str, int], bool] = lambda path, inode: False
@@ -80,9 +80,9 @@ class SimBlobStore:
     def local_space(self) -> bool:
         return self.store.free_bytes() > self.routing.min_free_bytes
 
-    def look(self) -> bool:
+    def update_accepting(self) -> bool:
         """Update and return whether replicas are accepted, with hysteresis."""
-        self._give_way(0)
+        self._drop_optional_data(0)
         slack = 0 if self.accepting else int(self.store.capacity_bytes * HYSTERESIS_PERCENT / 100)
         self.accepting = self.store.used_bytes() + slack < self.cap_bytes() and self.local_space()
         return self.accepting
@@ -104,22 +104,22 @@ class SimBlobStore:
         below_cap = used * 100 < capacity * (self.routing.disk_cap_percent - HYSTERESIS_PERCENT)
         return below_cap and capacity - used >= self.routing.min_free_bytes * 9 // 8
 
-    def _give_way(self, coming_bytes: int) -> None:
+    def _drop_optional_data(self, coming_bytes: int) -> None:
         if self.store.spare_bytes() and not self.is_ample(coming_bytes):
             self.on_trouble("spare_room_given_up")
             self.store.last_saves.clear()
-            for key in list(self.store.guesses):
-                self.drop_guess(key)
+            for key in list(self.store.uploads):
+                self.drop_upload(key)
 
-    def drop_guess(self, key: tuple[NodeId, int]) -> None:
+    def drop_upload(self, key: tuple[NodeId, int]) -> None:
         """Drop a speculative upload and count it as waste."""
-        size_bytes = len(self.store.guesses.pop(key).chunks) * CHUNK_BYTES
+        size_bytes = len(self.store.uploads.pop(key).chunks) * CHUNK_BYTES
         self.waste.setdefault(key[0], Waste()).add(size_bytes, self.seconds())
 
-    def _has_trouble(self, knob: str) -> bool:
+    def _has_trouble(self, point: str) -> bool:
         bites = self.store.gone or self.random.random() < self.trouble
         if bites:
-            self.on_trouble(knob)
+            self.on_trouble(point)
         return bites
 
     # --- staging ---
@@ -127,12 +127,12 @@ class SimBlobStore:
     def reserve(self, peer: NodeId, transfer: int, parcels: tuple[OfferItem, ...]) -> Reserved:
         missing: list[tuple[ChunkRange, ...]] = []
         refused: list[str] = []
-        for parcel in parcels:
-            why = self._admit(parcel.record)
+        for item in parcels:
+            why = self._admit(item.record)
             refused.append(why)
-            missing.append(() if why else self._missing(parcel.record))
+            missing.append(() if why else self._missing(item.record))
             if not why:
-                self._reserved.setdefault((peer, transfer), []).append(parcel.record.digest)
+                self._reserved.setdefault((peer, transfer), []).append(item.record.digest)
         return tuple(missing), tuple(refused)
 
     def _admit(self, record: Record) -> str:
@@ -140,7 +140,7 @@ class SimBlobStore:
         more = record.size - (staged.space_bytes if staged else 0)
         if self._has_trouble("reserve_refused"):
             return "there is no room: the disk failed"
-        self._give_way(more)
+        self._drop_optional_data(more)
         if not self.has_space(more):
             self.on_trouble("disk_full")
             self.on_full()
@@ -181,7 +181,7 @@ class SimBlobStore:
     def place_at(self, path: str) -> Place | None:
         """Return the location of a path, committed or from this run, if the file still matches it."""
         for place in (self._remembered.get(path), self.disk.catalog.place(path)):
-            if place is not None and self.store.stands(place):
+            if place is not None and self.store.is_intact(place):
                 return place
         return None
 
@@ -201,12 +201,12 @@ class SimBlobStore:
     def readable(self, digest: Digest, withdrawn: Callable[[Place], None]) -> bool:
         """Whether the content can be served. Stale locations are passed to `withdrawn`."""
         for place in self.disk.catalog.places(digest):
-            if self.store.stands(place):
+            if self.store.is_intact(place):
                 return True
             if self._remembered.get(place.path, place).digest == digest:
                 withdrawn(place)
         recent = [place for place in self._remembered.values() if place.digest == digest]
-        return any(self.store.stands(place) for place in recent) or self.disk.inline(digest)
+        return any(self.store.is_intact(place) for place in recent) or self.disk.inline(digest)
 
     def has_run(self, digest: Digest, run: ChunkRange) -> bool:
         """Whether this range of an artifact that is being fetched is written."""
@@ -243,7 +243,7 @@ class SimBlobStore:
         if path.startswith(PEERS_FOLDER + "/") or (self.recorded(path, there.inode) and not there.users):
             return True
         recent, known = self._remembered.get(path), self.place_at(path)
-        made = recent is not None and self.store.stands(recent)
+        made = recent is not None and self.store.is_intact(recent)
         return made or (known is not None and known.digest in (item.record.digest, item.over))
 
     def _put_at(
@@ -307,7 +307,7 @@ class SimBlobStore:
         for path, file in self.store.files.items():
             if path == self.version_path(file.digest) and self.disk.catalog.place(path) is None:
                 recorded = self.disk.catalog.places(file.digest)
-                if recorded and not any(map(self.store.stands, recorded)):
+                if recorded and not any(map(self.store.is_intact, recorded)):
                     found.append(self.store.place(path, True))
         return tuple(found)
 
@@ -316,7 +316,7 @@ class SimBlobStore:
         return [self._follow(entry) for entry in entries]
 
     def _follow(self, entry: Entry) -> Entry:
-        if isinstance(entry.source, Referenced) and not self.store.stands(entry.source.place):
+        if isinstance(entry.source, Referenced) and not self.store.is_intact(entry.source.place):
             aside = self.aside(entry.record.digest)
             if aside is not None:
                 return Entry(entry.record, PrivateCopy(aside))

@@ -32,17 +32,17 @@ class Uploader:
 
     def __init__(self, node: SimNode) -> None:
         self.node = node
-        self.ledger: dict[RecordKey, None] = {}
+        self.verified: dict[RecordKey, None] = {}
 
     def boot(self, pending: list[Record]) -> tuple[BackupVerified, ...]:
         """Resume the uploads of pending versions. Return the verified ones, for `Boot`."""
         for record in pending:
             self.accepted(record)
-        verified = tuple(record.key for record in pending if record.key in self.ledger)
+        verified = tuple(record.key for record in pending if record.key in self.verified)
         return (BackupVerified(BUCKET, verified),) if verified else ()
 
     def accepted(self, record: Record) -> None:
-        if self.node.around.has_bucket and record.key not in self.ledger:
+        if self.node.around.has_bucket and record.key not in self.verified:
             self.node.later(between(self.node.random, *UPLOAD_MS), self._upload, record)
 
     def _upload(self, record: Record) -> None:
@@ -53,20 +53,20 @@ class Uploader:
             self.accepted(record)
             return
         node.around.oracle.bucket[record.key] = record
-        node.burn("crash_after_upload")
-        self.ledger[record.key] = None
-        node.bite("backed_up")
+        node.crash_point("crash_after_upload")
+        self.verified[record.key] = None
+        node.count_hit("backed_up")
         node.handle(BackupVerified(BUCKET, (record.key,)))
 
     def lose(self, everything: bool) -> None:
         """Delete one or all of this node's objects from the bucket. The node notices at once and uploads again."""
         node, oracle = self.node, self.node.around.oracle
-        keys = [key for key in self.ledger if key in oracle.bucket]
+        keys = [key for key in self.verified if key in oracle.bucket]
         if not keys or not node.up or node.stalled:
             return
         lost = keys if everything else [node.random.choice(keys)]
         for key in lost:
-            del self.ledger[key]
+            del self.verified[key]
             self.accepted(oracle.lose_backup(key))
-        node.bite("backup_lost")
+        node.count_hit("backup_lost")
         node.handle(BackupLost(BUCKET, None if everything else lost[0]))

@@ -31,9 +31,9 @@ class Owner(Protocol):
 
     def handle(self, event: Event) -> None: ...
 
-    def burn(self, knob: str) -> None: ...
+    def crash_point(self, point: str) -> None: ...
 
-    def bite(self, knob: str) -> None: ...
+    def count_hit(self, point: str) -> None: ...
 
 
 class SimCommitter:
@@ -70,7 +70,7 @@ class SimCommitter:
 
     def _synced(self, group: list[Log | Commit]) -> None:
         """Make the group's WAL entries durable, then write the releases."""
-        self.owner.burn("crash_in_commit")
+        self.owner.crash_point("crash_in_commit")
         if self.owner.io_fails and group:
             self.unsynced = []
             self._failed(group, "no space left on device")
@@ -82,12 +82,12 @@ class SimCommitter:
             keys.append(entry.record.key)
         self.unsynced = []
         self.disk.write_releases()
-        self.owner.burn("crash_in_commit")
+        self.owner.crash_point("crash_in_commit")
         self.owner.later(between(self.random, 0, 3), self._apply, group, keys)
 
     def _apply(self, group: list[Log | Commit], keys: list[RecordKey]) -> None:
         """Commit to the manifest. If that fails, release the group's WAL entries."""
-        self.owner.burn("crash_in_commit")
+        self.owner.crash_point("crash_in_commit")
         if self.owner.io_fails and group:
             for key in keys:
                 self.disk.released[key] = None
@@ -97,7 +97,7 @@ class SimCommitter:
         self.disk.catalog.apply(batches)
         for batch in batches:
             self.oracle.committed(self.owner.name, batch)
-        self.owner.burn("crash_in_commit")
+        self.owner.crash_point("crash_in_commit")
         self.owner.later(between(self.random, 0, 2), self._told, group)
 
     def _told(self, group: list[Log | Commit]) -> None:
@@ -109,7 +109,7 @@ class SimCommitter:
         self._next()
 
     def _failed(self, group: list[Log | Commit], why: str) -> None:
-        self.owner.bite("commit_failed")
+        self.owner.count_hit("commit_failed")
         self.owner.handle(DurableFailed(group[0].seq, group[-1].seq, why))
         self._next()
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from protocol.fleet import Fleet
 from protocol.values import Digest
-from simulations.checks.optimizations import Shortcuts
+from simulations.checks.optimizations import OptimizationRules
 from simulations.checks.oracle import Oracle
 from simulations.engine.contents import Chunks
 from simulations.engine.network import Network
@@ -29,7 +29,7 @@ class Environment:
     oracle: Oracle
     bites: dict[str, int]
     streams: Streams = field(init=False)
-    shortcuts: Shortcuts = field(init=False)
+    optimizations: OptimizationRules = field(init=False)
     chunks: dict[Digest, Chunks] = field(default_factory=dict)  # the content that has miniature chunks
     folders: bool = False  # the workload has directory artifacts, so nodes declare their support
     has_bucket: bool = False

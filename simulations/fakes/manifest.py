@@ -37,7 +37,7 @@ from protocol.values import (
 from simulations.engine.fingerprints import Fingerprints, Row
 
 PAGE_ROWS_MAX = 1_000  # as in the agent's manifest
-SHELF_BITS = 14  # low bits of the 24-bit prefix to ignore, which gives a thousand buckets
+BUCKET_BITS = 14  # low bits of the 24-bit prefix to ignore, which gives a thousand buckets
 LAST_PAGE = (PREFIXES, PREFIXES + 1)  # for rows without content
 CELLS = 512  # resolves 300 differences; a thousand nodes with 16,384 cells each would need 260 MB
 
@@ -103,7 +103,7 @@ class MemoryCatalog:
         self._tables = Tables()
         self._sketch = SharedSketch(self._fingerprints.key, cells)
         self._sorted: list[RecordKey] | None = None  # the sorted record keys; None after a change
-        self._shelves: dict[int, dict[int, Row]] | None = None  # rows by prefix bucket; built on the first comparison
+        self._buckets: dict[int, dict[int, Row]] | None = None  # rows by prefix bucket; built on the first comparison
 
     # Snapshots
 
@@ -119,14 +119,14 @@ class MemoryCatalog:
     def restore(self, tables: Tables) -> None:
         """Reset to a snapshot, which remains usable."""
         self._tables = tables.copy()
-        self._sorted = self._shelves = None
+        self._sorted = self._buckets = None
         self._sketch = SharedSketch(self._fingerprints.key, len(self._sketch))
         self._sketch.apply(list(tables.prints))
 
     def adopt(self, other: MemoryCatalog) -> None:
         """Copy another catalog's state, to initialize many identical nodes quickly."""
         self._tables, self._sketch = other._tables.copy(), other._sketch.copy()
-        self._sorted = self._shelves = None
+        self._sorted = self._buckets = None
         own = self._tables.members.get(self._node)
         self._tables.last_hlc = own.seq if own is not None else 0
 
@@ -239,7 +239,7 @@ class MemoryCatalog:
             return
         _remove(self._tables.names, record.name, key)
         _remove(self._tables.sharers, record.digest, key)
-        self._strike(record)
+        self._inject(record)
         self._sorted = None
 
     def _put_holding(self, holding: Holding) -> None:
@@ -257,7 +257,7 @@ class MemoryCatalog:
             self._note(holding)
             _insert(self._tables.holders, holding.digest, holding.key)
         else:
-            self._strike(holding)
+            self._inject(holding)
             _remove(self._tables.holders, holding.digest, holding.key)
 
     def _drop_withdrawn(self, key: HoldingKey) -> None:
@@ -270,7 +270,7 @@ class MemoryCatalog:
         ours = self._tables.members.get(member.node)
         if newer(ours, member):
             if ours is not None:
-                self._strike(ours)
+                self._inject(ours)
             self._note(member)
             self._tables.members[member.node] = member
             self._stamp(member.node, member.seq)
@@ -283,15 +283,15 @@ class MemoryCatalog:
     def _note(self, row: Row) -> None:
         fingerprint = self._fingerprints.of(row)
         self._tables.prints[fingerprint] = row
-        if self._shelves is not None:
-            self._shelves.setdefault(_shelf_of(row), {})[fingerprint] = row
+        if self._buckets is not None:
+            self._buckets.setdefault(_bucket_of(row), {})[fingerprint] = row
         self._sketch.add(fingerprint)
 
-    def _strike(self, row: Row) -> None:
+    def _inject(self, row: Row) -> None:
         fingerprint = self._fingerprints.of(row)
         del self._tables.prints[fingerprint]
-        if self._shelves is not None:
-            del self._shelves[_shelf_of(row)][fingerprint]
+        if self._buckets is not None:
+            del self._buckets[_bucket_of(row)][fingerprint]
         self._sketch.remove(fingerprint)
 
     def _stamp(self, node: NodeId, hlc: int) -> None:
@@ -340,19 +340,19 @@ class MemoryCatalog:
         """Return the local rows that the page lacks, and the page's fingerprints that are missing here."""
         theirs = dict.fromkeys(page.fingerprints)
         ours = self._tables.prints
-        if self._shelves is None:
-            self._shelves = {}
+        if self._buckets is None:
+            self._buckets = {}
             for fingerprint, row in ours.items():
-                self._shelves.setdefault(_shelf_of(row), {})[fingerprint] = row
-        near = range(page.first >> SHELF_BITS, (page.end - 1 >> SHELF_BITS) + 1)
-        known = chain.from_iterable(self._shelves[shelf].items() for shelf in near if shelf in self._shelves)
+                self._buckets.setdefault(_bucket_of(row), {})[fingerprint] = row
+        near = range(page.first >> BUCKET_BITS, (page.end - 1 >> BUCKET_BITS) + 1)
+        known = chain.from_iterable(self._buckets[bucket].items() for bucket in near if bucket in self._buckets)
         missing = [row for fingerprint, row in known if fingerprint not in theirs]
         missing = [row for row in missing if page.first <= _page_of(row) < page.end]
         return _rows(missing), tuple(fingerprint for fingerprint in theirs if fingerprint not in ours)
 
 
-def _shelf_of(row: Row) -> int:
-    return _page_of(row) >> SHELF_BITS
+def _bucket_of(row: Row) -> int:
+    return _page_of(row) >> BUCKET_BITS
 
 
 def _page_of(row: Row) -> int:

@@ -41,18 +41,18 @@ from simulations.fakes.commits import SimCommitter
 from simulations.fakes.environment import Environment
 from simulations.fakes.manifest import MemoryCatalog, Tables
 from simulations.fakes.snapshot_sync import SimTables
-from simulations.fakes.speculative import Desk, SimSpeculativeUploader
-from simulations.fakes.watcher import INLINE_BYTES_MAX, Watching
+from simulations.fakes.speculative import SimSpeculativeReceiver, SimSpeculativeUploader
+from simulations.fakes.watcher import INLINE_BYTES_MAX, SimWatcher
 
 HEARTBEAT_MS = 8_000  # a process that stalls for longer loses its sessions
 SPACE_MS = 2_000  # the interval of disk checks
-SPACE_TOLD_MS = 10_000  # the core gets the disk state at least this often
+SPACE_REPORT_MS = 10_000  # the core gets the disk state at least this often
 RESERVE_MS = 2
 PUBLISH_MS = 6  # fdatasync and rename of a batch
 PAGE_ROWS = 200  # smaller than in the agent, so that small runs stream several pages
 
 
-class Died(Exception):
+class ProcessCrashed(Exception):
     """Raised to crash the node's process immediately."""
 
 
@@ -62,10 +62,10 @@ class Version:
 
     core: Callable[..., Any] = NodeCore  # or `ReleasedCore`, which is no subclass because compiled code forbids that
     blobstore: type[SimBlobStore] = SimBlobStore
-    watching: type[Watching] = Watching
+    watching: type[SimWatcher] = SimWatcher
 
 
-TODAY = Version()
+CURRENT = Version()
 
 
 class SimNode:
@@ -78,7 +78,7 @@ class SimNode:
         store: StoreDisk,
         disk: LocalDisk,
         random: Random,
-        version: Version = TODAY,
+        version: Version = CURRENT,
     ) -> None:
         self.name = name
         self.around = around
@@ -89,12 +89,12 @@ class SimNode:
         self.blobstore = self._new_blobstore()
         self.watching = version.watching(self)
         self.uploader = Uploader(self)
-        self.is_recent = version is TODAY  # supports speculative uploads and deltas
+        self.is_recent = version is CURRENT  # supports speculative uploads and deltas
         self.core: NodeCore | Any
         self.committer: SimCommitter
         self.tables = SimTables(self)
-        self.guessing: SimSpeculativeUploader
-        self.desk: Desk
+        self.speculative_uploader: SimSpeculativeUploader
+        self.speculative_receiver: SimSpeculativeReceiver
         self.up = False
         self.gone = False
         self.away = False  # switched off, so `start` does nothing
@@ -113,17 +113,17 @@ class SimNode:
         self.receiving_now: dict[tuple[NodeId, int], None] = {}
         self._anchor_ms = 0
         self._timers: dict[str, int] = {}
-        self._told_space: tuple[bool, bool] | None = None
-        self._told_space_ms = 0
+        self._reported_space: tuple[bool, bool] | None = None
+        self._reported_space_ms = 0
         self._perform: dict[type, Callable[[Any], None]] = self._table()
 
     def _new_blobstore(self) -> SimBlobStore:
         around, name = self.around, self.name
         blobstore = self.version.blobstore(name, self.store, self.disk, around.fleet.routing_for(name), self.random)
-        blobstore.on_trouble = self.bite
-        blobstore.on_full = lambda: around.shortcuts.short_of_space(self.name)
+        blobstore.on_trouble = self.count_hit
+        blobstore.on_full = lambda: around.optimizations.short_of_space(self.name)
         blobstore.seconds = lambda: self.clock_ms() / 1000
-        if self.version is TODAY:
+        if self.version is CURRENT:
             blobstore.on_replace = lambda path, there, record: around.oracle.replacing(name, path, there, record)
         blobstore.recorded = lambda path, inode: (path, inode) in self.watching.claims.recorded
         return blobstore
@@ -139,11 +139,11 @@ class SimNode:
         self.disk.boots += 1
         self._anchor_ms = self.clock_offset_ms
         self._timers.clear()
-        self._told_space = None
+        self._reported_space = None
         pending = tuple(self.blobstore.followed(self.disk.pending()))
         self.disk.catalog.apply([Batch(places=self.blobstore.unrecorded())])
         if pending:
-            self.bite("booted_with_pending")
+            self.count_hit("booted_with_pending")
         self.around.oracle.booted(self.name, pending)
         seed = self.seed or self.random.getrandbits(32)
         self.seed = 0
@@ -153,17 +153,20 @@ class SimNode:
         )
         self.tables.boot()
         self.committer = SimCommitter(self, self.disk, self.random, self.around.oracle)
-        self.guessing, self.desk = SimSpeculativeUploader(self), Desk(self)
+        self.speculative_uploader, self.speculative_receiver = (
+            SimSpeculativeUploader(self),
+            SimSpeculativeReceiver(self),
+        )
         backups = self.uploader.boot([entry.record for entry in pending])
         self.handle(Boot(pending, self.disk.catalog.last_hlc(), backups))
-        self._look_at_space()
+        self._poll_space()
         self.watching.start()
 
     def crash(self, power: bool) -> None:
         """Kill the process. With `power`, unsynced writes may be lost too."""
         if not self.up:
             return
-        self.bite("power_lost" if power else "killed")
+        self.count_hit("power_lost" if power else "killed")
         self._end(power, quick=not power)
 
     def _end(self, power: bool, quick: bool) -> None:
@@ -177,7 +180,7 @@ class SimNode:
         self.around.trace.note(self.around.schedule.now_ms, self.name, "down")
         lost = self.disk.crash(self.committer.unsynced, power, self.random)
         if lost:
-            self.bite("wal_tail_lost")
+            self.count_hit("wal_tail_lost")
         self.store.crash(self.name, power, self.random, self.around.schedule.now_ms)
         self.blobstore.forget_reservations()
         self.around.network.node_down(self.name, quick)
@@ -191,7 +194,7 @@ class SimNode:
         self.gone = True
         self.store.gone = not self.store.shared  # a shared root is on a server that outlives its clients
         self.around.oracle.vanished(self.name)
-        self.bite("vanished")
+        self.count_hit("vanished")
 
     def replace_machine(self) -> None:
         """A new machine with an empty root and an empty manifest takes over the name of one that is gone."""
@@ -200,7 +203,7 @@ class SimNode:
         self.uploader = Uploader(self)
         self.gone = self.away = False
         self.around.oracle.replaced(self.name, self.store, self.disk)
-        self.bite("machine_replaced")
+        self.count_hit("machine_replaced")
         self.start()
 
     def lose_root(self) -> None:
@@ -208,8 +211,8 @@ class SimNode:
         self.around.oracle.lost_root(self.name)
         self.store.set_back({})
         self.store.gone = True
-        self.bite("root_lost")
-        self._tell_space()
+        self.count_hit("root_lost")
+        self._report_space()
 
     def renew_root(self) -> None:
         """The agent is restarted on an empty root, which gets a new UUID."""
@@ -232,12 +235,12 @@ class SimNode:
         if not self.up or self.stalled:
             return
         self.stalled = True
-        self.bite("clock_frozen" if clock_too else "stalled")
+        self.count_hit("clock_frozen" if clock_too else "stalled")
         if duration_ms > HEARTBEAT_MS:
             self.around.network.lose_touch(self.name)
-        self.around.schedule.after(duration_ms, self._go_on, self.life, duration_ms if clock_too else 0)
+        self.around.schedule.after(duration_ms, self._resume, self.life, duration_ms if clock_too else 0)
 
-    def _go_on(self, life: int, missed_ms: int) -> None:
+    def _resume(self, life: int, missed_ms: int) -> None:
         """End a stall and run the queued actions in order."""
         if self.life != life:
             return
@@ -262,7 +265,7 @@ class SimNode:
         self.store.set_back(files)
         self.disk.set_back(local)
         self.around.oracle.set_back(self.name, held)
-        self.bite("set_back")
+        self.count_hit("set_back")
         return True
 
     def is_ready(self) -> bool:
@@ -285,19 +288,19 @@ class SimNode:
                 return
             try:
                 act(*args)
-            except Died:
+            except ProcessCrashed:
                 self.crash(self.power)
 
-    def burn(self, knob: str) -> None:
+    def crash_point(self, point: str) -> None:
         """Count down to the planned crash, and crash here if it is due."""
         if self.fuse:
             self.fuse -= 1
             if not self.fuse:
-                self.bite(knob)
-                raise Died
+                self.count_hit(point)
+                raise ProcessCrashed
 
-    def bite(self, knob: str) -> None:
-        self.around.bites[knob] = self.around.bites.get(knob, 0) + 1
+    def count_hit(self, point: str) -> None:
+        self.around.bites[point] = self.around.bites.get(point, 0) + 1
 
     def clock_ms(self) -> int:
         """The wall clock at startup plus monotonic time, so that it never jumps while the process runs."""
@@ -329,9 +332,9 @@ class SimNode:
         try:
             for effect in self.core.handle(event, EPOCH_MS + now_ms + self._anchor_ms):
                 if self.fuse:
-                    self.burn("crash_between_effects")
+                    self.crash_point("crash_between_effects")
                 self._perform[type(effect)](effect)
-        except Died:
+        except ProcessCrashed:
             self.crash(self.power)
         finally:
             self._performing = False
@@ -419,7 +422,7 @@ class SimNode:
 
     def _reserve(self, effect: f.Reserve) -> None:
         self.around.oracle.reserving(
-            self.name, effect.peer, self._told_space, [p.record.digest for p in effect.parcels]
+            self.name, effect.peer, self._reported_space, [p.record.digest for p in effect.parcels]
         )
         delay = between(self.random, 0, RESERVE_MS)
         self.later(delay, self._reserved, effect.peer, effect.transfer, effect.parcels)
@@ -441,8 +444,8 @@ class SimNode:
         self.later(between(self.random, 1, PUBLISH_MS), self._rename, effect)
 
     def _rename(self, effect: f.Publish) -> None:
-        self.burn("crash_in_publish")
-        self.around.shortcuts.publishing(self.name, effect.items, self.around.chunks)
+        self.crash_point("crash_in_publish")
+        self.around.optimizations.publishing(self.name, effect.items, self.around.chunks)
         work = self.blobstore.rename(effect.items, self.around.schedule.now_ms)
         for item in work.renamed:
             self.watching.published(item.path)
@@ -451,9 +454,9 @@ class SimNode:
         self.later(between(self.random, 1, PUBLISH_MS), self._sync, effect.op, work)
 
     def _sync(self, op: int, work: Publishing) -> None:
-        self.burn("crash_in_publish")
+        self.crash_point("crash_in_publish")
         done, failed = self.blobstore.sync(work, self.around.schedule.now_ms)
-        self.burn("crash_in_publish")
+        self.crash_point("crash_in_publish")
         self.handle(Published(op, tuple(done), tuple(failed), tuple(work.moved)))
 
     def _unlink(self, effect: f.Unlink) -> None:
@@ -466,13 +469,13 @@ class SimNode:
     def _mark_seen(self, effect: f.LookForMark) -> None:
         found = self.store.marks.get(effect.peer) == effect.nonce
         if not found:
-            self.bite("cloned_disk")  # the peer's root has the same UUID but is a different directory
+            self.count_hit("cloned_disk")  # the peer's root has the same UUID but is a different directory
         self.handle(MarkSeen(effect.peer, effect.nonce, found))
 
     def _index(self, effect: f.Index) -> None:
         file = self.store.files.get(effect.path)
-        stands = file is not None and file.digest == effect.record.digest and not file.synced_by
-        known = stands and file is not None and self.blobstore.recorded(effect.path, file.inode)
+        is_intact = file is not None and file.digest == effect.record.digest and not file.synced_by
+        known = is_intact and file is not None and self.blobstore.recorded(effect.path, file.inode)
         place = None
         if known and file is not None:
             place = replace(self.store.place(effect.path, False), published=not file.users)
@@ -510,29 +513,29 @@ class SimNode:
 
     def _exit(self, effect: f.Exit) -> None:
         """End the process cleanly after its final flush."""
-        self.bite("left")
+        self.count_hit("left")
         self.around.oracle.left(self.name, effect.unsafe)
         self.later(0, self._end, False, True)
 
     # --- disk state ---
 
-    def _look_at_space(self) -> None:
-        self._tell_space()
-        self.later(SPACE_MS, self._look_at_space)
+    def _poll_space(self) -> None:
+        self._report_space()
+        self.later(SPACE_MS, self._poll_space)
 
-    def _tell_space(self) -> None:
+    def _report_space(self) -> None:
         if self.store.gone:
-            self._told_space = (False, False)
+            self._reported_space = (False, False)
             self.handle(DiskChanged(False, False, 0, 0, trouble=True))
             return
         now = self.around.schedule.now_ms
-        space, excess = (self.blobstore.look(), self.blobstore.local_space()), self.blobstore.excess_bytes()
+        space, excess = (self.blobstore.update_accepting(), self.blobstore.local_space()), self.blobstore.excess_bytes()
         if excess or not all(space):
-            self.around.shortcuts.short_of_space(self.name)
-        if excess or space != self._told_space or now - self._told_space_ms >= SPACE_TOLD_MS:
-            if self._told_space is not None and not space[0]:
-                self.bite("cap_reached")
-            self._told_space, self._told_space_ms = space, now
+            self.around.optimizations.short_of_space(self.name)
+        if excess or space != self._reported_space or now - self._reported_space_ms >= SPACE_REPORT_MS:
+            if self._reported_space is not None and not space[0]:
+                self.count_hit("cap_reached")
+            self._reported_space, self._reported_space_ms = space, now
             self.handle(DiskChanged(*space, self.store.capacity_bytes, self.store.used_bytes(), excess))
 
     def spool(self, digest: Digest, size: int) -> Source:

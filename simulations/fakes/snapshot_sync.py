@@ -49,13 +49,13 @@ class SimTables:
     def _commit(self) -> None:
         """Commit the waiting pages in one transaction. If it fails, one event answers all of them."""
         node, group, self._waiting = self.node, self._waiting, []
-        node.burn("crash_in_commit")
+        node.crash_point("crash_in_commit")
         if node.io_fails:
-            node.bite("table_page_refused")
+            node.count_hit("table_page_refused")
             node.handle(RowsTaken(TableRows(), TableRows(), "the manifest does not take writes"))
             return
         answers = [self._commit_page(rows) for rows in group]
-        node.burn("crash_in_commit")
+        node.crash_point("crash_in_commit")
         for answer in answers:
             if node.up:
                 node.handle(answer)

@@ -16,14 +16,14 @@ from protocol.replication.series import series_of
 from protocol.replication.speculative import LEASE_SECONDS, Waste, are_alike, is_like, proved, receivers, stand_in
 from protocol.values import STAND_IN, Digest, NodeId, Record
 from simulations.engine.contents import Chunks, changed
-from simulations.engine.disks import Guess
+from simulations.engine.disks import SpeculativeUpload
 
 if TYPE_CHECKING:
     from simulations.fakes.node import SimNode
 
 CHUNKS_MIN = 16  # smaller files are not uploaded speculatively
 PROBED_CHUNKS = 8  # compared with the previous save
-LOOK_MS = 200
+POLL_MS = 200
 RENEW_MS = 5_000
 GONE_MS = 10_000  # an upload is abandoned if its file is missing this long
 STILL_MS = 600_000  # or has not grown for this long
@@ -49,13 +49,13 @@ class Unfinished:
 
 
 @dataclass(slots=True, eq=False)
-class Lane:
+class UploadQueue:
     """The uploads to one receiver. `ahead` has each upload's next chunk, or -1 before it starts."""
 
     peer: SimNode
     ahead: dict[int, int] = field(default_factory=dict)
-    said: list[int] = field(default_factory=list)  # the uploads that the receiver has confirmed
-    said_ms: int = 0
+    confirmed: list[int] = field(default_factory=list)  # the uploads that the receiver has confirmed
+    confirmed_ms: int = 0
     failures: int = 0
     waits: bool = False  # the receiver is busy with regular transfers
     asking: bool = False
@@ -67,7 +67,7 @@ class SimSpeculativeUploader:
     def __init__(self, node: SimNode) -> None:
         self.node = node
         self.files: dict[int, Unfinished] = {}
-        self._lanes: dict[NodeId, Lane] = {}
+        self._queues: dict[NodeId, UploadQueue] = {}
         self._samples: dict[str, bytes] = {}
         self._waste = Waste()
         self._number = node.life << 20
@@ -85,7 +85,7 @@ class SimSpeculativeUploader:
         barred = self._is_like_the_last(name, b"".join(chunks[1:PROBED_CHUNKS]))
         self.files[self._number] = Unfinished(self._number, path, name, kind, chunks, now_ms, now_ms, barred)
         if not self._looking:
-            self._look()
+            self._poll()
 
     def _is_like_the_last(self, name: str, sample: bytes) -> bool:
         key = (series_of(name) or (name, 0))[0]
@@ -103,13 +103,13 @@ class SimSpeculativeUploader:
                 ranked_by = stand_in(file.name) if used or file.barred else ranked_by
         return ((STAND_IN, ranked_by),) if ranked_by else ()
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         for file in list(self.files.values()):
             self._follow(file)
         self._steer()
-        self._looking = bool(self.files or self._lanes)
+        self._looking = bool(self.files or self._queues)
         if self._looking:
-            self.node.later(LOOK_MS, self._look)
+            self.node.later(POLL_MS, self._poll)
 
     def _follow(self, file: Unfinished) -> None:
         now_ms, settled = self.node.clock_ms(), file.settled
@@ -131,114 +131,116 @@ class SimSpeculativeUploader:
             for peer in receivers(core.ctx, core.members, file.kind, file.name):
                 if not file.barred and core.capabilities.is_recent(peer):
                     wanted.setdefault(peer, []).append(file)
-        for peer in sorted({*wanted, *self._lanes}):
-            lane = self._lanes.setdefault(peer, Lane(self.node.around.streams.nodes[peer]))
-            files = [file for file in wanted.get(peer, ()) if file.number in lane.ahead or peer not in file.receivers]
-            lane.ahead = {file.number: lane.ahead.get(file.number, -1) for file in files}
+        for peer in sorted({*wanted, *self._queues}):
+            queue = self._queues.setdefault(peer, UploadQueue(self.node.around.streams.nodes[peer]))
+            files = [file for file in wanted.get(peer, ()) if file.number in queue.ahead or peer not in file.receivers]
+            queue.ahead = {file.number: queue.ahead.get(file.number, -1) for file in files}
             for file in files:
                 file.receivers[peer] = None
-            if not (lane.ahead or lane.said or lane.asking):
-                del self._lanes[peer]
-            elif not lane.asking:
-                self._ask(lane)
+            if not (queue.ahead or queue.confirmed or queue.asking):
+                del self._queues[peer]
+            elif not queue.asking:
+                self._ask(queue)
 
-    def _ask(self, lane: Lane) -> None:
+    def _ask(self, queue: UploadQueue) -> None:
         """Send the next request, if one is due."""
         node, streams = self.node, self.node.around.streams
-        due = next((self.files[n] for n, at in lane.ahead.items() if at < self.files[n].settled), None)
-        if due is not None and (lane.waits or streams.is_busy(node.name)):
-            node.bite("guess_gave_way")
+        due = next((self.files[n] for n, at in queue.ahead.items() if at < self.files[n].settled), None)
+        if due is not None and (queue.waits or streams.is_busy(node.name)):
+            node.count_hit("guess_gave_way")
             due = None
-        renew = bool(lane.ahead) and (lane.waits or node.clock_ms() - lane.said_ms > RENEW_MS)
-        lane.asking = due is not None or renew or any(number not in lane.ahead for number in lane.said)
-        if due is not None and lane.ahead[due.number] >= 0:
-            chunk = due.chunks[lane.ahead[due.number]]
+        renew = bool(queue.ahead) and (queue.waits or node.clock_ms() - queue.confirmed_ms > RENEW_MS)
+        queue.asking = due is not None or renew or any(number not in queue.ahead for number in queue.confirmed)
+        if due is not None and queue.ahead[due.number] >= 0:
+            chunk = due.chunks[queue.ahead[due.number]]
             due.sent.append(chunk)
-            streams.guess(node, lane.peer.name, self._answered, lane, due, chunk)
-        elif lane.asking:
-            node.later(2 * node.around.network.latency_ms(node.name, lane.peer.name), self._answered, lane, due, b"")
+            streams.send_speculative(node, queue.peer.name, self._answered, queue, due, chunk)
+        elif queue.asking:
+            node.later(2 * node.around.network.latency_ms(node.name, queue.peer.name), self._answered, queue, due, b"")
 
-    def _answered(self, lane: Lane, due: Unfinished | None, chunk: bytes) -> None:
+    def _answered(self, queue: UploadQueue, due: Unfinished | None, chunk: bytes) -> None:
         """Deliver a request to the receiver, or count a failure."""
-        node, peer, streams = self.node, lane.peer, self.node.around.streams
-        node.around.shortcuts.guessing(node.name, peer.name)
-        lane.asking = False
-        index = lane.ahead.get(due.number) if due is not None else None
+        node, peer, streams = self.node, queue.peer, self.node.around.streams
+        node.around.optimizations.uploading(node.name, peer.name)
+        queue.asking = False
+        index = queue.ahead.get(due.number) if due is not None else None
         if due is not None and index is not None:
-            lane.ahead[due.number] += 1
+            queue.ahead[due.number] += 1
         if not (peer.up and not peer.stalled and streams.gets_through(node.name, peer.name)):
-            self._failed(lane)
+            self._failed(queue)
             return
         if due is not None and index is not None:
             chunk = changed(chunk, 1, streams.random) if chunk and streams.lies(node) else chunk
-            peer.desk.take(node.name, due.number, due.name, index, chunk)
-        lane.said = peer.desk.keep(node.name, list(lane.ahead))
-        lane.said_ms, lane.failures, lane.waits = node.clock_ms(), 0, peer.blobstore.is_receiving()
-        lane.ahead = {n: at for n, at in lane.ahead.items() if (at < 0 or n in lane.said) and n in self.files}
-        if not lane.waits:
-            self._ask(lane)
+            peer.speculative_receiver.take(node.name, due.number, due.name, index, chunk)
+        queue.confirmed = peer.speculative_receiver.keep(node.name, list(queue.ahead))
+        queue.confirmed_ms, queue.failures, queue.waits = node.clock_ms(), 0, peer.blobstore.is_receiving()
+        queue.ahead = {n: at for n, at in queue.ahead.items() if (at < 0 or n in queue.confirmed) and n in self.files}
+        if not queue.waits:
+            self._ask(queue)
 
-    def _failed(self, lane: Lane) -> None:
-        lane.failures += 1
-        if lane.failures >= FAILURES_MAX:
-            self.node.bite("guess_cut_off")
-            lane.ahead, lane.said, lane.failures = {}, [], 0
+    def _failed(self, queue: UploadQueue) -> None:
+        queue.failures += 1
+        if queue.failures >= FAILURES_MAX:
+            self.node.count_hit("guess_cut_off")
+            queue.ahead, queue.confirmed, queue.failures = {}, [], 0
 
 
-class Desk:
+class SimSpeculativeReceiver:
     """The receiving side, for one run of a node. A restart discards its uploads."""
 
     def __init__(self, node: SimNode) -> None:
         self.node = node
-        self._kept = node.store.guesses
+        self._kept = node.store.uploads
         self._kept.clear()
 
     def take(self, origin: NodeId, number: int, name: str, index: int, chunk: bytes) -> None:
         """Start an upload if `index` is -1; else store one of its chunks."""
         node, key = self.node, (origin, number)
-        guess, fits = self._kept.get(key), node.blobstore.is_ample(2 * CHUNK_BYTES)
+        upload, fits = self._kept.get(key), node.blobstore.is_ample(2 * CHUNK_BYTES)
         allowed = node.blobstore.waste.get(origin, Waste()).allows_more(node.blobstore.seconds())
         if index < 0 and fits and self._takes(kind_in(name)) and allowed:
-            self._kept[key] = Guess(name, self.node.blobstore.seconds())
+            self._kept[key] = SpeculativeUpload(name, self.node.blobstore.seconds())
             self._expire(key)
-        elif guess is not None:
-            guess.chunks[index] = chunk
-            if not fits or (len(guess.chunks) == PROBED_CHUNKS and self._is_as_before(guess)):
-                node.bite("guess_refused")
-                self.node.blobstore.drop_guess(key)
+        elif upload is not None:
+            upload.chunks[index] = chunk
+            if not fits or (len(upload.chunks) == PROBED_CHUNKS and self._is_as_before(upload)):
+                node.count_hit("guess_refused")
+                self.node.blobstore.drop_upload(key)
 
     def keep(self, origin: NodeId, numbers: list[int]) -> list[int]:
         """Renew an origin's listed uploads and drop its others. Return the listed ones that exist here."""
         for key in [key for key in self._kept if key[0] == origin]:
             self._kept[key].heard_seconds = self.node.blobstore.seconds()
             if key[1] not in numbers:
-                self.node.bite("guess_withdrawn")
-                self.node.blobstore.drop_guess(key)
+                self.node.count_hit("guess_withdrawn")
+                self.node.blobstore.drop_upload(key)
         return [number for number in numbers if (origin, number) in self._kept]
 
     def fill(self, record: Record, chunks: Chunks) -> None:
         """Move a matching upload into staging, once the artifact's chunk list has arrived."""
-        alike = [key for key, guess in self._kept.items() if key[0] == record.origin and is_like(guess.chunks, chunks)]
+        alike = [
+            key for key, upload in self._kept.items() if key[0] == record.origin and is_like(upload.chunks, chunks)
+        ]
         if alike:
-            guess = self._kept.pop(max(alike, key=lambda key: len(self._kept[key].chunks)))
-            right = proved(guess.chunks, chunks)
-            self.node.blobstore.staged[record.digest].take({index: guess.chunks[index] for index in right})
-            self.node.bite("guess_used" if len(right) == len(guess.chunks) else "guess_partly_wrong")
+            upload = self._kept.pop(max(alike, key=lambda key: len(self._kept[key].chunks)))
+            right = proved(upload.chunks, chunks)
+            self.node.blobstore.staged[record.digest].take({index: upload.chunks[index] for index in right})
+            self.node.count_hit("guess_used" if len(right) == len(upload.chunks) else "guess_partly_wrong")
 
     def _takes(self, kind: str) -> bool:
         node = self.node
         barred = node.core.inbound.stopping or node.core.ctx.excluded or node.store.shared
         return not barred and node.around.fleet.receives(node.name, kind)
 
-    def _is_as_before(self, guess: Guess) -> bool:
+    def _is_as_before(self, upload: SpeculativeUpload) -> bool:
         around = self.node.around
-        older = around.chunks.get(around.streams.differences.predecessor(self.node, guess.name), ())
-        before = b"".join(older[index] for index in guess.chunks if index < len(older))
-        return are_alike(before, b"".join(guess.chunks.values()))
+        older = around.chunks.get(around.streams.deltas.delta_base(self.node, upload.name), ())
+        before = b"".join(older[index] for index in upload.chunks if index < len(older))
+        return are_alike(before, b"".join(upload.chunks.values()))
 
     def _expire(self, key: tuple[NodeId, int]) -> None:
         if key in self._kept and self.node.blobstore.seconds() - self._kept[key].heard_seconds > LEASE_SECONDS:
-            self.node.bite("guess_expired")
-            self.node.blobstore.drop_guess(key)
+            self.node.count_hit("guess_expired")
+            self.node.blobstore.drop_upload(key)
         elif key in self._kept:
             self.node.later(RENEW_MS, self._expire, key)

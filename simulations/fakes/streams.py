@@ -19,7 +19,7 @@ from simulations.engine.network import Network
 from simulations.engine.rng import between
 from simulations.fakes.node import SimNode
 from simulations.fakes.uplinks import Uplinks
-from simulations.fakes.xor_delta import Asked, Differences
+from simulations.fakes.xor_delta import Asked, DeltaTransfers
 
 BYTES_PER_MS = 125_000  # 1 Gbit/s, the link speed of a host without a limit
 BATCH_BYTES = 8 << 20  # small artifacts written at once, as in the agent
@@ -36,7 +36,7 @@ class Step:
 
 
 @dataclass(slots=True)
-class Weather:
+class FaultState:
     """The probabilities of stream faults."""
 
     breaks: float = 0.0  # per step
@@ -68,12 +68,12 @@ class Streams:
         self.network = network
         self.random = random
         self.nodes = nodes
-        self.weather = Weather()
+        self.weather = FaultState()
         self.payload_bytes = 0
         self.uplinks: Uplinks | None = None  # simulates rate limits and priorities; if None, bandwidth is shared evenly
         self._sending: dict[NodeId, int] = {}  # steps that each node is sending now
-        self._guessing: dict[NodeId, int] = {}  # the speculative chunks among them
-        self.differences = Differences()
+        self._speculative_sends: dict[NodeId, int] = {}  # the speculative chunks among them
+        self.deltas = DeltaTransfers()
         self._rates: dict[NodeId, int] = {}
         self._busy_until_ms: dict[NodeId, float] = {}  # when each node will have served its queued pulls
         self._cut: dict[tuple[NodeId, int], None] = {}  # cancelled pulls
@@ -111,7 +111,7 @@ class Streams:
         return self.random.random() < self.weather.lies or digest in sender.store.rotten
 
     def _ask(self, node: SimNode, source: NodeId, record: Record, run: ChunkRange) -> Asked:
-        return self.differences.ask(node, self.nodes[source], record, run, self._bytes_per_ms(source) * 1000)
+        return self.deltas.ask(node, self.nodes[source], record, run, self._bytes_per_ms(source) * 1000)
 
     # --- speculative uploads ---
 
@@ -119,16 +119,18 @@ class Streams:
         """Whether a node has regular transfers in progress or queued."""
         sends = self._sending.get(sender, 0) if self.uplinks is None else self.uplinks.under_way(sender)
         pulled = self._busy_until_ms.get(sender, 0) > self.network.schedule.now_ms
-        return pulled or sends > self._guessing.get(sender, 0)
+        return pulled or sends > self._speculative_sends.get(sender, 0)
 
-    def guess(self, node: SimNode, peer: NodeId, then: Callable[..., None], *arguments: Any) -> None:
+    def send_speculative(self, node: SimNode, peer: NodeId, then: Callable[..., None], *arguments: Any) -> None:
         """Send one speculative chunk and then call `then`."""
-        node.around.shortcuts.sending(node.name, self.is_busy(node.name))
-        self._guessing[node.name] = self._guessing.get(node.name, 0) + 1
-        self._send(node.name, peer, CHUNK_BYTES, self._guessed, node, node.life, then, arguments)
+        node.around.optimizations.sending(node.name, self.is_busy(node.name))
+        self._speculative_sends[node.name] = self._speculative_sends.get(node.name, 0) + 1
+        self._send(node.name, peer, CHUNK_BYTES, self._speculative_sent, node, node.life, then, arguments)
 
-    def _guessed(self, node: SimNode, life: int, then: Callable[..., None], arguments: tuple[Any, ...]) -> None:
-        self._guessing[node.name] -= 1
+    def _speculative_sent(
+        self, node: SimNode, life: int, then: Callable[..., None], arguments: tuple[Any, ...]
+    ) -> None:
+        self._speculative_sends[node.name] -= 1
         self._arrive(node, life, 0, then, *arguments)
 
     # --- uploads ---
@@ -165,7 +167,7 @@ class Streams:
             return
         step = run.steps.pop(0)
         if self.random.random() < self.weather.stalls:
-            run.sender.bite("stream_stalled")
+            run.sender.count_hit("stream_stalled")
             self.network.schedule.after(STALL_MS, self._end, run, "the stream stalled")
             return
         self._send(run.sender.name, run.receiver.name, step.size_bytes, self._take, run, step)
@@ -175,7 +177,7 @@ class Streams:
         cut = not self.network.reachable(run.sender.name, run.receiver.name)
         expected = (run.sender.name, run.transfer) in run.receiver.receiving_now
         if not sends or not takes or cut or not expected or self.random.random() < self.weather.breaks:
-            run.sender.bite("stream_broken")
+            run.sender.count_hit("stream_broken")
             self._end(run, "the connection was reset")
             return
         for record, part in step.parts:
@@ -189,7 +191,7 @@ class Streams:
         if not run.sender.reads(record.digest):
             run.failed.append((record, "its bytes are no longer there"))
         elif self.lies(run.sender, record.digest):
-            run.sender.bite("wrong_bytes")
+            run.sender.count_hit("wrong_bytes")
             run.failed.append((record, f"{run.sender.name} sent wrong bytes"))
         elif not run.receiver.blobstore.write(record, part):
             run.failed.append((record, "no room is reserved for it"))
@@ -240,12 +242,12 @@ class Streams:
         cut = not self.gets_through(node.name, source)
         lies = self.lies(self.nodes[source], record.digest)
         if lies:
-            node.bite("wrong_bytes")
+            node.count_hit("wrong_bytes")
         if cut or lies or not self.nodes[source].reads(record.digest):
             self._from_next(node, effect, sources)
             return
         self.payload_bytes += asked.size_bytes
-        if not self.differences.take(node, self.nodes[source], record, asked):
+        if not self.deltas.take(node, self.nodes[source], record, asked):
             self._from_next(node, effect, [source, *sources])
         elif node.blobstore.write(record, _whole(record)):
             node.handle(Arrived(node.name, effect.transfer, (record,)))
@@ -290,21 +292,21 @@ class Streams:
         lies = self.lies(source, digest)
         error = ""
         if not self.gets_through(node.name, effect.source):
-            node.bite("pull_broken")
+            node.count_hit("pull_broken")
             error = "the connection was reset"
         elif not source.blobstore.has_run(digest, effect.run) and not source.reads(digest):
             error = f"{effect.source} does not hold it"
         elif lies:
-            node.bite("wrong_bytes")
+            node.count_hit("wrong_bytes")
             error = f"{effect.source} sent wrong bytes"
-        elif not self.differences.take(node, source, effect.record, asked):
+        elif not self.deltas.take(node, source, effect.record, asked):
             whole = replace(self._ask(node, effect.source, effect.record, effect.run), missing=asked.missing)
             self._request(node, effect, whole, self.network.latency_ms(node.name, effect.source))
             return
         elif not node.blobstore.write(effect.record, effect.run):
             error = "no room is reserved for it"
         if self.random.random() < self.weather.stalls:
-            node.bite("pull_stalled")
+            node.count_hit("pull_stalled")
             node.later(STALL_MS, node.handle, Pulled(effect.number, "it stalled"))
             return
         node.handle(Pulled(effect.number, error, None if error else asked.missing, lies))
@@ -319,10 +321,10 @@ def _steps(parcels: Sequence[OfferItem]) -> list[Step]:
     steps: list[Step] = []
     batch: list[tuple[Record, ChunkRange]] = []
     batch_bytes = 0
-    for parcel in parcels:
-        record = parcel.record
+    for item in parcels:
+        record = item.record
         if record.size > CHUNK_BYTES:
-            steps += _large(parcel)
+            steps += _large(item)
             continue
         batch.append((record, ChunkRange(0, 1)))
         batch_bytes += record.size
@@ -334,14 +336,14 @@ def _steps(parcels: Sequence[OfferItem]) -> list[Step]:
     return steps
 
 
-def _large(parcel: OfferItem) -> list[Step]:
-    stripes = parcel.stripes or (ChunkRange(0, chunk_count(parcel.record.size)),)
+def _large(item: OfferItem) -> list[Step]:
+    stripes = item.stripes or (ChunkRange(0, chunk_count(item.record.size)),)
     stride = max(1, -(-sum(stripe.count for stripe in stripes) // STEPS_MAX))
     runs = [
         ChunkRange(first, min(stride, stripe.first + stripe.count - first))
         for stripe in stripes
         for first in range(stripe.first, stripe.first + stripe.count, stride)
     ]
-    return [Step(run.count * CHUNK_BYTES, ((parcel.record, run),)) for run in runs] or [
-        Step(0, ((parcel.record, ChunkRange(0, 0)),))
+    return [Step(run.count * CHUNK_BYTES, ((item.record, run),)) for run in runs] or [
+        Step(0, ((item.record, ChunkRange(0, 0)),))
     ]

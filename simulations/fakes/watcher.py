@@ -39,7 +39,7 @@ class Claims:
     recorded: dict[tuple[str, int], None] = field(default_factory=dict)  # the claimer has committed the file
 
 
-class Watching:
+class SimWatcher:
     """One node's watcher."""
 
     def __init__(self, node: SimNode) -> None:
@@ -81,7 +81,7 @@ class Watching:
         file = node.store.write(path, digest, len(chunks) * CHUNK_BYTES, node.around.schedule.now_ms)
         file.users, file.open = True, chunks
         if node.up and node.is_recent and kind is not None and self._is_artifact(path):
-            node.later(0, node.guessing.grew, path, self._name(path, kind), kind)
+            node.later(0, node.speculative_uploader.grew, path, self._name(path, kind), kind)
 
     def user_removes(self, path: str) -> None:
         self._user_touched(path)
@@ -94,7 +94,7 @@ class Watching:
             self.node.store.by_user[before.digest] = self.node.around.schedule.now_ms
 
     def _notice(self, path: str) -> None:
-        self.node.later(between(self.node.random, *NOTICE_MS), self._look, path)
+        self.node.later(between(self.node.random, *NOTICE_MS), self._check_path, path)
 
     # --- detection ---
 
@@ -102,13 +102,13 @@ class Watching:
         """Check every file and location, because events can be missed and none arrive while the node is down."""
         places = self.node.disk.catalog.tables.places
         for path in sorted({**self.node.store.files, **places}):
-            self._look(path)
+            self._check_path(path)
         self.scanned = True
-        self._look_whether_all_is_known()
+        self._check_root_known()
         interval = self.node.around.fleet.routing_for(self.node.name).auto_sync_interval_seconds
         self.node.later(int(interval * 1000), self._rescan)
 
-    def _look_whether_all_is_known(self) -> None:
+    def _check_root_known(self) -> None:
         """Send `RootKnown` once all pre-existing files are ingested, as the agent does after a scan."""
         if not self.root_known and not any(self._waits(path, inode) for path, inode in self.old):
             self.root_known = True
@@ -137,21 +137,21 @@ class Watching:
         """Turn a complete directory into one artifact."""
         store, files = self.node.store, self.node.store.below(folder)
         if folder + LAST_FILE not in files:
-            self.node.bite("folder_incomplete")
+            self.node.count_hit("folder_incomplete")
             return
         for path in files:
             store.remove(path)
         size, now_ms = sum(file.size for file in files.values()), self.node.around.schedule.now_ms
         store.write(folder, folder_digest(file.digest for file in files.values()), size, now_ms).users = True
-        self._look(folder)
+        self._check_path(folder)
 
-    def _look(self, path: str) -> None:
+    def _check_path(self, path: str) -> None:
         if self.node.store.gone:
             return
         file = self.node.store.files.get(path)
         place = self.node.disk.catalog.place(path)
         if self.node.blobstore.place_at(path) is not None:
-            if file is not None and place is not None and self.node.store.stands(place):
+            if file is not None and place is not None and self.node.store.is_intact(place):
                 self.claims.recorded[path, file.inode] = None
                 self._recognise(path, place)
             return
@@ -160,13 +160,13 @@ class Watching:
         elif file is not None and file.open is None and self._is_artifact(path):
             self.found(path, self.node.around.fleet.kind_of_path(path))
         elif place is not None:
-            self.node.bite("place_lost")
+            self.node.count_hit("place_lost")
             self.node.handle(self.node.withdrawal(place, "the file was removed or changed"))
 
     def _recognise(self, path: str, place: Place) -> None:
         """Update a location whose file has a new stat but the same content."""
         if place.digest != NO_DIGEST and not self.node.store.is_same(place):
-            self.node.bite("recognised")
+            self.node.count_hit("recognised")
             now = replace(self.node.store.place(path, place.private), published=place.published)
             self.node.handle(Withdrawn(place, "the disk was moved or restored", aside=now))
 
@@ -219,7 +219,7 @@ class Watching:
 
     def _accepted(self, path: str, file: SimFile, kind: Kind, live: bool) -> None:
         if self.node.store.files.get(path) is not file:
-            self.node.bite("changed_while_accepted")
+            self.node.count_hit("changed_while_accepted")
             self._notice(path)
             return
         place = self.node.store.place(path, False)
@@ -229,13 +229,13 @@ class Watching:
         name = self._name(path, kind)
         known = live or self._is_new(name, path, file)
         if not known:
-            self.node.bite("found_without_history")
+            self.node.count_hit("found_without_history")
         elif not file.users:
             self.node.around.oracle.published_file_found(self.node.name, name, file.digest)
         source = self._source(file, place, fleet.copy_max_bytes(kind, self.node.name))
-        self.node.bite(f"accepted_{type(source).__name__.lower()}")
+        self.node.count_hit(f"accepted_{type(source).__name__.lower()}")
         self._keep_last_save(path, file)
-        meta = self.node.guessing.finished(name, file.digest)
+        meta = self.node.speculative_uploader.finished(name, file.digest)
         self.node.handle(Put(0, name, file.digest, file.digest, file.size, 0o644, source, place, known, meta=meta))
 
     def _keep_last_save(self, path: str, file: SimFile) -> None:

@@ -27,7 +27,7 @@ class Asked:
     packed: tuple[int, ...] = ()
 
 
-class Differences:
+class DeltaTransfers:
     """The delta transfers of all nodes."""
 
     def __init__(self) -> None:
@@ -42,10 +42,10 @@ class Differences:
         missing = None
         if not staged.listed:
             staged.listed = True
-            node.desk.fill(record, chunks)
+            node.speculative_receiver.fill(record, chunks)
             missing = staged.missing(but=run) or (ChunkRange(0, 0),)
         lacking = [index for index in range(run.first, run.first + run.count) if not staged.written >> index & 1]
-        older = self.predecessor(node, record.name, but=record.digest)
+        older = self.delta_base(node, record.name, but=record.digest)
         if not (older and source.is_recent) or (node.name, source.name, record.digest) in self._refused:
             return Asked(len(lacking) * CHUNK_BYTES, missing)
         percents = {index: packed_percent(xor(chunks[index], _read(source, older, index))) for index in lacking}
@@ -67,12 +67,12 @@ class Differences:
             made[index] = chunks[index] if whole else xor(xor(chunks[index], there), here)
         right = {index: chunk for index, chunk in made.items() if chunk == chunks[index]}
         staged.take(right)
-        node.bite("difference_used" if right == made else "difference_wrong")
+        node.count_hit("difference_used" if right == made else "difference_wrong")
         if right != made:
             self._refused[node.name, source.name, record.digest] = None
         return right == made
 
-    def predecessor(self, node: SimNode, name: str, but: Digest = b"") -> Digest:
+    def delta_base(self, node: SimNode, name: str, but: Digest = b"") -> Digest:
         """Return the best base that a node stores: a version of this name, else the latest of its series; or b""."""
         catalog, series = node.disk.catalog, series_of(name)
         numbered = [(series_of(other), other) for other in catalog.tables.names] if series else []

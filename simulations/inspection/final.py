@@ -26,7 +26,7 @@ class Verdict:
 
     # --- liveness ---
 
-    def open_matters(self) -> list[str]:
+    def unconverged(self) -> list[str]:
         """Describe what has not converged yet, cheapest checks first. Empty if the cluster has converged."""
         absent = [f"{node.name} has not restarted yet" for node in self.nodes.values() if node.away]
         absent += [f"{node.name} has no root yet" for node in self.nodes.values() if node.store.gone and not node.gone]
@@ -36,14 +36,14 @@ class Verdict:
         folds = {node.disk.catalog.sketch().fold(): node.name for node in living}
         if len(folds) > 1 and not (self.may_differ() and self._agree(living)):
             return [f"{' and '.join(sorted(folds.values()))} do not have the same rows"]
-        matters = [matter for node in living for matter in self._open_in(node)]
-        return matters or (self._few_copies() + self._undeleted(living[0]) if living else [])
+        problems = [problem for node in living for problem in self._open_in(node)]
+        return problems or (self._few_copies() + self._undeleted(living[0]) if living else [])
 
     def _undeleted(self, node: SimNode) -> list[str]:
         """After a restart, only the next sweep finds the deletes that a crash interrupted."""
         catalog = node.disk.catalog
         named = [list(catalog.versions(name)) for name, keys in catalog.tables.names.items() if len(keys) > 1]
-        risen = [version for versions in named for version in versions if self._is_risen(version, versions)]
+        risen = [version for versions in named for version in versions if self._is_resurrected(version, versions)]
         return [f"on {node.name} a deleted version of {version.name} is still listed" for version in risen]
 
     def may_differ(self) -> bool:
@@ -81,28 +81,31 @@ class Verdict:
         incoming = [each for each in core.inbound.incoming.values() if not _only(each.offered, futile)]
         offers = [offer for lane in core.outbound.lanes.values() for offer in lane.offers.values()]
         counts = (
-            ("pending replications", len([d for d in core.backlog.open.values() if not self._hopeless(d.record)])),
+            (
+                "pending replications",
+                len([d for d in core.backlog.open.values() if not self._is_unreplicable(d.record)]),
+            ),
             ("incoming transfers", len(incoming)),
             ("artifacts being pulled", len(core.swarms.under_way.keys() - futile)),
             ("digests arriving", len(core.inbound.arriving.keys() - futile)),
             ("offers open", sum(not _only(offer.records, futile) for offer in offers)),
             ("commits in progress", len(core.ctx._started)),
             ("rows shown before they are durable", len(core.ctx._records) + len(core.ctx._holdings)),
-            ("entries in its WAL", len([e for e in node.disk.pending() if not self._hopeless(e.record)])),
+            ("entries in its WAL", len([e for e in node.disk.pending() if not self._is_unreplicable(e.record)])),
             ("holdings of a former store", self._former_holdings(node)),
             ("requests waiting", core.backlog.waiting()),
         )
-        matters = [f"{node.name} still has {count} {what}" for what, count in counts if count]
-        return matters + self._abandoned_uploads(node)
+        problems = [f"{node.name} still has {count} {what}" for what, count in counts if count]
+        return problems + self._abandoned_uploads(node)
 
     def _abandoned_uploads(self, node: SimNode) -> list[str]:
         """Describe the speculative uploads of unfinished files. A finished file's upload may await replication."""
         left = []
-        for (origin, number), guess in node.store.guesses.items():
-            file = self.nodes[origin].guessing.files.get(number) if self.nodes[origin].up else None
+        for (origin, number), upload in node.store.uploads.items():
+            file = self.nodes[origin].speculative_uploader.files.get(number) if self.nodes[origin].up else None
             if file is None or not file.became:
                 left.append(
-                    f"{node.name} still keeps a speculative upload of {guess.name}, which {origin} never finished"
+                    f"{node.name} still keeps a speculative upload of {upload.name}, which {origin} never finished"
                 )
         return left
 
@@ -125,7 +128,7 @@ class Verdict:
         full = (
             r for r in offered if any(not (n.store.holds(r.digest) or n.blobstore.has_space(r.size)) for n in stores)
         )
-        return {record.digest for record in full if self._hopeless(record)}
+        return {record.digest for record in full if self._is_unreplicable(record)}
 
     def _former_holdings(self, node: SimNode) -> int:
         """Count the holdings of a lost store that the node still announces for existing versions."""
@@ -137,7 +140,7 @@ class Verdict:
     def _is_unused(self, store: StoreId) -> bool:
         return all(node.store.store != store for node in self.living())
 
-    def _hopeless(self, record: Record) -> bool:
+    def _is_unreplicable(self, record: Record) -> bool:
         """Whether a version can never be fully replicated.
 
         That is so if too few stores or domains have space, if its only copy was lost with a root, or if it has expired.
@@ -178,20 +181,20 @@ class Verdict:
 
     def _few_copies(self) -> list[str]:
         """Describe the live versions that have too few copies on the actual disks."""
-        matters = []
+        problems = []
         for record in self._live_records():
             own = self.oracle.stores[record.origin].store
             holders = [s for s in self.oracle.distinct_stores() if s.store != own and s.holds(record.digest)]
             kept = 1 if is_outgrown(self.oracle, record) else self._needed(record)
             needed = min(kept, len(self._eligible(record)))
             if len(holders) < needed and self._can_be_found(record.digest):
-                matters.append(f"{record.name} of {record.origin} has {len(holders)} copies elsewhere, not {needed}")
-        return matters
+                problems.append(f"{record.name} of {record.origin} has {len(holders)} copies elsewhere, not {needed}")
+        return problems
 
     def _can_be_found(self, digest: Digest) -> bool:
         """Whether a running node has a location for this digest. A file whose commit failed has none."""
         return any(
-            any(node.store.stands(place) for place in node.disk.catalog.places(digest)) or node.disk.inline(digest)
+            any(node.store.is_intact(place) for place in node.disk.catalog.places(digest)) or node.disk.inline(digest)
             for node in self.living()
         )
 
@@ -263,7 +266,7 @@ class Verdict:
         known.sort(key=lambda record: record.order)
         for node in self.living():
             versions = node.disk.catalog.versions(name)
-            if any(self._is_risen(version, known) for version in versions):
+            if any(self._is_resurrected(version, known) for version in versions):
                 self.oracle.violation(f"on {node.name} a deleted version of {name} is live again")
             gone = [v for v in known if self._outlived(node, v) or self._is_void(v) or has_expired(self.oracle, v)]
             expected = [version for version in known if version in versions or version not in gone]
@@ -272,7 +275,7 @@ class Verdict:
                 newest = f"{expected[-1].hlc} of {expected[-1].origin}"
                 self.oracle.violation(f"{node.name} has {found} as newest {name}, not {newest}")
 
-    def _is_risen(self, version: Record, known: list[Record]) -> bool:
+    def _is_resurrected(self, version: Record, known: list[Record]) -> bool:
         """Whether a deleted version is live again, unless a node that rejoined after months brought it back."""
         brought = (version.origin, version.digest) in self.oracle.brought
         return version.state is State.LIVE and not brought and self.oracle.deleted(version, known)
@@ -314,7 +317,7 @@ class Verdict:
         """
         catalog = node.disk.catalog
         place = catalog.place(path)
-        if place is None or place.private or not node.store.stands(place) or not place.published:
+        if place is None or place.private or not node.store.is_intact(place) or not place.published:
             return
         for name in dict.fromkeys(record.name for record in catalog.sharers(place.digest)):
             versions = [v for v in catalog.versions(name) if v.state is State.LIVE]
@@ -334,7 +337,7 @@ class Verdict:
                 self.oracle.violation(f"{node.name} shows an older version of {name} at {path}")
 
     def _has_place(self, node: SimNode, record: Record) -> bool:
-        return any(node.store.stands(place) for place in node.disk.catalog.places(record.digest))
+        return any(node.store.is_intact(place) for place in node.disk.catalog.places(record.digest))
 
     def _names_of(self, path: str, node: NodeId) -> list[str]:
         """The names that are published at this path. Two kinds may share a path, and the first name keeps it."""

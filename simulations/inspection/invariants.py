@@ -24,8 +24,8 @@ from simulations.fakes.environment import Environment
 from simulations.fakes.manifest import CELLS, SharedSketch
 from simulations.fakes.node import SimNode
 
-LOOK_MS = 1_000
-NODES_PER_LOOK = 2  # round-robin
+POLL_MS = 1_000
+NODES_PER_CHECK = 2  # round-robin
 NODES_AT_END = 50  # each check rebuilds a sketch, and a large cluster's nodes were already compared
 IDLE_BYTES_PER_SECOND = 2_048  # per node, before TLS and TCP: a probe and an ack each second, and some sketch cells
 DEADLINES = 4_000  # pending replications or waits per node: more than a whole run requests
@@ -58,7 +58,7 @@ class Inspection:
         self._names = sorted(nodes)
         self._next = 0
         self._highest: dict[NodeId, tuple[int, int]] = {}  # per node: (run, highest incarnation so far)
-        self._said: dict[tuple[NodeId, int], object] = {}  # the row key for each stamp
+        self._stamped_rows: dict[tuple[NodeId, int], object] = {}  # the row key for each stamp
         self._prints: dict[int, None] = {}  # the fingerprints of all rows that ever existed
         self.differences = 0  # the number of requested fingerprints that were checked
 
@@ -67,23 +67,23 @@ class Inspection:
         self.around.oracle.on_sending = self.sending
         for node in self.nodes.values():  # a pre-converged cluster starts with rows that are never committed
             self._prints |= dict.fromkeys(node.disk.catalog.tables.prints)
-        self.around.schedule.after(LOOK_MS, self._look)
+        self.around.schedule.after(POLL_MS, self._poll)
 
-    def _look(self) -> None:
-        for _ in range(min(NODES_PER_LOOK, len(self._names))):
-            self.look_at(self.nodes[self._names[self._next]])
+    def _poll(self) -> None:
+        for _ in range(min(NODES_PER_CHECK, len(self._names))):
+            self.check_node(self.nodes[self._names[self._next]])
             self._next = (self._next + 1) % len(self._names)
-        self.around.schedule.after(LOOK_MS, self._look)
+        self.around.schedule.after(POLL_MS, self._poll)
 
-    def look_at(self, node: SimNode) -> None:
+    def check_node(self, node: SimNode) -> None:
         if node.up and not node.stalled:
-            self._look_at_sketch(node)
-            self._look_at_bounds(node)
-            self._look_at_incarnations(node)
+            self._check_sketch(node)
+            self._check_bounds(node)
+            self._check_incarnations(node)
 
     # --- one node ---
 
-    def _look_at_sketch(self, node: SimNode) -> None:
+    def _check_sketch(self, node: SimNode) -> None:
         """Compare a node's sketch with its rows. The previous node's sketch is reused, because few rows differ."""
         tables = node.disk.catalog.tables
         committed = {self._fingerprints.of(record) for record in tables.records.values()}
@@ -94,14 +94,14 @@ class Inspection:
         if self._fold != node.disk.catalog.sketch():
             self._violation(f"the sketch of {node.name} is not that of its {len(committed)} committed rows")
 
-    def _look_at_bounds(self, node: SimNode) -> None:
+    def _check_bounds(self, node: SimNode) -> None:
         if type(node.core) is not NodeCore:
             return  # the released core has other attribute names
         for what, count, most in BOUNDS:
             if count(node.core) > most:
                 self._violation(f"{node.name} has {count(node.core)} {what}, and {most} is the bound")
 
-    def _look_at_incarnations(self, node: SimNode) -> None:
+    def _check_incarnations(self, node: SimNode) -> None:
         """A node's incarnation never decreases within a run, and no peer sees a higher one than the node announced."""
         ours = node.core.members.swim.incarnation
         life, before = self._highest.get(node.name, (node.life, 0))
@@ -141,7 +141,7 @@ class Inspection:
 
     def _stamped(self, node: NodeId, stamp: int, row: object) -> None:
         """Compare keys, because an expired record keeps its stamp. A restored node may reuse stamps."""
-        if self._said.setdefault((node, stamp), row) != row and not self.around.oracle.has_forgotten(node):
+        if self._stamped_rows.setdefault((node, stamp), row) != row and not self.around.oracle.has_forgotten(node):
             self._violation(f"{node} used its stamp {stamp} for two different rows")
 
     def sending(self, node: NodeId, peer: NodeId, message: m.Message) -> None:
@@ -163,12 +163,12 @@ class Inspection:
     def membership(self, living: Iterable[SimNode]) -> list[str]:
         """Describe the nodes whose view of the live members is wrong."""
         there = {node.name for node in living}
-        matters = []
+        problems = []
         for node in self.nodes.values():
             if node.name in there and {*node.core.members.alive, node.name} != there:
                 wrong = sorted({*node.core.members.alive, node.name} ^ there)
-                matters.append(f"{node.name} is wrong about who is alive: {', '.join(wrong[:5])}")
-        return matters
+                problems.append(f"{node.name} is wrong about who is alive: {', '.join(wrong[:5])}")
+        return problems
 
     def traffic(self, sent_bytes: int, during_ms: int) -> None:
         """Check the traffic of an idle cluster."""
@@ -179,7 +179,7 @@ class Inspection:
     def judge(self) -> None:
         for name in self._names[:NODES_AT_END]:
             self._folded, self._fold = set(), SharedSketch(self._fingerprints.key, CELLS)
-            self.look_at(self.nodes[name])
+            self.check_node(self.nodes[name])
 
     def _violation(self, message: str) -> None:
         self.around.oracle.violation(message)

@@ -63,7 +63,7 @@ class Clients:
             (self._write, 30),
             (self._train, 3),
             (self._put_again, 6),
-            (self._begin_anew, 3),
+            (self._reset_database, 3),
             (self._keep_own, 4),
             (self._await, 10),
             (self._change, 8),
@@ -124,10 +124,10 @@ class Clients:
         name, digest, size = self.random.choice(self.put)
         if name.startswith("game/") or self.random.random() < 0.5:
             name = self._name(node)
-        node.bite("put_again")
+        node.count_hit("put_again")
         self._put_bytes(node, name, digest, size)
 
-    def _begin_anew(self) -> None:
+    def _reset_database(self) -> None:
         """Reset a database under its name, so that its last snapshot must be kept under another name."""
         node = self._node()
         if node is None:
@@ -201,11 +201,11 @@ class Clients:
         path = f"checkpoints/run{run}/step-{save}"
         if node.gone or self.around.schedule.now_ms > self.options.busy_ms or not self.may_destroy(node, path):
             return
-        node.bite("saved")
+        node.count_hit("saved")
         node.watching.user_writes(path, self._content()[0], size + save)
         old = f"checkpoints/run{run}/step-{save - 2}"
         if old in node.store.files and self.may_rotate(node, old):
-            node.bite("rotated")
+            node.count_hit("rotated")
             node.watching.user_removes(old)
 
     def may_rotate(self, node: SimNode, path: str) -> bool:
@@ -235,10 +235,10 @@ class Clients:
         if not self.may_destroy(node, path):
             return
         if remove:
-            node.bite("user_removed")
+            node.count_hit("user_removed")
             node.watching.user_removes(path)
         else:
-            node.bite("user_changed")
+            node.count_hit("user_changed")
             digest, size = self._content()
             node.watching.user_writes(path, digest, min(size, 1 << 20))
 

@@ -75,7 +75,7 @@ class Destruction:
             record
             for record in listed
             if record.digest != NO_DIGEST
-            and (any(map(node.store.stands, catalog.places(record.digest))) or node.disk.inline(record.digest))
+            and (any(map(node.store.is_intact, catalog.places(record.digest))) or node.disk.inline(record.digest))
         ]
 
     # --- the verdict ---
@@ -86,7 +86,7 @@ class Destruction:
             return
         members = {each.name: MemberVerdict(self._decide(question, each, {}).safe) for each in question.group[1:]}
         if not self._decide(question, question.group[0], members).safe:
-            node.bite("safe_said_no")
+            node.count_hit("safe_said_no")
             return
         self._check(question, "when it said yes")
         now_ms = self.around.schedule.now_ms
@@ -107,7 +107,7 @@ class Destruction:
             return
         self._check(question, "when the machines were destroyed")
         self._destroyed.append(question)
-        question.group[0].bite("group_destroyed" if len(question.group) > 1 else "node_destroyed")
+        question.group[0].count_hit("group_destroyed" if len(question.group) > 1 else "node_destroyed")
         for node in question.group:
             node.vanish()
             if not node.store.ephemeral:

@@ -64,7 +64,7 @@ class Faults:
             self._later(ABSENT_FROM_MS, self._go_away)
         count = int(self.options.faults_per_second * self.options.busy_ms / 1000) if self.options.weights else 0
         for _ in range(count):
-            self.around.schedule.after(self.random.randint(1_000, self.options.busy_ms), self._strike)
+            self.around.schedule.after(self.random.randint(1_000, self.options.busy_ms), self._inject)
 
     def _nodes(self) -> list[SimNode]:
         return [self.nodes[name] for name in sorted(self.nodes)]
@@ -73,9 +73,9 @@ class Faults:
         """Give every machine a random clock offset from its first start."""
         for node in self._nodes():
             node.clock_offset_ms = between(self.random, -self.options.skew_ms_max, self.options.skew_ms_max)
-            self._bite("clock_skewed")
+            self._count_hit("clock_skewed")
 
-    def _strike(self) -> None:
+    def _inject(self) -> None:
         kinds = [kind for kind, _ in self.options.weights]
         kind = self.random.choices(kinds, weights=[weight for _, weight in self.options.weights])[0]
         node = self.random.choice(self._nodes())
@@ -85,8 +85,8 @@ class Faults:
         assert callable(act)
         self.around.schedule.after(self.random.randint(*bounds_ms), act)
 
-    def _bite(self, knob: str) -> None:
-        self.around.bites[knob] = self.around.bites.get(knob, 0) + 1
+    def _count_hit(self, point: str) -> None:
+        self.around.bites[point] = self.around.bites.get(point, 0) + 1
 
     # --- crashes ---
 
@@ -110,7 +110,7 @@ class Faults:
         if not node.store.shared:
             node.crash(power=False)
             node.store.renumber()
-            self._bite("disk_moved")
+            self._count_hit("disk_moved")
             self._later(AWAY_MS, node.start)
 
     def _leave(self, node: SimNode) -> None:
@@ -144,7 +144,7 @@ class Faults:
     def _clock(self, node: SimNode) -> None:
         """Change the wall clock and restart the agent, which reads it only at startup."""
         node.clock_offset_ms = self.random.randint(-self.options.clock_ms_max, self.options.clock_ms_max)
-        self._bite("clock_jumped")
+        self._count_hit("clock_jumped")
         self._kill(node)
 
     def _stall(self, node: SimNode) -> None:
@@ -182,10 +182,10 @@ class Faults:
         for node in others:
             node.crash(power=False)
             node.start()
-        self._later(FORGOTTEN_MS, lambda: self._join_anew(absent))
+        self._later(FORGOTTEN_MS, lambda: self._rejoin(absent))
 
-    def _join_anew(self, node: SimNode) -> None:
-        self._bite("joined_anew")
+    def _rejoin(self, node: SimNode) -> None:
+        self._count_hit("joined_anew")
         node.disk.forget_cluster()
         self.around.oracle.forgot_cluster(node.name)
         node.away = False
@@ -197,7 +197,7 @@ class Faults:
         for index, node in enumerate(doomed):
             notice_ms = NOTICE_MS if index % 2 else 0
             if notice_ms and node.up:
-                self._bite("notice_given")
+                self._count_hit("notice_given")
                 node.handle(Flush(0, node.clock_ms() + notice_ms, leave=True))
             self.around.schedule.after(notice_ms + between(self.random, 0, STORM_SPREAD_MS), node.vanish)
         self.around.schedule.after(NOTICE_MS + STORM_SPREAD_MS + 1, self._after_storm)
@@ -209,7 +209,7 @@ class Faults:
         if random.random() < self.options.besides:
             mortal = [n for n in self._nodes() if not (n.gone or n.store.shared or self._is_excluded(n))]
             for node in random.sample(mortal, min(random.randint(1, BESIDES_MAX), len(mortal) // BESIDES_SHARE)):
-                self._bite("died_besides")
+                self._count_hit("died_besides")
                 self._later(BESIDES_MS, node.vanish)
 
     def _is_excluded(self, node: SimNode) -> bool:
@@ -225,7 +225,7 @@ class Faults:
     def _replace_version(self, node: SimNode) -> None:
         self._leave(node)
         node.newer = True
-        self._bite("upgraded")
+        self._count_hit("upgraded")
 
     # --- networks ---
 
@@ -241,7 +241,7 @@ class Faults:
         """Block a node's inbound connections. Outbound dials and existing sessions still work."""
         walled = self.around.network.weather.walled
         walled[node.name] = None
-        self._bite("port_closed")
+        self._count_hit("port_closed")
         self._later(PARTED_MS, lambda: walled.pop(node.name, None))
 
     def _clog(self, node: SimNode) -> None:
@@ -261,7 +261,7 @@ class Faults:
         """Fill the disk with other data, to around the cap or almost completely."""
         share = self.random.choice((0.69, 0.72, 0.9, 0.999))
         node.store.other_bytes = max(0, int(node.store.capacity_bytes * share))
-        self._bite("disk_filled")
+        self._count_hit("disk_filled")
         self._later(TROUBLE_MS, lambda: self._empty(node))
 
     def _empty(self, node: SimNode) -> None:

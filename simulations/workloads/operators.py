@@ -19,7 +19,7 @@ from simulations.fakes.environment import Environment
 from simulations.fakes.node import SimNode
 from simulations.options import Options
 from simulations.workloads.destruction import Destruction
-from simulations.workloads.shutdowns import Departures
+from simulations.workloads.shutdowns import Shutdowns
 
 ANSWER_MS = 60_000  # for a request without a deadline of its own; a stalled stream alone takes half of it
 POLL_MS = 250  # the interval for polling a sync's progress
@@ -38,7 +38,7 @@ class Operators:
         self.nodes = nodes
         self.options = options
         self.random = Random(f"{seed}/operators")
-        self.departures = Departures(around, self.random)
+        self.shutdowns = Shutdowns(around, self.random)
         self.destruction = Destruction(around, nodes, options.busy_ms, self.random)
 
     def schedule(self) -> None:
@@ -53,8 +53,8 @@ class Operators:
             (self._give_up_waiting, 2),
             (self._adopt, 4),
             (self._edit_hosts_file, 1),
-            (self.departures.drain, 2),
-            (self.departures.notice, 2),
+            (self.shutdowns.drain, 2),
+            (self.shutdowns.notice, 2),
             (self.destruction.ask, 3),
         )
         ready = [node for _, node in sorted(self.nodes.items()) if node.is_ready()]
@@ -129,7 +129,7 @@ class Operators:
             return
         for item in sync.items.values():
             if sync.to and item.ended and not item.why:
-                node.bite("synced")
+                node.count_hit("synced")
                 if not self.oracle.ever_held(sync.to, item.record.digest):
                     self.oracle.violation(f"{node.name} reports {item.record.name} on {sync.to}, which never had it")
         node.handle(Cancel(request))
@@ -147,7 +147,7 @@ class Operators:
 
     def _cancel(self, node: SimNode, request: int) -> None:
         if self.oracle.requests.pop(request, None) is not None:
-            node.bite("request_cancelled")
+            node.count_hit("request_cancelled")
             node.handle(Cancel(request))
 
     # --- adopt ---
@@ -185,7 +185,7 @@ class Operators:
         hosts = {**fleet.hosts, node.name: replace(fleet.hosts[node.name], role=self.random.choice(ROLES))}
         copies = self.oracle.fleet.routing.min_copies + 1 if self.random.random() < 0.5 else fleet.routing.min_copies
         self.around.fleet = replace(fleet, hosts=hosts, routing=replace(fleet.routing, min_copies=copies))
-        node.bite("hosts_file_edited")
+        node.count_hit("hosts_file_edited")
         for _, each in sorted(self.nodes.items()):
             each.later(self.random.randint(0, ROLLOUT_MS_MAX), self._reload, each)
 

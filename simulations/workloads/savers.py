@@ -56,7 +56,7 @@ class Savers:
 
     def schedule(self) -> None:
         random, nodes = self.random, self.clients.nodes
-        self.around.streams.differences.on_asked = self._meddle
+        self.around.streams.deltas.on_asked = self._damage_base
         for number in range(self.clients.options.savers):
             weights = tuple(random.randbytes(MINIATURE_BYTES) for _ in range(random.choice(CHUNKS)))
             node, pattern = nodes[random.choice(sorted(nodes))], random.choice(PATHS)
@@ -86,9 +86,9 @@ class Savers:
         done = len(saver.written)
         saver.written += saver.weights[done : done + -(-len(saver.weights) // WRITES)]
         saver.node.watching.user_appends(saver.open, self._known(tuple(saver.written)), saver.written)
-        self.around.schedule.after(self.random.randint(*WRITE_MS), self._go_on, saver)
+        self.around.schedule.after(self.random.randint(*WRITE_MS), self._resume, saver)
 
-    def _go_on(self, saver: Saver) -> None:
+    def _resume(self, saver: Saver) -> None:
         node = saver.node
         if node.gone or node.store.growing(saver.open) is not saver.written:  # deleted, or the machine was restored
             self._pause(saver)
@@ -102,7 +102,7 @@ class Savers:
     def _fail(self, saver: Saver) -> None:
         """Abandon a save and maybe retry at once, or crash and leave half a file."""
         node, what = saver.node, self.random.choice(("save_given_up", "save_begun_anew", "save_torn"))
-        node.bite(what)
+        node.count_hit(what)
         node.store.remove(saver.open)
         if what == "save_torn" and not saver.renames:
             self._close(node, saver.open, tuple(saver.written))
@@ -114,11 +114,11 @@ class Savers:
     def _finish(self, saver: Saver) -> None:
         node, chunks = saver.node, list(saver.written)
         for index in self.random.choice(((), (0,), (0,), (0, len(chunks) // 2))):  # as archives and HDF5 do
-            node.bite("header_rewritten")
+            node.count_hit("header_rewritten")
             chunks[index] = changed(chunks[index], 1, self.random)
         node.store.remove(saver.open)
         if self.clients.may_destroy(node, saver.path):
-            node.bite("weights_saved")
+            node.count_hit("weights_saved")
             self._close(node, saver.path, tuple(chunks[: len(chunks) - self.random.choice((0, 0, 0, 3))]))
         old = saver.pattern.format(saver.number, saver.step - 2)
         if old != saver.path and old in node.store.files and self.clients.may_rotate(node, old):
@@ -136,7 +136,7 @@ class Savers:
 
     # --- delta bases ---
 
-    def _meddle(self, receiver: SimNode, source: SimNode, older: Digest) -> None:
+    def _damage_base(self, receiver: SimNode, source: SimNode, older: Digest) -> None:
         """Sometimes delete or corrupt the base of a transfer, if it has enough copies and no pending WAL entry."""
         if self._is_over() or self.random.random() >= OLDER_MISHAP:
             return
@@ -149,13 +149,13 @@ class Savers:
             self._rot(node, older)
             return
         for path in [path for path in node.store.paths_of(older) if not is_reserved(path)]:
-            node.bite("older_removed")
+            node.count_hit("older_removed")
             node.watching.user_removes(path)
 
     def _rot(self, node: SimNode, digest: Digest) -> None:
         """Corrupt a copy. The oracle treats this as a user's change, because the node cannot know before it reads."""
         chunks = self.around.chunks[digest]
-        node.bite("older_rotted")
+        node.count_hit("older_rotted")
         node.store.rotten[digest] = {at: changed(chunks[at], 1, self.random) for at in range(0, len(chunks), 3)}
         node.store.by_user[digest] = self.around.schedule.now_ms
         self.around.schedule.after(self.random.randint(*SCRUBBED_MS), self._scrub, node, digest)

@@ -124,7 +124,7 @@ class Script:
         for name in action.here:
             store = self.nodes[name].store
             store.other_bytes = int(store.capacity_bytes * FULL_SHARE)
-            self.nodes[name].bite("disk_filled")
+            self.nodes[name].count_hit("disk_filled")
 
     def _part(self, action: Action) -> None:
         cut = Cut(dict.fromkeys(action.here), dict.fromkeys(action.there))

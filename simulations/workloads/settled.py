@@ -57,7 +57,7 @@ def _row(node: SimNode) -> Member:
         node.store.store,
         ephemeral=host.ephemeral,
         excluded=host.excluded,
-        accepting=node.blobstore.look(),
+        accepting=node.blobstore.update_accepting(),
         capacity_bytes=node.store.capacity_bytes,
         used_bytes=node.store.used_bytes(),
         policy_hash=fleet.hash[:16],

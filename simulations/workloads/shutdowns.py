@@ -17,7 +17,7 @@ NOTICE_MS = (2_000, 12_000)
 UNDO_MS = (0, 5_000)  # from the answer to a drain until its operator undoes it
 
 
-class Departures:
+class Shutdowns:
     """Drains nodes and gives them preemption notices."""
 
     def __init__(self, around: Environment, random: Random) -> None:
@@ -66,7 +66,7 @@ class Departures:
             return
         notice_ms = self.random.randint(*NOTICE_MS)
         reasons["has a preemption notice"] = None
-        node.bite("notice_given")
+        node.count_hit("notice_given")
         node.handle(Notice(node.clock_ms() + notice_ms, "the provider takes this machine back"))
         node.later(notice_ms, self._notice_ends, node)
 
@@ -75,5 +75,5 @@ class Departures:
             node.vanish()
             return
         del self.oracle.closed[node.name]["has a preemption notice"]
-        node.bite("notice_withdrawn")
+        node.count_hit("notice_withdrawn")
         node.handle(Notice(0, "the provider has withdrawn its notice"))

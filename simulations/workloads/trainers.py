@@ -56,7 +56,7 @@ class Trainers:
             path, digest = f"checkpoints/{run}/step-{step}", self.hooks.randbytes(32)
             size = self.hooks.choice((INLINE_BYTES_MAX, INLINE_BYTES_MAX + 1))
             if self.hooks.random() < 0.2 and path not in node.store.files:
-                node.bite("put_over_own_file")
+                node.count_hit("put_over_own_file")
                 node.watching.user_writes(path, digest, size)
             self.clients.ask_put(node, f"checkpoint/{path}", digest, size, rotated=self.hooks.random() < 0.9)
         step = step + 1 if self.hooks.random() < 0.95 else 0
@@ -80,7 +80,7 @@ class Trainers:
         written = [node.store.files.get(folder + name) for name in FILES[: len(saved)]]
         # the machine was restored
         if self.random.random() < 0.05 or tuple(file and file.digest for file in written) != saved:
-            node.bite("trainer_died")
+            node.count_hit("trainer_died")
             again = self.random.choice((step, step, 0))
             self.around.schedule.after(self.random.randint(*STEP_MS), self._save, node, run, again, size, ())
         elif not saved and not self._remove(node, folder):
@@ -94,7 +94,7 @@ class Trainers:
         pause = FILE_MS
         if len(saved) == len(FILES):
             self.complete[folder_digest(saved)] = None
-            node.bite("folder_saved")
+            node.count_hit("folder_saved")
             self._remove(node, f"{FOLDERS}{run}/step-{(step - 1) % STEPS}/")
             step, saved, pause = (step + 1) % STEPS, (), STEP_MS
         self.around.schedule.after(self.random.randint(*pause), self._save, node, run, step, size, saved)

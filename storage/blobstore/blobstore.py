@@ -27,7 +27,7 @@ from storage.blobstore.delta_base_cache import DeltaBaseCache
 from storage.blobstore.disk_space import DiskSpace
 from storage.blobstore.file_io import Pace, hash_file
 from storage.blobstore.folder_blob import FolderBlob
-from storage.blobstore.folder_ingest import FolderAcceptance
+from storage.blobstore.folder_ingest import FolderSpool
 from storage.blobstore.folder_publication import FolderPublisher
 from storage.blobstore.ingest import Accepted, Spool
 from storage.blobstore.locations import BlobStoreLookups, Places
@@ -37,7 +37,7 @@ from storage.blobstore.private import PrivateFiles
 from storage.blobstore.publication import Outcome, Publisher, QuickCheck
 from storage.blobstore.removal import Removal
 from storage.blobstore.reuse import Reuse
-from storage.blobstore.revalidation import Likeness, Recognition
+from storage.blobstore.revalidation import Confidence, Revalidator
 from storage.blobstore.safe_paths import Stamp, entry_status, place_of, remove_if_there, same_file, stamp_of
 from storage.blobstore.speculative import SpeculativeStaging
 from storage.blobstore.staged_bytes import parts_of
@@ -80,7 +80,7 @@ class BlobStore:
         self._on_withdrawn = on_withdrawn
         self._places = Places(self._lookups)
         self.trees = Trees(store, self._files, self._places)
-        self.recognition = Recognition(
+        self.recognition = Revalidator(
             *(store, self._files, self._lookups, self._places, self.trees),
             *(self._end, on_damaged or on_withdrawn, on_recognised),
         )
@@ -88,19 +88,19 @@ class BlobStore:
         self.predecessors = DeltaBases(self._lookups, self.open_blob, DeltaBaseCache(store, self._lookups.is_recorded))
         self._staging = Staging(store.staging, self._files, lambda new: self.guesses.fill(new) + self._reuse.fill(new))
         self.guesses = SpeculativeStaging(self._staging, self._files, space, staging_bytes_max)
-        space.give_way(lambda: self.guesses.size_bytes, self.guesses, self.predecessors.saves)
+        space.register_caches(lambda: self.guesses.size_bytes, self.guesses, self.predecessors.saves)
         self.is_receiving, self.some_chunks = self._staging.is_busy, self._reuse.chunks
         self.is_own_link = self._places.is_own_link
         self._private = PrivateFiles(store, self._files, self._staging, self._places)
         shared = (store, self._files, self._staging, self._private, self._places, space)
         self.root_peers = SharedRoot(store, self._files, self._places, self.trees)
-        self._acceptance = Spool(*shared, copy_max_bytes, self.recognition.withdraw_if_present)
+        self._spool = Spool(*shared, copy_max_bytes, self.recognition.withdraw_if_present)
         self._publisher = Publisher(*shared, self._lookups, self.open_blob, quick_check)
         self.trash = space.trash = Trash(store, self._files, self._has_file)
         self._removal = Removal(
             store, self._files, self._places, self._private, self._lookups, self.recognition, self.trash, space
         )
-        self._folder_acceptance = FolderAcceptance(self.trees, self._private, self._staging, space, copy_max_bytes)
+        self._folder_spool = FolderSpool(self.trees, self._private, self._staging, space, copy_max_bytes)
         self._folder_publisher = FolderPublisher(self.trees, self._staging, space, self._lookups, self.open_blob)
 
     # Reading
@@ -119,14 +119,14 @@ class BlobStore:
             raise trouble
         return blob
 
-    def _open_file(self, digest: Digest, least: Likeness = Likeness.LIKELY) -> FileBlob | FolderBlob | None:
-        looked_at: tuple[Place, ...] | None = None
-        while (places := self._places.of(digest)) != looked_at:  # a concurrent publication may have moved the file
+    def _open_file(self, digest: Digest, least: Confidence = Confidence.LIKELY) -> FileBlob | FolderBlob | None:
+        tried: tuple[Place, ...] | None = None
+        while (places := self._places.of(digest)) != tried:  # a concurrent publication may have moved the file
             for place in places:
                 blob = self.recognition.open(place, least)
                 if blob:
                     return blob
-            looked_at = places
+            tried = places
         return None
 
     def held_among(self, digests: Sequence[Digest]) -> tuple[Digest, ...]:
@@ -137,7 +137,7 @@ class BlobStore:
         held = []
         for digest in digests:
             with suppress(StoreError):
-                blob = self._open_file(digest, Likeness.SAME)
+                blob = self._open_file(digest, Confidence.SAME)
                 if blob is not None:
                     blob.close()
                     held.append(digest)
@@ -303,7 +303,7 @@ class BlobStore:
     def let_go(self, path: str) -> None:
         """Durably remove one such hard link. The user's own links to the file remain."""
         with sentences(f"remove {path}"):
-            self._places.taking_away(path)
+            self._places.note_removal(path)
             self._places.drop(path)
             if is_folder_path(path):
                 self.trees.discard(self.store.root / path)
@@ -337,19 +337,19 @@ class BlobStore:
 
     def reserve(self, transfer: int, parcels: Sequence[OfferItem]) -> Reservation:
         """Reserve and allocate disk space for a transfer, and report which chunks are missing."""
-        self.trash.evict_first(parcel.record.digest for parcel in parcels)
+        self.trash.evict_first(item.record.digest for item in parcels)
         missing: list[tuple[ChunkRange, ...]] = []
         refused: list[str] = []
         small = [(p.record.digest, p.record.size) for p in parcels if chunk_count(p.record.size) <= 1]
         answers = iter(self.space.reserve_many(transfer, small))
-        for parcel in parcels:
-            is_small = chunk_count(parcel.record.size) <= 1
-            refusal = next(answers) if is_small else self._reserve_chunked(transfer, parcel.record)
+        for item in parcels:
+            is_small = chunk_count(item.record.size) <= 1
+            refusal = next(answers) if is_small else self._reserve_chunked(transfer, item.record)
             stripes: tuple[ChunkRange, ...] = ()
             try:
-                stripes = stripes if refusal else self._missing(parcel)
+                stripes = stripes if refusal else self._missing(item)
             except StoreError as error:
-                self.space.release(transfer, parcel.record.digest)
+                self.space.release(transfer, item.record.digest)
                 refusal = reason_of(error)
             refused.append(refusal)
             missing.append(stripes)
@@ -399,24 +399,24 @@ class BlobStore:
         copy_max_bytes: int | None = None,
     ) -> Accepted:
         """Ingest a file below the root. `expected` is the stat that a scan saw; `take_over` breaks a stale claim."""
-        accepted = self._acceptance.accept_file(relpath, expected, take_over, copy_max_bytes)
+        accepted = self._spool.accept_file(relpath, expected, take_over, copy_max_bytes)
         return self._remember_leaves(self.predecessors.saves.note(accepted))
 
     def accept_folder(self, relpath: str, found: Tree | None = None, *, take_over: bool = False) -> Accepted:
         """Ingest a directory below the root as one artifact. `found` is the tree that was judged complete."""
-        return self._remember_leaves(self._folder_acceptance.accept(relpath, found, take_over))
+        return self._remember_leaves(self._folder_spool.accept(relpath, found, take_over))
 
     def accept_archive(self, blocks: Iterable[bytes]) -> Accepted:
         """Ingest a directory that the CLI sends in the format of `storage.archive`."""
-        return self._remember_leaves(self._folder_acceptance.accept_archive(blocks))
+        return self._remember_leaves(self._folder_spool.accept_archive(blocks))
 
     def accept_bytes(self, content: bytes, mode: int = 0o644) -> Accepted:
         """Ingest bytes from the CLI: inline up to 64 KiB, else as a private copy."""
-        return self._remember_leaves(self._acceptance.accept_bytes(content, mode))
+        return self._remember_leaves(self._spool.accept_bytes(content, mode))
 
     def accept_stream(self, blocks: Iterable[bytes], mode: int = 0o644) -> Accepted:
         """Like `accept_bytes`, for any number of blocks. Only one block is in memory at a time."""
-        return self._remember_leaves(self._acceptance.accept_stream(blocks, mode))
+        return self._remember_leaves(self._spool.accept_stream(blocks, mode))
 
     def temp_file(self, size_bytes: int = 0) -> Path:
         """Return a fresh path, for example for a snapshot, to pass to `accept_temp_file`. Raises NoSpaceError."""
@@ -425,7 +425,7 @@ class BlobStore:
 
     def accept_temp_file(self, temp_file: Path, mode: int = 0o644) -> Accepted:
         """Ingest a file at a path from `temp_file`. The temp file is removed in every case."""
-        return self._remember_leaves(self._acceptance.accept_temp_file(temp_file, mode))
+        return self._remember_leaves(self._spool.accept_temp_file(temp_file, mode))
 
     # Deleting
 
@@ -500,13 +500,13 @@ class BlobStore:
             limit = f"its limit of {self._staging_bytes_max} bytes"
             raise NoSpaceError(f"staging holds {limit}; retry after other transfers finish")
 
-    def _missing(self, parcel: OfferItem) -> tuple[ChunkRange, ...]:
-        record = parcel.record
+    def _missing(self, item: OfferItem) -> tuple[ChunkRange, ...]:
+        record = item.record
         if chunk_count(record.size) <= 1:
-            return NOTHING_MISSING if self._staging.here(record) else parcel.stripes
+            return NOTHING_MISSING if self._staging.here(record) else item.stripes
         partial = self._staging.partial(record)
         try:
-            missing = overlap(partial.missing(), parcel.stripes or (ChunkRange(0, chunk_count(record.size)),))
+            missing = overlap(partial.missing(), item.stripes or (ChunkRange(0, chunk_count(record.size)),))
         finally:
             partial.close()
         if missing == (ChunkRange(0, chunk_count(record.size)),):

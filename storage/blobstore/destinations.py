@@ -32,7 +32,7 @@ class Destination:
 
 
 @dataclass(frozen=True, slots=True)
-class _Around:
+class _Parent:
     """A parent directory. `names` has its entries if listing it was worthwhile."""
 
     folder: Folder
@@ -51,9 +51,9 @@ class Destinations:
         self._places = places
         self._claims = claims
         self._names_max = names_max
-        self._folders: dict[str, _Around | None] = {}
+        self._folders: dict[str, _Parent | None] = {}
 
-    def look(self, relpath: str, item: Publication) -> Destination | None:
+    def check(self, relpath: str, item: Publication) -> Destination | None:
         """Check a path. Return None if a user's file, directory or symlink blocks it, or if it is not writable.
 
         Raises InvalidPathError for a path that no artifact may have.
@@ -61,23 +61,23 @@ class Destinations:
         parts = checked_parts(relpath)
         refuse_own(relpath)
         try:
-            around = self._reach(parts[:-1])
+            parent_dir = self._reach(parts[:-1])
         except (InvalidPathError, PermissionError):
             return None
-        if around is None:
+        if parent_dir is None:
             return None
         name = parts[-1]
-        status = entry_status(self._files, around.folder.path / name) if around.may_hold(name) else None
+        status = entry_status(self._files, parent_dir.folder.path / name) if parent_dir.may_hold(name) else None
         if status is None:
-            return None if self._has_sidecars(around, name) else Destination(around.folder)
+            return None if self._has_sidecars(parent_dir, name) else Destination(parent_dir.folder)
         known = self._known(relpath, status, item)
         if known is None:
             return None
         if known.digest == item.record.digest:
-            return Destination(around.folder, there=known)
-        return None if self._has_sidecars(around, name) else Destination(around.folder, older=known)
+            return Destination(parent_dir.folder, there=known)
+        return None if self._has_sidecars(parent_dir, name) else Destination(parent_dir.folder, older=known)
 
-    def _reach(self, parts: list[str]) -> _Around | None:
+    def _reach(self, parts: list[str]) -> _Parent | None:
         """Open a parent directory. Return None inside a directory artifact, where a new file would change it."""
         parent = "/".join(parts)
         if parent not in self._folders and self._places.is_in_folder(parts):
@@ -85,14 +85,14 @@ class Destinations:
         if parent not in self._folders:
             folder = walk(self._files, self._store.root, parts, make=True)
             names = self._files.names(folder.path, self._names_max) if self._names_max else None
-            self._folders[parent] = _Around(folder, names)
+            self._folders[parent] = _Parent(folder, names)
         return self._folders[parent]
 
     def _known(self, relpath: str, now: os.stat_result, item: Publication) -> Place | None:
         """Return the location of the existing file if it may be displaced or already has the new content."""
         if not stat.S_ISREG(now.st_mode):
             return None
-        known = self._places.standing(relpath, stamp_of(now))
+        known = self._places.matching(relpath, stamp_of(now))
         if known is None:
             return self._left_over(relpath, now, item.record.name)
         return known if known.published or known.digest in (item.record.digest, item.over) else None
@@ -116,10 +116,10 @@ class Destinations:
         self._places.remember(place)
         return place
 
-    def _has_sidecars(self, around: _Around, name: str) -> bool:
+    def _has_sidecars(self, parent_dir: _Parent, name: str) -> bool:
         """Return whether a SQLite sidecar exists, which means that a database at this path is in use."""
         for suffix in SQLITE_SIDECARS:
-            possible = around.may_hold(other := name + suffix) and len(os.fsencode(other)) <= PART_BYTES_MAX
-            if possible and entry_status(self._files, around.folder.path / other):
+            possible = parent_dir.may_hold(other := name + suffix) and len(os.fsencode(other)) <= PART_BYTES_MAX
+            if possible and entry_status(self._files, parent_dir.folder.path / other):
                 return True
         return False

@@ -82,7 +82,7 @@ class DiskState:
     trouble: str = ""  # why the store rejects replicas regardless of free space
 
 
-class Spare(Protocol):
+class Cache(Protocol):
     """A cache that is dropped when space is short. True while it is not empty."""
 
     def __bool__(self) -> bool: ...
@@ -141,7 +141,7 @@ class DiskSpace:
         self._limits = limits
         self._usage = usage
         self._held_bytes = held_bytes
-        self._look_for_trouble = trouble
+        self._get_trouble = trouble
         self._trouble = ""  # as of the last `state` call
         self._lock = threading.Lock()
         self._counts_lock = threading.Lock()  # never held across disk I/O, so the event loop may take it
@@ -153,13 +153,13 @@ class DiskSpace:
         self._emergency = False
         self._uncounted: dict[Digest, int] = {}  # published replicas that `held_bytes` does not include yet
         self._uncounted_bytes = 0
-        self._guessed_bytes: Callable[[], int] = lambda: 0
-        self._spares: tuple[Spare, ...] = ()
+        self._speculative_bytes: Callable[[], int] = lambda: 0
+        self._caches: tuple[Cache, ...] = ()
         self.trash: Evictable | None = None
 
-    def give_way(self, guessed_bytes: Callable[[], int], *spares: Spare) -> None:
+    def register_caches(self, speculative_bytes: Callable[[], int], *spares: Cache) -> None:
         """Register the size of speculative uploads and the droppable caches. Both are called under the lock."""
-        self._guessed_bytes, self._spares = guessed_bytes, spares
+        self._speculative_bytes, self._caches = speculative_bytes, spares
 
     def can_spare(self, size_bytes: int) -> bool:
         """Return whether optional data may use this much more space."""
@@ -171,8 +171,8 @@ class DiskSpace:
 
     def state(self) -> DiskState:
         with self._lock:
-            usage = self._look()
-            self._trouble = self._look_for_trouble()
+            usage = self._measure()
+            self._trouble = self._get_trouble()
             self._decide(usage)
             seen = usage or DiskUsage(0, 0)
             return DiskState(
@@ -198,7 +198,7 @@ class DiskSpace:
         asked = list(sizes)
         with self._lock:
             wanted = [size_bytes + BLOCK_BYTES for _, size_bytes in asked]
-            usage = self._look(wanted)
+            usage = self._measure(wanted)
             return [self._reserve(transfer, digest, size_bytes, usage) for digest, size_bytes in asked]
 
     def _reserve(self, transfer: int, digest: Digest, size_bytes: int, usage: DiskUsage | None) -> str:
@@ -271,7 +271,7 @@ class DiskSpace:
     def require_local(self, size_bytes: int) -> None:
         """Raise NoSpaceError if this many local bytes would violate `min_free_bytes`."""
         with self._lock:
-            usage = self._look(own_bytes=size_bytes)
+            usage = self._measure(own_bytes=size_bytes)
             self._decide(usage)
             if usage is None:
                 raise NoSpaceError("the free space of the disk cannot be measured; check that the root is mounted")
@@ -330,12 +330,12 @@ class DiskSpace:
         over_max = 0 if limits.max_bytes is None else held_bytes - limits.max_bytes
         return max(0, over_cap, under_min, over_free), max(0, over_max)
 
-    def _look(self, coming: Sequence[int] = (), own_bytes: int = 0) -> DiskUsage | None:
+    def _measure(self, coming: Sequence[int] = (), own_bytes: int = 0) -> DiskUsage | None:
         """Measure the disk, after dropping the trash and caches that could keep these bytes from fitting."""
-        kept = any(self._spares)  # check first: the disk still reports caches that are being dropped
+        kept = any(self._caches)  # check first: the disk still reports caches that are being dropped
         usage = self._usage_after_eviction(coming, own_bytes)
         if kept and not self._is_ample(usage, sum(coming), own_bytes):
-            for spare in self._spares:
+            for spare in self._caches:
                 spare.drop_all()
             return self._usage()
         return usage
@@ -345,7 +345,7 @@ class DiskSpace:
         if usage is None:
             return False
         limits, used_bytes = self._limits, usage.used_bytes + self._pending_bytes + coming_bytes
-        held_bytes = self._held_and_reserved_bytes() + self._guessed_bytes() + coming_bytes
+        held_bytes = self._held_and_reserved_bytes() + self._speculative_bytes() + coming_bytes
         return (
             100.0 * used_bytes / usage.total_bytes < limits.cap_percent - RESUME_POINTS
             and usage.total_bytes - used_bytes - own_bytes >= limits.min_free_bytes * (1 + 1 / RESUME_SHARE)

@@ -123,7 +123,7 @@ class Pins:
 
 
 @dataclass(frozen=True, slots=True)
-class FolderAcceptance:
+class FolderSpool:
     """Ingests directories below the root, and archives from the CLI. Thread-safe."""
 
     trees: Trees

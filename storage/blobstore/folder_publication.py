@@ -135,7 +135,7 @@ class FolderPublisher:
                 known, free = self.trees.places.at(relpath), self._is_free(relpath)
                 if temp_file is None and (free or (known is not None and known.digest != record.digest)):
                     return None
-                older = self._standing(relpath)
+                older = self._unmodified(relpath)
                 if older is not None and older.digest == record.digest:
                     return _Named(older)
                 if temp_file is not None and (free or (older and (older.published or older.digest == item.over))):
@@ -148,9 +148,9 @@ class FolderPublisher:
                 return _Named(existing) if existing is not None else None
             kept = self.trees.private_path(record.digest)
             self.trees.discard(self.trees.store.root / kept)  # remove any invalid directory at this path
-            return _Named(self._give_name(temp_file, kept, record))
+            return _Named(self._move_into_place(temp_file, kept, record))
 
-    def _standing(self, relpath: str) -> Place | None:
+    def _unmodified(self, relpath: str) -> Place | None:
         """Return the recorded location of a path if the directory there is unmodified."""
         known = self.trees.places.at(relpath)
         if known is None:
@@ -218,7 +218,7 @@ class FolderPublisher:
         self.trees.save_listing(record.digest, temp_file.layout.listing)
         return temp_file
 
-    def _give_name(self, temp_file: _TempFile, relpath: str, record: Record) -> Place:
+    def _move_into_place(self, temp_file: _TempFile, relpath: str, record: Record) -> Place:
         """Rename the temp directory into place. Raises FileExistsError if the path is in use."""
         files, target = self.trees.files, self.trees.store.root / relpath
         place = replace(self.trees.place_at(relpath, record.digest, record.size, temp_file.tree), published=True)
@@ -247,7 +247,7 @@ class FolderPublisher:
     def _take(self, temp_file: _TempFile, relpath: str, record: Record, older: Place | None) -> _Named:
         """Publish at a path, displacing `older`. Raises FileExistsError after a race or if exchange is unsupported."""
         if older is None:
-            return _Named(self._give_name(temp_file, relpath, record))
+            return _Named(self._move_into_place(temp_file, relpath, record))
         trees, kept = self.trees, self.trees.private_path(older.digest)
         there = trees.existing(older.digest, older.size)
         aside = temp_file.path if there is not None else trees.store.root / kept

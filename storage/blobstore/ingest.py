@@ -44,7 +44,7 @@ from storage.errors import FileChangingError, NoSpaceError, sentences
 from storage.files import FileLayer, opened
 
 INLINE_BYTES_MAX = 64 << 10  # above this, a separate file is cheaper than copying the entry in WAL compaction
-SPACE_LOOK_BYTES = 64 << 20  # a stream of unknown length checks the free space this often
+SPACE_CHECK_BYTES = 64 << 20  # a stream of unknown length checks the free space this often
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,13 +136,13 @@ class Spool:
         """Ingest a stream of unknown length. Raises NoSpaceError or StorageFailedError, and then leaves nothing
         behind.
         """
-        intake = TempFileWriter(self._files, self._staging, self._space)
+        writer = TempFileWriter(self._files, self._staging, self._space)
         try:
             for block in blocks:
-                intake.write(block)
-            return self._take_in(intake, mode)
+                writer.write(block)
+            return self._finish_stream(writer, mode)
         finally:
-            intake.discard()
+            writer.discard()
 
     def accept_temp_file(self, temp_file: Path, mode: int = 0o644) -> Accepted:
         """Ingest a file, such as a snapshot, at a path from `Staging.temp_file`. The temp file is removed."""
@@ -156,12 +156,12 @@ class Spool:
         finally:
             discard_temp_file(self._files, temp_file)
 
-    def _take_in(self, intake: TempFileWriter, mode: int) -> Accepted:
+    def _finish_stream(self, writer: TempFileWriter, mode: int) -> Accepted:
         with sentences("store the content of a put"):
-            hashed = finish(intake.hasher)
-            if intake.temp_file is None:
-                return _accepted(hashed, mode, Inline(bytes(intake.inline)), None)
-            return _accepted(hashed, mode, self._keep(intake.temp_file, intake.fd, hashed), None)
+            hashed = finish(writer.hasher)
+            if writer.temp_file is None:
+                return _accepted(hashed, mode, Inline(bytes(writer.inline)), None)
+            return _accepted(hashed, mode, self._keep(writer.temp_file, writer.fd, hashed), None)
 
     def _secure(self, fd: int, relpath: str, stamp: Stamp, copy_max_bytes: int) -> Accepted:
         if stamp.size <= INLINE_BYTES_MAX:
@@ -186,7 +186,7 @@ class Spool:
 
     def _refer(self, fd: int, relpath: str, stamp: Stamp) -> Accepted:
         """Ingest by reference. The hard link is made first, because a trainer may delete the file during hashing."""
-        temp_file = self._private.second_name(self._store.root / relpath, stamp)
+        temp_file = self._private.link_to_temp(self._store.root / relpath, stamp)
         try:
             hashed = hash_file(self._files, fd)
             self._require_unchanged(fd, relpath, stamp, hashed, named=temp_file is None)
@@ -250,7 +250,7 @@ class TempFileWriter:
         self._files = files
         self._staging = staging
         self._space = space
-        self._looked_at = 0
+        self._checked_bytes = 0
         self.hasher = Hasher()
         self.inline = bytearray()
         self.temp_file: Path | None = None
@@ -266,9 +266,9 @@ class TempFileWriter:
             else:
                 self._files.pwrite(self.fd, block, self.hasher.size)
         self.hasher.update(block)
-        if self.hasher.size - self._looked_at >= SPACE_LOOK_BYTES:
+        if self.hasher.size - self._checked_bytes >= SPACE_CHECK_BYTES:
             self._space.require_local(CHUNK_BYTES)
-            self._looked_at = self.hasher.size
+            self._checked_bytes = self.hasher.size
 
     def discard(self) -> None:
         """Close and remove the temp file. Always call this."""

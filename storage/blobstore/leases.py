@@ -18,7 +18,7 @@ from storage.files import file_system_of
 # NFS, SMB, CIFS and SMB2, from linux/magic.h. Without a delegation or oplock from the server, their clients return
 # EAGAIN even if there is no writer (nfs4_add_lease in fs/nfs/nfs4proc.c, cifs_setlease in fs/smb/client/cifsfs.c).
 # Amazon EFS never grants delegations.
-ASKING_THEIR_SERVER = frozenset({0x6969, 0x517B, 0xFF534D42, 0xFE534D42})
+NEEDS_DELEGATION = frozenset({0x6969, 0x517B, 0xFF534D42, 0xFE534D42})
 # FUSE, from linux/magic.h. The kernel grants leases without asking the file system, so it misses writers on other
 # hosts, for example behind sshfs.
 FUSE = 0x65735546
@@ -43,7 +43,7 @@ def writer_of(descriptor: int) -> OpenState:
         fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_RDLCK)
     except OSError as error:
         # EAGAIN: a writer exists. EACCES: another user's file. EINVAL, ENOLCK, EOPNOTSUPP: leases are unsupported.
-        proven = error.errno == errno.EAGAIN and file_system_of(descriptor) not in ASKING_THEIR_SERVER
+        proven = error.errno == errno.EAGAIN and file_system_of(descriptor) not in NEEDS_DELEGATION
         return OpenState.PRESENT if proven else OpenState.UNKNOWN
     fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_UNLCK)
     return OpenState.UNKNOWN if file_system_of(descriptor) == FUSE else OpenState.NONE

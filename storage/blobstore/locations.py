@@ -55,7 +55,7 @@ class Places:
         self._lock = threading.Lock()
         self._recent: OrderedDict[str, Place] = OrderedDict()
         self._by_digest: Multimap[Digest, Place] = Multimap()
-        self._taken_away: OrderedDict[str, None] = OrderedDict()  # paths that spore recently removed
+        self._removed: OrderedDict[str, None] = OrderedDict()  # paths that spore recently removed
         self._linked: OrderedDict[str, None] = OrderedDict()  # paths that spore recently created
         self.prove: Callable[[Place], Place | None] = _nothing  # hashes a file whose stat changed (revalidation.py)
         self.release: Callable[[str], None] = _nothing  # removes the hard link of a replica (replica_links.py)
@@ -89,7 +89,7 @@ class Places:
         """Return whether any record has this digest, whether or not it is stored here."""
         return self._lookups.is_recorded(digest)
 
-    def standing(self, path: str, stamp: Stamp) -> Place | None:
+    def matching(self, path: str, stamp: Stamp) -> Place | None:
         """Return the location that matches the file at a path. A file with only a similar stat is hashed."""
         place = self.at(path)
         if place is None or same_file(place, stamp):
@@ -107,16 +107,16 @@ class Places:
                 self._drop(next(iter(self._recent)))
         return before
 
-    def taking_away(self, path: str) -> None:
+    def note_removal(self, path: str) -> None:
         """Note that spore is about to delete or move the file at a path."""
         with self._lock:
-            _note(self._taken_away, path)
+            _note(self._removed, path)
         self.release(path)
 
     def took_away(self, path: str) -> bool:
         """Return whether spore, and not a user, removed the file."""
         with self._lock:
-            return path in self._taken_away
+            return path in self._removed
 
     def linked(self, path: str) -> None:
         """Note that spore has just linked a file at an unused path."""

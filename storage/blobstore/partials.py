@@ -121,7 +121,7 @@ class ChunkedPartial:
         self._marked = self._load_marks()
         self._written = ChunkSet(self._total, bytes(self._marked.bits))
         self._hints_fd = -1  # opened with the first hint
-        self._believe_hints()
+        self._recover_hints()
 
     @property
     def leaves_known(self) -> bool:
@@ -344,7 +344,7 @@ class ChunkedPartial:
         marks = decode_map(content, self.record.digest, self.record.size) if content else None
         return marks or ChunkSet(self._total)
 
-    def _believe_hints(self) -> None:
+    def _recover_hints(self) -> None:
         """Recover the chunks that the previous run wrote but did not mark, by hashing them again."""
         hints = read_file(self._files, sidecar(self._path, "hints"), self._total * HINT_BYTES * 2)
         if not hints or self._leaves is None:

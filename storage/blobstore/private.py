@@ -56,7 +56,7 @@ class PrivateFiles:
             relpath = self._store.private_path(digest)
             existing = self._existing(relpath, digest)
             if existing is None:
-                self._give_name(temp_file, self._store.root / relpath)
+                self._move_into_place(temp_file, self._store.root / relpath)
                 existing = place_of(relpath, digest, stamp)
                 self._places.remember(existing)
             if pin:
@@ -64,7 +64,7 @@ class PrivateFiles:
             discard_temp_file(self._files, temp_file)
             return existing
 
-    def second_name(self, path: Path, stamp: Stamp) -> Path | None:
+    def link_to_temp(self, path: Path, stamp: Stamp) -> Path | None:
         """Hard-link a user's file to a temp path, so that it survives deletion. Raises OSError.
 
         Return None if that is impossible: another file system, another user's file, or too many links.
@@ -86,7 +86,7 @@ class PrivateFiles:
     def hold(self, temp_file: Path, digest: Digest, stamp: Stamp) -> Place:
         """Move such a link to the path that the WAL entry will refer to."""
         relpath = held_path(digest, self._store.node, time.time_ns())
-        self._give_name(temp_file, self._store.root / relpath)
+        self._move_into_place(temp_file, self._store.root / relpath)
         held = place_of(relpath, digest, stamp)
         self._places.remember(held)
         return held
@@ -121,11 +121,11 @@ class PrivateFiles:
         for path in self._orphans(self._ours()):
             digest = bytes.fromhex(path.rpartition("/")[2][:64])
             recorded = self._places.of(digest)
-            if recorded and not any(map(self._stands, recorded)):
+            if recorded and not any(map(self._is_intact, recorded)):
                 found.append(self.existing(digest))
         return tuple(place for place in found if place is not None)
 
-    def _stands(self, place: Place) -> bool:
+    def _is_intact(self, place: Place) -> bool:
         status = entry_status(self._files, self._store.root / place.path)
         return status is not None and same_file(place, stamp_of(status))
 
@@ -181,8 +181,8 @@ class PrivateFiles:
                 return existing
             temp_file = self._staging.temp_file()
             try:
-                stamp = self._second_name(path, temp_file, place)
-                self._give_name(temp_file, self._store.root / relpath)
+                stamp = self._link_or_copy(path, temp_file, place)
+                self._move_into_place(temp_file, self._store.root / relpath)
             finally:
                 discard_temp_file(self._files, temp_file)
             kept = place_of(relpath, place.digest, stamp)
@@ -240,7 +240,7 @@ class PrivateFiles:
                 return place
         return None
 
-    def _give_name(self, temp_file: Path, target: Path) -> None:
+    def _move_into_place(self, temp_file: Path, target: Path) -> None:
         """Link the file, or rename it if linking is impossible or an invalid file has the name.
 
         A link is durable once `versions/` is synced. A rename also needs a sync of the source directory.
@@ -253,7 +253,7 @@ class PrivateFiles:
             self._files.rename(temp_file, target)
             self._files.fsync_dir(temp_file.parent)
 
-    def _second_name(self, path: Path, temp_file: Path, place: Place) -> Stamp:
+    def _link_or_copy(self, path: Path, temp_file: Path, place: Place) -> Stamp:
         """Link the file to a temp path, or copy it if linking is impossible, and check that it matches `place`."""
         try:
             self._files.link(path, temp_file)

@@ -152,12 +152,12 @@ class Publisher:
             with turn:
                 for job in jobs:
                     self._guarded(job, lambda job: self._prepare(job, destinations, require_space))
-            self._make_durable(_going(jobs))
-            self._make_space(_going(jobs))
+            self._make_durable(_unfailed(jobs))
+            self._make_space(_unfailed(jobs))
             with turn:
-                for job in _going(jobs):
+                for job in _unfailed(jobs):
                     self._guarded(job, self._name)
-            self._sync_folders(_going(jobs))
+            self._sync_folders(_unfailed(jobs))
         finally:
             for job in jobs:
                 self._clear(job)
@@ -191,7 +191,7 @@ class Publisher:
             job.place = self._private.existing(job.record.digest)
         else:
             deleted = self._links.is_deleted(job.relpath, job.record.digest)
-            found = None if deleted else destinations.look(job.relpath, job.item)
+            found = None if deleted else destinations.check(job.relpath, job.item)
             if found is None:
                 job.error = TAKEN
                 return
@@ -261,7 +261,7 @@ class Publisher:
         """Sync the data, with one syncfs for a large batch. After a failure, unmarked chunks count as missing."""
         if len(jobs) > SYNC_EACH_MAX and self._sync_all(jobs):
             return
-        for job in _going(jobs):
+        for job in _unfailed(jobs):
             try:
                 self._sync_one(job.source or self._store.root / _required(job.place).path)
             except OSError as error:
@@ -325,7 +325,7 @@ class Publisher:
         except PermissionError:
             taken = False  # the agent may not write to this directory
         except OSError:
-            self._take_back(job.relpath, before)
+            self._restore_location(job.relpath, before)
             raise
         if taken:
             job.place = place
@@ -334,9 +334,9 @@ class Publisher:
                 self._places.linked(job.relpath)
         else:
             job.error = TAKEN
-            self._take_back(job.relpath, before)
+            self._restore_location(job.relpath, before)
 
-    def _take_back(self, relpath: str, before: Place | None) -> None:
+    def _restore_location(self, relpath: str, before: Place | None) -> None:
         """Restore the previous location of a path after a failed publication."""
         if before is not None:
             self._places.remember(before)
@@ -347,13 +347,13 @@ class Publisher:
         assert job.older is not None
         assert job.source is not None
         now = entry_status(self._files, target)
-        if now is not None and not (same_file(job.older, stamp_of(now)) and self._is_at_rest(target)):
+        if now is not None and not (same_file(job.older, stamp_of(now)) and self._has_no_writer(target)):
             return False
         self._files.rename(job.source, target)
         job.renamed = True
         return True
 
-    def _is_at_rest(self, target: Path) -> bool:
+    def _has_no_writer(self, target: Path) -> bool:
         """Return whether no process has the file open for writing. Its later writes would be lost by a replacement."""
         try:
             fd = self._files.open(target, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
@@ -433,7 +433,7 @@ def _independent(jobs: list[_Job]) -> tuple[list[_Job], list[_Job]]:
     return now, later
 
 
-def _going(jobs: Iterable[_Job]) -> list[_Job]:
+def _unfailed(jobs: Iterable[_Job]) -> list[_Job]:
     return [job for job in jobs if not job.error]
 
 

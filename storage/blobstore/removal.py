@@ -16,7 +16,7 @@ from protocol.values import Digest, Place
 from storage.blobstore.disk_space import DiskSpace
 from storage.blobstore.locations import BlobStoreLookups, Places
 from storage.blobstore.private import PrivateFiles
-from storage.blobstore.revalidation import Likeness, Recognition
+from storage.blobstore.revalidation import Confidence, Revalidator
 from storage.blobstore.safe_paths import (
     checked_parts,
     entry_status,
@@ -42,7 +42,7 @@ class Removal:
         places: Places,
         private: PrivateFiles,
         lookups: BlobStoreLookups,
-        recognition: Recognition,
+        recognition: Revalidator,
         trash: Trash,
         space: DiskSpace,
     ) -> None:
@@ -86,7 +86,7 @@ class Removal:
             return self._unlink_if_ours(place, wanted)
         except OtherFileSystemError:
             dropped = wanted.pop(place.digest)
-        if self._space.can_spare(place.size) and (blob := self.recognition.open(place, Likeness.SAME)):
+        if self._space.can_spare(place.size) and (blob := self.recognition.open(place, Confidence.SAME)):
             with closing(blob):
                 self._trash.copy_in(dropped, blob)
         return self._unlink_if_ours(place, wanted)
@@ -151,7 +151,7 @@ class Removal:
             if not (is_held(place.path) or same_file(place, stamp) or is_truncated(place, stamp)):
                 refusal = LookalikeFileError if looks_like(place, stamp) else StoreError
                 raise refusal(f"{place.path} was modified by a user, so it is not removed")
-            self._places.taking_away(place.path)
+            self._places.note_removal(place.path)
             if not (same_file(place, stamp) and self._move_to_trash(place, wanted, folder.path / parts[-1])):
                 self._files.unlink(folder.path / parts[-1])
             return True

@@ -23,7 +23,7 @@ from storage.blobstore.locations import BlobStoreLookups
 from storage.blobstore.partials import ChunkedPartial, Partial
 from storage.errors import StoreError, WrongBytesError
 
-LEAVES_LOOKED_AT = 16_384  # per missing chunk: about 2 ms, in which a gigabit link transfers a quarter of a chunk
+LEAVES_SEARCHED = 16_384  # per missing chunk: about 2 ms, in which a gigabit link transfers a quarter of a chunk
 
 Places = dict[Digest, list[int]]  # the indexes at which each chunk digest is needed
 
@@ -79,7 +79,7 @@ class Reuse:
             if digest not in seen and (leaves := self._lookups.load_leaves(digest)):
                 seen.add(digest)
                 yield digest, leaves
-        budget = LEAVES_LOOKED_AT * missing
+        budget = LEAVES_SEARCHED * missing
         for digest, packed in self._lookups.chunk_lists():
             if budget <= 0:
                 return

@@ -42,12 +42,12 @@ from storage.errors import FileGoneError, InvalidPathError, StorageFailedError, 
 from storage.files import FileLayer
 
 CHUNKS_COMPARED = 3  # the first, middle and last: further training changes all parts of a file
-DOUBTS_MAX = 16_384  # per queue; a later scan or scrub finds the files that do not fit
+QUEUED_MAX = 16_384  # per queue; a later scan or scrub finds the files that do not fit
 
 OnWithdrawn = Callable[[Place, str], None]
 
 
-class Likeness(enum.IntEnum):
+class Confidence(enum.IntEnum):
     """How certain it is that a file has its recorded content. Callers state the minimum that they need."""
 
     OTHER = 0  # the size or content differs
@@ -62,11 +62,11 @@ class _Found:
 
     place: Place
     stamp: Stamp
-    likeness: Likeness
+    confidence: Confidence
 
 
 @dataclass(slots=True)
-class Recognition:
+class Revalidator:
     """Opens and revalidates files by location. Thread-safe. `knows` reads no files, so the event loop may call it.
 
     `on_recognised(place, now)` is called from any thread when a file with a new stat has the recorded content.
@@ -82,8 +82,8 @@ class Recognition:
     on_recognised: Callable[[Place, Place], None]
     links: ReplicaLinks = field(init=False)
     _lock: threading.Lock = field(default_factory=threading.Lock)
-    _unseen: OrderedDict[str, Place] = field(default_factory=OrderedDict)  # by path: only the stat was checked
-    _in_part: OrderedDict[str, _Found] = field(default_factory=OrderedDict)  # by path: sampled, not yet fully hashed
+    _unsampled: OrderedDict[str, Place] = field(default_factory=OrderedDict)  # by path: only the stat was checked
+    _sampled: OrderedDict[str, _Found] = field(default_factory=OrderedDict)  # by path: sampled, not yet fully hashed
 
     def __post_init__(self) -> None:
         self.links = ReplicaLinks(self.store, self.files)
@@ -105,16 +105,16 @@ class Recognition:
             return False
         if place.digest != NO_DIGEST:  # an ignored file has no digest to compare
             with self._lock:
-                found = self._in_part.get(path)
-                if (found is None or found.stamp != stamp) and len(self._unseen) < DOUBTS_MAX:
-                    self._unseen[path] = place
+                found = self._sampled.get(path)
+                if (found is None or found.stamp != stamp) and len(self._unsampled) < QUEUED_MAX:
+                    self._unsampled[path] = place
         return True
 
-    def open(self, place: Place, least: Likeness = Likeness.LIKELY) -> FileBlob | FolderBlob | None:
+    def open(self, place: Place, least: Confidence = Confidence.LIKELY) -> FileBlob | FolderBlob | None:
         """Open a location if the confidence in its content is at least `least`. Different content withdraws it."""
         return self.trees.open(place) if is_folder_path(place.path) else self._open_file(place, least)
 
-    def _open_file(self, place: Place, least: Likeness) -> FileBlob | None:
+    def _open_file(self, place: Place, least: Confidence) -> FileBlob | None:
         try:
             fd, status = open_below(self.files, self.store.root, place.path)
         except (FileGoneError, InvalidPathError) as error:
@@ -124,17 +124,17 @@ class Recognition:
             return None  # the failure may be transient, so the location is not withdrawn
         stamp = stamp_of(status)
         if same_file(place, stamp):
-            return FileBlob(self.files, fd, place, stamp, self._look_again)
+            return FileBlob(self.files, fd, place, stamp, self._revalidate)
         try:
-            likeness = self._compare(fd, place, stamp)
+            confidence = self._compare(fd, place, stamp)
         except StorageFailedError:
-            likeness = None
-        if likeness is not None and likeness >= max(least, Likeness.DOUBTFUL):
-            return FileBlob(self.files, fd, place, stamp, self._look_again)
+            confidence = None
+        if confidence is not None and confidence >= max(least, Confidence.DOUBTFUL):
+            return FileBlob(self.files, fd, place, stamp, self._revalidate)
         self.files.close(fd)
         if is_truncated(place, stamp):
             self.found_damaged(place)
-        elif likeness is Likeness.OTHER:
+        elif confidence is Confidence.OTHER:
             self.withdraw_if_present(place, f"{place.path} was changed after it was accepted")
         return None
 
@@ -169,7 +169,7 @@ class Recognition:
         """
         if is_folder_path(place.path):
             return self._proved_folder(place, pace)
-        blob = self._open_file(place, Likeness.DOUBTFUL)
+        blob = self._open_file(place, Confidence.DOUBTFUL)
         if blob is None:
             return None
         try:
@@ -179,7 +179,7 @@ class Recognition:
         finally:
             blob.close()
             with self._lock:
-                self._in_part.pop(place.path, None)
+                self._sampled.pop(place.path, None)
         if digest != place.digest:
             raise StoreError(self.found_damaged(place))
         return place if same_file(place, blob.stamp) else self._recognised(place, blob.stamp)
@@ -193,7 +193,7 @@ class Recognition:
     def look_at_unseen(self, count: int) -> int:
         """Sample up to `count` files of which only the stat was checked. Return their number."""
         with self._lock:
-            unseen = [self._unseen.popitem(last=False)[1] for _ in range(min(count, len(self._unseen)))]
+            unseen = [self._unsampled.popitem(last=False)[1] for _ in range(min(count, len(self._unsampled)))]
         for place in unseen:
             if self.places.at(place.path) == place:
                 blob = self.open(place)
@@ -204,39 +204,39 @@ class Recognition:
     def next_in_part(self) -> Place | None:
         """Pop a sampled file that still needs a full hash."""
         with self._lock:
-            return self._in_part.popitem(last=False)[1].place if self._in_part else None
+            return self._sampled.popitem(last=False)[1].place if self._sampled else None
 
-    def _compare(self, fd: int, place: Place, stamp: Stamp) -> Likeness:
+    def _compare(self, fd: int, place: Place, stamp: Stamp) -> Confidence:
         """Compare the content of a file whose stat differs from its location. Raises StorageFailedError."""
         with self._lock:
-            found = self._in_part.get(place.path)
+            found = self._sampled.get(place.path)
         if found is not None and (found.place, found.stamp) == (place, stamp):
-            return found.likeness
+            return found.confidence
         with sentences(f"read {place.path}"):
-            likeness = self._read_some(fd, place, stamp)
-            if likeness is not Likeness.OTHER and stamp_of(self.files.fstat(fd)) != stamp:
-                return Likeness.DOUBTFUL  # it is being written
-        if likeness is Likeness.SAME:
+            confidence = self._read_some(fd, place, stamp)
+            if confidence is not Confidence.OTHER and stamp_of(self.files.fstat(fd)) != stamp:
+                return Confidence.DOUBTFUL  # it is being written
+        if confidence is Confidence.SAME:
             self._recognised(place, stamp)
-        elif likeness is not Likeness.OTHER:
+        elif confidence is not Confidence.OTHER:
             with self._lock:
-                if len(self._in_part) < DOUBTS_MAX:
-                    self._in_part[place.path] = _Found(place, stamp, likeness)
-        return likeness
+                if len(self._sampled) < QUEUED_MAX:
+                    self._sampled[place.path] = _Found(place, stamp, confidence)
+        return confidence
 
-    def _read_some(self, fd: int, place: Place, stamp: Stamp) -> Likeness:
+    def _read_some(self, fd: int, place: Place, stamp: Stamp) -> Confidence:
         if stamp.size != place.size:
-            return Likeness.OTHER
+            return Confidence.OTHER
         count = chunk_count(place.size)
         if count <= CHUNKS_COMPARED:
-            return Likeness.SAME if hash_file(self.files, fd).digest == place.digest else Likeness.OTHER
+            return Confidence.SAME if hash_file(self.files, fd).digest == place.digest else Confidence.OTHER
         leaves = self.lookups.load_leaves(place.digest)
         if leaves is None:
-            return Likeness.DOUBTFUL
+            return Confidence.DOUBTFUL
         for index in (0, count // 2, count - 1):
             if chunk_digest(self.files.pread(fd, CHUNK_BYTES, index * CHUNK_BYTES)) != leaves[index]:
-                return Likeness.OTHER
-        return Likeness.LIKELY if looks_like(place, stamp) else Likeness.DOUBTFUL
+                return Confidence.OTHER
+        return Confidence.LIKELY if looks_like(place, stamp) else Confidence.DOUBTFUL
 
     # Updating locations
 
@@ -248,9 +248,9 @@ class Recognition:
             self.on_recognised(place, now)
         return now
 
-    def _look_again(self, place: Place, why: str) -> None:
+    def _revalidate(self, place: Place, why: str) -> None:
         """Revalidate a file that changed while it was read."""
-        blob = self.open(place, Likeness.SAME)
+        blob = self.open(place, Confidence.SAME)
         if blob is not None:
             blob.close()
 
@@ -305,7 +305,7 @@ class Recognition:
                         same_file(place, stamp_of(status)) or is_truncated(place, stamp_of(status))
                     ):
                         return ""
-                self.places.taking_away(place.path)
+                self.places.note_removal(place.path)
                 files.rename(path, quarantine / f"{place.digest.hex()}-{time.time_ns()}")
                 files.fsync_dir(quarantine)
                 files.fsync_dir(path.parent)

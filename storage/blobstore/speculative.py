@@ -4,7 +4,7 @@ Each upload is a temp file whose chunk digests are kept in memory only. It is ne
 discards it. When a matching artifact from the same origin arrives, the temp file becomes its staging file. Chunks that
 match the chunk list count as written, and the others are fetched normally.
 
-Uploads use only spare disk space (see `DiskSpace.give_way`), and expire unless their origin renews them. Only the
+Uploads use only spare disk space (see `DiskSpace.register_caches`), and expire unless their origin renews them. Only the
 receiver sees that an upload was dropped unused, so the receiver rejects origins that waste too much.
 """
 
@@ -27,13 +27,13 @@ from storage.blobstore.partials import WRITE_BACK_CHUNKS, Chunk, ChunkedPartial
 from storage.blobstore.staging import Staging
 from storage.files import FileLayer
 
-GUESSES_MAX = 128  # each needs a descriptor
+UPLOADS_MAX = 128  # each needs a descriptor
 ORIGINS_MAX = 8  # each needs one of the 32 open connections
 INDEX_MAX = 1 << 22  # 4 TiB; ext4 limits files to 16 TiB
 
 
 @dataclass(slots=True, eq=False)
-class _Guess:
+class _Upload:
     origin: NodeId
     number: int
     path: Path
@@ -50,7 +50,7 @@ class SpeculativeStaging:
         self._staging, self._files, self._space = staging, files, space
         self._staging_bytes_max = staging_bytes_max
         self._lock = threading.Lock()
-        self._kept: dict[tuple[NodeId, int], _Guess] = {}
+        self._kept: dict[tuple[NodeId, int], _Upload] = {}
         self._waste: dict[NodeId, Waste] = {}  # bounded by the cluster's size
         self.clock: Callable[[], float] = time.monotonic
         self.size_bytes = 0
@@ -64,34 +64,34 @@ class SpeculativeStaging:
             return
         path = self._staging.temp_file()
         with self._lock:
-            origins = {origin, *(guess.origin for guess in self._kept.values())}
-            if (origin, number) not in self._kept and len(self._kept) < GUESSES_MAX and len(origins) <= ORIGINS_MAX:
+            origins = {origin, *(upload.origin for upload in self._kept.values())}
+            if (origin, number) not in self._kept and len(self._kept) < UPLOADS_MAX and len(origins) <= ORIGINS_MAX:
                 fd = self._files.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL)
-                guess = _Guess(origin, number, path, fd, DirectWrites(self._files), self.clock())
-                self._kept[origin, number] = guess
+                upload = _Upload(origin, number, path, fd, DirectWrites(self._files), self.clock())
+                self._kept[origin, number] = upload
                 if spare:
-                    guess.direct.begin(path, fd)
+                    upload.direct.begin(path, fd)
 
     def write(self, origin: NodeId, number: int, index: int, chunk: Chunk) -> None:
         """Store one full chunk. If that fails, drop the upload."""
         leaf, fits = chunk_digest(chunk), len(chunk) == CHUNK_BYTES and index < INDEX_MAX and self._has_space()
         with self._lock:
-            guess = self._kept.get((origin, number))
-            if guess is None:
+            upload = self._kept.get((origin, number))
+            if upload is None:
                 return
-            if not fits or index in guess.leaves or not self._written(guess, index, chunk):
-                self._drop(guess)
+            if not fits or index in upload.leaves or not self._written(upload, index, chunk):
+                self._drop(upload)
                 return
-            guess.leaves[index], guess.heard_seconds = leaf, self.clock()
+            upload.leaves[index], upload.heard_seconds = leaf, self.clock()
             self.size_bytes += CHUNK_BYTES
 
     def keep(self, origin: NodeId, numbers: Collection[int]) -> list[int]:
         """Renew an origin's listed uploads and drop its others. Return the listed ones that exist here."""
         with self._lock:
-            for guess in [guess for guess in self._kept.values() if guess.origin == origin]:
-                guess.heard_seconds = self.clock()
-                if guess.number not in numbers:
-                    self._drop(guess)
+            for upload in [upload for upload in self._kept.values() if upload.origin == origin]:
+                upload.heard_seconds = self.clock()
+                if upload.number not in numbers:
+                    self._drop(upload)
             return [number for number in numbers if (origin, number) in self._kept]
 
     def are_kept(self) -> bool:
@@ -100,19 +100,19 @@ class SpeculativeStaging:
 
     def are_overdue(self) -> bool:
         """Return whether `expire` would drop an upload. Never blocks."""
-        return any(self.clock() - guess.heard_seconds > LEASE_SECONDS for guess in list(self._kept.values()))
+        return any(self.clock() - upload.heard_seconds > LEASE_SECONDS for upload in list(self._kept.values()))
 
     def expire(self) -> None:
         with self._lock:
-            for guess in list(self._kept.values()):
-                if self.clock() - guess.heard_seconds > LEASE_SECONDS:
-                    self._drop(guess)
+            for upload in list(self._kept.values()):
+                if self.clock() - upload.heard_seconds > LEASE_SECONDS:
+                    self._drop(upload)
 
     def drop_all(self) -> None:
         """Drop all uploads. Their space is free on return."""
         with self._lock:
-            for guess in list(self._kept.values()):
-                self._drop(guess)
+            for upload in list(self._kept.values()):
+                self._drop(upload)
 
     def fill(self, partial: ChunkedPartial) -> int:
         """Turn matching uploads into an artifact's staging files. Return the bytes that need no transfer."""
@@ -120,9 +120,9 @@ class SpeculativeStaging:
         if not self._kept or leaves is None:
             return 0
         for first, count in partial.staged.files_by_chunks(len(leaves)):
-            guess = self._synced(partial.record.origin, leaves[first : first + count])
-            if guess is not None:
-                taken += self._hand_over(guess, partial, first, leaves[first : first + count])
+            upload = self._synced(partial.record.origin, leaves[first : first + count])
+            if upload is not None:
+                taken += self._hand_over(upload, partial, first, leaves[first : first + count])
         return taken
 
     def _has_space(self) -> bool:
@@ -131,54 +131,56 @@ class SpeculativeStaging:
         fits = self._staging.staged_bytes + 2 * size_bytes <= self._staging_bytes_max
         return fits and self._space.can_spare(size_bytes + CHUNK_BYTES)
 
-    def _written(self, guess: _Guess, index: int, chunk: Chunk) -> bool:
+    def _written(self, upload: _Upload, index: int, chunk: Chunk) -> bool:
         try:
-            if guess.direct.write(chunk, index * CHUNK_BYTES):
+            if upload.direct.write(chunk, index * CHUNK_BYTES):
                 return True
-            self._files.pwrite(guess.fd, chunk, index * CHUNK_BYTES)
+            self._files.pwrite(upload.fd, chunk, index * CHUNK_BYTES)
         except OSError:
             return False
-        if len(guess.leaves) % WRITE_BACK_CHUNKS == 0:
+        if len(upload.leaves) % WRITE_BACK_CHUNKS == 0:
             with suppress(OSError):  # an optimization; durability comes from the sync before the handover
-                self._files.sync_file_range(guess.fd, 0, (index + 1) * CHUNK_BYTES)
+                self._files.sync_file_range(upload.fd, 0, (index + 1) * CHUNK_BYTES)
         return True
 
-    def _synced(self, origin: NodeId, leaves: Sequence[Digest]) -> _Guess | None:
+    def _synced(self, origin: NodeId, leaves: Sequence[Digest]) -> _Upload | None:
         """Sync and return the largest upload that matches this chunk list."""
         with self._lock:
-            alike = [guess for guess in self._kept.values() if guess.origin == origin and is_like(guess.leaves, leaves)]
-            guess = max(alike, key=lambda guess: len(guess.leaves), default=None)
-            if guess is None:
+            alike = [
+                upload for upload in self._kept.values() if upload.origin == origin and is_like(upload.leaves, leaves)
+            ]
+            upload = max(alike, key=lambda upload: len(upload.leaves), default=None)
+            if upload is None:
                 return None
             try:
-                self._files.fdatasync(guess.fd)
+                self._files.fdatasync(upload.fd)
             except OSError:
-                self._drop(guess)
+                self._drop(upload)
                 return None
-            return guess
+            return upload
 
-    def _hand_over(self, guess: _Guess, partial: ChunkedPartial, first: int, leaves: Sequence[Digest]) -> int:
+    def _hand_over(self, upload: _Upload, partial: ChunkedPartial, first: int, leaves: Sequence[Digest]) -> int:
         with self._staging.keeping(partial) as kept, self._lock:
-            if not kept or self._kept.get((guess.origin, guess.number)) is not guess:
+            if not kept or self._kept.get((upload.origin, upload.number)) is not upload:
                 return 0
-            right = [first + at for at in proved(guess.leaves, leaves)]
-            guess.direct.end()
-            if not partial.take_file(guess.path, guess.fd, first, right):
-                self._drop(guess)
+            right = [first + at for at in proved(upload.leaves, leaves)]
+            upload.direct.end()
+            if not partial.take_file(upload.path, upload.fd, first, right):
+                self._drop(upload)
                 return 0
-            self._forget(guess)
+            self._forget(upload)
             return len(right) * CHUNK_BYTES
 
-    def _drop(self, guess: _Guess) -> None:
-        self._waste.setdefault(guess.origin, Waste()).add(len(guess.leaves) * CHUNK_BYTES, self.clock())
+    def _drop(self, upload: _Upload) -> None:
+        self._waste.setdefault(upload.origin, Waste()).add(len(upload.leaves) * CHUNK_BYTES, self.clock())
         with suppress(OSError):  # the next start removes a leftover temp file
-            self._files.unlink(guess.path)
-            self._files.ftruncate(guess.fd, 0)  # XFS frees the blocks of a deleted file only after a delay
-        self._forget(guess)
+            self._files.unlink(upload.path)
+            self._files.ftruncate(upload.fd, 0)  # XFS frees the blocks of a deleted file only after a delay
+        self._forget(upload)
 
-    def _forget(self, guess: _Guess) -> None:
+    def _forget(self, upload: _Upload) -> None:
         with suppress(OSError):
-            self._files.close(guess.fd)
-        guess.direct.end()
-        del self._kept[guess.origin, guess.number]
-        self.size_bytes -= len(guess.leaves) * CHUNK_BYTES
+            self._files.close(upload.fd)
+        upload.direct.end()
+        del self._kept[upload.origin, upload.number]
+        self.size_bytes -= len(upload.leaves) * CHUNK_BYTES

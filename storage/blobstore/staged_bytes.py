@@ -39,22 +39,22 @@ class Part(NamedTuple):
 
 def parts_meta(files: Iterable[tuple[int, int]]) -> tuple[tuple[str, str], ...]:
     """Build the `parts` field from (offset, size) pairs, keeping the largest files that fit."""
-    said: list[tuple[int, int]] = []
+    pairs: list[tuple[int, int]] = []
     length = 0
     for begin, size in sorted(files, key=lambda file: file[1], reverse=True):
         length += len(f"{begin // CHUNK_BYTES:x}+{size:x} ")
         if length > PARTS_BYTES_MAX:
             break
-        said.append((begin // CHUNK_BYTES, size))
-    return ((PARTS, " ".join(f"{first:x}+{size:x}" for first, size in sorted(said))),) if said else ()
+        pairs.append((begin // CHUNK_BYTES, size))
+    return ((PARTS, " ".join(f"{first:x}+{size:x}" for first, size in sorted(pairs))),) if pairs else ()
 
 
 def parts_of(record: Record) -> tuple[Part, ...]:
     """Parse a record's `parts` field; empty if it is invalid."""
-    said = text_in(record.meta, PARTS)
+    pairs = text_in(record.meta, PARTS)
     parts: list[Part] = []
     try:
-        for each in said.split():
+        for each in pairs.split():
             first, size = (int(number, 16) for number in each.split("+"))
             begin = first * CHUNK_BYTES
             end = min(-(-(begin + size) // CHUNK_BYTES) * CHUNK_BYTES, record.size)

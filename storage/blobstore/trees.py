@@ -94,13 +94,13 @@ class Trees:
 
     def open(self, place: Place) -> FolderBlob | None:
         """Open a directory as an archive. If its stat changed, hash it, and withdraw it if its content differs."""
-        opened = self._lately(place)
+        opened = self._cached(place)
         if opened is None:
             with self._opening[hash(place.path) % OPENED_MAX]:
-                opened = self._lately(place) or self._open(place)
+                opened = self._cached(place) or self._open(place)
         return self._blob(opened) if opened is not None else None
 
-    def _lately(self, place: Place) -> _Opened | None:
+    def _cached(self, place: Place) -> _Opened | None:
         with self._lock:
             opened = self._opened.get(place.path)
         fresh = opened is not None and opened.place == place and time.monotonic() - opened.at <= OPENED_SECONDS
@@ -244,7 +244,7 @@ class Trees:
             except (FileNotFoundError, NotADirectoryError):
                 return
             temp_file = self.temp_file()
-            self.places.taking_away(place.path)
+            self.places.note_removal(place.path)
             self.files.rename(folder, temp_file)
             try:
                 _require_ours(place, temp_file)
@@ -270,11 +270,11 @@ class Trees:
             digest = bytes.fromhex(name[:64]) if _DIGEST.match(name) and not name.endswith(".json") else b""
             if digest and self.private_path(digest).endswith(f"/{name}/") and self.places.at(self._path(name)) is None:
                 recorded = self.places.of(digest)
-                if recorded and not any(map(self._stands, recorded)):
+                if recorded and not any(map(self._is_intact, recorded)):
                     found.append(self.existing(digest, recorded[0].size))
         return tuple(place for place in found if place is not None)
 
-    def _stands(self, place: Place) -> bool:
+    def _is_intact(self, place: Place) -> bool:
         try:
             return read_tree(self.store.root / place.path).mark == place.inode
         except OSError:

@@ -69,7 +69,7 @@ class Counts:
     loose: dict[Digest, None] = field(default_factory=dict)  # digests whose chunk list may now be unneeded
 
 
-class Ledger:
+class ChangeCounter:
     """Sums up the changes of one transaction at a time."""
 
     def __init__(self, cluster: str, node: NodeId) -> None:
@@ -110,11 +110,11 @@ class Ledger:
                 self._record(sign, name, stamp, node, bytes.fromhex(digest), state, size)
             elif what == 2:
                 if sign:
-                    self._print(
+                    self._add_fingerprint(
                         sign, fingerprint_of_holding(self._key, node, bytes.fromhex(store), bytes.fromhex(digest))
                     )
             elif what == 3:
-                self._print(sign, fingerprint_of_member(self._key, node, stamp))
+                self._add_fingerprint(sign, fingerprint_of_member(self._key, node, stamp))
             else:
                 self.counts.loose[bytes.fromhex(digest)] = None
 
@@ -131,7 +131,7 @@ class Ledger:
 
     def _record(self, sign: int, name: str, hlc: int, origin: str, digest: bytes, state: int, size: int) -> None:
         counts = self.counts
-        self._print(sign, fingerprint_of_record(self._key, name, hlc, origin, state, digest))
+        self._add_fingerprint(sign, fingerprint_of_record(self._key, name, hlc, origin, state, digest))
         if state == _LIVE:
             kind = kind_in(name)
             artifacts, size_bytes = counts.kinds.get(kind, (0, 0))
@@ -139,5 +139,5 @@ class Ledger:
         if sign < 0:
             counts.loose[digest] = None
 
-    def _print(self, sign: int, fingerprint: int) -> None:
+    def _add_fingerprint(self, sign: int, fingerprint: int) -> None:
         (self.counts.added if sign > 0 else self.counts.removed).append(fingerprint)

@@ -21,7 +21,7 @@ from protocol.messages import TableRows
 from protocol.sketch.fingerprints import cluster_key
 from protocol.sketch.sketch import Sketch
 from protocol.values import Batch, Digest, Hlc, Holding, NodeId, Place, Record, Rows
-from storage.manifest.counters import Ledger
+from storage.manifest.counters import ChangeCounter
 from storage.manifest.file import ManifestDamagedError, ManifestRejectedError, prepare, rebuild
 from storage.manifest.lookups import BUSY_SECONDS, ManifestReader, ThreadLookups, connect_reader
 from storage.manifest.queries import Queries
@@ -36,7 +36,7 @@ from storage.manifest.rows import (
     member_of,
     record_of,
 )
-from storage.manifest.set_diff import Differences
+from storage.manifest.set_diff import SetDiff
 from storage.manifest.sketch_store import SketchStore
 from storage.manifest.writer import Applied, ManifestFailedError, Quarantined, Writer
 
@@ -95,7 +95,7 @@ class Manifest(ManifestReader):
         self._writer = writer
         self._scanner = scanner
         self._sketch_store = sketch_store
-        self.differences = Differences(self._all, cluster_key(cluster), lambda: sketch_store.sketch.fold()[0])
+        self.differences = SetDiff(self._all, cluster_key(cluster), lambda: sketch_store.sketch.fold()[0])
         self._closers = AsyncExitStack()
 
     @classmethod
@@ -112,8 +112,8 @@ class Manifest(ManifestReader):
                 aiosqlite.Connection(lambda: connect_reader(path), iter_chunk_size=64)
             )
             sketch_store = await asyncio.to_thread(SketchStore.load, path, cluster)
-            writer = Writer(path, writing, Ledger(cluster, node), thread_catalog, sketch_store)
-            await writer.equip()
+            writer = Writer(path, writing, ChangeCounter(cluster, node), thread_catalog, sketch_store)
+            await writer.configure()
             manifest = cls(path, boot, reader, thread_catalog, writer, scanner, sketch_store, cluster)
             manifest._closers = closers.pop_all()
         return manifest
@@ -238,5 +238,5 @@ class Manifest(ManifestReader):
         try:
             return [tuple(row) for row in await self._scanner.execute_fetchall(statement, parameters)]
         except (sqlite3.Error, ValueError) as error:  # aiosqlite raises ValueError for a closed connection
-            self._writer.doubted = True
+            self._writer.needs_check = True
             raise ManifestFailedError(f"the manifest {self.path} cannot be read ({error}): check the disk") from error

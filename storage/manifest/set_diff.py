@@ -33,11 +33,11 @@ from storage.manifest.rows import (
 )
 
 SEARCHED_AT_ONCE = 400  # prefixes per statement: a few milliseconds in the reader thread
-PAGE_PRINTS = 2_000  # average fingerprints per page: 18 kB, and 10 ms of work for the peer
+PAGE_FINGERPRINTS = 2_000  # average fingerprints per page: 18 kB, and 10 ms of work for the peer
 WIDEST_PREFIXES = PREFIXES >> 4  # per page, so a nearly empty manifest sends 17 messages
 
 Read = Callable[[str, Sequence[object]], Awaitable[list[Row]]]
-Printed = dict[int, Rows]  # rows by fingerprint
+RowsByFingerprint = dict[int, Rows]  # rows by fingerprint
 
 _RECORDS_LIKE = (
     f"WITH wanted (low, high) AS (VALUES {{}}) SELECT {', '.join('r.' + c for c in RECORD_COLUMNS.split(', '))} "
@@ -56,7 +56,7 @@ _BARE_RECORDS = (
 _MEMBERS = f"SELECT {MEMBER_COLUMNS} FROM members"
 
 
-class Differences:
+class SetDiff:
     """`read` runs a statement on the manifest's reading connection."""
 
     def __init__(self, read: Read, key: bytes, count_rows: Callable[[], int]) -> None:
@@ -70,19 +70,21 @@ class Differences:
         prefixes = sorted({prefix_of(fingerprint) for fingerprint in wanted})
         for start in range(0, len(prefixes), SEARCHED_AT_ONCE):
             spans = [(prefix, prefix + 1) for prefix in prefixes[start : start + SEARCHED_AT_ONCE]]
-            found = {print_: row for print_, row in (await self._spanned(spans)).items() if print_ in wanted}
-            for print_ in found:
-                del wanted[print_]
+            found = {
+                fingerprint: row for fingerprint, row in (await self._spanned(spans)).items() if fingerprint in wanted
+            }
+            for fingerprint in found:
+                del wanted[fingerprint]
             if found:
                 yield joined(found.values())
         if wanted:
-            bare = [row for print_, row in (await self._bare()).items() if print_ in wanted]
+            bare = [row for fingerprint, row in (await self._bare()).items() if fingerprint in wanted]
             if bare:
                 yield joined(bare)
 
     async def prints_pages(self) -> AsyncIterator[Prints]:
         """Yield all fingerprints in ascending order, in contiguous pages."""
-        step = min(WIDEST_PREFIXES, max(1, PREFIXES * PAGE_PRINTS // (self._count_rows() + 1)))
+        step = min(WIDEST_PREFIXES, max(1, PREFIXES * PAGE_FINGERPRINTS // (self._count_rows() + 1)))
         for first in range(0, PREFIXES, step):
             end = min(first + step, PREFIXES)
             yield Prints(first, end, tuple(sorted(await self._spanned([(first, end)]))))
@@ -93,14 +95,14 @@ class Differences:
         bare = page.first >= PREFIXES
         ours = await self._bare() if bare else await self._spanned([(page.first, page.end)])
         theirs = dict.fromkeys(page.fingerprints)
-        lacking = tuple(print_ for print_ in theirs if print_ not in ours)
-        return joined(row for print_, row in ours.items() if print_ not in theirs), lacking
+        lacking = tuple(fingerprint for fingerprint in theirs if fingerprint not in ours)
+        return joined(row for fingerprint, row in ours.items() if fingerprint not in theirs), lacking
 
-    async def _spanned(self, spans: list[tuple[int, int]]) -> Printed:
+    async def _spanned(self, spans: list[tuple[int, int]]) -> RowsByFingerprint:
         """Return the rows with content whose prefixes are in these ranges."""
         bounds = [digest_bound(prefix) for span in spans for prefix in span]
         marks = ", ".join(["(?, ?)"] * len(spans))
-        printed: Printed = {}
+        printed: RowsByFingerprint = {}
         for row in await self._read(_RECORDS_LIKE.format(marks), bounds):
             record = record_of(row)
             if record.digest != NO_DIGEST:
@@ -110,7 +112,7 @@ class Differences:
             printed[holding_fingerprint(self._key, holding)] = Rows(holdings=(holding,))
         return printed
 
-    async def _bare(self) -> Printed:
+    async def _bare(self) -> RowsByFingerprint:
         """Return all rows without content."""
         records = map(record_of, await self._read(_BARE_RECORDS, (NO_DIGEST,)))
         printed = {record_fingerprint(self._key, record): Rows(records=(record,)) for record in records}

@@ -19,7 +19,7 @@ from typing import TypeVar
 from protocol.errors import Code, SporeError
 from protocol.messages import TableRows
 from protocol.values import Batch, Hlc
-from storage.manifest.counters import CLEAR_NOTES, READ_NOTES, SCHEMA, Ledger
+from storage.manifest.counters import CLEAR_NOTES, READ_NOTES, SCHEMA, ChangeCounter
 from storage.manifest.file import REBUILD, SET_FACT
 from storage.manifest.lookups import ThreadLookups
 from storage.manifest.row_writer import RowWriter
@@ -30,7 +30,7 @@ from storage.manifest.writes import ADD_HOLDING, ADD_RECORD, PUT_HOLDING, PUT_RE
 
 QUARANTINE_ROWS_MAX = 1_000  # the newest rows are kept: enough to diagnose a peer that sends bad rows
 ROW_TEXT_MAX = 4_096  # fits a record with the longest name and full metadata
-SENTENCE_ROW_MAX = 300  # characters of a row in a log message
+MESSAGE_ROW_MAX = 300  # characters of a row in a log message
 WRITER_CACHE_KIB = 8_192  # a larger transaction spills into SQLite's log, which is only slower
 TABLES_CACHE_KIB = 24_576  # during snapshot sync, which touches the whole index of a million digests
 LOG_BYTES_KEPT = 64 << 20  # SQLite truncates its log to this size at a checkpoint
@@ -99,7 +99,7 @@ class Applied:
     def quarantined(self) -> tuple[str, ...]:
         """A message for each rejected row."""
         return tuple(
-            f"a row cannot be stored and is quarantined ({found.reason}): {ascii(found.row)[:SENTENCE_ROW_MAX]}"
+            f"a row cannot be stored and is quarantined ({found.reason}): {ascii(found.row)[:MESSAGE_ROW_MAX]}"
             for found in self.refused
         )
 
@@ -111,20 +111,20 @@ class Writer:
         self,
         path: Path,
         connection: RowWriter,
-        ledger: Ledger,
+        counter: ChangeCounter,
         thread_catalog: ThreadLookups,
         sketch_store: SketchStore,
     ) -> None:
         self._path = path
         self._connection = connection
-        self._ledger = ledger
-        self._shelf = thread_catalog
+        self._counter = counter
+        self._thread_catalog = thread_catalog
         self._sketch_store = sketch_store
         self._writing = asyncio.Lock()
         self._open = True
-        self.doubted = False  # a disk error occurred, so the next start checks the file
+        self.needs_check = False  # a disk error occurred, so the next start checks the file
 
-    async def equip(self) -> None:
+    async def configure(self) -> None:
         """Configure the connection. Call this once, before the first transaction."""
         for pragma in (
             "synchronous=FULL",  # a commit must survive a power loss; group commit amortizes the fsync
@@ -145,7 +145,7 @@ class Writer:
                 await self._transaction(lambda: self._write(batches))
                 return Applied()
             except _POISON:
-                return Applied(tuple(await self._transaction(lambda: self._write_apart(batches))))
+                return Applied(tuple(await self._transaction(lambda: self._write_separately(batches))))
 
     async def take(self, pages: Sequence[TableRows], more: bool) -> list[tuple[TableRows, TableRows]]:
         """Commit a peer's new rows in one transaction; see `Manifest.take`."""
@@ -182,7 +182,7 @@ class Writer:
         async with self._writing:
             was_open, self._open = self._open, False
             if was_open:
-                await self._transaction(lambda: self._put_fact("clean", "0" if self.doubted else "1"), leaving=True)
+                await self._transaction(lambda: self._put_fact("clean", "0" if self.needs_check else "1"), leaving=True)
             return was_open
 
     def _check_open(self) -> None:
@@ -191,13 +191,13 @@ class Writer:
 
     async def _transaction(self, work: Callable[[], Awaitable[T]], leaving: bool = False) -> T:
         """Run `work` between BEGIN and COMMIT. Any exception, including cancellation, rolls back."""
-        leaves = self._shelf.waiting_leaves()
+        leaves = self._thread_catalog.waiting_leaves()
         saving = self._sketch_store.due(leaving)
-        self._ledger.begin(0)  # reset, in case BEGIN is interrupted
+        self._counter.begin(0)  # reset, in case BEGIN is interrupted
         try:
             await self._connection.execute("BEGIN IMMEDIATE")
             stamps = await self._connection.execute_fetchall(_LAST_HLC)
-            self._ledger.begin(int(stamps[0][0]) if stamps else 0)
+            self._counter.begin(int(stamps[0][0]) if stamps else 0)
             if saving:
                 await self._connection.execute(SAVE, (self._sketch_store.sketch.to_bytes(),))
                 await self._connection.execute(CLEAR_TAIL)
@@ -208,24 +208,24 @@ class Writer:
             await self._connection.execute("COMMIT")
         except BaseException as error:
             await asyncio.shield(self._roll_back())
-            await self._look_what_stands(saving)
+            await self._sync_sketch(saving)
             if isinstance(error, sqlite3.Error) and not isinstance(error, _POISON):
-                self.doubted = True
-                raise ManifestFailedError(self._sentence(error)) from error
+                self.needs_check = True
+                raise ManifestFailedError(self._message(error)) from error
             raise
-        self._shelf.leaves_committed(leaves)
+        self._thread_catalog.leaves_committed(leaves)
         if saving:
             self._sketch_store.saved()
-        self._sketch_store.committed(self._ledger.counts)
+        self._sketch_store.committed(self._counter.counts)
         return result
 
-    async def _look_what_stands(self, saving: bool) -> None:
+    async def _sync_sketch(self, saving: bool) -> None:
         """Update the sketch if an interrupted transaction was committed after all."""
-        counts = self._ledger.counts
+        counts = self._counter.counts
         try:
             last_note = (await self._connection.execute_fetchall(LAST_NOTE))[0][0]
         except sqlite3.Error:  # the disk is failing; the next start reloads the sketch
-            self.doubted = True
+            self.needs_check = True
             return
         if counts.note and counts.note == last_note:
             if saving:
@@ -241,7 +241,7 @@ class Writer:
             # caller reports the original error, and the next BEGIN shows whether it persists.
             return
 
-    def _sentence(self, problem: sqlite3.Error) -> str:
+    def _message(self, problem: sqlite3.Error) -> str:
         code = getattr(problem, "sqlite_errorname", "") or type(problem).__name__
         if code == "SQLITE_FULL":
             return f"the manifest {self._path} cannot grow, the disk is full: free space on its file system"
@@ -252,8 +252,8 @@ class Writer:
         )
 
     async def _write(self, batches: Sequence[Batch]) -> None:
-        self._ledger.stamp(batches)
-        counted = {PUT_RECORD: self._ledger.new_records, PUT_HOLDING: self._ledger.new_holdings}
+        self._counter.stamp(batches)
+        counted = {PUT_RECORD: self._counter.new_records, PUT_HOLDING: self._counter.new_holdings}
         for statement, rows in statements(batches):
             await self._connection.executemany(statement, rows, counted.get(statement))
 
@@ -263,11 +263,11 @@ class Writer:
         for page in pages:
             new, known = await self._connection.in_thread(partial(sift, page=page))
             puts = ((ADD_RECORD, new.records), (ADD_HOLDING, new.holdings))
-            await self._connection.put_beside(puts, partial(self._ledger.add_new, new))
+            await self._connection.put_beside(puts, partial(self._counter.add_new, new))
             sifted.append((new, known))
         return sifted
 
-    async def _write_apart(self, batches: Sequence[Batch]) -> list[Quarantined]:
+    async def _write_separately(self, batches: Sequence[Batch]) -> list[Quarantined]:
         """Write the batches separately, then row by row, to isolate and quarantine the rows that SQLite rejects."""
         aside: list[Quarantined] = []
         for batch in batches:
@@ -286,12 +286,12 @@ class Writer:
     async def _try(self, batches: Sequence[Batch]) -> str | None:
         """Write inside a savepoint. Return None on success; else roll back and return the reason."""
         await self._connection.execute("SAVEPOINT apart")
-        mark = self._ledger.mark()
+        mark = self._counter.mark()
         try:
             await self._write(batches)
         except _POISON as error:
             await self._connection.execute("ROLLBACK TO apart")
-            self._ledger.back_to(mark)
+            self._counter.back_to(mark)
             return f"{type(error).__name__}: {ascii(str(error))[1:-1]}"[:ROW_TEXT_MAX]
         finally:
             if self._connection.in_transaction:
@@ -301,9 +301,9 @@ class Writer:
     async def _settle(self) -> None:
         """Write the counters, and delete the chunk lists that nothing refers to."""
         notes = await self._connection.execute_fetchall(READ_NOTES)
-        self._ledger.add(str(notes[0][0]))
+        self._counter.add(str(notes[0][0]))
         await self._connection.execute(CLEAR_NOTES)
-        counts = self._ledger.counts
+        counts = self._counter.counts
         if counts.loose:
             await self._connection.executemany(_DROP_CHUNKS, [(digest,) for digest in counts.loose])
         if counts.kinds:

@@ -107,13 +107,15 @@ def _of_holdings(batches: Sequence[Batch]) -> Iterator[Statement]:
 
 def _net_places(batches: Sequence[Batch]) -> tuple[list[str], list[Place]]:
     """Like `_net_records` for locations: the last change of each path wins."""
-    words: dict[str, Place | None] = {}
+    last_change: dict[str, Place | None] = {}
     for batch in batches:
         for path in batch.forget_places:
-            words[path] = None
+            last_change[path] = None
         for place in batch.places:
-            words[place.path] = place
-    return [path for path, place in words.items() if place is None], [place for place in words.values() if place]
+            last_change[place.path] = place
+    return [path for path, place in last_change.items() if place is None], [
+        place for place in last_change.values() if place
+    ]
 
 
 def single_rows(batch: Batch) -> Iterator[tuple[object, Batch]]:

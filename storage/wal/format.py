@@ -196,12 +196,12 @@ def scan(window: Window, sequence: int, limit: int) -> Iterator[Frame | BadRange
             yield frame
             offset = frame.end
             continue
-        footing = _next_footing(window, sequence, offset + 1, limit)
-        yield BadRange(offset, footing)
-        offset = footing
+        next_offset = _next_frame_offset(window, sequence, offset + 1, limit)
+        yield BadRange(offset, next_offset)
+        offset = next_offset
 
 
-def _next_footing(window: Window, sequence: int, offset: int, limit: int) -> int:
+def _next_frame_offset(window: Window, sequence: int, offset: int, limit: int) -> int:
     """Return the offset of the next valid frame, or `limit`."""
     while (offset := window.find(MAGIC, offset, limit)) >= 0:
         if frame_at(window, sequence, offset, limit) is not None:

@@ -413,7 +413,7 @@ class Wal:
             if moved_bytes + place.frame_bytes > MOVE_BYTES_MAX:
                 finished = False
                 break
-            payload = self._payload_or_give_up(entry_id, place)
+            payload = self._payload_or_quarantine(entry_id, place)
             if payload is not None:
                 moved_ids.append(entry_id)
                 payloads.append(payload)
@@ -456,7 +456,7 @@ class Wal:
         self._table.note_damage(entry_id, message)
         raise WalDamagedError(message)
 
-    def _payload_or_give_up(self, entry_id: int, place: EntryPlace) -> bytes | None:
+    def _payload_or_quarantine(self, entry_id: int, place: EntryPlace) -> bytes | None:
         """Read an entry. A corrupt one is quarantined and listed by `damaged`, so that compaction can continue."""
         try:
             return self._payload(entry_id, place)

@@ -35,7 +35,7 @@ def world() -> World:
 
 def found(world: World, node: SimNode | None = None) -> list[str]:
     """Return the violations without their times."""
-    world.inspection.look_at(node or world.nodes["node-00"])
+    world.inspection.check_node(node or world.nodes["node-00"])
     return [violation.partition(": ")[2] for violation in world.oracle.violations]
 
 

@@ -17,7 +17,7 @@ from protocol.wire import codec as wire
 from simulations.checks.oracle import Request
 from simulations.engine.disks import StoreDisk
 from simulations.engine.frames import Frames
-from simulations.engine.links import Cut, Links, Weather
+from simulations.engine.links import Cut, FaultState, Links
 from simulations.engine.rng import between
 from simulations.options import FAULT_NAMES, RATES, STORE_FAULTS, SWARM_WEIGHTS, Options, only, swarm
 from simulations.workloads.fleets import ROUTING, Shape, invent_fleet
@@ -63,10 +63,10 @@ def finished(options: Options, seed: int = 1) -> World:
         ("fuse", "crash_between_effects"),
     ],
 )
-def test_an_enabled_fault_occurs(fault: str, knob: str) -> None:
+def test_an_enabled_fault_occurs(fault: str, point: str) -> None:
     options = replace(SHORT, faults_per_second=2.0, weights=((fault, 1),), clock_ms_max=60_000)
-    assert finished(options).around.bites.get(knob, 0) > 0
-    assert knob not in finished(SHORT).around.bites
+    assert finished(options).around.bites.get(point, 0) > 0
+    assert point not in finished(SHORT).around.bites
 
 
 @pytest.mark.parametrize(
@@ -82,9 +82,9 @@ def test_an_enabled_fault_occurs(fault: str, knob: str) -> None:
         ("disk_trouble", 0.3, "reserve_refused"),
     ],
 )
-def test_a_fault_with_a_rate_occurs(field: str, value: float, knob: str) -> None:
-    assert finished(replace(SHORT, **{field: value})).around.bites.get(knob, 0) > 0
-    assert knob not in finished(SHORT).around.bites
+def test_a_fault_with_a_rate_occurs(field: str, value: float, point: str) -> None:
+    assert finished(replace(SHORT, **{field: value})).around.bites.get(point, 0) > 0
+    assert point not in finished(SHORT).around.bites
 
 
 def test_every_fault_has_a_name() -> None:
@@ -232,7 +232,7 @@ def test_a_fixed_latency_applies_to_every_message() -> None:
 
 
 def test_a_cut_of_one_way_stops_one_way_only() -> None:
-    weather = Weather(cuts=[Cut({"a": None}, {"b": None}, both=False)])
+    weather = FaultState(cuts=[Cut({"a": None}, {"b": None}, both=False)])
     assert not weather.passes("a", "b")
     assert weather.passes("b", "a")
     weather.cuts = [Cut({"a": None}, {"b": None})]

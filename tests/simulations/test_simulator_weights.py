@@ -73,12 +73,12 @@ def close(world: World, chunks: Chunks) -> Digest:
 def chunks_sent_until_safe(world: World) -> float:
     before = world.around.streams.payload_bytes
     wait(world, 15_000)
-    assert world.verdict.open_matters() == world.oracle.violations == []
+    assert world.verdict.unconverged() == world.oracle.violations == []
     return (world.around.streams.payload_bytes - before) / CHUNK_BYTES
 
 
-def guessed(world: World) -> set[str]:
-    return {name for name, node in world.nodes.items() if node.store.guesses}
+def uploaded(world: World) -> set[str]:
+    return {name for name, node in world.nodes.items() if node.store.uploads}
 
 
 def holders(world: World, digest: Digest) -> set[str]:
@@ -87,28 +87,28 @@ def holders(world: World, digest: Digest) -> set[str]:
 
 def test_after_a_speculative_upload_only_the_header_is_sent_at_close(world: World) -> None:
     grow(world, WEIGHTS)
-    ahead = guessed(world)
+    ahead = uploaded(world)
     digest = close(world, (TRAINED[0], *WEIGHTS[1:]))
     assert chunks_sent_until_safe(world) == len(ahead) == 2
     assert holders(world, digest) == ahead
-    assert guessed(world) == set()
+    assert uploaded(world) == set()
 
 
 def test_the_origin_withdraws_the_speculative_uploads_of_a_deleted_file(world: World) -> None:
     grow(world, WEIGHTS)
     world.nodes["a"].store.remove(PATH)
-    assert len(world.verdict.open_matters()) == 2
+    assert len(world.verdict.unconverged()) == 2
     assert chunks_sent_until_safe(world) == 0
-    assert guessed(world) == set()
+    assert uploaded(world) == set()
 
 
 def test_the_speculative_uploads_of_a_dead_origin_expire(world: World) -> None:
     grow(world, WEIGHTS)
     world.nodes["a"].vanish()
     wait(world, int(LEASE_SECONDS * 1000) - 10_000)
-    assert len(guessed(world)) == 2
+    assert len(uploaded(world)) == 2
     wait(world, 20_000)
-    assert guessed(world) == set()
+    assert uploaded(world) == set()
 
 
 def saved_twice(world: World) -> set[str]:
@@ -117,7 +117,7 @@ def saved_twice(world: World) -> set[str]:
     first = close(world, WEIGHTS)
     chunks_sent_until_safe(world)
     grow(world, TRAINED)
-    assert guessed(world) == set()
+    assert uploaded(world) == set()
     return holders(world, first)
 
 

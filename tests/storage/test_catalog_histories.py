@@ -24,7 +24,7 @@ from tests.support.catalogs import (
 @given(groups)
 @settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 def test_both_catalogs_agree_after_any_history(history: list[list[Batch]]) -> None:
-    async def story() -> None:
+    async def body() -> None:
         async with over_sqlite() as sqlite, in_memory() as memory:
             for group in history:
                 for actor in (sqlite, memory):
@@ -36,7 +36,7 @@ def test_both_catalogs_agree_after_any_history(history: list[list[Batch]]) -> No
             everything = sum(await sqlite.pages(100), Rows())
             assert cells_of(sqlite) == recount(*everything.records, *everything.holdings, *everything.members)
 
-    asyncio.run(story())
+    asyncio.run(body())
 
 
 @given(st.lists(batches_strategy, max_size=5))

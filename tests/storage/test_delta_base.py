@@ -45,14 +45,14 @@ def chosen(folder: Path, name: str, others: list[str]) -> list[str]:
     names = {number.to_bytes(32): f"checkpoint/checkpoints/{other}" for number, other in enumerate([name, *others], 1)}
     found: list[Digest] = []
 
-    async def story(manifest: Manifest) -> None:
+    async def body(manifest: Manifest) -> None:
         await manifest.apply([of(*(record(name, digest=digest) for digest, name in names.items()))])
         lookups = BlobStoreLookups(
             versions_of=manifest.thread_catalog.digests_of, numbered_near=manifest.thread_catalog.numbered_near
         )
         found.extend(DeltaBases(lookups, lambda _: None, None).digests(f"checkpoint/checkpoints/{name}"))  # type: ignore[arg-type]
 
-    with_manifest(folder, story)
+    with_manifest(folder, body)
     return [names[digest].removeprefix("checkpoint/checkpoints/") for digest in found]
 
 

@@ -233,7 +233,7 @@ def test_a_directory_that_is_modified_during_removal_is_kept(
     write_folder(origin.root / PATH)
     record = bring(origin, receiver, origin.blobstore.accept_folder(PATH))
     place = receiver.publish(record, PATH).done[0][1]
-    monkeypatch.setattr(Places, "taking_away", lambda *_: (receiver.root / PATH / "notes.txt").write_bytes(b"mine"))
+    monkeypatch.setattr(Places, "note_removal", lambda *_: (receiver.root / PATH / "notes.txt").write_bytes(b"mine"))
     assert "modified by a user" in receiver.blobstore.unlink([place])[0]
     assert read_folder(receiver.root / PATH) == CHECKPOINT | {"notes.txt": b"mine"}
 

@@ -46,7 +46,7 @@ NAME = "checkpoint/checkpoints/step-5"
 KNOWN = "checkpoints/step-5"
 
 
-class Story:
+class Setup:
     """A checkpoint that is ingested but not replicated."""
 
     def __init__(self, folder: Path, files: FileLayer | None = None) -> None:
@@ -85,18 +85,18 @@ def replaced(file: Path) -> None:
 
 @pytest.mark.parametrize("rotate", [removed, replaced])
 def test_a_checkpoint_outlives_its_rotation(tmp_path: Path, rotate: Callable[[Path], None]) -> None:
-    story = Story(tmp_path)
-    assert is_held(story.source.place.path)
-    rotate(story.file)
-    assert story.bench.read(story.digest) == LARGE
-    after = Bench(tmp_path, manifest=story.bench.manifest)  # a restart
-    entry = decode_entry(encode_entry(Entry(record_of(LARGE), story.source)))
+    setup = Setup(tmp_path)
+    assert is_held(setup.source.place.path)
+    rotate(setup.file)
+    assert setup.bench.read(setup.digest) == LARGE
+    after = Bench(tmp_path, manifest=setup.bench.manifest)  # a restart
+    entry = decode_entry(encode_entry(Entry(record_of(LARGE), setup.source)))
     assert after.blobstore.followed([entry]) == (entry,)
-    assert after.read(story.digest) == LARGE
-    assert after.blobstore.held() == (story.source.place.path,)
-    assert after.blobstore.unlink([story.source.place]) == ()  # it was sent
+    assert after.read(setup.digest) == LARGE
+    assert after.blobstore.held() == (setup.source.place.path,)
+    assert after.blobstore.unlink([setup.source.place]) == ()  # it was sent
     assert after.blobstore.held() == ()
-    assert story.file.exists() == (rotate is replaced)
+    assert setup.file.exists() == (rotate is replaced)
 
 
 @pytest.mark.parametrize("rotate", [removed, replaced])
@@ -108,9 +108,9 @@ def test_a_checkpoint_that_is_rotated_away_while_it_is_hashed_is_accepted(
         return hash_file(files, fd)
 
     monkeypatch.setattr("storage.blobstore.ingest.hash_file", meanwhile)
-    story = Story(tmp_path)
-    assert story.bench.read(story.digest) == LARGE
-    assert story.bench.staged() == []
+    setup = Setup(tmp_path)
+    assert setup.bench.read(setup.digest) == LARGE
+    assert setup.bench.staged() == []
 
 
 def test_a_checkpoint_that_is_written_to_while_it_is_hashed_is_not_accepted_yet(
@@ -123,32 +123,32 @@ def test_a_checkpoint_that_is_written_to_while_it_is_hashed_is_not_accepted_yet(
 
     monkeypatch.setattr("storage.blobstore.ingest.hash_file", meanwhile)
     with pytest.raises(FileChangingError):
-        Story(tmp_path)
+        Setup(tmp_path)
     assert list((tmp_path / "files/.spore/versions").iterdir()) == []
     assert list((tmp_path / "files/.spore/staging/here").iterdir()) == []
 
 
 @pytest.mark.parametrize("content", [NEWER, LARGE + b"more"], ids=["as long", "longer"])
 def test_a_write_in_place_withdraws_the_hard_link(tmp_path: Path, content: bytes) -> None:
-    story = Story(tmp_path)
-    held = story.source.place
-    with story.file.open("r+b") as file:
+    setup = Setup(tmp_path)
+    held = setup.source.place
+    with setup.file.open("r+b") as file:
         file.write(content)
-    newer = story.accept()
-    assert [gone for gone, _ in story.bench.withdrawn] == [held]
-    assert story.bench.blobstore.held() == (story.source.place.path,)
-    assert story.bench.read(newer.digest) == content
-    assert story.file.read_bytes() == content
+    newer = setup.accept()
+    assert [gone for gone, _ in setup.bench.withdrawn] == [held]
+    assert setup.bench.blobstore.held() == (setup.source.place.path,)
+    assert setup.bench.read(newer.digest) == content
+    assert setup.file.read_bytes() == content
 
 
 @pytest.mark.parametrize("code", [errno.EPERM, errno.EXDEV, errno.EMLINK], ids=["of another user", "elsewhere", "many"])
 def test_without_hard_links_the_users_file_is_referenced(tmp_path: Path, code: int) -> None:
-    story = Story(tmp_path, FailingFiles(PlainFiles(), verbs={"link"}, at=1, code=code, times=9))
-    assert (story.source.place.path, story.source.place.private) == (PATH, False)
-    assert story.bench.staged() == []
-    story.file.unlink()
-    assert story.bench.read(story.digest) is None
-    assert [gone.path for gone, _ in story.bench.withdrawn] == [PATH]
+    setup = Setup(tmp_path, FailingFiles(PlainFiles(), verbs={"link"}, at=1, code=code, times=9))
+    assert (setup.source.place.path, setup.source.place.private) == (PATH, False)
+    assert setup.bench.staged() == []
+    setup.file.unlink()
+    assert setup.bench.read(setup.digest) is None
+    assert [gone.path for gone, _ in setup.bench.withdrawn] == [PATH]
 
 
 # --- the core ---

@@ -31,7 +31,7 @@ from tests.support.paths import ROOT
 
 
 def test_rows_facts_and_counts_survive_a_restart(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def body() -> None:
         async with opened(tmp_path) as manifest:
             assert (manifest.boot, manifest.scanned()) == (1, False)
             await manifest.apply([of(record()), Batch(Rows(holdings=(holding(),)), (place("a"),))])
@@ -48,7 +48,7 @@ def test_rows_facts_and_counts_survive_a_restart(tmp_path: Path) -> None:
             assert manifest.fact("note") is None
             assert (await manifest.queries.totals()).artifacts == 1
 
-    asyncio.run(story())
+    asyncio.run(body())
 
 
 KILLED = """
@@ -75,17 +75,17 @@ def test_applied_batches_survive_a_kill_and_others_are_atomic(tmp_path: Path) ->
     ended = subprocess.run([sys.executable, "-c", KILLED, str(path)], cwd=ROOT, check=False)
     assert ended.returncode == 9
 
-    async def story(manifest: Manifest) -> None:
+    async def body(manifest: Manifest) -> None:
         assert len(manifest.versions("model/a")) == 50
         assert manifest.sketch().fold()[0] in (50, 5050)
         assert manifest.last_hlc() in (50, 4999)
         assert len((await manifest.scan(START, 10_000))[0]) == manifest.sketch().fold()[0]
 
-    with_manifest(tmp_path, story)
+    with_manifest(tmp_path, body)
 
 
 def test_close_is_idempotent_and_a_closed_manifest_rejects_writes(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def body() -> None:
         async with opened(tmp_path) as manifest:
             await manifest.close()
             with pytest.raises(ManifestFailedError, match="is closed"):
@@ -93,12 +93,12 @@ def test_close_is_idempotent_and_a_closed_manifest_rejects_writes(tmp_path: Path
             with pytest.raises(ManifestFailedError, match="cannot be read"):
                 await manifest.scan(START, 1)
 
-    asyncio.run(story())
+    asyncio.run(body())
     assert threading.active_count() < 20
 
 
 def test_a_manifest_of_another_node_or_cluster_is_refused(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def body() -> None:
         async with opened(tmp_path):
             pass
         with pytest.raises(ManifestRejectedError, match=r"belongs to node 'alpha', not 'beta': use that name"):
@@ -106,7 +106,7 @@ def test_a_manifest_of_another_node_or_cluster_is_refused(tmp_path: Path) -> Non
         with pytest.raises(ManifestRejectedError, match="belongs to cluster 'c', not 'd'"):
             await Manifest.open(tmp_path / "manifest.db", cluster="d", node="alpha")
 
-    asyncio.run(story())
+    asyncio.run(body())
 
 
 def test_a_newer_schema_is_refused_and_left_as_it_is(tmp_path: Path) -> None:
@@ -114,17 +114,17 @@ def test_a_newer_schema_is_refused_and_left_as_it_is(tmp_path: Path) -> None:
     with closing(sqlite3.connect(path)) as connection:
         connection.execute(f"PRAGMA user_version={len(MIGRATIONS) + 1}")
 
-    async def story() -> None:
+    async def body() -> None:
         with pytest.raises(ManifestRejectedError, match=r"written by a newer spore \(schema \d+, .*upgrade spore"):
             await Manifest.open(path, cluster="c", node="alpha")
 
-    asyncio.run(story())
+    asyncio.run(body())
     with closing(sqlite3.connect(path)) as connection:
         assert connection.execute("SELECT count(*) FROM sqlite_schema").fetchone() == (0,)
 
 
 def test_a_failed_migration_is_rolled_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def story() -> None:
+    async def body() -> None:
         async with opened(tmp_path) as manifest:
             await manifest.apply([of(record())])
         steps = (*MIGRATIONS, "CREATE TABLE extra (x); INSERT INTO nowhere VALUES (1)")
@@ -137,7 +137,7 @@ def test_a_failed_migration_is_rolled_back(tmp_path: Path, monkeypatch: pytest.M
         async with opened(tmp_path) as manifest:
             assert manifest.versions("model/a.pth") == (record(),)
 
-    asyncio.run(story())
+    asyncio.run(body())
     with closing(sqlite3.connect(tmp_path / "manifest.db")) as connection:
         assert connection.execute("PRAGMA user_version").fetchone() == (len(MIGRATIONS) + 1,)
         assert connection.execute("SELECT x FROM extra").fetchall() == [(1,)]
@@ -147,7 +147,7 @@ def test_the_manifest_of_an_earlier_release_keeps_its_rows(tmp_path: Path, monke
     live = [record(f"model/{number:03}", number) for number in range(300)]
     gone = record("model/gone", 7, state=State.DELETED, meta=(("bytes", "00"),))
 
-    async def story() -> None:
+    async def body() -> None:
         with monkeypatch.context() as patched:
             patched.setattr("storage.manifest.migrations.MIGRATIONS", MIGRATIONS[:5])
             async with opened(tmp_path) as manifest:
@@ -159,15 +159,15 @@ def test_the_manifest_of_an_earlier_release_keeps_its_rows(tmp_path: Path, monke
             await manifest.apply([of(replace(live[0], state=State.EXPIRED))])
             assert manifest.versions("model/000") == (replace(live[0], state=State.EXPIRED),)
 
-    asyncio.run(story())
+    asyncio.run(body())
 
 
 def test_an_unwritable_directory_is_named_in_the_error(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def body() -> None:
         with pytest.raises(ManifestRejectedError, match=r"cannot be opened .*check the disk"):
             await Manifest.open(tmp_path / "missing" / "manifest.db", cluster="c", node="alpha")
 
-    asyncio.run(story())
+    asyncio.run(body())
 
 
 # Network file systems
@@ -210,11 +210,11 @@ def test_a_manifest_on_a_network_file_system_is_refused(tmp_path: Path, monkeypa
     assert network_file_system(tmp_path / "not yet there") == "nfs4"
     assert network_file_system(tmp_path.parent) is None
 
-    async def story() -> None:
+    async def body() -> None:
         with pytest.raises(ManifestRejectedError, match=r"network file system \(nfs4\).*local disk"):
             await Manifest.open(tmp_path / "manifest.db", cluster="c", node="alpha")
 
-    asyncio.run(story())
+    asyncio.run(body())
     assert not (tmp_path / "manifest.db").exists()
 
 
@@ -242,7 +242,7 @@ def unclean(path: Path) -> None:
 def test_a_damaged_manifest_is_refused_with_the_way_to_rebuild_it(tmp_path: Path, start: int) -> None:
     path = tmp_path / "manifest.db"
 
-    async def story() -> None:
+    async def body() -> None:
         await filled(tmp_path)
         unclean(path)
         damage(path, start)
@@ -256,7 +256,7 @@ def test_a_damaged_manifest_is_refused_with_the_way_to_rebuild_it(tmp_path: Path
             assert manifest.sketch().fold() == (0, 0)
             assert not manifest.scanned()
 
-    asyncio.run(story())
+    asyncio.run(body())
 
 
 def test_a_rebuild_keeps_the_boot_number_and_stamp_and_moves_the_log_with_its_file(tmp_path: Path) -> None:
@@ -267,14 +267,14 @@ def test_a_rebuild_keeps_the_boot_number_and_stamp_and_moves_the_log_with_its_fi
     assert aside is not None
     assert not Path(f"{path}-wal").exists()
 
-    async def story() -> None:
+    async def body() -> None:
         async with opened(tmp_path) as manifest:
             assert manifest.boot == 2
             assert manifest.last_hlc() in (50, 4999)
             assert manifest.versions("model/a") == ()
             assert not manifest.scanned()
 
-    asyncio.run(story())
+    asyncio.run(body())
     with closing(sqlite3.connect(aside)) as connection:
         assert connection.execute("SELECT count(*) FROM records WHERE name = 'model/a'").fetchone() == (50,)
 

@@ -43,7 +43,7 @@ POISON = {
 
 @pytest.mark.parametrize("poison", POISON.values(), ids=POISON.keys())
 def test_a_bad_row_is_quarantined_and_the_rest_of_its_group_is_applied(tmp_path: Path, poison: Record) -> None:
-    async def story(manifest: Manifest) -> None:
+    async def body(manifest: Manifest) -> None:
         good, beside, after = record("model/1"), record("model/2"), record("model/3", digest=D3)
         rows = Batch(Rows((beside, poison), (holding(),)), (place("a"),), forget_places=("b",))
         applied = await manifest.apply([of(good), rows, of(after)])
@@ -59,28 +59,28 @@ def test_a_bad_row_is_quarantined_and_the_rest_of_its_group_is_applied(tmp_path:
         await manifest.apply([of(poison)])
         assert len(await manifest.quarantined()) == 1
 
-    with_manifest(tmp_path, story)
+    with_manifest(tmp_path, body)
 
 
 def test_a_bad_row_is_not_counted(tmp_path: Path) -> None:
-    async def story(manifest: Manifest) -> None:
+    async def body(manifest: Manifest) -> None:
         batch = Batch(Rows((record(), record("model/x", digest=b""))), (place("a"), replace(place("b"), size=None)))
         applied = await manifest.apply([batch])
         assert len(applied.refused) == 2
         assert manifest.sketch().fold() == (1, record_fingerprint(cluster_key("c"), record()))
 
-    with_manifest(tmp_path, story)
+    with_manifest(tmp_path, body)
 
 
 def test_the_quarantine_is_bounded_and_keeps_the_newest(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def story(manifest: Manifest) -> None:
+    async def body(manifest: Manifest) -> None:
         bad = tuple(record(f"model/{number}", digest=b"") for number in range(1010))
         assert len((await manifest.apply([of(*bad)])).refused) == 1010
         kept = await manifest.quarantined()
         assert len(kept) == 1000
         assert "model/1009" in kept[-1][0]
 
-    with_manifest(tmp_path, story)
+    with_manifest(tmp_path, body)
 
 
 @contextmanager
@@ -95,7 +95,7 @@ def files_no_larger_than(size_bytes: int) -> Iterator[None]:
 
 
 def test_a_full_disk_fails_the_whole_group_and_the_next_one_succeeds(tmp_path: Path) -> None:
-    async def story(manifest: Manifest) -> None:
+    async def body(manifest: Manifest) -> None:
         await manifest.apply([of(record())])
         before = manifest.sketch().fold()
         many = of(*(record(f"model/{number}", digest=bytes([number % 256]) * 32) for number in range(20_000)))
@@ -108,13 +108,13 @@ def test_a_full_disk_fails_the_whole_group_and_the_next_one_succeeds(tmp_path: P
         assert manifest.sketch().fold()[0] == 20_001
         assert manifest.thread_catalog.stored_leaves(D1) == D2
 
-    with_manifest(tmp_path, story)
+    with_manifest(tmp_path, body)
     with closing(sqlite3.connect(tmp_path / "manifest.db")) as connection:
         assert connection.execute("SELECT value FROM facts WHERE key = 'clean'").fetchone() == ("0",)
 
 
 def test_a_cancelled_apply_leaves_no_transaction_behind(tmp_path: Path) -> None:
-    async def story(manifest: Manifest) -> None:
+    async def body(manifest: Manifest) -> None:
         for turns in range(25):
             many = of(*(record(f"model/{turns}/{number}") for number in range(300)))
             task = asyncio.create_task(manifest.apply([many]))
@@ -130,25 +130,25 @@ def test_a_cancelled_apply_leaves_no_transaction_behind(tmp_path: Path) -> None:
         assert manifest.sketch().fold()[0] == len(page)
         assert len(page) % 300 == 25  # every cancelled group was applied completely or not at all
 
-    with_manifest(tmp_path, story)
+    with_manifest(tmp_path, body)
 
 
 def test_many_tasks_apply_at_once_without_mixing_their_transactions(tmp_path: Path) -> None:
-    async def story(manifest: Manifest) -> None:
+    async def body(manifest: Manifest) -> None:
         bad = of(record("model/bad", digest=b""))
         groups = [[of(record(f"model/{n}")), *([bad] if n % 5 == 0 else [])] for n in range(40)]
         applied = await asyncio.gather(*(manifest.apply(group) for group in groups))
         assert [len(found.refused) for found in applied] == [int(n % 5 == 0) for n in range(40)]
         assert manifest.sketch().fold()[0] == 40
 
-    with_manifest(tmp_path, story)
+    with_manifest(tmp_path, body)
 
 
 # Chunk lists
 
 
 def test_a_chunk_list_is_found_at_once_and_committed_with_the_next_group(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def body() -> None:
         async with opened(tmp_path) as manifest:
             manifest.save_leaves(D1, [D2, D3])
             assert manifest.load_leaves(D1) == (D2, D3)
@@ -165,11 +165,11 @@ def test_a_chunk_list_is_found_at_once_and_committed_with_the_next_group(tmp_pat
                 manifest.save_leaves(b"short", [D1])
             await manifest.save_waiting_leaves()
 
-    asyncio.run(story())
+    asyncio.run(body())
 
 
 def test_a_chunk_list_is_deleted_when_no_record_or_location_needs_it(tmp_path: Path) -> None:
-    async def story(manifest: Manifest) -> None:
+    async def body(manifest: Manifest) -> None:
         manifest.save_leaves(D1, [D2])
         await manifest.apply([of(record()), Batch(places=(place("a"),))])
         await manifest.apply([Batch(forget_records=(record().key,))])
@@ -183,7 +183,7 @@ def test_a_chunk_list_is_deleted_when_no_record_or_location_needs_it(tmp_path: P
         await manifest.apply([of(record(digest=D3, state=State.DELETED))])
         assert manifest.load_leaves(D3) is None
 
-    with_manifest(tmp_path, story)
+    with_manifest(tmp_path, body)
 
 
 def test_threads_look_up_places_and_chunk_lists_while_groups_are_applied(tmp_path: Path) -> None:
@@ -201,7 +201,7 @@ def test_threads_look_up_places_and_chunk_lists_while_groups_are_applied(tmp_pat
         except BaseException as error:
             problems.append(error)
 
-    async def story(manifest: Manifest) -> None:
+    async def body(manifest: Manifest) -> None:
         stop = threading.Event()
         threads = [threading.Thread(target=work, args=(manifest, number, stop)) for number in range(4)]
         for thread in threads:
@@ -216,14 +216,14 @@ def test_threads_look_up_places_and_chunk_lists_while_groups_are_applied(tmp_pat
         assert problems == []
         assert manifest.places_of(D1) == (place("1", D1),)
 
-    with_manifest(tmp_path, story)
+    with_manifest(tmp_path, body)
 
 
 # CLI queries
 
 
 def test_a_list_shows_the_newest_live_version_of_each_name_with_its_distinct_stores(tmp_path: Path) -> None:
-    async def story(manifest: Manifest) -> None:
+    async def body(manifest: Manifest) -> None:
         old, new = record(hlc=1), record(hlc=2, digest=D2)
         gone = record("model/gone", 1)
         game = record("game/beta/x y.db", 1, "beta", digest=D3)
@@ -243,11 +243,11 @@ def test_a_list_shows_the_newest_live_version_of_each_name_with_its_distinct_sto
         pages = [page async for page in manifest.queries.all_artifacts(page=1)]
         assert pages == [(Listed(game, 0),), (Listed(new, 2),)]
 
-    with_manifest(tmp_path, story)
+    with_manifest(tmp_path, body)
 
 
 def test_where_lists_every_holder_of_the_newest_version_with_its_member_row(tmp_path: Path) -> None:
-    async def story(manifest: Manifest) -> None:
+    async def body(manifest: Manifest) -> None:
         new, beta = record(hlc=2, digest=D2), Member("beta", 1, domain="eu", ephemeral=True)
         held = (holding(D2, "alpha"), holding(D2, "beta", S2), holding(D2, "gamma", present=False), holding(D1, "d"))
         await manifest.apply([Batch(Rows((record(hlc=1), new), held, (beta,)))])
@@ -260,11 +260,11 @@ def test_where_lists_every_holder_of_the_newest_version_with_its_member_row(tmp_
         await manifest.apply([of(record(hlc=3, state=State.DELETED))])
         assert await manifest.queries.where("model/a.pth") is None
 
-    with_manifest(tmp_path, story)
+    with_manifest(tmp_path, body)
 
 
 def test_only_old_withdrawn_holdings_are_deleted(tmp_path: Path) -> None:
-    async def story(manifest: Manifest) -> None:
+    async def body(manifest: Manifest) -> None:
         old = [holding(D1, f"n{number}", present=False)._replace(seq=number) for number in range(1_200)]
         young, held = holding(D2, present=False)._replace(seq=5_000), holding(D3)._replace(seq=1)
         await manifest.apply([Batch(Rows(holdings=(*old, young, held)))])
@@ -275,22 +275,22 @@ def test_only_old_withdrawn_holdings_are_deleted(tmp_path: Path) -> None:
         assert (manifest.statements(D2), manifest.holdings(D3)) == ((young,), (held,))
         assert manifest.sketch().fold() == fold
 
-    with_manifest(tmp_path, story)
+    with_manifest(tmp_path, body)
 
 
 def test_totals_follow_every_change_of_a_record(tmp_path: Path) -> None:
-    async def story(manifest: Manifest) -> None:
+    async def body(manifest: Manifest) -> None:
         await manifest.apply([of(record(size=5), record(hlc=101, size=7), record("npz/x", size=11))])
         kinds = (KindTotal("model", 2, 12), KindTotal("npz", 1, 11))
         assert await manifest.queries.totals() == Totals(3, 23, kinds)
         await manifest.apply([of(record(size=0, state=State.DELETED)), Batch(forget_records=(record("npz/x").key,))])
         assert await manifest.queries.totals() == Totals(1, 7, (KindTotal("model", 1, 7),))
 
-    with_manifest(tmp_path, story)
+    with_manifest(tmp_path, body)
 
 
 def test_the_local_store_is_counted_by_digest_and_listed_by_path(tmp_path: Path) -> None:
-    async def story(manifest: Manifest) -> None:
+    async def body(manifest: Manifest) -> None:
         places = (place("a"), place("b"), place("c", D2))
         await manifest.apply([Batch(places=places)])
         assert await manifest.queries.held() == (2, 20)
@@ -300,16 +300,16 @@ def test_the_local_store_is_counted_by_digest_and_listed_by_path(tmp_path: Path)
         many = [number.to_bytes(32, "big") for number in range(2 * DIGESTS_AT_ONCE)]
         assert await manifest.queries.recorded([*many, places[0].digest]) == {places[0].digest}
 
-    with_manifest(tmp_path, story)
+    with_manifest(tmp_path, body)
 
 
 @pytest.mark.parametrize("glob", ["x" * (GLOB_BYTES_MAX + 1), "*a" * 20, "\udcff"])
 def test_a_pattern_that_could_cost_minutes_is_refused(tmp_path: Path, glob: str) -> None:
-    async def story(manifest: Manifest) -> None:
+    async def body(manifest: Manifest) -> None:
         with pytest.raises(InvalidQueryError, match="pattern"):
             await manifest.queries.list_artifacts(glob)
 
-    with_manifest(tmp_path, story)
+    with_manifest(tmp_path, body)
 
 
 def test_the_sketch_matches_the_committed_rows_for_new_known_and_rejected_rows(tmp_path: Path) -> None:
@@ -329,7 +329,7 @@ def test_the_sketch_matches_the_committed_rows_for_new_known_and_rejected_rows(t
         holdings += [holding(store=b"short")] if number % 7 == 0 else []
         return Batch(Rows((*records, *refused), tuple(holdings)), forget_records=tuple(r.key for r in records[:1]))
 
-    async def story(manifest: Manifest) -> None:
+    async def body(manifest: Manifest) -> None:
         for number in range(1, 120):
             await manifest.apply([some_batch(number), some_batch(number)])
         rows = [rows async for rows in manifest.rows_pages()]
@@ -339,11 +339,11 @@ def test_the_sketch_matches_the_committed_rows_for_new_known_and_rejected_rows(t
         assert manifest.sketch().fold() == fold.fold()
         assert fold.fold()[0] > 50
 
-    with_manifest(tmp_path, story)
+    with_manifest(tmp_path, body)
 
 
 def test_while_another_process_has_the_lock_a_commit_waits_and_the_loop_does_not(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def body() -> None:
         manifest = await Manifest.open(tmp_path / "manifest.db", cluster="test", node="a")
         with closing(sqlite3.connect(manifest.path, isolation_level=None)) as other:
             other.execute("BEGIN IMMEDIATE")
@@ -355,4 +355,4 @@ def test_while_another_process_has_the_lock_a_commit_waits_and_the_loop_does_not
         assert manifest.record(record().key) == record()
         await manifest.close()
 
-    asyncio.run(story())
+    asyncio.run(body())

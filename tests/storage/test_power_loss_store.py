@@ -46,7 +46,7 @@ def _after(folder: Path, recorder: RecordingFiles) -> Iterator[tuple[CrashState,
         shutil.rmtree(laid)
 
 
-def _no_name_lies(bench: Bench, good: dict[str, tuple[bytes, ...]], why: str) -> None:
+def _assert_files_complete(bench: Bench, good: dict[str, tuple[bytes, ...]], why: str) -> None:
     """Assert that every file at a final path or in `versions/` is complete."""
     for path, contents in good.items():
         if (bench.root / path).exists():
@@ -91,7 +91,7 @@ def test_ingested_content_survives(tmp_path: Path, how: str) -> None:
     recorder.mark("accepted")
     assert isinstance(accepted.source, PrivateCopy)
     for state, after in _after(tmp_path, recorder):
-        _no_name_lies(after, {PATH: (KEPT,)}, state.why)
+        _assert_files_complete(after, {PATH: (KEPT,)}, state.why)
         assert (after.root / PATH).read_bytes() == KEPT, state.why
         if state.marks:
             assert (after.root / accepted.source.place.path).read_bytes() == KEPT, state.why
@@ -106,7 +106,7 @@ def test_a_file_ingested_by_reference_survives_its_deletion(tmp_path: Path) -> N
     recorder.unlink(bench.root / PATH)  # the trainer rotates its checkpoints
     recorder.fsync_dir((bench.root / PATH).parent)
     for state, after in _after(tmp_path, recorder):
-        _no_name_lies(after, {PATH: (KEPT,)}, state.why)
+        _assert_files_complete(after, {PATH: (KEPT,)}, state.why)
         if state.marks:
             assert (after.root / accepted.source.place.path).read_bytes() == KEPT, state.why
 
@@ -184,7 +184,7 @@ def test_replacing_a_version_loses_neither_the_old_nor_the_new_one(tmp_path: Pat
     recorder.mark("published")
     kept = Path(outcome.moved[0][1].path)
     for state, after in _after(tmp_path, recorder):
-        _no_name_lies(after, {PATH: (OLD, content)}, state.why)
+        _assert_files_complete(after, {PATH: (OLD, content)}, state.why)
         current = (after.root / PATH).read_bytes()
         old_is_kept = (after.root / kept).exists()  # and complete, as checked above
         assert current == OLD or old_is_kept, state.why
@@ -203,7 +203,7 @@ def test_many_files_published_at_once_are_all_there(tmp_path: Path) -> None:
     assert outcome.failed == ()
     recorder.mark("published")
     for state, after in _after(tmp_path, recorder):
-        _no_name_lies(after, {p: (c,) for p, c in zip(paths, contents, strict=True)}, state.why)
+        _assert_files_complete(after, {p: (c,) for p, c in zip(paths, contents, strict=True)}, state.why)
         there = [(after.root / path).exists() for path in paths]
         assert all(there) or not state.marks, state.why
         if not all(there):
@@ -224,6 +224,6 @@ def test_unlinked_files_stay_deleted_and_others_survive(tmp_path: Path) -> None:
     assert bench.blobstore.unlink([bench.manifest.places["models/a"]]) == ()
     recorder.mark("unlinked")
     for state, after in _after(tmp_path, recorder):
-        _no_name_lies(after, {"models/a": (OLD,)}, state.why)
+        _assert_files_complete(after, {"models/a": (OLD,)}, state.why)
         assert not state.marks or not (after.root / "models/a").exists(), state.why
         assert (after.root / bench.store.private_path(new.digest)).read_bytes() == NEW, state.why

@@ -15,7 +15,7 @@ from tests.support.recording import CrashState, FailingFiles, RecordingFiles, cr
 BOUNDS = {"segment_bytes": 4096, "size_bytes_max": 64 * 1024}
 
 
-class Story:
+class Setup:
     """Drives a log on a recording layer, and marks in the journal when each entry was promised."""
 
     def __init__(self, files: RecordingFiles, seed: int = 7) -> None:
@@ -68,14 +68,14 @@ def promises(state: CrashState) -> tuple[dict[int, bytes], dict[int, bytes], set
     return must, may, must_not
 
 
-def check(state: CrashState, folder: Path, story: Story, files: FileLayer | None = None) -> None:
+def check(state: CrashState, folder: Path, setup: Setup, files: FileLayer | None = None) -> None:
     must, may, must_not = promises(state)
     wal = Wal.open(folder / "wal", files or FileLayer(), **BOUNDS)
     try:
         live = dict(wal.live())
         assert must.items() <= live.items(), f"a promised entry is lost: {state.why}"
         assert all(live[entry_id] == payload for entry_id, payload in may.items() if entry_id in live), state.why
-        assert set(live.values()) <= story.tried | {b"after the crash"}, f"an entry that nobody wrote: {state.why}"
+        assert set(live.values()) <= setup.tried | {b"after the crash"}, f"an entry that nobody wrote: {state.why}"
         assert not must_not & live.keys(), f"a release that was synced is forgotten: {state.why}"
         assert wal.recovered.missing_segments == 0, f"{wal.recovered.reports}: {state.why}"
         assert not any("has lost its last" in report for report in wal.recovered.reports), state.why
@@ -87,100 +87,100 @@ def check(state: CrashState, folder: Path, story: Story, files: FileLayer | None
         wal.close()
 
 
-def survive_everywhere(story: Story, tmp_path: Path, random_seeds: int = 9) -> int:
+def survive_everywhere(setup: Setup, tmp_path: Path, random_seeds: int = 9) -> int:
     count = 0
-    for count, state in enumerate(crash_states(story.files, random_seeds), start=1):
-        check(state, state.write_to(tmp_path / "after" / str(count)), story)
+    for count, state in enumerate(crash_states(setup.files, random_seeds), start=1):
+        check(state, state.write_to(tmp_path / "after" / str(count)), setup)
     return count
 
 
-def first_groups(story: Story) -> None:
-    story.put(10, 2000, 0)
-    story.put(700)
-    story.release(2)
-    story.put(300, 300)
+def first_groups(setup: Setup) -> None:
+    setup.put(10, 2000, 0)
+    setup.put(700)
+    setup.release(2)
+    setup.put(300, 300)
 
 
-def several_segments(story: Story) -> None:
+def several_segments(setup: Setup) -> None:
     for _ in range(6):
-        story.put(900, 1500, 40)
-        story.release(1)
-    story.put(6000)  # larger than a segment: it gets one of its own
+        setup.put(900, 1500, 40)
+        setup.release(1)
+    setup.put(6000)  # larger than a segment: it gets one of its own
 
 
-def compaction(story: Story) -> None:
+def compaction(setup: Setup) -> None:
     for _ in range(4):
-        story.put(1200, 1200, 1200)
-        story.release(2)
-    while story.wal.compact():
+        setup.put(1200, 1200, 1200)
+        setup.release(2)
+    while setup.wal.compact():
         pass
-    released = list(story.written.keys() - set(story.unreleased))
-    story.sync(released)
-    story.put(500)
-    story.release(3)
-    while story.wal.compact():
+    released = list(setup.written.keys() - set(setup.unreleased))
+    setup.sync(released)
+    setup.put(500)
+    setup.release(3)
+    while setup.wal.compact():
         pass
 
 
-def restarts(story: Story) -> None:
-    story.put(1000, 1000)
+def restarts(setup: Setup) -> None:
+    setup.put(1000, 1000)
     payload = b"appended, not synced"
-    story.tried.add(payload)
-    unsynced = dict(zip(story.wal.append([payload]), [payload], strict=True))
-    story.written |= unsynced
-    story.files.mark(("handed out", unsynced))
-    story.kill_and_restart()
-    story.files.mark(("promised", unsynced))  # live after the restart, so from now on it must stay
-    story.put(1000)
-    story.release(1)
-    story.kill_and_restart()
-    story.put(3000)
-    while story.wal.compact():
+    setup.tried.add(payload)
+    unsynced = dict(zip(setup.wal.append([payload]), [payload], strict=True))
+    setup.written |= unsynced
+    setup.files.mark(("handed out", unsynced))
+    setup.kill_and_restart()
+    setup.files.mark(("promised", unsynced))  # live after the restart, so from now on it must stay
+    setup.put(1000)
+    setup.release(1)
+    setup.kill_and_restart()
+    setup.put(3000)
+    while setup.wal.compact():
         pass
-    story.kill_and_restart()
+    setup.kill_and_restart()
 
 
 @pytest.mark.parametrize("tell", [first_groups, several_segments, compaction, restarts])
 def test_every_synced_entry_is_live_after_power_loss_at_any_operation(
-    tell: Callable[[Story], None], tmp_path: Path
+    tell: Callable[[Setup], None], tmp_path: Path
 ) -> None:
-    story = Story(RecordingFiles(tmp_path / "disk"))
-    tell(story)
-    assert survive_everywhere(story, tmp_path) > 25
+    setup = Setup(RecordingFiles(tmp_path / "disk"))
+    tell(setup)
+    assert survive_everywhere(setup, tmp_path) > 25
 
 
 @pytest.mark.parametrize("verb", ["writev", "fdatasync", "fsync", "fsync_dir"])
 def test_power_loss_after_a_failed_write_or_sync_loses_nothing_that_was_promised(verb: str, tmp_path: Path) -> None:
     for at in range(1, 30):
         failing = FailingFiles(verbs={verb}, at=10**9, code=errno.ENOSPC)
-        story = Story(RecordingFiles(tmp_path / f"disk{at}", inner=failing))
+        setup = Setup(RecordingFiles(tmp_path / f"disk{at}", inner=failing))
         failing.calls, failing.at = 0, at
         for _ in range(4):
             try:
-                story.put(1200, 900)
-                story.release(1)
+                setup.put(1200, 900)
+                setup.release(1)
             except WalWriteFailedError as failure:
-                story.unreleased = [entry for entry in story.unreleased if entry not in failure.lost_ids]
-        survive_everywhere(story, tmp_path / str(at), random_seeds=1)
+                setup.unreleased = [entry for entry in setup.unreleased if entry not in failure.lost_ids]
+        survive_everywhere(setup, tmp_path / str(at), random_seeds=1)
         with suppress(WalWriteFailedError):  # the fault may not have occurred yet
-            story.wal.close()
+            setup.wal.close()
         if not failing.has_failed:
             return
     raise AssertionError("the faults never came to an end")
 
 
 def test_a_second_power_loss_during_recovery_loses_nothing_either(tmp_path: Path) -> None:
-    story = Story(RecordingFiles(tmp_path / "disk"))
-    compaction(story)
-    for count, state in enumerate(crash_states(story.files, random_seeds=1)):
+    setup = Setup(RecordingFiles(tmp_path / "disk"))
+    compaction(setup)
+    for count, state in enumerate(crash_states(setup.files, random_seeds=1)):
         if count % 6:
             continue  # each recovery has its own journal, with a dozen states of its own
         again = RecordingFiles(state.write_to(tmp_path / "once" / str(count)))
-        check(state, again.root, story, again)
+        check(state, again.root, setup, again)
         for twice, second in enumerate(crash_states(again, random_seeds=1)):
             both = CrashState(f"{state.why}; then {second.why}", second.tree, state.marks)
             folder = second.write_to(tmp_path / "twice" / f"{count}-{twice}")
-            check(both, folder, story)
+            check(both, folder, setup)
 
 
 class NoSync(RecordingFiles):
@@ -197,17 +197,17 @@ class NoFolderSync(RecordingFiles):
 
 @pytest.mark.parametrize("careless", [NoSync, NoFolderSync])
 def test_the_check_catches_a_log_that_does_not_sync(careless: type[RecordingFiles], tmp_path: Path) -> None:
-    story = Story(careless(tmp_path / "disk"))
-    first_groups(story)
+    setup = Setup(careless(tmp_path / "disk"))
+    first_groups(setup)
     with pytest.raises(AssertionError, match=r"promised entry is lost|handed out twice"):
-        survive_everywhere(story, tmp_path)
+        survive_everywhere(setup, tmp_path)
 
 
 def test_the_check_catches_a_log_that_unlinks_before_it_has_copied(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Wal, "_move_forward", lambda wal, victim: True)
-    story = Story(RecordingFiles(tmp_path / "disk"))
-    compaction(story)
+    setup = Setup(RecordingFiles(tmp_path / "disk"))
+    compaction(setup)
     with pytest.raises(AssertionError, match="promised entry is lost"):
-        survive_everywhere(story, tmp_path)
+        survive_everywhere(setup, tmp_path)

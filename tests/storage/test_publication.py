@@ -104,7 +104,7 @@ def test_the_older_version_gets_a_private_name_before_its_path_is_taken(tmp_path
     assert bench.withdrawn == []
 
 
-def _lies(outcome: Outcome) -> str:
+def _published_at(outcome: Outcome) -> str:
     """Return the path at which an artifact was published."""
     assert not outcome.failed
     [(_, place)] = outcome.done
@@ -116,7 +116,7 @@ def test_a_modified_file_is_kept_and_the_new_version_is_published_beside_it(tmp_
     bench.publish(bench.arrive(OLD))
     bench.write(PATH, b"a user's own work")
     new = bench.arrive(NEW)
-    assert _lies(bench.publish(new, beside=BESIDE)) == BESIDE
+    assert _published_at(bench.publish(new, beside=BESIDE)) == BESIDE
     assert (bench.root / PATH).read_bytes() == b"a user's own work"
     assert (bench.root / BESIDE).read_bytes() == bench.read(new.digest) == NEW
 
@@ -128,9 +128,9 @@ def test_an_ingested_file_is_replaced_only_if_the_core_allows_it(tmp_path: Path)
     assert accepted.place is not None
     bench.manifest.places[PATH] = accepted.place
     new = bench.arrive(NEW)
-    assert _lies(bench.publish(new, beside=BESIDE)) == BESIDE
+    assert _published_at(bench.publish(new, beside=BESIDE)) == BESIDE
     assert (bench.root / PATH).read_bytes() == OLD
-    assert _lies(bench.publish(new, over=accepted.digest)) == PATH
+    assert _published_at(bench.publish(new, over=accepted.digest)) == PATH
     assert (bench.root / PATH).read_bytes() == NEW
     assert bench.read(accepted.digest) == OLD
 
@@ -147,7 +147,7 @@ def test_an_unknown_file_is_left_alone_and_not_read(tmp_path: Path, content: byt
     bench = Bench(tmp_path, Watching())
     mine = bench.write(PATH, content)
     before = os.stat(mine)
-    assert _lies(bench.publish(bench.arrive(NEW), beside=BESIDE)) == BESIDE
+    assert _published_at(bench.publish(bench.arrive(NEW), beside=BESIDE)) == BESIDE
     assert (mine.read_bytes(), os.stat(mine).st_ino) == (content, before.st_ino)
     assert mine not in opened
 
@@ -164,7 +164,7 @@ def test_any_unknown_entry_at_a_path_is_treated_as_a_users(tmp_path: Path, their
     else:
         (bench.root / "models").mkdir()
         (bench.root / PATH).mkdir() if theirs == "folder" else (bench.root / PATH).symlink_to(outside / "x")
-    assert _lies(bench.publish(bench.arrive(NEW), beside=BESIDE)) == BESIDE
+    assert _published_at(bench.publish(bench.arrive(NEW), beside=BESIDE)) == BESIDE
     assert list(outside.iterdir()) == []
 
 
@@ -173,7 +173,7 @@ def test_if_both_paths_are_taken_it_becomes_a_private_version(tmp_path: Path) ->
     bench.write(PATH, b"mine")
     (bench.root / BESIDE).mkdir(parents=True)
     record = bench.arrive(NEW)
-    assert _lies(bench.publish(record, beside=BESIDE)) == f".spore/versions/{record.digest.hex()}"
+    assert _published_at(bench.publish(record, beside=BESIDE)) == f".spore/versions/{record.digest.hex()}"
 
 
 def test_a_file_that_appears_in_the_last_moment_is_left_alone(tmp_path: Path) -> None:
@@ -184,7 +184,7 @@ def test_a_file_that_appears_in_the_last_moment_is_left_alone(tmp_path: Path) ->
             super().link(source, target)
 
     bench = Bench(tmp_path, Racing())
-    assert _lies(bench.publish(bench.arrive(NEW), beside=BESIDE)) == BESIDE
+    assert _published_at(bench.publish(bench.arrive(NEW), beside=BESIDE)) == BESIDE
     assert (bench.root / PATH).read_bytes() == b"just now"
     assert not bench.blobstore.knows(PATH, stamp_of(os.stat(bench.root / PATH)))
 
@@ -205,7 +205,7 @@ def test_a_file_that_changes_while_it_is_displaced_is_left_alone(tmp_path: Path)
     bench.publish(old)
     new = bench.arrive(NEW)
     racing.armed = True
-    assert _lies(bench.publish(new, beside=BESIDE)) == BESIDE
+    assert _published_at(bench.publish(new, beside=BESIDE)) == BESIDE
     assert (bench.root / PATH).read_bytes() == b"just now"
 
 
@@ -259,7 +259,7 @@ def test_a_damaged_copy_here_is_not_published_as_good(tmp_path: Path) -> None:
 def test_a_live_database_is_never_replaced(tmp_path: Path, suffix: str) -> None:
     bench = Bench(tmp_path)
     bench.write(f"games/1.db{suffix}", b"sidecar")
-    assert _lies(bench.publish(bench.arrive(NEW), "games/1.db", beside=BESIDE)) == BESIDE
+    assert _published_at(bench.publish(bench.arrive(NEW), "games/1.db", beside=BESIDE)) == BESIDE
     assert not (bench.root / "games/1.db").exists()
 
 
@@ -343,7 +343,7 @@ def test_a_users_file_stays_whichever_member_of_a_group_accepted_it(tmp_path: Pa
     accepted = first.blobstore.accept_file(PATH)
     assert accepted.place is not None
     first.blobstore.recorded(accepted.place)
-    assert _lies(second.publish(second.arrive(NEW), beside=BESIDE)) == BESIDE
+    assert _published_at(second.publish(second.arrive(NEW), beside=BESIDE)) == BESIDE
     assert (second.root / PATH).read_bytes() == OLD
 
 

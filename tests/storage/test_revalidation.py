@@ -27,7 +27,7 @@ LARGE = some_bytes(8 * CHUNK_BYTES + 5, seed=2)
 NEW_YEAR_NS = 1_767_225_600_000_000_123
 
 
-class Story:
+class Setup:
     """One published file, and the callbacks that it caused."""
 
     def __init__(self, folder: Path, content: bytes, path: str | None = PATH) -> None:
@@ -83,16 +83,16 @@ def changed_in_the_middle(content: bytes) -> bytes:
 
 @pytest.mark.parametrize("content", [SMALL, LARGE], ids=["small", "large"])
 def test_files_stay_valid_when_the_device_number_changes(tmp_path: Path, content: bytes) -> None:
-    story = Story(tmp_path, content)
-    story.place = story.bench.manifest.places[PATH] = replace(story.place, device=story.place.device + 1)
-    assert story.held()
-    assert story.known()
-    assert story.blobstore.verify(story.place) == ""
-    assert story.bench.read(story.record.digest) == content
-    newer = story.bench.arrive(b"a newer version", record_of(b"a newer version", hlc=2))
-    outcome = story.bench.publish(newer, PATH)  # it is displaced like any replica
+    setup = Setup(tmp_path, content)
+    setup.place = setup.bench.manifest.places[PATH] = replace(setup.place, device=setup.place.device + 1)
+    assert setup.held()
+    assert setup.known()
+    assert setup.blobstore.verify(setup.place) == ""
+    assert setup.bench.read(setup.record.digest) == content
+    newer = setup.bench.arrive(b"a newer version", record_of(b"a newer version", hlc=2))
+    outcome = setup.bench.publish(newer, PATH)  # it is displaced like any replica
     assert [path for path, _ in outcome.moved] == [PATH]
-    assert (story.bench.withdrawn, story.recognised) == ([], [])
+    assert (setup.bench.withdrawn, setup.recognised) == ([], [])
 
 
 @pytest.mark.parametrize("content", [SMALL, LARGE], ids=["small", "large"])
@@ -101,54 +101,54 @@ def test_a_restored_replica_is_replaced_by_a_newer_version_and_a_users_file_is_n
 ) -> None:
     newest = b"a newer version"
     for mine, path in ((False, "models/best.pth"), (True, "models/mine.pth")):
-        story = Story(tmp_path, content, path)
-        story.replaced(changed_in_the_middle(content) if mine else content)
-        newer = story.bench.arrive(newest, record_of(newest, hlc=2))
-        outcome = story.bench.publish(newer, path)
+        setup = Setup(tmp_path, content, path)
+        setup.replaced(changed_in_the_middle(content) if mine else content)
+        newer = setup.bench.arrive(newest, record_of(newest, hlc=2))
+        outcome = setup.bench.publish(newer, path)
         assert [moved for moved, _ in outcome.moved] == ([] if mine else [path])
-        assert (story.file.read_bytes() == newest) == (not mine)
+        assert (setup.file.read_bytes() == newest) == (not mine)
 
 
 def test_files_can_be_removed_after_the_device_number_changes(tmp_path: Path) -> None:
-    story = Story(tmp_path, SMALL)
-    assert story.blobstore.unlink([replace(story.place, device=story.place.device + 1)]) == ()
-    assert not story.file.exists()
+    setup = Setup(tmp_path, SMALL)
+    assert setup.blobstore.unlink([replace(setup.place, device=setup.place.device + 1)]) == ()
+    assert not setup.file.exists()
 
 
 @pytest.mark.parametrize(
     "mtime_ns", [NEW_YEAR_NS, NEW_YEAR_NS + 100, NEW_YEAR_NS // 10**9 * 10**9, NEW_YEAR_NS + 10**12]
 )
 def test_a_small_file_that_was_restored_is_read_once_and_then_known(tmp_path: Path, mtime_ns: int) -> None:
-    story = Story(tmp_path, SMALL)
-    story.replaced(SMALL, mtime_ns)
-    assert story.held()
-    assert story.bench.withdrawn == []
-    assert story.recognised == [(story.place, story.now())]
-    assert story.known()
-    assert story.bench.read(story.record.digest) == SMALL
-    assert len(story.recognised) == 1
+    setup = Setup(tmp_path, SMALL)
+    setup.replaced(SMALL, mtime_ns)
+    assert setup.held()
+    assert setup.bench.withdrawn == []
+    assert setup.recognised == [(setup.place, setup.now())]
+    assert setup.known()
+    assert setup.bench.read(setup.record.digest) == SMALL
+    assert len(setup.recognised) == 1
 
 
 def test_a_large_file_that_was_restored_serves_at_once_and_confirms_nothing_before_it_was_read(tmp_path: Path) -> None:
-    story = Story(tmp_path, LARGE)
-    story.replaced(LARGE)
-    assert story.bench.read(story.record.digest) == LARGE
-    assert not story.held()
-    assert story.recognised == story.bench.withdrawn == []
-    assert story.scrubbed() == [story.place]
-    assert story.recognised == [(story.place, story.now())]
-    assert story.held()
-    assert story.scrubbed() == []
+    setup = Setup(tmp_path, LARGE)
+    setup.replaced(LARGE)
+    assert setup.bench.read(setup.record.digest) == LARGE
+    assert not setup.held()
+    assert setup.recognised == setup.bench.withdrawn == []
+    assert setup.scrubbed() == [setup.place]
+    assert setup.recognised == [(setup.place, setup.now())]
+    assert setup.held()
+    assert setup.scrubbed() == []
 
 
 def test_a_large_file_that_was_touched_is_served_again_once_it_was_read(tmp_path: Path) -> None:
-    story = Story(tmp_path, LARGE)
-    story.replaced(LARGE, NEW_YEAR_NS + 10**12)
-    assert story.bench.read(story.record.digest) is None
-    assert not story.known()  # the watcher ingests it again, which also hashes it
-    assert story.bench.withdrawn == []
-    story.scrubbed()
-    assert story.bench.read(story.record.digest) == LARGE
+    setup = Setup(tmp_path, LARGE)
+    setup.replaced(LARGE, NEW_YEAR_NS + 10**12)
+    assert setup.bench.read(setup.record.digest) is None
+    assert not setup.known()  # the watcher ingests it again, which also hashes it
+    assert setup.bench.withdrawn == []
+    setup.scrubbed()
+    assert setup.bench.read(setup.record.digest) == LARGE
 
 
 @pytest.mark.parametrize("least", [0, 10**12], ids=["with its time", "with another time"])
@@ -156,45 +156,45 @@ def test_a_large_file_that_was_touched_is_served_again_once_it_was_read(tmp_path
 def test_other_bytes_of_the_same_size_withdraw_the_copy_and_the_file_stays(
     tmp_path: Path, content: bytes, least: int
 ) -> None:
-    story = Story(tmp_path, content)
-    story.blobstore.recognition.links.release(PATH)  # else the replica's hard link keeps the bytes
+    setup = Setup(tmp_path, content)
+    setup.blobstore.recognition.links.release(PATH)  # else the replica's hard link keeps the bytes
     other = changed_in_the_middle(content)
-    story.replaced(other, NEW_YEAR_NS + least)
-    assert not story.held()
-    story.scrubbed()
-    assert [place for place, _ in story.bench.withdrawn] == [story.place]
-    assert story.recognised == []
-    assert story.file.read_bytes() == other  # a user's file, so it is not quarantined
+    setup.replaced(other, NEW_YEAR_NS + least)
+    assert not setup.held()
+    setup.scrubbed()
+    assert [place for place, _ in setup.bench.withdrawn] == [setup.place]
+    assert setup.recognised == []
+    assert setup.file.read_bytes() == other  # a user's file, so it is not quarantined
 
 
 def test_a_users_file_with_a_replicas_size_and_mtime_is_detected_in_the_background(tmp_path: Path) -> None:
-    story = Story(tmp_path, LARGE)
-    story.replaced(some_bytes(len(LARGE), seed=3))
-    assert story.known()  # as far as a scan can see
-    assert story.blobstore.recognition.look_at_unseen(10) == 1
-    assert [place for place, _ in story.bench.withdrawn] == [story.place]
-    del story.bench.manifest.places[PATH]  # the core forgets the place
-    assert not story.known()  # so the next scan ingests the file
+    setup = Setup(tmp_path, LARGE)
+    setup.replaced(some_bytes(len(LARGE), seed=3))
+    assert setup.known()  # as far as a scan can see
+    assert setup.blobstore.recognition.look_at_unseen(10) == 1
+    assert [place for place, _ in setup.bench.withdrawn] == [setup.place]
+    del setup.bench.manifest.places[PATH]  # the core forgets the place
+    assert not setup.known()  # so the next scan ingests the file
 
 
 def test_a_restored_file_that_a_scan_finds_is_hashed_in_the_background(tmp_path: Path) -> None:
-    story = Story(tmp_path, LARGE)
-    story.replaced(LARGE)
-    assert story.known()
-    assert story.blobstore.recognition.look_at_unseen(10) == 1
-    story.scrubbed()
-    assert story.recognised == [(story.place, story.now())]
-    assert story.known()
-    assert story.blobstore.recognition.look_at_unseen(10) == 0
+    setup = Setup(tmp_path, LARGE)
+    setup.replaced(LARGE)
+    assert setup.known()
+    assert setup.blobstore.recognition.look_at_unseen(10) == 1
+    setup.scrubbed()
+    assert setup.recognised == [(setup.place, setup.now())]
+    assert setup.known()
+    assert setup.blobstore.recognition.look_at_unseen(10) == 0
 
 
 def test_an_ignored_file_stays_ignored_after_a_restore(tmp_path: Path) -> None:
     """A deleted name's file has no digest. Ingesting it as a new file would resurrect the name."""
-    story = Story(tmp_path, SMALL)
-    story.bench.manifest.places[PATH] = story.place.left_alone()
-    story.replaced(SMALL)
-    assert story.known()
-    assert story.blobstore.recognition.look_at_unseen(10) == 0
+    setup = Setup(tmp_path, SMALL)
+    setup.bench.manifest.places[PATH] = setup.place.left_alone()
+    setup.replaced(SMALL)
+    assert setup.known()
+    assert setup.blobstore.recognition.look_at_unseen(10) == 0
 
 
 @pytest.mark.parametrize("path", [PATH, None], ids=["a named file", "a private version"])
@@ -206,27 +206,27 @@ def test_an_ignored_file_stays_ignored_after_a_restore(tmp_path: Path) -> None:
 def test_a_lookalike_file_is_removed_only_if_its_content_matches(
     tmp_path: Path, path: str | None, becomes: Callable[[bytes], bytes], stays: bool
 ) -> None:
-    story = Story(tmp_path, LARGE, path)
-    story.replaced(becomes(LARGE))
-    sentences = story.blobstore.unlink([story.place])
-    assert story.file.exists() == stays
+    setup = Setup(tmp_path, LARGE, path)
+    setup.replaced(becomes(LARGE))
+    sentences = setup.blobstore.unlink([setup.place])
+    assert setup.file.exists() == stays
     assert bool(sentences) == stays
 
 
 def test_a_disk_that_fails_while_bytes_are_compared_withdraws_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    story = Story(tmp_path, LARGE)
-    story.replaced(LARGE)
+    setup = Setup(tmp_path, LARGE)
+    setup.replaced(LARGE)
 
     def fails(*_: object) -> bytes:
         raise OSError(5, "Input/output error")
 
     with monkeypatch.context() as patched:
-        patched.setattr(story.bench.files, "pread", fails)
-        assert story.bench.read(story.record.digest) is None
-    assert story.bench.withdrawn == []
-    assert story.bench.read(story.record.digest) == LARGE
+        patched.setattr(setup.bench.files, "pread", fails)
+        assert setup.bench.read(setup.record.digest) is None
+    assert setup.bench.withdrawn == []
+    assert setup.bench.read(setup.record.digest) == LARGE
 
 
 @given(st.integers(0, 1 << 62), st.integers(1, 1 << 40), st.integers(0, 1 << 63))

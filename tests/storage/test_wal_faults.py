@@ -12,7 +12,7 @@ from tests.support.recording import FailingFiles
 SMALL = {"segment_bytes": 4096, "size_bytes_max": 64 * 1024}
 
 
-class Book:
+class Recorder:
     """Runs a fixed sequence of calls on a log and records their results."""
 
     def __init__(self, wal: Wal) -> None:
@@ -59,17 +59,17 @@ def test_a_fault_at_any_call_loses_only_the_reported_group(verb: str, code: int,
     for at in range(1, 200):
         folder = tmp_path / str(at)
         faulty = FailingFiles(verbs={verb}, at=10**9, code=code, times=times)
-        book = Book(Wal.open(folder, faulty, **SMALL))
+        recorder = Recorder(Wal.open(folder, faulty, **SMALL))
         faulty.calls, faulty.at = 0, at
-        book.run()
+        recorder.run()
         faulty.verbs = set()  # the disk works again
-        book.attempt(book.put, [b"room is back"])
-        book.attempt(book.wal_sync)
-        assert dict(book.wal.live()) == book.synced
-        assert all(failure.errno == code for failure in book.failures)
-        book.wal.close()
+        recorder.attempt(recorder.put, [b"room is back"])
+        recorder.attempt(recorder.wal_sync)
+        assert dict(recorder.wal.live()) == recorder.synced
+        assert all(failure.errno == code for failure in recorder.failures)
+        recorder.wal.close()
         again = Wal.open(folder, FileLayer(), **SMALL)
-        assert dict(again.live()) == book.synced, f"{verb} {at}: {again.recovered.reports}"
+        assert dict(again.live()) == recorder.synced, f"{verb} {at}: {again.recovered.reports}"
         assert not any("damaged" in report or "missing" in report for report in again.recovered.reports)
         again.close()
         if not faulty.has_failed:

@@ -23,10 +23,10 @@ async def opened(folder: Path, cluster: str = "c", node: str = "alpha") -> Async
         await manifest.close()
 
 
-def with_manifest(folder: Path, story: Callable[[Manifest], Awaitable[None]]) -> None:
+def with_manifest(folder: Path, body: Callable[[Manifest], Awaitable[None]]) -> None:
     async def run() -> None:
         async with opened(folder) as manifest:
-            await story(manifest)
+            await body(manifest)
 
     asyncio.run(run())
 
