@@ -52,7 +52,7 @@ class Options:
     upgrade: bool = False  # nodes are restarted one by one with a future version
     absence: bool = False  # one node is offline for longer than tombstones last, and rejoins
     deletes: int = 4  # the weight of deletes; the other operations sum to about 100
-    rehearsal: bool = False  # users only add artifacts, and losses are reported instead of failing the run
+    what_if: bool = False  # users only add artifacts, and losses are reported instead of failing the run
     settled: bool = False  # the cluster starts converged
     budgets: bool = False  # uplinks use the agent's rate limits and priorities
     broadcast_bytes: int = 0  # the size of a single broadcast artifact, which replaces the workload unless 0
@@ -334,9 +334,9 @@ def broadcast(random: Random, nodes: int | None) -> Options:
     )
 
 
-def rehearsal(random: Random, nodes: int | None) -> Options:
+def what_if(random: Random, nodes: int | None) -> Options:
     """A what-if run, with only the faults that the user specifies."""
-    return Options(nodes=nodes or 9, rehearsal=True)
+    return Options(nodes=nodes or 9, what_if=True)
 
 
 def only(options: Options, faults: tuple[str, ...]) -> Options:

@@ -59,7 +59,7 @@ _OPTIONS: dict[str, Callable[[Random, int | None], Options]] = {
     "half-upgraded": o.half_upgraded,
     "safety": o.safety,
     "broadcast": o.broadcast,
-    "rehearsal": o.rehearsal,
+    "rehearsal": o.what_if,
 }
 
 

@@ -78,7 +78,7 @@ class World:
         if options.budgets:
             self.around.streams.uplinks = Uplinks(self.schedule, fleet, self.oracle)
         self._build()
-        users = Broadcast if options.broadcast_bytes else Workers if options.rehearsal else Clients
+        users = Broadcast if options.broadcast_bytes else Workers if options.what_if else Clients
         self.clients: Clients | Workers | Broadcast = users(self.around, self.nodes, options, seed)
         self.trainers = Trainers(self.clients) if isinstance(self.clients, Clients) else None
         self.faults = Faults(self.around, self.nodes, options, seed)

@@ -1,7 +1,7 @@
 """Simulated disks: their files, their free space, and what survives a crash.
 
 A `StoreDisk` is a root, shared by an NFS group. A `LocalDisk` is a node's data directory, with its WAL and manifest. A
-digest stands in for the content. The seed decides which unsynced writes a power loss destroys. Each digest uses space
+digest represents the content. The seed decides which unsynced writes a power loss destroys. Each digest uses space
 once, as if copies within a store were reflinks.
 """
 

@@ -33,7 +33,7 @@ class Copies:
     machines: int
     artifacts: tuple[tuple[int, int], ...]  # (copies, artifacts), fewest copies first
 
-    def perils(self) -> tuple[FurtherFailure, ...]:
+    def further_failures(self) -> tuple[FurtherFailure, ...]:
         return tuple(self._further_failure(deaths) for deaths in DEATHS if deaths <= self.machines)
 
     def _further_failure(self, deaths: int) -> FurtherFailure:

@@ -19,7 +19,7 @@ class Report:
     - `coverage`: the share of (live node, live record) pairs in which the node has the record.
     - `lost`: the broken promises; in a what-if run, all accepted artifacts that no disk has, as listed in `losses`.
     - `losses`, after a storm: replicated artifacts whose persistent holders died too, which is not a violation.
-    - `perils`: what further failures would have lost right after the last machines were destroyed.
+    - `perils`: the losses that further failures would have caused right after the last machines were destroyed.
     - `bites`: how often each fault or rare code path occurred.
     """
 
@@ -54,7 +54,7 @@ def report(world: World, scenario: str, command: str) -> Report:
     seconds = max(1.0, world.schedule.now_ms / 1000)
     held = sum(store.digests() for store in world.oracle.distinct_stores())
     settled = max(0, world.settled_ms - max(world.clients.last_ms, 0))
-    rehearsed = losses(world.oracle) if world.options.rehearsal else ()
+    what_if_losses = losses(world.oracle) if world.options.what_if else ()
     return Report(
         scenario=scenario,
         seed=world.seed,
@@ -64,14 +64,14 @@ def report(world: World, scenario: str, command: str) -> Report:
         seconds_to_full=settled / 1000,
         copies_per_node=round(held / count, 2),
         bytes_per_node_per_second=round(world.around.network.bytes / count / seconds, 1),
-        lost=len(rehearsed) if world.options.rehearsal else len(world.verdict.lost),
+        lost=len(what_if_losses) if world.options.what_if else len(world.verdict.lost),
         violations=tuple(world.oracle.violations),
         trace_hash=world.around.trace.hexdigest(),
         reproduce=command,
         bites=tuple(sorted(world.around.bites.items())),
         accepted=len(world.oracle.promises),
-        losses=durable_losses(world.oracle) if world.options.storm else rehearsed,
-        perils=world.around.left.perils() if world.around.left is not None else (),
+        losses=durable_losses(world.oracle) if world.options.storm else what_if_losses,
+        perils=world.around.left.further_failures() if world.around.left is not None else (),
         at_risk=at_risk(world.oracle),
         refused=world.clients.refused if isinstance(world.clients, Workers) else 0,
         steps=world.schedule.steps,

@@ -10,6 +10,7 @@ from hashlib import blake2b
 from random import Random
 
 from protocol.effects import PrivateCopy
+from protocol.errors import Code, Reason
 from protocol.events import Put
 from protocol.replication.broadcast_time import Bound, bound
 from protocol.values import NodeId, StoreId
@@ -83,7 +84,8 @@ class Broadcast:
             uplinks = self._uplinks(inside if first else [self.source, *inside])
             total = sum(rate or 0 for rate in uplinks.values())
             if total:
-                found.append(Bound((len(inside) - first) * self.size / total, f"the uplinks within {domain}"))
+                why = Reason(Code.RATE_LIMITED, f"the uplinks within {domain}")
+                found.append(Bound((len(inside) - first) * self.size / total, why))
         return found
 
     def _uplinks(self, names: list[NodeId]) -> dict[NodeId, int | None]:

@@ -12,6 +12,7 @@ from functools import partial
 from random import Random
 
 from protocol.effects import Answer
+from protocol.errors import NO_REASON, Code, Reason
 from protocol.events import Audit
 from protocol.values import NO_DIGEST, NodeId, Record, State
 from protocol.verdict import CopyReport, Evidence, FileReport, MemberVerdict, Verdict, decide
@@ -95,7 +96,7 @@ class Destruction:
 
     def _decide(self, question: Question, node: SimNode, group: dict[NodeId, MemberVerdict]) -> Verdict:
         """Files that the watcher has not recorded yet are outside the scope: the agent finds those, not the core."""
-        trouble = "the root is gone" if node.store.gone else ""
+        trouble = Reason(Code.STORE_UNAVAILABLE, "the root is gone") if node.store.gone else NO_REASON
         copies = question.reports[node.name]
         return decide(Evidence(copies, FileReport(complete=True), trouble, frozenset(self.oracle.bucket), group=group))
 

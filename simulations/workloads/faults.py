@@ -287,7 +287,7 @@ class Faults:
             node.fuse = 0
             node.blobstore.trouble = 0.0
             node.io_fails = False
-            if not self.options.rehearsal:
+            if not self.options.what_if:
                 self._empty(node)
             node.start()
 

@@ -7,8 +7,8 @@ writing anything, and a crash leaves nothing behind:
 - For a file that is overwritten in place, the private copy from its ingestion (a reflink, or up to `copy_max`) stays
   open. It uses the space of an older version, so it is kept only while the kind retains that version.
 
-Durability does not depend on the cache. It is emptied when disk space is short (`DiskSpace.register_caches`), and an entry is
-dropped when the user deletes its file.
+Durability does not depend on the cache. It is emptied when disk space is short (`DiskSpace.register_caches`), and an
+entry is dropped when the user deletes its file.
 """
 
 from __future__ import annotations

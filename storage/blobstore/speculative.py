@@ -4,8 +4,8 @@ Each upload is a temp file whose chunk digests are kept in memory only. It is ne
 discards it. When a matching artifact from the same origin arrives, the temp file becomes its staging file. Chunks that
 match the chunk list count as written, and the others are fetched normally.
 
-Uploads use only spare disk space (see `DiskSpace.register_caches`), and expire unless their origin renews them. Only the
-receiver sees that an upload was dropped unused, so the receiver rejects origins that waste too much.
+Uploads use only spare disk space (see `DiskSpace.register_caches`), and expire unless their origin renews them. Only
+the receiver sees that an upload was dropped unused, so the receiver rejects origins that waste too much.
 """
 
 from __future__ import annotations

@@ -34,7 +34,7 @@ def fleet_of(*names: str, **routing: Any) -> Fleet:
     return Fleet("rehearsed", Routing(**sooner | routing), hosts=hosts)
 
 
-def rehearsal(fleet: Fleet, *requests: Request, **more: Any) -> Case:
+def what_if(fleet: Fleet, *requests: Request, **more: Any) -> Case:
     return Case("rehearsal", fleet=fleet, hosts="fleet.yaml", requests=requests, operations=4, **more)
 
 
@@ -122,20 +122,20 @@ def test_sampling_a_run_does_not_change_it() -> None:
 )
 def test_an_invalid_request_is_rejected_with_a_one_line_error(request_: Request, says: str) -> None:
     with pytest.raises(ValueError, match=r"^--") as refused:
-        run_case(rehearsal(fleet_of("a", "b", "c"), request_))
+        run_case(what_if(fleet_of("a", "b", "c"), request_))
     assert says in str(refused.value)
     assert request_.text in str(refused.value)
 
 
 def test_a_what_if_run_without_faults_loses_nothing() -> None:
-    report = run_case(rehearsal(fleet_of("a", "b", "c")))
+    report = run_case(what_if(fleet_of("a", "b", "c")))
     assert (report.lost, report.losses, report.violations, report.at_risk) == (0, (), (), 0)
     assert report.passed
     assert report.accepted == 12
 
 
 def test_killed_hosts_are_gone_and_the_others_make_new_copies() -> None:
-    case = rehearsal(fleet_of("a", "b", "c", "d"), Request("kill", "d:30"))
+    case = what_if(fleet_of("a", "b", "c", "d"), Request("kill", "d:30"))
     world = build_case(case)
     world.run()
     assert [name for name in world.nodes if not world.nodes[name].up] == ["d"]
@@ -145,7 +145,7 @@ def test_killed_hosts_are_gone_and_the_others_make_new_copies() -> None:
 
 
 def test_an_artifact_whose_holders_all_die_is_reported_as_lost() -> None:
-    case = rehearsal(fleet_of("a", "b", "c", "d", min_copies=1), Request("kill", "[ab]:90"))
+    case = what_if(fleet_of("a", "b", "c", "d", min_copies=1), Request("kill", "[ab]:90"))
     report = run_case(case)
     assert report.lost == len(report.losses) > 0
     assert not report.passed
@@ -159,7 +159,7 @@ def test_an_artifact_whose_holders_all_die_is_reported_as_lost() -> None:
 def test_an_artifact_whose_origin_dies_before_replication_is_reported_as_lost() -> None:
     slow = fleet_of("a", "b", "c", "d")
     hosts = {name: replace(host, bandwidth_limit=Bandwidth.megabytes(1)) for name, host in slow.hosts.items()}
-    report = run_case(rehearsal(replace(slow, hosts=hosts), Request("kill", "a:25")))
+    report = run_case(what_if(replace(slow, hosts=hosts), Request("kill", "a:25")))
     undelivered = [loss for loss in report.losses if loss.receipts < loss.needed]
     assert undelivered
     assert all(loss.why.startswith("a was gone ") for loss in undelivered)
@@ -167,7 +167,7 @@ def test_an_artifact_whose_origin_dies_before_replication_is_reported_as_lost() 
 
 
 def test_a_setting_that_prevents_the_loss_is_found() -> None:
-    case = rehearsal(fleet_of("a", "b", "c", "d", min_copies=1), Request("kill", "[ab]:90"))
+    case = what_if(fleet_of("a", "b", "c", "d", min_copies=1), Request("kill", "[ab]:90"))
     found = remedies(case, run_case(case))
     assert found[0].lost == 0
     assert "min_copies: 2" in {remedy.setting for remedy in found if remedy.lost == 0}
@@ -175,7 +175,7 @@ def test_a_setting_that_prevents_the_loss_is_found() -> None:
 
 
 def test_progress_is_reported_from_the_start_and_does_not_change_the_run() -> None:
-    case, heard = rehearsal(fleet_of("a", "b", "c"), Request("kill", "a:20")), list[tuple[float, float]]()
+    case, heard = what_if(fleet_of("a", "b", "c"), Request("kill", "a:20")), list[tuple[float, float]]()
     watched = run_case(replace(case, watch=lambda at, busy: heard.append((at, busy))))
     assert watched == run_case(case)
     assert heard[0][0] == 0.0
@@ -183,13 +183,13 @@ def test_progress_is_reported_from_the_start_and_does_not_change_the_run() -> No
 
 
 def test_a_full_host_rejects_its_own_puts_and_replicas_go_elsewhere() -> None:
-    report = run_case(rehearsal(fleet_of("a", "b", "c", "d"), Request("fill", "b")))
+    report = run_case(what_if(fleet_of("a", "b", "c", "d"), Request("fill", "b")))
     assert report.refused > 0
     assert (report.lost, report.violations, report.at_risk) == (0, (), 0)
 
 
 def test_the_cluster_converges_after_a_partition_of_two_hosts() -> None:
-    case = rehearsal(fleet_of("a", "b", "c", "d"), Request("partition", "a|b:5-25"))
+    case = what_if(fleet_of("a", "b", "c", "d"), Request("partition", "a|b:5-25"))
     report = run_case(case)
     assert dict(report.bites)["partition_cut"] > 0
     assert (report.coverage, report.lost, report.violations) == (1.0, 0, ())
@@ -198,7 +198,7 @@ def test_the_cluster_converges_after_a_partition_of_two_hosts() -> None:
 def test_a_shared_root_outlives_its_machines() -> None:
     fleet = fleet_of("a", "b", "c", "d")
     shared = {name: replace(fleet.hosts[name], nfs_group="a", domain="domain-1") for name in ("a", "b")}
-    world = build_case(rehearsal(replace(fleet, hosts={**fleet.hosts, **shared}), Request("kill", "a:30")))
+    world = build_case(what_if(replace(fleet, hosts={**fleet.hosts, **shared}), Request("kill", "a:30")))
     world.run()
     assert world.nodes["a"].gone
     assert not world.nodes["b"].store.gone
@@ -207,7 +207,7 @@ def test_a_shared_root_outlives_its_machines() -> None:
 def test_the_workload_does_not_depend_on_the_settings() -> None:
     names = []
     for copies in (1, 2):
-        world = build_case(rehearsal(fleet_of("a", "b", "c", min_copies=copies)))
+        world = build_case(what_if(fleet_of("a", "b", "c", min_copies=copies)))
         world.run()
         names.append(sorted((record.name, record.size) for record in world.oracle.records.values()))
     assert names[0] == names[1]

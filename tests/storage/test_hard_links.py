@@ -174,7 +174,7 @@ def test_replication_removes_the_hard_link_and_keeps_the_users_file() -> None:
     assert alpha.core.ctx.holds(digest(5))
 
 
-@pytest.mark.parametrize("source", [Referenced(HELD), f.PrivateCopy(private(5))], ids=["by a second name", "by a copy"])
+@pytest.mark.parametrize("source", [Referenced(HELD), f.PrivateCopy(private(5))], ids=["by a hard link", "by a copy"])
 def test_a_file_that_its_user_removed_is_sent_and_does_not_come_back(source: f.Source) -> None:
     alpha = ready()
     made = alpha.accepted(NAME, 5, source=source)

@@ -71,7 +71,7 @@ class Setup:
         while (place := self.blobstore.recognition.next_in_part()) is not None:
             self.blobstore.verify(place)
             read.append(place)
-            assert len(read) < 10, "the same files are read for ever"
+            assert len(read) < 10, "the same files are read forever"
         return read
 
 
