@@ -75,7 +75,6 @@ EVERY_FAULT = (
 
 
 def first_light(random: Random, nodes: int | None) -> Options:
-    """All basic faults at once, at rates drawn from the seed."""
     return Options(
         nodes=nodes or random.randint(5, 12),
         operations=random.randint(25, 50),
@@ -91,10 +90,7 @@ def first_light(random: Random, nodes: int | None) -> Options:
 
 
 def convergence(random: Random, nodes: int | None) -> Options:
-    """No faults: measures the time and the cost of convergence.
-
-    A large cluster starts converged and writes no models, because each model would create a holding on every node.
-    """
+    """No faults. A large cluster starts converged and writes no models, which every node would have to hold."""
     large = (nodes or 0) > LARGE_FLEET
     return Options(
         nodes=nodes or 12,
@@ -118,7 +114,6 @@ def crash(random: Random, nodes: int | None) -> Options:
 
 
 def disk_full(random: Random, nodes: int | None) -> Options:
-    """Small disks that fill up, and writes that fail."""
     return Options(
         nodes=nodes or random.randint(5, 8),
         operations=60,
@@ -176,10 +171,7 @@ def nfs_fleet(random: Random, nodes: int | None) -> Options:
 
 
 def deletes(random: Random, nodes: int | None) -> Options:
-    """Names are deleted and rewritten during a partition, while nodes crash or are restored from old images.
-
-    In half of the runs, one node returns after 125 days, when the tombstones have expired.
-    """
+    """Deletes during a partition, with crashes and old images. In half the runs a node outlasts the tombstones."""
     first_ms = random.randint(2_000, 5_000)
     end_ms = first_ms + random.randint(6_000, 15_000)
     return Options(
@@ -216,14 +208,7 @@ def flaky_wan(random: Random, nodes: int | None) -> Options:
     )
 
 
-SWARM_WEIGHTS = (
-    *EVERY_FAULT,
-    ("one_way", 2),
-    ("clog", 2),
-    ("stall", 3),
-    ("freeze", 1),
-    ("set_back", 1),
-)
+SWARM_WEIGHTS = (*EVERY_FAULT, ("one_way", 2), ("clog", 2), ("stall", 3), ("freeze", 1), ("set_back", 1))
 
 
 STORE_FAULTS = ("replace", "wipe", "lose_backup")  # they destroy persistent copies; only `safety` draws them
@@ -261,7 +246,6 @@ def swarm(random: Random, nodes: int | None) -> Options:
 
 
 def half_upgraded(random: Random, nodes: int | None) -> Options:
-    """Like `swarm`, with half of the nodes on the released version."""
     return replace(swarm(random, nodes), released=0.5, trainers=3)
 
 
@@ -271,10 +255,7 @@ def checkpoints(random: Random, nodes: int | None) -> Options:
 
 
 def safety(random: Random, nodes: int | None) -> Options:
-    """As `swarm`, while operators run every other command and machines are replaced under their names.
-
-    Some fleets have one or two nodes, and some have a bucket. A single node always has one.
-    """
+    """Like `swarm`, with all operator commands, replaced machines, tiny clusters and sometimes a bucket."""
     options = swarm(random, nodes or random.choice((1, 2, None, None, None, None, None, None)))
     bucket = options.nodes == 1 or random.random() < 0.3
     faults = [kind for kind in STORE_FAULTS if random.random() < 0.5]
@@ -335,7 +316,6 @@ def broadcast(random: Random, nodes: int | None) -> Options:
 
 
 def what_if(random: Random, nodes: int | None) -> Options:
-    """A what-if run, with only the faults that the user specifies."""
     return Options(nodes=nodes or 9, what_if=True)
 
 

@@ -84,7 +84,6 @@ class Case:
 
     @property
     def command(self) -> str:
-        """The command that reproduces this run exactly."""
         words = ["spore simulate", self.scenario]
         if self.hosts:
             words.append(f"--hosts {quote(self.hosts)}")
@@ -108,12 +107,10 @@ def run(
 
 
 def run_case(case: Case) -> Report:
-    """Run one case. Raises InvalidCaseError."""
     return _run(build_case(case), case)
 
 
 def run_sampled(case: Case) -> tuple[Report, Samples]:
-    """Like `run_case`, and also return samples over time."""
     world = build_case(case)
     samples = Samples(world)
     samples.start()
@@ -152,7 +149,6 @@ def build_case(case: Case, keep_trace: int = 0) -> World:
 
 
 def _as_asked(options: Options, case: Case, fleet: Fleet) -> Options:
-    """Apply the case's overrides to the scenario's options."""
     script = (*options.script, *actions_of(case.requests, fleet))
     options = replace(options, script=script, busy_ms=max(options.busy_ms, _end_ms(script) + REST_MS))
     if case.operations is not None:

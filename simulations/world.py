@@ -57,8 +57,6 @@ def uncollected() -> Iterator[None]:
 
 
 class World:
-    """One run of one seed."""
-
     def __init__(self, options: Options, fleet: Fleet, seed: int, keep_trace: int = 0) -> None:
         self.options = options
         self.fleet = fleet
@@ -110,7 +108,6 @@ class World:
             self.oracle.join(name, store, disk)
 
     def _versions(self) -> dict[NodeId, Version]:
-        """Choose the nodes that run the released version."""
         if not self.options.released:
             return {}
         from simulations.compat.released import released_version  # it reads the repository's history
@@ -174,9 +171,7 @@ class World:
         self.inspection.judge()
 
     def settle(self) -> None:
-        """Wait until the cluster has converged and stays so. Then check the traffic, unless the cluster was not
-        idle.
-        """
+        """Wait until the cluster stays converged. Then check the traffic, unless the cluster was not idle."""
         end = self.schedule.now_ms + self.options.heal_ms_max
         steady_since, sent_bytes, given_up = -1, 0, 0
         while self.schedule.now_ms < end:

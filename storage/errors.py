@@ -65,8 +65,6 @@ class FileChangingError(StoreError):
 
 
 class FileGoneError(StoreError):
-    """A file to ingest no longer exists."""
-
     code = Code.FILE_MISSING
 
 
@@ -88,8 +86,6 @@ class NoSpaceError(StoreError):
 
 
 class NotReservedError(StoreError):
-    """Data arrived for an artifact without a space reservation."""
-
     code = Code.INTERNAL_ERROR
 
 

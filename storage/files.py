@@ -101,7 +101,6 @@ class FileLayer:
         os.fchmod(fd, mode)
 
     def futime_ns(self, fd: int, mtime_ns: int) -> None:
-        """Set access and modification time of an open file."""
         os.utime(fd, ns=(mtime_ns, mtime_ns))
 
     def drop_pages(self, fd: int) -> None:
@@ -126,10 +125,7 @@ class FileLayer:
             os.fdatasync(fd)
 
     def syncfs(self, fd: int) -> bool:
-        """Flush a whole file system, and return whether that guarantees durability.
-
-        If not, the caller must also sync each file and directory, which is then fast.
-        """
+        """Flush a file system. Return False if that guarantees nothing: then sync each file and directory too."""
         if sys.platform == "darwin":
             os.sync()
             return False
@@ -215,10 +211,7 @@ class FileLayer:
     def copy_file_range(
         self, source_fd: int, target_fd: int, size_bytes: int, source_offset: int, target_offset: int
     ) -> int:
-        """Copy up to `size_bytes` inside the kernel and return the count; 0 means EOF.
-
-        Raises OSError if unsupported; the caller then copies through memory.
-        """
+        """Copy in the kernel and return the count, 0 at EOF. On OSError the caller copies through memory."""
         if hasattr(os, "copy_file_range"):
             return os.copy_file_range(source_fd, target_fd, size_bytes, source_offset, target_offset)
         return _copy_file_range(source_fd, target_fd, size_bytes, source_offset, target_offset)
@@ -226,7 +219,6 @@ class FileLayer:
 
 @contextmanager
 def opened(files: FileLayer, path: Path, flags: int, mode: int = 0o600) -> Iterator[int]:
-    """Open a file for the duration of a block."""
     fd = files.open(path, flags, mode)
     try:
         yield fd
@@ -287,7 +279,6 @@ def file_system_of(fd: int) -> int:
 
 
 def _linux() -> tuple[int, ...]:
-    """Return the kernel's major and minor version."""
     return tuple(int(number) for number in re.findall(r"\d+", os.uname().release)[:2])
 
 

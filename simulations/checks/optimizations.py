@@ -17,8 +17,6 @@ from simulations.engine.contents import Chunks
 
 
 class OptimizationRules:
-    """Checks the rules and reports violations to the oracle."""
-
     def __init__(self, oracle: Oracle) -> None:
         self.oracle = oracle
 

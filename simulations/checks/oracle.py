@@ -54,8 +54,6 @@ class Promise:
 
 @dataclass(slots=True)
 class Request:
-    """A client request that awaits its answer."""
-
     node: NodeId
     what: str
     name: str
@@ -66,8 +64,6 @@ class Request:
 
 
 class Oracle(retention.History):
-    """Tracks promises and collects violations."""
-
     def __init__(self, schedule: Schedule, fleet: Fleet) -> None:
         super().__init__(schedule, fleet)
         self.disks: dict[NodeId, LocalDisk] = {}
@@ -96,8 +92,7 @@ class Oracle(retention.History):
         self.bucket: dict[RecordKey, Record] = {}  # the versions that are in the bucket now
         self.lost_backups: dict[Digest, int] = {}  # when this content was last deleted from the bucket
         self._salvaged: dict[tuple[int, NodeId], None] = {}  # the stamps and origins of everything in `salvage`
-        # when a fault removed this content from a store
-        self._destroyed: dict[Digest, list[tuple[int, StoreDisk]]] = {}
+        self._destroyed: dict[Digest, list[tuple[int, StoreDisk]]] = {}  # when a fault removed it from a store
         self._request = 0
         self._promised: dict[Digest, list[tuple[str, Digest]]] = {}  # the keys of `promises`, by digest
         self._checked: tuple[NodeId, Rows, int] | None = None  # the sender, rows and time of the last checked message
@@ -364,10 +359,7 @@ class Oracle(retention.History):
         return lost and not self.stores[node].holds(digest) and not self.has_inline(self.disks[node], digest)
 
     def kept(self, record: Record) -> int:
-        """Like `copies`, but only for stores that also know the record. Others delete the content with its other names.
-
-        One node of a store may have the content and another the record. Cloned disks count as one store.
-        """
+        """Like `copies`, but only stores that also know the record count: others delete it with its other names."""
         own, have, know = self.stores[record.origin].store, set[StoreId](), set[StoreId]()
         keys = {record.key, self.conflict_copies.get(record.key, record).key}  # either name retains the content
         for node in self.stores:
@@ -412,7 +404,6 @@ class Oracle(retention.History):
         return any(self.deleted(version, self.by_name[version.name].values()) for version in versions)
 
     def deleted(self, version: Record, known: Iterable[Record]) -> bool:
-        """Whether a tombstone in `known` deletes this version."""
         return retention.deleted(self, version, known)
 
     def _check_eviction(self, node: NodeId, store: StoreDisk, digest: Digest) -> None:
@@ -543,8 +534,7 @@ class Oracle(retention.History):
             if accepted is None:
                 continue
             there = self._has(node, accepted.digest) or self.has_inline(disk, accepted.digest)
-            # else it was put after the image
-            named = accepted.key in disk.wal or accepted.key in disk.catalog.tables.records
+            named = accepted.key in disk.wal or accepted.key in disk.catalog.tables.records  # else it was put later
             if not (there and named):
                 del promise.guarantors[node]
                 self._unlearn(accepted)
@@ -591,17 +581,12 @@ class Oracle(retention.History):
         return {store.store for store in vanished if store.gone and store.paths_of(digest)}
 
     def excuse(self, promise: Promise) -> None:
-        """Release the guarantors whose own version is superseded. A later put of the same content may have been
-        lost.
-        """
+        """Release the guarantors whose own version is superseded; a later put of the content may be lost."""
         accepted = list(promise.guarantors.items())
         promise.guarantors = {n: record for n, record in accepted if not self.superseded(record, but=record.digest)}
 
     def forgot_cluster(self, node: NodeId) -> None:
-        """A node rejoins, so the records that only it knew are lost.
-
-        Its pending WAL entries, and files that its manifest lacks (after a restore or a crash), are new to the cluster.
-        """
+        """A node rejoins. Records that only it knew are lost; its WAL entries and unrecorded files are new to all."""
         disk, files = self.disks[node], self.stores[node].files
         self._committed[node] = dict.fromkeys(disk.catalog.tables.records)
         self.brought |= dict.fromkeys((entry.record.origin, entry.record.digest) for entry in disk.wal.values())

@@ -128,10 +128,7 @@ def copies_kept(history: History, record: Record) -> int:
 
 
 def is_outgrown(history: History, record: Record) -> bool:
-    """Whether `keep` newer checkpoints of its series have been replicated.
-
-    They count even if they were deleted since, because an evicting node may not know that yet.
-    """
+    """Whether `keep` newer checkpoints were replicated, even if deleted since: an evicting node may not know."""
     kind, series = history.kind(record.name), series_of(record.name)
     if kind is None or series is None or not kind.newest_kept or record.copies_asked:
         return False
@@ -148,8 +145,7 @@ def _follows(history: History, newer: Record, record: Record) -> bool:
     """Whether this is a later, complete checkpoint of the same node or NFS group."""
     if newer.state is not State.LIVE or newer.size * WHOLE_SHARE < record.size:
         return False
-    # a store may have been replaced since
-    same_store = history.written_on(newer).store == history.written_on(record).store
+    same_store = history.written_on(newer).store == history.written_on(record).store  # either may be replaced since
     if not same_store and history.stores[newer.origin].store != history.stores[record.origin].store:
         return False
     if newer.hlc < SCANNED_MAX and _rank(newer)[2] <= _rank(record)[2]:  # it may be a fresh copy of an old checkpoint
@@ -172,7 +168,6 @@ def just_taken(history: History, digest: Digest) -> bool:
 
 
 def may_replace(history: History, node: NodeId, there: SimFile, record: Record) -> bool:
-    """Whether this version may replace a file."""
     own = history.stores[node].store
     ours = history.stores[record.origin].store == own
     named = history.by_name.get(record.name, {}).values()

@@ -45,7 +45,6 @@ class Released:
         self._lookups = [name for name in vars(contract) if not name.startswith("_")]
 
     def catalog(self, catalog: Catalog) -> SimpleNamespace:
-        """Wrap a current catalog in the released core's interface."""
         return SimpleNamespace(**{name: self._lookup(getattr(catalog, name)) for name in self._lookups})
 
     def _lookup(self, asked: Any) -> Any:

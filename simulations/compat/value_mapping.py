@@ -17,8 +17,7 @@ from protocol.errors import Reason
 
 PLAIN = (Reason, int, str, bytes, float, bool, NoneType)
 HOMES = ("values", "fleet", "messages", "effects", "events")  # modules to search for a class that has moved
-# immutable and looked up often, so conversions are cached
-ASKED_AGAIN = ("Record", "Holding", "Member", "Place", "Fleet")
+ASKED_AGAIN = ("Record", "Holding", "Member", "Place", "Fleet")  # immutable and frequent, so they are cached
 RENAMED = {
     "PrivateCopy": "Kept",
     "ChunkRange": "Stripe",
@@ -113,7 +112,6 @@ def _as_it_is(value: Any) -> Any:
 
 
 def _fields(kind: type) -> list[str]:
-    """Return the names of a class's constructor fields."""
     if is_dataclass(kind):
         return [field.name for field in fields(kind) if field.init]
     return list(kind._fields)  # type: ignore[attr-defined]  # a named tuple

@@ -23,7 +23,6 @@ DEVICE = 1  # every simulated root is one file system
 
 
 def folder_digest(files: Iterable[Digest]) -> Digest:
-    """Return the digest of a directory artifact."""
     return blake2b(b"".join(files), digest_size=32).digest()
 
 
@@ -80,7 +79,6 @@ class Staged:
             self.written |= 1 << index
 
     def missing(self, but: ChunkRange | None = None) -> tuple[ChunkRange, ...]:
-        """Return the ranges of unwritten chunks."""
         runs = []
         left = self.all & ~self.written & ~((1 << but.count) - 1 << but.first if but else 0)
         while left:
@@ -113,9 +111,7 @@ class StoreDisk:
     held_since: dict[Digest, int] = field(default_factory=dict)  # every digest ever verified and synced here
     by_user: dict[Digest, int] = field(default_factory=dict)  # when a user modified or deleted each digest
     marks: dict[NodeId, bytes] = field(default_factory=dict)  # the marker file of each node
-    by_root_peer: dict[Digest, NodeId] = field(
-        default_factory=dict
-    )  # in a shared store: the node that last removed or renamed each digest
+    by_root_peer: dict[Digest, NodeId] = field(default_factory=dict)  # who last removed or renamed each digest
     uploads: dict[tuple[NodeId, int], SpeculativeUpload] = field(default_factory=dict)  # by origin and number
     last_saves: dict[str, SimFile] = field(default_factory=dict)  # replaced files that are kept open as delta bases
     rotten: dict[Digest, dict[int, bytes]] = field(default_factory=dict)  # corrupt chunks, as they are read
@@ -216,7 +212,6 @@ class StoreDisk:
         return [digest for digest in self._paths if self.holds(digest)]
 
     def digests(self) -> int:
-        """Return the number of distinct digests."""
         return len(self._paths)
 
     # --- space ---
@@ -322,9 +317,7 @@ class LocalDisk:
         self.released.clear()
 
     def crash(self, unsynced: list[Entry], power: bool, random: Random) -> int:
-        """Keep a prefix of the unsynced entries and a random part of the releases. Return the number of lost
-        entries.
-        """
+        """Keep a prefix of the unsynced entries and some releases. Return the number of lost entries."""
         survivors = random.randint(0, len(unsynced)) if power else len(unsynced)
         for entry in unsynced[:survivors]:
             self.wal[entry.record.key] = entry

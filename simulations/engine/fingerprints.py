@@ -16,8 +16,6 @@ Row = Record | Holding | Member
 
 
 class Fingerprints:
-    """The fingerprints of one cluster's rows."""
-
     def __init__(self, cluster: str) -> None:
         self.key = cluster_key(cluster)
         self._known: dict[int, tuple[int, Row]] = {}
@@ -25,7 +23,6 @@ class Fingerprints:
     @staticmethod
     @lru_cache(maxsize=4)
     def of_cluster(cluster: str) -> Fingerprints:
-        """Return the instance that all nodes of a cluster share."""
         return Fingerprints(cluster)
 
     def of(self, row: Row) -> int:

@@ -80,7 +80,6 @@ class Frames:
 
 
 def _with_more(field: object) -> object:
-    """Append a field to each row if this is a list of rows."""
     if isinstance(field, list) and field and all(_is_row(row) for row in field):
         return [[*row, LATER_FIELD] for row in field]
     return field

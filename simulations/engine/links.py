@@ -27,7 +27,6 @@ class Cut:
     both: bool = True
 
     def stops(self, a: NodeId, b: NodeId) -> bool:
-        """Whether a packet from `a` to `b` is lost."""
         return (a in self.here and b in self.there) or (self.both and a in self.there and b in self.here)
 
 
@@ -41,11 +40,9 @@ class FaultState:
     cuts: list[Cut] = field(default_factory=list)
     clogged: dict[tuple[NodeId, NodeId], int] = field(default_factory=dict)  # messages are delayed until this time
     deaf: dict[NodeId, None] = field(default_factory=dict)  # behind NAT: these nodes can only dial out
-    # temporarily firewalled, although they announce an address
-    walled: dict[NodeId, None] = field(default_factory=dict)
+    walled: dict[NodeId, None] = field(default_factory=dict)  # temporarily behind a firewall
 
     def passes(self, a: NodeId, b: NodeId) -> bool:
-        """Whether packets from `a` arrive at `b`."""
         if self.sides and self.sides.get(a, 0) != self.sides.get(b, 0):
             return False
         return not any(cut.stops(a, b) for cut in self.cuts)
@@ -80,8 +77,7 @@ class Links:
         base_ms = self._base_ms.get((a, b))
         if base_ms is None:
             low, high = min(a, b), max(a, b)
-            # a separate generator, so the order of first use does not matter
-            drawn = Random(f"{self.seed}/{low}/{high}")
+            drawn = Random(f"{self.seed}/{low}/{high}")  # separate, so the order of first use does not matter
             base_ms = between(drawn, *(NEAR_MS if a == b else FAR_MS))
             self._base_ms[a, b] = self._base_ms[b, a] = base_ms
         return base_ms

@@ -27,8 +27,6 @@ SILENT = "the heartbeat is missing"
 
 
 class Endpoint(Protocol):
-    """The network's view of a node."""
-
     name: NodeId
     up: bool
     stalled: bool
@@ -54,8 +52,6 @@ class Session:
 
 
 class Network:
-    """The sessions between all nodes."""
-
     def __init__(self, schedule: Schedule, links: Links, random: Random, bites: dict[str, int]) -> None:
         self.schedule = schedule
         self.links = links
@@ -74,7 +70,6 @@ class Network:
     # --- links ---
 
     def join(self, node: Endpoint, domain: str) -> None:
-        """Add a node in a domain."""
         self.links.domains[node.name] = domain
         self.nodes[node.name] = node
         self._views[node.name] = {}
@@ -120,7 +115,6 @@ class Network:
                     self.schedule.after(between(self.random, *SILENCE_MS), self._break, session, SILENT, False)
 
     def clog(self, a: NodeId, b: NodeId, until_ms: int) -> None:
-        """Delay all messages from `a` to `b` until this time."""
         self.weather.clogged[a, b] = until_ms
 
     def lose_touch(self, node: NodeId) -> None:
@@ -200,8 +194,7 @@ class Network:
         session = Session(node, peer, self._sessions_made)
         answer, back = self.nodes[peer].hello(), self.latency_ms(node, peer)
         session.busy_until_ms[node] = self.schedule.now_ms + back
-        # scheduled first, so it precedes the acceptor's messages
-        self.schedule.after(back, self._answered, session, node, peer, answer)
+        self.schedule.after(back, self._answered, session, node, peer, answer)  # precedes the acceptor's messages
         self._install(session, peer, node, hello)
 
     def _keeps_its_own(self, node: NodeId, peer: NodeId) -> bool:
@@ -251,7 +244,6 @@ class Network:
         self.schedule.after(until - self.schedule.now_ms + 1, self._break, session, why, True)
 
     def node_down(self, node: NodeId, quick: bool) -> None:
-        """Break the sessions of a node that crashed."""
         self._dialling[node].clear()
         self._challenged[node].clear()
         views, self._views[node] = self._views[node], {}

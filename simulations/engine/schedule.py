@@ -16,8 +16,6 @@ NOTES_MAX = 1_024  # hashing notes in batches is three times as fast
 
 
 class Schedule:
-    """The current time and the queue of future actions."""
-
     def __init__(self) -> None:
         self.now_ms = 0
         self.steps = 0

@@ -29,8 +29,6 @@ Reserved = tuple[tuple[tuple[ChunkRange, ...], ...], tuple[str, ...]]
 
 @dataclass(slots=True)
 class Renamed:
-    """A publication item that is renamed but not synced."""
-
     record: Record
     path: str
     private: bool
@@ -47,8 +45,6 @@ class Publishing:
 
 
 class SimBlobStore:
-    """One node's access to its store."""
-
     def __init__(self, node: NodeId, store: StoreDisk, disk: LocalDisk, routing: Routing, random: Random) -> None:
         self.node = node
         self.store = store
@@ -58,8 +54,7 @@ class SimBlobStore:
         self.trouble = 0.0  # the chance that a reservation or rename fails with ENOSPC or EIO
         self.on_trouble: Callable[[str], None] = lambda point: None
         self.on_replace: Callable[[str, SimFile, Record], None] = lambda path, there, record: None
-        # whether a shared-root peer recorded the file
-        self.recorded: Callable[[str, int], bool] = lambda path, inode: False
+        self.recorded: Callable[[str, int], bool] = lambda path, inode: False  # by a shared-root peer
         self.on_full: Callable[[], None] = lambda: None
         self.seconds: Callable[[], float] = lambda: 0.0
         self.accepting = True
@@ -112,7 +107,6 @@ class SimBlobStore:
                 self.drop_upload(key)
 
     def drop_upload(self, key: tuple[NodeId, int]) -> None:
-        """Drop a speculative upload and count it as waste."""
         size_bytes = len(self.store.uploads.pop(key).chunks) * CHUNK_BYTES
         self.waste.setdefault(key[0], Waste()).add(size_bytes, self.seconds())
 
@@ -173,7 +167,6 @@ class SimBlobStore:
                 del self.staged[digest]
 
     def forget_reservations(self) -> None:
-        """Clear the in-memory state after a crash. Staged chunks stay."""
         self._reserved.clear()
         self._remembered.clear()
         self.waste.clear()
@@ -331,7 +324,6 @@ class SimBlobStore:
         return self.store.place(path, True) if moved else None
 
     def keep(self, digest: Digest, size: int, now_ms: int) -> Place:
-        """Create a durable private copy during ingestion."""
         path = self.version_path(digest)
         if path not in self.store.files:
             self.store.write(path, digest, size, now_ms)

@@ -22,8 +22,6 @@ SYNC_MS = (1, 8)  # about 4 ms per sync
 
 
 class Owner(Protocol):
-    """The committer's view of its node."""
-
     name: str
     io_fails: bool
 

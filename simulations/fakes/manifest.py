@@ -8,7 +8,8 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
+from copy import copy
+from dataclasses import dataclass, field, fields
 from functools import lru_cache
 from itertools import chain
 from typing import TypeVar
@@ -79,19 +80,7 @@ class Tables:
     last_hlc: int = 0
 
     def copy(self) -> Tables:
-        return Tables(
-            dict(self.records),
-            dict(self.names),
-            dict(self.sharers),
-            dict(self.holdings),
-            dict(self.statements),
-            dict(self.holders),
-            dict(self.members),
-            dict(self.places),
-            dict(self.paths),
-            dict(self.prints),
-            self.last_hlc,
-        )
+        return Tables(*(copy(getattr(self, each.name)) for each in fields(self)))
 
 
 class MemoryCatalog:
@@ -108,7 +97,6 @@ class MemoryCatalog:
     # Snapshots
 
     def snapshot(self) -> Tables:
-        """Return a copy of the committed state."""
         return self._tables.copy()
 
     @property
@@ -301,7 +289,6 @@ class MemoryCatalog:
     # Pages
 
     def scan(self, after: tuple[str, int, str], limit: int) -> tuple[Page, bool]:
-        """Like `Manifest.scan`."""
         if self._sorted is None:
             self._sorted = sorted(self._tables.records)
         start = bisect_right(self._sorted, RecordKey(*after))
@@ -313,7 +300,6 @@ class MemoryCatalog:
         return tuple(self._tables.holdings[key] for key in self._tables.holders.get(digest, ()))
 
     def rows_pages(self, page_rows: int = PAGE_ROWS_MAX) -> Iterator[Rows]:
-        """Like `Manifest.rows_pages`."""
         for member_page in _pages(self._tables.members, page_rows):
             yield Rows(members=member_page)
         for holding_page in _pages(self._tables.holdings, page_rows):
@@ -324,7 +310,6 @@ class MemoryCatalog:
     # Set differences
 
     def rows_of(self, fingerprints: Iterable[int]) -> Rows:
-        """Return the rows that have these fingerprints."""
         prints = self._tables.prints
         return _rows([prints[fingerprint] for fingerprint in fingerprints if fingerprint in prints])
 

@@ -69,8 +69,6 @@ CURRENT = Version()
 
 
 class SimNode:
-    """One node, across all its restarts."""
-
     def __init__(
         self,
         name: NodeId,
@@ -187,7 +185,6 @@ class SimNode:
         self.around.oracle.down(self.name)
 
     def vanish(self) -> None:
-        """Destroy the machine and its disk."""
         if self.gone:
             return
         self.crash(power=True)
@@ -363,8 +360,7 @@ class SimNode:
             f.Publish: self._publish,
             f.Unlink: self._unlink,
             f.CheckHeld: self._check_held,
-            # not needed: stream faults are random, and corruption is found soon anyway
-            f.ReadAgain: lambda effect: None,
+            f.ReadAgain: lambda effect: None,  # stream faults are random, and corruption is found soon anyway
             f.Mark: lambda effect: self.store.marks.update({self.name: effect.nonce}),
             f.LookForMark: lambda effect: self.later(RESERVE_MS, self._mark_seen, effect),
             f.ClaimFiles: lambda effect: None,
@@ -512,7 +508,6 @@ class SimNode:
         self.around.oracle.reported(self.name, effect)
 
     def _exit(self, effect: f.Exit) -> None:
-        """End the process cleanly after its final flush."""
         self.count_hit("left")
         self.around.oracle.left(self.name, effect.unsafe)
         self.later(0, self._end, False, True)
@@ -553,8 +548,6 @@ class SimNode:
         return self.blobstore.readable(digest, withdrawn)
 
     def withdrawal(self, place: Place, why: str) -> Withdrawn:
-        """Build a `Withdrawn` event as the agent does, looking for a pending version among the peers' private
-        copies.
-        """
+        """Build a `Withdrawn` event. Like the agent, look for a pending version among peers' private copies."""
         unreplicated = self.store.shared and self.disk.protects(place.digest)
         return Withdrawn(place, why, aside=self.blobstore.aside(place.digest) if unreplicated else None)

@@ -22,8 +22,6 @@ COMMIT_MS = (1, 200)  # long enough for other commits to overtake a page
 
 
 class SimTables:
-    """The snapshot sync of one node."""
-
     def __init__(self, node: SimNode) -> None:
         self.node = node
         self._waiting: list[TableRows] = []

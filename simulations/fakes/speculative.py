@@ -74,7 +74,6 @@ class SimSpeculativeUploader:
         self._looking = False
 
     def grew(self, path: str, name: str, kind: Kind) -> None:
-        """An open file of a watched kind has grown."""
         node, now_ms = self.node, self.node.clock_ms()
         chunks = node.store.growing(path)
         if chunks is None or len(chunks) < CHUNKS_MIN or node.store.shared:
@@ -143,7 +142,6 @@ class SimSpeculativeUploader:
                 self._ask(queue)
 
     def _ask(self, queue: UploadQueue) -> None:
-        """Send the next request, if one is due."""
         node, streams = self.node, self.node.around.streams
         due = next((self.files[n] for n, at in queue.ahead.items() if at < self.files[n].settled), None)
         if due is not None and (queue.waits or streams.is_busy(node.name)):
@@ -159,7 +157,6 @@ class SimSpeculativeUploader:
             node.later(2 * node.around.network.latency_ms(node.name, queue.peer.name), self._answered, queue, due, b"")
 
     def _answered(self, queue: UploadQueue, due: Unfinished | None, chunk: bytes) -> None:
-        """Deliver a request to the receiver, or count a failure."""
         node, peer, streams = self.node, queue.peer, self.node.around.streams
         node.around.optimizations.uploading(node.name, peer.name)
         queue.asking = False

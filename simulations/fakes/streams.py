@@ -37,8 +37,6 @@ class Step:
 
 @dataclass(slots=True)
 class FaultState:
-    """The probabilities of stream faults."""
-
     breaks: float = 0.0  # per step
     stalls: float = 0.0
     lies: float = 0.0  # the sender's data does not match the digest
@@ -87,7 +85,6 @@ class Streams:
         return duration_ms
 
     def _send(self, sender: NodeId, peer: NodeId, size_bytes: int, then: Callable[..., None], *arguments: Any) -> None:
-        """Call `then` when these bytes have left the sender."""
         if self.uplinks is not None:
             self.uplinks.send(sender, peer, size_bytes, then, *arguments)
         else:
@@ -122,7 +119,6 @@ class Streams:
         return pulled or sends > self._speculative_sends.get(sender, 0)
 
     def send_speculative(self, node: SimNode, peer: NodeId, then: Callable[..., None], *arguments: Any) -> None:
-        """Send one speculative chunk and then call `then`."""
         node.around.optimizations.sending(node.name, self.is_busy(node.name))
         self._speculative_sends[node.name] = self._speculative_sends.get(node.name, 0) + 1
         self._send(node.name, peer, CHUNK_BYTES, self._speculative_sent, node, node.life, then, arguments)
@@ -161,7 +157,6 @@ class Streams:
             self._next(run)
 
     def _next(self, run: Run) -> None:
-        """Start the next step, or end the stream."""
         if not run.steps:
             self._end(run, "")
             return

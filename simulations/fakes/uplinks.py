@@ -25,8 +25,6 @@ EXCESS = 1.05  # the allowed ratio to the limit in any window, not counting the 
 
 @dataclass(slots=True)
 class Send:
-    """A send in progress, and the callback for its completion."""
-
     flow: Flow
     left_bytes: int
     piece_bytes: int
@@ -36,8 +34,6 @@ class Send:
 
 @dataclass(slots=True)
 class Uplink:
-    """The egress state of one node."""
-
     egress: Egress
     asked: dict[int, tuple[Send, int]] = field(default_factory=dict)  # by ticket: (send, piece size)
     sends: int = 0  # in progress
@@ -47,8 +43,6 @@ class Uplink:
 
 
 class Uplinks:
-    """The uplinks of all nodes."""
-
     def __init__(self, schedule: Schedule, fleet: Fleet, oracle: Oracle) -> None:
         self.schedule = schedule
         self.fleet = fleet
@@ -57,7 +51,6 @@ class Uplinks:
         self._sends = 0
 
     def send(self, sender: NodeId, peer: NodeId, size_bytes: int, then: Callable[..., None], *arguments: Any) -> None:
-        """Send these bytes and then call `then`."""
         host = self.fleet.host(peer)
         self._sends += 1
         flow = Flow(peer, host.provider or "", host.sync_priority, self._sends)

@@ -33,15 +33,11 @@ CLAIM_MS_MAX = 30_000  # a claim without a record is broken after this time
 
 @dataclass(slots=True)
 class Claims:
-    """The claim files of a shared root."""
-
     taken: dict[tuple[str, int], tuple[str, int]] = field(default_factory=dict)
     recorded: dict[tuple[str, int], None] = field(default_factory=dict)  # the claimer has committed the file
 
 
 class SimWatcher:
-    """One node's watcher."""
-
     def __init__(self, node: SimNode) -> None:
         self.node = node
         self.claims = Claims()
@@ -134,7 +130,6 @@ class SimWatcher:
         return not claimed and all(self.node.blobstore.place_at(each) is None for each in files)
 
     def _make_whole(self, folder: str) -> None:
-        """Turn a complete directory into one artifact."""
         store, files = self.node.store, self.node.store.below(folder)
         if folder + LAST_FILE not in files:
             self.node.count_hit("folder_incomplete")
@@ -180,7 +175,6 @@ class SimWatcher:
         return folder_name(name) if is_folder_path(path) else name
 
     def found(self, path: str, kind: Kind | None) -> None:
-        """Handle a new or modified file."""
         file = self.node.store.files.get(path)
         place = self.node.disk.catalog.place(path)
         if file is not None and not self.scanned:
@@ -191,11 +185,7 @@ class SimWatcher:
             self.node.handle(self.node.withdrawal(place, "another member of the group has changed the file"))
 
     def in_the_way(self, path: str, kind: Kind | None) -> None:
-        """Ingest an unknown file that blocks a publication.
-
-        It may be a user's, a shared-root peer's, or an uncommitted replica from an earlier run. It therefore ranks
-        lowest, unless `_is_new` shows that a user wrote it.
-        """
+        """Ingest an unknown file that blocks a publication, at the lowest rank: it may be an uncommitted replica."""
         file = self.node.store.files.get(path)
         if file is not None and kind is not None and self._claim(path, file, kind):
             self._accept(path, file, kind, live=False)

@@ -28,14 +28,11 @@ class Asked:
 
 
 class DeltaTransfers:
-    """The delta transfers of all nodes."""
-
     def __init__(self) -> None:
         self.on_asked: Callable[[SimNode, SimNode, Digest], None] = lambda node, source, older: None
         self._refused: dict[tuple[NodeId, NodeId, Digest], None] = {}  # transfers whose deltas produced wrong chunks
 
     def ask(self, node: SimNode, source: SimNode, record: Record, run: ChunkRange, bytes_per_second: int) -> Asked:
-        """Plan a node's request for a chunk range from a source."""
         chunks, staged = node.around.chunks.get(record.digest), node.blobstore.staged.get(record.digest)
         if chunks is None or staged is None or not staged.reserved or not (node.is_recent and source.up):
             return Asked(min(run.count * CHUNK_BYTES, record.size - run.first * CHUNK_BYTES))

@@ -13,8 +13,6 @@ from simulations.fakes.node import SimNode
 
 
 class Verdict:
-    """Checks the state of all nodes together."""
-
     def __init__(self, around: Environment, nodes: dict[NodeId, SimNode]) -> None:
         self.around = around
         self.oracle = around.oracle
@@ -110,9 +108,7 @@ class Verdict:
         return left
 
     def _futile_digests(self) -> set[Digest]:
-        """The pending digests that were lost with a root. Their origin keeps offering them, in case the root
-        returns.
-        """
+        """The pending digests that were lost with a root, which their origin offers in case the root returns."""
         pending = (
             (name, entry.record.digest) for name in self.oracle.former for entry in self.nodes[name].disk.pending()
         )
@@ -141,10 +137,7 @@ class Verdict:
         return all(node.store.store != store for node in self.living())
 
     def _is_unreplicable(self, record: Record) -> bool:
-        """Whether a version can never be fully replicated.
-
-        That is so if too few stores or domains have space, if its only copy was lost with a root, or if it has expired.
-        """
+        """Whether too few stores or domains have space for a version, or it expired or was lost with a root."""
         if self.oracle.lost_with_root(record.origin, record.digest) or has_expired(self.oracle, record):
             return True
         taking, eligible, needed = self._taking(record), self._eligible(record), self._needed(record)
@@ -162,9 +155,7 @@ class Verdict:
         return [store for store, space in self._taking(record).items() if space]
 
     def _taking(self, record: Record) -> dict[StoreId, bool]:
-        """Map each accepting store to whether the record fits. Ephemeral stores count only if the others are too
-        few.
-        """
+        """Map each accepting store to whether the record fits. Ephemeral ones count only if others are too few."""
         own = self.oracle.stores[record.origin].store
         persistent: dict[StoreId, bool] = {}  # whether the record fits
         ephemeral: dict[StoreId, bool] = {}
@@ -199,7 +190,6 @@ class Verdict:
         )
 
     def _live_records(self) -> list[Record]:
-        """The live versions that retention keeps."""
         catalog = self.living()[0].disk.catalog
         names = dict.fromkeys(key.name for key in sorted(self.oracle.records))
         live = []

@@ -161,7 +161,6 @@ class Inspection:
     # --- the end of the run ---
 
     def membership(self, living: Iterable[SimNode]) -> list[str]:
-        """Describe the nodes whose view of the live members is wrong."""
         there = {node.name for node in living}
         problems = []
         for node in self.nodes.values():
@@ -171,7 +170,6 @@ class Inspection:
         return problems
 
     def traffic(self, sent_bytes: int, during_ms: int) -> None:
-        """Check the traffic of an idle cluster."""
         rate = sent_bytes * 1000 / max(1, during_ms) / max(1, len([n for n in self.nodes.values() if n.up]))
         if rate > IDLE_BYTES_PER_SECOND:
             self._violation(f"an idle node sends {rate:.0f} bytes a second")

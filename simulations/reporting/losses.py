@@ -29,7 +29,6 @@ def losses(oracle: Oracle) -> tuple[Loss, ...]:
 
 
 def durable_losses(oracle: Oracle) -> tuple[Loss, ...]:
-    """Return the lost artifacts that had been fully replicated."""
     return tuple(loss for loss in losses(oracle) if loss.receipts >= loss.needed)
 
 

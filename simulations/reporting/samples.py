@@ -27,8 +27,6 @@ class Sample:
 
 @dataclass(slots=True)
 class Samples:
-    """A run's samples, and the propagation delays of its records."""
-
     world: World
     every_ms: int = 0
     rows: list[Sample] = field(default_factory=list)

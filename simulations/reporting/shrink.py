@@ -59,7 +59,6 @@ def _smaller(case: Case) -> Iterator[Case]:
 
 
 def _active(case: Case) -> list[str]:
-    """Return the faults that are enabled in a case."""
     options = build_case(case).options
     kinds = [kind for kind, _ in options.weights] if options.faults_per_second else []
     return kinds + [name for name, field in RATES.items() if getattr(options, field)]

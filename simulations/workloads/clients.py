@@ -29,8 +29,7 @@ KINDS = ("model", "npz", "checkpoint")
 RUNS = 2  # few, so that training runs are restarted
 SAVES = 8  # per training run: more than the number that keeps all copies
 SAVE_MS_MAX = 3_000
-# unwatched paths of users' files, which the names of puts may collide with
-OWN_PATHS = ("{}/{}", "common/{1}", ".{}/{}")
+OWN_PATHS = ("{}/{}", "common/{1}", ".{}/{}")  # unwatched paths of users' files, which puts may collide with
 
 
 class Clients:
@@ -86,7 +85,6 @@ class Clients:
         return digest, self.random.randint(1 << 20, COPY_BYTES_MAX)
 
     def _node(self) -> SimNode | None:
-        """Choose a running node."""
         up = [self.nodes[name] for name in sorted(self.nodes) if self.nodes[name].up]
         return self.random.choice(up) if up else None
 
@@ -261,7 +259,6 @@ class Clients:
         return len(others) >= 2 or bool(protected) or unaccepted or (referenced and self.random.random() < 0.3)
 
     def _remove(self) -> None:
-        """An explicit delete of a name."""
         node = self._node()
         names = sorted(self.around.oracle.by_name)
         if node is None or not names:

@@ -116,7 +116,6 @@ class Destruction:
                 self.around.schedule.after(self.random.randint(*AWAY_MS), node.replace_machine)
 
     def judge(self) -> None:
-        """Check again at the end of the run, after repair and eviction."""
         for question in self._destroyed:
             for record in self._promised(question):
                 if not self.oracle.elsewhere(record.digest):

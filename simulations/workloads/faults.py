@@ -120,7 +120,6 @@ class Faults:
             self.around.schedule.after(LEAVE_MS + self.random.randint(*AWAY_MS), node.start)
 
     def _vanish(self, node: SimNode) -> None:
-        """Destroy an ephemeral machine with its disk."""
         ephemeral = [n for n in self._nodes() if self.around.fleet.host(n.name).ephemeral and not n.gone]
         if ephemeral and self.random.random() < 0.5:
             self.random.choice(ephemeral).vanish()
@@ -154,7 +153,6 @@ class Faults:
         node.stall(between(self.random, *STALL_MS), clock_too=True)
 
     def _set_back(self, node: SimNode) -> None:
-        """Take an image now and restore it later."""
         node.take_image()
         self._later(IMAGE_AGE_MS, lambda: self._restore(node))
 
@@ -230,7 +228,6 @@ class Faults:
     # --- networks ---
 
     def _one_way(self, node: SimNode) -> None:
-        """Cut the network in one direction only."""
         here = {name: None for name in sorted(self.nodes) if self.random.random() < 0.5}
         there = {name: None for name in sorted(self.nodes) if name not in here}
         cut = Cut(here, there, both=False)
@@ -278,7 +275,6 @@ class Faults:
     # --- healing ---
 
     def heal(self) -> None:
-        """Clear all faults and start every node that can start."""
         self.around.streams.weather.breaks = self.around.streams.weather.lies = 0.0
         self.around.streams.weather.stalls = 0.0
         self.healed = True

@@ -17,8 +17,6 @@ PROVIDERS = (("nebius", "eu-north1"), ("lambda", "us-east-3"), ("hetzner", "fsn1
 
 @dataclass(frozen=True, slots=True)
 class Shape:
-    """The parameters of a generated cluster."""
-
     ephemeral_share: float = 0.0
     nfs_size: int = 0  # members per NFS group; about half of the nodes are in a group
     domains: int = 2
@@ -32,9 +30,7 @@ USUAL = Shape()
 
 
 def invent_fleet(random: Random, count: int, shape: Shape = USUAL) -> Fleet:
-    """Generate a cluster. If large enough, it has an excluded node, an ephemeral one, an NFS pair and one behind
-    NAT.
-    """
+    """Generate a cluster with, if they fit, an excluded node, an ephemeral one, an NFS pair and one behind NAT."""
     hosts: dict[str, Host] = {}
     for index in range(count):
         provider, region = PROVIDERS[index % shape.domains]

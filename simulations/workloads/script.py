@@ -19,16 +19,12 @@ FULL_SHARE = 0.9999  # so full that not even the node's own artifacts fit
 
 
 class InvalidCaseError(SporeError, ValueError):
-    """The scenario, size or faults of a run cannot be simulated."""
-
     code = Code.INVALID_REQUEST
 
 
 @dataclass(frozen=True, slots=True)
 class Action:
-    """One scripted fault: `kill` (destroys the disk too), `part`, `halve` or `fill`. `there` is a partition's other
-    side.
-    """
+    """One fault: `kill` (with the disk), `part`, `halve` or `fill`. `there` is a partition's other side."""
 
     what: str
     at_ms: int
@@ -97,7 +93,6 @@ def _matching(glob: str, fleet: Fleet, what: str) -> tuple[NodeId, ...]:
 
 
 def _ms(seconds: str, what: str) -> int:
-    """Parse a time in seconds and return milliseconds."""
     if not seconds.isascii() or not seconds.isdigit() or int(seconds) > SECONDS_MAX:
         raise InvalidCaseError(f"{what}: {seconds!r} is not a valid time; write whole seconds from 0 to {SECONDS_MAX}")
     return int(seconds) * 1000

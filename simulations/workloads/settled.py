@@ -21,7 +21,6 @@ BEFORE_MS = 3_600_000  # the age of the member rows
 
 
 def start_settled(nodes: dict[NodeId, SimNode]) -> None:
-    """Start all nodes at once in a converged state."""
     everybody = list(nodes.values())
     around = everybody[0].around
     known = MemoryCatalog(around.fleet.cluster, "")
@@ -44,7 +43,6 @@ def _entry(node: SimNode) -> Belief:
 
 
 def _row(node: SimNode) -> Member:
-    """Return the member row that the node would announce."""
     fleet = node.around.fleet
     host = fleet.host(node.name)
     return Member(

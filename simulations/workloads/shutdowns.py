@@ -18,8 +18,6 @@ UNDO_MS = (0, 5_000)  # from the answer to a drain until its operator undoes it
 
 
 class Shutdowns:
-    """Drains nodes and gives them preemption notices."""
-
     def __init__(self, around: Environment, random: Random) -> None:
         self.around = around
         self.oracle = around.oracle

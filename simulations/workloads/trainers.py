@@ -71,9 +71,7 @@ class Trainers:
             self._save(node, run, 0, size, ())
 
     def _save(self, node: SimNode, run: str, step: int, size: int, saved: tuple[Digest, ...]) -> None:
-        """Write a checkpoint's next file. The trainer may crash first, then delete the partial directory and start
-        over.
-        """
+        """Write a checkpoint's next file, or crash and later restart the save from an empty directory."""
         if node.gone or self.around.schedule.now_ms > self.clients.options.busy_ms:
             return
         folder = f"{FOLDERS}{run}/step-{step}/"
@@ -109,9 +107,7 @@ class Trainers:
         return True
 
     def judge(self) -> None:
-        """Check that only complete directories became artifacts, that none is stored as a file, and that none was
-        missed.
-        """
+        """Check that exactly the complete directories became artifacts, and that none is stored as a file."""
         oracle, known = self.around.oracle, dict[Digest, None]()
         for record in oracle.records.values():
             known[record.digest] = None

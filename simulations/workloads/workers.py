@@ -22,8 +22,7 @@ from simulations.options import Options
 FIRST_MS = 2_000  # by then the nodes have connected
 BETWEEN_MS = (3_000, 7_000)  # between the artifacts of one node
 TO_ALL_MAX = 240  # limits (hosts that add broadcast kinds) times (all hosts), which determines the work
-# the largest broadcast artifact in a cluster at that limit: each MiB of each copy is a step
-TO_ALL_BYTES_MAX = 32 * MIB
+TO_ALL_BYTES_MAX = 32 * MIB  # per broadcast artifact at that limit: each MiB of each copy is a step
 SIZES = (  # (share, min, max): games and models, sample sets, checkpoints
     (0.6, 1 << 10, MIB),
     (0.3, MIB, 32 * MIB),
@@ -32,8 +31,6 @@ SIZES = (  # (share, min, max): games and models, sample sets, checkpoints
 
 
 class Workers:
-    """Schedules all puts before the run starts."""
-
     def __init__(self, around: Environment, nodes: dict[NodeId, SimNode], options: Options, seed: int) -> None:
         self.around = around
         self.nodes = nodes

@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable, Collection, Iterable, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 
 from protocol.chunks import chunk_count, chunk_digest, overlap
@@ -181,14 +181,12 @@ class BlobStore:
         blob = self.open_blob(record.digest) or self.open_staged(record)
         if blob is None:
             return None
-        try:
+        with closing(blob):
             self.space.require_local(blob.size)
             temp_file = self._staging.temp_file()
             with sentences(f"write the archive of {record.name}"), temp_file.open("xb") as file:
                 write_blob(blob, file.fileno())
             return temp_file
-        finally:
-            blob.close()
 
     def staged_path(self, record: Record) -> Path | None:
         """Return the path of an artifact that is complete in staging but not published, or None."""
@@ -225,7 +223,7 @@ class BlobStore:
         blob = self.open_blob(digest)
         if blob is None:
             return None
-        try:
+        with closing(blob):
             if isinstance(blob, FolderBlob):
                 hashed = hash_blob(blob)
             elif not isinstance(blob, FileBlob):
@@ -238,14 +236,11 @@ class BlobStore:
             if hashed.digest != digest:
                 self.recognition.found_damaged(blob.place)
                 return None
-        finally:
-            blob.close()
         if len(hashed.leaves) > 1:
             self._lookups.save_leaves(digest, hashed.leaves)
         return hashed.leaves
 
     def place_at(self, relpath: str) -> Place | None:
-        """Return the location that is recorded for a path."""
         return self._places.at(relpath)
 
     def took_away(self, relpath: str) -> bool:
@@ -271,10 +266,7 @@ class BlobStore:
         return gone
 
     def followed(self, entries: Sequence[Entry]) -> tuple[Entry, ...]:
-        """Update WAL entries whose referenced file was displaced by a newer version just before a crash.
-
-        Such a file is now a private copy, of this node or of a shared-root peer.
-        """
+        """Point WAL entries to the private copy, own or a peer's, of a file that was displaced just before a crash."""
         return tuple(self._follow(entry) for entry in entries)
 
     def unrecorded(self) -> tuple[Place, ...]:
@@ -391,12 +383,7 @@ class BlobStore:
     # Ingesting
 
     def accept_file(
-        self,
-        relpath: str,
-        expected: Stamp | None = None,
-        *,
-        take_over: bool = False,
-        copy_max_bytes: int | None = None,
+        self, relpath: str, expected: Stamp | None = None, *, take_over: bool = False, copy_max_bytes: int | None = None
     ) -> Accepted:
         """Ingest a file below the root. `expected` is the stat that a scan saw; `take_over` breaks a stale claim."""
         accepted = self._spool.accept_file(relpath, expected, take_over, copy_max_bytes)
@@ -442,10 +429,7 @@ class BlobStore:
             Claims(self.store, self._files).record(place.path, place.size, place.mtime_ns, place.digest)
 
     def unlink(self, places: Sequence[Place], dropped: Sequence[Dropped] = ()) -> tuple[str, ...]:
-        """Durably remove files that still match their locations. Return a message for each file that was kept.
-
-        One copy of each `dropped` version is moved to the trash.
-        """
+        """Durably remove unmodified files, trashing one copy per `dropped` version. Return a message per kept file."""
         return self._removal.unlink(places, dropped)
 
     def sweep(self, starting: bool = True, keep: Collection[str] | None = None) -> int:
@@ -505,10 +489,8 @@ class BlobStore:
         if chunk_count(record.size) <= 1:
             return NOTHING_MISSING if self._staging.here(record) else item.stripes
         partial = self._staging.partial(record)
-        try:
+        with closing(partial):
             missing = overlap(partial.missing(), item.stripes or (ChunkRange(0, chunk_count(record.size)),))
-        finally:
-            partial.close()
         if missing == (ChunkRange(0, chunk_count(record.size)),):
             return ()
         return missing[:STRIPES_MAX] or NOTHING_MISSING

@@ -65,7 +65,6 @@ def _runs(indexes: Iterable[int]) -> Iterator[ChunkRange]:
 
 
 def map_bytes(total: int) -> int:
-    """Return the size of the encoded map for `total` chunks."""
     return BITS_AT + -(-total // 8) + CRC_BYTES
 
 

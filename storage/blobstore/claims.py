@@ -137,7 +137,6 @@ class Claims:
         return (name if NODE_PATTERN.fullmatch(name) else "another member"), age_seconds
 
     def _content(self, path: Path) -> bytes:
-        """Return the content of a claim; empty if it does not exist."""
         try:
             fd = self.files.open(path, os.O_RDONLY | os.O_NOFOLLOW)
         except FileNotFoundError:

@@ -54,10 +54,7 @@ class Destinations:
         self._folders: dict[str, _Parent | None] = {}
 
     def check(self, relpath: str, item: Publication) -> Destination | None:
-        """Check a path. Return None if a user's file, directory or symlink blocks it, or if it is not writable.
-
-        Raises InvalidPathError for a path that no artifact may have.
-        """
+        """Return None if a user's entry blocks the path or it is not writable. Raises InvalidPathError."""
         parts = checked_parts(relpath)
         refuse_own(relpath)
         try:

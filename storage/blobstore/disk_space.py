@@ -418,7 +418,6 @@ class Allowance:
         self._left_bytes = 0
 
     def require(self, size_bytes: int) -> None:
-        """Like `DiskSpace.require_local`."""
         taken_bytes = size_bytes + BLOCK_BYTES  # allows for a partly used last block
         if taken_bytes > self._left_bytes:
             try:

@@ -10,7 +10,6 @@ import errno
 import os
 from collections.abc import Callable
 from dataclasses import dataclass
-from pathlib import Path
 
 from protocol.chunks import CHUNK_BYTES, Hasher
 from protocol.values import Digest
@@ -20,13 +19,12 @@ from storage.files import FileLayer
 # Errors that mean that reflinks are unsupported. Any other error is a real failure.
 NO_REFLINK = frozenset({errno.EOPNOTSUPP, errno.EXDEV, errno.EINVAL, errno.ENOTTY, errno.ENOSYS, errno.EPERM})
 
+TEMP_FILE_FLAGS = os.O_RDWR | os.O_CREAT | os.O_EXCL
 Pace = Callable[[int], None]
 
 
 @dataclass(frozen=True, slots=True)
 class Hashed:
-    """The result of hashing some content."""
-
     digest: Digest
     blake3: Digest
     size: int
@@ -34,7 +32,6 @@ class Hashed:
 
 
 def hash_file(files: FileLayer, fd: int) -> Hashed:
-    """Hash a whole file."""
     return finish(hashed_in_turns(lambda offset: _chunk_at(files, fd, offset)))
 
 
@@ -58,7 +55,6 @@ def hash_from_disk(files: FileLayer, fd: int, pace: Pace | None = None) -> Diges
 
 
 def copy_hashed(files: FileLayer, source_fd: int, target_fd: int) -> Hashed:
-    """Copy the source into the empty target and hash the data."""
     hasher = Hasher()
     while block := files.pread(source_fd, CHUNK_BYTES, hasher.size):
         files.pwrite(target_fd, block, hasher.size)
@@ -88,8 +84,3 @@ def try_reflink(files: FileLayer, source_fd: int, target_fd: int) -> bool:
             return False
         raise
     return True
-
-
-def create_temp_file(files: FileLayer, path: Path) -> int:
-    """Create a file exclusively and open it for writing."""
-    return files.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)

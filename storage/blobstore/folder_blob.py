@@ -115,10 +115,7 @@ class FolderBlob(ArchiveBlob):
 
 
 class RearrangedBlob(ArchiveBlob):
-    """Predicts a directory's next version: the old files at the offsets of the new listing, padded with zeros.
-
-    Chunk digests show where the prediction is right.
-    """
+    """Predicts a directory's next version: the old files at the new listing's offsets, padded with zeros."""
 
     def __init__(self, older: FolderBlob, layout: Layout) -> None:
         self.layout = layout

@@ -21,7 +21,7 @@ from storage.archive.tree import ArchiveFile, Tree, make_parents, make_tree, rea
 from storage.blobstore.access import umask_meta
 from storage.blobstore.claims import Claims
 from storage.blobstore.disk_space import DiskSpace
-from storage.blobstore.file_io import Hashed, copy_hashed, create_temp_file, finish, try_reflink
+from storage.blobstore.file_io import TEMP_FILE_FLAGS, Hashed, copy_hashed, finish, try_reflink
 from storage.blobstore.ingest import Accepted, TempFileWriter
 from storage.blobstore.private import NO_LINK, PrivateFiles
 from storage.blobstore.safe_paths import FILE_FLAGS, refuse_own
@@ -29,7 +29,7 @@ from storage.blobstore.staged_bytes import parts_meta
 from storage.blobstore.staging import Staging
 from storage.blobstore.trees import Trees, without_modes
 from storage.errors import BlobChangedError, FileChangingError, FileGoneError, StoreError, sentences
-from storage.files import FileLayer
+from storage.files import FileLayer, opened
 
 
 @dataclass(slots=True)
@@ -82,7 +82,6 @@ class Pins:
             raise BlobChangedError("a file in the directory was removed") from None
 
     def _share(self, source: str, target: str) -> bool:
-        """Try to reflink a file."""
         with self._new(source, target) as (source_fd, fd):
             self._shares = try_reflink(self.files, source_fd, fd)
         if not self._shares:
@@ -112,12 +111,9 @@ class Pins:
         """Open the source and a new target for the body to fill, then copy the mtime, which `tree` compares."""
         source_fd = os.open(source, FILE_FLAGS)
         try:
-            fd = create_temp_file(self.files, Path(target))
-            try:
+            with opened(self.files, Path(target), TEMP_FILE_FLAGS) as fd:
                 yield source_fd, fd
                 self.files.futime_ns(fd, os.fstat(source_fd).st_mtime_ns)
-            finally:
-                self.files.close(fd)
         finally:
             os.close(source_fd)
 
@@ -133,10 +129,7 @@ class FolderSpool:
     copy_max_bytes: int
 
     def accept(self, relpath: str, found: Tree | None = None, take_over: bool = False) -> Accepted:
-        """Ingest a directory, whose path ends in "/". `found` is the tree that was judged complete.
-
-        Raises FileChangingError, FileGoneError, InvalidPathError, ClaimedElsewhereError or StorageFailedError.
-        """
+        """Ingest a directory, whose path ends in "/", as `found` by the scan. Raises like `Spool.accept_file`."""
         refuse_own(relpath)
         trees, folder = self.trees, self.trees.store.root / relpath
         with sentences(f"accept {relpath}"):

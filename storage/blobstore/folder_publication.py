@@ -55,8 +55,6 @@ class _Named(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class BlobSource:
-    """An archive that is read from a stored directory."""
-
     trees: Trees
     blob: FolderBlob
 
@@ -76,8 +74,6 @@ class BlobSource:
 
 @dataclass(frozen=True, slots=True)
 class StagedSource:
-    """An archive that is complete in staging."""
-
     files: FileLayer
     path: Path
     staged: StagedBytes

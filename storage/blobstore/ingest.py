@@ -25,7 +25,14 @@ from storage.blobstore.access import umask_meta
 from storage.blobstore.blobs import Withdraw
 from storage.blobstore.claims import Claims
 from storage.blobstore.disk_space import DiskSpace
-from storage.blobstore.file_io import Hashed, copy_hashed, create_temp_file, finish, hash_file, try_reflink
+from storage.blobstore.file_io import (
+    TEMP_FILE_FLAGS,
+    Hashed,
+    copy_hashed,
+    finish,
+    hash_file,
+    try_reflink,
+)
 from storage.blobstore.locations import Places
 from storage.blobstore.private import PrivateFiles
 from storage.blobstore.replica_links import ReplicaLinks
@@ -61,38 +68,27 @@ class Accepted:
     meta: tuple[tuple[str, str], ...] = ()  # metadata for the record
 
 
+@dataclass(eq=False)
 class Spool:
     """Ingests files below the root, and byte streams. Thread-safe: each call has its own temp file."""
 
-    def __init__(
-        self,
-        store: Store,
-        files: FileLayer,
-        staging: Staging,
-        private: PrivateFiles,
-        places: Places,
-        space: DiskSpace,
-        copy_max_bytes: int,
-        withdraw: Withdraw,
-    ) -> None:
-        self._store = store
-        self._files = files
-        self._staging = staging
-        self._private = private
-        self._places = places
-        self._space = space
-        self._copy_max_bytes = copy_max_bytes
-        self._withdraw = withdraw
-        self._claims = Claims(store, files)
-        self._links = ReplicaLinks(store, files)
+    _store: Store
+    _files: FileLayer
+    _staging: Staging
+    _private: PrivateFiles
+    _places: Places
+    _space: DiskSpace
+    _copy_max_bytes: int
+    _withdraw: Withdraw
+
+    def __post_init__(self) -> None:
+        self._claims = Claims(self._store, self._files)
+        self._links = ReplicaLinks(self._store, self._files)
 
     def accept_file(
         self, relpath: str, expected: Stamp | None, take_over: bool = False, copy_max_bytes: int | None = None
     ) -> Accepted:
-        """Ingest a file below the root.
-
-        Raises FileChangingError, FileGoneError, InvalidPathError, ClaimedElsewhereError or StorageFailedError.
-        """
+        """Raises FileChangingError, FileGoneError, InvalidPathError, ClaimedElsewhereError or StorageFailedError."""
         refuse_own(relpath)
         fd, status = open_below(self._files, self._store.root, relpath)
         try:
@@ -133,9 +129,7 @@ class Spool:
         return self.accept_stream([content], mode)
 
     def accept_stream(self, blocks: Iterable[bytes], mode: int = 0o644) -> Accepted:
-        """Ingest a stream of unknown length. Raises NoSpaceError or StorageFailedError, and then leaves nothing
-        behind.
-        """
+        """Ingest a stream. Raises NoSpaceError or StorageFailedError, and then leaves nothing behind."""
         writer = TempFileWriter(self._files, self._staging, self._space)
         try:
             for block in blocks:
@@ -171,15 +165,12 @@ class Spool:
             return _accepted(hashed, 0, Inline(content), place)
         temp_file = self._staging.temp_file()
         try:
-            temp_file_fd = create_temp_file(self._files, temp_file)
-            try:
+            with opened(self._files, temp_file, TEMP_FILE_FLAGS) as temp_file_fd:
                 copied = self._copy(fd, temp_file_fd, stamp.size, copy_max_bytes)
                 if copied is not None:
                     self._require_unchanged(fd, relpath, stamp, copied)
                     place = place_of(relpath, copied.digest, stamp)
                     return _accepted(copied, 0, self._keep(temp_file, temp_file_fd, copied), place)
-            finally:
-                self._files.close(temp_file_fd)
         finally:
             discard_temp_file(self._files, temp_file)
         return self._refer(fd, relpath, stamp)
@@ -279,7 +270,7 @@ class TempFileWriter:
 
     def _begin_temp_file(self) -> None:
         temp_file = self._staging.temp_file()
-        self.fd = create_temp_file(self._files, temp_file)
+        self.fd = self._files.open(temp_file, TEMP_FILE_FLAGS)
         self.temp_file = temp_file
         self._files.pwrite(self.fd, self.inline, 0)
 

@@ -25,8 +25,6 @@ FUSE = 0x65735546
 
 
 class OpenState(Enum):
-    """The result of `writer_of`."""
-
     NONE = "none"  # no process has the file open for writing
     PRESENT = "present"  # some process has
     UNKNOWN = "unknown"  # no lease is available; only a stable size and mtime can tell

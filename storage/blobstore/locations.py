@@ -61,9 +61,7 @@ class Places:
         self.release: Callable[[str], None] = _nothing  # removes the hard link of a replica (replica_links.py)
 
     def of(self, digest: Digest) -> tuple[Place, ...]:
-        """Return a digest's locations, committed ones first. An uncommitted entry overrides its path's committed
-        one.
-        """
+        """Return a digest's locations, committed ones first. An uncommitted entry overrides a committed one."""
         committed = self._lookups.places_of(digest)
         with self._lock:
             current = [p for p in committed if self._recent.get(p.path, p).digest == digest]

@@ -47,7 +47,6 @@ class SharedRoot:
     trees: Trees
 
     def mark(self, nonce: bytes) -> None:
-        """Write this node's marker file."""
         folder = self.store.own / "members"
         with sentences("write this node's marker into the root"):
             ensure_folder(self.files, folder)

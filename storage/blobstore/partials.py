@@ -67,9 +67,7 @@ class Partial(Protocol):
 
     def leaves(self) -> tuple[Digest, ...] | None: ...
 
-    def missing(self) -> tuple[ChunkRange, ...]:
-        """Return the ranges of missing chunks."""
-        ...
+    def missing(self) -> tuple[ChunkRange, ...]: ...
 
     def lacking(self, run: ChunkRange) -> tuple[ChunkRange, ...]:
         """Like `missing`, within one range."""
@@ -247,7 +245,6 @@ class ChunkedPartial:
             raise
 
     def distrust(self, pending: frozenset[int] | None = None) -> None:
-        """Count the unmarked chunks as missing."""
         with self._changed:
             for index in self._unmarked if pending is None else pending:
                 self._written.discard(index)

@@ -18,7 +18,7 @@ from pathlib import Path
 
 from protocol.names import OWN_FOLDER, held_path
 from protocol.values import Digest, Place
-from storage.blobstore.file_io import clone_hashed, create_temp_file, hash_file
+from storage.blobstore.file_io import TEMP_FILE_FLAGS, clone_hashed, hash_file
 from storage.blobstore.locations import Places
 from storage.blobstore.safe_paths import Stamp, discard_temp_file, entry_status, place_of, same_file, stamp_of
 from storage.blobstore.staging import Staging
@@ -48,10 +48,7 @@ class PrivateFiles:
         self._pins: dict[str, list[float]] = {}  # the expiry times of each path's pins, oldest first
 
     def adopt_temp_file(self, temp_file: Path, digest: Digest, stamp: Stamp, *, pin: bool = False) -> Place:
-        """Turn a synced temp file into a private copy, and remove the temp file. Raises OSError.
-
-        With `pin`, the copy is not removed until `unpin`, whether it is new or already existed.
-        """
+        """Turn a synced temp file into a private copy, or reuse an existing one, and `pin` it. Raises OSError."""
         with self._lock:
             relpath = self._store.private_path(digest)
             existing = self._existing(relpath, digest)
@@ -65,10 +62,7 @@ class PrivateFiles:
             return existing
 
     def link_to_temp(self, path: Path, stamp: Stamp) -> Path | None:
-        """Hard-link a user's file to a temp path, so that it survives deletion. Raises OSError.
-
-        Return None if that is impossible: another file system, another user's file, or too many links.
-        """
+        """Hard-link a user's file to a temp path, so that it survives deletion; None if impossible. Raises OSError."""
         temp_file = self._staging.temp_file()
         try:
             self._files.link(path, temp_file)
@@ -114,9 +108,7 @@ class PrivateFiles:
                 self._pins.pop(path, None)
 
     def unrecorded(self) -> tuple[Place, ...]:
-        """Return versions that were displaced just before a crash, which the manifest still lists at their old
-        paths.
-        """
+        """Return versions that were displaced just before a crash, and are still recorded at their old paths."""
         found = []
         for path in self._orphans(self._ours()):
             digest = bytes.fromhex(path.rpartition("/")[2][:64])
@@ -241,10 +233,7 @@ class PrivateFiles:
         return None
 
     def _move_into_place(self, temp_file: Path, target: Path) -> None:
-        """Link the file, or rename it if linking is impossible or an invalid file has the name.
-
-        A link is durable once `versions/` is synced. A rename also needs a sync of the source directory.
-        """
+        """Link the file or, if that fails, rename it. A rename also needs a sync of the source directory."""
         try:
             self._files.link(temp_file, target)
         except OSError as error:
@@ -268,11 +257,8 @@ class PrivateFiles:
 
     def _copy(self, path: Path, temp_file: Path, place: Place) -> Stamp:
         with opened(self._files, path, os.O_RDONLY | os.O_NOFOLLOW) as source_fd:
-            temp_file_fd = create_temp_file(self._files, temp_file)
-            try:
+            with opened(self._files, temp_file, TEMP_FILE_FLAGS) as temp_file_fd:
                 if clone_hashed(self._files, source_fd, temp_file_fd).digest != place.digest:
                     raise FileChangingError(f"{place.path} changed while a newer version was replacing it")
                 self._files.fsync(temp_file_fd)
                 return stamp_of(self._files.fstat(temp_file_fd))
-            finally:
-                self._files.close(temp_file_fd)

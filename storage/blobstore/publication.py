@@ -13,7 +13,7 @@ import os
 import stat
 import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import closing, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -28,7 +28,7 @@ from storage.blobstore.blobs import FileBlob, OpenBlob, whole
 from storage.blobstore.claims import Claims
 from storage.blobstore.destinations import Destinations
 from storage.blobstore.disk_space import Allowance, DiskSpace
-from storage.blobstore.file_io import clone_hashed, create_temp_file
+from storage.blobstore.file_io import TEMP_FILE_FLAGS, clone_hashed
 from storage.blobstore.leases import OpenState, writer_of
 from storage.blobstore.locations import BlobStoreLookups, Places
 from storage.blobstore.private import NO_LINK, PrivateFiles
@@ -94,35 +94,25 @@ class _Job:
         self.keys = {self.record.digest, *filter(None, (self.relpath, *self.others))}
 
 
+@dataclass(eq=False)
 class Publisher:
     """Publishes content from staging, from another local file or from the WAL. Thread-safe."""
 
-    def __init__(
-        self,
-        store: Store,
-        files: FileLayer,
-        staging: Staging,
-        private: PrivateFiles,
-        places: Places,
-        space: DiskSpace,
-        lookups: BlobStoreLookups,
-        open_blob: OpenBlob,
-        quick_check: QuickCheck | None,
-    ) -> None:
-        self._store = store
-        self._files = files
-        self._staging = staging
-        self._private = private
-        self._places = places
-        self._space = space
-        self._lookups = lookups
-        self._open_blob = open_blob
-        self._quick_check = quick_check
-        self._claims = Claims(store, files)
-        self._links = ReplicaLinks(store, files)
+    _store: Store
+    _files: FileLayer
+    _staging: Staging
+    _private: PrivateFiles
+    _places: Places
+    _space: DiskSpace
+    _lookups: BlobStoreLookups
+    _open_blob: OpenBlob
+    _quick_check: QuickCheck | None
+
+    def __post_init__(self) -> None:
+        self._claims = Claims(self._store, self._files)
+        self._links = ReplicaLinks(self._store, self._files)
         self._free = threading.Condition()
-        # serializes batches of small files: in parallel, all finish late and senders idle
-        self._turn = threading.Lock()
+        self._turn = threading.Lock()  # for batches of small files: in parallel, all finish late and senders idle
         self._busy: set[Digest | str] = set()
 
     def publish(self, items: Sequence[Publication]) -> Outcome:
@@ -196,8 +186,7 @@ class Publisher:
                 job.error = TAKEN
                 return
             job.folder, job.older, job.place = found.folder, found.older, found.there
-            # an earlier attempt may have failed in its last sync: repeat all syncs
-            job.renamed = found.there is not None
+            job.renamed = found.there is not None  # repeat all syncs, in case an earlier attempt failed in one
         if job.place is None:
             self._find_bytes(job, require_space)
             self._check_snapshot(job)
@@ -210,15 +199,13 @@ class Publisher:
         blob = self._open_blob(job.record.digest)
         if blob is None:
             raise StoreError(f"the bytes of {job.record.name} are incomplete on this node and will be fetched again")
-        try:
+        with closing(blob):
             require_space(blob.size)
             if isinstance(blob, FileBlob):
                 job.source, job.is_temp_file = self._staging.temp_file(), True
                 self._clone(blob, job.source, job.record)
             else:
                 self._stage(whole(blob), job)
-        finally:
-            blob.close()
 
     def _stage(self, content: bytes, job: _Job) -> None:
         """Write inline content from the WAL to staging, as if a peer had sent it."""
@@ -227,11 +214,8 @@ class Publisher:
 
     def _clone(self, blob: FileBlob, temp_file: Path, record: Record) -> None:
         """Copy local content to a temp file and verify it."""
-        fd = create_temp_file(self._files, temp_file)
-        try:
+        with opened(self._files, temp_file, TEMP_FILE_FLAGS) as fd:
             hashed = clone_hashed(self._files, blob.fileno(), fd)
-        finally:
-            self._files.close(fd)
         blob.check()
         if hashed.digest != record.digest:
             raise WrongBytesError(DAMAGED.format(record.name))
@@ -418,7 +402,6 @@ class Publisher:
 
 
 def _next_path(job: _Job) -> tuple[str | None, tuple[str | None, ...]]:
-    """Return a job's next path and the remaining alternatives."""
     return job.others[0], job.others[1:] if job.others[0] is not None else ()
 
 

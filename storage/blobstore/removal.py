@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import closing, suppress
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
@@ -32,28 +33,20 @@ from storage.errors import LookalikeFileError, StoreError, failure, sentences
 from storage.files import FileLayer
 
 
+@dataclass(eq=False)
 class Removal:
     """Thread-safe. A file that a put has pinned is kept; the next sweep removes it if the put was rejected."""
 
-    def __init__(
-        self,
-        store: Store,
-        files: FileLayer,
-        places: Places,
-        private: PrivateFiles,
-        lookups: BlobStoreLookups,
-        recognition: Revalidator,
-        trash: Trash,
-        space: DiskSpace,
-    ) -> None:
-        self.store = store
-        self.recognition = recognition
-        self._files = files
-        self._places = places
-        self._private = private
-        self._lookups = lookups
-        self._trash = trash
-        self._space = space
+    store: Store
+    _files: FileLayer
+    _places: Places
+    _private: PrivateFiles
+    _lookups: BlobStoreLookups
+    recognition: Revalidator
+    _trash: Trash
+    _space: DiskSpace
+
+    def __post_init__(self) -> None:
         self._unlink_later: dict[str, Place] = {}  # pinned private copies, retried by the next sweep
 
     def unlink(self, places: Sequence[Place], dropped: Sequence[Dropped] = ()) -> tuple[str, ...]:
@@ -127,8 +120,7 @@ class Removal:
                 if not free:
                     continue
                 del self._unlink_later[path]
-                # a pin is removed only after its commit
-                if self._lookups.place_at(path) is None and self._unlink_one(place, {}):
+                if self._lookups.place_at(path) is None and self._unlink_one(place, {}):  # a pin outlives its commit
                     freed_bytes += place.size
         return freed_bytes
 

@@ -12,7 +12,7 @@ import threading
 import time
 from collections import OrderedDict
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass, field, replace
 
 from protocol.chunks import CHUNK_BYTES, chunk_count, chunk_digest
@@ -58,8 +58,6 @@ class Confidence(enum.IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class _Found:
-    """A file of which only sampled chunks were compared."""
-
     place: Place
     stamp: Stamp
     confidence: Confidence
@@ -172,12 +170,10 @@ class Revalidator:
         blob = self._open_file(place, Confidence.DOUBTFUL)
         if blob is None:
             return None
-        try:
+        with closing(blob):
             with sentences(f"hash {place.path}"):
                 digest = hash_from_disk(self.files, blob.fileno(), pace)
             blob.check()
-        finally:
-            blob.close()
             with self._lock:
                 self._sampled.pop(place.path, None)
         if digest != place.digest:
@@ -249,7 +245,6 @@ class Revalidator:
         return now
 
     def _revalidate(self, place: Place, why: str) -> None:
-        """Revalidate a file that changed while it was read."""
         blob = self.open(place, Confidence.SAME)
         if blob is not None:
             blob.close()

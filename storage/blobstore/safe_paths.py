@@ -36,7 +36,6 @@ class Stamp(NamedTuple):
 
 
 def refuse_own(relpath: str) -> None:
-    """Raise InvalidPathError for a path inside `.spore`."""
     if relpath.partition("/")[0] == OWN_FOLDER:
         raise InvalidPathError(f"{relpath} is inside spore's internal directory; choose a path outside it")
 
@@ -62,10 +61,7 @@ def is_truncated(place: Place, stamp: Stamp) -> bool:
 
 
 def looks_like(place: Place, stamp: Stamp) -> bool:
-    """Return whether a file has a location's size and mtime, as a restored backup would.
-
-    Some archivers truncate the mtime to seconds, and others round it to a floating-point number.
-    """
+    """Return whether size and mtime match, as in a restored backup. Archivers may round to seconds or a float."""
     since_ns = place.mtime_ns - stamp.mtime_ns
     same_time = abs(since_ns) < ROUNDED_NS or (not stamp.mtime_ns % SECOND_NS and 0 < since_ns < SECOND_NS)
     return same_time and place.size == stamp.size
@@ -162,7 +158,6 @@ def open_below(files: FileLayer, root: Path, relpath: str) -> tuple[int, os.stat
 
 
 def entry_status(files: FileLayer, path: Path) -> os.stat_result | None:
-    """Return the lstat of a path, or None if it does not exist."""
     try:
         return files.lstat(path)
     except FileNotFoundError:
@@ -177,7 +172,6 @@ def ensure_folder(files: FileLayer, path: Path, mode: int = 0o700) -> None:
 
 
 def remove_if_there(files: FileLayer, path: Path) -> bool:
-    """Unlink a file, and return whether it existed."""
     try:
         files.unlink(path)
     except FileNotFoundError:

@@ -98,7 +98,6 @@ class StagedBytes:
                 self._direct[fd].begin(each, fd)
 
     def write(self, content: Bytes, offset: int) -> None:
-        """Write at most one chunk."""
         fd, at, _ = self._locate(offset)
         if not self._direct[fd].write(content, at):
             self._files.pwrite(fd, content, at)

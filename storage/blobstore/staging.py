@@ -16,7 +16,7 @@ import re
 import threading
 from collections import OrderedDict
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -149,7 +149,6 @@ class Staging:
             yield self._open.get(partial.record.digest) is partial
 
     def is_busy(self) -> bool:
-        """Return whether a multi-chunk artifact is being received."""
         with self._lock:
             return any(not partial.complete for partial in self._open.values())
 
@@ -160,10 +159,7 @@ class Staging:
         return partial.unpacking.taken() if partial is not None and partial.unpacking is not None else None
 
     def arrive_small(self, items: list[tuple[Record, Chunk]], strict: bool = False) -> list[tuple[Record, str]]:
-        """Verify and write small artifacts without syncing; publication syncs them together.
-
-        Return the failures with their reasons, or with `strict` raise the first failure.
-        """
+        """Verify and write small artifacts, which publication syncs. Return the failures, or raise if `strict`."""
         failed: list[tuple[Record, str]] = []
         with self._lock:
             for record, content in items:
@@ -178,8 +174,7 @@ class Staging:
     def here(self, record: Record) -> bool:
         """Return whether a record's content is complete and verified in staging."""
         if chunk_count(record.size) <= 1:
-            # lock-free here and below, because the next batch holds the lock while it writes
-            if not self._is_left_over(record):
+            if not self._is_left_over(record):  # lock-free, because the next batch holds the lock while it writes
                 return record.digest in self._small
             with self._lock:
                 return record.digest in self._small or self._recognise_small(record)
@@ -187,10 +182,8 @@ class Staging:
             partial = self.partial(record)
         except StoreError:
             return False
-        try:
+        with closing(partial):
             return partial.complete
-        finally:
-            partial.close()
 
     def small_status(self, digest: Digest) -> os.stat_result | None:
         """Return the cached stat of a small artifact's file, which only spore modifies."""
@@ -230,10 +223,8 @@ class Staging:
             partial = self.partial(record)
         except StoreError:
             return None
-        try:
+        with closing(partial):
             return partial.leaves()
-        finally:
-            partial.close()
 
     def distrust(self, digest: Digest) -> None:
         """After a failed sync, count the unmarked chunks, or the whole small artifact, as missing."""
@@ -334,10 +325,7 @@ class Staging:
                 self._files.close(fd)
 
     def _create_small(self, path: Path, mode: int) -> int:
-        """Create a file, replacing a rare leftover from a previous run.
-
-        Using the final mode right away saves three system calls per file, if the umask allows it.
-        """
+        """Create a file, replacing a rare leftover. Using the final mode at once saves three system calls per file."""
         flags = os.O_RDWR | os.O_CREAT | os.O_EXCL
         try:
             return self._files.open(path, flags, mode)

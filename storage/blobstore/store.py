@@ -25,8 +25,7 @@ STORE_FILE_BYTES_MAX = 64  # a UUID is 36 characters and a newline
 
 @dataclass(frozen=True, slots=True)
 class Health:
-    """The result of checking a store. `trouble` is "" if the store works. `lost` is true if the store was removed or
-    replaced, which waiting does not repair."""
+    """`trouble` is empty if the store works. `lost` means removed or replaced, which waiting does not repair."""
 
     trouble: Reason = NO_REASON
     lost: bool = False

@@ -106,8 +106,6 @@ class Trashed(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class _Entry:
-    """The fields of an id."""
-
     at_ns: int
     reason: Reason
     replica: bool  # written by another node, so it counts against `max_bytes`

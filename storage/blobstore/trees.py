@@ -62,8 +62,7 @@ class Trees:
         self.withdraw: Callable[[Place, str], None] = lambda place, why: None
         self.recognised: Callable[[Place, Place], None] = lambda place, now: None
         self._lock = threading.Lock()
-        # concurrent requests share one directory scan
-        self._opening = tuple(threading.RLock() for _ in range(OPENED_MAX))
+        self._opening = tuple(threading.RLock() for _ in range(OPENED_MAX))  # concurrent requests share one scan
         self._opened: OrderedDict[str, _Opened] = OrderedDict()
         self._temp_files = itertools.count()
 
@@ -77,7 +76,6 @@ class Trees:
         return f"{OWN_FOLDER}/folders/{digest.hex()}{suffix}/"
 
     def temp_file(self) -> Path:
-        """Return a fresh path for a temp directory."""
         with suppress(FileExistsError):
             self.files.mkdir(self.folder)
             self.files.fsync_dir(self.store.own)
@@ -159,7 +157,6 @@ class Trees:
         self.open(place)
 
     def forget_opened(self, age_seconds: float = OPENED_SECONDS) -> None:
-        """Drop the cached listings that are older than `age_seconds`."""
         with self._lock:
             for path in [p for p, o in self._opened.items() if time.monotonic() - o.at > age_seconds]:
                 del self._opened[path]
@@ -262,9 +259,7 @@ class Trees:
         return tuple(f"{OWN_FOLDER}/folders/{name}/" for name in names if f"+{self.store.node}+" in name)
 
     def unrecorded(self) -> tuple[Place, ...]:
-        """Return directories that were displaced just before a crash, which the manifest still lists at their old
-        paths.
-        """
+        """Return directories that were displaced just before a crash, and are still recorded at their old paths."""
         found = []
         for name in self._names():
             digest = bytes.fromhex(name[:64]) if _DIGEST.match(name) and not name.endswith(".json") else b""
@@ -323,10 +318,7 @@ class Trees:
 
 
 def _require_ours(place: Place, folder: Path) -> None:
-    """Raise StoreError if a user modified the directory. Raises OSError.
-
-    A directory of hard links may always be removed, because the user has other links to its files.
-    """
+    """Raise StoreError if a user modified the directory, unless it only has hard links to the user's files."""
     if is_held(place.path):
         os.stat(folder)
         return
@@ -345,7 +337,6 @@ def layout_of(kept: Path, tree: Tree) -> Layout:
 
 
 def hash_blob(blob: FolderBlob, pace: Pace | None = None) -> Hashed:
-    """Hash an archive in one pass over its files."""
     in_order = blob.from_disk or pace is not None
     if not in_order and blob.size >= len(blob.layout.contents) * CHUNK_BYTES:  # threads do not help with small files
         return finish(hashed_in_turns(read_by(blob.read_into)))

@@ -59,8 +59,6 @@ _LIVE = int(State.LIVE)  # compared a million times in a rebuild
 
 @dataclass(slots=True)
 class Counts:
-    """The changes of one transaction."""
-
     last_hlc: int
     added: list[int] = field(default_factory=list)  # fingerprints
     removed: list[int] = field(default_factory=list)
@@ -70,8 +68,6 @@ class Counts:
 
 
 class ChangeCounter:
-    """Sums up the changes of one transaction at a time."""
-
     def __init__(self, cluster: str, node: NodeId) -> None:
         self._key = cluster_key(cluster)
         self._node = node
@@ -119,7 +115,6 @@ class ChangeCounter:
                 self.counts.loose[bytes.fromhex(digest)] = None
 
     def add_new(self, rows: TableRows) -> None:
-        """Count newly inserted rows."""
         for name, hlc, origin, digest, _, size, _, state, _, _ in rows.records:
             self._record(1, name, hlc, origin, digest, state, size)
         key = self._key

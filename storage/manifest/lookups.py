@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from protocol.catalog import HOLDERS_MAX, MANY_ROWS_MAX, SHARERS_MAX, VERSIONS_MAX, Holders, StoredPage
+from protocol.chunks import split_leaves
 from protocol.names import FOLDER_KIND
 from protocol.values import (
     DIGEST_BYTES,
@@ -88,8 +89,7 @@ _STORED = (
 )
 _FACT = "SELECT value FROM facts WHERE key = ?"
 _LEAVES = "SELECT leaves FROM chunks WHERE digest = ?"
-# a list takes 3.2 MB per 100 GiB
-_LEAVES_PAGE = "SELECT digest, leaves FROM chunks WHERE digest > ? ORDER BY digest LIMIT 16"
+_LEAVES_PAGE = "SELECT digest, leaves FROM chunks WHERE digest > ? ORDER BY digest LIMIT 16"  # 3.2 MB per 100 GiB
 NEAR_ROWS_MAX = 2_000  # per range, about a millisecond: a hundred checkpoints of twenty files
 _NAMES_BELOW = f"""SELECT name FROM (
     SELECT name FROM records WHERE name >= ?1 AND name < ?2 ORDER BY name DESC LIMIT {NEAR_ROWS_MAX}
@@ -199,9 +199,7 @@ class ManifestReader:
         key_of: Callable[[Value], Key],
         count_max: int,
     ) -> dict[Key, tuple[Value, ...]] | None:
-        """Group rows by key, with at most `count_max` each. Return None if there are more than `MANY_ROWS_MAX` in
-        all.
-        """
+        """Group rows by key, with at most `count_max` each; None if they exceed `MANY_ROWS_MAX` in all."""
         found: dict[Key, list[Value]] = {key: [] for key in keys}
         total = 0
         for value in map(value_of, self._many(statement, keys)):
@@ -283,12 +281,9 @@ class ThreadLookups(ManifestReader):
             joined = self._waiting.get(digest)
         if joined is None:
             joined = self.stored_leaves(digest)
-        if joined is None:
-            return None
-        return tuple(joined[start : start + DIGEST_BYTES] for start in range(0, len(joined), DIGEST_BYTES))
+        return None if joined is None else split_leaves(joined)
 
     def digests_of(self, name: str) -> tuple[Digest, ...]:
-        """Return the digests of a name's live versions, newest first."""
         return tuple(record.digest for record in self.versions(name) if record.state is State.LIVE)
 
     def numbered_near(self, name: str, beginning: str, ending: str) -> set[str]:
@@ -300,7 +295,6 @@ class ThreadLookups(ManifestReader):
         return {str(row[0]) for end in ends for row in self._rows(_NAMES_BELOW, f"{beginning}0", end, ending)} - {name}
 
     def waiting_leaves(self) -> dict[Digest, bytes]:
-        """Return the chunk lists for the next transaction to write."""
         with self._waiting_lock:
             return dict(self._waiting)
 

@@ -145,7 +145,6 @@ class Manifest(ManifestReader):
         return await self._writer.take(pages, more)
 
     async def save_waiting_leaves(self) -> None:
-        """Commit the pending chunk lists now."""
         await self._writer.apply(())
 
     async def forget_withdrawn(self, before: Hlc) -> bool:

@@ -119,8 +119,6 @@ PREFIXES_MAX = 1_000  # kinds times nodes, or kinds times top-level directories
 
 
 class InvalidQueryError(SporeError, ValueError):
-    """A query is invalid or cannot be run."""
-
     code = Code.INVALID_REQUEST
 
 
@@ -173,11 +171,7 @@ class Queries:
         self._sums: dict[str, tuple[float, tuple[int, int]]] = {}  # by statement: (expiry time, cached result)
 
     async def list_artifacts(
-        self,
-        glob: str | None = None,
-        *,
-        limit: int = LIST_ROWS_MAX,
-        after: str = "",
+        self, glob: str | None = None, *, limit: int = LIST_ROWS_MAX, after: str = ""
     ) -> tuple[Listed, ...]:
         """Return the newest version of each matching name, in name order, omitting deleted names.
 
@@ -215,10 +209,7 @@ class Queries:
         return found, until if until < last else None
 
     async def written_by(self, nodes: Collection[NodeId]) -> AsyncIterator[list[tuple[Record, bool]]]:
-        """Yield pages of the live versions that these nodes wrote or that match a user's file here.
-
-        Each version is paired with whether any copy of it exists.
-        """
+        """Yield pages of (live version, whether any copy exists) for these origins and for users' files here."""
         last = int((await self._rows("SELECT coalesce(max(rowid), 0) FROM records"))[0][0])
         for after in range(0, last, SLICE_ROWS):
             rows = await self._rows(_WRITTEN, (after, after + SLICE_ROWS, json.dumps(sorted(nodes))))
@@ -234,10 +225,7 @@ class Queries:
         return Whereabouts(record, int(found[0][RECORD_WIDTH]), tuple(map(_holder, rows)))
 
     async def newest_below(self) -> tuple[tuple[str, Record], ...]:
-        """Return (prefix, newest live version) for each kind and first directory or origin.
-
-        A prefix with both files and directory artifacts appears twice.
-        """
+        """Return (prefix, newest live version) per kind and first directory or origin, for files and directories."""
         folders = folder_name("")
         rows = [row for row in await self._rows(_NEWEST_BELOW, (PREFIXES_MAX + 1,)) if not is_folder(str(row[0]))]
         rows += await self._rows(_NEWEST_FOLDERS, (folders, folders + _LAST, PREFIXES_MAX + 1))
@@ -289,7 +277,6 @@ class Queries:
         return total
 
     async def places_of(self, digest: Digest) -> list[Place]:
-        """Return every location of a digest."""
         rows = await self._rows(f"SELECT {PLACE_COLUMNS} FROM places WHERE digest = ?", (digest,))
         return [place_of(row) for row in rows]
 
@@ -309,12 +296,10 @@ class Queries:
         return frozenset(found)
 
     async def count_places(self) -> tuple[int, int]:
-        """Return the number and total size of all local locations."""
         count, size_bytes = (await self._rows("SELECT count(*), coalesce(sum(size), 0) FROM places"))[0]
         return int(count), int(size_bytes)
 
     async def places(self, after: str, limit: int) -> tuple[Place, ...]:
-        """Return a page of local locations, ordered by path."""
         rows = await self._rows(
             f"SELECT {PLACE_COLUMNS} FROM places WHERE path > ? ORDER BY path LIMIT ?", (after, limit)
         )
@@ -332,7 +317,6 @@ class Queries:
 
 
 def _slices(count: int) -> Iterable[tuple[bytes, bytes]]:
-    """Split the digest space into `count` ranges."""
     return pairwise([*(bytes([first]) for first in range(0, 256, 256 // count)), b"\xff" * (DIGEST_BYTES + 1)])
 
 

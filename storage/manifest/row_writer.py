@@ -108,10 +108,7 @@ class RowWriter:
         return changed
 
     def _insert_new(self, statement: str, rows: list[Row]) -> bool:
-        """Insert the rows if all are new, which is the usual case; else roll back and return False.
-
-        All rows are new if each changed one row and no trigger fired.
-        """
+        """Insert the rows if all are new (each changes one row and no trigger fires); else roll back."""
         self._database.execute("SAVEPOINT slice")
         before = self._database.total_changes
         all_new = self._write(statement, rows) == len(rows) == self._database.total_changes - before
@@ -121,7 +118,6 @@ class RowWriter:
         return all_new
 
     def _insert_mixed(self, statement: str, rows: list[Row]) -> list[Row]:
-        """Write the rows and return the new ones."""
         known = self._known_keys(statement, rows)
         new = {row[:3]: row for row in reversed(rows) if row[:3] not in known}  # the first row of each key wins
         self._write(statement, list(new.values()))

@@ -42,8 +42,7 @@ RowsByFingerprint = dict[int, Rows]  # rows by fingerprint
 _RECORDS_LIKE = (
     f"WITH wanted (low, high) AS (VALUES {{}}) SELECT {', '.join('r.' + c for c in RECORD_COLUMNS.split(', '))} "
     "FROM wanted JOIN records AS r ON r.state = 0 "
-    # the bounds are prefixes too
-    f"AND {digest_head('r.digest')} >= wanted.low AND {digest_head('r.digest')} < wanted.high"
+    f"AND {digest_head('r.digest')} >= wanted.low AND {digest_head('r.digest')} < wanted.high"  # bounds are prefixes
 )
 _HOLDINGS_LIKE = (
     f"WITH wanted (low, high) AS (VALUES {{}}) SELECT {', '.join('h.' + c for c in HOLDING_COLUMNS.split(', '))} "
@@ -113,7 +112,6 @@ class SetDiff:
         return printed
 
     async def _bare(self) -> RowsByFingerprint:
-        """Return all rows without content."""
         records = map(record_of, await self._read(_BARE_RECORDS, (NO_DIGEST,)))
         printed = {record_fingerprint(self._key, record): Rows(records=(record,)) for record in records}
         members = map(member_of, await self._read(_MEMBERS, ()))

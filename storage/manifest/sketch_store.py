@@ -64,7 +64,6 @@ class SketchStore:
         return cls(sketch, tail, noted)
 
     def due(self, leaving: bool = False) -> bool:
-        """Return whether the next transaction should save the sketch."""
         return self._tail > 0 if leaving else self._tail >= TAIL_MAX
 
     def note(self, counts: Counts) -> tuple[int, bytes, bytes]:

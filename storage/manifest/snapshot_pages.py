@@ -82,8 +82,7 @@ def _columns(connection: sqlite3.Connection, columns: str, source: str, *paramet
 
 def _joined(column: str) -> str:
     if column in _WIDTHS:
-        # older versions truncate at a zero byte; hex takes twice as long
-        whole = sqlite3.sqlite_version_info >= (3, 37)
+        whole = sqlite3.sqlite_version_info >= (3, 37)  # older ones stop at a zero byte; hex takes twice as long
         return f"CAST(group_concat({column}, '') AS BLOB)" if whole else f"group_concat(hex({column}), '')"
     return "json_group_array(hex(meta))" if column == "meta" else f"json_group_array({column})"
 

@@ -83,8 +83,6 @@ class ManifestFailedError(SporeError):
 
 @dataclass(frozen=True, slots=True)
 class Quarantined:
-    """A row that the manifest rejected."""
-
     row: object
     reason: str
 
@@ -97,29 +95,23 @@ class Applied:
 
     @property
     def quarantined(self) -> tuple[str, ...]:
-        """A message for each rejected row."""
         return tuple(
             f"a row cannot be stored and is quarantined ({found.reason}): {ascii(found.row)[:MESSAGE_ROW_MAX]}"
             for found in self.refused
         )
 
 
+@dataclass(eq=False)
 class Writer:
     """Owns the writing connection. A lock keeps the transactions of concurrent tasks apart."""
 
-    def __init__(
-        self,
-        path: Path,
-        connection: RowWriter,
-        counter: ChangeCounter,
-        thread_catalog: ThreadLookups,
-        sketch_store: SketchStore,
-    ) -> None:
-        self._path = path
-        self._connection = connection
-        self._counter = counter
-        self._thread_catalog = thread_catalog
-        self._sketch_store = sketch_store
+    _path: Path
+    _connection: RowWriter
+    _counter: ChangeCounter
+    _thread_catalog: ThreadLookups
+    _sketch_store: SketchStore
+
+    def __post_init__(self) -> None:
         self._writing = asyncio.Lock()
         self._open = True
         self.needs_check = False  # a disk error occurred, so the next start checks the file
@@ -163,22 +155,17 @@ class Writer:
             return sifted
 
     async def set_fact(self, key: str, value: str | None) -> None:
-        """Set a local fact, or clear it with None."""
         async with self._writing:
             self._check_open()
             await self._transaction(lambda: self._put_fact(key, value))
 
     async def forget_withdrawn(self, before: Hlc) -> bool:
-        """See `Manifest.forget_withdrawn`."""
         async with self._writing:
             self._check_open()
             return await self._transaction(lambda: self._forget_withdrawn(before)) == FORGOTTEN_ROWS
 
     async def leave(self) -> bool:
-        """Commit the pending chunk lists and mark the file clean. Return False if the writer was already closed.
-
-        Raises `ManifestFailedError`; the next start then checks the file.
-        """
+        """Commit pending chunk lists and mark the file clean; False if already closed. Raises `ManifestFailedError`."""
         async with self._writing:
             was_open, self._open = self._open, False
             if was_open:

@@ -66,10 +66,7 @@ def statements(batches: Sequence[Batch]) -> list[Statement]:
         (bool(dropped), (_FORGET_PLACE, ((path,) for path in dropped))),
         (any(b.rows.records for b in batches), (PUT_RECORD, map(record_row, records))),
         *((True, statement) for statement in _of_holdings(batches)),
-        (
-            any(b.rows.members for b in batches),
-            (_PUT_MEMBER, (member_row(m) for b in batches for m in b.rows.members)),
-        ),
+        (any(b.rows.members for b in batches), (_PUT_MEMBER, (member_row(m) for b in batches for m in b.rows.members))),
         (bool(places), (_PUT_PLACE, map(place_row, places))),
     ]
     return [statement for needed, statement in found if needed]
@@ -91,9 +88,7 @@ def _net_records(batches: Sequence[Batch]) -> tuple[list[RecordKey], Iterable[Re
 
 
 def _of_holdings(batches: Sequence[Batch]) -> Iterator[Statement]:
-    """Yield holding statements in batch order, because a later batch may restore a deleted holding. Deletions are
-    rare.
-    """
+    """Yield holding statements in batch order, because a later batch may restore a deleted holding."""
     stated: list[Holding] = []
     for batch in batches:
         if batch.forget_holdings:

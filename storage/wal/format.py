@@ -33,8 +33,6 @@ _BLOCK_BYTES = 4096  # the granularity of read errors: after EIO, the neighbouri
 
 @dataclass(frozen=True, slots=True)
 class Frame:
-    """A valid frame."""
-
     offset: int
     kind: int
     id: int
@@ -63,7 +61,6 @@ class Begin:
 
 
 def frame_bytes(payload_bytes: int) -> int:
-    """Return the size of a frame with a payload of this size."""
     return HEADER_BYTES + payload_bytes
 
 
@@ -85,7 +82,6 @@ def begin_of(frame: Frame) -> Begin | None:
 
 
 def release_payloads(ids: list[int]) -> list[bytes]:
-    """Pack ids into as few release payloads as possible."""
     groups = (ids[start : start + RELEASED_IDS_MAX] for start in range(0, len(ids), RELEASED_IDS_MAX))
     return [struct.pack(f"<{len(group)}Q", *group) for group in groups]
 
@@ -125,7 +121,6 @@ class Window:
     """Buffered forward reading of a file. Unreadable blocks appear as zeros."""
 
     def __init__(self, files: FileLayer, fd: int, size_bytes: int = _WINDOW_BYTES) -> None:
-        """`size_bytes` is the size of each read."""
         self._files = files
         self._fd = fd
         self._size_bytes = size_bytes

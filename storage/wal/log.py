@@ -236,10 +236,7 @@ class Wal:
             yield place
 
     def live(self) -> Iterator[tuple[int, bytes]]:
-        """Yield the live entries in id order, reading one at a time.
-
-        Entries that are released meanwhile may be omitted. Unreadable entries are skipped and listed by `damaged`.
-        """
+        """Yield the live entries in id order, skipping those that are released meanwhile or `damaged`."""
         for entry_id in self._table.live_ids():
             with suppress(WalEntryNotLiveError, WalDamagedError):
                 yield entry_id, self.read(entry_id)
@@ -426,10 +423,7 @@ class Wal:
         return finished
 
     def _remove(self, victim: Segment) -> None:
-        """Durably record the new start of the log, then delete the segment.
-
-        The deletion is not synced, because recovery deletes a segment that precedes the start.
-        """
+        """Durably record the log's new start, then delete the segment. Recovery repeats an unsynced deletion."""
         successor = self._table.after(victim) or self._next_sequence
         for _ in self._write(fmt.OLDEST, [b""], ids=[successor]):
             pass  # the position of this frame is not needed

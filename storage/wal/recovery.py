@@ -38,8 +38,6 @@ class Recovery:
 
 @dataclass(slots=True)
 class Recovered:
-    """The initial state of a `Wal`."""
-
     segments: dict[int, Segment] = field(default_factory=dict)  # by sequence, ascending
     places: dict[int, EntryPlace] = field(default_factory=dict)  # by entry id, ascending
     oldest: int = 0

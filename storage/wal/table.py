@@ -32,8 +32,6 @@ class Segment:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class EntryPlace:
-    """The position of a live entry."""
-
     segment: Segment
     offset: int
     payload_bytes: int
@@ -55,8 +53,6 @@ class WalUsage:
 
 @dataclass(frozen=True, slots=True)
 class Bounds:
-    """The size limits of the log, which `Wal.open` validates."""
-
     segment_bytes: int
     size_bytes_max: int
     entries_max: int
@@ -143,7 +139,6 @@ class EntryTable:
             return self._segments[min(self._segments)], self._segments[max(self._segments)]
 
     def after(self, segment: Segment) -> int | None:
-        """Return the number of the next segment."""
         with self._lock:
             return min((sequence for sequence in self._segments if sequence > segment.sequence), default=None)
 
@@ -203,8 +198,7 @@ class EntryTable:
         closed_bytes = sum(segment.size_bytes for segment in closed)
         dead_bytes = closed_bytes - sum(segment.live_bytes for segment in closed)
         space_is_short = closed_bytes + 3 * segment_bytes > size_bytes_max
-        # two consecutive full segments hold at least one segment's worth
-        segments_max = 2 * size_bytes_max // segment_bytes + 16
+        segments_max = 2 * size_bytes_max // segment_bytes + 16  # any two full neighbours fill at least one segment
         worth = (
             2 * dead_bytes >= closed_bytes
             or (space_is_short and 8 * dead_bytes >= size_bytes_max)
