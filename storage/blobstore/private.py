@@ -256,9 +256,12 @@ class PrivateFiles:
         return stamp
 
     def _copy(self, path: Path, temp_file: Path, place: Place) -> Stamp:
-        with opened(self._files, path, os.O_RDONLY | os.O_NOFOLLOW) as source_fd:
-            with opened(self._files, temp_file, TEMP_FILE_FLAGS) as temp_file_fd:
-                if clone_hashed(self._files, source_fd, temp_file_fd).digest != place.digest:
-                    raise FileChangingError(f"{place.path} changed while a newer version was replacing it")
-                self._files.fsync(temp_file_fd)
-                return stamp_of(self._files.fstat(temp_file_fd))
+        files = self._files
+        with (
+            opened(files, path, os.O_RDONLY | os.O_NOFOLLOW) as source,
+            opened(files, temp_file, TEMP_FILE_FLAGS) as fd,
+        ):
+            if clone_hashed(files, source, fd).digest != place.digest:
+                raise FileChangingError(f"{place.path} changed while a newer version was replacing it")
+            files.fsync(fd)
+            return stamp_of(files.fstat(fd))
