@@ -214,7 +214,7 @@ def test_every_rotated_checkpoint_is_replicated_over_a_slow_link() -> None:
             (top / f"step-{step - 1}").unlink(missing_ok=True)
         risks = {row["name"]: row["kept"] for row in fleet.ask("a", "risk")}
         assert risks[names[-1]] == "link"
-        assert "held by a second name" in fleet.spore("a", "risk").stdout
+        assert "kept as hard links" in fleet.spore("a", "risk").stdout
         for name, content in zip(names, contents, strict=True):
             durable(fleet, "b", name, plain(content))
         holds(fleet, "c", "checkpoints/step-0", contents[0])

@@ -164,7 +164,7 @@ def test_the_manifest_of_an_earlier_release_keeps_its_rows(tmp_path: Path, monke
 
 def test_an_unwritable_directory_is_named_in_the_error(tmp_path: Path) -> None:
     async def body() -> None:
-        with pytest.raises(ManifestRejectedError, match=r"cannot be opened .*check the disk"):
+        with pytest.raises(ManifestRejectedError, match=r"cannot be opened .*check the free disk space"):
             await Manifest.open(tmp_path / "missing" / "manifest.db", cluster="c", node="alpha")
 
     asyncio.run(body())
