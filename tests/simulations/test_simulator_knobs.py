@@ -42,7 +42,7 @@ def finished(options: Options, seed: int = 1) -> World:
 
 
 @pytest.mark.parametrize(
-    ("fault", "knob"),
+    ("fault", "point"),
     [
         ("stall", "stalled"),
         ("freeze", "clock_frozen"),
@@ -70,7 +70,7 @@ def test_an_enabled_fault_occurs(fault: str, point: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("field", "value", "knob"),
+    ("field", "value", "point"),
     [
         ("loss", 0.02, "session_lost"),
         ("packet_loss", 0.2, "packet_sent_again"),
