@@ -39,7 +39,7 @@ def test_a_blob_is_refused_once_its_file_changed(tmp_path: Path) -> None:
         user.truncate(CHUNK_BYTES)
     with pytest.raises(BlobChangedError, match="changed after it was accepted"):
         blob.check()
-    with pytest.raises(BlobChangedError, match="shorter"):
+    with pytest.raises(BlobChangedError, match="truncated"):
         blob.read_into(memoryview(bytearray(CHUNK_BYTES)), CHUNK_BYTES)
     blob.close()
     assert [withdrawn for withdrawn, _ in bench.withdrawn] == [place, place]
@@ -127,7 +127,7 @@ def test_only_unmodified_files_are_unlinked(tmp_path: Path) -> None:
     gone = replace(mine, path="models/never")
     outside = replace(mine, path="../files/models/mine")
     stayed = bench.blobstore.unlink([theirs, gone, outside, mine])
-    assert "stays" in stayed[0]
+    assert "is not removed" in stayed[0]
     assert len(stayed) == 2
     assert sorted(os.listdir(bench.root / "models")) == ["theirs"]
     assert bench.blobstore.unlink([mine]) == ()
