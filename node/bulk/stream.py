@@ -16,12 +16,12 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
 from node.bulk.tls_socket import RECORD_BYTES, SENT_BYTES, TlsSocket
-from protocol.errors import Code, Reason, SporeError, code_of
+from protocol.errors import Code, Reason, SporeError, code_in, code_of
 
 PIECE_BYTES = 256 << 10  # sent at once, unless a rate limit allows less
 _BUFFER_BYTES = 64 << 10  # four TLS records, for heads and small artifacts; longer reads bypass it
 
-MESSAGE_CHARACTERS_MAX = 400  # reasons are forwarded in receipts, which limit them (SENTENCE_CHARS_MAX of the codec)
+MESSAGE_CHARACTERS_MAX = 400  # reasons are forwarded in receipts, which limit them (REASON_CHARS_MAX of the codec)
 
 
 def sentence_of(problem: object) -> str:
@@ -32,7 +32,7 @@ def sentence_of(problem: object) -> str:
 
 def reason_for(problem: Exception | str) -> Reason:
     """Return `sentence_of` with the code of the exception or the `Reason`."""
-    code = getattr(problem, "code", Code.TRANSFER_FAILED) if isinstance(problem, str) else code_of(problem)
+    code = code_in(problem, Code.TRANSFER_FAILED) if isinstance(problem, str) else code_of(problem)
     return Reason(code, sentence_of(problem))
 
 

@@ -17,7 +17,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from node.ipc.errors import ApiError
-from protocol.errors import Code
+from protocol.errors import Code, code_in
 from protocol.events import Declare
 from protocol.fleet import RESERVED_KIND
 from protocol.values import Record
@@ -46,7 +46,7 @@ async def write(context: AgentContext, name: str, pages: list[str]) -> None:
         *(context.ask(partial(Declare, name=each, meta=meta)) for each, meta in metas.items())
     )
     if failed := next((answer.error for answer in answers if answer.error), ""):
-        raise ApiError(failed, code=getattr(failed, "code", Code.WAL_ERROR))
+        raise ApiError(failed, code=code_in(failed, Code.WAL_ERROR))
 
 
 def read(context: AgentContext, name: str) -> Any:

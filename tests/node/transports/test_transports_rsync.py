@@ -181,7 +181,7 @@ def test_the_next_transport_resumes_after_the_source_dies(
     timer = _when(lambda: _written(fetcher.scratch_root) > 2 * MIB, kill)
     why = fetcher.fetch(record, "a")
     timer.join()
-    assert "rsync ended" in why or why == ""
+    assert "rsync exited" in why or why == ""
     got = MIB * sum(10 - sum(s.count for s in b.thread_catalog.missing(record)) for _ in range(1))
     assert got >= MIB
     assert fetcher.fetch(record, "a") == ""
