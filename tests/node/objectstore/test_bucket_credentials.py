@@ -68,7 +68,7 @@ class Issuer:
             case "POST", "token" | "tenant/oauth2/v2.0/token":
                 return bearer
             case "GET", "bucket":
-                return self.gate._error_for(asked) or Reply(200, {}, EMPTY)
+                return self.gate._refusal(asked) or Reply(200, {}, EMPTY)
         return error(403, "Forbidden")
 
 
