@@ -1,0 +1,60 @@
+"""The tutorial's commands run as printed, against real agents on loopback."""
+
+import os
+import re
+import signal
+import socket
+import subprocess
+import sys
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import psutil
+
+from tests.docs.pages import read
+
+TUTORIAL_SECONDS = 300  # the tutorial promises five minutes
+
+
+def with_free_ports(script: str) -> str:
+    """Replace the tutorial's fixed ports, which a parallel test run may be using."""
+    with ExitStack() as stack:
+        free = {
+            address: stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1]
+            for address in set(re.findall(r"127\.0\.0\.1:\d+", script))
+        }
+    return re.sub(r"127\.0\.0\.1:\d+", lambda found: f"127.0.0.1:{free[found[0]]}", script)
+
+
+def kill_agents(directory: Path) -> None:
+    """Kill the agents that a failed run left behind."""
+    for path in directory.glob("*/*/agent.pid"):
+        with suppress(psutil.Error):
+            agent = psutil.Process(int(path.read_text()))
+            if str(path.parent) in agent.cmdline():
+                agent.send_signal(signal.SIGKILL)
+
+
+def test_the_tutorial_restores_a_checkpoint_on_another_node_and_cleans_up() -> None:
+    script = with_free_ports("".join(re.findall(r"^```sh\n(.*?)^```$", read("tutorial.md"), re.MULTILINE | re.DOTALL)))
+    with TemporaryDirectory() as name:  # shorter than tmp_path: a socket address has at most 107 bytes
+        directory = Path(name).resolve()
+        path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+        try:
+            done = subprocess.run(
+                ["bash", "-e", "-c", script],
+                cwd=directory,
+                env={"PATH": path, "HOME": name},
+                capture_output=True,
+                text=True,
+                timeout=TUTORIAL_SECONDS,
+                check=False,
+            )
+        finally:
+            kill_agents(directory)
+        print(done.stdout, done.stderr)
+        assert done.returncode == 0
+        assert done.stdout.count("\nbest.pth\n") == 2
+        assert done.stdout.endswith("the checkpoint is intact\n")
+        assert not (directory / "spore-tutorial").exists()
