@@ -159,7 +159,7 @@ def test_progress_shows_the_total_and_each_node() -> None:
     assert [" ".join(line.split()) for line in progress_lines(states, ["a"], {"a": 3 * MIB})] == [
         "31%, 31.0 MiB of 100.0 MiB, 4 files moved, 3.0 MiB/s, 23 s left",
         "a 10.0 MiB 3.0 MiB/s s3://b is not available",
-        "dead 5.0 MiB 0 B/s away",
+        "dead 5.0 MiB 0 B/s unreachable",
     ]
 
 
