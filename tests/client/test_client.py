@@ -295,7 +295,7 @@ def test_games_are_counted_by_configuration_and_found_by_their_id(fleet: LocalFl
 
 
 def test_the_documented_example_runs(fleet: LocalFleet, capsys: pytest.CaptureFixture[str]) -> None:
-    page = (ROOT / "docs/python.md").read_text()
+    page = (ROOT / "docs/reference/python.md").read_text()
     write_folder(Path("checkpoints/step-1000"), {"weights": b"of the page"})
     exec(page.partition("```python\n")[2].partition("```")[0].replace("deadline=30", "deadline=1"), {})
     assert capsys.readouterr().out.startswith("checkpoint/step-1000 [")

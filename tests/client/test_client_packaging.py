@@ -106,7 +106,7 @@ def test_version_attribute_matches_the_distribution() -> None:
 
 
 def test_the_docs_name_every_public_name_and_no_others() -> None:
-    page = (ROOT / "docs/python.md").read_text()
+    page = (ROOT / "docs/reference/python.md").read_text()
     assert [name for name in spore.__all__ if not re.search(rf"`(spore\.)?{name}\b", page)] == []
-    pages = "".join((ROOT / f"docs/{name}.md").read_text() for name in ("python", "trainers", "coming-from"))
+    pages = "".join(path.read_text() for path in (ROOT / "docs").rglob("*.md"))
     assert set(re.findall(r"(?<![\w/.-])spore\.(?:aio\.)?(\w+)\(", pages)) <= {*spore.__all__}

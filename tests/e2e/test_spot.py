@@ -163,7 +163,7 @@ def test_an_aws_instance_saves_its_data_before_it_is_preempted(tmp_path_factory:
         fleet.env = {"SPORE_METADATA_URL": url}  # type: ignore[misc]
         started(fleet, "a")
         fleet.until(lambda: fleet.ask("a", "status")["ephemeral"], "it knows that it is ephemeral", GENEROUS_SECONDS)
-        assert fleet.ask("a", "status")["ephemeral_by"] == "AWS calls it a spot instance"
+        assert fleet.ask("a", "status")["ephemeral_by"] == "AWS reports that it is a spot instance"
         assert fleet.ask("a", "status")["notices"]["watched"] == ["aws"]
         seen = [row["ephemeral"] for row in fleet.ask("b", "peers") if row["node"] == "a"]
         fleet.until(

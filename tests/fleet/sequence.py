@@ -19,7 +19,7 @@ from tests.fleet.load import Load, check_copies
 
 EXPOSURE_MAX = 1.5  # highest acceptable score from `systemd-analyze security`
 FIRST = "beta"  # upgraded first: not an issuer, and first by domain and name
-BEGINNING = "From five addresses to a fleet"
+BEGINNING = "Install with Ansible"
 MODEL = b"weights" * 100_000
 HALF_WRITTEN = """set -e
 install -d -o spore -g spore /var/lib/spore/files/training
@@ -215,7 +215,7 @@ def a_drained_node_stops_and_nothing_depends_on_it(fleet: Fleet) -> None:
     fleet.mark("gamma", issuer=False)
     fleet.mark("beta", issuer=True)
     fleet.on("delta", "head -c 3000000 /dev/urandom | spore put - --kind npz --name drained.npz --wait 2")
-    for typed, _ in fleet.follow("Taking a node out of service for a while"):
+    for typed, _ in fleet.follow("Stopping a node for maintenance"):
         if "drain.yml" in typed:
             assert "inactive" in fleet.on("delta", "systemctl is-active spore.service || true")
             holders = fleet.on("alpha", "spore where npz/drained.npz --json")
@@ -253,7 +253,7 @@ def certificates_and_the_authority_are_replaced_while_all_goes_on(fleet: Fleet) 
     load = Load(fleet, "beta")
     load.start()
     before = _authorities(fleet)
-    for typed, _ in fleet.follow("New certificates, a new authority"):
+    for typed, _ in fleet.follow("Rotating certificates"):
         if "authority" not in typed:
             assert _authorities(fleet) == before
     check_copies(fleet, load.stop(), copies=3)
@@ -277,7 +277,7 @@ def what_all_have_lost_comes_back_from_outside(fleet: Fleet) -> None:
     home = fleet.host("beta").root / "root/.ssh"
     shutil.copy(fleet.control.key, home / "id_ed25519")
     (home / "config").write_text("StrictHostKeyChecking accept-new\n")
-    for _ in fleet.follow("Restoring from an external copy"):
+    for _ in fleet.follow("Restoring from a backup"):
         pass
     assert sum((fleet.files(host.name) / "models/best.pth").exists() for host in fleet.hosts) >= 3
 
@@ -305,7 +305,7 @@ def the_only_issuer_is_lost_and_replaced_and_its_copies_are_made_anew(fleet: Fle
     volume.mkdir()
     run("cp", "-a", str(fleet.host("alpha").root / "var/lib/spore"), str(volume))
     fleet.until("beta sees that alpha is down", lambda: fleet.status("beta")["members"]["down"] == 1)
-    for typed, _ in fleet.follow("Losing a node for good"):
+    for typed, _ in fleet.follow("Replacing a lost node"):
         if "remove.yml" in typed:
             fleet.remove_host("alpha")
             fleet.mark("gamma", issuer=True)
@@ -334,7 +334,7 @@ def new_nodes_join_by_playbook_and_by_hand(fleet: Fleet) -> None:
 
 
 def prometheus_is_told_of_every_node(fleet: Fleet) -> None:
-    for _ in fleet.follow("Watching it"):
+    for _ in fleet.follow("Setting up Prometheus"):
         pass
     made = fleet.control.playbooks / "prometheus"
     assert {path.stem for path in (made / "targets").iterdir()} == {host.name for host in fleet.hosts} - {"eta"}

@@ -120,7 +120,7 @@ def test_an_unwritable_file_gives_a_one_line_error(tmp_path: Path) -> None:
 
 def test_the_what_if_guide_uses_real_options_and_a_plot_of_one_of_its_commands() -> None:
     docs = ROOT / "docs"
-    page = (docs / "simulation.md").read_text()
+    page = (docs / "reference" / "simulation.md").read_text()
     commands = re.findall(r"^\$ (spore simulate .*)$", page, re.MULTILINE)
     known = {name for option in spore.commands["simulate"].params for name in option.opts}
     assert len(commands) > 3

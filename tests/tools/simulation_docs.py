@@ -14,7 +14,7 @@ import tempfile
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-PAGE = ROOT / "docs" / "simulation.md"
+PAGE = ROOT / "docs" / "reference" / "simulation.md"
 PICTURE = "rehearsal.svg"
 BLOCK = re.compile(r"^```console\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 
@@ -30,7 +30,7 @@ def printed(block: str, folder: Path, environment: dict[str, str]) -> str:
         done = subprocess.run(
             ["bash", "-c", command], cwd=folder, env=environment, capture_output=True, text=True, check=False
         )
-        if done.returncode not in (0, 1) or done.stderr:
+        if done.returncode not in (0, 1) or not done.stdout:  # a slow run prints its progress on stderr
             sys.exit(f"{command}: {done.stderr}")
         lines += [f"$ {command}", *done.stdout.splitlines()]
     return "```console\n" + "\n".join(lines) + "\n```"

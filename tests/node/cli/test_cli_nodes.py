@@ -87,7 +87,7 @@ def test_token_on_a_non_issuer_names_the_issuers(directory: Path) -> None:
 def test_join_with_a_bad_token_prints_one_line(tmp_path: Path) -> None:
     result = spore("join", "nonsense", tmp_path / "new", "--node", "node-b")
     assert result.exit_code == 1
-    assert result.stderr.startswith("spore: this is no token")
+    assert result.stderr.startswith("spore: this is not a token")
     assert not (tmp_path / "new").exists()
 
 

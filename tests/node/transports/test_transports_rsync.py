@@ -54,7 +54,7 @@ def test_the_restricted_login_of_the_manual_allows_only_exports(world: World, ss
     lent.mkdir(parents=True)
     (lent / "held").write_bytes(CONTENT)
     (tmp_path / "spore").write_text(f"#!/bin/sh\n{lender(tmp_path / 'loan', lent / 'held', CONTENT)}\n")
-    manual = (ROOT / "docs" / "transports.md").read_text()
+    manual = (ROOT / "docs" / "internals" / "transports.md").read_text()
     script = manual.partition("```sh\n")[2].partition("```")[0]
     assert script.count("/opt/spore/current/bin/spore") == script.count("/var/lib/spore/files/.spore/lent") == 1
     script = script.replace("/opt/spore/current/bin/spore", str(tmp_path / "spore"))
