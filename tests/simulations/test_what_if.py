@@ -109,7 +109,7 @@ def test_sampling_a_run_does_not_change_it() -> None:
         (Request("kill", "a"), "write GLOB:SECONDS"),
         (Request("kill", "nobody-*:5"), "no host matches 'nobody-*'; the hosts are a, b, c"),
         (Request("kill", "a:soon"), "'soon' is not a valid time; write whole seconds"),
-        (Request("kill", "a:-5"), "'-5' is no time"),
+        (Request("kill", "a:-5"), "'-5' is not a valid time"),
         (Request("kill", "a:99999"), "write whole seconds from 0 to 3600"),
         (Request("partition", "a"), "write 'A|B' or 'A|B:FROM-TO'"),
         (Request("partition", "a|z"), "no host matches 'z'"),
