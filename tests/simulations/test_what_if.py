@@ -305,7 +305,7 @@ def test_the_json_output_lists_losses_and_remedies(tmp_path: Path) -> None:
     assert list(facts) == list(rehearsing.FIELDS)
     assert (facts["passed"], facts["lost"]) == (False, len(facts["losses"]))
     assert list(facts["losses"][0]) == [
-        *("name", "size", "origin", "accepted_seconds", "receipts", "needed", "why"),
+        *("name", "size", "origin", "accepted_seconds", "receipts", "needed", "why", "why_code"),
     ]
     assert all(set(remedy) == {"setting", "lost"} for remedy in facts["remedies"])
     assert facts["shrunk"] is None
