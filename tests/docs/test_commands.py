@@ -8,8 +8,9 @@ import pytest
 from node.cli.app import spore
 from node.cli.cmd.simulate import FIELDS
 from simulations import SCENARIOS
-from tests.docs.pages import read, rows
+from tests.docs.pages import DOCS, read, rows
 from tests.support.command_line import FIELDS as READING_FIELDS
+from tests.support.paths import ROOT
 from tests.tools import cli_reference
 
 TEXT = read("reference/cli.md")
@@ -87,3 +88,15 @@ def test_the_scenarios_are_documented_and_in_the_help() -> None:
     assert set(dict(rows(read("reference/simulation.md"), "scenario"))) == set(SCENARIOS)
     for scenario in SCENARIOS:
         assert scenario in (spore.commands["simulate"].help or "")
+
+
+def test_commands_in_the_manual_use_options_that_exist() -> None:
+    manual = "".join(path.read_text() for path in [ROOT / "README.md", *DOCS.rglob("*.md")])
+    used = {
+        (name, option)
+        for name, arguments in re.findall(r"(?:^|[$#|] |`|sudo )spore ([a-z]+) ([^`|#\n]*)", manual, re.MULTILINE)
+        if name in spore.commands
+        for option in re.findall(r"(?<!\S)--?[a-z][a-z-]*", arguments)
+    }
+    assert len(used) > 50
+    assert {(name, option) for name, option in used if option not in options_of(spore.commands[name])} == set()
