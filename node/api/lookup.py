@@ -19,7 +19,7 @@ from protocol.replication.removals import standing
 from protocol.replication.save_times import save_order
 from protocol.values import Record, State
 from storage.blobstore.trash import Dropped
-from storage.blobstore.trash import Reason as TrashReason
+from storage.blobstore.trash import TrashReason
 
 if TYPE_CHECKING:
     from node.agent.agent import Agent

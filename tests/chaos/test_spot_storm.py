@@ -50,11 +50,11 @@ def test_a_storm_fails_if_durable_artifacts_were_lost_with_ephemeral_machines() 
 def test_the_loss_from_further_failures_is_computed_over_all_combinations_of_nodes() -> None:
     holders = [{0, 1}, {0, 1}, {2, 3}, {1, 2, 4}, {0, 2, 3, 4}]
     copies = Copies(6, ((2, 3), (3, 1), (4, 1)))
-    for further_failure in copies.perils():
+    for further_failure in copies.further_failures():
         lost = [sum(who <= set(dead) for who in holders) for dead in combinations(range(6), further_failure.deaths)]
         assert further_failure.lost_mean == pytest.approx(sum(lost) / len(lost), abs=1e-4)
         assert further_failure.lost_most >= max(lost)
-    assert [(further_failure.deaths, further_failure.lost_most) for further_failure in copies.perils()] == [
+    assert [(further_failure.deaths, further_failure.lost_most) for further_failure in copies.further_failures()] == [
         (1, 0),
         (2, 3),
         (3, 4),

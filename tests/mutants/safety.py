@@ -593,9 +593,9 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         RESTORE,
         "writes a database beside a stale write-ahead log",
-        "node/workflows/get/download.py",
-        "            database = target",
-        "            database = None",
+        "storage/portable/destination.py",
+        "    if logs:",
+        "    if False:",
         "-x tests/client/test_leftover_logs.py",
     ),
     Mutant(

@@ -41,7 +41,7 @@ from protocol.replication.exposure import is_too_much
 from protocol.values import COPIES_ASKED, NO_DIGEST, SNAPSHOT_MARK, Digest, Place, Record
 from protocol.wire.fields import WireError, as_int, as_meta, as_name, as_node
 from storage.blobstore.ingest import INLINE_BYTES_MAX, Accepted
-from storage.blobstore.trash import Reason as TrashReason
+from storage.blobstore.trash import TrashReason
 from storage.errors import StoreError
 
 LARGE_PUTS = 4  # streams ingested concurrently; each uses a thread and a block

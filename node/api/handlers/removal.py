@@ -22,7 +22,7 @@ from protocol.errors import NO_REASON, Code, Reason, reason_of
 from protocol.fleet import RESERVED_KIND
 from protocol.names import called, folder_name, is_folder
 from protocol.values import Record, State
-from storage.blobstore.trash import Reason as TrashReason
+from storage.blobstore.trash import TrashReason
 
 REFUSALS_MAX = 1_000  # listed in a response; one reason usually applies to all
 REMOVALS_AT_ONCE = 200  # these share one commit

@@ -1,3 +1,0 @@
-"""Moved to `storage.portable.headers`."""
-
-from storage.portable.headers import *  # noqa: F403
