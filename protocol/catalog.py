@@ -1,6 +1,6 @@
 """The core's read-only view of the manifest: bounded lookups of committed rows by key.
 
-`storage.manifest` implements it over SQLite and `simulations.fakes.manifest` over dictionaries; one contract suite
+`storage.manifest` implements it over SQLite and `simulations.engine.manifest` over dictionaries; one contract suite
 tests both. The core reads it through `catalog_cache`.
 """
 

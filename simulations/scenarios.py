@@ -8,12 +8,12 @@ from random import Random
 from shlex import quote
 
 from protocol.fleet import Fleet
-from simulations import options as o
 from simulations.fakes.buckets import with_bucket
-from simulations.options import FAULT_NAMES, Options
 from simulations.reporting.report import Report, report
 from simulations.reporting.samples import Samples
+from simulations.workloads import options as o
 from simulations.workloads.fleets import invent_fleet
+from simulations.workloads.options import FAULT_NAMES, Options
 from simulations.workloads.script import Action, InvalidCaseError, Request, actions_of
 from simulations.world import World
 

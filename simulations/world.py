@@ -14,26 +14,26 @@ from random import Random
 
 from protocol.fleet import Fleet
 from protocol.values import NodeId, StoreId
+from simulations.checks.losses import judge_storm
 from simulations.checks.optimizations import OptimizationRules
 from simulations.checks.oracle import Oracle
 from simulations.engine.disks import LocalDisk, StoreDisk
 from simulations.engine.links import Links
+from simulations.engine.manifest import MemoryCatalog
 from simulations.engine.network import Network
 from simulations.engine.schedule import Schedule, Trace
 from simulations.fakes.environment import Environment
-from simulations.fakes.manifest import MemoryCatalog
 from simulations.fakes.node import CURRENT, SimNode, Version
 from simulations.fakes.streams import Streams
 from simulations.fakes.uplinks import Uplinks
 from simulations.fakes.watcher import Claims
 from simulations.inspection.final import Verdict
 from simulations.inspection.invariants import Inspection
-from simulations.options import Options
-from simulations.reporting.losses import judge_storm
 from simulations.workloads.broadcast import Broadcast
 from simulations.workloads.clients import Clients
 from simulations.workloads.faults import Faults
 from simulations.workloads.operators import Operators
+from simulations.workloads.options import Options
 from simulations.workloads.savers import Savers
 from simulations.workloads.script import Script
 from simulations.workloads.settled import start_settled

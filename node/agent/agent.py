@@ -58,7 +58,7 @@ from protocol.verdict import MemberVerdict
 from storage.blobstore.blobstore import BlobStore
 from storage.blobstore.disk_space import DiskLimits, DiskSpace, disk_usage
 from storage.blobstore.locations import BlobStoreLookups
-from storage.blobstore.member_markers import others
+from storage.blobstore.shared_root import others
 from storage.blobstore.store import open_store
 from storage.files import FileLayer
 from storage.manifest.file import REBUILT

@@ -8,9 +8,9 @@ from collections.abc import Callable
 from typing import Any
 
 from node.agent.agent import Agent
-from node.preemption.ending import Ending
 from node.preemption.monitor import NoticePoller, notice_seconds, sources_for
-from node.preemption.seen import Coming
+from node.preemption.notice import Coming
+from node.preemption.schedule import Ending
 from protocol import events as e
 from protocol.effects import Report
 

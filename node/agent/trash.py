@@ -19,8 +19,7 @@ from protocol.chunks import CHUNK_BYTES
 from protocol.errors import Code, Reason, reason_of
 from protocol.names import called, is_folder
 from protocol.values import Digest, NodeId
-from storage.blobstore.trash import TrashReason
-from storage.blobstore.trash import Trashed
+from storage.blobstore.trash import Trashed, TrashReason
 from storage.manifest.queries import check_glob
 
 if TYPE_CHECKING:

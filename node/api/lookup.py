@@ -18,8 +18,7 @@ from protocol.names import is_folder, is_incomplete
 from protocol.replication.removals import standing
 from protocol.replication.save_times import save_order
 from protocol.values import Record, State
-from storage.blobstore.trash import Dropped
-from storage.blobstore.trash import TrashReason
+from storage.blobstore.trash import Dropped, TrashReason
 
 if TYPE_CHECKING:
     from node.agent.agent import Agent

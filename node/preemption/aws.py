@@ -14,7 +14,7 @@ import json
 from dataclasses import dataclass, field
 
 from node.preemption.metadata import Answer, Metadata
-from node.preemption.seen import Coming, PollResult, SourceError, read_time
+from node.preemption.notice import Coming, PollResult, SourceError, read_time
 
 TOKEN_SECONDS = 21_600  # the maximum that AWS allows
 ASK_SECONDS_MAX = 4.0  # shorter than the polling interval

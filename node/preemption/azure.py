@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from node.preemption.metadata import Answer, Metadata
-from node.preemption.seen import Coming, PollResult, SourceError, read_time
+from node.preemption.notice import Coming, PollResult, SourceError, read_time
 
 ENDS = {
     "Preempt": "Azure will evict this machine",

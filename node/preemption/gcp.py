@@ -14,7 +14,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from node.preemption.metadata import Answer, Metadata
-from node.preemption.seen import Coming, PollResult, SourceError
+from node.preemption.notice import Coming, PollResult, SourceError
 
 NOTICE_SECONDS = 30.0
 WAIT_SECONDS = 10  # the long-poll timeout; short, because the maintenance check with its 60 s notice follows it

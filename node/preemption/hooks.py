@@ -13,7 +13,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from node.preemption.seen import Coming, PollResult, SourceError
+from node.preemption.notice import Coming, PollResult, SourceError
 
 LINE_BYTES_MAX = 200
 COMMAND_SECONDS_MAX = 30.0

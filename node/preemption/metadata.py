@@ -8,7 +8,7 @@ from http.client import HTTPConnection, HTTPException
 from urllib.parse import urlsplit
 
 from node.host.http_request import http_request
-from node.preemption.seen import SourceError
+from node.preemption.notice import SourceError
 
 LINK_LOCAL_URL = "http://169.254.169.254"  # the same on AWS, GCP and Azure
 ANSWER_BYTES_MAX = 256 << 10  # enough for the scheduled events of a large scale set

@@ -18,7 +18,7 @@ from node.preemption.azure import Azure
 from node.preemption.gcp import Gcp
 from node.preemption.hooks import CommandHook, FileHook
 from node.preemption.metadata import LINK_LOCAL_URL, Metadata
-from node.preemption.seen import Coming, PollResult, SourceError
+from node.preemption.notice import Coming, PollResult, SourceError
 from protocol.effects import Report
 from protocol.errors import NO_REASON, Reason, reason_of
 

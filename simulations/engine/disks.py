@@ -16,7 +16,7 @@ from protocol.chunks import CHUNK_BYTES, chunk_count
 from protocol.effects import Entry, Inline, Referenced, Source
 from protocol.names import OWN_FOLDER, is_held
 from protocol.values import NO_DIGEST, ChunkRange, Digest, NodeId, Place, Record, RecordKey, StoreId
-from simulations.fakes.manifest import MemoryCatalog, Tables
+from simulations.engine.manifest import MemoryCatalog, Tables
 
 EPOCH_MS = 1_760_000_000_000  # virtual time begins in October 2025, so that stamps look realistic
 DEVICE = 1  # every simulated root is one file system

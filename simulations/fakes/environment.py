@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING
 
 from protocol.fleet import Fleet
 from protocol.values import Digest
+from simulations.checks.further_failures import Copies
 from simulations.checks.optimizations import OptimizationRules
 from simulations.checks.oracle import Oracle
 from simulations.engine.contents import Chunks
 from simulations.engine.network import Network
 from simulations.engine.schedule import Schedule, Trace
-from simulations.reporting.further_failures import Copies
 
 if TYPE_CHECKING:  # streams and nodes refer to each other
     from simulations.fakes.streams import Streams

@@ -33,13 +33,13 @@ from protocol.messages import Hello, Lacking, Message, RowsMessage
 from protocol.swim.view import NOTHING, Base
 from protocol.values import STORE_BYTES, Batch, Digest, NodeId, OfferItem, Place, RecordKey
 from simulations.engine.disks import EPOCH_MS, LocalDisk, SimFile, StoreDisk
+from simulations.engine.manifest import MemoryCatalog, Tables
 from simulations.engine.rng import between
 from simulations.engine.schedule import Act
 from simulations.fakes.blobstore import Publishing, SimBlobStore
 from simulations.fakes.buckets import Uploader
 from simulations.fakes.commits import SimCommitter
 from simulations.fakes.environment import Environment
-from simulations.fakes.manifest import MemoryCatalog, Tables
 from simulations.fakes.snapshot_sync import SimTables
 from simulations.fakes.speculative import SimSpeculativeReceiver, SimSpeculativeUploader
 from simulations.fakes.watcher import INLINE_BYTES_MAX, SimWatcher

@@ -11,8 +11,8 @@ from protocol.messages import BEFORE_HOLDINGS, RowsMessage, TablePage, TableRow,
 from protocol.values import Batch, Holding, HoldingKey, Record, RecordKey, Rows
 from protocol.wire.codec import pack_value, record_of
 from protocol.wire.rows import HOLDING_FIELDS, RECORD_FIELDS
+from simulations.engine.manifest import Tables
 from simulations.engine.rng import between
-from simulations.fakes.manifest import Tables
 
 if TYPE_CHECKING:
     from simulations.fakes.node import SimNode

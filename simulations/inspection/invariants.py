@@ -20,8 +20,8 @@ from protocol.swim.probes import RELAYS_MAX
 from protocol.transfers import inbound, inbound_state
 from protocol.values import Batch, NodeId, Record
 from simulations.engine.fingerprints import Fingerprints
+from simulations.engine.manifest import CELLS, SharedSketch
 from simulations.fakes.environment import Environment
-from simulations.fakes.manifest import CELLS, SharedSketch
 from simulations.fakes.node import SimNode
 
 POLL_MS = 1_000

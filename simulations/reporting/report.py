@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from protocol.values import State
-from simulations.reporting.further_failures import FurtherFailure
-from simulations.reporting.losses import Loss, at_risk, durable_losses, losses
+from simulations.checks.further_failures import FurtherFailure
+from simulations.checks.losses import Loss, at_risk, durable_losses, losses
 from simulations.workloads.broadcast import Broadcast
 from simulations.workloads.workers import Workers
 from simulations.world import World

@@ -17,7 +17,7 @@ from protocol.values import NodeId, StoreId
 from simulations.checks.oracle import Request
 from simulations.fakes.environment import Environment
 from simulations.fakes.node import SimNode
-from simulations.options import Options
+from simulations.workloads.options import Options
 
 FIRST_MS = 5_000  # by then the nodes have connected
 NAME = "model/everywhere"

@@ -19,7 +19,7 @@ from simulations.engine.disks import is_users
 from simulations.fakes.environment import Environment
 from simulations.fakes.node import SimNode
 from simulations.fakes.watcher import FOLDERS
-from simulations.options import Options
+from simulations.workloads.options import Options
 
 NAMES = 12  # few, so that names get several versions from several nodes
 COPY_BYTES_MAX = 64 * MIB

@@ -6,13 +6,13 @@ from random import Random
 
 from protocol.events import Flush
 from protocol.values import NodeId, State
+from simulations.checks.further_failures import count_copies
 from simulations.engine.links import Cut
+from simulations.engine.manifest import MemoryCatalog
 from simulations.engine.rng import between
 from simulations.fakes.environment import Environment
-from simulations.fakes.manifest import MemoryCatalog
 from simulations.fakes.node import SimNode
-from simulations.options import Options
-from simulations.reporting.further_failures import count_copies
+from simulations.workloads.options import Options
 
 AWAY_MS = (500, 15_000)  # from a crash to the restart
 FUSE_MAX = 60  # the most steps before a planned crash

@@ -17,8 +17,8 @@ from protocol.values import NO_DIGEST, NodeId, Record, State
 from simulations.checks.oracle import Request
 from simulations.fakes.environment import Environment
 from simulations.fakes.node import SimNode
-from simulations.options import Options
 from simulations.workloads.destruction import Destruction
+from simulations.workloads.options import Options
 from simulations.workloads.shutdowns import Shutdowns
 
 ANSWER_MS = 60_000  # for a request without a deadline of its own; a stalled stream alone takes half of it

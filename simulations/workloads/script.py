@@ -8,10 +8,10 @@ from fnmatch import fnmatchcase
 from protocol.errors import Code, SporeError
 from protocol.fleet import Fleet
 from protocol.values import NodeId
+from simulations.checks.further_failures import count_copies
 from simulations.engine.links import Cut
 from simulations.fakes.environment import Environment
 from simulations.fakes.node import SimNode
-from simulations.reporting.further_failures import count_copies
 
 PARTITION_SECONDS = "10-40"  # the default, which outlasts the heartbeat timeout
 SECONDS_MAX = 3_600  # an hour of virtual time takes minutes in a large cluster

@@ -14,7 +14,7 @@ from protocol.swim.claims import Standing, first_incarnation
 from protocol.swim.view import Base, Belief
 from protocol.values import Batch, Member, NodeId, Rows
 from simulations.engine.disks import EPOCH_MS
-from simulations.fakes.manifest import MemoryCatalog
+from simulations.engine.manifest import MemoryCatalog
 from simulations.fakes.node import SimNode
 
 BEFORE_MS = 3_600_000  # the age of the member rows

@@ -17,7 +17,7 @@ from simulations.engine.rng import between
 from simulations.fakes.environment import Environment
 from simulations.fakes.node import SimNode
 from simulations.fakes.watcher import INLINE_BYTES_MAX
-from simulations.options import Options
+from simulations.workloads.options import Options
 
 FIRST_MS = 2_000  # by then the nodes have connected
 BETWEEN_MS = (3_000, 7_000)  # between the artifacts of one node

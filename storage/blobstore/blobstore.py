@@ -31,7 +31,6 @@ from storage.blobstore.folder_ingest import FolderSpool
 from storage.blobstore.folder_publication import FolderPublisher
 from storage.blobstore.ingest import Accepted, Spool
 from storage.blobstore.locations import BlobStoreLookups, Places
-from storage.blobstore.member_markers import SharedRoot
 from storage.blobstore.partials import Chunk, ChunkedPartial, Partial
 from storage.blobstore.private import PrivateFiles
 from storage.blobstore.publication import Outcome, Publisher, QuickCheck
@@ -39,6 +38,7 @@ from storage.blobstore.removal import Removal
 from storage.blobstore.reuse import Reuse
 from storage.blobstore.revalidation import Confidence, Revalidator
 from storage.blobstore.safe_paths import Stamp, entry_status, place_of, remove_if_there, same_file, stamp_of
+from storage.blobstore.shared_root import SharedRoot
 from storage.blobstore.speculative import SpeculativeStaging
 from storage.blobstore.staged_bytes import parts_of
 from storage.blobstore.staging import NOTHING_MISSING, Reservation, Staging

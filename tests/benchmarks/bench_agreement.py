@@ -25,8 +25,8 @@ from protocol.values import RecordKey
 from simulations.checks.oracle import Request
 from simulations.engine.links import Cut
 from simulations.fakes.node import SimNode
-from simulations.options import Options
 from simulations.workloads.fleets import ROUTING, Shape, invent_fleet
+from simulations.workloads.options import Options
 from simulations.world import World, uncollected
 
 SEEDS = 20

@@ -6,8 +6,8 @@ from itertools import combinations
 import pytest
 
 from simulations import Request
-from simulations.reporting.further_failures import Copies
-from simulations.reporting.losses import durable_losses, judge_storm
+from simulations.checks.further_failures import Copies
+from simulations.checks.losses import durable_losses, judge_storm
 from simulations.scenarios import build, build_case, run
 from tests.simulations.test_what_if import fleet_of, rehearsal
 

@@ -25,7 +25,7 @@ from simulations import Case, run
 from simulations.compat.released import PACKAGE, ReleasedBlobStore, ReleasedCore, released
 from simulations.compat.value_mapping import Crossing, Unknown
 from simulations.engine.disks import LocalDisk, StoreDisk
-from simulations.fakes.manifest import MemoryCatalog
+from simulations.engine.manifest import MemoryCatalog
 from simulations.scenarios import build_case
 from tests.support.paths import ROOT
 

@@ -8,7 +8,7 @@ AGREEMENT_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         GOSSIP,
         "keeps the fingerprints of deleted rows in its sketch",
-        "simulations/fakes/manifest.py",
+        "simulations/engine/manifest.py",
         "        self._sketch.remove(fingerprint)\n",
         "",
         "seeds crash",

@@ -17,7 +17,7 @@ from protocol.catalog_cache import ANSWER_ROWS_MAX, KEPT_MAX, CatalogCache
 from protocol.context import Context
 from protocol.fleet import Fleet
 from protocol.values import NO_DIGEST, Batch, HoldingKey, RecordKey, Rows
-from simulations.fakes.manifest import MemoryCatalog
+from simulations.engine.manifest import MemoryCatalog
 from tests.support.catalogs import CLUSTER, D1, D2, NODE, S1, S2, answers, groups, holding, keys, place, put, record
 
 NAMES = ["model/a", "model/a/b", "game/alpha/x", "game/beta/\u00fc", "npz/\U0001f600"]

@@ -13,10 +13,10 @@ from protocol.values import Digest, Record, State
 from simulations.checks.oracle import Request
 from simulations.compat.released import ReleasedCore
 from simulations.fakes.node import SimNode
-from simulations.options import Options
 from simulations.scenarios import Case, build_case
 from simulations.workloads.clients import Clients
 from simulations.workloads.fleets import Shape, invent_fleet
+from simulations.workloads.options import Options
 from simulations.world import World
 from tests.support.cores import Bench, digest, only
 

@@ -12,9 +12,9 @@ from protocol.swim.claims import Claim, Standing
 from protocol.transfers.inbound import INCOMING_MAX
 from protocol.values import Batch, Holding, Record, Rows
 from simulations.fakes.node import SimNode
-from simulations.options import Options
 from simulations.scenarios import build
 from simulations.workloads.fleets import invent_fleet
+from simulations.workloads.options import Options
 from simulations.world import World
 
 STAMP = 1_770_000_000_000 << 16  # later than anything in the run

@@ -7,8 +7,8 @@ from random import Random
 import pytest
 
 from simulations.fakes.node import SimNode
-from simulations.options import Options
 from simulations.workloads.fleets import invent_fleet
+from simulations.workloads.options import Options
 from simulations.world import World
 
 OLD, NEW = b"o" * 32, b"n" * 32

@@ -19,8 +19,8 @@ from simulations.engine.disks import StoreDisk
 from simulations.engine.frames import Frames
 from simulations.engine.links import Cut, FaultState, Links
 from simulations.engine.rng import between
-from simulations.options import FAULT_NAMES, RATES, STORE_FAULTS, SWARM_WEIGHTS, Options, only, swarm
 from simulations.workloads.fleets import ROUTING, Shape, invent_fleet
+from simulations.workloads.options import FAULT_NAMES, RATES, STORE_FAULTS, SWARM_WEIGHTS, Options, only, swarm
 from simulations.workloads.script import Action
 from simulations.world import World
 

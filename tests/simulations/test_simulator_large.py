@@ -10,8 +10,8 @@ import pytest
 
 from protocol.messages import Message, RowsMessage
 from simulations import run
-from simulations.options import LARGE_FLEET, Options
 from simulations.workloads.fleets import invent_fleet
+from simulations.workloads.options import LARGE_FLEET, Options
 from simulations.world import World
 
 QUIET = Options(nodes=30, operations=0, busy_ms=8_000, settled=True)

@@ -12,8 +12,8 @@ from protocol.replication.speculative import LEASE_SECONDS
 from protocol.values import Digest
 from simulations import run
 from simulations.engine.contents import MINIATURE_BYTES, Chunks, changed, digest_of
-from simulations.options import Options
 from simulations.workloads.fleets import ROUTING
+from simulations.workloads.options import Options
 from simulations.world import World
 
 SEEDS_MAX = 100  # the rarest of these occurs in one seed of six

@@ -18,9 +18,9 @@ from node.config import load_fleet
 from protocol.errors import Code
 from protocol.fleet import Bandwidth, Fleet, Host, Routing
 from simulations import SCENARIOS, Case, Report, Request, run, run_case, run_sampled
-from simulations.reporting.remedies import remedies
-from simulations.reporting.shrink import rules, shrink
+from simulations.remedies import remedies
 from simulations.scenarios import build_case
+from simulations.shrink import rules, shrink
 from tests.support.paths import ROOT
 
 HOSTS = ROOT / "distributed_hosts.yaml"

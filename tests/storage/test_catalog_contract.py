@@ -26,7 +26,7 @@ from protocol.values import (
     Rows,
     State,
 )
-from simulations.fakes.manifest import MemoryCatalog
+from simulations.engine.manifest import MemoryCatalog
 from storage.manifest.manifest import START
 from tests.support.catalogs import (
     CLUSTER,

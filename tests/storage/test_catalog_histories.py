@@ -6,7 +6,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from protocol.values import Batch, Rows
-from simulations.fakes.manifest import MemoryCatalog
+from simulations.engine.manifest import MemoryCatalog
 from storage.manifest.manifest import START
 from tests.support.catalogs import (
     CLUSTER,

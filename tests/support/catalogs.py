@@ -16,7 +16,7 @@ from protocol.sketch.cells import Cells
 from protocol.sketch.fingerprints import cluster_key, holding_fingerprint, member_fingerprint, record_fingerprint
 from protocol.sketch.sketch import Sketch
 from protocol.values import NO_DIGEST, Batch, Digest, Holding, HoldingKey, Member, Place, Record, RecordKey, Rows, State
-from simulations.fakes.manifest import CELLS, MemoryCatalog
+from simulations.engine.manifest import CELLS, MemoryCatalog
 from storage.manifest.manifest import Manifest, Page
 
 CLUSTER = "contract"

@@ -22,7 +22,7 @@ from protocol.replication.pending import PendingReplication
 from protocol.swim import claims
 from protocol.transfers.outbound import SMALL_BYTES
 from protocol.values import Batch, ChunkRange, Digest, Holding, Member, OfferItem, Place, Record, Rows, StoreId
-from simulations.fakes.manifest import MemoryCatalog
+from simulations.engine.manifest import MemoryCatalog
 
 NOW = 1_760_000_000_000  # October 2025
 NAMES = ("alpha", "beta", "gamma", "delta", "epsilon", "zeta")

@@ -21,7 +21,7 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
 from simulations import Case, run, run_case
-from simulations.reporting.shrink import shrink
+from simulations.shrink import shrink
 from simulations.world import uncollected
 from tests.benchmarks import bench_agreement, bench_swim
 

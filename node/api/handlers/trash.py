@@ -27,8 +27,7 @@ from protocol.names import called, is_folder
 from protocol.replication.removals import standing
 from protocol.replication.undeletion import is_restored, restored_record
 from protocol.values import NodeId, Record
-from storage.blobstore.trash import KEPT_SECONDS, SECOND_NS, Trashed
-from storage.blobstore.trash import TrashReason
+from storage.blobstore.trash import KEPT_SECONDS, SECOND_NS, Trashed, TrashReason
 from storage.errors import StoreError
 
 LARGE_AT_ONCE = 3  # restores that are streamed; each occupies one of the four threads for large puts

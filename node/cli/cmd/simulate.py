@@ -158,7 +158,7 @@ class _Reruns:
         self.line.show(Position(at_seconds, unit=SIMULATED, why="the same run with another setting"))
 
     def remedies(self) -> list[dict[str, Any]]:
-        from simulations.reporting.remedies import tried
+        from simulations.remedies import tried
 
         found = []
         with suppress(_OutOfTimeError):
@@ -167,7 +167,7 @@ class _Reruns:
         return sorted(found, key=lambda remedy: int(remedy["lost"]))
 
     def shrunk(self) -> dict[str, Any] | None:
-        from simulations.reporting.shrink import shrink
+        from simulations.shrink import shrink
 
         if not self.report.violations:
             return None

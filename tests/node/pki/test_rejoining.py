@@ -17,8 +17,8 @@ from protocol.events import Put, Remove
 from protocol.values import Batch, Holding, Member, NodeId, Place, Record, Rows, State
 from simulations.checks.oracle import Request
 from simulations.fakes.node import SimNode
-from simulations.options import Options
 from simulations.workloads.fleets import Shape, invent_fleet
+from simulations.workloads.options import Options
 from simulations.world import World
 from storage.manifest.manifest import Manifest
 from storage.manifest.rejoining import forget_cluster

@@ -10,12 +10,12 @@ from node.host.cloud_detection import AZURE_CHASSIS_TAG, Machine, detect
 from node.preemption import monitor
 from node.preemption.aws import Aws
 from node.preemption.azure import Azure
-from node.preemption.ending import Ending
 from node.preemption.gcp import Gcp
 from node.preemption.hooks import CommandHook, FileHook
 from node.preemption.metadata import Metadata
 from node.preemption.monitor import NoticePoller, notice_seconds, sources_for
-from node.preemption.seen import Coming, PollResult, SourceError, read_time
+from node.preemption.notice import Coming, PollResult, SourceError, read_time
+from node.preemption.schedule import Ending
 from protocol.effects import Report
 from tests.support.metadata_servers import AwsService, AzureService, GcpService, serving
 

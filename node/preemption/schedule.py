@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 
-from node.preemption.seen import Coming
+from node.preemption.notice import Coming
 from protocol.errors import Code, Reason
 
 LAST_SHARE = 0.25  # the share of the notice period reserved for the final flush

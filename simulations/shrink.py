@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 
-from simulations.options import RATES
 from simulations.reporting.report import Report
 from simulations.scenarios import NODES_MIN, Case, build_case
+from simulations.workloads.options import RATES
 
 TRIES_MAX = 60  # runs; small ones take a quarter of a second each
 
