@@ -1,30 +1,24 @@
-"""The running agent: performs what `protocol` decides, on sockets, files, clocks and signals.
+"""The agent and the command line. This package performs the I/O that `protocol` decides on.
 
-`run` is the process, `agent` composes a node, `performer` has a line for each effect of the core, and `commits` makes
-durable effects durable in groups. `last_flush` ends an agent: it waits for last files, then sends what is at risk.
-`guessing` sends files ahead that are still being written, `tables` reads and commits a newcomer's rows in bulk. What
-all parts share is `core`. `store_monitor` probes the root, and `restart` restarts an agent whose core has halted.
-Around them:
+Each subpackage imports only from those below it in this table:
 
-| package | what it does |
+| package | job |
 |---|---|
-| `watching` | finds users' files and takes them in |
-| `network` | the one TCP port, and the sessions over which nodes talk |
-| `bulk` | the way of the bytes: uploads, ranges, pulls, budgets |
-| `transports` | other ways for them: aria2, rsync over SSH, a peer in between |
-| `trust` | certificates, tokens, joining, renewal |
-| `admin` | the local socket: what the command line and scripts ask |
-| `page` | the page that `spore ui` opens, on loopback |
-| `cli` | the command line |
-| `config` | `distributed_hosts.yaml`, read and checked |
-| `notices` | how a provider says that this machine will end |
-| `finding` | single rows of the fleet's databases: `spore find` |
-| `buckets` | S3, GCS and Azure, and `spore transfer` |
-| `external` | copies outside the fleet: over SSH, and in buckets |
-| `mirrors` | working directories and finished runs: `spore mirror`, `fetch`, `send` |
-| `demo` | `spore demo` |
+| `cli`, `demo` | the `spore` command, one module per subcommand; `spore demo` |
+| `workflows` | multi-step operations that run in the user's process, such as put, get and adopt |
+| `daemon` | the agent's process: start, signals and exit code |
+| `dashboard` | the web UI of `spore ui` |
+| `api` | the server of the local socket, and its handlers |
+| `agent` | builds the services, executes the core's effects and runs the background tasks |
+| `backup`, `transfer`, `mirror` | backups outside the cluster; `spore transfer`; mirrors of working directories |
+| `enrollment`, `objectstore` | joining a cluster; clients for S3, GCS and Azure |
+| `dbsearch`, `preemption` | `spore find`; preemption notices |
+| `runtime` | the services that all parts of an agent share |
+| `transports`, `network`, `bulk` | aria2, rsync and relays; the TCP port and peer sessions; the built-in data path |
+| `ingest` | finds users' files and records them |
+| `pki`, `config` | certificates and tokens; the hosts file |
+| `render`, `ipc`, `host` | output formatting; the local socket's protocol and client; operating system helpers |
 
-A new transport is one file in `transports` and a line in its table. A new command is a function in `cli`, named in
-`cli.commands`. If it asks the agent something new, its arguments go into `admin.requests`, its method into
-`admin.door`, and its answer into `admin.service` or one of the `*_answers`.
+To add a command, write a module in `cli.cmd` and list it in `cli.app`. To add a request, add a route to
+`ipc.requests` and a method to a handler in `api.handlers`.
 """

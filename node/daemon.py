@@ -27,7 +27,7 @@ from node.agent.preemption import PreemptionMonitor
 from node.agent.safety import group
 from node.agent.shutdown import FinalFlush
 from node.agent.startup import Phases
-from node.api.server import AdminServer, SocketBindError
+from node.api.server import ApiServer, SocketBindError
 from node.api.service import Service
 from node.config import HOSTS_FILE_NAME, ConfigError
 from node.config.errors import StartupError
@@ -46,7 +46,7 @@ from node.pki.identity import Identity, IdentityError
 from node.pki.load_node import load_node
 from protocol.effects import Exit, Report
 from protocol.fleet import Fleet, Host
-from protocol.shutdown.sequence import farewell_sentence, unsafe_sentence
+from protocol.shutdown.sequence import describe_farewell, describe_unsafe
 from protocol.verdict import Verdict
 from storage.errors import StoreError
 from storage.manifest.file import ManifestRejectedError
@@ -213,7 +213,7 @@ class _Process:
             raise StartupError(str(error)) from error
         self.service = Service(agent, self.preemption.facts, self._page)
         self.dashboard = DashboardLauncher(self.service, agent.directory, agent.node, agent.report)
-        self.admin = AdminServer(agent.directory / "agent.sock", self.service, halted=lambda: agent.halted)
+        self.admin = ApiServer(agent.directory / "agent.sock", self.service, halted=lambda: agent.halted)
 
     async def _page(self, close: bool, user: int) -> JsonObject:
         return await self.dashboard.ask(close, user)
@@ -388,7 +388,7 @@ class _Process:
         for reason in self.last.reasons(verdict, but=result.unsafe):
             self.report(Report("error", "unsafe", reason))
         if result.farewell is not None:
-            self.report(Report("info", "farewell", farewell_sentence(result.farewell)))
+            self.report(Report("info", "farewell", describe_farewell(result.farewell)))
         if verdict.safe:
             or_outside = " or verified in a bucket" * bool(self.agent.external.buckets.each)
             self.report(Report("info", "left", f"everything accepted here is durable on other nodes{or_outside}"))
@@ -397,6 +397,6 @@ class _Process:
             self.report(Report("warning", "ephemeral_only", said))
         named = result.farewell.named if result.farewell is not None else ()
         for unsafe in named:
-            self.report(Report("error", "unsafe", unsafe_sentence(unsafe)))
+            self.report(Report("error", "unsafe", describe_unsafe(unsafe)))
         for record in result.unsafe if not named else ():
             self.report(Report("error", "unsafe", f"{record.name} ({record.size} bytes) is not durable"))

@@ -45,7 +45,7 @@ STEADY_MS = 6_000  # the cluster must stay converged this long
 
 
 @contextmanager
-def uncollected() -> Iterator[None]:
+def gc_disabled() -> Iterator[None]:
     """Disable the garbage collector. A run creates few cycles, and collection would take a tenth of its time."""
     was = gc.isenabled()
     gc.disable()
@@ -67,23 +67,23 @@ class World:
         chance = Random(f"{seed}/network")
         links = Links(seed, chance, options.equal_latency_ms)
         network = Network(self.schedule, links, chance, bites)
-        self.around = Environment(fleet, self.schedule, Trace(keep_trace), network, self.oracle, bites)
+        self.env = Environment(fleet, self.schedule, Trace(keep_trace), network, self.oracle, bites)
         self.nodes: dict[NodeId, SimNode] = {}
-        self.around.folders = bool(options.trainers)
-        self.around.many_rows, self.around.has_bucket = options.many_rows, options.bucket
-        self.around.optimizations = OptimizationRules(self.oracle)
-        self.around.streams = Streams(network, Random(f"{seed}/streams"), self.nodes)
+        self.env.folders = bool(options.trainers)
+        self.env.many_rows, self.env.has_bucket = options.many_rows, options.bucket
+        self.env.optimizations = OptimizationRules(self.oracle)
+        self.env.streams = Streams(network, Random(f"{seed}/streams"), self.nodes)
         if options.budgets:
-            self.around.streams.uplinks = Uplinks(self.schedule, fleet, self.oracle)
+            self.env.streams.uplinks = Uplinks(self.schedule, fleet, self.oracle)
         self._build()
         users = Broadcast if options.broadcast_bytes else Workers if options.what_if else Clients
-        self.clients: Clients | Workers | Broadcast = users(self.around, self.nodes, options, seed)
+        self.clients: Clients | Workers | Broadcast = users(self.env, self.nodes, options, seed)
         self.trainers = Trainers(self.clients) if isinstance(self.clients, Clients) else None
-        self.faults = Faults(self.around, self.nodes, options, seed)
-        self.operators = Operators(self.around, self.nodes, options, seed)
-        self.script = Script(self.around, self.nodes, options.script)
-        self.verdict = Verdict(self.around, self.nodes)
-        self.inspection = Inspection(self.around, self.nodes)
+        self.faults = Faults(self.env, self.nodes, options, seed)
+        self.operators = Operators(self.env, self.nodes, options, seed)
+        self.script = Script(self.env, self.nodes, options.script)
+        self.verdict = Verdict(self.env, self.nodes)
+        self.inspection = Inspection(self.env, self.nodes)
         self.settled_ms = 0
 
     def _build(self) -> None:
@@ -99,12 +99,12 @@ class World:
             store = stores[group]
             store.ephemeral = host.ephemeral
             disk = LocalDisk(MemoryCatalog(self.fleet.cluster, name))
-            node = SimNode(name, self.around, store, disk, Random(f"{self.seed}/{name}"), versions.get(name, CURRENT))
-            node.watching.claims = claims.setdefault(group, Claims())
+            node = SimNode(name, self.env, store, disk, Random(f"{self.seed}/{name}"), versions.get(name, CURRENT))
+            node.watcher.claims = claims.setdefault(group, Claims())
             self.nodes[name] = node
-            self.around.network.join(node, self.fleet.domain(name))
+            self.env.network.join(node, self.fleet.domain(name))
             if not host.dial_address:
-                self.around.network.weather.deaf[name] = None
+                self.env.network.fault_state.deaf[name] = None
             self.oracle.join(name, store, disk)
 
     def _versions(self) -> dict[NodeId, Version]:
@@ -143,7 +143,7 @@ class World:
         for index, name in enumerate(sorted(self.nodes)):
             self.schedule.after(index * 7, self.nodes[name].start)
 
-    @uncollected()
+    @gc_disabled()
     def run(self) -> None:
         self.start()
         self.inspection.start()
@@ -179,12 +179,12 @@ class World:
             if self._unconverged():
                 steady_since = -1
             elif steady_since < 0:
-                steady_since, sent_bytes = self.schedule.now_ms, self.around.network.bytes
+                steady_since, sent_bytes = self.schedule.now_ms, self.env.network.bytes
                 given_up = self.oracle.reports.get("copy_given_up", 0)
             elif self.schedule.now_ms - steady_since >= STEADY_MS:
                 self.settled_ms = steady_since
                 if given_up == self.oracle.reports.get("copy_given_up", 0) and not self.verdict.offers_in_vain():
-                    self.inspection.traffic(self.around.network.bytes - sent_bytes, self.schedule.now_ms - steady_since)
+                    self.inspection.traffic(self.env.network.bytes - sent_bytes, self.schedule.now_ms - steady_since)
                 return
         for problem in self._unconverged()[:10]:
             self.oracle.violation(f"after {self.options.heal_ms_max // 1000} healthy seconds {problem}")

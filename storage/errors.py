@@ -117,7 +117,7 @@ def failure(error: OSError, doing: str) -> StorageFailedError:
 
 
 @contextmanager
-def sentences(doing: str) -> Iterator[None]:
+def storage_errors(doing: str) -> Iterator[None]:
     """Turn an `OSError` of the block into `StorageFailedError`."""
     try:
         yield

@@ -39,7 +39,7 @@ _HELD = f"""SELECT {RECORD_COLUMNS} FROM records AS held
     ORDER BY row_number() OVER (PARTITION BY name ORDER BY hlc DESC, origin DESC), name"""
 
 
-class LeftDisk:
+class OfflineDisk:
     """A node's data directory and root, which no agent may be using. The caller must `close` it."""
 
     def __init__(self, folder: Path, root: Path, scratch: Path) -> None:

@@ -1,4 +1,4 @@
-# Prometheus alert rules. docs/metrics.md describes the metrics. Diagnose with `spore risk`, `spore status` and the log.
+# Prometheus alert rules. docs/reference/metrics-and-events.md describes the metrics. Diagnose with `spore risk`, `spore status` and the log.
 groups:
   - name: spore
     rules:

@@ -21,7 +21,7 @@ from node.agent.rate_limits import Limits
 from node.agent.scrubber import Scrubber
 from node.agent.speculative_upload import SpeculativeUploader
 from node.agent.transport_setup import TransportSetup
-from node.backup.scheduler import External
+from node.backup.scheduler import BackupScheduler
 from node.bulk.server import BulkServer, Hooks
 from node.bulk.transfers import TransferHooks, Transfers
 from node.config.local_host import on_this_machine, root_of, unexpanded_root
@@ -91,7 +91,7 @@ class Agent(AgentContext):
         self.executor = EffectExecutor(self)
         self.perform = self.executor.perform
         self.limits = Limits(self)
-        self.external = External(self)
+        self.external = BackupScheduler(self)
         self.tunnels = Tunnels(self)
         self.deliveries = Deliveries(self)
         self.speculative_uploader = SpeculativeUploader(self)
@@ -108,13 +108,13 @@ class Agent(AgentContext):
         self.post(e.Boot(self._recovered, self.manifest.last_hlc(), self.external.buckets.verified(self._recovered)))
         periodic.report_space(self, state)  # before the first hello: peers skip a node that is not accepting
         await self._open_network()
-        self.spawn(self.committer.run(), for_ever="the group committer")
-        self.spawn(self._watch_store(), for_ever="the store monitor")
+        self.spawn(self.committer.run(), permanent="the group committer")
+        self.spawn(self._watch_store(), permanent="the store monitor")
         self.scrubber = Scrubber(self)
-        self.spawn(self.scrubber.run(), for_ever="the scrubber")
+        self.spawn(self.scrubber.run(), permanent="the scrubber")
         for work in periodic.PERMANENT_TASKS:
-            self.spawn(self.persist(work, self), for_ever=f"periodic: {work.__name__}")
-        self.spawn(self.persist(self.external.copy_outside), for_ever="periodic: copy_outside")
+            self.spawn(self.persist(work, self), permanent=f"periodic: {work.__name__}")
+        self.spawn(self.persist(self.external.copy_outside), permanent="periodic: copy_outside")
         self.committer.on_committed = self.external.buckets.on_committed
         self.executor.tables.on_records = self.external.buckets.on_many_records
         self.external.buckets.follow_fleet()
@@ -125,8 +125,8 @@ class Agent(AgentContext):
 
     def start_mirrors(self) -> None:
         """Start mirrors and transfer jobs. They use the local socket, so it must be listening."""
-        self.spawn(self.persist(self.tunnels.answer_calls), for_ever="periodic: answer_calls")
-        self.spawn(self.persist(JobWatcher(self).follow_orders), for_ever="periodic: follow_orders")
+        self.spawn(self.persist(self.tunnels.answer_calls), permanent="periodic: answer_calls")
+        self.spawn(self.persist(JobWatcher(self).follow_jobs), permanent="periodic: follow_orders")
         self.deliveries.follow_fleet()
         if (self.directory / "mirrors").is_dir():
             from node.mirror.registry import resume_all
@@ -286,12 +286,12 @@ class Agent(AgentContext):
             self.throttle,
             self.address_of,
             TransferHooks(post, post, self.on_wrong_bytes, self.report_from_thread, post),
-            guards=self.guards,
+            breakers=self.breakers,
         )
         self.stage = Stage.TRANSFERS
         self.bulk.tunnel = self.tunnels.serve
         self.transport_setup = TransportSetup(self, self.transfers.connections)
-        self.transfers.carrier = self.transport_setup.carrier
+        self.transfers.failover = self.transport_setup.failover
         self.bulk.relay_server = self.relay_server = self.transport_setup.relay_server
         self.sessions = Sessions(
             self.node,

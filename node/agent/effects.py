@@ -202,7 +202,7 @@ class EffectExecutor:
         """Send committed rows as fast as the peer reads them. A peer gets at most one full stream at a time."""
         manifest = self.context.manifest
         if effect.only is not None:
-            await self._send_found(effect, manifest.differences.rows_of(effect.only))
+            await self._send_found(effect, manifest.set_diff.rows_of(effect.only))
         elif effect.peer not in self._streaming:
             self._streaming.add(effect.peer)
             try:
@@ -223,7 +223,7 @@ class EffectExecutor:
         return True
 
     async def _stream_prints(self, peer: NodeId) -> None:
-        async for page in self.context.manifest.differences.prints_pages():
+        async for page in self.context.manifest.set_diff.fingerprint_pages():
             if not await self.context.sessions.send_waiting(peer, page):
                 return
 
@@ -236,7 +236,7 @@ class EffectExecutor:
             self._pages_waiting -= 1
             if peer not in self.context.core.members.sessions:
                 return
-            rows, lacking = await self.context.manifest.differences.compare(prints)
+            rows, lacking = await self.context.manifest.set_diff.compare(prints)
             if rows and not await self._send_rows(peer, rows, backlog=True):
                 return
             if lacking:

@@ -48,8 +48,8 @@ async def watch_disk(context: AgentContext) -> None:
         report_space(context, state, await context.in_thread(context.blobstore.sole_links) if is_short else ())
         if not state.trouble:
             await context.in_thread(context.blobstore.trash.expire)
-        if context.blobstore.predecessors.saves:
-            await context.in_thread(context.blobstore.predecessors.saves.tidy)
+        if context.blobstore.delta_bases.saves:
+            await context.in_thread(context.blobstore.delta_bases.saves.tidy)
         if state.trouble and not before:
             why = f"{state.trouble}; this node accepts no replicas; copies on other nodes are not affected"
             context.report(Report("error", "store_failed", why))
@@ -74,7 +74,7 @@ async def remove_stale_links(context: AgentContext) -> None:
             digest, _, since_ns = held_facts(path)
             if time.time_ns() - since_ns > PUT_NS_MAX and _is_delivered(context, digest):
                 place = context.manifest.place(path)
-                await context.in_thread(context.blobstore.let_go, path)
+                await context.in_thread(context.blobstore.unlink_held, path)
                 if place is not None:
                     context.post(Withdrawn(place, "it was replicated"))
 
@@ -149,7 +149,7 @@ async def sweep(context: AgentContext) -> None:
 async def revalidate_files(context: AgentContext) -> None:
     """Compare files that have a new inode: each is a restored backup, or another file of equal size and time."""
     while True:
-        if not await context.in_thread(context.blobstore.recognition.look_at_unseen, REVALIDATION_PAGE):
+        if not await context.in_thread(context.blobstore.revalidator.sample_pending, REVALIDATION_PAGE):
             await asyncio.sleep(REVALIDATION_SECONDS)
 
 

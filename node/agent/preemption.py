@@ -9,8 +9,8 @@ from typing import Any
 
 from node.agent.agent import Agent
 from node.preemption.monitor import NoticePoller, notice_seconds, sources_for
-from node.preemption.notice import Coming
-from node.preemption.schedule import Ending
+from node.preemption.notice import PreemptionNotice
+from node.preemption.schedule import ShutdownSchedule
 from protocol import events as e
 from protocol.effects import Report
 
@@ -27,10 +27,10 @@ class PreemptionMonitor:
         self._going: asyncio.TimerHandle | None = None
         provider = agent.fleet.host(agent.node).provider or ""
         self.signal_seconds = notice_seconds(agent.env)
-        self.ending = Ending(time.time, self._begin_plan, self._hurry, self._withdrawn, self._go_in)
+        self.ending = ShutdownSchedule(time.time, self._begin_plan, self._hurry, self._withdrawn, self._go_in)
         self.watching = NoticePoller(
             sources_for(provider, agent.env),
-            on_coming=lambda name, coming: self._from_thread(self.ending.noticed, name, coming),
+            on_notice=lambda name, coming: self._from_thread(self.ending.noticed, name, coming),
             on_spot=lambda why: self._from_thread(agent.found_spot, why),
             on_report=agent.report_from_thread,
         )
@@ -46,7 +46,7 @@ class PreemptionMonitor:
     def signalled(self) -> None:
         """Handle SIGUSR1, by which a batch system announces the end of the job."""
         why = f"SIGUSR1: the job ends in about {self.signal_seconds:g} s"
-        self.ending.noticed("signal", Coming(time.time() + self.signal_seconds, why))
+        self.ending.noticed("signal", PreemptionNotice(time.time() + self.signal_seconds, why))
 
     def facts(self) -> dict[str, Any]:
         blind = dict(sorted(self.watching.blind.items()))

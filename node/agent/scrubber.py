@@ -98,7 +98,7 @@ class Scrubber:
             await asyncio.sleep(wait / 1000)
 
     async def _read_doubted(self) -> None:
-        while (place := self._context.blobstore.recognition.next_in_part()) is not None:
+        while (place := self._context.blobstore.revalidator.next_sampled()) is not None:
             await self._read(place)
 
     async def _read(self, place: Place) -> None:

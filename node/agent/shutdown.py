@@ -16,7 +16,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from node.agent.safety.inspection import Inspection, within
-from node.backup.shutdown import LastUploads
+from node.backup.shutdown import FinalUploads
 from node.ingest.barrier import last_written
 from protocol import effects as f
 from protocol import events as e
@@ -46,7 +46,7 @@ class FinalFlush:
 
     def __init__(self, agent: Agent) -> None:
         self._agent = agent
-        self._outside = LastUploads(agent, agent.external.buckets)
+        self._outside = FinalUploads(agent, agent.external.buckets)
         self._inspection = Inspection(agent)
         self._machine_goes = True
 
@@ -78,7 +78,7 @@ class FinalFlush:
         agent.post(e.Notice(deadline_ms, ""))
         await self._ingest(seconds * SCAN_SHARE, deadline, final=False)
         last_scan = min(LAST_SCAN_SECONDS_MAX, left * LAST_SCAN_SHARE)
-        with self._outside.hurrying(machine_goes):
+        with self._outside.expediting(machine_goes):
             moving = asyncio.create_task(self._confirm(Inspection(agent), deadline))  # last copies need time to move
             try:
                 await within(agent, deadline, lambda: self._linger(deadline - last_scan, machine_goes))
@@ -93,7 +93,7 @@ class FinalFlush:
             async with asyncio.timeout(max(0.0, deadline - agent.loop.time()) + margin / 2):
                 await agent.exited.wait()
         unsafe = tuple(pending.record for pending in agent.core.backlog.own_open())
-        return self._outside.counted_in(agent.exit_report or f.Exit(unsafe))
+        return self._outside.without_backed_up(agent.exit_report or f.Exit(unsafe))
 
     async def _ingest(self, seconds: float, deadline: float, *, final: bool) -> None:
         """Begin a new inspection with the files as they are now. A `final` one covers all that `spore safe` does."""

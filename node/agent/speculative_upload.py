@@ -17,18 +17,18 @@ from typing import TYPE_CHECKING
 
 from node.bulk.client import Connections
 from node.bulk.speculative_receiver import SpeculativeReceiver
-from node.bulk.speculative_sender import Lane
-from node.bulk.stream import Patience
+from node.bulk.speculative_sender import SpeculativeSender
+from node.bulk.stream import Timeouts
 from node.config.errors import ConfigError, Findings
 from node.ingest.checkpoints.frameworks import is_temp_file
 from node.ingest.ingestor import NUMBER
-from node.ingest.open_files import SIZE_BYTES_MIN, Identity, Sighting, Unfinished, sightings
+from node.ingest.open_files import SIZE_BYTES_MIN, GrowingFile, Identity, Sighting, sightings
 from node.ingest.open_logs import Meta, stays_open
 from protocol.effects import Report
 from protocol.fleet import MIB
 from protocol.names import InvalidNameError, folder_name, name_of
 from protocol.placement.ranking import wanted_by_role
-from protocol.replication.speculative import Waste, are_alike, receivers, stand_in
+from protocol.replication.speculative import Waste, are_alike, rank_alias, receivers
 from protocol.values import STAND_IN, Digest, NodeId
 
 if TYPE_CHECKING:
@@ -55,7 +55,7 @@ def is_switched_on(env: Mapping[str, str]) -> bool:
     return said not in ("false", "no", "off", "0")
 
 
-def _series_of(file: Unfinished) -> str:
+def _series_of(file: GrowingFile) -> str:
     """Return the key that successive saves of a file share: its path without numbers. Runs in a thread.
 
     Inside a checkpoint directory, the numbers in a file name identify the shard and are kept. A temp file has a new
@@ -75,8 +75,8 @@ class SpeculativeUploader:
     def __init__(self, context: AgentContext) -> None:
         self._context = context
         self._on = is_switched_on(context.env)
-        self.files: dict[int, Unfinished] = {}
-        self._lanes: dict[NodeId, Lane] = {}
+        self.files: dict[int, GrowingFile] = {}
+        self._lanes: dict[NodeId, SpeculativeSender] = {}
         self._connections: Connections | None = None
         self._seen: dict[Identity, Sighting] = {}  # found by the last poll
         self._tops: set[str] = set()  # the files and directories that the last poll covered
@@ -86,9 +86,9 @@ class SpeculativeUploader:
 
     def start(self) -> None:
         if self._on:
-            self._context.bulk.guesses = SpeculativeReceiver(self._context.blobstore, self._take).answer
-            self._context.ingestor.stand_in = self._finished
-            self._context.spawn(self._context.persist(self._follow), for_ever="periodic: speculative upload")
+            self._context.bulk.speculative_uploads = SpeculativeReceiver(self._context.blobstore, self._take).answer
+            self._context.ingestor.rank_alias = self._finished
+            self._context.spawn(self._context.persist(self._follow), permanent="periodic: speculative upload")
 
     def stop(self) -> None:
         for lane in self._lanes.values():
@@ -101,7 +101,9 @@ class SpeculativeUploader:
         context, kind = self._context, self._context.fleet.kind(kind_name)
         barred = context.core.inbound.stopping or context.store.shared
         if not barred and kind is not None and context.core.policy.receives(kind_name):
-            context.blobstore.guesses.begin(origin, number, spare=not wanted_by_role(kind, context.core.ctx.host.role))
+            context.blobstore.speculative_uploads.begin(
+                origin, number, spare=not wanted_by_role(kind, context.core.ctx.host.role)
+            )
             with suppress(RuntimeError):  # the event loop has closed
                 context.loop.call_soon_threadsafe(self._watch, kind_name)
 
@@ -111,12 +113,12 @@ class SpeculativeUploader:
 
     async def _tidy(self) -> None:
         """Drop received uploads whose lease has expired. Drop all of them if this node now refuses the kind of any."""
-        guesses = self._context.blobstore.guesses
+        speculative_uploads = self._context.blobstore.speculative_uploads
         if not all(map(self._context.core.policy.receives, self._taken)):
             self._taken.clear()
-            await asyncio.to_thread(guesses.drop_all)
-        if guesses.are_overdue():
-            await asyncio.to_thread(guesses.expire)
+            await asyncio.to_thread(speculative_uploads.drop_all)
+        if speculative_uploads.are_overdue():
+            await asyncio.to_thread(speculative_uploads.expire)
 
     async def _follow(self) -> None:
         context = self._context
@@ -126,12 +128,12 @@ class SpeculativeUploader:
             files, folders = self._being_written()
             found = await asyncio.to_thread(sightings, context.store.root, files, folders) if files or folders else []
             took_seconds = time.monotonic() - began
-            await self.heed(found, files | folders)
+            await self.update_files(found, files | folders)
             self._steer()
             await self._tidy()
             grows = any(began - file.grown_seconds < GROWING_SECONDS for file in self.files.values())
             await asyncio.sleep(POLL_SECONDS if grows else max(IDLE_SECONDS, min(POLL_SHARE * took_seconds, 2.0)))
-            if not (files or folders or self.files or self._lanes or context.blobstore.guesses.are_kept()):
+            if not (files or folders or self.files or self._lanes or context.blobstore.speculative_uploads.are_kept()):
                 await context.ingestor.writing.wait()
 
     def _being_written(self) -> tuple[dict[str, str], dict[str, str]]:
@@ -153,7 +155,7 @@ class SpeculativeUploader:
         files = {path: kind.name for path, kind in kinds.items() if kind and ingestor.watcher.watches(path, kind.name)}
         return files, dict(islice(ingestor.folders.being_written(), PATHS_MAX))
 
-    async def heed(self, found: list[Sighting], kinds: Mapping[str, str]) -> None:
+    async def update_files(self, found: list[Sighting], kinds: Mapping[str, str]) -> None:
         """Update the followed files from one poll. `kinds` has the kind of each polled file and directory."""
         now = time.monotonic()
         for seen in found:
@@ -172,7 +174,7 @@ class SpeculativeUploader:
             if gone or now - file.grown_seconds > STILL_SECONDS or (file.finished and self._is_safe(file)):
                 self._give_up(file)
 
-    def _followed(self, seen: Sighting, kind_name: str) -> Unfinished | None:
+    def _followed(self, seen: Sighting, kind_name: str) -> GrowingFile | None:
         """Find the followed file with this inode. The kind must match too, since it determines the receivers."""
         unfinished = (file for file in self.files.values() if not file.finished and file.kind.name == kind_name)
         return next((file for file in unfinished if file.seen.identity == seen.identity), None)
@@ -194,7 +196,7 @@ class SpeculativeUploader:
             if held is None:
                 held = await asyncio.to_thread(context.blobstore.some_chunks, HELD_CHUNKS_MAX)
             number = SystemRandom().getrandbits(48) + 1
-            file = Unfinished(number, context.store.root, seen, name, kind, held, now, now)
+            file = GrowingFile(number, context.store.root, seen, name, kind, held, now, now)
             key, sample = await asyncio.to_thread(lambda: (_series_of(file), file.sample()))
             file.barred |= self._is_like_the_last(key, sample)
             self.files[number] = file
@@ -207,10 +209,10 @@ class SpeculativeUploader:
             del self._samples[next(iter(self._samples))]
         return are_alike(before, sample)
 
-    def _is_safe(self, file: Unfinished) -> bool:
+    def _is_safe(self, file: GrowingFile) -> bool:
         return bool(self._context.manifest.sharers(file.became)) and self._context.ingestor.is_durable(file.became)
 
-    def _give_up(self, file: Unfinished) -> None:
+    def _give_up(self, file: GrowingFile) -> None:
         del self.files[file.number]
         if not file.finished:
             self._waste.add(file.account()[1], time.monotonic())
@@ -228,7 +230,7 @@ class SpeculativeUploader:
             if not file.finished and (used_bytes > wasted_bytes or file.name == name):
                 file.became, file.grown_seconds = digest, time.monotonic()
                 self._waste.add(wasted_bytes, time.monotonic())
-                ranked_by = stand_in(file.name) if used_bytes or file.barred else ranked_by
+                ranked_by = rank_alias(file.name) if used_bytes or file.barred else ranked_by
                 ahead_bytes += used_bytes
         if ahead_bytes:
             said = f"{ahead_bytes // MIB} MiB were sent to the receivers of {name} while it was being written"
@@ -237,15 +239,15 @@ class SpeculativeUploader:
 
     def _steer(self) -> None:
         """Give each receiver's sender its current list of files."""
-        context, wanted = self._context, dict[NodeId, list[Unfinished]]()
+        context, wanted = self._context, dict[NodeId, list[GrowingFile]]()
         for file in () if context.core.outbound.held else self.files.values():
             kind = context.fleet.kind(file.kind.name)
             for peer in receivers(context.core.ctx, context.core.members, kind, file.name) if kind else ():
                 if not file.barred and context.core.capabilities.is_recent(peer) and context.address_of(peer):
                     wanted.setdefault(peer, []).append(file)
         for peer in wanted.keys() - self._lanes.keys():
-            self._connections = self._connections or Connections(context.contexts, context.address_of, Patience())
-            self._lanes[peer] = Lane(peer, self._connections, context.throttle)
+            self._connections = self._connections or Connections(context.contexts, context.address_of, Timeouts())
+            self._lanes[peer] = SpeculativeSender(peer, self._connections, context.throttle)
         for peer, lane in list(self._lanes.items()):
             lane.want(tuple(wanted.get(peer, ())))
             if not lane.running:

@@ -43,8 +43,8 @@ class TransportSetup:
             context.address_of,
             context.on_wrong_bytes,
         )
-        self.carrier = Failover(transport_context, self._relays, self._refused, context.report_from_thread)
-        context.transfers.pulling.on_ended = self.carrier.pulled
+        self.failover = Failover(transport_context, self._relays, self._refused, context.report_from_thread)
+        context.transfers.pulling.on_ended = self.failover.pulled
         context.transfers.pulling.is_spare = lambda record: not context.core.policy.wants(record)
         self.relay_server = RelayServer(
             context.node,
@@ -64,7 +64,7 @@ class TransportSetup:
         return tuple(node for node in list(self._context.core.members.sessions) if self._context.address_of(node))
 
     def _refused(self, node: NodeId) -> str:
-        return self._context.guards.shut(node, P2P_HTTP)
+        return self._context.breakers.shut(node, P2P_HTTP)
 
     def _progress(self, digest: Digest) -> int:
         return self._context.transfers.bytes_done(digest)

@@ -9,8 +9,8 @@ from functools import partial
 from node.agent.agent import Agent
 from node.api.lookup import ask_core
 from node.api.verified_chunks import VerifiedChunks
-from node.bulk.range_reader import SourceFailed
-from node.bulk.remote_ranges import Elsewhere
+from node.bulk.range_reader import SourceFailedError
+from node.bulk.remote_ranges import RemoteReader
 from node.ipc.errors import ApiError
 from protocol import events as e
 from protocol.chunks import CHUNK_BYTES
@@ -60,7 +60,7 @@ async def _forget_staged(agent: Agent, record: Record) -> None:
         await asyncio.to_thread(agent.blobstore.forget_staged, record)
 
 
-def other_holders(agent: Agent, record: Record) -> Elsewhere:
+def other_holders(agent: Agent, record: Record) -> RemoteReader:
     """Return a reader of verified ranges of an artifact from the other live nodes that hold it."""
     holders = {held.node for held in agent.manifest.holdings(record.digest) if held.present}
     sources = sorted(filter(agent.core.members.is_alive, holders - {agent.node}))
@@ -78,7 +78,7 @@ class Copy:
         self._agent, self._record = agent, record
         self._use(blob, staged)
         self._others = OTHER_COPIES_MAX
-        self._elsewhere: Elsewhere | None = None
+        self._elsewhere: RemoteReader | None = None
         self._last: tuple[int, bytes | bytearray] = (-1, b"")  # files in a directory do not start at chunk borders
 
     def _use(self, blob: Blob, staged: bool) -> None:
@@ -106,7 +106,7 @@ class Copy:
             except StoreError as error:
                 self._is_suspect = True
                 self._elsewhere = self._elsewhere or other_holders(self._agent, self._record)
-                with suppress(SourceFailed, StoreError):
+                with suppress(SourceFailedError, StoreError):
                     return await asyncio.to_thread(self._elsewhere.read, CHUNK_BYTES, index * CHUNK_BYTES)
                 await self._verify(self.blob)  # once it is retracted, holders that cannot be dialled upload theirs
                 name = called(self._record.name)

@@ -34,7 +34,7 @@ class SocketBindError(SporeError, OSError):
     code = Code.STARTUP_FAILED
 
 
-class AdminServer:
+class ApiServer:
     """Serves an `AgentApi` on a UNIX socket between `start` and `stop`."""
 
     def __init__(

@@ -30,7 +30,7 @@ POLL_SECONDS = 0.05  # between checks whether the uploads have finished
 AT_ONCE_MAX = 2_000  # versions that one request queues at once per bucket
 
 
-class Fate(NamedTuple):
+class UploadResult(NamedTuple):
     """The result for one version in one bucket: the `url` of its object, or `why` it has none."""
 
     record: Record
@@ -63,7 +63,7 @@ class Buckets:
                 self._cache = VerifiedCache(context.directory)
             self.each[storage] = Uploads(context, storage, self._cache)
             self._tasks[storage] = asyncio.create_task(self.each[storage].run())
-            context.spawn(_awaited(self._tasks[storage]), for_ever=f"copies to {storage.url}")
+            context.spawn(_awaited(self._tasks[storage]), permanent=f"copies to {storage.url}")
         context.spawn(self._prepare())
 
     def _configured(self) -> list[ExternalStorage]:
@@ -81,10 +81,10 @@ class Buckets:
             return tuple(BackupVerified(each, tuple(key for key in keys if cache.has(each, key))) for each in buckets)
 
     async def _prepare(self) -> None:
-        for why in (await self.astray()).values():
+        for why in (await self.broken_links()).values():
             self._context.report(Report("error", "external_link", why))
 
-    async def astray(self) -> dict[str, Reason]:
+    async def broken_links(self) -> dict[str, Reason]:
         """Create each bucket's directory and `link`. Return the links that failed, whose output is not backed up."""
         context, routing = self._context, self._context.fleet.routing_for(self._context.node)
         failed = {}
@@ -145,7 +145,9 @@ class Buckets:
                     found += upload(record, uploads.storage.url, first, prices, record.key in uploads.backlog.items)
         return found[:ROWS_MAX]
 
-    async def bring(self, wanted: Mapping[Uploads, Sequence[Record]], until: float, patient: bool = True) -> list[Fate]:
+    async def bring(
+        self, wanted: Mapping[Uploads, Sequence[Record]], until: float, patient: bool = True
+    ) -> list[UploadResult]:
         """Upload these versions, waiting until the monotonic time `until`.
 
         An unreachable bucket is waited for only if `patient`. A bucket that denies access never is.
@@ -161,12 +163,12 @@ class Buckets:
 
 async def bring(
     uploads: Uploads, records: Sequence[Record], give_up: Callable[[Uploads], bool], urgent: bool = True
-) -> list[Fate]:
+) -> list[UploadResult]:
     """Upload records, smallest first. If one is superseded meanwhile, its successor is uploaded instead.
 
     Unless `urgent`, each is tried only once.
     """
-    left, results = sorted(records, key=lambda record: record.size), list[Fate]()
+    left, results = sorted(records, key=lambda record: record.size), list[UploadResult]()
     seen = {record.key for record in left}
     while left:
         with uploads.asking(left[:AT_ONCE_MAX], urgent) as items:
@@ -177,14 +179,14 @@ async def bring(
                 await asyncio.sleep(POLL_SECONDS)
             for item in items:
                 if item.url or not item.replaced:
-                    results.append(Fate(item.record, uploads.storage.url, item.url, uploads.why_not(item)))
+                    results.append(UploadResult(item.record, uploads.storage.url, item.url, uploads.why_not(item)))
                     continue
                 for newest in uploads.context.manifest.versions(item.record.name)[:1]:
                     left += [newest] * (newest.state is State.LIVE and newest.key not in seen)
                     seen.add(newest.key)
         if waiting:
             why = uploads.trouble or QUEUED
-            return results + [Fate(record, uploads.storage.url, why=why) for record in left]
+            return results + [UploadResult(record, uploads.storage.url, why=why) for record in left]
     return results
 
 

@@ -40,7 +40,7 @@ CONFIG_CHANGED = Reason(Code.CANCELLED, "the hosts file has changed")
 EGRESS_SHARE = 2  # a backup uses at most half of this node's egress limit
 
 
-class External:
+class BackupScheduler:
     def __init__(self, context: AgentContext) -> None:
         self.context = context
         self.job: Job | None = None

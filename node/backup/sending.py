@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, TypeVar
 from node.backup.bucket_copy import BucketCopy, CheckedBytes
 from node.objectstore.locations import read_location
 from node.objectstore.opening import open_bucket
-from node.objectstore.values import BucketUnusableError, Control, InMemory
+from node.objectstore.values import BucketUnusableError, InMemory, RequestControl
 from protocol import events as e
 from protocol.chunks import CHUNK_BYTES, Hasher, list_matches
 from protocol.errors import Code
@@ -44,7 +44,7 @@ class BucketIo:
     def __init__(self, context: AgentContext, storage: ExternalStorage, is_awaited: Callable[[], bool]) -> None:
         self._context, self._storage, self._is_awaited = context, storage, is_awaited
         self.site = bucket_site(storage.url, storage.endpoint, storage.region, storage.provider)
-        self.control = Control(self._pace, RETRY_SECONDS)
+        self.control = RequestControl(self._pace, RETRY_SECONDS)
         self._threads = ThreadPoolExecutor(THREADS_MAX, thread_name_prefix="outside")
         self._copy: BucketCopy | None = None
 

@@ -30,7 +30,7 @@ QUICK_SECONDS, SCAN_SHARE = 0.01, 5  # a scan of the backlog that takes longer i
 NAMED_MAX = 1_000  # missing versions that are logged by name
 
 
-class LastUploads:
+class FinalUploads:
     """Runs the final uploads. Without a bucket, it does nothing."""
 
     def __init__(self, context: AgentContext, buckets: Buckets) -> None:
@@ -50,7 +50,7 @@ class LastUploads:
         return known
 
     @contextmanager
-    def hurrying(self, machine_goes: bool) -> Iterator[None]:
+    def expediting(self, machine_goes: bool) -> Iterator[None]:
         """Upload under-replicated versions immediately while the context is active."""
         task = asyncio.create_task(self._hurry(machine_goes))
         with self._stack:
@@ -85,7 +85,7 @@ class LastUploads:
             if uploads.live or record.key in backlog.open:
                 self._log_missing(uploads, record)
 
-    def counted_in(self, result: Exit) -> Exit:
+    def without_backed_up(self, result: Exit) -> Exit:
         """Remove the versions that are in a bucket from the result's unsafe list."""
         saved = {record.key for record in result.unsafe if self._buckets.having(record)}
         if not saved:

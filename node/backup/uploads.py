@@ -19,7 +19,7 @@ from node.backup.sending import BucketIo, NoBytesError
 from node.backup.uploaders import PUBLISH_SECONDS, UploaderSet
 from node.backup.verified_cache import LAST, VerifiedCache
 from node.ipc.interface import JsonObject
-from node.objectstore.values import BucketDeniedError, BucketError, BucketUnusableError, Unavailable
+from node.objectstore.values import BucketDeniedError, BucketError, BucketUnavailableError, BucketUnusableError
 from protocol.backoff import backoff
 from protocol.effects import Report
 from protocol.errors import NO_REASON, Code, Reason, reason_of
@@ -62,7 +62,7 @@ class Uploads:
         self.refuses = False  # the failure is permanent: the bucket is missing or access is denied
         self.refused = False  # the same as of the last probe; stays set while the next probe is pending
         self.files = self.size_bytes = 0  # uploaded since startup
-        self.distrusts = 0  # how often the verified cache proved wrong
+        self.cache_invalidations = 0  # how often the verified cache proved wrong
         self._awaited = 0
         self._sent_at = -PUBLISH_SECONDS
         self._in_flight: dict[str, Item] = {}  # by path; one version per path at a time
@@ -290,7 +290,7 @@ class Uploads:
     def _failed(self, item: Item, problem: Exception) -> float | None:
         item.failures, item.why = item.failures + 1, reason_of(problem)
         name, url = called(item.record.name), self.storage.url
-        if isinstance(problem, Unavailable | BucketUnusableError):
+        if isinstance(problem, BucketUnavailableError | BucketUnusableError):
             self._mark_unusable(problem)
         elif isinstance(problem, NoBytesError) and not self.is_newest(item.record):
             item.replaced = True
@@ -309,7 +309,7 @@ class Uploads:
 
     def _invalidate_cache(self, record: Record) -> None:
         """Clear the cache and rescan: a verified object is missing, so others may be too."""
-        self.distrusts += 1
+        self.cache_invalidations += 1
         self.forget()
         self._rescan_requested.set()
         text = f"{called(record.name)} has disappeared from {self.storage.url}; all versions are rechecked"

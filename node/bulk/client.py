@@ -15,7 +15,7 @@ from typing import Protocol
 from node.bulk.breakers import P2P_HTTP, CircuitBreakers
 from node.bulk.http1 import BULK_ALPN, MESSAGE_BYTES_MAX, BadHeadError, Head, read_head, request_head
 from node.bulk.speeds import SPEEDS_MAX, Speeds
-from node.bulk.stream import Patience, Stream, StreamBrokenError, sentence_of
+from node.bulk.stream import Stream, StreamBrokenError, Timeouts, sentence_of
 from node.bulk.tls_socket import TlsSocket
 from node.pki.admission import explain_handshake_error
 from node.pki.tls import IdentityContexts
@@ -75,13 +75,13 @@ class Job:
     def adopt(self, stream: Abortable) -> None:
         with self._lock:
             self._streams.add(stream)
-        self.go_on()
+        self.raise_if_cancelled()
 
     def release(self, stream: Abortable) -> None:
         with self._lock:
             self._streams.discard(stream)
 
-    def go_on(self) -> None:
+    def raise_if_cancelled(self) -> None:
         """Raise TransferCancelledError if the job was cancelled."""
         if self.why:
             raise TransferCancelledError(self.why)
@@ -133,11 +133,11 @@ class Connections:
         self,
         contexts: IdentityContexts,
         address_of: Callable[[NodeId], str | None],
-        timeouts: Patience,
-        guards: CircuitBreakers | None = None,
+        timeouts: Timeouts,
+        breakers: CircuitBreakers | None = None,
     ) -> None:
         self.timeouts = timeouts
-        self.guards = guards or CircuitBreakers()
+        self.breakers = breakers or CircuitBreakers()
         self._contexts = contexts
         # created here, because worker threads must not create TLS contexts
         self._context = contexts.client([BULK_ALPN])
@@ -153,8 +153,8 @@ class Connections:
 
         The caller must report `succeeded` or `failed`. `fresh` repeats an attempt that the breaker already admitted.
         """
-        job.go_on()
-        if not fresh and (why := self.guards.admits(peer, P2P_HTTP)):
+        job.raise_if_cancelled()
+        if not fresh and (why := self.breakers.admits(peer, P2P_HTTP)):
             raise CircuitOpenError(why)
         connection = None if fresh else self._take_kept(peer)
         if connection is None:
@@ -188,10 +188,10 @@ class Connections:
 
     def succeeded(self, peer: NodeId) -> None:
         """Record that the peer responded, even if with an error."""
-        self.guards.succeeded(peer, P2P_HTTP)
+        self.breakers.succeeded(peer, P2P_HTTP)
 
     def failed(self, peer: NodeId, why: Exception | str) -> None:
-        self.guards.failed(peer, P2P_HTTP, why)
+        self.breakers.failed(peer, P2P_HTTP, why)
 
     def drop(self, connection: Connection, job: Job) -> None:
         job.release(connection.stream)

@@ -16,7 +16,7 @@ from contextlib import closing
 from node.bulk.client import CircuitOpenError, Connection, Connections, Job
 from node.bulk.inbox import payload_bytes
 from node.bulk.progress import CONNECTING, DISK, NETWORK, Meter
-from node.bulk.range_reader import RUN_CHUNKS, BadDataError, RunReader, SourceFailed, get_leaves, require
+from node.bulk.range_reader import RUN_CHUNKS, BadDataError, RunReader, SourceFailedError, get_leaves, require
 from node.bulk.receiver import WrongBytesHook
 from node.bulk.store import BulkBlobStore
 from node.bulk.stream import StreamBrokenError, sentence_of
@@ -137,7 +137,7 @@ class Fetcher:
         finally:
             for thread in others:
                 thread.join()
-        self._job.go_on()
+        self._job.raise_if_cancelled()
 
     def _work(self, partial: Partial) -> None:
         """Run one stream: fetch runs from one source after another, until no runs or no sources are left."""
@@ -186,13 +186,13 @@ class Fetcher:
                 self._report_wrong_bytes(source, sentence_of(error))
                 self._connections.failed(source, error)
                 return False
-            except (SourceFailed, CircuitOpenError) as error:
+            except (SourceFailedError, CircuitOpenError) as error:
                 self._note(sentence_of(error))
                 if connection is not None:
                     self._connections.succeeded(source)
                 return False
             except StreamBrokenError as error:
-                self._job.go_on()
+                self._job.raise_if_cancelled()
                 if fresh or connection is None or not connection.reused:
                     self._note(sentence_of(error))
                     self._connections.failed(source, error)
@@ -212,17 +212,17 @@ class Fetcher:
                 self._reasons.append(message)
 
     def _why_not(self) -> str:
-        self._job.go_on()
+        self._job.raise_if_cancelled()
         return sentence_of("; ".join(self._reasons) or "no source is left")
 
     def _next_source(self) -> NodeId | None:
-        self._job.go_on()
+        self._job.raise_if_cancelled()
         with self._lock:
             return self._sources.popleft() if self._sources else None
 
     def _next_slot(self) -> NodeId | None:
         """Return the next source for this stream that has not failed."""
-        self._job.go_on()
+        self._job.raise_if_cancelled()
         with self._lock:
             while self._slots:
                 source = self._slots.popleft()
@@ -231,7 +231,7 @@ class Fetcher:
             return None
 
     def _next_run(self) -> ChunkRange | None:
-        self._job.go_on()
+        self._job.raise_if_cancelled()
         with self._lock:
             return self._runs.popleft() if self._runs else None
 

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, replace
 
 from node.bulk.client import CircuitOpenError, Connection, Connections, Job, UnreachableError
 from node.bulk.progress import DISK, LOGGED_BYTES_MIN, Meter, Progress
-from node.bulk.range_reader import RUN_CHUNKS, BadDataError, RunReader, SourceFailed, get_leaves
+from node.bulk.range_reader import RUN_CHUNKS, BadDataError, RunReader, SourceFailedError, get_leaves
 from node.bulk.receiver import WrongBytesHook
 from node.bulk.store import BulkBlobStore
 from node.bulk.stream import StreamBrokenError, sentence_of
@@ -190,7 +190,7 @@ class Puller:
                 self._on_wrong_bytes(source, task.effect.record.digest, sentence_of(error))
                 self._connections.failed(source, error)
                 return Pulled(number, sentence_of(error), lied=True)
-            except SourceFailed as error:
+            except SourceFailedError as error:
                 kept = True
                 self._connections.succeeded(source)
                 return Pulled(number, sentence_of(error))

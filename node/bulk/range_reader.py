@@ -20,7 +20,7 @@ from node.bulk.http1 import BadHeadError, Head
 from node.bulk.progress import DISK, NETWORK, Meter
 from node.bulk.speeds import Speeds
 from node.bulk.store import BulkBlobStore
-from node.bulk.xor_delta import DifferenceReader, request_xor_delta
+from node.bulk.xor_delta import XorDeltaReader, request_xor_delta
 from protocol.chunks import CHUNK_BYTES, LIST_PAGE_CHUNKS, chunk_count, chunk_length, split_leaves
 from protocol.errors import Code, SporeError
 from protocol.links.block_delta import COMPARED_BYTES_MIN, HINTS_CHUNKS_MAX, SAVED_SHARE_MIN, worth_comparing
@@ -38,13 +38,13 @@ BUFFERS = 2  # 1 MiB each: one is filled while the other is written. A dozen rea
 Fill = Callable[[int, memoryview], bool | None]  # reads a chunk into a view; returns true if it used a delta
 
 
-class SourceFailed(SporeError):
+class SourceFailedError(SporeError):
     """This source cannot serve the artifact, but another may."""
 
     code = Code.TRANSFER_FAILED
 
 
-class BadDataError(SourceFailed):
+class BadDataError(SourceFailedError):
     """The source announced a size or range that does not match the record."""
 
     code = Code.CHECKSUM_MISMATCH
@@ -72,8 +72,8 @@ class RunReader:
         self._older: Blob | None = blobstore.older(partial)
         self._shares = True  # the blocks compared so far had enough in common
         self._compared_bytes = self._saved_bytes = 0
-        self._base = blobstore.predecessors.of(partial)
-        self._xor_delta = DifferenceReader(self._base.blob) if self._base else None
+        self._base = blobstore.delta_bases.of(partial)
+        self._xor_delta = XorDeltaReader(self._base.blob) if self._base else None
         self._writer = _Writer(partial, meter)
 
     def get(self, connection: Connection, run: ChunkRange) -> None:
@@ -132,7 +132,7 @@ class RunReader:
 
     def _take(self, index: int, fill: Fill, blocks: bool = False) -> bool:
         """Receive one chunk. Return whether it was built from a delta."""
-        self._job.go_on()
+        self._job.raise_if_cancelled()
         buffer = self._writer.buffer()
         view = buffer[: chunk_length(self._record.size, index)]
         self._meter.enter(NETWORK)
@@ -287,11 +287,11 @@ class _Writer:
 def require(connection: Connection, record: Record, head: Head, length: int, content_range: str | None) -> None:
     """Check that a response has exactly the requested range. Raises SourceFailedError and BadDataError."""
     if head.status not in (200, 206):
-        raise SourceFailed(connection.read_error(head))
+        raise SourceFailedError(connection.read_error(head))
     try:
         announced = head.length
     except BadHeadError as error:
-        raise SourceFailed(f"{connection.peer}: {error}") from error
+        raise SourceFailedError(f"{connection.peer}: {error}") from error
     if announced != length or (content_range and head.headers.get("content-range") != content_range):
         raise BadDataError(f"{connection.peer} announces {announced} bytes of {record.name} instead of {length}")
 

@@ -9,14 +9,14 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 
 from node.bulk.client import CircuitOpenError, Connection, Connections, Job
-from node.bulk.range_reader import RUN_CHUNKS, BadDataError, SourceFailed, get_leaves, request_run
+from node.bulk.range_reader import RUN_CHUNKS, BadDataError, SourceFailedError, get_leaves, request_run
 from node.bulk.stream import StreamBrokenError, sentence_of
 from protocol.chunks import CHUNK_BYTES, chunk_digest, chunk_length, list_matches
 from protocol.values import ChunkRange, Digest, NodeId, Record
 from storage.errors import WrongBytesError
 
 
-class Elsewhere:
+class RemoteReader:
     """Reads one artifact, from one thread at a time. `on_wrong_bytes(peer, digest, message)` reports bad sources."""
 
     def __init__(
@@ -57,14 +57,14 @@ class Elsewhere:
             yield self._last[1]
             return
         if not self._sources:
-            raise SourceFailed(self._why)
+            raise SourceFailedError(self._why)
         source, connection, whole = self._sources[0], None, False
         try:
             connection = self._connections.take(source, self._job, self._fresh)
             yield from self._get(connection, first, count)
             whole = True
             self._connections.succeeded(source)
-        except (StreamBrokenError, SourceFailed, WrongBytesError) as error:
+        except (StreamBrokenError, SourceFailedError, WrongBytesError) as error:
             self._failed(source, error, kept=connection is not None and connection.reused and not self._fresh)
         finally:
             if connection is not None:
@@ -93,7 +93,7 @@ class Elsewhere:
             return
         if isinstance(problem, WrongBytesError | BadDataError):
             self._on_wrong_bytes(source, self._record.digest, self._why)
-        if isinstance(problem, SourceFailed) and not isinstance(problem, BadDataError):
+        if isinstance(problem, SourceFailedError) and not isinstance(problem, BadDataError):
             self._connections.succeeded(source)
         elif not isinstance(problem, CircuitOpenError):
             self._connections.failed(source, problem)

@@ -43,7 +43,7 @@ from node.bulk.progress import Progress
 from node.bulk.receiver import Receiver, WrongBytesHook
 from node.bulk.speculative_receiver import GUESS_PATH
 from node.bulk.store import BulkBlobStore, read_checked
-from node.bulk.stream import ConnectionClosedError, Patience, Stream, StreamBrokenError, sentence_of
+from node.bulk.stream import ConnectionClosedError, Stream, StreamBrokenError, Timeouts, sentence_of
 from node.bulk.throttle import PRIORITY_HEADER, Throttle
 from node.bulk.tls_socket import TlsSocket
 from node.bulk.upload_frames import FrameReader
@@ -104,7 +104,7 @@ class BulkServer:
         blobstore: BulkBlobStore,
         throttle: Throttle,
         hooks: Hooks,
-        timeouts: Patience | None = None,
+        timeouts: Timeouts | None = None,
     ) -> None:
         self.contexts = contexts
         self.blobstore = blobstore
@@ -114,8 +114,10 @@ class BulkServer:
         self.relay_server: RelayHandler | None = None  # None disables relaying
         # blocks until the tunnel ends, or returns why it is rejected
         self.tunnel: Callable[[Stream, Head], str] | None = None
-        self.guesses: Callable[[Stream, Head], dict[str, object]] | None = None  # None disables speculative uploads
-        self.timeouts = timeouts or Patience()
+        self.speculative_uploads: Callable[[Stream, Head], dict[str, object]] | None = (
+            None  # None disables speculative uploads
+        )
+        self.timeouts = timeouts or Timeouts()
         # created here, because worker threads must not create TLS contexts
         self._context = contexts.server([BULK_ALPN])
         self._changed = threading.Condition()
@@ -228,8 +230,8 @@ class _Connection:
         if (method, path) == ("POST", MIRROR_PATH) and self._server.tunnel:
             refusal = self._server.tunnel(self._stream, head)
             return bool(refusal) and self._refuse(503, refusal, keep=False)
-        if (method, path) == ("POST", GUESS_PATH) and self._server.guesses:
-            return self._json(200, self._server.guesses(self._stream, head), keep)
+        if (method, path) == ("POST", GUESS_PATH) and self._server.speculative_uploads:
+            return self._json(200, self._server.speculative_uploads(self._stream, head), keep)
         if method == "POST":
             push = _PUSH.fullmatch(path)
             return self._push(int(push[1]), head, keep) if push else self._refuse(404, "no such resource", keep=False)
@@ -293,7 +295,7 @@ class _Connection:
             raise BadHeadError(f"there are no {run.count} chunks from {run.first} on")
         if isinstance(blob, PartialBlob) and not blob.covers(first, end):
             return self._refuse(404, f"{node} does not have these bytes yet", keep=keep)
-        older = self._server.blobstore.predecessors.beside(blob, bytes.fromhex(asked["older"]), asked["by"] == "path")
+        older = self._server.blobstore.delta_bases.beside(blob, bytes.fromhex(asked["older"]), asked["by"] == "path")
         if older is None:  # keep the connection regardless of load: a request for whole chunks follows at once
             return self._refuse(404, f"{node} does not hold {asked['older']}", keep=not head.closes)
         with closing(older):

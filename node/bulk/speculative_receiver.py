@@ -46,9 +46,9 @@ class SpeculativeReceiver:
 
     def answer(self, stream: Stream, head: Head) -> dict[str, object]:
         """Handle one request. Raises BadHeadError and StreamBrokenError."""
-        guesses, origin = self._blobstore.guesses, stream.peer
+        speculative_uploads, origin = self._blobstore.speculative_uploads, stream.peer
         keep, (number, *_) = _numbers(head, KEEP), _numbers(head, GUESS) or [0]
-        guesses.keep(origin, keep)
+        speculative_uploads.keep(origin, keep)
         name = unquote(head.headers.get(NAME, ""))
         if name:
             with suppress(StoreError, OSError):  # the upload is then missing from `kept`
@@ -56,7 +56,7 @@ class SpeculativeReceiver:
         stream.flow()
         if self._receive(stream, number, name):
             keep = [each for each in keep if each != number]
-        return {"kept": guesses.keep(origin, keep), "wait": self._blobstore.is_receiving()}
+        return {"kept": speculative_uploads.keep(origin, keep), "wait": self._blobstore.is_receiving()}
 
     def _receive(self, stream: Stream, number: int, name: str) -> bool:
         """Store the chunks. Return whether they resemble a local older version, making a delta far cheaper."""
@@ -67,7 +67,7 @@ class SpeculativeReceiver:
                 raise StreamBrokenError(f"{stream.peer} sent a speculative upload that is not whole chunks: closed")
             chunk = chunk or chunk_buffer()
             frames.read_into(chunk)
-            self._blobstore.guesses.write(stream.peer, number, frame.index, chunk)
+            self._blobstore.speculative_uploads.write(stream.peer, number, frame.index, chunk)
             if name and not is_folder(name) and len(alike) < PROBED_CHUNKS:
                 alike.append(self._is_as_before(name, frame.index, chunk))
         return 2 * sum(alike) > len(alike)
@@ -75,7 +75,7 @@ class SpeculativeReceiver:
     def _is_as_before(self, name: str, index: int, chunk: memoryview) -> bool:
         before, middle = memoryview(bytearray(SAMPLE_BYTES)), CHUNK_BYTES // 2
         with suppress(StoreError, OSError):
-            digests = islice(self._blobstore.predecessors.digests(name), TRIED_MAX)
+            digests = islice(self._blobstore.delta_bases.digests(name), TRIED_MAX)
             older = next((blob for digest in digests if (blob := self._blobstore.open_blob(digest))), None)
             if older is not None:
                 with closing(older):

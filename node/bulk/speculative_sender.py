@@ -19,7 +19,7 @@ from node.bulk.speculative_receiver import GUESS, GUESS_PATH, KEEP, NAME, PROBED
 from node.bulk.stream import StreamBrokenError
 from node.bulk.throttle import SPECULATIVE, Throttle
 from node.bulk.upload_frames import FrameWriter
-from node.ingest.open_files import Unfinished
+from node.ingest.open_files import GrowingFile
 from protocol.chunks import CHUNK_BYTES
 from protocol.values import NodeId
 
@@ -40,25 +40,25 @@ NAME_CHARS_MAX = 300  # fits into a header line when quoted
 class _Sent:
     """The progress of one speculative upload to one receiver."""
 
-    file: Unfinished
+    file: GrowingFile
     next_index: int = 0
     chunks: int = 0
     begun: bool = False
     over: bool = False  # rejected, discarded, or completed as an artifact by the receiver
 
 
-class Lane:
+class SpeculativeSender:
     """Sends to one receiver. `want` and `stop` are called on the event loop."""
 
     def __init__(self, peer: NodeId, connections: Connections, throttle: Throttle) -> None:
         self._peer, self._connections, self._throttle = peer, connections, throttle
-        self._wanted: tuple[Unfinished, ...] = ()
+        self._wanted: tuple[GrowingFile, ...] = ()
         self._sent: dict[int, _Sent] = {}  # used only by the sender thread
         self._job = Job()
         self._regular_bytes = throttle.regular_bytes
         self._thread: threading.Thread | None = None
 
-    def want(self, files: tuple[Unfinished, ...]) -> None:
+    def want(self, files: tuple[GrowingFile, ...]) -> None:
         """Replace the set of files to upload to this receiver."""
         self._wanted = files
         if files and not self.running:

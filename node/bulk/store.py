@@ -16,7 +16,7 @@ from storage.errors import BlobChangedError
 
 class BulkBlobStore(Protocol):
     @property
-    def predecessors(self) -> DeltaBases:
+    def delta_bases(self) -> DeltaBases:
         """The older versions that serve as delta bases."""
 
     def open_blob(self, digest: Digest) -> Blob | None:

@@ -47,7 +47,7 @@ class ConnectionClosedError(StreamBrokenError):
 
 
 @dataclass(frozen=True, slots=True)
-class Patience:
+class Timeouts:
     stall_bytes: int = SENT_BYTES  # a peer that delivers fewer bytes in `stall_seconds` is too slow
     stall_seconds: float = 30.0  # longer than a transient pause of a busy disk or a rerouted link
     head_seconds: float = 10.0  # total for a handshake or a request head
@@ -58,7 +58,7 @@ class Patience:
 class Stream:
     """Reads and writes one TLS connection. Reads have a deadline until `flow` is called."""
 
-    def __init__(self, tls: TlsSocket, peer: str, timeouts: Patience) -> None:
+    def __init__(self, tls: TlsSocket, peer: str, timeouts: Timeouts) -> None:
         self.peer = peer
         self.timeouts = timeouts
         self.received_bytes = 0

@@ -19,9 +19,9 @@ from node.bulk.fetcher import Fetcher
 from node.bulk.inbox import asked_bytes
 from node.bulk.progress import LOGGED_BYTES_MIN, Meter, Progress
 from node.bulk.puller import Puller
-from node.bulk.remote_ranges import Elsewhere
+from node.bulk.remote_ranges import RemoteReader
 from node.bulk.store import BulkBlobStore
-from node.bulk.stream import Patience, StreamBrokenError, sentence_of
+from node.bulk.stream import StreamBrokenError, Timeouts, sentence_of
 from node.bulk.throttle import PRIORITY_HEADER, Throttle
 from node.bulk.uploader import Uploader, UploadRejectedError, begin_push, end_push
 from node.bulk.workers import Workers
@@ -68,16 +68,16 @@ class Transfers:
         throttle: Throttle,
         address_of: Callable[[NodeId], str | None],
         hooks: TransferHooks,
-        timeouts: Patience | None = None,
+        timeouts: Timeouts | None = None,
         threads: int = THREADS,
-        guards: CircuitBreakers | None = None,
+        breakers: CircuitBreakers | None = None,
     ) -> None:
         self._node = contexts.identity.node
         self._blobstore = blobstore
         self._throttle = throttle
         self._hooks = hooks
-        self.connections = self._connections = Connections(contexts, address_of, timeouts or Patience(), guards)
-        self.carrier: FetchTransport | None = None  # None uses only the bulk protocol
+        self.connections = self._connections = Connections(contexts, address_of, timeouts or Timeouts(), breakers)
+        self.failover: FetchTransport | None = None  # None uses only the bulk protocol
         self.pulling = Puller(blobstore, self._connections, hooks.on_pulled, hooks.on_wrong_bytes, hooks.on_report)
         self._lock = threading.Lock()
         self._tasks: set[_Task] = set()  # bounded by the core, which runs a few transfers per peer
@@ -93,9 +93,9 @@ class Transfers:
         meter = Meter(effect.transfer, ", ".join(effect.sources), "fetch", effect.record.size)
         self._start(_Task(effect, meter, Job()))
 
-    def elsewhere(self, record: Record, sources: Sequence[NodeId]) -> Elsewhere:
+    def elsewhere(self, record: Record, sources: Sequence[NodeId]) -> RemoteReader:
         """Return a reader for ranges of an artifact on other nodes."""
-        return Elsewhere(record, sources, self._connections, self._hooks.on_wrong_bytes)
+        return RemoteReader(record, sources, self._connections, self._hooks.on_wrong_bytes)
 
     def cancel(self, transfer: int, why: str = "it was cancelled") -> None:
         """Cancel the transfers with this number. Each still reports its result."""
@@ -185,8 +185,8 @@ class Transfers:
     def _fetch(self, task: _Task) -> str:
         assert isinstance(task.effect, Fetch)
         record, sources = task.effect.record, task.effect.sources
-        if self.carrier is not None:
-            return self.carrier.fetch(task.effect, task.meter, task.job)
+        if self.failover is not None:
+            return self.failover.fetch(task.effect, task.meter, task.job)
         hook = self._hooks.on_wrong_bytes
         headers = {PRIORITY_HEADER: task.effect.priority}
         return Fetcher(record, sources, self._blobstore, self._connections, task.meter, task.job, hook, headers).run()

@@ -78,7 +78,7 @@ class Uploader:
             for item in parcels:
                 if item.record.digest not in sent and not has_nothing_missing(item):
                     sent.add(item.record.digest)
-                    self._job.go_on()
+                    self._job.raise_if_cancelled()
                     self._send_one(item)
             self._meter.enter(self._network)
             self._frames.end()
@@ -118,7 +118,7 @@ class Uploader:
         self._meter.enter(self._network)
         self._frames.large(item.record.digest, item.record.size, leaves)
         for index in wanted_chunks(item):
-            self._job.go_on()
+            self._job.raise_if_cancelled()
             self._meter.enter(DISK)
             length = chunk_length(item.record.size, index)
             view = self._frames.chunk(index, length)

@@ -20,7 +20,7 @@ from protocol.chunks import CHUNK_BYTES, chunk_length
 from protocol.links.xor_delta import sample_spans
 from protocol.values import ChunkRange, Digest
 from storage.blobstore.blobs import Blob
-from storage.blobstore.delta_base import Predecessor
+from storage.blobstore.delta_base import DeltaBase
 from storage.errors import StoreError
 
 LEVEL = 1  # the fastest level with entropy coding; lower levels are no faster on zeros and compress far worse
@@ -79,7 +79,7 @@ class XorDeltaWriter:
 
 
 def request_xor_delta(
-    connection: Connection, digest: Digest, older: Predecessor, run: ChunkRange, percent: int, headers: dict[str, str]
+    connection: Connection, digest: Digest, older: DeltaBase, run: ChunkRange, percent: int, headers: dict[str, str]
 ) -> ChunkedBody | None:
     """Request these chunks and return the body, or None if the peer lacks the base or does not support deltas."""
     query = f"from={run.first}&count={run.count}&older={older.digest.hex()}&by={'path' if older.by_path else 'place'}"
@@ -90,7 +90,7 @@ def request_xor_delta(
     return ChunkedBody(connection.stream)
 
 
-class DifferenceReader:
+class XorDeltaReader:
     """Decodes the frames, in one thread."""
 
     def __init__(self, older: Blob) -> None:

@@ -39,7 +39,7 @@ _COLUMN = "SELECT 1 FROM pragma_table_xinfo(?) WHERE name = ? COLLATE NOCASE"
 
 
 @dataclass(frozen=True, slots=True)
-class Question:
+class RowQuery:
     """A query for a table's row count and, if `key` is set, for whether the column contains it."""
 
     table: str
@@ -47,7 +47,7 @@ class Question:
     key: str | None = None
 
 
-class Looked(NamedTuple):
+class QueryResult(NamedTuple):
     """The result for one database. `skipped` means that no copy has the table; after `failed`, another copy may work.
     `rows` is None if the key was not found.
     """
@@ -69,34 +69,34 @@ class Copies:
         self._blobstore = blobstore
         self._stopping = stopping
         self._threads = ThreadPoolExecutor(AT_ONCE, thread_name_prefix="rows")
-        self._counts: dict[tuple[Digest, Question], Looked] = {}
+        self._counts: dict[tuple[Digest, RowQuery], QueryResult] = {}
 
-    def counted(self, digest: Digest, question: Question) -> Looked | None:
+    def counted(self, digest: Digest, question: RowQuery) -> QueryResult | None:
         """Return a cached row count. Entries never expire, because a digest's content never changes."""
         return self._counts.get((digest, question))
 
-    def remember(self, digest: Digest, question: Question, looked: Looked) -> None:
-        if question.key is None and looked.state != "failed":
+    def remember(self, digest: Digest, question: RowQuery, result: QueryResult) -> None:
+        if question.key is None and result.state != "failed":
             if len(self._counts) >= COUNTS_MAX:
                 del self._counts[next(iter(self._counts))]
-            self._counts[digest, question] = looked
+            self._counts[digest, question] = result
 
-    async def look(self, digests: Sequence[Digest], question: Question, seconds: float) -> list[Looked]:
+    async def look(self, digests: Sequence[Digest], question: RowQuery, seconds: float) -> list[QueryResult]:
         """Return one result per digest, within `seconds`."""
         until, answers = time.monotonic() + seconds, []
         for digest in digests:
-            looked = self.counted(digest, question) or await self._in_thread(self._look, digest, question, until)
-            self.remember(digest, question, looked)
-            answers.append(looked)
+            result = self.counted(digest, question) or await self._in_thread(self._look, digest, question, until)
+            self.remember(digest, question, result)
+            answers.append(result)
         return answers
 
-    async def look_into(self, blob: Blob, question: Question, seconds: float) -> Looked:
+    async def look_into(self, blob: Blob, question: RowQuery, seconds: float) -> QueryResult:
         """Query a blob that was fetched for this search."""
         return await self._in_thread(self._look_into, blob, question, time.monotonic() + seconds)
 
     async def _in_thread(
-        self, look: Callable[..., Looked], what: Digest | Blob, question: Question, until: float
-    ) -> Looked:
+        self, look: Callable[..., QueryResult], what: Digest | Blob, question: RowQuery, until: float
+    ) -> QueryResult:
         left = threading.Event()
 
         def stop() -> bool:
@@ -106,32 +106,34 @@ class Copies:
             async with asyncio.timeout(until - time.monotonic()):  # the threads may be busy with other queries
                 return await asyncio.get_running_loop().run_in_executor(self._threads, look, what, question, stop)
         except TimeoutError:
-            return Looked("failed", why=TIME_IS_UP)
+            return QueryResult("failed", why=TIME_IS_UP)
         finally:
             left.set()
 
-    def _look(self, digest: Digest, question: Question, stop: Callable[[], bool]) -> Looked:
+    def _look(self, digest: Digest, question: RowQuery, stop: Callable[[], bool]) -> QueryResult:
         try:
             blob = self._blobstore.open_blob(digest)
         except StoreError as error:
-            return Looked("failed", why=reason_of(error))
+            return QueryResult("failed", why=reason_of(error))
         if blob is None:
-            return Looked("failed", why=Reason(Code.FILE_MISSING, "its copy is gone"))
+            return QueryResult("failed", why=Reason(Code.FILE_MISSING, "its copy is gone"))
         with closing(blob):
             return self._look_into(blob, question, stop)
 
-    def _look_into(self, blob: Blob, question: Question, stop: Callable[[], bool]) -> Looked:
+    def _look_into(self, blob: Blob, question: RowQuery, stop: Callable[[], bool]) -> QueryResult:
         try:
             beginning = bytearray(len(SQLITE_MAGIC))
             blob.read_into(memoryview(beginning), 0)
             if beginning != SQLITE_MAGIC:
                 blob.check()
-                return Looked("skipped", why=Reason(Code.UNSUPPORTED_FILE, "it is not a SQLite database"))
+                return QueryResult("skipped", why=Reason(Code.UNSUPPORTED_FILE, "it is not a SQLite database"))
             with self._opened(blob, stop) as connection:
                 return _answer(connection, question)
         except (sqlite3.Error, StoreError, OSError, _NotAtRest) as error:
             code = Code.DATA_DAMAGED if isinstance(error, sqlite3.Error) else code_of(error)
-            return Looked("failed", why=TIME_IS_UP if stop() else Reason(code, f"its copy cannot be read: {error}"))
+            return QueryResult(
+                "failed", why=TIME_IS_UP if stop() else Reason(code, f"its copy cannot be read: {error}")
+            )
 
     @contextmanager
     def _opened(self, blob: Blob, stop: Callable[[], bool]) -> Iterator[sqlite3.Connection]:
@@ -153,22 +155,22 @@ class Copies:
             raise _NotAtRest("a newer version took its place meanwhile")
 
 
-def _answer(connection: sqlite3.Connection, question: Question) -> Looked:
+def _answer(connection: sqlite3.Connection, question: RowQuery) -> QueryResult:
     table, column = question.table, question.column
     custom = load_schema(connection)
     if connection.execute(_TABLE, (table,)).fetchone() is None:
-        return Looked("skipped", why=Reason(Code.NOT_FOUND, f"it has no table {table}"))
+        return QueryResult("skipped", why=Reason(Code.NOT_FOUND, f"it has no table {table}"))
     if connection.execute(_COLUMN, (table, column)).fetchone() is None:
-        return Looked("skipped", why=Reason(Code.NOT_FOUND, f"its table {table} has no column {column}"))
+        return QueryResult("skipped", why=Reason(Code.NOT_FOUND, f"its table {table} has no column {column}"))
     if question.key is not None:
         forms = _forms(question.key)
         marks = ", ".join("?" * len(forms))
         compared = f"t.{quoted(column)}" + " COLLATE BINARY" * _mentions(connection, table, custom)
         search = f"SELECT 1 FROM {quoted(table)} AS t WHERE {compared} IN ({marks}) LIMIT 1"  # noqa: S608
         if connection.execute(search, forms).fetchone() is None:
-            return Looked("done")
+            return QueryResult("done")
     (rows,) = connection.execute(f"SELECT count(*) FROM {quoted(table)}").fetchone()  # noqa: S608 - it is quoted
-    return Looked("done", question.key is not None, rows)
+    return QueryResult("done", question.key is not None, rows)
 
 
 def _mentions(connection: sqlite3.Connection, table: str, collations: Sequence[str]) -> bool:

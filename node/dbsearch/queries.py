@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, closing
 from dataclasses import dataclass
 
-from node.dbsearch.copies import KEY_CHARACTERS_MAX, TIME_IS_UP, Copies, Looked, Question
+from node.dbsearch.copies import KEY_CHARACTERS_MAX, TIME_IS_UP, Copies, QueryResult, RowQuery
 from node.network.dialer import explain_dial_error
 from node.pki.admission import PeerRejectedError
 from node.pki.tls import WEB_ALPN, IdentityContexts, shown_certificate
@@ -37,7 +37,7 @@ class QueryFailedError(SporeError):
         self.code = code
 
 
-async def answer(copies: Copies, body: bytes) -> list[Looked]:
+async def answer(copies: Copies, body: bytes) -> list[QueryResult]:
     """Serve a request. Raises ValueError if it is invalid."""
     match json.loads(body):
         case {
@@ -49,7 +49,7 @@ async def answer(copies: Copies, body: bytes) -> list[Looked]:
         } if len(listed) <= DIGESTS_MAX and 0 <= seconds <= SECONDS_MAX and all(map(is_usable, (table, column, key))):
             digests = [bytes.fromhex(str(each)) for each in listed]
             if all(len(digest) == DIGEST_BYTES for digest in digests):
-                return await copies.look(digests, Question(table, column, key), seconds)
+                return await copies.look(digests, RowQuery(table, column, key), seconds)
     raise ValueError("it needs table, column, key, digests and seconds, each within its bounds")
 
 
@@ -65,9 +65,9 @@ async def ask(
     node: NodeId,
     address: str,
     digests: Sequence[Digest],
-    question: Question,
+    question: RowQuery,
     seconds: float,
-) -> list[Looked]:
+) -> list[QueryResult]:
     """Send a query, and return one result per digest. Raises QueryFailedError."""
     seconds = min(seconds, SECONDS_MAX)
     until = asyncio.get_running_loop().time() + seconds + LATE_SECONDS
@@ -125,7 +125,7 @@ async def request(
         raise QueryFailedError(f"{address}: {explain_dial_error(error).message}") from error
 
 
-def _read(answered: bytes, count: int) -> list[Looked]:
+def _read(answered: bytes, count: int) -> list[QueryResult]:
     try:
         rows = json.loads(answered)
     except (ValueError, RecursionError):
@@ -137,10 +137,10 @@ def _read(answered: bytes, count: int) -> list[Looked]:
     return answers
 
 
-def _looked(row: object) -> Looked:
+def _looked(row: object) -> QueryResult:
     """Parse one result, ignoring fields that a later release adds. The wire has no code, so derive one."""
     match row:
         case ["done" | "skipped" | "failed" as state, bool(has_key), int() | None as rows, str(why), *_]:
             code = Code.NOT_FOUND if state == "skipped" else Code.TIMEOUT if why == TIME_IS_UP else Code.UNAVAILABLE
-            return Looked(state, has_key, rows, Reason(code, why[:WHY_CHARACTERS_MAX]))
-    return Looked("failed", why=Reason(Code.PROTOCOL_ERROR, "its response is invalid"))
+            return QueryResult(state, has_key, rows, Reason(code, why[:WHY_CHARACTERS_MAX]))
+    return QueryResult("failed", why=Reason(Code.PROTOCOL_ERROR, "its response is invalid"))

@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from node.dbsearch.copies import TIME_IS_UP, Copies, Looked, Question
+from node.dbsearch.copies import TIME_IS_UP, Copies, QueryResult, RowQuery
 from node.dbsearch.queries import DIGESTS_MAX, QueryFailedError, ask
 from protocol.errors import NO_REASON, Code, Reason, reason_of
 from protocol.replication.removals import standing
@@ -27,7 +27,7 @@ NODES_AT_ONCE = 32  # connections per search
 FETCHES_AT_ONCE = 2  # each needs staging space
 REASONS_MAX = 3  # holders named in one explanation
 
-Fetch = Callable[[Record, Question, float], Awaitable[Looked]]
+Fetch = Callable[[Record, RowQuery, float], Awaitable[QueryResult]]
 
 
 @dataclass(slots=True)
@@ -35,8 +35,8 @@ class Database:
     """One database in a search. `record` is the queried version, or the newest. `why` says why the newest failed."""
 
     record: Record
-    question: Question
-    looked: Looked | None = None
+    question: RowQuery
+    result: QueryResult | None = None
     why: Reason = NO_REASON
     tried: dict[NodeId, Reason] = field(default_factory=dict)  # holders that failed for this version
 
@@ -66,7 +66,7 @@ class Search:
         while left := [database for database in left if self._seconds > 0 and self._go_back(database)]:
             left = await self._versions(left)
         for database, record in zip(databases, newest, strict=True):
-            if database.looked is None:
+            if database.result is None:
                 database.record = record
 
     def holders(self, record: Record) -> list[NodeId]:
@@ -77,18 +77,18 @@ class Search:
     async def _versions(self, databases: Sequence[Database]) -> list[Database]:
         """Query the current `record` of each database. Return those for which every holder failed."""
         for database in databases:
-            database.looked = self._copies.counted(database.record.digest, database.question)
+            database.result = self._copies.counted(database.record.digest, database.question)
         while self._seconds > 0 and (assignments := self._assign(databases)):
             await asyncio.gather(*(self._ask(node, question, its) for (node, question), its in assignments.items()))
-        await asyncio.gather(*(self._fetched(database) for database in databases if database.looked is None))
-        return [database for database in databases if database.looked is None]
+        await asyncio.gather(*(self._fetched(database) for database in databases if database.result is None))
+        return [database for database in databases if database.result is None]
 
-    def _assign(self, databases: Sequence[Database]) -> dict[tuple[NodeId, Question], list[Database]]:
+    def _assign(self, databases: Sequence[Database]) -> dict[tuple[NodeId, RowQuery], list[Database]]:
         """Assign each database to this node if possible, and otherwise to the least loaded holder."""
-        assignments: defaultdict[tuple[NodeId, Question], list[Database]] = defaultdict(list)
+        assignments: defaultdict[tuple[NodeId, RowQuery], list[Database]] = defaultdict(list)
         load = Counter[NodeId]()
         for database in databases:
-            if database.looked is None and (nodes := self._candidates(database)):
+            if database.result is None and (nodes := self._candidates(database)):
                 node = self._context.node if self._context.node in nodes else min(nodes, key=load.__getitem__)
                 load[node] += database.record.size
                 assignments[node, database.question].append(database)
@@ -113,7 +113,7 @@ class Search:
             return Reason(Code.PEER_UNREACHABLE, "it is down")
         return NO_REASON if self._context.address_of(node) else Reason(Code.PEER_UNREACHABLE, "it only dials out")
 
-    async def _ask(self, node: NodeId, question: Question, databases: list[Database]) -> None:
+    async def _ask(self, node: NodeId, question: RowQuery, databases: list[Database]) -> None:
         async with self._connections:
             for first in range(0, len(databases), DIGESTS_MAX):
                 if node in self.not_asked or self._seconds <= 0:
@@ -124,10 +124,10 @@ class Search:
                 except QueryFailedError as error:
                     self.not_asked[node] = reason_of(error)
                     return
-                for database, looked in zip(page, answers, strict=True):
-                    self._take(database, node, looked)
+                for database, result in zip(page, answers, strict=True):
+                    self._take(database, node, result)
 
-    async def _answers(self, node: NodeId, question: Question, page: list[Database]) -> list[Looked]:
+    async def _answers(self, node: NodeId, question: RowQuery, page: list[Database]) -> list[QueryResult]:
         context, digests = self._context, [database.record.digest for database in page]
         if node == context.node:
             return await self._copies.look(digests, question, self._seconds)
@@ -135,20 +135,20 @@ class Search:
             raise QueryFailedError("it only dials out")
         return await ask(context.contexts, node, address, digests, question, max(0.0, self._seconds))
 
-    def _take(self, database: Database, node: NodeId, looked: Looked) -> None:
-        if looked.state == "failed":
-            database.tried[node] = looked.why
+    def _take(self, database: Database, node: NodeId, result: QueryResult) -> None:
+        if result.state == "failed":
+            database.tried[node] = result.why
         else:
-            database.looked = looked
-            self._copies.remember(database.record.digest, database.question, looked)
+            database.result = result
+            self._copies.remember(database.record.digest, database.question, result)
 
     async def _fetched(self, database: Database) -> None:
         if self._fetch is None or not any(map(self._context.core.members.is_alive, database.tried)):
             return
         async with self._fetches:
             if self._seconds > 0:
-                looked = await self._fetch(database.record, database.question, self._seconds)
-                self._take(database, self._context.node, looked)
+                result = await self._fetch(database.record, database.question, self._seconds)
+                self._take(database, self._context.node, result)
 
     def _why(self, database: Database) -> Reason:
         reasons = [f"{node}: {why}" for node, why in database.tried.items() if why != TIME_IS_UP]

@@ -62,7 +62,7 @@ class JoinRequest:
 
 
 @dataclass(frozen=True, slots=True)
-class Standing:
+class NodeStatus:
     """Whether a node name is listed in the hosts file, is ephemeral, and is alive now."""
 
     listed: bool
@@ -78,14 +78,14 @@ class Issuer:
         identity: Callable[[], Identity],
         tokens: TokenStore,
         *,
-        standing: Callable[[str], Standing],
+        status_of: Callable[[str], NodeStatus],
         revocations: Mapping[str, int],
         clock: Callable[[], float],
     ) -> None:
         """`identity` returns the current identity, which renewals replace. `status_of` is called in a thread."""
         self._identity = identity
         self._tokens = tokens
-        self._status_of = standing
+        self._status_of = status_of
         self._revocations = revocations
         self._clock = clock
 
@@ -139,7 +139,7 @@ class Issuer:
         except (CertificateError, IdentityError) as error:
             raise RenewalRejectedError(str(error)) from error
 
-    def _refuse_taken_name(self, node: str, status: Standing) -> None:
+    def _refuse_taken_name(self, node: str, status: NodeStatus) -> None:
         """Reject a name in use, whose two machines would keep ending each other's sessions. Call it after the token
         check.
         """

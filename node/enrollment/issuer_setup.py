@@ -8,7 +8,7 @@ import time
 from typing import TYPE_CHECKING
 
 from node.config import HOSTS_FILE_NAME
-from node.enrollment.issuer import Issuer, JoinServer, Standing
+from node.enrollment.issuer import Issuer, JoinServer, NodeStatus
 from protocol.events import Declare
 from protocol.gossip.removed_nodes import removed_name
 
@@ -19,8 +19,8 @@ if TYPE_CHECKING:
 def issuer_of(context: AgentContext) -> Issuer:
     return Issuer(
         lambda: context.contexts.identity,
-        context.token_book,
-        standing=lambda node: _status_of(context, node),
+        context.token_store,
+        status_of=lambda node: _status_of(context, node),
         revocations=context.revocations,
         clock=time.time,
     )
@@ -37,11 +37,11 @@ def join_server_of(context: AgentContext, issuer: Issuer) -> JoinServer:
     )
 
 
-def _status_of(context: AgentContext, node: str) -> Standing:
+def _status_of(context: AgentContext, node: str) -> NodeStatus:
     """Return a node's status. A revoked node does not count as alive, even before the failure detector notices."""
     listed = node in context.fleet.hosts
     alive = context.core.members.is_alive(node) and node not in context.revocations
-    return Standing(listed, context.fleet.host(node).ephemeral, alive)
+    return NodeStatus(listed, context.fleet.host(node).ephemeral, alive)
 
 
 def _readmit(context: AgentContext, node: str) -> None:

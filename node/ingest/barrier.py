@@ -25,7 +25,9 @@ POLL_SECONDS = 0.02  # the awaited state changes in four places, and a barrier i
 OLD_SECONDS = 60.0  # an open file that is idle for this long is unlikely to be closed soon
 
 
-async def look(ingestor: Ingestor, until_seconds: float, path: str = "", unfinished: bool = False) -> dict[str, Reason]:
+async def ingest_barrier(
+    ingestor: Ingestor, until_seconds: float, path: str = "", unfinished: bool = False
+) -> dict[str, Reason]:
     """Ingest everything written so far, below the root or at `path`, until the loop time `until_seconds`.
 
     Return the reasons for what remains, by path or database name. With `unfinished`, open files are awaited too.

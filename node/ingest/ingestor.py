@@ -36,10 +36,10 @@ from protocol.fleet import Fleet
 from protocol.names import InvalidNameError, is_folder_path, is_held, name_of
 from protocol.values import LINK_MARK, Digest, NodeId, Place, Record
 from storage.blobstore.blobstore import BlobStore
-from storage.blobstore.claims import UNHEARD_SECONDS, Claims
+from storage.blobstore.claims import RECORD_WAIT_SECONDS, Claims
 from storage.blobstore.ingest import INLINE_BYTES_MAX, Accepted
-from storage.blobstore.safe_paths import Stamp, stamp_of
-from storage.errors import ClaimedElsewhereError, FileChangingError, FileGoneError, StoreError, sentences
+from storage.blobstore.safe_paths import StatSignature, signature_of
+from storage.errors import ClaimedElsewhereError, FileChangingError, FileGoneError, StoreError, storage_errors
 from storage.files import FileLayer
 from storage.manifest.manifest import Manifest
 
@@ -47,7 +47,7 @@ WORKERS = 2  # files hashed concurrently: one per core of the smallest machines 
 TOGETHER_MAX = 64  # small files per batch, which costs one call to a thread and one group commit
 TOGETHER_BYTES = 512 << 10  # per batch; a file too large to inline in the WAL is a batch by itself
 RETRY_SECONDS = 1.0  # before retrying a file that changed while it was read
-CLAIM_PATIENCE_SECONDS = 120.0  # a claim without a record after two rescans means that the claimer died
+CLAIM_TIMEOUT_SECONDS = 120.0  # a claim without a record after two rescans means that the claimer died
 MISSING_SECONDS = 600.0  # between checks for files deleted without an event, which cost one stat each
 PLACES_PAGE = 500
 ROOT_POLL_SECONDS = 0.5  # between checks whether the pre-existing files are known; each stats one page of them
@@ -62,7 +62,7 @@ class FileRequest:
 
     name: str
     path: str
-    stamp: Stamp
+    stamp: StatSignature
     take_over: bool
     unheard: bool  # another node on the shared root recorded it, but its record never arrived
     copy_max_bytes: int
@@ -89,7 +89,7 @@ class Ingestor:
     is_durable: Callable[[Digest], bool] = lambda digest: True
     committed: Callable[[], Awaitable[None]] = lambda: asyncio.sleep(0)  # waits for all posted events to commit or fail
     # set by the speculative uploader
-    stand_in: Callable[[str, Digest, Sequence[Digest]], open_logs.Meta] = lambda *_: ()
+    rank_alias: Callable[[str, Digest, Sequence[Digest]], open_logs.Meta] = lambda *_: ()
     watcher: Watcher | None = None
     queue: dict[str, Found] = field(default_factory=dict)
     databases: SnapshotScheduler = field(init=False)
@@ -108,9 +108,9 @@ class Ingestor:
     troubles: dict[str, str] = field(default_factory=dict)  # the last failure logged for each path
     failures: Failures = field(default_factory=Failures)
     changing: dict[str, None] = field(default_factory=dict)  # files that changed while read, awaiting a retry
-    let_go: set[str] = field(default_factory=set)  # the agent's hard links that were missing at the last check
+    unlink_held: set[str] = field(default_factory=set)  # the agent's hard links that were missing at the last check
     missing_due_seconds: float = 0.0
-    pace: open_logs.Pace = field(default_factory=open_logs.Pace)
+    pace: open_logs.CopyThrottle = field(default_factory=open_logs.CopyThrottle)
     put_at: float = 0.0  # the wall-clock time of the last ingestion
 
     def __post_init__(self) -> None:
@@ -158,7 +158,7 @@ class Ingestor:
             on_unchanged=self.preexisting.mark_ingested,
             is_own_link=self.blobstore.is_own_link,
             snapshot_kinds=frozenset(kind.name for kind in fleet.kinds if kind.snapshot),
-            units=self.folders.units(),
+            matcher=self.folders.matcher(),
             on_folder=self.folders.found,
             on_open=self.writing.set,
         )
@@ -217,20 +217,22 @@ class Ingestor:
         loop = asyncio.get_running_loop()
         missing = await loop.run_in_executor(self.threads, self.blobstore.missing, places)
         for place in missing:
-            ours, why = self.blobstore.took_away(place.path), f"{place.path} was deleted or moved by a user"
+            ours, why = self.blobstore.removed_by_spore(place.path), f"{place.path} was deleted or moved by a user"
             if ours and is_held(place.path):
                 why = f"{place.path} was released by the agent"
-                if place.path not in self.let_go:  # the code that removed it posts the retraction; this is a fallback
-                    self.let_go.add(place.path)
+                if (
+                    place.path not in self.unlink_held
+                ):  # the code that removed it posts the retraction; this is a fallback
+                    self.unlink_held.add(place.path)
                     continue
-            self.let_go.discard(place.path)
+            self.unlink_held.discard(place.path)
             self.post(Withdrawn(place, why, removed=seen and not ours))
 
     def is_known(self, path: str, status: os.stat_result) -> bool:
         """Return whether a file in this state, or a directory (path ending in "/"), is ingested or is a replica."""
         if is_folder_path(path):
             return self.blobstore.place_at(path) is not None
-        known = self.blobstore.knows(path, stamp_of(status))
+        known = self.blobstore.knows(path, signature_of(status))
         if known:
             self.preexisting.mark_ingested(path)
         return known
@@ -348,7 +350,7 @@ class Ingestor:
         except InvalidNameError as refused:
             self._not_accepted(found, refused)
             return None
-        stamp = Stamp(found.device, found.inode, found.size_bytes, found.mtime_ns)
+        stamp = StatSignature(found.device, found.inode, found.size_bytes, found.mtime_ns)
         copy_max = self.fleet().copy_max_bytes(kind, self.node)
         versions = self.databases.versions(found.kind, found.path) if found.snapshot else None
         unheard = self.unheard.get(found.path) == found.mtime_ns
@@ -383,7 +385,7 @@ class Ingestor:
 
     def _ingest_file(self, asked: FileRequest) -> Ingested:
         if asked.unheard:
-            with sentences(f"take over {asked.path}"):
+            with storage_errors(f"take over {asked.path}"):
                 Claims(self.blobstore.store, FileLayer()).release(asked.path, asked.stamp.size, asked.stamp.mtime_ns)
         accepted = self.blobstore.accept_file(
             asked.path, asked.stamp, take_over=asked.take_over, copy_max_bytes=asked.copy_max_bytes
@@ -398,7 +400,7 @@ class Ingestor:
             case PrivateCopy(place):
                 self.blobstore.unpin(place)
             case Referenced(place) if is_held(place.path):  # otherwise it is the user's own file
-                self.blobstore.let_go(place.path)
+                self.blobstore.unlink_held(place.path)
         raise FileChangingError(f"the database {asked.path} was opened while it was read; it is accepted as a snapshot")
 
     def _not_accepted(self, found: Found, problem: Exception) -> None:
@@ -413,9 +415,9 @@ class Ingestor:
                 self._again(found)
             case ClaimedElsewhereError():
                 waited_seconds = min(problem.age_seconds, time.monotonic() - self.began_seconds)
-                if waited_seconds > UNHEARD_SECONDS and self._is_unheard_of(found, problem.claimer):
+                if waited_seconds > RECORD_WAIT_SECONDS and self._is_unheard_of(found, problem.claimer):
                     self.unheard[found.path] = found.mtime_ns
-                self._again(found, max(RETRY_SECONDS, CLAIM_PATIENCE_SECONDS - problem.age_seconds))
+                self._again(found, max(RETRY_SECONDS, CLAIM_TIMEOUT_SECONDS - problem.age_seconds))
             case _:
                 expected = isinstance(problem, InvalidNameError | StoreError)
                 cause = problem if expected else f"{type(problem).__name__}: {problem}"
@@ -451,7 +453,7 @@ class Ingestor:
 
     def _claim_is_orphaned(self, found: Found) -> bool:
         """Return whether the claimer of a file has had time to record it and did not, so this node takes over."""
-        if time.time() - found.mtime_ns / 1e9 < CLAIM_PATIENCE_SECONDS:
+        if time.time() - found.mtime_ns / 1e9 < CLAIM_TIMEOUT_SECONDS:
             return False
         kind = self.fleet().kind(found.kind)
         if kind is None or kind.namespace == "node":
@@ -468,7 +470,7 @@ class Ingestor:
         accepted, reset, self.put_at = taken.accepted, taken.reset, time.time()
         if reset.message:
             self.report(Report("warning", "begun_anew", reset.message))
-        meta = taken.meta + accepted.meta + reset.note + self.stand_in(name, accepted.digest, accepted.leaves)
+        meta = taken.meta + accepted.meta + reset.note + self.rank_alias(name, accepted.digest, accepted.leaves)
         if accepted.place is not None:
             meta += save_time_meta(taken.saved_ns or accepted.place.mtime_ns, accepted.place.mtime_ns)
         number = 0

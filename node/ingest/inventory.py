@@ -39,7 +39,7 @@ class InventoryTask:
         blobstore = ingestor.blobstore
         self._inventory = Inventory(
             blobstore.trees,
-            blobstore.recognition.links,
+            blobstore.revalidator.links,
             ingestor.manifest.thread_catalog,
             self._is_watched,
             self._check_stopping,
@@ -95,8 +95,8 @@ class InventoryTask:
         watcher = self._ingestor.watcher
         if watcher is None:
             return False
-        if checkpoint := watcher.units.around(path.removesuffix("/")):
-            return bool(watcher.units.found.get(checkpoint))
+        if checkpoint := watcher.matcher.around(path.removesuffix("/")):
+            return bool(watcher.matcher.found.get(checkpoint))
         return not is_folder_path(path) and any(
             watcher.watches(path, kind.name) for kind in self._ingestor.fleet().kinds
         )

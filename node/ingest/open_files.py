@@ -58,7 +58,7 @@ class Sighting:
 
 
 @dataclass(slots=True, eq=False)
-class Unfinished:
+class GrowingFile:
     """A file that is uploaded speculatively. The event loop updates it, and one thread per receiver calls `read`."""
 
     number: int

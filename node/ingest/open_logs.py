@@ -19,8 +19,8 @@ from storage.blobstore.access import umask_meta
 from storage.blobstore.blobstore import BlobStore
 from storage.blobstore.claims import Claims
 from storage.blobstore.ingest import Accepted
-from storage.blobstore.safe_paths import open_below, place_of, stamp_of
-from storage.errors import FileChangingError, FileGoneError, sentences
+from storage.blobstore.safe_paths import open_below, place_of, signature_of
+from storage.errors import FileChangingError, FileGoneError, storage_errors
 from storage.files import FileLayer
 from storage.portable.headers import ZEROS
 from storage.portable.link_targets import LinkTarget
@@ -42,7 +42,7 @@ def stays_open(path: str) -> bool:
 
 
 @dataclass(slots=True)
-class Pace:
+class CopyThrottle:
     """Limits how often each log is copied."""
 
     _due_seconds: dict[str, float] = field(default_factory=dict)
@@ -68,14 +68,16 @@ def copied_so_far(blobstore: BlobStore, path: str, final: bool = False) -> Accep
     files = FileLayer()
     fd, status = open_below(files, blobstore.store.root, path)
     try:
-        with sentences(f"copy {path}"):
+        with storage_errors(f"copy {path}"):
             end = _end_of_lines(fd, status.st_size) if whole_lines else status.st_size
             if not end:
                 raise FileGoneError(f"{path} has nothing yet")
             accepted = blobstore.accept_stream(_blocks(fd, end), status.st_mode)
     finally:
         files.close(fd)
-    state = stamp_of(status)._replace(size=accepted.size)  # so that an omitted partial line still counts as a change
+    state = signature_of(status)._replace(
+        size=accepted.size
+    )  # so that an omitted partial line still counts as a change
     meta = accepted.meta + umask_meta(blobstore.store.root, blobstore.store.root / path)
     return replace(accepted, place=place_of(path, accepted.digest, state).left_alone(), meta=meta)
 
@@ -84,7 +86,7 @@ def folder_so_far(blobstore: BlobStore, path: str, tree: Tree, take_over: bool =
     """Copy a directory that is still being written or has symlinks. Raises FileChangingError if a non-log changes."""
     layout = Layout(tree.listing)
     Claims(blobstore.store, FileLayer()).claim(path, layout.size, tree.mtime_ns, take_over)
-    with sentences(f"copy {path}"):
+    with storage_errors(f"copy {path}"):
         accepted = blobstore.accept_archive(_archive(blobstore.store.root, path, tree, layout))
     place = Place(path, accepted.digest, tree.device, tree.mark, accepted.size, tree.mtime_ns)
     meta = accepted.meta + umask_meta(blobstore.store.root, blobstore.store.root / path, tree.listing)

@@ -16,7 +16,7 @@ from itertools import islice
 from node.ingest.checkpoints.matcher import CheckpointMatcher
 from node.ingest.patterns import KindPatterns, reserved, sidecar_base
 from node.ingest.sqlite.snapshot import untouched
-from node.ingest.stability import FileIdentity, has_log, log_identity, look
+from node.ingest.stability import FileIdentity, has_log, log_identity, probe_file
 from node.ingest.unmatched import Count
 from protocol.errors import Code, Reason, code_of, reason_of
 from protocol.names import NAME_BYTES_MAX, InvalidNameError, check_path
@@ -95,20 +95,20 @@ class Gone:
 
 
 def read_folder(
-    root: str, folder: str, patterns: KindPatterns, count: Count, units: CheckpointMatcher
+    root: str, folder: str, patterns: KindPatterns, count: Count, matcher: CheckpointMatcher
 ) -> Generator[Entry, None, None]:
     """Yield a directory's relevant entries and count the others. A deleted directory yields nothing more."""
     try:
         known = count.begin(folder)
         if known.unchanged:
-            yield from (folder_seen(root, below, units) for below in known.below)
+            yield from (folder_seen(root, below, matcher) for below in known.below)
             if not known.again:
                 return
         with os.scandir(os.path.join(root, folder)) as listing:
             for entry in listing:
                 if known.unchanged and entry.name not in known.again:
                     continue
-                found = tuple(_classified(root, folder, entry, patterns, units))
+                found = tuple(_classified(root, folder, entry, patterns, matcher))
                 yield from found
                 match found:
                     case ():
@@ -127,9 +127,9 @@ def read_folder(
         yield FolderUnread(folder, Reason(code_of(error), why))
 
 
-def folder_seen(root: str, path: str, units: CheckpointMatcher) -> FolderSeen | CheckpointSeen:
+def folder_seen(root: str, path: str, matcher: CheckpointMatcher) -> FolderSeen | CheckpointSeen:
     """Classify a directory as a checkpoint or as one to scan."""
-    if path and units.at(path):
+    if path and matcher.at(path):
         with suppress(OSError):
             return CheckpointSeen(path, os.stat(os.path.join(root, path)))
     return FolderSeen(path)
@@ -148,7 +148,7 @@ def examine(root: str, path: str, checkpoint: str | None = None) -> State | Gone
         with untouched(os.stat(target)) as free:
             if not free:  # a snapshot is running, so it is a database
                 return State(os.stat(target), OpenState.UNKNOWN, True, log_identity(target))
-            status, writer, database = look(target)
+            status, writer, database = probe_file(target)
         if not database:
             return State(status, writer)
         at_rest = writer is OpenState.NONE and not has_log(target)
@@ -172,21 +172,21 @@ def next_batch(entries: Iterator[Entry], stats_at: StatsAt) -> tuple[list[Entry]
 
 
 def examine_all(
-    root: str, paths: Sequence[str], units: CheckpointMatcher
+    root: str, paths: Sequence[str], matcher: CheckpointMatcher
 ) -> list[State | Gone | Refused | InCheckpoint]:
     """Examine a batch of candidates, matching each directory against the frameworks only once."""
     folders = {path.rpartition("/")[0]: path for path in paths}
-    around = {folder: units.find(path) for folder, path in folders.items() if units.may_hold(folder)}
+    around = {folder: matcher.find(path) for folder, path in folders.items() if matcher.may_hold(folder)}
     return [examine(root, path, around.get(path.rpartition("/")[0])) for path in paths]
 
 
 def _classified(
-    root: str, folder: str, entry: os.DirEntry[str], patterns: KindPatterns, units: CheckpointMatcher
+    root: str, folder: str, entry: os.DirEntry[str], patterns: KindPatterns, matcher: CheckpointMatcher
 ) -> Iterator[Entry]:
     path = f"{folder}/{entry.name}" if folder else entry.name
     if entry.is_dir(follow_symlinks=False):
-        if patterns.may_hold(path) or units.may_hold(path) or units.at(path):
-            yield _named(path, folder_seen(root, path, units))
+        if patterns.may_hold(path) or matcher.may_hold(path) or matcher.at(path):
+            yield _named(path, folder_seen(root, path, matcher))
         elif patterns.kind_of(path) is not None:
             yield _unsupported(path, "is a folder but its pattern matches files; end the pattern in /**")
     elif _links_to_folder(entry) and patterns.may_hold(path):

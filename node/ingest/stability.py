@@ -25,7 +25,7 @@ class FileIdentity:
         return cls(status.st_dev, status.st_ino, status.st_size, status.st_mtime_ns)
 
 
-def look(path: str) -> tuple[os.stat_result, OpenState, bool]:
+def probe_file(path: str) -> tuple[os.stat_result, OpenState, bool]:
     """Return a regular file's stat, whether it has a writer, and whether it is a database, all from one descriptor.
 
     Raises OSError: ELOOP for a symlink, EINVAL for other special files. It never blocks on a FIFO or a leased file.

@@ -92,7 +92,7 @@ class Watcher:
         on_unchanged: Callable[[str], None] = lambda path: None,
         is_own_link: Callable[[str], bool] = lambda path: False,
         snapshot_kinds: frozenset[str] = frozenset(),
-        units: CheckpointMatcher | None = None,
+        matcher: CheckpointMatcher | None = None,
         on_folder: Callable[[FolderFound], None] = lambda found: None,
         on_open: Callable[[], None] = lambda: None,
         clock: Callable[[], float] = time.monotonic,
@@ -106,11 +106,11 @@ class Watcher:
         self._on_found, self._on_gone, self._on_scanned = on_found, on_gone, on_scanned
         self._stats_at, self._on_unchanged = stats_at, on_unchanged
         self._is_known, self._snapshot_kinds, self._clock = is_known, snapshot_kinds, clock
-        self.units, self._on_folder, self._on_open = units or CheckpointMatcher(self._root), on_folder, on_open
+        self.matcher, self._on_folder, self._on_open = matcher or CheckpointMatcher(self._root), on_folder, on_open
         self._in_use: set[str] = set()  # open databases and their directories, where any write may be a commit
         self._candidates = Candidates(settle_seconds, clock)
         self.provenance = Provenance(time.time_ns())
-        self.unprotected = Unprotected(self._root, is_known, self.units.is_kept)
+        self.unprotected = Unprotected(self._root, is_known, self.matcher.is_kept)
         self._watches = Watches(self._root, is_own_link)
         self._threads = ThreadPoolExecutor(2, "spore-watcher")  # so that a slow scan does not delay examinations
         self._running, self._tasks = set[Future[Any]](), list[asyncio.Task[None]]()
@@ -155,7 +155,7 @@ class Watcher:
 
     async def look_at(self, path: str) -> None:
         """Scan one file or directory now, because its event may not have arrived yet."""
-        seen = await self._in_thread(folder_seen, self._root, path, self.units)
+        seen = await self._in_thread(folder_seen, self._root, path, self.matcher)
         if isinstance(seen, CheckpointSeen):
             self._enter_checkpoint(seen, live=False)
             return
@@ -180,7 +180,7 @@ class Watcher:
 
     def watches(self, path: str, kind: str) -> bool:
         """Return whether a scan would assign this kind to the file or directory at `path`."""
-        return (self.units.found.get(path[:-1]) if path.endswith("/") else self._patterns.kind_of(path)) == kind
+        return (self.matcher.found.get(path[:-1]) if path.endswith("/") else self._patterns.kind_of(path)) == kind
 
     @property
     def facts(self) -> WatcherFacts:
@@ -200,7 +200,7 @@ class Watcher:
 
     async def _on_event(self, notice: FileEvent) -> None:
         path = notice.path
-        if notice.change is not Change.OVERFLOW and (checkpoint := self.units.around(path)) is not None:
+        if notice.change is not Change.OVERFLOW and (checkpoint := self.matcher.around(path)) is not None:
             self._on_checkpoint_event(notice, checkpoint)
             return
         match notice.change:
@@ -223,10 +223,10 @@ class Watcher:
             self._watches.watch(notice.path, modifications=False)
         elif notice.change is Change.FOLDER_MOVED:
             self._watches.forget(notice.path)
-        self._call_safely(self._on_folder, FolderFound(checkpoint, self.units.found[checkpoint], live=True))
+        self._call_safely(self._on_folder, FolderFound(checkpoint, self.matcher.found[checkpoint], live=True))
 
     def _may_hold(self, folder: str) -> bool:
-        return self._patterns.may_hold(folder) or self.units.may_hold(folder)
+        return self._patterns.may_hold(folder) or self.matcher.may_hold(folder)
 
     def _on_file_event(self, change: Change, path: str) -> None:
         base = sidecar_base(path)
@@ -283,7 +283,7 @@ class Watcher:
 
     async def _read_tree(self, top: str, *, live: bool) -> bool:
         """Watch and scan a directory tree. Return False if `top` itself cannot be read."""
-        first = await self._in_thread(folder_seen, self._root, top, self.units)
+        first = await self._in_thread(folder_seen, self._root, top, self.matcher)
         if isinstance(first, CheckpointSeen):
             self._enter_checkpoint(first, live)
             return True
@@ -295,7 +295,7 @@ class Watcher:
         return top not in self.provenance.unread
 
     async def _read_folder(self, folder: str, waiting: list[str], live: bool) -> None:
-        entries = read_folder(self._root, folder, self._patterns, self.unprotected.count, self.units)
+        entries = read_folder(self._root, folder, self._patterns, self.unprotected.count, self.matcher)
         self._listings.add(entries)
         try:
             while True:
@@ -347,7 +347,7 @@ class Watcher:
         if known:
             self.provenance.known(path)
         live = live or self.provenance.scanned(path, seen.status, remember=not known)
-        self._call_safely(self._on_folder, FolderFound(seen.path, self.units.found.get(seen.path, ""), live))
+        self._call_safely(self._on_folder, FolderFound(seen.path, self.matcher.found.get(seen.path, ""), live))
 
     def watch_below(self, checkpoint: str, folders: Iterable[str]) -> None:
         """Watch the subdirectories of a checkpoint directory."""
@@ -369,7 +369,7 @@ class Watcher:
 
     async def _examine(self) -> None:
         batch = await self._candidates.due()
-        states = await self._in_thread(examine_all, self._root, [candidate.path for candidate in batch], self.units)
+        states = await self._in_thread(examine_all, self._root, [candidate.path for candidate in batch], self.matcher)
         for candidate, state in zip(batch, states, strict=True):
             self._call_safely(self._decide, candidate, state)
 

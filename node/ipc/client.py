@@ -14,7 +14,14 @@ from pathlib import Path
 from typing import Any, Self
 
 from node.ipc.address import SOCKET_NAME, address_of
-from node.ipc.errors import EXIT_NOT_ACHIEVED, EXIT_USAGE, AgentResponseError, AgentStartingError, CommandError, NoAgent
+from node.ipc.errors import (
+    EXIT_NOT_ACHIEVED,
+    EXIT_USAGE,
+    AgentResponseError,
+    AgentStartingError,
+    CommandError,
+    NoAgentError,
+)
 from node.ipc.responses import error_code
 from protocol.errors import Code, code_of
 
@@ -25,7 +32,7 @@ POLL_SECONDS = 0.5  # between attempts to connect to an agent that is starting
 class Client:
     """One connection to the agent of a data directory.
 
-    Raises NoAgent if no agent listens, and CommandError if this user may not use the socket. With `seconds`, an
+    Raises NoAgentError if no agent listens, and CommandError if this user may not use the socket. With `seconds`, an
     operation that blocks for longer raises TimeoutError. Requests raise AgentResponseError if the agent responds with
     an error, and CommandError if it closes the connection.
     """
@@ -136,14 +143,14 @@ def _connect(directory: Path, seconds: float | None) -> socket.socket:
     return sock
 
 
-def _no_agent(directory: Path) -> NoAgent:
+def _no_agent(directory: Path) -> NoAgentError:
     from node.ipc.startup import starting_at
 
     if doing := starting_at(directory):
         return AgentStartingError(f"the agent at {directory} is starting and does not answer yet: it is {doing}")
     if (directory / "identity").is_dir():
-        return NoAgent(f"no agent runs at {directory}; start it with `spore agent {directory}`")
-    return NoAgent(
+        return NoAgentError(f"no agent runs at {directory}; start it with `spore agent {directory}`")
+    return NoAgentError(
         f"no agent runs at {directory}, and no node lives there; name the node's folder with --dir or $SPORE_DIR, or "
         "make one with `spore init` or `spore join`"
     )

@@ -37,7 +37,7 @@ class AgentResponseError(CommandError):
     """Raised in the caller when the agent responds with an error."""
 
 
-class NoAgent(CommandError):
+class NoAgentError(CommandError):
     """No agent listens on the node's socket."""
 
     code = Code.NO_AGENT
@@ -46,7 +46,7 @@ class NoAgent(CommandError):
         super().__init__(message, EXIT_NO_AGENT)
 
 
-class AgentStartingError(NoAgent):
+class AgentStartingError(NoAgentError):
     """An agent is starting and does not listen yet."""
 
     code = Code.AGENT_STARTING

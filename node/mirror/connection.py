@@ -19,7 +19,7 @@ from node.ipc.client import Client
 from node.ipc.errors import EXIT_USAGE, CommandError
 from node.mirror import endpoint
 from node.mirror.addresses import Address
-from node.mirror.endpoint.channel import Broken, Channel, reason
+from node.mirror.endpoint.channel import Channel, ChannelBrokenError, reason
 from node.mirror.errors import MirrorError
 from protocol.errors import Code
 
@@ -67,7 +67,7 @@ def _through_agent(node: str, directory: Path, pace: Pace) -> Iterator[Channel]:
         if error.code is Code.UNSUPPORTED_REQUEST:
             raise MirrorError("the local agent is a release without mirrors; upgrade it", error.code) from None
         usage = error.exit_code == EXIT_USAGE
-        raise (MirrorError(error.message, error.code) if usage else Broken(error.message)) from None
+        raise (MirrorError(error.message, error.code) if usage else ChannelBrokenError(error.message)) from None
     with sock:
         yield Channel(sock.fileno(), sock.fileno(), pace)
 
@@ -101,13 +101,13 @@ def _over_ssh(address: Address, pace: Pace) -> Iterator[Channel]:
                     process.wait(END_SECONDS)
                 process.kill()
                 process.wait()
-        except Broken:
+        except ChannelBrokenError:
             if process.returncode == NOT_FOUND:
                 message = f"{address.host} has no python3; install Python 3.8 or later there"
                 raise MirrorError(message, Code.PROGRAM_FAILED) from None
             stderr.seek(0)
             if process.returncode > 0 and (lines := stderr.read().decode(errors="replace").strip().splitlines()):
-                raise Broken(lines[-1][:400]) from None
+                raise ChannelBrokenError(lines[-1][:400]) from None
             raise
 
 

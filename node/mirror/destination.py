@@ -12,9 +12,9 @@ from typing import Any
 from node.mirror.addresses import Address
 from node.mirror.connection import this_login
 from node.mirror.endpoint.access import is_within
-from node.mirror.endpoint.channel import Broken, Channel, Refused
+from node.mirror.endpoint.channel import Channel, ChannelBrokenError, EndpointError
 from node.mirror.endpoint.destination import owner_of
-from node.mirror.endpoint.sender import Manner, Outcome, Sender
+from node.mirror.endpoint.sender import Outcome, Sender, SyncOptions
 from node.mirror.endpoint.service import describe_source
 from node.mirror.endpoint.source_file import BEING_WRITTEN
 from node.mirror.endpoint.staging import DAMAGED
@@ -34,20 +34,20 @@ Connect = Callable[[Address], AbstractContextManager[Channel]]
 JsonObject = dict[str, Any]
 
 
-class Lane:
+class DestinationSync:
     """Sends a tree to one address. `typed` is the source path as the user wrote it.
 
     `once` and `keep` run in this object's own thread. The other methods are thread-safe.
     """
 
-    def __init__(self, tree: Tree, typed: str, address: Address, options: Manner, connect: Connect) -> None:
+    def __init__(self, tree: Tree, typed: str, address: Address, options: SyncOptions, connect: Connect) -> None:
         self.tree, self.address = tree, address
         self._typed, self._options, self._connect = typed, options, connect
         self.path = address.path  # replaced by the real path once the remote endpoint has resolved it
         self.state, self.why = "connecting", NO_REASON
         self.outcome = Outcome({}, {}, {})  # accumulated over all batches; a live mirror keeps no `changes`
         self.sender: Sender | None = None
-        self.looked = threading.Event()  # set after the first scan of the tree; connecting may precede it
+        self.scanned = threading.Event()  # set after the first scan of the tree; connecting may precede it
         self._changed = threading.Condition()
         self._pending: set[str] = set()
         self._everything = True
@@ -86,7 +86,7 @@ class Lane:
 
         self._connected(work)
 
-    def keep(self, on_result: Callable[[Lane, Outcome | None], None]) -> None:
+    def keep(self, on_result: Callable[[DestinationSync, Outcome | None], None]) -> None:
         """Sync until `stop`. Calls back with each batch that changed something, and with None after a new error."""
         seconds, reported = RETRY_SECONDS, ""
         while not self._stopped:
@@ -114,15 +114,15 @@ class Lane:
                 self._options = self._options._replace(take_over=False)
                 self.sender, self._everything, self.why = Sender(channel, self.tree, self._options), True, NO_REASON
                 self.state = "connecting"
-                self.looked.wait()
+                self.scanned.wait()
                 work(self.sender)
-        except (Broken, Refused, OSError) as error:
-            self.state, self.why = "refused" if isinstance(error, Refused) else "away", mirror_reason(error)
+        except (ChannelBrokenError, EndpointError, OSError) as error:
+            self.state, self.why = "refused" if isinstance(error, EndpointError) else "away", mirror_reason(error)
         except Exception as error:  # a bug or a malformed response: show it and retry
             self.state, self.why = "refused", Reason(Code.INTERNAL_ERROR, f"this failed unexpectedly ({error!r})")
         self.sender, self._past_bytes = None, self._moved_bytes()
 
-    def _follow(self, sender: Sender, on_result: Callable[[Lane, Outcome | None], None]) -> None:
+    def _follow(self, sender: Sender, on_result: Callable[[DestinationSync, Outcome | None], None]) -> None:
         idle = 0
         while not self._stopped:
             with self._changed:
@@ -149,7 +149,7 @@ class Lane:
     def _sync_batch(self, sender: Sender, paths: set[str] | None) -> Outcome:
         self.state, self._sending = "sending", len(self.tree.entries if paths is None else paths)
         self._began = time.monotonic(), self._moved_bytes()
-        outcome = sender.burst(paths)
+        outcome = sender.batch(paths)
         left = {path: why for path, why in self.outcome.left.items() if paths is not None and path not in paths}
         self.outcome = Outcome(self.outcome.changes, self.outcome.kept | outcome.kept, left | outcome.left)
         if outcome.changes and not self._options.dry:

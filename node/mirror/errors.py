@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from node.mirror.endpoint.channel import Broken, Refused, reason
+from node.mirror.endpoint.channel import ChannelBrokenError, EndpointError, reason
 from node.mirror.endpoint.commit import DATABASE_IN_USE
 from node.mirror.endpoint.receiver import CHANGED_THERE
 from node.mirror.endpoint.source_file import BEING_WRITTEN, BUSY
@@ -17,7 +17,7 @@ _SKIP_CODES = {
 }
 
 
-class MirrorError(SporeError, Refused):
+class MirrorError(SporeError, EndpointError):
     """A mirror, fetch or send cannot work until the user changes something."""
 
     def __init__(self, message: str, code: Code = Code.INVALID_REQUEST) -> None:
@@ -27,8 +27,10 @@ class MirrorError(SporeError, Refused):
 
 def mirror_reason(error: Exception) -> Reason:
     """Return the message of an error from an endpoint, or from the code around it, with its code."""
-    if isinstance(error, Broken | Refused) and not isinstance(error, SporeError):
-        return Reason(Code.PEER_UNREACHABLE if isinstance(error, Broken) else Code.PEER_REJECTED, reason(error))
+    if isinstance(error, ChannelBrokenError | EndpointError) and not isinstance(error, SporeError):
+        return Reason(
+            Code.PEER_UNREACHABLE if isinstance(error, ChannelBrokenError) else Code.PEER_REJECTED, reason(error)
+        )
     return Reason(code_of(error), reason(error))
 
 

@@ -16,10 +16,10 @@ from node.ipc.client import Client
 from node.ipc.errors import CommandError
 from node.mirror.addresses import Address, read_address
 from node.mirror.connection import connect, paced
-from node.mirror.destination import PENDING_MAX, JsonObject, Lane
+from node.mirror.destination import PENDING_MAX, DestinationSync, JsonObject
 from node.mirror.endpoint.access import is_ours
-from node.mirror.endpoint.channel import Refused
-from node.mirror.endpoint.sender import Manner, Outcome
+from node.mirror.endpoint.channel import EndpointError
+from node.mirror.endpoint.sender import Outcome, SyncOptions
 from node.mirror.endpoint.sqlite_files import SIDECARS
 from node.mirror.endpoint.tree import RecentChanges, Tree
 from node.mirror.errors import MirrorError, mirror_reason
@@ -62,8 +62,8 @@ class Source:
         self._rules = Rules(real, plan.excludes)
         self.tree = Tree(real) if os.path.isfile(real) else Tree(real, self._rules.skips)
         self.tree.entering = self._enter
-        self.lanes: dict[Address, Lane] = {}
-        self.looked = threading.Event()
+        self.destinations: dict[Address, DestinationSync] = {}
+        self.scanned = threading.Event()
         self.trouble = NO_REASON
         self.notifications: Notifications | None = None
 
@@ -111,14 +111,14 @@ class Source:
         try:
             if "" in paths and (now := os.path.realpath(self.typed)) != self.tree.path:
                 raise MirrorError(f"{self.typed} now points to {now}; stop the mirror and restart it with --take-over")
-            changed = self.tree.look(paths) | {path for path in heard if path in self.tree.entries}
-        except Refused as error:
+            changed = self.tree.scan(paths) | {path for path in heard if path in self.tree.entries}
+        except EndpointError as error:
             self.trouble = mirror_reason(error)
             return
-        for lane in list(self.lanes.values()):
-            lane.offer(changed, reconcile, everything=bool(self.trouble))
+        for destination in list(self.destinations.values()):
+            destination.offer(changed, reconcile, everything=bool(self.trouble))
         self.trouble = NO_REASON
-        self.looked.set()
+        self.scanned.set()
 
 
 class Mirror:
@@ -128,16 +128,16 @@ class Mirror:
         self.sources = [Source(typed, plan) for typed in plan.pairs]
         self.addresses = [address for source in self.sources for address in source.addresses]
         self._directory = Path(plan.directory)
-        self._options = Manner(True, plan.delete, plan.whole, dry, take_over)
+        self._options = SyncOptions(True, plan.delete, plan.whole, dry, take_over)
         self._connect = partial(connect, directory=self._directory, pace=paced(plan.bytes_per_second))
         self._nodes: list[str] = []
         self._trouble = ""
 
     @property
-    def lanes(self) -> list[Lane]:
-        return [lane for source in self.sources for lane in source.lanes.values()]
+    def destinations(self) -> list[DestinationSync]:
+        return [destination for source in self.sources for destination in source.destinations.values()]
 
-    def new_lanes(self) -> list[Lane]:
+    def new_destinations(self) -> list[DestinationSync]:
         """Add and return destinations for newly matching nodes. Stop those of nodes that have left permanently."""
         if any(address.is_glob for address in self.addresses):
             with suppress(CommandError), Client(self._directory) as client:
@@ -151,12 +151,12 @@ class Mirror:
         made = []
         for source, addresses in zip(self.sources, wanted, strict=True):
             source.tree.recent = (source.tree.recent or RecentChanges()) if len(addresses) > 1 else None
-            for address in source.lanes.keys() - addresses:
-                source.lanes.pop(address).stop()
+            for address in source.destinations.keys() - addresses:
+                source.destinations.pop(address).stop()
             for address in addresses:
-                if address not in source.lanes:
-                    made.append(Lane(source.tree, source.typed, address, self._options, self._connect))
-                    made[-1].looked, source.lanes[address] = source.looked, made[-1]
+                if address not in source.destinations:
+                    made.append(DestinationSync(source.tree, source.typed, address, self._options, self._connect))
+                    made[-1].scanned, source.destinations[address] = source.scanned, made[-1]
         return made
 
     def _matching(self, address: Address) -> list[Address]:
@@ -167,20 +167,20 @@ class Mirror:
     def unmatched(self) -> list[str]:
         return sorted({address.host for address in self.addresses if not self._matching(address)})
 
-    def follow_nodes(self, on_result: Callable[[Lane, Outcome | None], None], paused: bool) -> None:
+    def follow_nodes(self, on_result: Callable[[DestinationSync, Outcome | None], None], paused: bool) -> None:
         try:
-            made, self._trouble = self.new_lanes(), ""
-        except Refused as error:
+            made, self._trouble = self.new_destinations(), ""
+        except EndpointError as error:
             made, self._trouble = [], str(error)
-        for lane in made:
-            lane.pause(paused)
-            threading.Thread(target=lane.keep, args=(on_result,), daemon=True).start()
+        for destination in made:
+            destination.pause(paused)
+            threading.Thread(target=destination.keep, args=(on_result,), daemon=True).start()
 
     def facts(self) -> list[JsonObject]:
         return [
-            lane.facts() | ({"state": "refused", "why": source.trouble} if source.trouble else {})
+            destination.facts() | ({"state": "refused", "why": source.trouble} if source.trouble else {})
             for source in self.sources
-            for lane in source.lanes.values()
+            for destination in source.destinations.values()
         ]
 
     def notes(self) -> Iterator[str]:

@@ -19,7 +19,7 @@ from typing import IO, Any
 
 from node.host.atomic_files import replace_file
 from node.host.interpreter import python_running
-from node.mirror.endpoint.channel import Refused
+from node.mirror.endpoint.channel import EndpointError
 from node.mirror.errors import MirrorError
 from node.mirror.plans import Plan
 from protocol.errors import Code, with_codes
@@ -117,6 +117,6 @@ def register(plan: Plan) -> tuple[Registered, IO[bytes]]:
 def resume_all(directory: Path) -> None:
     """Restart the background mirrors of a data directory that are not running."""
     for mirror in registered(directory.absolute() / FOLDER):
-        with suppress(Refused, OSError):  # `spore mirrors` shows it as not running
+        with suppress(EndpointError, OSError):  # `spore mirrors` shows it as not running
             if mirror.file.stat().st_uid == os.geteuid() and mirror.plan().background and (lock := mirror.lock()):
                 mirror.start(lock)

@@ -40,7 +40,7 @@ class SendGroup(NamedTuple):
     is_metadata: bool
 
 
-def loads_of(words: Sequence[str], project: Path) -> dict[SendGroup, set[str]]:
+def send_groups(words: Sequence[str], project: Path) -> dict[SendGroup, set[str]]:
     """Resolve the arguments of `spore send`. Raises MirrorError for one that is neither a sweep nor a path."""
     loads: dict[SendGroup, set[str]] = {}
     taken: dict[tuple[str, str], Path] = {}

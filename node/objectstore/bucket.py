@@ -21,12 +21,12 @@ from node.objectstore.session import EXPIRY_CODES, PIECE_BYTES, Body, Reply, Req
 from node.objectstore.values import (
     ANYTHING,
     BucketError,
-    Control,
     Info,
     InMemory,
     ObjectConflictError,
     ObjectMissingError,
     Replaces,
+    RequestControl,
 )
 
 MD5 = "sporemd5"  # a metadata key, for stores and encryption modes whose ETag is not an MD5
@@ -47,7 +47,7 @@ class Bucket(ABC):
     META: str  # the prefix of metadata headers
 
     def __init__(
-        self, location: Location, base: str, credentials: Credentials, control: Control, env: Mapping[str, str]
+        self, location: Location, base: str, credentials: Credentials, control: RequestControl, env: Mapping[str, str]
     ) -> None:
         self.location = location
         self.control = control

@@ -22,7 +22,14 @@ from xml.etree.ElementTree import Element
 from node.objectstore.bucket import LABEL_BYTES, Bucket, Part, document_of, md5_header
 from node.objectstore.session import Body, Reply, Request
 from node.objectstore.signatures import sign_v4
-from node.objectstore.values import BucketDeniedError, Info, InMemory, ObjectMissingError, Replaces, Unavailable
+from node.objectstore.values import (
+    BucketDeniedError,
+    BucketUnavailableError,
+    Info,
+    InMemory,
+    ObjectMissingError,
+    Replaces,
+)
 
 LABEL_PARTS = (10_000, 9_999, 9_998, 9_997)
 PADDING_BYTES_MAX = 4096  # per label part, whose size encodes 12 bits
@@ -149,7 +156,7 @@ class S3(Bucket):
         headers = {"content-type": "application/xml", **self._condition(replaces)}
         try:
             self._document(self._ask("POST", key, {"uploadId": upload}, headers, body), "Complete")
-        except Unavailable as error:
+        except BucketUnavailableError as error:
             if error.store_code == "ConditionalRequestConflict":  # the upload must be restarted
                 self._ask("DELETE", key, {"uploadId": upload})
             raise

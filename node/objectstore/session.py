@@ -26,12 +26,12 @@ from node.objectstore.responses import Response
 from node.objectstore.values import (
     BucketDeniedError,
     BucketError,
+    BucketUnavailableError,
     BucketUnusableError,
-    Control,
     ObjectConflictError,
     ObjectMissingError,
+    RequestControl,
     Source,
-    Unavailable,
 )
 from protocol.backoff import backoff
 from protocol.errors import NO_REASON, Code, Reason
@@ -141,7 +141,7 @@ class _CallerError(Exception):
 
 
 class Session:
-    def __init__(self, dialect: Dialect, control: Control, env: Mapping[str, str]) -> None:
+    def __init__(self, dialect: Dialect, control: RequestControl, env: Mapping[str, str]) -> None:
         self._dialect = dialect
         self._control = control
         self._skew_seconds = 0.0  # the store's clock minus the local clock
@@ -159,7 +159,7 @@ class Session:
                 raise fault.args[0] from None
             except ssl.SSLCertVerificationError as error:
                 raise BucketUnusableError(f"{bucket}: its server is not trusted: {error.verify_message}") from None
-            except (OSError, HTTPException, Unavailable) as error:
+            except (OSError, HTTPException, BucketUnavailableError) as error:
                 why = str(getattr(error, "strerror", "") or error) or type(error).__name__
             else:
                 if answer.is_good:
@@ -186,7 +186,7 @@ class Session:
             left_seconds = failing_since + control.patience_seconds - time.monotonic()
             control.trouble = Reason(Code.BUCKET_UNAVAILABLE, _printable(f"{bucket} is not available: {why}"))
             if left_seconds <= 0:
-                failure = Unavailable(f"{control.trouble} (tried {failures} times)")
+                failure = BucketUnavailableError(f"{control.trouble} (tried {failures} times)")
                 failure.store_code = store_code
                 raise failure
             control.count(retries=1)

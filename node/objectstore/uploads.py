@@ -18,13 +18,13 @@ from node.objectstore.values import (
     ANYTHING,
     BucketDeniedError,
     BucketError,
+    BucketUnavailableError,
     Info,
     ObjectConflictError,
     ObjectMissingError,
     Replaces,
     RequestAbortedError,
     Source,
-    Unavailable,
 )
 
 VERSION = "sporeversion"  # a metadata key that identifies the state of the source
@@ -126,7 +126,7 @@ class MultipartUpload:
         try:
             self._require(replaces)
             self._bucket.complete(self._key, self._id, parts, replaces, self._metadata)
-        except (RequestAbortedError, Unavailable):
+        except (RequestAbortedError, BucketUnavailableError):
             raise
         except BucketError:
             if self.finished() is None:  # otherwise another node completed it, or the response was lost

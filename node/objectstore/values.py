@@ -41,7 +41,7 @@ class BucketUnusableError(BucketError):
     """No request can succeed: the bucket does not exist, or there are no valid credentials."""
 
 
-class Unavailable(BucketError):
+class BucketUnavailableError(BucketError):
     """The store was unreachable or throttling for the whole retry period. A later attempt may succeed."""
 
     code = Code.BUCKET_UNAVAILABLE
@@ -98,7 +98,7 @@ class InMemory:
         """Do nothing: the content is immutable."""
 
 
-class Control:
+class RequestControl:
     """Rate-limits, counts and aborts all requests of one bucket. A bulk `Job` can hold it, because it has `abort`.
 
     `pace(n)` blocks before a send and returns how many bytes may be sent, like `Throttle.allow`.

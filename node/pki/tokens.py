@@ -40,7 +40,7 @@ TTL_SECONDS_MAX = 30 * 24 * 3600  # a token that outlives its planned joins is a
 USES_MAX = 10_000  # no cluster is larger, and the store keeps one entry per use
 TOKENS_MAX = 1000  # every use reads the whole store; expired tokens are dropped first
 REMEMBERED_SECONDS = 7 * 24 * 3600  # for this long, an expired token is reported as "expired" and not "unknown"
-BOOK_FILE = "tokens.json"
+TOKENS_FILE = "tokens.json"
 _EPHEMERAL_FLAG = 1
 
 

@@ -14,7 +14,7 @@ import json
 from dataclasses import dataclass, field
 
 from node.preemption.metadata import Answer, Metadata
-from node.preemption.notice import Coming, PollResult, SourceError, read_time
+from node.preemption.notice import PollResult, PreemptionNotice, SourceError, read_time
 
 TOKEN_SECONDS = 21_600  # the maximum that AWS allows
 ASK_SECONDS_MAX = 4.0  # shorter than the polling interval
@@ -43,19 +43,21 @@ class Aws:
             )
         return PollResult(self._action() or self._rebalance(), self._spot)
 
-    def _action(self) -> Coming | None:
+    def _action(self) -> PreemptionNotice | None:
         found = self._read(ACTION_PATH)
         if found is None:
             return None
         action, at = found.get("action", "end"), read_time(str(found.get("time", "")))
         if action == "hibernate":
-            return Coming(None, "AWS will hibernate this instance; its processes resume when it wakes")
-        return Coming(at, f"AWS will {action} this instance at {found.get('time', 'an unknown time')}")
+            return PreemptionNotice(None, "AWS will hibernate this instance; its processes resume when it wakes")
+        return PreemptionNotice(at, f"AWS will {action} this instance at {found.get('time', 'an unknown time')}")
 
-    def _rebalance(self) -> Coming | None:
+    def _rebalance(self) -> PreemptionNotice | None:
         found = self._read(REBALANCE_PATH)
         return (
-            None if found is None else Coming(None, "AWS recommends a rebalance: this instance may be reclaimed soon")
+            None
+            if found is None
+            else PreemptionNotice(None, "AWS recommends a rebalance: this instance may be reclaimed soon")
         )
 
     def _read(self, path: str) -> dict[str, object] | None:

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from node.preemption.metadata import Answer, Metadata
-from node.preemption.notice import Coming, PollResult, SourceError, read_time
+from node.preemption.notice import PollResult, PreemptionNotice, SourceError, read_time
 
 ENDS = {
     "Preempt": "Azure will evict this machine",
@@ -50,7 +50,7 @@ class Azure:
         self._answered = True
         return PollResult(self._notice(answer), self._spot)
 
-    def _notice(self, answer: Answer) -> Coming | None:
+    def _notice(self, answer: Answer) -> PreemptionNotice | None:
         try:
             events = json.loads(answer.text)["Events"]
             ours = [event for event in events if event["EventType"] in ENDS and self._name in event["Resources"]]
@@ -62,7 +62,7 @@ class Azure:
             return None
         at, kind = self._at[_key(first)], first["EventType"]
         near = at - self.clock() <= NEAR_SECONDS
-        return Coming(at if near else None, f"{ENDS[kind]}: its {kind} event is scheduled")
+        return PreemptionNotice(at if near else None, f"{ENDS[kind]}: its {kind} event is scheduled")
 
     def _time(self, event: dict[str, Any]) -> float:
         """Return an event's deadline. A started event has none, so use its earlier one, or 30 s from now."""

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from node.preemption.metadata import Answer, Metadata
-from node.preemption.notice import Coming, PollResult, SourceError
+from node.preemption.notice import PollResult, PreemptionNotice, SourceError
 
 NOTICE_SECONDS = 30.0
 WAIT_SECONDS = 10  # the long-poll timeout; short, because the maintenance check with its 60 s notice follows it
@@ -46,19 +46,19 @@ class Gcp:
         )
         return PollResult(self._notice(self._get(PREEMPTED_PATH + wait)) or self._maintenance(), self._spot)
 
-    def _notice(self, answer: Answer) -> Coming | None:
+    def _notice(self, answer: Answer) -> PreemptionNotice | None:
         self._etag = answer.headers.get("etag", "")
         if answer.text.strip() != "TRUE":
             return None
         self._at = self._at or self.clock() + NOTICE_SECONDS
-        return Coming(self._at, f"GCP will preempt this instance in about {NOTICE_SECONDS:.0f} s")
+        return PreemptionNotice(self._at, f"GCP will preempt this instance in about {NOTICE_SECONDS:.0f} s")
 
-    def _maintenance(self) -> Coming | None:
+    def _maintenance(self) -> PreemptionNotice | None:
         """Return a maintenance notice, if any. Some clusters' metadata servers hide this value, which is no error."""
         answer = self.metadata.ask("GET", MAINTENANCE_PATH, HEADERS, SLACK_SECONDS)
         if answer.status != 200 or answer.text.strip() != STOPPED:
             return None
-        return Coming(None, "GCP will stop this instance for host maintenance, within an hour at most")
+        return PreemptionNotice(None, "GCP will stop this instance for host maintenance, within an hour at most")
 
     def _get(self, path: str) -> Answer:
         """Read a value, and check by its `Metadata-Flavor` header that the response comes from GCP."""

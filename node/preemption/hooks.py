@@ -13,7 +13,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from node.preemption.notice import Coming, PollResult, SourceError
+from node.preemption.notice import PollResult, PreemptionNotice, SourceError
 
 LINE_BYTES_MAX = 200
 COMMAND_SECONDS_MAX = 30.0
@@ -29,10 +29,10 @@ class _Hook:
     clock: Callable[[], float]
     _at: float | None = None
 
-    def notice(self, line: str, why: str) -> Coming:
+    def notice(self, line: str, why: str) -> PreemptionNotice:
         if self._at is None:
             self._at = self.clock() + _seconds(line, self.seconds)
-        return Coming(self._at, why)
+        return PreemptionNotice(self._at, why)
 
 
 def _seconds(line: str, otherwise: float) -> float:

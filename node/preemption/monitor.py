@@ -18,7 +18,7 @@ from node.preemption.azure import Azure
 from node.preemption.gcp import Gcp
 from node.preemption.hooks import CommandHook, FileHook
 from node.preemption.metadata import LINK_LOCAL_URL, Metadata
-from node.preemption.notice import Coming, PollResult, SourceError
+from node.preemption.notice import PollResult, PreemptionNotice, SourceError
 from protocol.effects import Report
 from protocol.errors import NO_REASON, Reason, reason_of
 
@@ -74,7 +74,7 @@ class NoticePoller:
     """Polls the sources. The callbacks run in the polling threads."""
 
     sources: Mapping[str, Source]
-    on_coming: Callable[[str, Coming | None], None]
+    on_notice: Callable[[str, PreemptionNotice | None], None]
     on_spot: Callable[[str], None]
     on_report: Callable[[Report], None]
     blind: dict[str, Reason] = field(default_factory=dict)  # the sources that cannot be read now
@@ -106,7 +106,7 @@ class NoticePoller:
         if now.spot and now.spot != before.spot:
             self.on_spot(now.spot)
         if now.notice != before.notice:
-            self.on_coming(name, now.notice)
+            self.on_notice(name, now.notice)
 
     def _report_change(self, name: str, now: Reason) -> None:
         """Log only the start and the end of a failure, because an unavailable source is polled thousands of times."""

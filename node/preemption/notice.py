@@ -16,7 +16,7 @@ class SourceError(SporeError):
 
 
 @dataclass(frozen=True, slots=True)
-class Coming:
+class PreemptionNotice:
     """A preemption notice. `at` is the deadline in Unix time, or None if preemption is only more likely."""
 
     at: float | None
@@ -27,7 +27,7 @@ class Coming:
 class PollResult:
     """The result of one poll: the current notice, if any, and whether the machine is a spot instance."""
 
-    notice: Coming | None = None
+    notice: PreemptionNotice | None = None
     spot: str = ""  # the evidence that it is one; empty if it is not or the source cannot tell
 
 

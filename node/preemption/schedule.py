@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 
-from node.preemption.notice import Coming
+from node.preemption.notice import PreemptionNotice
 from protocol.errors import Code, Reason
 
 LAST_SHARE = 0.25  # the share of the notice period reserved for the final flush
@@ -20,7 +20,7 @@ HURRY_SECONDS = 60.0  # the time to push pending data after a notice without a d
 
 
 @dataclass(slots=True)
-class Ending:
+class ShutdownSchedule:
     """Tracks the notices of all sources. The callbacks belong to the agent. Deadlines are in Unix time."""
 
     clock: Callable[[], float]
@@ -28,9 +28,9 @@ class Ending:
     hurry: Callable[[float, str], None]
     withdrawn: Callable[[str], None]
     go_in: Callable[[float | None], None]
-    _notices: dict[str, Coming] = field(default_factory=dict)  # by source
+    _notices: dict[str, PreemptionNotice] = field(default_factory=dict)  # by source
 
-    def noticed(self, source: str, notice: Coming | None) -> None:
+    def noticed(self, source: str, notice: PreemptionNotice | None) -> None:
         """Handle a source's new or changed notice, or with None its withdrawal."""
         if notice is None:
             self._gone(source)

@@ -29,7 +29,7 @@ from node.pki.rejection_log import RefusalLog
 from node.pki.renewal import RenewalFailedError, renew_certificate
 from node.pki.rotation import known_authorities, renewed_name
 from node.pki.tls import IdentityContexts
-from node.pki.tokens import BOOK_FILE, TokenStore
+from node.pki.tokens import TOKENS_FILE, TokenStore
 from node.runtime.event_log import EventLog
 from node.runtime.group_commit import GroupCommitter
 from node.runtime.manifest_health import ManifestHealth
@@ -110,14 +110,14 @@ class AgentContext:
         self.event_log = EventLog(report)
         self.report = self.event_log.report
         self.manifest_health = ManifestHealth(directory, self.report)
-        self.token_book = TokenStore(identity.folder / BOOK_FILE)
+        self.token_store = TokenStore(identity.folder / TOKENS_FILE)
         self.started = time.monotonic()
         self._wall_ms = time.time_ns() // 1_000_000 - int(self.started * 1000)
         self.revocations: dict[str, int] = {}
         self.contexts = IdentityContexts(identity, clock=time.time, revocations=self.revocations)
         self.refusals = RefusalLog(self.report_from_thread, clock=time.monotonic)
         self.threads = ThreadPoolExecutor(DISK_THREADS, thread_name_prefix="disk")
-        self.guards = CircuitBreakers()
+        self.breakers = CircuitBreakers()
         self.damaged = 0  # files quarantined in this run
         self.exit_report: f.Exit | None = None
         self.exited = asyncio.Event()
@@ -155,7 +155,7 @@ class AgentContext:
     def _handle(self, event: e.Event) -> None:
         """Handle one event. An exception leaves the core half updated, so it halts the agent."""
         if isinstance(event, e.SessionUp):
-            self.guards.on_sign_of_life(event.peer)
+            self.breakers.on_sign_of_life(event.peer)
         try:
             effects = self.core.handle(event, self.now_ms())
         except sqlite3.Error as error:
@@ -293,20 +293,20 @@ class AgentContext:
                 self.report(Report("warning", "tried_again", why))
             await asyncio.sleep(AGAIN_SECONDS)
 
-    def spawn(self, work: Coroutine[Any, Any, object], for_ever: str = "") -> None:
+    def spawn(self, work: Coroutine[Any, Any, object], permanent: str = "") -> None:
         task = self.loop.create_task(work)
         self._tasks.add(task)
-        task.add_done_callback(lambda ended: self._ended(ended, for_ever))
+        task.add_done_callback(lambda ended: self._ended(ended, permanent))
 
-    def _ended(self, task: asyncio.Task[Any], for_ever: str) -> None:
+    def _ended(self, task: asyncio.Task[Any], permanent: str) -> None:
         self._tasks.discard(task)
         if task.cancelled():
             return
         problem = task.exception()
         if problem is not None:
-            self._fault(f"{for_ever or 'a task of the agent'} failed", problem)
-        if for_ever:
-            self._dead.append(for_ever)
+            self._fault(f"{permanent or 'a task of the agent'} failed", problem)
+        if permanent:
+            self._dead.append(permanent)
 
     # --- peers ---
 

@@ -14,11 +14,11 @@ from node.mirror.endpoint.disk import sync_all
 from node.objectstore.bucket import Bucket
 from node.objectstore.values import BucketDeniedError, Info
 from node.transfer import upload_dir
-from node.transfer.download_dir import Spot, problem_of
+from node.transfer.download_dir import DownloadPath, problem_of
 from node.transfer.file_copy import Download, FileCopy, Upload
-from node.transfer.jobs import NODE_MARK, SHARED, Order, Refusal
+from node.transfer.jobs import NODE_MARK, SHARED, TransferError, TransferJob
 from node.transfer.partition import Entry
-from node.transfer.rpc_client import ArtifactSource, Line
+from node.transfer.rpc_client import AgentRpc, ArtifactSource
 from protocol.errors import Code, code_of
 
 ASKED_MAX = 32  # up to this many files are checked one by one, because their prefix may list millions
@@ -30,7 +30,7 @@ class Direction(ABC):
     view = ""  # equal on nodes that share the work
     may_replace = True
 
-    def __init__(self, order: Order, bucket: Bucket) -> None:
+    def __init__(self, order: TransferJob, bucket: Bucket) -> None:
         self.order, self.bucket = order, bucket
         self._match = re.compile(order.match).search
         self._only = frozenset(order.only)
@@ -61,11 +61,11 @@ class Direction(ABC):
 
 
 class FromFolder(Direction):
-    def __init__(self, order: Order, bucket: Bucket, access: Access) -> None:
+    def __init__(self, order: TransferJob, bucket: Bucket, access: Access) -> None:
         super().__init__(order, bucket)
         self._access, self._path = access, access.resolve(order.path, READ)
         if not os.path.exists(self._path):
-            raise Refusal(f"there is no {self._path}", Code.FILE_MISSING)
+            raise TransferError(f"there is no {self._path}", Code.FILE_MISSING)
         self._single = not os.path.isdir(self._path)
         self.view = upload_dir.view_of(self._path)
 
@@ -101,7 +101,7 @@ class FromFolder(Direction):
 class FromArtifacts(Direction):
     view = f"{SHARED} artifacts"
 
-    def __init__(self, order: Order, bucket: Bucket, rpc: Line) -> None:
+    def __init__(self, order: TransferJob, bucket: Bucket, rpc: AgentRpc) -> None:
         super().__init__(order, bucket)
         self._rpc = rpc
 
@@ -113,7 +113,7 @@ class FromArtifacts(Direction):
             archives.update([name] * name.endswith(".tar"))
             yield Entry(name, size, problem=problem, digest=digest, record=record, holders=tuple(holders))
         if not found:
-            raise Refusal(f"no artifact matches {self.order.source}; `spore ls` lists them", Code.NOT_FOUND)
+            raise TransferError(f"no artifact matches {self.order.source}; `spore ls` lists them", Code.NOT_FOUND)
 
     def open(self, entry: Entry) -> FileCopy:
         source = ArtifactSource(self._rpc.directory, entry.record, entry.digest, entry.size)
@@ -121,7 +121,7 @@ class FromArtifacts(Direction):
 
 
 class ToFolder(Direction):
-    def __init__(self, order: Order, bucket: Bucket, access: Access) -> None:
+    def __init__(self, order: TransferJob, bucket: Bucket, access: Access) -> None:
         super().__init__(order, bucket)
         self._access, self._root = access, access.resolve(order.path, WRITE)
         self._single, self._name = self._one_object(), ""
@@ -133,7 +133,7 @@ class ToFolder(Direction):
             if not order.dry:
                 os.makedirs(self._root, exist_ok=True)
         except OSError as error:
-            raise Refusal(f"{self._root} cannot be created: {error.strerror}", code_of(error)) from None
+            raise TransferError(f"{self._root} cannot be created: {error.strerror}", code_of(error)) from None
         self.view = upload_dir.view_of(self._root)
 
     def _one_object(self) -> Info | None:
@@ -149,7 +149,7 @@ class ToFolder(Direction):
             return None
         if one is None:
             hint = "; buckets have no wildcards: name the prefix, and filter with --match" * ("*" in location.prefix)
-            raise denied or Refusal(f"there is nothing at {location}{hint}", Code.NOT_FOUND)
+            raise denied or TransferError(f"there is nothing at {location}{hint}", Code.NOT_FOUND)
         return one
 
     def _all(self) -> Iterator[Entry]:
@@ -169,7 +169,7 @@ class ToFolder(Direction):
     def open(self, entry: Entry) -> FileCopy | None:
         assert entry.info is not None
         try:
-            target = Spot(self._root, entry.name, self._access, make=not self.order.dry)
+            target = DownloadPath(self._root, entry.name, self._access, make=not self.order.dry)
         except FileNotFoundError:
             if self.order.dry:
                 return None
@@ -185,7 +185,7 @@ class ToFolder(Direction):
                 os.close(descriptor)
 
 
-def direction_of(order: Order, node: str, bucket: Bucket, access: Access, rpc: Line | None) -> Direction:
+def direction_of(order: TransferJob, node: str, bucket: Bucket, access: Access, rpc: AgentRpc | None) -> Direction:
     own = order.of_node(node)
     if order.artifacts:
         assert rpc is not None

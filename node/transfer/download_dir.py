@@ -17,7 +17,7 @@ from node.mirror.endpoint.disk import pieces
 from node.mirror.endpoint.folder import LISTING, READING, Folder, descend, link_or_rename
 from node.mirror.endpoint.sqlite_files import SQLITE_LOGS
 from node.objectstore.values import Info
-from node.transfer.jobs import Refusal
+from node.transfer.jobs import TransferError
 from node.transfer.upload_dir import PARTIAL, is_database_in_use
 from protocol.errors import Code
 
@@ -44,20 +44,20 @@ def stamp_ns(info: Info) -> int:
     return info.modified * 10**9 + (1 + zlib.crc32(info.etag.encode()) % 999_999) * 1000
 
 
-class Spot:
+class DownloadPath:
     """The open parent directory and the name of one download. Close it after use. Raises TransferError and OSError."""
 
     def __init__(self, root: str, name: str, access: Access, make: bool) -> None:
         self.path = f"{root}/{name}"
         self._access = access
         if access.who and access.right(self.path) < WRITE:
-            raise Refusal(f"{self.path} may not be written: see `allowed_paths`", Code.PERMISSION_DENIED)
+            raise TransferError(f"{self.path} may not be written: see `allowed_paths`", Code.PERMISSION_DENIED)
         above, _, self.name = name.rpartition("/")
         top = os.open(root, LISTING)
         try:
             self.folder = descend(top, above, make)
         except NotADirectoryError as error:
-            raise Refusal(f"{self.path} cannot be written: {error.filename} is a file or a link") from None
+            raise TransferError(f"{self.path} cannot be written: {error.filename} is a file or a link") from None
         finally:
             os.close(top)
 
@@ -79,7 +79,9 @@ class Spot:
         used = (disk.f_blocks - disk.f_bfree) * disk.f_frsize + size
         over_cap = 100 * used > access.cap_percent * (used + left)
         if left < access.free_bytes_min or (over_cap and os.fstat(self.folder).st_dev == access.capped_device):
-            raise Refusal(f"{self.path} does not fit on its disk without using the reserved space", Code.DISK_FULL)
+            raise TransferError(
+                f"{self.path} does not fit on its disk without using the reserved space", Code.DISK_FULL
+            )
 
     def temp_file(self) -> tuple[int, str]:
         """Create a temp file and return its descriptor and name. The name is "" with O_TMPFILE, which leaks nothing."""
@@ -92,7 +94,9 @@ class Spot:
     def publish(self, descriptor: int, folder: int, temp_file: str, info: Info, overwrite: bool) -> str:
         """Move a complete file into place. Return the path where the replaced file is kept, or ""."""
         if is_database_in_use(descriptor, self.path) and not self._logs_are_downloads():
-            raise Refusal(f"{self.path} is a database in use; its log would damage the download", Code.FILE_IN_USE)
+            raise TransferError(
+                f"{self.path} is a database in use; its log would damage the download", Code.FILE_IN_USE
+            )
         os.utime(descriptor, ns=(time.time_ns(), stamp_ns(info)))
         os.fsync(descriptor)
         source = temp_file or f"/proc/self/fd/{descriptor}"
@@ -103,7 +107,7 @@ class Spot:
             return ""
         there = self.status()
         if there is not None and stat.S_ISDIR(there.st_mode):
-            raise Refusal(f"{self.path} cannot be written: it is a directory")
+            raise TransferError(f"{self.path} cannot be written: it is a directory")
         kept = "" if there is None or self._may_discard(descriptor, overwrite) else self._keep_replaced()
         if not temp_file:
             os.link(source, temp_file := _unused(), src_dir_fd=folder, dst_dir_fd=folder)
@@ -123,7 +127,9 @@ class Spot:
         """Return whether the existing file may be discarded. Compares content, as file systems may round mtimes."""
         with suppress(OSError), open(self.opened(), "rb") as old:
             if is_database_in_use(old.fileno(), self.path):
-                raise Refusal(f"{self.path} is a database in use; its log would damage the download", Code.FILE_IN_USE)
+                raise TransferError(
+                    f"{self.path} is a database in use; its log would damage the download", Code.FILE_IN_USE
+                )
             size = os.fstat(new).st_size
             if not overwrite and os.fstat(old.fileno()).st_size == size:
                 return all(piece == old.read(len(piece)) for piece in pieces(new, 0, size))

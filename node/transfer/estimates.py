@@ -7,7 +7,7 @@ from typing import Any
 
 from node.mirror.endpoint.access import is_within
 from node.mirror.endpoint.channel import Head
-from node.transfer.jobs import Order, State
+from node.transfer.jobs import State, TransferJob
 from node.transfer.runner import FILES_PER_STREAM
 from protocol.placement.prices import cost
 
@@ -15,7 +15,7 @@ ASSUMED_RATE = 125_000_000  # 1 Gbit/s, for a node without a rate limit
 REQUEST_SECONDS = 0.05  # assumed latency per small object
 
 
-def estimate(order: Order, states: Mapping[str, State], facts: Head) -> dict[str, Any]:
+def estimate(order: TransferJob, states: Mapping[str, State], facts: Head) -> dict[str, Any]:
     """Return the estimate. `facts` has the agent's rates and prices, and is empty without an agent."""
     rows: list[dict[str, Any]] = []
     for node, state in sorted(states.items()):
@@ -38,7 +38,9 @@ def estimate(order: Order, states: Mapping[str, State], facts: Head) -> dict[str
     }
 
 
-def _cheaper(order: Order, states: Mapping[str, State], facts: Head, size_bytes: int, total: float) -> Head | None:
+def _cheaper(
+    order: TransferJob, states: Mapping[str, State], facts: Head, size_bytes: int, total: float
+) -> Head | None:
     """Return the cheapest node that could do the whole transfer from its own data, if it saves money."""
     nodes, able = facts["nodes"], set(states)
     if len({state.view for state in states.values() if state.view}) > 1:

@@ -16,8 +16,8 @@ from node.objectstore.comparison import has_md5, is_same, summed
 from node.objectstore.session import PIECE_BYTES
 from node.objectstore.uploads import VERSION, MultipartUpload, ranges, upload
 from node.objectstore.values import BucketDeniedError, Info, ObjectConflictError, ObjectMissingError, Source
-from node.transfer.download_dir import Spot, stamp_ns
-from node.transfer.jobs import Refusal
+from node.transfer.download_dir import DownloadPath, stamp_ns
+from node.transfer.jobs import TransferError
 from node.transfer.partition import Entry
 from node.transfer.upload_dir import PARTIAL, FileSource
 from protocol.errors import Code
@@ -81,7 +81,7 @@ class Upload:
         self.replaces = self._there is not None
         if self.replaces and not self._may_replace:
             advice = "perhaps from another node; put {node} into the destination, or pass --overwrite"
-            raise Refusal(f"{self._bucket.named(self._key)} has other content, {advice}", Code.CONFLICT)
+            raise TransferError(f"{self._bucket.named(self._key)} has other content, {advice}", Code.CONFLICT)
         return False
 
     def whole(self) -> None:
@@ -124,7 +124,7 @@ class Download:
     synced part has an empty marker file, whose name contains the part's MD5.
     """
 
-    def __init__(self, bucket: Bucket, info: Info, target: Spot, overwrite: bool) -> None:
+    def __init__(self, bucket: Bucket, info: Info, target: DownloadPath, overwrite: bool) -> None:
         self._bucket, self._info, self._target, self._overwrite = bucket, info, target, overwrite
         self.size, self.replaces, self.kept = info.size, False, ""
         self._ranges = ranges(info.size)
@@ -245,7 +245,7 @@ class Download:
         telling = there.md5 and ("-" not in there.md5 or cut_by_us)
         if file.size != self.size or (telling and not has_md5(file, there.md5)):
             self._drop()
-            raise Refusal(f"{self._bucket.named(there.key)} does not match its MD5", Code.CHECKSUM_MISMATCH)
+            raise TransferError(f"{self._bucket.named(there.key)} does not match its MD5", Code.CHECKSUM_MISMATCH)
 
     def _described(self) -> Info:
         there = self._bucket.stat(self._info.key)

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from node.runtime.context import AgentContext
 
 ORDERS, STATES, PAGES = (f"{RESERVED_KIND}/transfer-{word}" for word in ("orders", "states", "pages"))
-PLACES = 8  # concurrent jobs that one node can submit
+JOB_SLOTS = 8  # concurrent jobs that one node can submit
 ORDERS_MAX = 10_000  # per cluster
 PAGE_CHARACTERS = 1900  # a record's metadata is limited to 2,048 bytes
 PAGES_MAX = 64  # about 5,000 failures; every node stores them

@@ -9,7 +9,19 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
 from node.mirror.endpoint.channel import Head
-from node.transfer.jobs import CLOSED, EVERYTHING, FAILED, MOVING, OVER, SENT, SHARED, STOPPED, Failure, Order, State
+from node.transfer.jobs import (
+    CLOSED,
+    EVERYTHING,
+    FAILED,
+    MOVING,
+    OVER,
+    SENT,
+    SHARED,
+    STOPPED,
+    Failure,
+    State,
+    TransferJob,
+)
 from protocol.errors import Code, Reason
 
 ANSWER_SECONDS = 20.0  # for a live node to publish its first state; an older release never does
@@ -17,15 +29,15 @@ RETURN_SECONDS = 30.0  # for the only node that sees a directory to come back
 
 
 @dataclass(frozen=True, slots=True)
-class Standing:
-    order: Order
+class JobStatus:
+    order: TransferJob
     states: Mapping[str, State]
     alive: Collection[str]
 
     @classmethod
-    def read(cls, content: Head) -> Standing:
+    def read(cls, content: Head) -> JobStatus:
         states = {node: State.read(state) for node, state in content["states"].items()}
-        return cls(Order.read(content["order"]), states, frozenset(content["alive"]))
+        return cls(TransferJob.read(content["order"]), states, frozenset(content["alive"]))
 
     def silent(self) -> list[str]:
         return [node for node in self.order.nodes if node in self.alive and node not in self.states]
@@ -63,10 +75,10 @@ class Standing:
         # a sweep repeats failures on each node
         return sorted({failure.name or failure: failure for failure in found}.values())
 
-    def is_at_work(self) -> bool:
+    def is_running(self) -> bool:
         return any(self.team(view) for view in self.views() if self.final_state(view) is None)
 
-    def is_untold(self) -> bool:
+    def awaits_figures(self) -> bool:
         """Return whether some node's final figures have not arrived yet."""
         return any(self.states[node].phase in (MOVING, SENT) for view in self.views() for node in self.team(view))
 

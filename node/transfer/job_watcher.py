@@ -28,7 +28,7 @@ class JobWatcher:
 
         return JobSupervisor(self._context)
 
-    async def follow_orders(self) -> None:
+    async def follow_jobs(self) -> None:
         context, groups = self._context, -1
         while True:
             await asyncio.sleep(POLL_SECONDS)

@@ -20,7 +20,7 @@ FAILURES_MAX = 100_000  # failures kept by name: 20 MB
 JOINED, READY, MOVING, SENT, CLOSED, OVER, FAILED = "joined", "ready", "moving", "sent", "closed", "over", "failed"
 
 
-class Refusal(SporeError):
+class TransferError(SporeError):
     """A file, or the whole transfer, cannot be copied."""
 
     def __init__(self, message: str, code: Code = Code.INVALID_REQUEST) -> None:
@@ -46,7 +46,7 @@ class Chunk(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Order:
+class TransferJob:
     source: str
     destination: str
     artifacts: bool = False  # the source is a glob of artifact names
@@ -77,11 +77,11 @@ class Order:
     def path(self) -> str:
         return self.destination if self.down else self.source
 
-    def of_node(self, node: str) -> Order:
+    def of_node(self, node: str) -> TransferJob:
         source, destination = self.source.replace(NODE_MARK, node), self.destination.replace(NODE_MARK, node)
         return replace(self, source=source, destination=destination)
 
-    def does_the_same(self, other: Order) -> bool:
+    def does_the_same(self, other: TransferJob) -> bool:
         what = ("source", "destination", "artifacts", "match", "only", "dry", "overwrite", "shared")
         return all(getattr(self, name) == getattr(other, name) for name in what) and set(self.nodes) <= set(other.nodes)
 
@@ -143,7 +143,7 @@ class State:
         return state
 
 
-def _is_like(value: Order | State, blank: Order | State) -> bool:
+def _is_like(value: TransferJob | State, blank: TransferJob | State) -> bool:
     pairs = ((getattr(value, each.name), getattr(blank, each.name)) for each in fields(blank))
     return all(usual is None or type(given) is type(usual) for given, usual in pairs)
 

@@ -8,23 +8,24 @@ from contextlib import ExitStack, closing, contextmanager
 from functools import partial
 from pathlib import Path
 
-from node.mirror.endpoint.access import Access, of_this_login
+from node.mirror.endpoint.access import Access, login_access
 from node.mirror.endpoint.channel import reason
 from node.objectstore.locations import Location
 from node.objectstore.opening import open_bucket
-from node.objectstore.values import Control
+from node.objectstore.values import RequestControl
 from node.transfer.directions import Direction, direction_of
-from node.transfer.jobs import EVERYTHING, MOVING, Failure, Order, State
+from node.transfer.jobs import EVERYTHING, MOVING, Failure, State, TransferJob
 from node.transfer.partition import Partition
-from node.transfer.rpc_client import AgentRateLimiter, Line
-from node.transfer.runner import PROBLEMS, TransferPass
+from node.transfer.rpc_client import AgentRateLimiter, AgentRpc
+from node.transfer.runner import TRANSFER_ERRORS, TransferPass
 
 
 @contextmanager
 def prepared(
-    order: Order, node: str, location: Location, access: Access, rpc: Line | None, anonymous: bool = False
+    order: TransferJob, node: str, location: Location, access: Access, rpc: AgentRpc | None, anonymous: bool = False
 ) -> Iterator[Direction]:
-    """Open the bucket and yield the direction. With an RPC client, the agent's rate limits apply. Raises `PROBLEMS`."""
+    """Open the bucket and yield the direction. With an RPC client, the agent's rate limits apply. Raises
+    `TRANSFER_ERRORS`."""
     with ExitStack() as stack:
         paces: list[Callable[[int], int]] = []
         if order.limit:
@@ -33,7 +34,7 @@ def prepared(
             paces.append(Throttle(order.limit).allow)
         if rpc is not None:
             paces.append(stack.enter_context(closing(AgentRateLimiter(rpc.directory, str(location)))))
-        control = Control(partial(_through_all, paces), order.patience_seconds)
+        control = RequestControl(partial(_through_all, paces), order.patience_seconds)
         bucket = stack.enter_context(open_bucket(location, control, anonymous=anonymous))
         stack.callback(control.abort)
         yield direction_of(order, node, bucket, access, rpc)
@@ -56,7 +57,7 @@ def run(direction: Direction, node: str, state: State) -> Exception | None:
     try:
         work.send()
         state.failures = work.close()
-    except PROBLEMS as error:
+    except TRANSFER_ERRORS as error:
         state.failures = [*work.failures(), Failure(EVERYTHING, reason(error), node)]
         return error
     finally:
@@ -66,10 +67,10 @@ def run(direction: Direction, node: str, state: State) -> Exception | None:
 
 def download(location: Location, folder: Path, overwrite: bool = False) -> list[Failure]:
     """Download a URL into a directory, skipping files that are already there. Return the failures."""
-    order, state = Order(str(location), os.path.join(folder.absolute(), ""), overwrite=overwrite), State()
+    order, state = TransferJob(str(location), os.path.join(folder.absolute(), ""), overwrite=overwrite), State()
     try:
-        with prepared(order, "", location, of_this_login(), None) as direction:
+        with prepared(order, "", location, login_access(), None) as direction:
             run(direction, "", state)
-    except PROBLEMS as error:
+    except TRANSFER_ERRORS as error:
         return [Failure(EVERYTHING, reason(error))]
     return state.failures

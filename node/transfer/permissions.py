@@ -9,7 +9,7 @@ from contextlib import suppress
 
 from node.objectstore.configured import configured_buckets, with_settings
 from node.objectstore.locations import Location, is_url, read_location
-from node.transfer.jobs import Refusal
+from node.transfer.jobs import TransferError
 from protocol.errors import Code
 from protocol.fleet import Routing
 
@@ -29,8 +29,8 @@ def allowed(routing: Routing, url: str, writes: bool) -> Location:
     if not around:
         example = f"{{path: {wanted}{', writable: true' * writes}}}"
         message = f"{wanted} is not among the `allowed_paths` of the hosts file; add NAME: {example}"
-        raise Refusal(message, Code.PERMISSION_DENIED)
+        raise TransferError(message, Code.PERMISSION_DENIED)
     if writes and (max(around)[1] or inside):
         message = f"{wanted} may only be read, in whole or in part: it is not `writable` in `allowed_paths`"
-        raise Refusal(message, Code.PERMISSION_DENIED)
+        raise TransferError(message, Code.PERMISSION_DENIED)
     return with_settings(routing, wanted)

@@ -6,13 +6,13 @@ import json
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from node.transfer.jobs import EVERYTHING, Chunk, Failure, Order, Refusal, State
+from node.transfer.jobs import EVERYTHING, Chunk, Failure, State, TransferError, TransferJob
 
 FILE_NAME = "result_all.json"
 Report = dict[str, Any]
 
 
-def report_of(order: Order, states: Mapping[str, State], failures: Sequence[Failure]) -> Report:
+def report_of(order: TransferJob, states: Mapping[str, State], failures: Sequence[Failure]) -> Report:
     """Build the report. A chunk is one node's pass. The fields after `benchmark_results` are spore's own."""
     chunks = sorted((chunk, node) for node, state in states.items() for chunk in state.chunks)
     moved = [(chunk, node) for chunk, node in chunks if chunk.size_bytes or chunk.files]
@@ -45,7 +45,7 @@ def totals(states: Mapping[str, State]) -> tuple[int, int] | None:
     return sum(files for files, _ in counted.values()), sum(size for _, size in counted.values())
 
 
-def sentence_of(failure: Failure, order: Order) -> str:
+def sentence_of(failure: Failure, order: TransferJob) -> str:
     return f"{failure.node}: {failure.error}" if order.nodes and failure.node else failure.error
 
 
@@ -64,13 +64,13 @@ def _result(number: int, chunk: Chunk, node: str) -> Report:
     }
 
 
-def order_to_retry(content: bytes, origin: str) -> Order | None:
+def order_to_retry(content: bytes, origin: str) -> TransferJob | None:
     """Return a job for the failures in a report, or None if there are none. Raises TransferError."""
     try:
         report = json.loads(content)  # handles byte order marks
         names = sorted({failure["name"] for failure in report["failures"]})
         places = {"source": report["source"], "destination": report["destination"]}
-        order = Order.read({**report["order"], **places, "only": [] if EVERYTHING in names else names})
+        order = TransferJob.read({**report["order"], **places, "only": [] if EVERYTHING in names else names})
     except (ValueError, TypeError, KeyError, RecursionError):
-        raise Refusal(f"{origin} is not a report of `spore transfer --report`") from None
+        raise TransferError(f"{origin} is not a report of `spore transfer --report`") from None
     return order if names else None

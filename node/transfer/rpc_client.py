@@ -12,13 +12,13 @@ from typing import Any
 
 from node.ipc.client import Client
 from node.ipc.errors import CommandError
-from node.mirror.endpoint.channel import Broken, Channel, Head
+from node.mirror.endpoint.channel import Channel, ChannelBrokenError, Head
 
 UNLIMITED_SECONDS = 1.0  # how long "no limit" is cached, so that `spore limit` takes effect soon
 RECONNECT_SECONDS = 0.5  # between attempts to reconnect to the agent
 
 
-class Line:
+class AgentRpc:
     """A thread-safe connection. Connecting raises CommandError; calls raise EndpointError and ChannelBrokenError."""
 
     def __init__(self, directory: Path) -> None:
@@ -47,11 +47,11 @@ class Line:
                 yield from page
 
 
-def connect_agent(directory: Path) -> Line:
+def connect_agent(directory: Path) -> AgentRpc:
     try:
-        return Line(directory)
+        return AgentRpc(directory)
     except CommandError as error:
-        raise Broken(error.message) from None
+        raise ChannelBrokenError(error.message) from None
 
 
 class AgentRateLimiter:
@@ -59,7 +59,7 @@ class AgentRateLimiter:
 
     def __init__(self, directory: Path, url: str) -> None:
         self._directory, self._url = directory, url
-        self._rpc: Line | None = None
+        self._rpc: AgentRpc | None = None
         self._lock = threading.Lock()
         self._free_until = self._lost_at = -math.inf
         self._rate = 0
@@ -82,7 +82,7 @@ class AgentRateLimiter:
         try:
             self._rpc = self._rpc or connect_agent(self._directory)
             answer = self._rpc.ask("allow", size=wanted_bytes, url=self._url)
-        except Broken:
+        except ChannelBrokenError:
             self.close()
             return 0
         self._rate = answer["rate"]
@@ -100,7 +100,7 @@ class ArtifactSource:
     def __init__(self, directory: Path, record: str, digest: str, size: int) -> None:
         self._directory, self._record = directory, record
         self.size, self.version = size, digest
-        self._rpc: Line | None = None
+        self._rpc: AgentRpc | None = None
         self._lock = threading.Lock()
 
     def read_into(self, view: memoryview, offset: int) -> int:

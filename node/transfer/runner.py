@@ -13,19 +13,19 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
 from functools import partial
 
-from node.mirror.endpoint.channel import Broken, Refused, reason
+from node.mirror.endpoint.channel import ChannelBrokenError, EndpointError, reason
 from node.objectstore.uploads import PART_BYTES, WHOLE_BYTES_MAX, ranges
 from node.objectstore.values import (
     BucketDeniedError,
     BucketError,
+    BucketUnavailableError,
     BucketUnusableError,
     ObjectMissingError,
     RequestAbortedError,
-    Unavailable,
 )
 from node.transfer.directions import Direction
 from node.transfer.file_copy import FileCopy
-from node.transfer.jobs import FAILURES_MAX, Chunk, Failure, Refusal, State, failure_summary
+from node.transfer.jobs import FAILURES_MAX, Chunk, Failure, State, TransferError, failure_summary
 from node.transfer.partition import Entry, Partition
 
 NodeCheck = Callable[[str], bool]
@@ -35,7 +35,7 @@ KEPT_MAX = 10  # kept files that are reported by name
 COUNT_SECONDS = 2.0  # a longer pass gets a total, at the cost of a second listing
 POLL_SECONDS_MIN, POLL_SECONDS_MAX = 0.05, 2.0  # polling for another node to begin an object
 WATCH_SECONDS = 0.2
-PROBLEMS = (BucketError, Refusal, Refused, Broken, OSError)
+TRANSFER_ERRORS = (BucketError, TransferError, EndpointError, ChannelBrokenError, OSError)
 
 
 class TransferPass:
@@ -100,7 +100,7 @@ class TransferPass:
         state, files, size_bytes = self._state, 0, 0
         if self.interrupted.wait(COUNT_SECONDS):
             return
-        with suppress(*PROBLEMS):  # the pass itself reports these errors
+        with suppress(*TRANSFER_ERRORS):  # the pass itself reports these errors
             for entry in self._direction.entries():
                 if state.counted or self.interrupted.is_set():
                     return
@@ -150,14 +150,14 @@ class TransferPass:
             self._open[entry.name] = entry._replace(listed=False)
         try:
             if entry.problem:
-                raise Refusal(entry.problem)
+                raise TransferError(entry.problem)
             if (move := self._direction.open(entry)) is None:
                 self._note(size_bytes=sum(ours.values()), files=first)
             else:
                 with closing(move):
                     self._copy(entry, move, owners, left, closes)
             self._silences, self._denials, self._successes = 0, 0, self._successes + 1
-        except PROBLEMS as problem:
+        except TRANSFER_ERRORS as problem:
             # For a shared file, the first owner retries the rest in `close` and reports the failure then.
             self._fail(entry, problem, listed=closes or (first and entry.name not in self._open))
         self._note(done_bytes=0 if self.interrupted.is_set() else sum(left.values()))
@@ -165,7 +165,7 @@ class TransferPass:
     def _copy(self, entry: Entry, move: FileCopy, owners: list[str], left: dict[int, int], closes: bool) -> None:
         first, shared = owners[0] == self._node, len(set(owners)) > 1
         if shared and move.size != entry.size:
-            raise Refusal("its size has changed")
+            raise TransferError("its size has changed")
         if move.is_there():
             self._open.pop(entry.name, None)
             self._note(files=closes, replaced=closes and entry.info is not None and not self._direction.order.down)
@@ -271,10 +271,10 @@ class TransferPass:
 
     def _fail(self, entry: Entry, problem: Exception, listed: bool) -> None:
         with self._lock:
-            self._silences += isinstance(problem, Unavailable)
+            self._silences += isinstance(problem, BucketUnavailableError)
             self._denials += isinstance(problem, BucketDeniedError) and not self._successes
             hopeless = self._silences >= SILENCES_MAX or self._denials >= DENIALS_MAX
-            if hopeless or isinstance(problem, BucketUnusableError | RequestAbortedError | Broken):
+            if hopeless or isinstance(problem, BucketUnusableError | RequestAbortedError | ChannelBrokenError):
                 self._abort(problem)
             elif listed:
                 self._state.failed += 1

@@ -7,13 +7,13 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from node.transfer import job_records
-from node.transfer.jobs import EVERYTHING, Order, State, failure_summary
+from node.transfer.jobs import EVERYTHING, State, TransferJob, failure_summary
 
 if TYPE_CHECKING:
     from node.runtime.context import AgentContext
 
 
-def states_of(context: AgentContext, place: str, order: Order) -> dict[str, State]:
+def states_of(context: AgentContext, place: str, order: TransferJob) -> dict[str, State]:
     found = {}
     for node in order.nodes:
         with suppress(ValueError):
@@ -23,7 +23,7 @@ def states_of(context: AgentContext, place: str, order: Order) -> dict[str, Stat
     return found
 
 
-async def tell(context: AgentContext, place: str, state: State) -> None:
+async def publish_state(context: AgentContext, place: str, state: State) -> None:
     """Publish this node's state. Failures that do not fit into the record's pages are summarized as one."""
     failures = sorted(state.failures, key=lambda failure: failure.name != EVERYTHING)
     count = len(failures)

@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, Any
 from node.host.interpreter import python_running
 from node.ipc.errors import ApiError
 from node.mirror.permissions import access_of
-from node.transfer.jobs import FAILED, OVER, Order, Refusal, State
+from node.transfer.jobs import FAILED, OVER, State, TransferError, TransferJob
 from node.transfer.permissions import allowed
-from node.transfer.state_records import states_of, tell
+from node.transfer.state_records import publish_state, states_of
 from protocol.effects import Report
 from protocol.errors import Code
 
@@ -42,13 +42,13 @@ class JobSupervisor:
 
     def on_job(self, place: str, content: Any) -> None:
         with suppress(ValueError):  # a job from a later release: the requester sees that this node does not answer
-            order = Order.read(content)
+            order = TransferJob.read(content)
             is_due = not order.ended and time.time() - order.at < ORDER_SECONDS_MAX
             if is_due and order.run != self._runs.get(place) and self._context.node in order.nodes:
                 self._runs[place] = order.run
                 self._context.spawn(self._serve(place, order))
 
-    async def _serve(self, place: str, order: Order) -> None:
+    async def _serve(self, place: str, order: TransferJob) -> None:
         context = self._context
         if time.time() - order.at > time.monotonic() - context.started:
             await asyncio.sleep(context.started + SETTLE_SECONDS - time.monotonic())
@@ -61,30 +61,32 @@ class JobSupervisor:
         self._workers += 1
         try:
             await self._keep_working(place, order)
-        except (Refusal, ValueError, OSError) as error:
+        except (TransferError, ValueError, OSError) as error:
             context.report(
                 Report("warning", "transfer_refused", f"the transfer of {order.who} failed on this node: {error}")
             )
             own = self._own(place, order)
             own.phase, own.trouble = FAILED, str(error)
             with suppress(ApiError):
-                await tell(context, place, own)
+                await publish_state(context, place, own)
         finally:
             self._workers -= 1
 
-    def _own(self, place: str, order: Order) -> State:
+    def _own(self, place: str, order: TransferJob) -> State:
         return states_of(self._context, place, order).get(self._context.node, State(order.run))
 
-    async def _keep_working(self, place: str, order: Order) -> None:
+    async def _keep_working(self, place: str, order: TransferJob) -> None:
         if self._workers > WORKERS_MAX:
-            raise Refusal(f"the node already runs {WORKERS_MAX} transfers", Code.LIMIT_EXCEEDED)
+            raise TransferError(f"the node already runs {WORKERS_MAX} transfers", Code.LIMIT_EXCEEDED)
         deaths = moved = 0
         while not await self._run_worker(place, order):
             earlier, moved = moved, sum(chunk.size_bytes for chunk in self._own(place, order).chunks)
             if (deaths := 0 if moved > earlier else deaths + 1) >= CRASHES_MAX:
-                raise Refusal(f"its worker has died {CRASHES_MAX} times; see the agent's log", Code.PROGRAM_FAILED)
+                raise TransferError(
+                    f"its worker has died {CRASHES_MAX} times; see the agent's log", Code.PROGRAM_FAILED
+                )
 
-    async def _run_worker(self, place: str, order: Order) -> bool:
+    async def _run_worker(self, place: str, order: TransferJob) -> bool:
         """Run the worker once and return whether it exited normally. Kills it if its permissions change."""
         context, given = self._context, await asyncio.to_thread(self._worker_argument, place, order)
         command, fleet = [*python_running("node.transfer.worker"), given], context.fleet
@@ -99,7 +101,7 @@ class JobSupervisor:
                 worker.kill()
         return worker.returncode == 0
 
-    def _worker_argument(self, place: str, order: Order) -> str:
+    def _worker_argument(self, place: str, order: TransferJob) -> str:
         """Return the worker's JSON argument. Raises TransferError and ValueError."""
         context = self._context
         routing = context.fleet.routing_for(context.node)

@@ -16,7 +16,7 @@ from tempfile import TemporaryFile
 from node.mirror.endpoint.access import READ, Access, is_ours
 from node.mirror.endpoint.disk import is_settled
 from node.mirror.endpoint.sqlite_files import SQLITE_LOGS, SQLITE_MAGIC
-from node.transfer.jobs import SHARED, Refusal
+from node.transfer.jobs import SHARED, TransferError
 from node.transfer.partition import Entry
 from protocol.errors import Code, code_of
 from storage.mounts import MOUNTS_FILE, network_file_system
@@ -35,7 +35,7 @@ def walk(root: str, access: Access) -> Iterator[Entry]:
             name = next(names, None)
         except OSError as problem:
             if not below:
-                raise Refusal(f"{root} cannot be read: {problem.strerror}", code_of(problem)) from None
+                raise TransferError(f"{root} cannot be read: {problem.strerror}", code_of(problem)) from None
             yield Entry(below, 0, problem=f"{root}/{below} cannot be read: {problem.strerror}")
             name = None
         if name is None:
@@ -105,7 +105,7 @@ class FileSource:
 
     def check(self) -> None:
         if _version(os.fstat(self._descriptor)) != self.version:
-            raise Refusal(f"{self._path} changed while it was read", Code.FILE_CHANGING)
+            raise TransferError(f"{self._path} changed while it was read", Code.FILE_CHANGING)
 
     def close(self) -> None:
         os.close(self._descriptor)
@@ -116,12 +116,14 @@ def opened(path: str, access: Access) -> FileSource:
     descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_NOCTTY)
     try:
         if access.who and access.right(os.readlink(f"/proc/self/fd/{descriptor}")) < READ:
-            raise Refusal(f"{path} leads out of the workspace and the `allowed_paths`", Code.PERMISSION_DENIED)
+            raise TransferError(f"{path} leads out of the workspace and the `allowed_paths`", Code.PERMISSION_DENIED)
         source = FileSource(descriptor, path)
         if not stat.S_ISREG(source.status.st_mode):
-            raise Refusal(f"{path} is not a regular file, so a bucket cannot store it", Code.UNSUPPORTED_FILE)
+            raise TransferError(f"{path} is not a regular file, so a bucket cannot store it", Code.UNSUPPORTED_FILE)
         if is_database_in_use(descriptor, path):
-            raise Refusal(f"{path} is a database in use; `spore put` takes a consistent snapshot", Code.FILE_IN_USE)
+            raise TransferError(
+                f"{path} is a database in use; `spore put` takes a consistent snapshot", Code.FILE_IN_USE
+            )
         for _ in range(SETTLE_POLLS):
             if is_settled(source.status):
                 break

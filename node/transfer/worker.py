@@ -17,15 +17,15 @@ from contextlib import suppress
 from pathlib import Path
 
 from node.mirror.endpoint.access import Access
-from node.mirror.endpoint.channel import Broken, Refused, reason
+from node.mirror.endpoint.channel import ChannelBrokenError, EndpointError, reason
 from node.objectstore.locations import Location
 from node.transfer.directions import Direction
-from node.transfer.job_status import ANSWER_SECONDS, Standing
+from node.transfer.job_status import ANSWER_SECONDS, JobStatus
 from node.transfer.jobs import CLOSED, FAILED, MOVING, OVER, READY, SENT, State
 from node.transfer.local import prepared
 from node.transfer.partition import Partition
-from node.transfer.rpc_client import Line
-from node.transfer.runner import PROBLEMS, TransferPass
+from node.transfer.rpc_client import AgentRpc
+from node.transfer.runner import TRANSFER_ERRORS, TransferPass
 
 WAIT_SECONDS, POLL_SECONDS = 0.05, 0.25  # polling of the others' states: while waiting, and while copying
 PUBLISH_SECONDS = 1.0  # between progress updates, per ten nodes, because each update reaches every node
@@ -38,7 +38,7 @@ class _Ended(Exception):
 
 
 class Worker:
-    def __init__(self, rpc: Line, place: str, run: str) -> None:
+    def __init__(self, rpc: AgentRpc, place: str, run: str) -> None:
         self._rpc, self._place, self._node = rpc, place, rpc.node
         self.state = State(run)
         self._published: tuple[str, float] = ("", 0.0)
@@ -56,7 +56,7 @@ class Worker:
                 self._wait(lambda: self._node in self._status.states and not self._status.silent(), until)
                 while not self._round(direction):
                     pass
-        except PROBLEMS as error:
+        except TRANSFER_ERRORS as error:
             self.state.phase, self.state.trouble = FAILED, reason(error)
         self._publish()
 
@@ -157,8 +157,8 @@ class Worker:
                 return
             time.sleep(WAIT_SECONDS if time.monotonic() - began < AGREE_SECONDS else POLL_SECONDS)
 
-    def _poll(self) -> Standing:
-        status = Standing.read(self._rpc.ask("look", place=self._place))
+    def _poll(self) -> JobStatus:
+        status = JobStatus.read(self._rpc.ask("look", place=self._place))
         if status.order.ended or status.order.run != self.state.run or status.final_state(self.state.view):
             raise _Ended
         return status
@@ -181,8 +181,8 @@ def main() -> None:
     with suppress(OSError), open("/proc/self/oom_score_adj", "w") as score:
         score.write("1000")  # the OOM killer picks this process before an agent or a job (proc(5))
     threading.Thread(target=_end_with_agent, daemon=True).start()
-    with suppress(_Ended, Broken, Refused):
-        worker = Worker(Line(Path(given["directory"])), given["place"], given["run"])
+    with suppress(_Ended, ChannelBrokenError, EndpointError):
+        worker = Worker(AgentRpc(Path(given["directory"])), given["place"], given["run"])
         try:
             worker.work(Location(**given["location"]), Access(**given["access"]))
         except _Ended:

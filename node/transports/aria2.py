@@ -99,7 +99,7 @@ class Aria2:
         """Wait until the download is complete. Raises ProgramFailedError and TransferCancelledError."""
         before, moved_at = 0, time.monotonic()
         while True:
-            request.job.go_on()
+            request.job.raise_if_cancelled()
             result = rpc.call("tellStatus", number, ["status", "completedLength", "errorMessage"])
             done = int(result["completedLength"])
             if done > before:
@@ -136,7 +136,7 @@ class _Rpc(NamedTuple):
     def until_up(self, program: Program, request: FetchRequest) -> None:
         until = time.monotonic() + START_SECONDS
         while True:
-            request.job.go_on()
+            request.job.raise_if_cancelled()
             try:
                 self.call("getVersion")
                 return

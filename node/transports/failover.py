@@ -95,7 +95,7 @@ class Failover:
         reasons: list[str] = []
         for route in routes(self._situation(effect)):
             why = self._try(route, FetchRequest(effect, meter, job), bool(reasons))
-            job.go_on()
+            job.raise_if_cancelled()
             if not why:
                 return ""
             reasons.append(why)

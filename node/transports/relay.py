@@ -50,7 +50,7 @@ class Relay:
                 self._ask(request, node, done=True)
             return why
         except (StreamBrokenError, RelayRejectedError) as error:
-            request.job.go_on()
+            request.job.raise_if_cancelled()
             return sentence_of(error)
 
     def _wait_until_fetched(self, request: FetchRequest, node: NodeId) -> None:

@@ -30,9 +30,9 @@ PARTIAL = "partial"  # rsync's --partial-dir, inside the scratch directory
 
 
 class Rsync:
-    def __init__(self, context: TransportContext, guards: CircuitBreakers | None = None) -> None:
+    def __init__(self, context: TransportContext, breakers: CircuitBreakers | None = None) -> None:
         self._context = context
-        self._circuit_breakers = guards or CircuitBreakers()
+        self._circuit_breakers = breakers or CircuitBreakers()
 
     def missing(self) -> str:
         return lacking("rsync", "ssh")

@@ -187,7 +187,7 @@ def _wrong_chunks(request: FetchRequest, partial: Partial, source: int) -> Itera
     leaves = partial.leaves() or ()
     for stripe in partial.missing():
         for index in range(stripe.first, stripe.first + stripe.count):
-            request.job.go_on()
+            request.job.raise_if_cancelled()
             chunk = os.pread(source, chunk_length(request.record.size, index), index * CHUNK_BYTES)
             wrong = chunk_digest(chunk) != leaves[index] if chunk else True
             if not wrong:

@@ -78,14 +78,14 @@ class Program:
                 code = self.process.wait(POLL_SECONDS)
                 break
             except subprocess.TimeoutExpired:
-                self._job.go_on()
+                self._job.raise_if_cancelled()
                 if moved():
                     until = time.monotonic() + seconds
                 if time.monotonic() > until:
                     self.close()
                     raise ProgramFailedError(f"{self.name} stalled for {seconds:.0f} s and was killed") from None
         self._reader.join(KILL_SECONDS)
-        self._job.go_on()
+        self._job.raise_if_cancelled()
         moved()
         if code:
             raise ProgramFailedError(f"{self.name} exited with {code}: {self.output_tail()}")

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from node.ipc.address import LAPTOP_MARK
 from node.ipc.client import Client
-from node.ipc.errors import AgentStartingError, NoAgent
+from node.ipc.errors import AgentStartingError, NoAgentError
 
 START_SECONDS = 60.0
 PEERS_SECONDS = 5.0  # to wait for the first peer; without a network the command continues anyway
@@ -22,17 +22,18 @@ def is_laptop(directory: Path) -> bool:
 
 
 def agent_at(directory: Path) -> None:
-    """Return once the agent responds, starting it first on a laptop. Raises NoAgent."""
+    """Return once the agent responds, starting it first on a laptop. Raises NoAgentError."""
     try:
         Client(directory).close()
-    except NoAgent as error:
+    except NoAgentError as error:
         if not is_laptop(directory):
             raise
         _await(directory, None if isinstance(error, AgentStartingError) else _spawn(directory), PEERS_SECONDS)
 
 
 def start(directory: Path, peers_seconds: float) -> int:
-    """Start an agent and return its PID once it has reached a peer or tried for `peers_seconds`. Raises NoAgent."""
+    """Start an agent and return its PID once it has reached a peer or tried for `peers_seconds`. Raises
+    NoAgentError."""
     process = _spawn(directory)
     _await(directory, process, peers_seconds)
     return process
@@ -67,9 +68,9 @@ def _await(directory: Path, process: int | None, peers_seconds: float) -> None:
                 until = min(until, time.monotonic() + peers_seconds)
                 if any(peer["state"] == "alive" for peer in client.ask("peers")) or time.monotonic() >= until:
                     return
-        except (NoAgent, TimeoutError):
+        except (NoAgentError, TimeoutError):
             if time.monotonic() > until or (process and os.waitpid(process, os.WNOHANG)[0]):
-                raise NoAgent(_startup_error(directory)) from None
+                raise NoAgentError(_startup_error(directory)) from None
         time.sleep(POLL_SECONDS)
 
 

@@ -16,7 +16,7 @@ from pathlib import Path
 
 from node.config import ConfigError, load_fleet
 from node.mirror.endpoint.access import is_ours
-from node.mirror.endpoint.channel import Broken
+from node.mirror.endpoint.channel import ChannelBrokenError
 from node.mirror.task_files import COPY, BucketMount, UnsupportedMountError
 from node.objectstore.configured import location_of
 from node.objectstore.locations import Location
@@ -75,7 +75,7 @@ class BucketMounts:
         self._note(f"{location} is fetched once, to {folder}")
         failed = [each for each in download(location, folder, overwrite=True) if not _is_ours(each.name)]
         if failed:
-            raise Broken(f"{location} cannot be fetched: {failed[0].error}")
+            raise ChannelBrokenError(f"{location} cannot be fetched: {failed[0].error}")
         names, single = _listed(location)
         _keep_only(folder, names)
         if single:
@@ -93,7 +93,7 @@ def _listed(location: Location) -> tuple[set[str], str]:
             below = () if one and one.size else bucket.objects(location.folder)
             names = {each.key.removeprefix(location.folder) for each in below}
     except BucketError as error:
-        raise Broken(str(error)) from None
+        raise ChannelBrokenError(str(error)) from None
     single = "" if names else location.prefix.rpartition("/")[2]
     return names or {single}, single
 

@@ -15,19 +15,19 @@ from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
 from pathlib import Path
 
-from node.ipc.errors import EXIT_USAGE, AgentResponseError, CommandError, NoAgent
+from node.ipc.errors import EXIT_USAGE, AgentResponseError, CommandError, NoAgentError
 from node.mirror.addresses import read_address
-from node.mirror.endpoint.access import of_this_login
-from node.mirror.endpoint.channel import Broken, Head, Refused, reason
+from node.mirror.endpoint.access import login_access
+from node.mirror.endpoint.channel import ChannelBrokenError, EndpointError, Head, reason
 from node.objectstore.locations import Location, is_url, read_location
 from node.objectstore.opening import open_bucket
-from node.objectstore.values import ANYTHING, BucketError, BucketUnusableError, Control
+from node.objectstore.values import ANYTHING, BucketError, BucketUnusableError, RequestControl
 from node.transfer import local
-from node.transfer.job_status import ANSWER_SECONDS, RETURN_SECONDS, Standing
-from node.transfer.jobs import EVERYTHING, STOPPED, Failure, Order, Refusal, State
+from node.transfer.job_status import ANSWER_SECONDS, RETURN_SECONDS, JobStatus
+from node.transfer.jobs import EVERYTHING, STOPPED, Failure, State, TransferError, TransferJob
 from node.transfer.reports import FILE_NAME, Report, order_to_retry, report_of
-from node.transfer.rpc_client import Line
-from node.transfer.runner import PROBLEMS
+from node.transfer.rpc_client import AgentRpc
+from node.transfer.runner import TRANSFER_ERRORS
 from node.workflows.errors import read_limit
 from node.workflows.transfer_progress import Progress, note
 from protocol.errors import Code, SporeError, code_of
@@ -61,18 +61,18 @@ class Options:
     anonymous: bool
     directory: Path
     as_json: bool
-    print_report: Callable[[Order, Report, float], None]  # called with the duration, before the report is saved
+    print_report: Callable[[TransferJob, Report, float], None]  # called with the duration, before the report is saved
 
 
 def run_transfer(options: Options) -> None:
     try:
         with ExitStack() as stack:
             _run(options, stack)
-    except (Refusal, Refused, BucketUnusableError, ValueError) as error:
+    except (TransferError, EndpointError, BucketUnusableError, ValueError) as error:
         raise CommandError(str(error), EXIT_USAGE, code=error.code if isinstance(error, SporeError) else None) from None
-    except Broken:
+    except ChannelBrokenError:
         message = "the local agent has stopped; the nodes continue, and the same command shows their progress"
-        raise NoAgent(message) from None
+        raise NoAgentError(message) from None
     except BucketError as error:
         raise CommandError(str(error), code=error.code) from None
 
@@ -88,7 +88,7 @@ def _run(options: Options, stack: ExitStack) -> None:
     node = line.node if line else socket.gethostname().partition(".")[0]
     location, facts = _locate(order.of_node(node).url, options, line, order.down)
     if options.report and not is_url(options.report) and not Path(options.report).absolute().parent.is_dir():
-        raise Refusal(f"the report cannot be written: there is no directory {Path(options.report).parent}")
+        raise TransferError(f"the report cannot be written: there is no directory {Path(options.report).parent}")
     began = time.monotonic()
     if line is not None and order.nodes:
         order = _with_nodes(order, facts)
@@ -102,9 +102,9 @@ def _run(options: Options, stack: ExitStack) -> None:
 # --- options ---
 
 
-def _job(options: Options) -> Order | None:
+def _job(options: Options) -> TransferJob | None:
     if options.retry and options.places:
-        raise Refusal("--retry takes source and destination from its report; omit them")
+        raise TransferError("--retry takes source and destination from its report; omit them")
     order = order_to_retry(_read(options.retry, options), options.retry) if options.retry else _new_job(options)
     if order is None:
         return None
@@ -122,52 +122,52 @@ def _job(options: Options) -> Order | None:
     try:
         re.compile(order.match)
     except re.error as error:
-        raise Refusal(f"--match takes a regular expression, such as '\\.pt$'; this one has {error.msg}") from None
+        raise TransferError(f"--match takes a regular expression, such as '\\.pt$'; this one has {error.msg}") from None
     if order.nodes and (options.endpoint or options.region or options.profile or options.anonymous):
-        raise Refusal("nodes use the endpoint and credentials of their own agent and hosts file; set them there")
+        raise TransferError("nodes use the endpoint and credentials of their own agent and hosts file; set them there")
     if options.background and (not order.nodes or options.report or order.dry):
-        raise Refusal("--background needs --nodes, and cannot be combined with --report or --dry-run")
+        raise TransferError("--background needs --nodes, and cannot be combined with --report or --dry-run")
     return order
 
 
-def _new_job(options: Options) -> Order:
+def _new_job(options: Options) -> TransferJob:
     if len(options.places) != 2:
-        raise Refusal("name one source and one destination, as in `spore transfer data s3://bucket/data`")
+        raise TransferError("name one source and one destination, as in `spore transfer data s3://bucket/data`")
     source, destination = options.places
     if is_url(source) == is_url(destination):
-        raise Refusal("one side must be a bucket (s3://, gs://, az://), and the other must not")
+        raise TransferError("one side must be a bucket (s3://, gs://, az://), and the other must not")
     if options.artifacts:
         if is_url(source):
-            raise Refusal(
+            raise TransferError(
                 "--artifacts applies only to uploads; to ingest objects, download them to a watched directory"
             )
-        return Order(source, destination, artifacts=True)
+        return TransferJob(source, destination, artifacts=True)
     path, nodes = destination if is_url(source) else source, tuple[str, ...]()
     if not path:
-        raise Refusal("the directory name is empty; use . for the current directory")
-    with suppress(Refused):
+        raise TransferError("the directory name is empty; use . for the current directory")
+    with suppress(EndpointError):
         if not os.path.lexists(path) and not (address := read_address(path)).ssh:
             path, nodes = address.path or ".", (address.host,)
     if not nodes and not path.startswith("~"):
         path = os.path.abspath(path) + "/" * (path.endswith("/") and path != "/")
-    return Order(source, path, nodes=nodes) if is_url(source) else Order(path, destination, nodes=nodes)
+    return TransferJob(source, path, nodes=nodes) if is_url(source) else TransferJob(path, destination, nodes=nodes)
 
 
-def _connect(directory: Path, needed: bool) -> Line | None:
+def _connect(directory: Path, needed: bool) -> AgentRpc | None:
     """Connect to the local agent, or return None if it is unavailable and not `needed`. Then no rate limit applies."""
     try:
-        return Line(directory)
+        return AgentRpc(directory)
     except CommandError as error:
         older = isinstance(error, AgentResponseError) and error.code is Code.UNSUPPORTED_REQUEST
         message = "the local agent is too old for `spore transfer`; upgrade it" if older else error.message
         if needed:
             raise CommandError(message, error.exit_code, code=error.code) from None
-        if not isinstance(error, NoAgent):
+        if not isinstance(error, NoAgentError):
             note(f"this node's upload rate limits do not apply: {message}")
         return None
 
 
-def _locate(url: str, options: Options, line: Line | None, down: bool = False) -> tuple[Location, Head]:
+def _locate(url: str, options: Options, line: AgentRpc | None, down: bool = False) -> tuple[Location, Head]:
     """Resolve a bucket URL. Command-line options override the bucket's settings in the hosts file."""
     typed = read_location(url, options.endpoint, options.region, options.profile)
     if line is None:
@@ -177,11 +177,11 @@ def _locate(url: str, options: Options, line: Line | None, down: bool = False) -
     return Location(**facts["location"] | stated), facts
 
 
-def _with_nodes(order: Order, facts: Head) -> Order:
+def _with_nodes(order: TransferJob, facts: Head) -> TransferJob:
     known = facts["nodes"]
     for glob in order.nodes:
         if not any(fnmatchcase(node, glob) for node in known):
-            raise Refusal(f"no node matches {glob}; `spore peers` lists the names for --nodes")
+            raise TransferError(f"no node matches {glob}; `spore peers` lists the names for --nodes")
     nodes = tuple(node for node in sorted(known) if any(fnmatchcase(node, glob) for glob in order.nodes))
     return replace(order, nodes=nodes, rates=tuple(known[node]["rate"] for node in nodes))
 
@@ -189,14 +189,14 @@ def _with_nodes(order: Order, facts: Head) -> Order:
 # --- running the job ---
 
 
-def _run_locally(order: Order, node: str, location: Location, line: Line | None, options: Options) -> Outcome:
+def _run_locally(order: TransferJob, node: str, location: Location, line: AgentRpc | None, options: Options) -> Outcome:
     state = State()
     with ExitStack() as stack:
         progress = stack.enter_context(closing(Progress(quiet=options.as_json or order.dry)))
         try:
-            way = stack.enter_context(local.prepared(order, node, location, of_this_login(), line, options.anonymous))
-        except PROBLEMS as error:
-            if not options.report or isinstance(error, Refusal | Refused | BucketUnusableError):
+            way = stack.enter_context(local.prepared(order, node, location, login_access(), line, options.anonymous))
+        except TRANSFER_ERRORS as error:
+            if not options.report or isinstance(error, TransferError | EndpointError | BucketUnusableError):
                 raise
             return {node: state}, [Failure(EVERYTHING, reason(error), node)]
         threads = ThreadPoolExecutor(1, "pass")
@@ -208,12 +208,12 @@ def _run_locally(order: Order, node: str, location: Location, line: Line | None,
         if not work.done():
             return {node: state}, [Failure(EVERYTHING, STOPPED, node)]
     ending = work.result()
-    if isinstance(ending, BucketUnusableError | Refusal) and not state.chunks[-1].size_bytes:
+    if isinstance(ending, BucketUnusableError | TransferError) and not state.chunks[-1].size_bytes:
         raise ending  # a usage error, not a transient failure
     return {node: state}, state.failures
 
 
-def _run_on_nodes(order: Order, line: Line, options: Options) -> Outcome | None:
+def _run_on_nodes(order: TransferJob, line: AgentRpc, options: Options) -> Outcome | None:
     """Run the job on the nodes. If it was already running, run it again afterwards: its listing may be outdated."""
     place, standing, is_new = _submit(order, line)
     if options.background:
@@ -230,15 +230,15 @@ def _run_on_nodes(order: Order, line: Line, options: Options) -> Outcome | None:
     return states, failures
 
 
-def _submit(order: Order, line: Line) -> tuple[str, Standing, bool]:
+def _submit(order: TransferJob, line: AgentRpc) -> tuple[str, JobStatus, bool]:
     placed = line.ask("order", order=order.plain())
-    standing = Standing.read(line.ask("look", place=placed["place"]))
+    standing = JobStatus.read(line.ask("look", place=placed["place"]))
     if not placed["new"]:
         note(f"this transfer is already under way, started by {standing.order.who}")
     return placed["place"], standing, placed["new"]
 
 
-def _watch(place: str, standing: Standing, line: Line, options: Options) -> Outcome:
+def _watch(place: str, standing: JobStatus, line: AgentRpc, options: Options) -> Outcome:
     run = standing.order.run
     began = at_work = time.monotonic()
     silent: list[str] = []  # nodes that were stopped before they reported anything
@@ -246,21 +246,21 @@ def _watch(place: str, standing: Standing, line: Line, options: Options) -> Outc
         try:
             while not standing.order.ended:
                 time.sleep(POLL_SECONDS)
-                if (latest := Standing.read(line.ask("look", place=place))).order.run != run:
+                if (latest := JobStatus.read(line.ask("look", place=place))).order.run != run:
                     break
                 standing, now = latest, time.monotonic()
                 progress.show(standing.states, standing.alive)
-                if standing.is_at_work() or (standing.silent() and now - began < ANSWER_SECONDS):
+                if standing.is_running() or (standing.silent() and now - began < ANSWER_SECONDS):
                     at_work = now
                 elif now - at_work >= max(
-                    RETURN_SECONDS * standing.is_awaited(), STATISTICS_SECONDS * standing.is_untold()
+                    RETURN_SECONDS * standing.is_awaited(), STATISTICS_SECONDS * standing.awaits_figures()
                 ):
                     break
         except KeyboardInterrupt:
             note("stopping the nodes; the files already copied are kept")
             silent = standing.silent()
     # An interrupt may have left a partial message on the old connection.
-    with closing(Line(options.directory)) as fresh:
+    with closing(AgentRpc(options.directory)) as fresh:
         fresh.ask("end", place=place, run=run)
     failures = [failure for failure in standing.failures() if failure.node not in silent]
     if silent and Failure(EVERYTHING, STOPPED) not in failures:
@@ -271,7 +271,9 @@ def _watch(place: str, standing: Standing, line: Line, options: Options) -> Outc
     return dict(standing.states), failures
 
 
-def _conclude(order: Order, outcome: Outcome, facts: Head, options: Options, line: Line | None, seconds: float) -> None:
+def _conclude(
+    order: TransferJob, outcome: Outcome, facts: Head, options: Options, line: AgentRpc | None, seconds: float
+) -> None:
     states, failures = outcome
     report = report_of(order, states, failures)
     if order.dry:
@@ -302,24 +304,24 @@ def _read(origin: str, options: Options) -> bytes:
         try:
             return (Path(origin) / FILE_NAME if os.path.isdir(origin) else Path(origin)).read_bytes()
         except OSError as error:
-            raise Refusal(f"{origin} cannot be read: {error.strerror}") from None
+            raise TransferError(f"{origin} cannot be read: {error.strerror}") from None
     with ExitStack() as stack:
         if line := _connect(options.directory, needed=False):
             stack.callback(line.close)
         location = _locate(origin, options, line)[0]
         found = stack.enter_context(open_bucket(location)).get(_report_key(location))
     if found is None:
-        raise Refusal(f"there is no report at {origin}")
+        raise TransferError(f"there is no report at {origin}")
     return found[1]
 
 
-def _write(target: str, report: Report, options: Options, line: Line | None) -> str:
+def _write(target: str, report: Report, options: Options, line: AgentRpc | None) -> str:
     """Write the report and return its location. If the upload fails, save it locally, so that it is not lost."""
     content, path = json.dumps(report, indent=2).encode() + b"\n", Path(target)
     if is_url(target):
         try:
             location = _locate(target, options, line)[0]
-            with open_bucket(location, Control(patience_seconds=options.patience)) as bucket:
+            with open_bucket(location, RequestControl(patience_seconds=options.patience)) as bucket:
                 bucket.put(_report_key(location), content, ANYTHING)
             return location.url(_report_key(location))
         except (BucketError, ValueError) as error:

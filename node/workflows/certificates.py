@@ -12,7 +12,7 @@ from node.pki.identity import Identity, IdentityError
 from node.pki.issuer_client import IssuerRequestError
 from node.pki.rotation import STEPS, behind
 from node.pki.second_issuer import send_key
-from node.pki.tokens import BOOK_FILE, TokenError, TokenStore, TokenStoreDamagedError
+from node.pki.tokens import TOKENS_FILE, TokenError, TokenStore, TokenStoreDamagedError
 from node.workflows.errors import usage_errors
 from protocol.errors import Code, code_of
 
@@ -30,7 +30,7 @@ def create_token(directory: Path, ttl: float, uses: int, ephemeral: bool) -> dic
         address = fleet.host(identity.node).dial_address
         if address is None:
             raise CommandError(f"{identity.node} has no address in {directory / HOSTS_FILE_NAME}; add it", EXIT_USAGE)
-        token = TokenStore(identity.folder / BOOK_FILE).create(
+        token = TokenStore(identity.folder / TOKENS_FILE).create(
             ttl_seconds=ttl,
             uses=uses,
             ephemeral=ephemeral,

@@ -17,8 +17,8 @@ from typing import Any
 
 from node.ipc.errors import CommandError
 from node.mirror.connection import connect, paced, this_login
-from node.mirror.endpoint.channel import Broken, Channel, Refused, reason
-from node.mirror.endpoint.sender import Manner, Sender
+from node.mirror.endpoint.channel import Channel, ChannelBrokenError, EndpointError, reason
+from node.mirror.endpoint.sender import Sender, SyncOptions
 from node.mirror.endpoint.tree import Tree
 from node.mirror.targets import recipient_of
 from node.workflows.get.download import fetch
@@ -34,7 +34,7 @@ def main() -> None:
         fcntl.flock(lock, fcntl.LOCK_EX)  # the worker of a killed agent may still be running
         try:
             _deliver_all(order, outbox)
-        except (Broken, Refused) as error:
+        except (ChannelBrokenError, EndpointError) as error:
             print(json.dumps([None, str(error), 0]))
             sys.exit(1)
         finally:
@@ -69,8 +69,8 @@ def _deliver(order: dict[str, Any], number: int, outbox: Path, path: str, channe
     except (CommandError, OSError) as error:
         return f"{called(name)}: {reason(error)}", 0
     tree = Tree(str(outbox))
-    tree.look()
-    outcome = Sender(channel, tree, Manner()).burst()
+    tree.scan()
+    outcome = Sender(channel, tree, SyncOptions()).batch()
     return next((f"{left}: {why}" for left, why in (tree.left | outcome.left).items()), ""), len(outcome.kept)
 
 

@@ -12,7 +12,7 @@ from itertools import count
 from pathlib import Path
 
 from node.ipc.errors import CommandError
-from node.mirror.destination import Lane, listed
+from node.mirror.destination import DestinationSync, listed
 from node.mirror.endpoint.sender import Outcome
 from node.mirror.mirror import Mirror
 from node.mirror.registry import Registered
@@ -51,8 +51,8 @@ def statuses(registered: Registered, take_over: bool) -> Iterator[Fields]:
         paused = registered.paused.exists()
         if tick % NODES_TICKS == 0:
             mirror.follow_nodes(_log_batch, paused)
-        for lane in mirror.lanes:
-            lane.pause(paused)
+        for destination in mirror.destinations:
+            destination.pause(paused)
         status: Fields = {"state": "paused" if paused else "running", "pid": os.getpid(), "notes": list(mirror.notes())}
         status["destinations"] = mirror.facts()
         if status != published:
@@ -64,10 +64,10 @@ def statuses(registered: Registered, take_over: bool) -> Iterator[Fields]:
         time.sleep(TICK_SECONDS)
 
 
-def _log_batch(lane: Lane, outcome: Outcome | None) -> None:
-    place = place_of({"host": lane.address.host, "path": lane.path})
+def _log_batch(destination: DestinationSync, outcome: Outcome | None) -> None:
+    place = place_of({"host": destination.address.host, "path": destination.path})
     if outcome is None:
-        _log(f"{place}  {lane.state}: {lane.why}")
+        _log(f"{place}  {destination.state}: {destination.why}")
         return
     facts = listed(outcome)
     one = "{change}: {path}".format(**facts["changes"][0]) if len(facts["changes"]) == 1 else ""

@@ -18,12 +18,12 @@ from node.ipc.client import Client
 from node.ipc.errors import EXIT_USAGE, CommandError
 from node.mirror.addresses import Address, read_address
 from node.mirror.connection import connect, paced
-from node.mirror.destination import Lane, listed
-from node.mirror.endpoint.access import of_this_login
-from node.mirror.endpoint.channel import Broken, Refused, reason
-from node.mirror.endpoint.destination import Place
+from node.mirror.destination import DestinationSync, listed
+from node.mirror.endpoint.access import login_access
+from node.mirror.endpoint.channel import ChannelBrokenError, EndpointError, reason
+from node.mirror.endpoint.destination import Destination
 from node.mirror.endpoint.receiver import Receiver
-from node.mirror.endpoint.sender import Manner, Outcome
+from node.mirror.endpoint.sender import Outcome, SyncOptions
 from node.mirror.endpoint.tree import LINK, Tree
 from node.mirror.errors import MirrorError, mirror_reason, skip_reason
 from node.mirror.mirror import Mirror
@@ -53,9 +53,9 @@ def _command_errors() -> Iterator[None]:
     gc.set_threshold(100_000)  # a batch allocates many objects and no reference cycles
     try:
         yield
-    except Refused as error:
+    except EndpointError as error:
         raise CommandError(plain(error), EXIT_USAGE, code=mirror_reason(error).code) from None
-    except Broken as error:
+    except ChannelBrokenError as error:
         raise CommandError(plain(f"{error}; run it again to resume"), code=mirror_reason(error).code) from None
     except BrokenPipeError:
         raise
@@ -75,7 +75,7 @@ def run_mirror(once: bool, dry: bool, take_over: bool, as_json: bool, **options:
     once = once or not plan.pairs  # a task may have only outputs
     mirror = Mirror(plan, dry, take_over)
     _require_agent(mirror.addresses, Path(plan.directory))
-    lanes = mirror.new_lanes()
+    destinations = mirror.new_destinations()
     if not (once or dry):
         return MirrorResult(background=_start(plan, take_over))
     if unmatched := mirror.unmatched():
@@ -84,8 +84,8 @@ def run_mirror(once: bool, dry: bool, take_over: bool, as_json: bool, **options:
         if not source.tree.only:
             how = "with a slash, the contents of" if source.typed.endswith("/") else "without a slash, the directory"
             note(f"as with rsync: {how} {source.typed} will be copied into the destination")
-    _run_once([[lane] for lane in lanes], "mirror")
-    return MirrorResult([lane.facts(None) for lane in lanes], left)
+    _run_once([[destination] for destination in destinations], "mirror")
+    return MirrorResult([destination.facts(None) for destination in destinations], left)
 
 
 def _plan(
@@ -233,9 +233,9 @@ def run_fetch(remote: str, local: str, dry: bool, ssh: str, directory: Path) -> 
         if said["name"] not in {"", os.path.basename(address.path)} - {".."}:
             raise MirrorError(f"{address.host} offered a different file than the one requested")
         shape = {key: said[key] for key in ("source", "name", "file", "mode")}
-        place = Place(shape | {"path": local_path(local), "who": address.host, "dry": dry}, of_this_login())
+        place = Destination(shape | {"path": local_path(local), "who": address.host, "dry": dry}, login_access())
         receiver = Receiver(channel, place)
-        with _progress("fetch", lambda: [receiver.burst]):
+        with _progress("fetch", lambda: [receiver.batch]):
             end = receiver.serve()
     why = NO_REASON if end["files"] else Reason(Code.FILE_MISSING, "the source is empty")
     why = next((skip_reason(text, f"{path or '.'}: ") for path, text in end["left"].items()), why)
@@ -259,37 +259,43 @@ def run_send(
     ssh: str,
     directory: Path,
 ) -> list[Fields]:
-    from node.mirror.runs import SERIES, VERSIONS, Selection, loads_of
+    from node.mirror.runs import SERIES, VERSIONS, Selection, send_groups
     from node.mirror.targets import recipients
 
     if metadata_only and runs_only:
         raise MirrorError("--metadata-only cannot be combined with --runs-only")
-    targets, loads = recipients(to, directory, Path.cwd(), _ssh_command(ssh)), loads_of(runs, Path.cwd())
+    targets, loads = recipients(to, directory, Path.cwd(), _ssh_command(ssh)), send_groups(runs, Path.cwd())
     _require_agent([target.address for target in targets], directory)
     way = partial(connect, directory=directory, pace=paced(read_limit(limit or None)))
     if not metadata_only and all(load.is_metadata for load in loads):
         note("no wandb run belongs to this sweep")
-    lanes: dict[str, list[Lane]] = {}
+    destinations: dict[str, list[DestinationSync]] = {}
     for target in targets:
         parts = (runs_only, metadata_only) if runs_only or metadata_only else (target.runs, target.metadata)
         series = SERIES if newest_only else VERSIONS if newest_only is None and target.latest_only else None
-        lanes[target.name] = [
-            Lane(
-                Selection(load, names, series, target.depth_max), "", target.place_of(load.there), Manner(dry=dry), way
+        destinations[target.name] = [
+            DestinationSync(
+                Selection(load, names, series, target.depth_max),
+                "",
+                target.place_of(load.there),
+                SyncOptions(dry=dry),
+                way,
             )
             for load, names in loads.items()
             if parts[load.is_metadata]
         ]
-        if not lanes[target.name]:
+        if not destinations[target.name]:
             message = plain(f"these options leave nothing to send to {target.name}")
             raise CommandError(message, code=Code.INVALID_REQUEST)
-    _run_once([each[at::CONNECTIONS_MAX] for each in lanes.values() for at in range(CONNECTIONS_MAX)], "send")
-    if links := sorted({path for each in lanes.values() for lane in each for path in _links_out(lane.tree)}):
+    _run_once([each[at::CONNECTIONS_MAX] for each in destinations.values() for at in range(CONNECTIONS_MAX)], "send")
+    if links := sorted(
+        {path for each in destinations.values() for destination in each for path in _links_out(destination.tree)}
+    ):
         note(f"{counted(len(links), 'symlink')} such as {links[0]} point outside; their targets are not sent")
-    ignored = {path for each in lanes.values() for lane in each for path in lane.tree.ignored}
+    ignored = {path for each in destinations.values() for destination in each for path in destination.tree.ignored}
     if weights := sorted(path for path in ignored if path.endswith((".ckpt", ".pth"))):
         note(f"not sent: {counted(len(weights), 'checkpoint')} such as {weights[0]}; pass its path to send one")
-    return [{"target": name} | lane.facts(None) for name in lanes for lane in lanes[name]]
+    return [{"target": name} | destination.facts(None) for name in destinations for destination in destinations[name]]
 
 
 def _links_out(tree: Tree) -> Iterator[str]:
@@ -299,17 +305,17 @@ def _links_out(tree: Tree) -> Iterator[str]:
             yield from [path] * (os.path.normpath(os.path.join(os.path.dirname(path), entry.mark)) not in tree.entries)
 
 
-def _run_once(queues: list[list[Lane]], label: str) -> None:
+def _run_once(queues: list[list[DestinationSync]], label: str) -> None:
     """Run the queues in parallel, and scan the sources while the connections are being opened."""
-    lanes = [lane for queue in queues for lane in queue]
-    threads = [threading.Thread(target=list, args=[map(Lane.once, queue)], daemon=True) for queue in queues]
-    with _progress(label, lambda: [lane.sender for lane in lanes]):
+    destinations = [destination for queue in queues for destination in queue]
+    threads = [threading.Thread(target=list, args=[map(DestinationSync.once, queue)], daemon=True) for queue in queues]
+    with _progress(label, lambda: [destination.sender for destination in destinations]):
         for thread in threads:
             thread.start()
-        for lane in lanes:
-            if not lane.looked.is_set():
-                lane.tree.look()
-                lane.looked.set()
+        for destination in destinations:
+            if not destination.scanned.is_set():
+                destination.tree.scan()
+                destination.scanned.set()
         for thread in threads:
             thread.join()
 

@@ -16,7 +16,7 @@ from node.host.atomic_files import replace_file
 from node.host.interpreter import python_running
 from node.ipc.address import FOLDER_VARIABLE, user_name
 from node.ipc.client import Client
-from node.ipc.errors import EXIT_USAGE, AgentStartingError, CommandError, NoAgent
+from node.ipc.errors import EXIT_USAGE, AgentStartingError, CommandError, NoAgentError
 from node.workflows.background import POLL_SECONDS, started_here
 from node.workflows.systemd_unit import Unit
 from protocol.errors import Code
@@ -109,7 +109,7 @@ def _running_outside(unit: Unit, directory: Path) -> int:
             process, _, _ = struct.unpack("3i", client.sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
     except AgentStartingError:
         raise
-    except NoAgent:
+    except NoAgentError:
         return 0
     if _systemctl(unit, "show", "--property=MainPID", "--value", unit.path.name) == str(process):
         return 0

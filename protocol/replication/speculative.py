@@ -26,7 +26,7 @@ WASTE_BYTES_MAX = GIB  # no speculative upload starts while this many wasted byt
 FORGIVEN_BYTES_PER_SECOND = GIB / 3600  # so a program that never finishes a file wastes 1 GiB per hour
 
 
-def stand_in(name: str) -> str:
+def rank_alias(name: str) -> str:
     return blake2b(name.encode(), digest_size=8, person=b"spore stand-in").hexdigest()
 
 
@@ -56,7 +56,7 @@ def receivers(ctx: Context, members: Membership, kind: Kind, name: str) -> list[
     if not members.own.address:
         return []
     copies = ctx.fleet.min_copies(kind, ctx.node)
-    around = pool(stand_in(name).encode(), members.candidates(ctx.store, kind.name), copies, 0, kind)
+    around = pool(rank_alias(name).encode(), members.candidates(ctx.store, kind.name), copies, 0, kind)
     return [candidate.node for candidate in targets(around.candidates, copies, around.domains)]
 
 

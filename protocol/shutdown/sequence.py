@@ -145,12 +145,12 @@ class Shutdown:
     def on_farewell(self, peer: NodeId, message: Farewell) -> None:
         """Log a leaving peer's report here, because its own log may be lost with it."""
         level = "error" if message.lost else "warning" if message.unsafe else "info"
-        self.ctx.report(level, "farewell", f"{peer} leaves: {farewell_sentence(message)}")
+        self.ctx.report(level, "farewell", f"{peer} leaves: {describe_farewell(message)}")
         for unsafe in message.named[:NAMED_MAX]:
-            self.ctx.report("warning", "farewell", f"{peer} leaves: {unsafe_sentence(unsafe)}")
+            self.ctx.report("warning", "farewell", f"{peer} leaves: {describe_unsafe(unsafe)}")
 
 
-def farewell_sentence(report: Farewell) -> str:
+def describe_farewell(report: Farewell) -> str:
     begun = f"{report.artifacts} artifacts ({report.bytes} bytes) were at risk"
     where = ", ".join(f"{saved.node} took {saved.artifacts} ({saved.bytes} bytes)" for saved in report.saved)
     left = f"{report.unsafe} ({report.unsafe_bytes} bytes) are not durable" if report.unsafe else "all are durable"
@@ -158,7 +158,7 @@ def farewell_sentence(report: Farewell) -> str:
     return "; ".join(part for part in (begun, where, left + lost) if part)
 
 
-def unsafe_sentence(unsafe: Unsafe) -> str:
+def describe_unsafe(unsafe: Unsafe) -> str:
     copies = f"{unsafe.copies} {'copy' if unsafe.copies == 1 else 'copies'}"
     fate = f"has {copies} elsewhere and is not durable" if unsafe.copies else "is on this disk alone"
     return f"{unsafe.key.name} ({unsafe.size} bytes, {unsafe.digest.hex()[:12]}) {fate}: {unsafe.why}"

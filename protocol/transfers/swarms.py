@@ -27,7 +27,7 @@ UNCHANGED_MS = 1_500  # an unchanged report is repeated after this time, or othe
 HOPELESS_MS = 10_000  # if no source has the missing pieces for this long, the download fails and is retried later
 HOPELESS_ALONE_MS = 1_000  # the same for a lone fetcher, which can fall back to a plain fetch at no extra cost
 HOLDERS_TOLD_MAX = 3  # holders that get our reports
-AUDIENCES_MAX = 256  # artifacts whose fetchers are tracked
+TRACKED_DOWNLOADS_MAX = 256  # artifacts whose fetchers are tracked
 SILENT_MS = 40_000  # fetchers report at least every ten seconds; one that is silent this long has stopped
 
 
@@ -64,7 +64,7 @@ class Swarms:
         self.random = random
         self.ended = ended
         self.under_way: dict[Digest, UnderWay] = {}
-        self.audiences: dict[Digest, dict[NodeId, Seen]] = {}
+        self.downloaders: dict[Digest, dict[NodeId, Seen]] = {}
         self.tell_pieces: Callable[[NodeId, Pieces], None] = lambda peer, message: None  # set to `Outbound.on_pieces`
         self._numbers = count(1)
         self._pulls: dict[int, Digest] = {}
@@ -81,7 +81,7 @@ class Swarms:
         under_way = self.under_way[record.digest] = UnderWay(transfer, record, swarm)
         for node in seeds:
             self._add_seed(under_way, node)
-        for node in self.audiences.get(record.digest, {}):
+        for node in self.downloaders.get(record.digest, {}):
             self._add_fetcher(under_way, node)
         if swarm.complete:
             self._end(under_way, "")
@@ -150,12 +150,12 @@ class Swarms:
 
     def awaits(self, digest: Digest) -> bool:
         """Whether we are downloading a digest or tracking its downloaders."""
-        return digest in self.under_way or digest in self.audiences
+        return digest in self.under_way or digest in self.downloaders
 
     def on_holding(self, holding: Holding) -> None:
         """Add or remove a seed according to a committed holding."""
-        audience = self.audiences.get(holding.digest, {})
-        audience.pop(holding.node, None)
+        downloading = self.downloaders.get(holding.digest, {})
+        downloading.pop(holding.node, None)
         under_way = self.under_way.get(holding.digest)
         if under_way is None or holding.node == self.ctx.node:
             return
@@ -173,8 +173,8 @@ class Swarms:
             if source is None or not source.seed or not self.members.is_alive(node):
                 under_way.swarm.on_gone(node)
                 self._pump(under_way)
-        for audience in self.audiences.values():
-            audience.pop(node, None)
+        for downloading in self.downloaders.values():
+            downloading.pop(node, None)
 
     def _add_seed(self, under_way: UnderWay, node: NodeId) -> None:
         row = self.members.row(node)
@@ -218,19 +218,19 @@ class Swarms:
             self._note(peer, message, introduce=under_way is None)
 
     def _note(self, peer: NodeId, message: Pieces, introduce: bool) -> None:
-        if message.digest not in self.audiences and len(self.audiences) >= AUDIENCES_MAX:
-            del self.audiences[next(iter(self.audiences))]
-        audience = self.audiences.setdefault(message.digest, {})
-        seen = audience.get(peer)
+        if message.digest not in self.downloaders and len(self.downloaders) >= TRACKED_DOWNLOADS_MAX:
+            del self.downloaders[next(iter(self.downloaders))]
+        downloading = self.downloaders.setdefault(message.digest, {})
+        seen = downloading.get(peer)
         if seen is not None:
             seen.have, seen.heard_ms = message.have, self.ctx.now_ms
-        elif len(audience) < FETCHERS_MAX:
-            audience[peer] = Seen(message.have, self.ctx.now_ms, self.ctx.now_ms)
+        elif len(downloading) < FETCHERS_MAX:
+            downloading[peer] = Seen(message.have, self.ctx.now_ms, self.ctx.now_ms)
             if introduce:
                 self._introduce(peer, message.digest)
 
     def _introduce(self, newcomer: NodeId, digest: Digest) -> None:
-        others = tuple(sorted(node for node in self.audiences[digest] if node != newcomer))
+        others = tuple(sorted(node for node in self.downloaders[digest] if node != newcomer))
         if others:
             self.ctx.send(newcomer, Fetchers(digest, others))
         for node in others:
@@ -264,11 +264,11 @@ class Swarms:
                 under_way.hopeless_since_ms = now
             elif now - under_way.hopeless_since_ms >= (HOPELESS_MS if under_way.swarm.fetchers else HOPELESS_ALONE_MS):
                 self._end(under_way, under_way.swarm.why or "no reachable node has all of it")
-        for digest, audience in list(self.audiences.items()):
-            for node in [node for node, seen in audience.items() if now - seen.heard_ms >= SILENT_MS]:
-                del audience[node]
-            if not audience:
-                del self.audiences[digest]
+        for digest, downloading in list(self.downloaders.items()):
+            for node in [node for node, seen in downloading.items() if now - seen.heard_ms >= SILENT_MS]:
+                del downloading[node]
+            if not downloading:
+                del self.downloaders[digest]
 
     def _set_timer(self) -> None:
         self._timed = True
@@ -277,6 +277,6 @@ class Swarms:
 
     def bytes_of(self, digest: Digest, node: NodeId, size: int) -> int:
         """Return how many bytes of an artifact a fetcher has reported, or 0 without a report."""
-        seen = self.audiences.get(digest, {}).get(node)
+        seen = self.downloaders.get(digest, {}).get(node)
         layout = Layout(size)
         return size * min(seen.have.bit_count(), layout.pieces) // layout.pieces if seen else 0

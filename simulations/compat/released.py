@@ -21,7 +21,7 @@ from protocol.names import PEERS_FOLDER
 from protocol.swim.view import NOTHING, Base
 from protocol.values import NodeId, Record, StoreId
 from simulations.compat.history import CORE, load_core
-from simulations.compat.value_mapping import Crossing
+from simulations.compat.value_mapping import ValueMapper
 from simulations.fakes.blobstore import Publishing, Renamed, SimBlobStore
 from simulations.fakes.node import Version
 from simulations.fakes.watcher import SimWatcher
@@ -37,7 +37,7 @@ class Released:
 
     def __init__(self) -> None:
         load_core(COMMIT, PACKAGE)
-        self.out, self.back = Crossing(CORE, PACKAGE), Crossing(PACKAGE, CORE)
+        self.out, self.back = ValueMapper(CORE, PACKAGE), ValueMapper(PACKAGE, CORE)
         self.core = import_module(f"{PACKAGE}.replica").Replica
         self.events = vars(import_module(f"{PACKAGE}.events"))
         self.unknown_message = import_module(f"{PACKAGE}.fields").UnknownMessage

@@ -31,7 +31,7 @@ KEPT_MAX = 50_000  # cached conversions: about 20 MB
 Converter = Callable[[Any], Any]
 
 
-class Unknown(LookupError):
+class UnknownClassError(LookupError):
     """The other version has no such class."""
 
 
@@ -43,7 +43,7 @@ def _codec(core: str) -> Any:
         return import_module(f"{core}.wire")
 
 
-class Crossing:
+class ValueMapper:
     """Converts values from the package `here` to the package `there`."""
 
     def __init__(self, here: str, there: str) -> None:
@@ -60,7 +60,7 @@ class Crossing:
         self._kept: dict[int, tuple[object, object]] = {}  # by id; the value is kept so that its id is not reused
 
     def __call__(self, value: Any) -> Any:
-        """Convert a value. Raises `Unknown`."""
+        """Convert a value. Raises `UnknownClassError`."""
         kind = type(value)
         convert = self._converters.get(kind)
         if convert is None:
@@ -88,7 +88,7 @@ class Crossing:
             for name in names:
                 if isinstance(found := home.get(name), type):
                     return found
-        raise Unknown(f"{self.there} has no {kind.__name__}")
+        raise UnknownClassError(f"{self.there} has no {kind.__name__}")
 
     def _by_fields(self, names: list[str], target: type) -> Converter:
         known = _fields(target)

@@ -313,7 +313,7 @@ class MemoryCatalog:
         prints = self._tables.prints
         return _rows([prints[fingerprint] for fingerprint in fingerprints if fingerprint in prints])
 
-    def prints_pages(self, page_rows: int = PAGE_ROWS_MAX) -> Iterator[Prints]:
+    def fingerprint_pages(self, page_rows: int = PAGE_ROWS_MAX) -> Iterator[Prints]:
         """Yield all fingerprints in ascending order, in contiguous pages."""
         printed = sorted((_page_of(row), fingerprint) for fingerprint, row in self._tables.prints.items())
         step = max(1, PREFIXES * page_rows // (len(printed) + 1))

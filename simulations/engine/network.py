@@ -57,7 +57,7 @@ class Network:
         self.links = links
         self.random = random
         self.bites = bites
-        self.weather = FaultState()
+        self.fault_state = FaultState()
         self.nodes: dict[NodeId, Endpoint] = {}
         self.messages = 0
         self.bytes = 0
@@ -82,30 +82,30 @@ class Network:
     def reachable(self, a: NodeId, b: NodeId) -> bool:
         """Whether a request and its response would get through now."""
         node = self.nodes[b]
-        return node.up and not node.stalled and self.weather.passes(a, b) and self.weather.passes(b, a)
+        return node.up and not node.stalled and self.fault_state.passes(a, b) and self.fault_state.passes(b, a)
 
     def dialable(self, a: NodeId, b: NodeId) -> bool:
-        return b not in self.weather.deaf and b not in self.weather.walled and self.reachable(a, b)
+        return b not in self.fault_state.deaf and b not in self.fault_state.walled and self.reachable(a, b)
 
     def partition(self, sides: dict[NodeId, int]) -> None:
         """Partition the network, silencing the sessions between sides. An empty mapping heals it."""
-        self.weather.sides = sides
+        self.fault_state.sides = sides
         self._silence("partition_cut")
 
     def cut(self, cut: Cut) -> None:
         """Drop the packets that a cut covers, until `mend`."""
-        self.weather.cuts.append(cut)
+        self.fault_state.cuts.append(cut)
         self._silence("partition_cut" if cut.both else "one_way_cut")
 
     def mend(self, cut: Cut) -> None:
-        if cut in self.weather.cuts:
-            self.weather.cuts.remove(cut)
+        if cut in self.fault_state.cuts:
+            self.fault_state.cuts.remove(cut)
 
     def _silence(self, point: str) -> None:
         """Mute the sessions that cross a cut. Both ends notice through the missing heartbeat."""
         for session in self._sessions():
             ends = (session.dialler, session.acceptor)
-            mute = [b for a, b in (ends, ends[::-1]) if not self.weather.passes(a, b) and b not in session.mute]
+            mute = [b for a, b in (ends, ends[::-1]) if not self.fault_state.passes(a, b) and b not in session.mute]
             if mute and not session.broken:
                 self._count(point)
                 session.mute.update(dict.fromkeys(mute))
@@ -115,7 +115,7 @@ class Network:
                     self.schedule.after(between(self.random, *SILENCE_MS), self._break, session, SILENT, False)
 
     def clog(self, a: NodeId, b: NodeId, until_ms: int) -> None:
-        self.weather.clogged[a, b] = until_ms
+        self.fault_state.clogged[a, b] = until_ms
 
     def lose_touch(self, node: NodeId) -> None:
         """Break the sessions of a process that stalls for longer than the heartbeat timeout."""
@@ -138,7 +138,7 @@ class Network:
         there = self.latency_ms(node, peer)
         self._dialling[node][peer] = self.schedule.now_ms
         if not self.dialable(node, peer):
-            heard = self.weather.passes(node, peer) and self.weather.passes(peer, node)
+            heard = self.fault_state.passes(node, peer) and self.fault_state.passes(peer, node)
             refused = heard and not self.nodes[peer].stalled
             self._fail_dial(node, peer, 2 * there if refused else DIAL_MS_MAX)
             return
@@ -276,7 +276,7 @@ class Network:
         self.bytes += len(frame)
         if session.broken:
             return frame
-        if self.random.random() < self.weather.loss or session.in_flight.get(peer, 0) >= IN_FLIGHT_MAX:
+        if self.random.random() < self.fault_state.loss or session.in_flight.get(peer, 0) >= IN_FLIGHT_MAX:
             self._count("session_lost")
             self._break(session, "the connection was lost", quick=self.random.random() < 0.5)
             return frame
@@ -284,14 +284,14 @@ class Network:
         return frame
 
     def _deliver(self, session: Session, node: NodeId, peer: NodeId, message: Message, size_bytes: int) -> None:
-        links, weather = self.links, self.weather
+        links, fault_state = self.links, self.fault_state
         arrival = self.schedule.now_ms + links.latency_ms(node, peer) + size_bytes // links.bytes_per_ms
-        if weather.packet_loss and self.random.random() < weather.packet_loss:
+        if fault_state.packet_loss and self.random.random() < fault_state.packet_loss:
             self._count("packet_sent_again")
             arrival += between(self.random, *RETRANSMIT_MS)
-        if weather.clogged and weather.clogged.get((node, peer), 0) > self.schedule.now_ms:
+        if fault_state.clogged and fault_state.clogged.get((node, peer), 0) > self.schedule.now_ms:
             self._count("link_clogged")
-            arrival = max(arrival, weather.clogged[node, peer])
+            arrival = max(arrival, fault_state.clogged[node, peer])
         arrival = max(arrival, session.busy_until_ms.get(peer, 0))
         session.busy_until_ms[peer] = arrival
         session.in_flight[peer] = session.in_flight.get(peer, 0) + 1

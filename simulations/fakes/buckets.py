@@ -42,7 +42,7 @@ class Uploader:
         return (BackupVerified(BUCKET, verified),) if verified else ()
 
     def accepted(self, record: Record) -> None:
-        if self.node.around.has_bucket and record.key not in self.verified:
+        if self.node.env.has_bucket and record.key not in self.verified:
             self.node.later(between(self.node.random, *UPLOAD_MS), self._upload, record)
 
     def _upload(self, record: Record) -> None:
@@ -52,7 +52,7 @@ class Uploader:
         if node.random.random() < FAILURE_CHANCE:
             self.accepted(record)
             return
-        node.around.oracle.bucket[record.key] = record
+        node.env.oracle.bucket[record.key] = record
         node.crash_point("crash_after_upload")
         self.verified[record.key] = None
         node.count_hit("backed_up")
@@ -60,7 +60,7 @@ class Uploader:
 
     def lose(self, everything: bool) -> None:
         """Delete one or all of this node's objects from the bucket. The node notices at once and uploads again."""
-        node, oracle = self.node, self.node.around.oracle
+        node, oracle = self.node, self.node.env.oracle
         keys = [key for key in self.verified if key in oracle.bucket]
         if not keys or not node.up or node.stalled:
             return

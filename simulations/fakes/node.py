@@ -62,7 +62,7 @@ class Version:
 
     core: Callable[..., Any] = NodeCore  # or `ReleasedCore`, which is no subclass because compiled code forbids that
     blobstore: type[SimBlobStore] = SimBlobStore
-    watching: type[SimWatcher] = SimWatcher
+    watcher: type[SimWatcher] = SimWatcher
 
 
 CURRENT = Version()
@@ -72,20 +72,20 @@ class SimNode:
     def __init__(
         self,
         name: NodeId,
-        around: Environment,
+        env: Environment,
         store: StoreDisk,
         disk: LocalDisk,
         random: Random,
         version: Version = CURRENT,
     ) -> None:
         self.name = name
-        self.around = around
+        self.env = env
         self.store = store
         self.disk = disk
         self.random = random
         self.version = version
         self.blobstore = self._new_blobstore()
-        self.watching = version.watching(self)
+        self.watcher = version.watcher(self)
         self.uploader = Uploader(self)
         self.is_recent = version is CURRENT  # supports speculative uploads and deltas
         self.core: NodeCore | Any
@@ -116,14 +116,14 @@ class SimNode:
         self._perform: dict[type, Callable[[Any], None]] = self._table()
 
     def _new_blobstore(self) -> SimBlobStore:
-        around, name = self.around, self.name
-        blobstore = self.version.blobstore(name, self.store, self.disk, around.fleet.routing_for(name), self.random)
+        env, name = self.env, self.name
+        blobstore = self.version.blobstore(name, self.store, self.disk, env.fleet.routing_for(name), self.random)
         blobstore.on_trouble = self.count_hit
-        blobstore.on_full = lambda: around.optimizations.short_of_space(self.name)
+        blobstore.on_full = lambda: env.optimizations.short_of_space(self.name)
         blobstore.seconds = lambda: self.clock_ms() / 1000
         if self.version is CURRENT:
-            blobstore.on_replace = lambda path, there, record: around.oracle.replacing(name, path, there, record)
-        blobstore.recorded = lambda path, inode: (path, inode) in self.watching.claims.recorded
+            blobstore.on_replace = lambda path, there, record: env.oracle.replacing(name, path, there, record)
+        blobstore.recorded = lambda path, inode: (path, inode) in self.watcher.claims.recorded
         return blobstore
 
     # --- starting and stopping ---
@@ -142,15 +142,15 @@ class SimNode:
         self.disk.catalog.apply([Batch(places=self.blobstore.unrecorded())])
         if pending:
             self.count_hit("booted_with_pending")
-        self.around.oracle.booted(self.name, pending)
+        self.env.oracle.booted(self.name, pending)
         seed = self.seed or self.random.getrandbits(32)
         self.seed = 0
-        core = partial(NodeCore, many_rows=self.around.many_rows) if self._serves_tables() else self.version.core
+        core = partial(NodeCore, many_rows=self.env.many_rows) if self._serves_tables() else self.version.core
         self.core = core(
-            self.name, self.store.store, self.around.fleet, self.disk.catalog, Random(seed), self.disk.boots, base
+            self.name, self.store.store, self.env.fleet, self.disk.catalog, Random(seed), self.disk.boots, base
         )
         self.tables.boot()
-        self.committer = SimCommitter(self, self.disk, self.random, self.around.oracle)
+        self.committer = SimCommitter(self, self.disk, self.random, self.env.oracle)
         self.speculative_uploader, self.speculative_receiver = (
             SimSpeculativeUploader(self),
             SimSpeculativeReceiver(self),
@@ -158,7 +158,7 @@ class SimNode:
         backups = self.uploader.boot([entry.record for entry in pending])
         self.handle(Boot(pending, self.disk.catalog.last_hlc(), backups))
         self._poll_space()
-        self.watching.start()
+        self.watcher.start()
 
     def crash(self, power: bool) -> None:
         """Kill the process. With `power`, unsynced writes may be lost too."""
@@ -175,14 +175,14 @@ class SimNode:
         self._waiting.clear()
         self.expected.clear()
         self.receiving_now.clear()
-        self.around.trace.note(self.around.schedule.now_ms, self.name, "down")
+        self.env.trace.note(self.env.schedule.now_ms, self.name, "down")
         lost = self.disk.crash(self.committer.unsynced, power, self.random)
         if lost:
             self.count_hit("wal_tail_lost")
-        self.store.crash(self.name, power, self.random, self.around.schedule.now_ms)
+        self.store.crash(self.name, power, self.random, self.env.schedule.now_ms)
         self.blobstore.forget_reservations()
-        self.around.network.node_down(self.name, quick)
-        self.around.oracle.down(self.name)
+        self.env.network.node_down(self.name, quick)
+        self.env.oracle.down(self.name)
 
     def vanish(self) -> None:
         if self.gone:
@@ -190,22 +190,22 @@ class SimNode:
         self.crash(power=True)
         self.gone = True
         self.store.gone = not self.store.shared  # a shared root is on a server that outlives its clients
-        self.around.oracle.vanished(self.name)
+        self.env.oracle.vanished(self.name)
         self.count_hit("vanished")
 
     def replace_machine(self) -> None:
         """A new machine with an empty root and an empty manifest takes over the name of one that is gone."""
-        self.disk = LocalDisk(MemoryCatalog(self.around.fleet.cluster, self.name))
+        self.disk = LocalDisk(MemoryCatalog(self.env.fleet.cluster, self.name))
         self._mount_empty_root()
         self.uploader = Uploader(self)
         self.gone = self.away = False
-        self.around.oracle.replaced(self.name, self.store, self.disk)
+        self.env.oracle.replaced(self.name, self.store, self.disk)
         self.count_hit("machine_replaced")
         self.start()
 
     def lose_root(self) -> None:
         """The root is removed while the agent runs. The manifest and the WAL are on another disk and survive."""
-        self.around.oracle.lost_root(self.name)
+        self.env.oracle.lost_root(self.name)
         self.store.set_back({})
         self.store.gone = True
         self.count_hit("root_lost")
@@ -216,9 +216,9 @@ class SimNode:
         if self.gone or not self.store.gone:
             return
         self.crash(power=False)
-        self.around.oracle.lost_root(self.name)  # also void what it accepted since the root was removed
+        self.env.oracle.lost_root(self.name)  # also void what it accepted since the root was removed
         self._mount_empty_root()
-        self.around.oracle.renewed(self.name, self.store, self.disk)
+        self.env.oracle.renewed(self.name, self.store, self.disk)
         self.start()
 
     def _mount_empty_root(self) -> None:
@@ -234,8 +234,8 @@ class SimNode:
         self.stalled = True
         self.count_hit("clock_frozen" if clock_too else "stalled")
         if duration_ms > HEARTBEAT_MS:
-            self.around.network.lose_touch(self.name)
-        self.around.schedule.after(duration_ms, self._resume, self.life, duration_ms if clock_too else 0)
+            self.env.network.lose_touch(self.name)
+        self.env.schedule.after(duration_ms, self._resume, self.life, duration_ms if clock_too else 0)
 
     def _resume(self, life: int, missed_ms: int) -> None:
         """End a stall and run the queued actions in order."""
@@ -261,7 +261,7 @@ class SimNode:
         held = self.store.held()
         self.store.set_back(files)
         self.disk.set_back(local)
-        self.around.oracle.set_back(self.name, held)
+        self.env.oracle.set_back(self.name, held)
         self.count_hit("set_back")
         return True
 
@@ -275,7 +275,7 @@ class SimNode:
     def later(self, delay_ms: int, act: Act, *args: Any) -> None:
         """Schedule an action that runs only if the current process still does."""
         if self.up:
-            self.around.schedule.after(delay_ms, self._in_life, self.life, act, args)
+            self.env.schedule.after(delay_ms, self._in_life, self.life, act, args)
 
     def _in_life(self, life: int, act: Act, args: tuple[Any, ...]) -> None:
         """Run an action, during which the process may crash."""
@@ -297,11 +297,11 @@ class SimNode:
                 raise ProcessCrashed
 
     def count_hit(self, point: str) -> None:
-        self.around.bites[point] = self.around.bites.get(point, 0) + 1
+        self.env.bites[point] = self.env.bites.get(point, 0) + 1
 
     def clock_ms(self) -> int:
         """The wall clock at startup plus monotonic time, so that it never jumps while the process runs."""
-        return EPOCH_MS + self.around.schedule.now_ms + self._anchor_ms
+        return EPOCH_MS + self.env.schedule.now_ms + self._anchor_ms
 
     # --- the core ---
 
@@ -310,7 +310,7 @@ class SimNode:
         return replace(hello, tables=True) if self._serves_tables() else hello
 
     def _serves_tables(self) -> bool:
-        return self.is_recent and bool(self.around.many_rows)
+        return self.is_recent and bool(self.env.many_rows)
 
     def handle(self, event: Event) -> None:
         """Pass an event to the core and execute its effects, unless the process crashes in between."""
@@ -322,9 +322,9 @@ class SimNode:
         if self._performing:  # an event caused by an effect waits for the remaining effects
             self.later(0, self.handle, event)
             return
-        now_ms = self.around.schedule.now_ms
-        self.around.trace.note(now_ms, self.name, type(event).__name__)
-        self.around.events[type(event)] = None
+        now_ms = self.env.schedule.now_ms
+        self.env.trace.note(now_ms, self.name, type(event).__name__)
+        self.env.events[type(event)] = None
         self._performing = True
         try:
             for effect in self.core.handle(event, EPOCH_MS + now_ms + self._anchor_ms):
@@ -342,19 +342,19 @@ class SimNode:
             f.Commit: self._durable,
             f.Release: self._release,
             f.Send: self.send,
-            f.Dial: lambda effect: self.around.network.dial(self.name, effect.peer),
-            f.Hangup: lambda effect: self.around.network.hangup(self.name, effect.peer, effect.why),
+            f.Dial: lambda effect: self.env.network.dial(self.name, effect.peer),
+            f.Hangup: lambda effect: self.env.network.hangup(self.name, effect.peer, effect.why),
             f.Admit: self._admit,
             f.StreamRows: self._stream_rows,
             f.StreamPrints: self._stream_prints,
             f.ComparePrints: self._compare_prints,
             f.ServeTable: self.tables.serve,
             f.TakeRows: self.tables.take,
-            f.Upload: lambda effect: self.around.streams.upload(self, effect),
-            f.Abandon: lambda effect: self.around.streams.abandon(self, effect),
-            f.Fetch: lambda effect: self.around.streams.fetch(self, effect),
-            f.Pull: lambda effect: self.around.streams.pull(self, effect),
-            f.CutPull: lambda effect: self.around.streams.cut(self, effect.number),
+            f.Upload: lambda effect: self.env.streams.upload(self, effect),
+            f.Abandon: lambda effect: self.env.streams.abandon(self, effect),
+            f.Fetch: lambda effect: self.env.streams.fetch(self, effect),
+            f.Pull: lambda effect: self.env.streams.pull(self, effect),
+            f.CutPull: lambda effect: self.env.streams.cut(self, effect.number),
             f.Reserve: self._reserve,
             f.Unreserve: self._unreserve,
             f.Publish: self._publish,
@@ -376,25 +376,23 @@ class SimNode:
 
     def _durable(self, effect: f.Log | f.Commit) -> None:
         if isinstance(effect, f.Log):
-            self.around.oracle.logging(self.name, effect.entry.record)
+            self.env.oracle.logging(self.name, effect.entry.record)
             self.uploader.accepted(effect.entry.record)
         self.committer.add(effect)
 
     def _release(self, effect: f.Release) -> None:
         for record in effect.records:
-            self.around.oracle.released(self.name, record)
+            self.env.oracle.released(self.name, record)
         self.committer.release(effect.records)
 
     def send(self, effect: f.Send) -> None:
         message = effect.message
-        self.around.oracle.sending(self.name, effect.peer, message)
-        frame = self.around.network.send(self.name, effect.peer, message)
-        self.around.trace.note(
-            self.around.schedule.now_ms, self.name, f"> {effect.peer} {type(message).__name__}", frame
-        )
+        self.env.oracle.sending(self.name, effect.peer, message)
+        frame = self.env.network.send(self.name, effect.peer, message)
+        self.env.trace.note(self.env.schedule.now_ms, self.name, f"> {effect.peer} {type(message).__name__}", frame)
 
     def _admit(self, effect: f.Admit) -> None:
-        self.around.network.admit(self.name, effect.peer, effect.instance, effect.refusal)
+        self.env.network.admit(self.name, effect.peer, effect.instance, effect.refusal)
 
     def _stream_rows(self, effect: f.StreamRows) -> None:
         if effect.only is None:
@@ -404,7 +402,7 @@ class SimNode:
         self._send_slowly(effect.peer, [RowsMessage(page, effect.backlog) for page in found])
 
     def _stream_prints(self, effect: f.StreamPrints) -> None:
-        self._send_slowly(effect.peer, list(self.disk.catalog.prints_pages(PAGE_ROWS)))
+        self._send_slowly(effect.peer, list(self.disk.catalog.fingerprint_pages(PAGE_ROWS)))
 
     def _compare_prints(self, effect: f.ComparePrints) -> None:
         rows, lacking = self.disk.catalog.compare(effect.prints)
@@ -417,7 +415,7 @@ class SimNode:
             self.later(index * 3, self.send, f.Send(peer, message))
 
     def _reserve(self, effect: f.Reserve) -> None:
-        self.around.oracle.reserving(
+        self.env.oracle.reserving(
             self.name, effect.peer, self._reported_space, [p.record.digest for p in effect.parcels]
         )
         delay = between(self.random, 0, RESERVE_MS)
@@ -425,7 +423,7 @@ class SimNode:
 
     def _reserved(self, peer: NodeId, transfer: int, parcels: tuple[OfferItem, ...]) -> None:
         missing, refused = self.blobstore.reserve(peer, transfer, parcels)
-        self.around.oracle.reserved(self.name, self.store.used_bytes(), self.blobstore.cap_bytes(), refused)
+        self.env.oracle.reserved(self.name, self.store.used_bytes(), self.blobstore.cap_bytes(), refused)
         if peer != self.name and not all(refused):
             self.expected[peer, transfer] = None
         self.handle(Reserved(peer, transfer, missing, refused))
@@ -436,27 +434,27 @@ class SimNode:
         self.blobstore.unreserve(effect.peer, effect.transfer)
 
     def _publish(self, effect: f.Publish) -> None:
-        self.around.oracle.publishing(self.name, effect)
+        self.env.oracle.publishing(self.name, effect)
         self.later(between(self.random, 1, PUBLISH_MS), self._rename, effect)
 
     def _rename(self, effect: f.Publish) -> None:
         self.crash_point("crash_in_publish")
-        self.around.optimizations.publishing(self.name, effect.items, self.around.chunks)
-        work = self.blobstore.rename(effect.items, self.around.schedule.now_ms)
+        self.env.optimizations.publishing(self.name, effect.items, self.env.chunks)
+        work = self.blobstore.rename(effect.items, self.env.schedule.now_ms)
         for item in work.renamed:
-            self.watching.published(item.path)
+            self.watcher.published(item.path)
         for path, record in work.local:
-            self.watching.in_the_way(path, self.around.fleet.kind_of(record.name))
+            self.watcher.in_the_way(path, self.env.fleet.kind_of(record.name))
         self.later(between(self.random, 1, PUBLISH_MS), self._sync, effect.op, work)
 
     def _sync(self, op: int, work: Publishing) -> None:
         self.crash_point("crash_in_publish")
-        done, failed = self.blobstore.sync(work, self.around.schedule.now_ms)
+        done, failed = self.blobstore.sync(work, self.env.schedule.now_ms)
         self.crash_point("crash_in_publish")
         self.handle(Published(op, tuple(done), tuple(failed), tuple(work.moved)))
 
     def _unlink(self, effect: f.Unlink) -> None:
-        self.around.oracle.unlinking(self.name, effect.places)
+        self.env.oracle.unlinking(self.name, effect.places)
         self.blobstore.unlink(effect.places)
         for place in effect.places:
             if not place.private and place.path not in self.store.files:
@@ -494,7 +492,7 @@ class SimNode:
             self.handle(Timer(timer.token))
 
     def _answer(self, effect: f.Answer) -> None:
-        self.around.oracle.answered(self.name, effect)
+        self.env.oracle.answered(self.name, effect)
 
     def _scan(self, effect: f.Scan) -> None:
         self.later(between(self.random, 1, 20), self._scanned, effect)
@@ -504,12 +502,12 @@ class SimNode:
         self.handle(Scanned(effect.op, page, last))
 
     def _report(self, effect: f.Report) -> None:
-        self.around.trace.note(self.around.schedule.now_ms, self.name, f"{effect.level} {effect.event}")
-        self.around.oracle.reported(self.name, effect)
+        self.env.trace.note(self.env.schedule.now_ms, self.name, f"{effect.level} {effect.event}")
+        self.env.oracle.reported(self.name, effect)
 
     def _exit(self, effect: f.Exit) -> None:
         self.count_hit("left")
-        self.around.oracle.left(self.name, effect.unsafe)
+        self.env.oracle.left(self.name, effect.unsafe)
         self.later(0, self._end, False, True)
 
     # --- disk state ---
@@ -523,10 +521,10 @@ class SimNode:
             self._reported_space = (False, False)
             self.handle(DiskChanged(False, False, 0, 0, trouble=True))
             return
-        now = self.around.schedule.now_ms
+        now = self.env.schedule.now_ms
         space, excess = (self.blobstore.update_accepting(), self.blobstore.local_space()), self.blobstore.excess_bytes()
         if excess or not all(space):
-            self.around.optimizations.short_of_space(self.name)
+            self.env.optimizations.short_of_space(self.name)
         if excess or space != self._reported_space or now - self._reported_space_ms >= SPACE_REPORT_MS:
             if self._reported_space is not None and not space[0]:
                 self.count_hit("cap_reached")
@@ -537,7 +535,7 @@ class SimNode:
         """Make the content of a put durable: inline if it is small, else as a private copy."""
         if size <= INLINE_BYTES_MAX:
             return Inline(digest)
-        return PrivateCopy(self.blobstore.keep(digest, size, self.around.schedule.now_ms))
+        return PrivateCopy(self.blobstore.keep(digest, size, self.env.schedule.now_ms))
 
     def reads(self, digest: Digest) -> bool:
         """Whether this node can serve a digest now. Stale locations are withdrawn."""

@@ -72,7 +72,7 @@ class SimTables:
         )
         batch = Batch(Rows(tuple(map(record_of, new.records)), tuple(map(_holding_of, new.holdings))))
         catalog.apply([batch])
-        self.node.around.oracle.committed(self.node.name, batch)
+        self.node.env.oracle.committed(self.node.name, batch)
         return RowsTaken(new, known)
 
 

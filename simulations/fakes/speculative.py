@@ -13,7 +13,7 @@ from protocol.chunks import CHUNK_BYTES
 from protocol.fleet import Kind
 from protocol.names import kind_in
 from protocol.replication.series import series_of
-from protocol.replication.speculative import LEASE_SECONDS, Waste, are_alike, is_like, proved, receivers, stand_in
+from protocol.replication.speculative import LEASE_SECONDS, Waste, are_alike, is_like, proved, rank_alias, receivers
 from protocol.values import STAND_IN, Digest, NodeId, Record
 from simulations.engine.contents import Chunks, changed
 from simulations.engine.disks import SpeculativeUpload
@@ -93,13 +93,13 @@ class SimSpeculativeUploader:
 
     def finished(self, name: str, digest: Digest) -> tuple[tuple[str, str], ...]:
         """A file is being put. Return the placement metadata for its record, if it was uploaded or barred."""
-        final, ranked_by = self.node.around.chunks.get(digest, ()), ""
+        final, ranked_by = self.node.env.chunks.get(digest, ()), ""
         for file in self.files.values() if final else ():
             used = sum(chunk in final for chunk in file.sent)
             if not file.became and (2 * used > len(file.sent) or file.name == name):
                 file.became, file.grown_ms = digest, self.node.clock_ms()
                 self._waste.add((len(file.sent) - used) * CHUNK_BYTES, file.grown_ms / 1000)
-                ranked_by = stand_in(file.name) if used or file.barred else ranked_by
+                ranked_by = rank_alias(file.name) if used or file.barred else ranked_by
         return ((STAND_IN, ranked_by),) if ranked_by else ()
 
     def _poll(self) -> None:
@@ -131,7 +131,7 @@ class SimSpeculativeUploader:
                 if not file.barred and core.capabilities.is_recent(peer):
                     wanted.setdefault(peer, []).append(file)
         for peer in sorted({*wanted, *self._queues}):
-            queue = self._queues.setdefault(peer, UploadQueue(self.node.around.streams.nodes[peer]))
+            queue = self._queues.setdefault(peer, UploadQueue(self.node.env.streams.nodes[peer]))
             files = [file for file in wanted.get(peer, ()) if file.number in queue.ahead or peer not in file.receivers]
             queue.ahead = {file.number: queue.ahead.get(file.number, -1) for file in files}
             for file in files:
@@ -142,7 +142,7 @@ class SimSpeculativeUploader:
                 self._ask(queue)
 
     def _ask(self, queue: UploadQueue) -> None:
-        node, streams = self.node, self.node.around.streams
+        node, streams = self.node, self.node.env.streams
         due = next((self.files[n] for n, at in queue.ahead.items() if at < self.files[n].settled), None)
         if due is not None and (queue.waits or streams.is_busy(node.name)):
             node.count_hit("guess_gave_way")
@@ -154,11 +154,11 @@ class SimSpeculativeUploader:
             due.sent.append(chunk)
             streams.send_speculative(node, queue.peer.name, self._answered, queue, due, chunk)
         elif queue.asking:
-            node.later(2 * node.around.network.latency_ms(node.name, queue.peer.name), self._answered, queue, due, b"")
+            node.later(2 * node.env.network.latency_ms(node.name, queue.peer.name), self._answered, queue, due, b"")
 
     def _answered(self, queue: UploadQueue, due: Unfinished | None, chunk: bytes) -> None:
-        node, peer, streams = self.node, queue.peer, self.node.around.streams
-        node.around.optimizations.uploading(node.name, peer.name)
+        node, peer, streams = self.node, queue.peer, self.node.env.streams
+        node.env.optimizations.uploading(node.name, peer.name)
         queue.asking = False
         index = queue.ahead.get(due.number) if due is not None else None
         if due is not None and index is not None:
@@ -227,11 +227,11 @@ class SimSpeculativeReceiver:
     def _takes(self, kind: str) -> bool:
         node = self.node
         barred = node.core.inbound.stopping or node.core.ctx.excluded or node.store.shared
-        return not barred and node.around.fleet.receives(node.name, kind)
+        return not barred and node.env.fleet.receives(node.name, kind)
 
     def _is_as_before(self, upload: SpeculativeUpload) -> bool:
-        around = self.node.around
-        older = around.chunks.get(around.streams.deltas.delta_base(self.node, upload.name), ())
+        env = self.node.env
+        older = env.chunks.get(env.streams.deltas.delta_base(self.node, upload.name), ())
         before = b"".join(older[index] for index in upload.chunks if index < len(older))
         return are_alike(before, b"".join(upload.chunks.values()))
 

@@ -66,7 +66,7 @@ class Streams:
         self.network = network
         self.random = random
         self.nodes = nodes
-        self.weather = FaultState()
+        self.fault_state = FaultState()
         self.payload_bytes = 0
         self.uplinks: Uplinks | None = None  # simulates rate limits and priorities; if None, bandwidth is shared evenly
         self._sending: dict[NodeId, int] = {}  # steps that each node is sending now
@@ -96,16 +96,16 @@ class Streams:
     def _bytes_per_ms(self, sender: NodeId) -> int:
         rate = self._rates.get(sender)
         if rate is None:
-            limit = self.nodes[sender].around.fleet.egress_bytes_per_second(sender)
+            limit = self.nodes[sender].env.fleet.egress_bytes_per_second(sender)
             rate = self._rates[sender] = max(1, BYTES_PER_MS if limit is None else min(BYTES_PER_MS, limit // 1000))
         return rate
 
     def gets_through(self, caller: NodeId, called: NodeId) -> bool:
         """Decide whether one request and its response get through."""
-        return self.network.dialable(caller, called) and self.random.random() >= self.weather.breaks
+        return self.network.dialable(caller, called) and self.random.random() >= self.fault_state.breaks
 
     def lies(self, sender: SimNode, digest: Digest = b"") -> bool:
-        return self.random.random() < self.weather.lies or digest in sender.store.rotten
+        return self.random.random() < self.fault_state.lies or digest in sender.store.rotten
 
     def _ask(self, node: SimNode, source: NodeId, record: Record, run: ChunkRange) -> Asked:
         return self.deltas.ask(node, self.nodes[source], record, run, self._bytes_per_ms(source) * 1000)
@@ -119,7 +119,7 @@ class Streams:
         return pulled or sends > self._speculative_sends.get(sender, 0)
 
     def send_speculative(self, node: SimNode, peer: NodeId, then: Callable[..., None], *arguments: Any) -> None:
-        node.around.optimizations.sending(node.name, self.is_busy(node.name))
+        node.env.optimizations.sending(node.name, self.is_busy(node.name))
         self._speculative_sends[node.name] = self._speculative_sends.get(node.name, 0) + 1
         self._send(node.name, peer, CHUNK_BYTES, self._speculative_sent, node, node.life, then, arguments)
 
@@ -161,7 +161,7 @@ class Streams:
             self._end(run, "")
             return
         step = run.steps.pop(0)
-        if self.random.random() < self.weather.stalls:
+        if self.random.random() < self.fault_state.stalls:
             run.sender.count_hit("stream_stalled")
             self.network.schedule.after(STALL_MS, self._end, run, "the stream stalled")
             return
@@ -171,7 +171,7 @@ class Streams:
         sends, takes = run.lives()
         cut = not self.network.reachable(run.sender.name, run.receiver.name)
         expected = (run.sender.name, run.transfer) in run.receiver.receiving_now
-        if not sends or not takes or cut or not expected or self.random.random() < self.weather.breaks:
+        if not sends or not takes or cut or not expected or self.random.random() < self.fault_state.breaks:
             run.sender.count_hit("stream_broken")
             self._end(run, "the connection was reset")
             return
@@ -300,7 +300,7 @@ class Streams:
             return
         elif not node.blobstore.write(effect.record, effect.run):
             error = "no room is reserved for it"
-        if self.random.random() < self.weather.stalls:
+        if self.random.random() < self.fault_state.stalls:
             node.count_hit("pull_stalled")
             node.later(STALL_MS, node.handle, Pulled(effect.number, "it stalled"))
             return

@@ -52,7 +52,7 @@ class SimWatcher:
         self.old.clear()
         self.saves.clear()
         self.node.later(RESCAN_FIRST_MS, self._rescan)
-        if self.node.around.folders:
+        if self.node.env.folders:
             self.begin_with_folders()
 
     def begin_with_folders(self) -> None:
@@ -67,14 +67,14 @@ class SimWatcher:
         if self.node.store.gone:
             return
         self._user_touched(path)
-        file = self.node.store.write(path, digest, size, self.node.around.schedule.now_ms)
+        file = self.node.store.write(path, digest, size, self.node.env.schedule.now_ms)
         file.users = True
         self._notice(path)
 
     def user_appends(self, path: str, digest: Digest, chunks: list[bytes]) -> None:
         """Append to a file that stays open. `digest` covers its chunks so far."""
-        node, kind = self.node, self.node.around.fleet.kind_of_path(path)
-        file = node.store.write(path, digest, len(chunks) * CHUNK_BYTES, node.around.schedule.now_ms)
+        node, kind = self.node, self.node.env.fleet.kind_of_path(path)
+        file = node.store.write(path, digest, len(chunks) * CHUNK_BYTES, node.env.schedule.now_ms)
         file.users, file.open = True, chunks
         if node.up and node.is_recent and kind is not None and self._is_artifact(path):
             node.later(0, node.speculative_uploader.grew, path, self._name(path, kind), kind)
@@ -87,7 +87,7 @@ class SimWatcher:
     def _user_touched(self, path: str) -> None:
         before = self.node.store.files.get(path)
         if before is not None:
-            self.node.store.by_user[before.digest] = self.node.around.schedule.now_ms
+            self.node.store.by_user[before.digest] = self.node.env.schedule.now_ms
 
     def _notice(self, path: str) -> None:
         self.node.later(between(self.node.random, *NOTICE_MS), self._check_path, path)
@@ -101,7 +101,7 @@ class SimWatcher:
             self._check_path(path)
         self.scanned = True
         self._check_root_known()
-        interval = self.node.around.fleet.routing_for(self.node.name).auto_sync_interval_seconds
+        interval = self.node.env.fleet.routing_for(self.node.name).auto_sync_interval_seconds
         self.node.later(int(interval * 1000), self._rescan)
 
     def _check_root_known(self) -> None:
@@ -136,7 +136,7 @@ class SimWatcher:
             return
         for path in files:
             store.remove(path)
-        size, now_ms = sum(file.size for file in files.values()), self.node.around.schedule.now_ms
+        size, now_ms = sum(file.size for file in files.values()), self.node.env.schedule.now_ms
         store.write(folder, folder_digest(file.digest for file in files.values()), size, now_ms).users = True
         self._check_path(folder)
 
@@ -153,7 +153,7 @@ class SimWatcher:
         if file is not None and self._goes_with_folder(path):
             self._make_whole(path.rpartition("/")[0] + "/")
         elif file is not None and file.open is None and self._is_artifact(path):
-            self.found(path, self.node.around.fleet.kind_of_path(path))
+            self.found(path, self.node.env.fleet.kind_of_path(path))
         elif place is not None:
             self.node.count_hit("place_lost")
             self.node.handle(self.node.withdrawal(place, "the file was removed or changed"))
@@ -166,7 +166,7 @@ class SimWatcher:
             self.node.handle(Withdrawn(place, "the disk was moved or restored", aside=now))
 
     def _is_artifact(self, path: str) -> bool:
-        kind = self.node.around.fleet.kind_of_path(path)
+        kind = self.node.env.fleet.kind_of_path(path)
         known = self.together or not is_folder_path(path)
         return known and kind is not None and kind.snapshot is None and not is_reserved(path)
 
@@ -202,7 +202,7 @@ class SimWatcher:
         An uncommitted replica from an earlier run has a known version's content or an unwatched path, and must not
         outrank other versions.
         """
-        kind = self.node.around.fleet.kind_of_path(path)
+        kind = self.node.env.fleet.kind_of_path(path)
         if kind is None or kind_in(name) != kind.name or not self.node.disk.known:
             return False
         return all(version.digest != file.digest for version in self.node.disk.catalog.versions(name))
@@ -215,13 +215,13 @@ class SimWatcher:
         place = self.node.store.place(path, False)
         if self.node.blobstore.place_at(path) == place:
             return
-        fleet = self.node.around.fleet
+        fleet = self.node.env.fleet
         name = self._name(path, kind)
         known = live or self._is_new(name, path, file)
         if not known:
             self.node.count_hit("found_without_history")
         elif not file.users:
-            self.node.around.oracle.published_file_found(self.node.name, name, file.digest)
+            self.node.env.oracle.published_file_found(self.node.name, name, file.digest)
         source = self._source(file, place, fleet.copy_max_bytes(kind, self.node.name))
         self.node.count_hit(f"accepted_{type(source).__name__.lower()}")
         self._keep_last_save(path, file)
@@ -230,7 +230,7 @@ class SimWatcher:
 
     def _keep_last_save(self, path: str, file: SimFile) -> None:
         """Keep the replaced weights as the delta base for the new ones."""
-        if file.digest in self.node.around.chunks and self.node.is_recent and not self.node.store.shared:
+        if file.digest in self.node.env.chunks and self.node.is_recent and not self.node.store.shared:
             if path in self.saves:
                 self.node.store.last_saves[path] = self.saves[path]
             self.saves[path] = file
@@ -243,7 +243,7 @@ class SimWatcher:
         if file.size <= INLINE_BYTES_MAX:
             return Inline(file.digest)
         if file.size <= copy_bytes_max:
-            return PrivateCopy(self.node.blobstore.keep(file.digest, file.size, self.node.around.schedule.now_ms))
+            return PrivateCopy(self.node.blobstore.keep(file.digest, file.size, self.node.env.schedule.now_ms))
         return Referenced(place)
 
     # --- claims ---
@@ -251,7 +251,7 @@ class SimWatcher:
     def _claim(self, path: str, file: SimFile, kind: Kind) -> bool:
         if not self.node.store.shared:
             return True
-        now = self.node.around.schedule.now_ms
+        now = self.node.env.schedule.now_ms
         claimer, since = self.claims.taken.setdefault((path, file.inode), (self.node.name, now))
         if claimer == self.node.name:
             return True

@@ -33,7 +33,7 @@ class DeltaTransfers:
         self._refused: dict[tuple[NodeId, NodeId, Digest], None] = {}  # transfers whose deltas produced wrong chunks
 
     def ask(self, node: SimNode, source: SimNode, record: Record, run: ChunkRange, bytes_per_second: int) -> Asked:
-        chunks, staged = node.around.chunks.get(record.digest), node.blobstore.staged.get(record.digest)
+        chunks, staged = node.env.chunks.get(record.digest), node.blobstore.staged.get(record.digest)
         if chunks is None or staged is None or not staged.reserved or not (node.is_recent and source.up):
             return Asked(min(run.count * CHUNK_BYTES, record.size - run.first * CHUNK_BYTES))
         missing = None
@@ -57,7 +57,7 @@ class DeltaTransfers:
         staged = node.blobstore.staged.get(record.digest)
         if not asked.packed or staged is None or not staged.reserved:
             return True
-        chunks, made = node.around.chunks[record.digest], dict[int, bytes]()
+        chunks, made = node.env.chunks[record.digest], dict[int, bytes]()
         for index in asked.packed:
             there, here = _read(source, asked.older, index), _read(node, asked.older, index)
             whole = there == ZEROS  # a source that lost the base sends the whole chunk
@@ -76,13 +76,13 @@ class DeltaTransfers:
         steps = [(found[1], other) for found, other in numbered if found and series and found[0] == series[0]]
         for each in (name, *(other for _, other in sorted(steps, reverse=True))):
             for version in catalog.versions(each):
-                if version.digest != but and version.digest in node.around.chunks and node.store.holds(version.digest):
+                if version.digest != but and version.digest in node.env.chunks and node.store.holds(version.digest):
                     return version.digest
         return b""
 
 
 def _read(node: SimNode, digest: Digest, index: int) -> bytes:
     """Read a chunk of a base as it is on the node's disk; zeros past its end or if it was deleted."""
-    chunks, store = node.around.chunks[digest], node.store
+    chunks, store = node.env.chunks[digest], node.store
     kept = store.holds(digest) or any(file.digest == digest for file in store.last_saves.values())
     return store.rotten.get(digest, {}).get(index, chunks[index]) if kept and index < len(chunks) else ZEROS

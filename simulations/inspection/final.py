@@ -13,9 +13,9 @@ from simulations.fakes.node import SimNode
 
 
 class Verdict:
-    def __init__(self, around: Environment, nodes: dict[NodeId, SimNode]) -> None:
-        self.around = around
-        self.oracle = around.oracle
+    def __init__(self, env: Environment, nodes: dict[NodeId, SimNode]) -> None:
+        self.env = env
+        self.oracle = env.oracle
         self.nodes = nodes
         self.lost: list[str] = []
 
@@ -141,13 +141,13 @@ class Verdict:
         if self.oracle.lost_with_root(record.origin, record.digest) or has_expired(self.oracle, record):
             return True
         taking, eligible, needed = self._taking(record), self._eligible(record), self._needed(record)
-        domains = {node.store.store: self.around.fleet.domain(node.name) for node in self.living()}
+        domains = {node.store.store: self.env.fleet.domain(node.name) for node in self.living()}
         domains_needed = min(needed, len({domains[store] for store in taking}))
         return len(eligible) < needed or len({domains[store] for store in eligible}) < domains_needed
 
     def _needed(self, record: Record) -> int:
         """The copies that the latest hosts file requires. Guarantees follow the first file, which requires no more."""
-        kind, fleet = self.oracle.kind(record.name), self.around.fleet
+        kind, fleet = self.oracle.kind(record.name), self.env.fleet
         stated = fleet.min_copies(kind, record.origin) if kind and fleet.min_copies_stated else 0
         return max(self.oracle.needed(record), stated)
 
@@ -159,14 +159,14 @@ class Verdict:
         own = self.oracle.stores[record.origin].store
         persistent: dict[StoreId, bool] = {}  # whether the record fits
         ephemeral: dict[StoreId, bool] = {}
-        taking = [n for n in self.living() if n.blobstore.accepting and not self.around.fleet.host(n.name).excluded]
+        taking = [n for n in self.living() if n.blobstore.accepting and not self.env.fleet.host(n.name).excluded]
         holding = {node.store.store for node in taking if node.store.holds(record.digest)}
         # Cloned disks have one UUID, and the core offers to only one of them: it may be the full one.
         full = {node.store.store for node in taking if not node.blobstore.has_space(record.size)}
         for node in taking:
             store = node.store.store
             if store != own:
-                table = ephemeral if self.around.fleet.host(node.name).ephemeral else persistent
+                table = ephemeral if self.env.fleet.host(node.name).ephemeral else persistent
                 table[store] = store in holding or store not in full
         return persistent if len(persistent) >= self._needed(record) else persistent | ephemeral
 
@@ -212,7 +212,7 @@ class Verdict:
         for node in self.living():
             self._judge_node(node)
         for request in self.oracle.requests.values():
-            if self.around.schedule.now_ms > request.deadline_ms + 5_000:
+            if self.env.schedule.now_ms > request.deadline_ms + 5_000:
                 self.oracle.violation(f"{request.node} never answered a {request.what} of {request.name}")
 
     def _judge_promise(self, name: str, promise: Promise) -> None:
@@ -234,7 +234,7 @@ class Verdict:
     def _handed_on(self, node: NodeId, record: Record) -> bool:
         """Whether a node may drop a replicated version: it is excluded, or the version is rotated and superseded."""
         rotated = ROTATED_MARK in record.meta and is_outgrown(self.oracle, record)
-        return (rotated or self.around.fleet.host(node).excluded) and self.oracle.copies(record) >= self.oracle.needed(
+        return (rotated or self.env.fleet.host(node).excluded) and self.oracle.copies(record) >= self.oracle.needed(
             record
         )
 
@@ -246,7 +246,7 @@ class Verdict:
 
     def _once_held(self, record: Record) -> bool:
         """Whether a disk that still exists has held this content, and no user deleted it there."""
-        keeping = [n for n in sorted(self.oracle.stores) if not self.around.fleet.host(n).excluded]
+        keeping = [n for n in sorted(self.oracle.stores) if not self.env.fleet.host(n).excluded]
         stores = [self.oracle.stores[node] for node in keeping]
         return any(record.digest in s.held_since and record.digest not in s.by_user and not s.gone for s in stores)
 
@@ -288,7 +288,7 @@ class Verdict:
         )
 
     def _judge_node(self, node: SimNode) -> None:
-        host = self.around.fleet.host(node.name)
+        host = self.env.fleet.host(node.name)
         catalog = node.disk.catalog
         for path in sorted(node.store.files):
             self._judge_path(node, path)

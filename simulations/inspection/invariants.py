@@ -49,10 +49,10 @@ BOUNDS: tuple[tuple[str, Callable[[NodeCore], int], int], ...] = (
 class Inspection:
     """Checks the nodes in turn and reports violations to the oracle."""
 
-    def __init__(self, around: Environment, nodes: dict[NodeId, SimNode]) -> None:
-        self.around = around
+    def __init__(self, env: Environment, nodes: dict[NodeId, SimNode]) -> None:
+        self.env = env
         self.nodes = nodes
-        self._fingerprints = Fingerprints.of_cluster(around.fleet.cluster)
+        self._fingerprints = Fingerprints.of_cluster(env.fleet.cluster)
         self._folded: set[int] = set()  # the fingerprints in `_fold`
         self._fold = SharedSketch(self._fingerprints.key, CELLS)
         self._names = sorted(nodes)
@@ -63,17 +63,17 @@ class Inspection:
         self.differences = 0  # the number of requested fingerprints that were checked
 
     def start(self) -> None:
-        self.around.oracle.on_commit = self.committed
-        self.around.oracle.on_sending = self.sending
+        self.env.oracle.on_commit = self.committed
+        self.env.oracle.on_sending = self.sending
         for node in self.nodes.values():  # a pre-converged cluster starts with rows that are never committed
             self._prints |= dict.fromkeys(node.disk.catalog.tables.prints)
-        self.around.schedule.after(POLL_MS, self._poll)
+        self.env.schedule.after(POLL_MS, self._poll)
 
     def _poll(self) -> None:
         for _ in range(min(NODES_PER_CHECK, len(self._names))):
             self.check_node(self.nodes[self._names[self._next]])
             self._next = (self._next + 1) % len(self._names)
-        self.around.schedule.after(POLL_MS, self._poll)
+        self.env.schedule.after(POLL_MS, self._poll)
 
     def check_node(self, node: SimNode) -> None:
         if node.up and not node.stalled:
@@ -105,7 +105,7 @@ class Inspection:
         """A node's incarnation never decreases within a run, and no peer sees a higher one than the node announced."""
         ours = node.core.members.swim.incarnation
         life, before = self._highest.get(node.name, (node.life, 0))
-        has_forgotten = self.around.oracle.has_forgotten  # peers may then remember more than the node itself
+        has_forgotten = self.env.oracle.has_forgotten  # peers may then remember more than the node itself
         if ours < before and life == node.life and not has_forgotten(node.name):
             self._violation(f"the incarnation of {node.name} fell from {before} to {ours}")
         self._highest[node.name] = (node.life, max(ours, before))
@@ -141,7 +141,7 @@ class Inspection:
 
     def _stamped(self, node: NodeId, stamp: int, row: object) -> None:
         """Compare keys, because an expired record keeps its stamp. A restored node may reuse stamps."""
-        if self._stamped_rows.setdefault((node, stamp), row) != row and not self.around.oracle.has_forgotten(node):
+        if self._stamped_rows.setdefault((node, stamp), row) != row and not self.env.oracle.has_forgotten(node):
             self._violation(f"{node} used its stamp {stamp} for two different rows")
 
     def sending(self, node: NodeId, peer: NodeId, message: m.Message) -> None:
@@ -180,4 +180,4 @@ class Inspection:
             self.check_node(self.nodes[name])
 
     def _violation(self, message: str) -> None:
-        self.around.oracle.violation(message)
+        self.env.oracle.violation(message)

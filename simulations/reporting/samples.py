@@ -48,8 +48,8 @@ class Samples:
             sum(node.up for node in self.world.nodes.values()),
             sum(copies) / len(copies) if copies else 0.0,
             min(copies, default=0),
-            self.world.around.network.bytes,
-            self.world.around.streams.payload_bytes,
+            self.world.env.network.bytes,
+            self.world.env.streams.payload_bytes,
         )
 
     def _copies(self, record: Record) -> int:
@@ -83,4 +83,4 @@ def theory(nodes: int, hop_ms: float) -> list[tuple[float, float]]:
 
 
 def hop_ms(world: World) -> float:
-    return world.around.network.links.mean_ms() + COMMIT_MS
+    return world.env.network.links.mean_ms() + COMMIT_MS

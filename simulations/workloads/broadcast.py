@@ -29,8 +29,8 @@ WIRE_MAX = 1.05  # bytes sent per byte received, including those that dead nodes
 class Broadcast:
     """Puts the artifact, kills some receivers and checks the result."""
 
-    def __init__(self, around: Environment, nodes: dict[NodeId, SimNode], options: Options, seed: int) -> None:
-        self.around = around
+    def __init__(self, env: Environment, nodes: dict[NodeId, SimNode], options: Options, seed: int) -> None:
+        self.env = env
         self.nodes = nodes
         self.size = options.broadcast_bytes
         self.digest = blake2b(f"{seed}/broadcast".encode(), digest_size=32).digest()
@@ -41,20 +41,20 @@ class Broadcast:
         self.source = self.random.choice([name for name in sorted(nodes) if self._may_be_source(name)])
 
     def _may_be_source(self, name: NodeId) -> bool:
-        host = self.around.fleet.host(name)
+        host = self.env.fleet.host(name)
         return bool(host.dial_address) and not (host.excluded or host.ephemeral or host.nfs_group)
 
     def schedule(self) -> None:
-        self.around.schedule.after(FIRST_MS, self._put)
+        self.env.schedule.after(FIRST_MS, self._put)
         span_ms = int(self.bound().seconds * 1000)
         mortal = [name for name in sorted(self.nodes) if name != self.source and self._may_be_source(name)]
         for name in self.random.sample(mortal, min(self.deaths, len(mortal) // 2)):
-            self.around.schedule.after(FIRST_MS + self.random.randrange(span_ms), self.nodes[name].vanish)
+            self.env.schedule.after(FIRST_MS + self.random.randrange(span_ms), self.nodes[name].vanish)
 
     def _put(self) -> None:
         node = self.nodes[self.source]
-        now_ms = self.last_ms = self.around.schedule.now_ms
-        request = self.around.oracle.ask(Request(node.name, "put", NAME, self.digest, 0, now_ms + 30_000))
+        now_ms = self.last_ms = self.env.schedule.now_ms
+        request = self.env.oracle.ask(Request(node.name, "put", NAME, self.digest, 0, now_ms + 30_000))
         kept = node.blobstore.keep(self.digest, self.size, now_ms)
         node.handle(Put(request, NAME, self.digest, self.digest, self.size, 0o644, PrivateCopy(kept)))
 
@@ -65,7 +65,7 @@ class Broadcast:
         stores: dict[StoreId, NodeId] = {}
         for name in sorted(self.nodes):
             node = self.nodes[name]
-            if not node.gone and not self.around.fleet.host(name).excluded:
+            if not node.gone and not self.env.fleet.host(name).excluded:
                 stores.setdefault(node.store.store, name)
         return [name for store, name in stores.items() if store != self.nodes[self.source].store.store]
 
@@ -77,7 +77,7 @@ class Broadcast:
 
     def _bounds_within(self, receivers: list[NodeId]) -> list[Bound]:
         found = []
-        fleet = self.around.fleet
+        fleet = self.env.fleet
         for domain in sorted({fleet.domain(name) for name in receivers}):
             inside = [name for name in receivers if fleet.domain(name) == domain]
             first = 0 if fleet.domain(self.source) == domain else 1  # the first copy comes from elsewhere
@@ -90,7 +90,7 @@ class Broadcast:
 
     def _uplinks(self, names: list[NodeId]) -> dict[NodeId, int | None]:
         """Return the egress limits of the nodes that can be dialled. The others only receive."""
-        fleet = self.around.fleet
+        fleet = self.env.fleet
         return {name: fleet.egress_bytes_per_second(name) for name in names if fleet.host(name).dial_address}
 
     def figures(self) -> dict[str, float]:
@@ -99,13 +99,13 @@ class Broadcast:
         known = [at for at in arrived if at is not None]
         seconds = (max(known) - self.last_ms) / 1000 if len(known) == len(arrived) and known else 0.0
         useful = self.size * len(known) + self._left_with_the_dead()
-        sent = sum(self.around.streams.sent_bytes.values())
+        sent = sum(self.env.streams.sent_bytes.values())
         return {
             "makespan_seconds": round(seconds, 1),
             "bound_seconds": round(self.bound().seconds, 1),
             "times_bound": round(seconds / self.bound().seconds, 2),
             "wire": round(sent / useful, 3) if useful else 0.0,
-            "source_sent": round(self.around.streams.sent_bytes.get(self.source, 0) / self.size, 2),
+            "source_sent": round(self.env.streams.sent_bytes.get(self.source, 0) / self.size, 2),
         }
 
     def _left_with_the_dead(self) -> int:
@@ -115,7 +115,7 @@ class Broadcast:
         return part + self.size * sum(self.digest in node.store.held_since for node in dead)
 
     def judge(self) -> None:
-        oracle, figures = self.around.oracle, self.figures()
+        oracle, figures = self.env.oracle, self.figures()
         for name in self.receivers():
             if self.digest not in self.nodes[name].store.held_since:
                 oracle.violation(f"{name} never got {NAME}")

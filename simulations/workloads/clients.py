@@ -35,8 +35,8 @@ OWN_PATHS = ("{}/{}", "common/{1}", ".{}/{}")  # unwatched paths of users' files
 class Clients:
     """Runs random operations through running nodes, and on the disks of stopped ones."""
 
-    def __init__(self, around: Environment, nodes: dict[NodeId, SimNode], options: Options, seed: int) -> None:
-        self.around = around
+    def __init__(self, env: Environment, nodes: dict[NodeId, SimNode], options: Options, seed: int) -> None:
+        self.env = env
         self.nodes = nodes
         self.options = options
         self.random = Random(f"{seed}/clients")
@@ -49,14 +49,14 @@ class Clients:
 
     def schedule(self) -> None:
         for _ in range(self.options.operations):
-            self.around.schedule.after(self.random.randint(500, self.options.busy_ms), self._operate)
+            self.env.schedule.after(self.random.randint(500, self.options.busy_ms), self._operate)
         if self.options.checkpoint_bytes:
             self._fill_fleet()
 
     def _operate(self) -> None:
         if all(node.gone for node in self.nodes.values()):
             return
-        self.last_ms = self.around.schedule.now_ms
+        self.last_ms = self.env.schedule.now_ms
         operations = (
             (self._put, 30),
             (self._write, 30),
@@ -133,8 +133,8 @@ class Clients:
         name = f"game/{node.name}/games/g{self.random.randrange(NAMES)}.db"
         before = [v for v in node.core.ctx.versions(name)[:1] if v.state is State.LIVE]
         digest, size = self._content()
-        self.around.bites["begun_anew"] = self.around.bites.get("begun_anew", 0) + len(before)
-        apart = tuple((version, f"{self.around.schedule.now_ms}") for version in before)
+        self.env.bites["begun_anew"] = self.env.bites.get("begun_anew", 0) + len(before)
+        apart = tuple((version, f"{self.env.schedule.now_ms}") for version in before)
         self._put_bytes(node, name, digest, min(size, COPY_BYTES_MAX), apart)
 
     def _keep_own(self) -> None:
@@ -144,7 +144,7 @@ class Clients:
         there = node.store.files.get(path)
         if there is None or there.users:
             digest, size = self._content()
-            node.watching.user_writes(path, digest, min(size, 1 << 20))
+            node.watcher.user_writes(path, digest, min(size, 1 << 20))
 
     def _put_bytes(
         self, node: SimNode, name: str, digest: Digest, size: int, apart: tuple[tuple[Record, str], ...] = ()
@@ -164,8 +164,8 @@ class Clients:
     ) -> None:
         """Send a put to a running node, and wait for `copies` remote copies."""
         deadline = node.clock_ms() + WAIT_MS_MAX if copies else 0
-        request = self.around.oracle.ask(
-            Request(node.name, "put", name, digest, copies, self.around.schedule.now_ms + WAIT_MS_MAX)
+        request = self.env.oracle.ask(
+            Request(node.name, "put", name, digest, copies, self.env.schedule.now_ms + WAIT_MS_MAX)
         )
         source = node.spool(digest, size)
         meta = (("later", 1),) if node.newer else ()  # older versions must preserve unknown metadata
@@ -178,7 +178,7 @@ class Clients:
         path = self.random.choice(self._paths).format(f"w{self.random.randrange(NAMES)}")
         if self.may_destroy(node, path):
             digest, size = self._content()
-            node.watching.user_writes(path, digest, size)
+            node.watcher.user_writes(path, digest, size)
 
     # --- training runs ---
 
@@ -187,28 +187,28 @@ class Clients:
         node, run = self._machine(), self.random.randrange(RUNS)
         size = self.random.choice((1 << 10, 1 << 20, 4 << 20))
         for save in range(SAVES):
-            self.around.schedule.after(save * self.random.randint(500, SAVE_MS_MAX), self._save, node, run, save, size)
+            self.env.schedule.after(save * self.random.randint(500, SAVE_MS_MAX), self._save, node, run, save, size)
 
     def _fill_fleet(self) -> None:
         """One trainer saves large checkpoints at an even pace."""
         node, gap_ms = self._machine(), self.options.busy_ms // (SAVES + 1)
         for save in range(SAVES):
-            self.around.schedule.after((save + 1) * gap_ms, self._save, node, RUNS, save, self.options.checkpoint_bytes)
+            self.env.schedule.after((save + 1) * gap_ms, self._save, node, RUNS, save, self.options.checkpoint_bytes)
 
     def _save(self, node: SimNode, run: int, save: int, size: int) -> None:
         path = f"checkpoints/run{run}/step-{save}"
-        if node.gone or self.around.schedule.now_ms > self.options.busy_ms or not self.may_destroy(node, path):
+        if node.gone or self.env.schedule.now_ms > self.options.busy_ms or not self.may_destroy(node, path):
             return
         node.count_hit("saved")
-        node.watching.user_writes(path, self._content()[0], size + save)
+        node.watcher.user_writes(path, self._content()[0], size + save)
         old = f"checkpoints/run{run}/step-{save - 2}"
         if old in node.store.files and self.may_rotate(node, old):
             node.count_hit("rotated")
-            node.watching.user_removes(old)
+            node.watcher.user_removes(old)
 
     def may_rotate(self, node: SimNode, path: str) -> bool:
         """Whether a trainer may delete this checkpoint. A superseded one needs only one other copy."""
-        oracle, digest = self.around.oracle, node.store.files[path].digest
+        oracle, digest = self.env.oracle, node.store.files[path].digest
         outgrown = all(is_outgrown(oracle, promise.record) for promise in oracle.promised(digest))
         return self.may_destroy(node, path) or (outgrown and oracle.elsewhere(digest, node.store))
 
@@ -234,11 +234,11 @@ class Clients:
             return
         if remove:
             node.count_hit("user_removed")
-            node.watching.user_removes(path)
+            node.watcher.user_removes(path)
         else:
             node.count_hit("user_changed")
             digest, size = self._content()
-            node.watching.user_writes(path, digest, min(size, 1 << 20))
+            node.watcher.user_writes(path, digest, min(size, 1 << 20))
 
     def may_destroy(self, node: SimNode, path: str) -> bool:
         file = node.store.files.get(path)
@@ -248,41 +248,41 @@ class Clients:
             return False
         others = [
             store
-            for store in self.around.oracle.distinct_stores()
+            for store in self.env.oracle.distinct_stores()
             if store is not node.store and not store.ephemeral and store.holds(file.digest)
         ]
         protected = [
             entry for entry in node.disk.pending() if entry.record.digest == file.digest and not is_users(entry.source)
         ]
-        unaccepted = not self.around.oracle.required(file.digest)
-        referenced = any(promise.referenced for promise in self.around.oracle.promised(file.digest))
+        unaccepted = not self.env.oracle.required(file.digest)
+        referenced = any(promise.referenced for promise in self.env.oracle.promised(file.digest))
         return len(others) >= 2 or bool(protected) or unaccepted or (referenced and self.random.random() < 0.3)
 
     def _remove(self) -> None:
         node = self._node()
-        names = sorted(self.around.oracle.by_name)
+        names = sorted(self.env.oracle.by_name)
         if node is None or not names:
             return
         name = self.random.choice(names)
-        request = self.around.oracle.ask(Request(node.name, "remove", name, None))
+        request = self.env.oracle.ask(Request(node.name, "remove", name, None))
         node.handle(Remove(request, name))
 
     # --- waits ---
 
     def _await(self) -> None:
         node = self._node()
-        names = sorted(self.around.oracle.by_name)
+        names = sorted(self.env.oracle.by_name)
         if node is None or not names:
             return
         name = self.random.choice(names)
         copies = self.random.choice((1, 2))
-        now = self.around.schedule.now_ms
-        request = self.around.oracle.ask(Request(node.name, "await", name, None, copies, now + WAIT_MS_MAX))
+        now = self.env.schedule.now_ms
+        request = self.env.oracle.ask(Request(node.name, "await", name, None, copies, now + WAIT_MS_MAX))
         node.handle(Await(request, name, copies, 0, node.clock_ms() + WAIT_MS_MAX))
 
     def _flush(self) -> None:
         node = self._node()
         if node is not None:
-            now = self.around.schedule.now_ms
-            request = self.around.oracle.ask(Request(node.name, "flush", "", None, 0, now + 8_000))
+            now = self.env.schedule.now_ms
+            request = self.env.oracle.ask(Request(node.name, "flush", "", None, 0, now + 8_000))
             node.handle(Flush(request, node.clock_ms() + 8_000, leave=False))

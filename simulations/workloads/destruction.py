@@ -45,9 +45,9 @@ class Question:
 class Destruction:
     """Runs `spore safe`, destroys the machines, and checks what survives."""
 
-    def __init__(self, around: Environment, nodes: dict[NodeId, SimNode], busy_ms: int, random: Random) -> None:
-        self.around = around
-        self.oracle = around.oracle
+    def __init__(self, env: Environment, nodes: dict[NodeId, SimNode], busy_ms: int, random: Random) -> None:
+        self.env = env
+        self.oracle = env.oracle
         self.nodes = nodes
         self.busy_ms = busy_ms
         self.random = random
@@ -61,7 +61,7 @@ class Destruction:
         others = [each for each in able if each is not node]
         group = [node, *self.random.sample(others, min(len(others), self.random.choice((0, 0, 1, GROUP_MAX - 1))))]
         scope = list(dict.fromkeys(record for each in group for record in self._stored_on(each)))
-        question = Question(group, [each.store for each in group], self.around.schedule.now_ms, scope)
+        question = Question(group, [each.store for each in group], self.env.schedule.now_ms, scope)
         wait_ms = self.random.randint(*DEADLINE_MS)
         ending = tuple(each.name for each in group) if len(group) > 1 else ()
         for each in group:
@@ -90,9 +90,9 @@ class Destruction:
             node.count_hit("safe_said_no")
             return
         self._check(question, "when it said yes")
-        now_ms = self.around.schedule.now_ms
+        now_ms = self.env.schedule.now_ms
         delay_ms = self.random.choice((0, self.random.randint(0, HESITATION_MS)))
-        self.around.schedule.after(min(delay_ms, self.busy_ms - now_ms), self._destroy, question)
+        self.env.schedule.after(min(delay_ms, self.busy_ms - now_ms), self._destroy, question)
 
     def _decide(self, question: Question, node: SimNode, group: dict[NodeId, MemberVerdict]) -> Verdict:
         """Files that the watcher has not recorded yet are outside the scope: the agent finds those, not the core."""
@@ -104,7 +104,7 @@ class Destruction:
 
     def _destroy(self, question: Question) -> None:
         same = all(node.store is store for node, store in zip(question.group, question.stores, strict=True))
-        if not same or self.around.schedule.now_ms > self.busy_ms or any(store.gone for store in question.stores):
+        if not same or self.env.schedule.now_ms > self.busy_ms or any(store.gone for store in question.stores):
             return
         self._check(question, "when the machines were destroyed")
         self._destroyed.append(question)
@@ -113,7 +113,7 @@ class Destruction:
             node.vanish()
             if not node.store.ephemeral:
                 node.away = True
-                self.around.schedule.after(self.random.randint(*AWAY_MS), node.replace_machine)
+                self.env.schedule.after(self.random.randint(*AWAY_MS), node.replace_machine)
 
     def judge(self) -> None:
         for question in self._destroyed:
@@ -130,8 +130,8 @@ class Destruction:
         """Every version has a copy outside the group, and a persistent one if the fleet has persistent storage."""
         oracle, uuids = self.oracle, [store.store for store in question.stores]
         outside = [store for store in oracle.distinct_stores() if not any(store is its for its in question.stores)]
-        lasting = self.around.has_bucket or any(
-            not (node.store.ephemeral or node.store.store in uuids or self.around.fleet.host(name).excluded)
+        lasting = self.env.has_bucket or any(
+            not (node.store.ephemeral or node.store.store in uuids or self.env.fleet.host(name).excluded)
             for name, node in self.nodes.items()
             if node not in question.group
         )

@@ -38,8 +38,8 @@ FORGOTTEN_MS = (2_000, 30_000)  # from the clock jump to the node's return, duri
 class Faults:
     """Injects faults into single nodes or the network. Faults may overlap."""
 
-    def __init__(self, around: Environment, nodes: dict[NodeId, SimNode], options: Options, seed: int) -> None:
-        self.around = around
+    def __init__(self, env: Environment, nodes: dict[NodeId, SimNode], options: Options, seed: int) -> None:
+        self.env = env
         self.nodes = nodes
         self.options = options
         self.seed = seed
@@ -47,11 +47,11 @@ class Faults:
         self.healed = False
 
     def schedule(self) -> None:
-        weather = self.around.streams.weather
-        weather.breaks, weather.lies = self.options.stream_breaks, self.options.stream_lies
-        weather.stalls = self.options.stream_stalls
-        self.around.network.weather.loss = self.options.loss
-        self.around.network.weather.packet_loss = self.options.packet_loss
+        fault_state = self.env.streams.fault_state
+        fault_state.breaks, fault_state.lies = self.options.stream_breaks, self.options.stream_lies
+        fault_state.stalls = self.options.stream_stalls
+        self.env.network.fault_state.loss = self.options.loss
+        self.env.network.fault_state.packet_loss = self.options.packet_loss
         for node in self._nodes():
             node.blobstore.trouble = self.options.disk_trouble
         if self.options.skew_ms_max:
@@ -64,7 +64,7 @@ class Faults:
             self._later(ABSENT_FROM_MS, self._go_away)
         count = int(self.options.faults_per_second * self.options.busy_ms / 1000) if self.options.weights else 0
         for _ in range(count):
-            self.around.schedule.after(self.random.randint(1_000, self.options.busy_ms), self._inject)
+            self.env.schedule.after(self.random.randint(1_000, self.options.busy_ms), self._inject)
 
     def _nodes(self) -> list[SimNode]:
         return [self.nodes[name] for name in sorted(self.nodes)]
@@ -83,10 +83,10 @@ class Faults:
 
     def _later(self, bounds_ms: tuple[int, int], act: object) -> None:
         assert callable(act)
-        self.around.schedule.after(self.random.randint(*bounds_ms), act)
+        self.env.schedule.after(self.random.randint(*bounds_ms), act)
 
     def _count_hit(self, point: str) -> None:
-        self.around.bites[point] = self.around.bites.get(point, 0) + 1
+        self.env.bites[point] = self.env.bites.get(point, 0) + 1
 
     # --- crashes ---
 
@@ -95,7 +95,7 @@ class Faults:
         node.fuse = self.random.randint(1, FUSE_MAX)
         node.power = self.random.random() < 0.5
         self._later(AWAY_MS, node.start)
-        self.around.schedule.after(AWAY_MS[1] + 1, node.start)
+        self.env.schedule.after(AWAY_MS[1] + 1, node.start)
 
     def _power(self, node: SimNode) -> None:
         node.crash(power=True)
@@ -117,10 +117,10 @@ class Faults:
         """Send SIGTERM, which triggers a final flush, and restart the node later."""
         if node.up:
             node.handle(Flush(0, node.clock_ms() + LEAVE_MS, leave=True))
-            self.around.schedule.after(LEAVE_MS + self.random.randint(*AWAY_MS), node.start)
+            self.env.schedule.after(LEAVE_MS + self.random.randint(*AWAY_MS), node.start)
 
     def _vanish(self, node: SimNode) -> None:
-        ephemeral = [n for n in self._nodes() if self.around.fleet.host(n.name).ephemeral and not n.gone]
+        ephemeral = [n for n in self._nodes() if self.env.fleet.host(n.name).ephemeral and not n.gone]
         if ephemeral and self.random.random() < 0.5:
             self.random.choice(ephemeral).vanish()
 
@@ -165,7 +165,7 @@ class Faults:
         node = self.random.choice(self._nodes())
         node.crash(power=False)
         node.away = True
-        self.around.schedule.after(SETTLED_MS, self._months_later, node)
+        self.env.schedule.after(SETTLED_MS, self._months_later, node)
 
     def _months_later(self, absent: SimNode) -> None:
         """Advance all clocks by months and restart the other nodes. The absent node must then rejoin."""
@@ -173,7 +173,7 @@ class Faults:
         agreed = len({node.disk.catalog.sketch().fold() for node in others}) == 1
         swept = all(_is_swept(node.disk.catalog) for node in others)  # a real cluster would have had months to sweep
         if not (self.healed and agreed and swept and all(node.up for node in others)):
-            self.around.schedule.after(SETTLED_MS, self._months_later, absent)
+            self.env.schedule.after(SETTLED_MS, self._months_later, absent)
             return
         for node in self._nodes():
             node.clock_offset_ms += ABSENCE_DAYS * 24 * 3_600_000
@@ -185,24 +185,24 @@ class Faults:
     def _rejoin(self, node: SimNode) -> None:
         self._count_hit("joined_anew")
         node.disk.forget_cluster()
-        self.around.oracle.forgot_cluster(node.name)
+        self.env.oracle.forgot_cluster(node.name)
         node.away = False
         node.start()
 
     def _storm(self) -> None:
         """Preempt all ephemeral machines, and give every second one a notice."""
-        doomed = [n for n in self._nodes() if self.around.fleet.host(n.name).ephemeral and not n.gone]
+        doomed = [n for n in self._nodes() if self.env.fleet.host(n.name).ephemeral and not n.gone]
         for index, node in enumerate(doomed):
             notice_ms = NOTICE_MS if index % 2 else 0
             if notice_ms and node.up:
                 self._count_hit("notice_given")
                 node.handle(Flush(0, node.clock_ms() + notice_ms, leave=True))
-            self.around.schedule.after(notice_ms + between(self.random, 0, STORM_SPREAD_MS), node.vanish)
-        self.around.schedule.after(NOTICE_MS + STORM_SPREAD_MS + 1, self._after_storm)
+            self.env.schedule.after(notice_ms + between(self.random, 0, STORM_SPREAD_MS), node.vanish)
+        self.env.schedule.after(NOTICE_MS + STORM_SPREAD_MS + 1, self._after_storm)
 
     def _after_storm(self) -> None:
         """Count the remaining copies, and in some runs destroy persistent machines too."""
-        self.around.left = count_copies(self.around.oracle)
+        self.env.left = count_copies(self.env.oracle)
         random = Random(f"{self.seed}/besides")
         if random.random() < self.options.besides:
             mortal = [n for n in self._nodes() if not (n.gone or n.store.shared or self._is_excluded(n))]
@@ -211,14 +211,14 @@ class Faults:
                 self._later(BESIDES_MS, node.vanish)
 
     def _is_excluded(self, node: SimNode) -> bool:
-        return self.around.fleet.host(node.name).excluded
+        return self.env.fleet.host(node.name).excluded
 
     def _upgrade(self) -> None:
         """Restart each node in turn with a future version, before the workload ends."""
         nodes = self._nodes()
         gap_ms = self.options.busy_ms // (len(nodes) + 1)
         for index, node in enumerate(nodes):
-            self.around.schedule.after((index + 1) * gap_ms - LEAVE_MS, self._replace_version, node)
+            self.env.schedule.after((index + 1) * gap_ms - LEAVE_MS, self._replace_version, node)
 
     def _replace_version(self, node: SimNode) -> None:
         self._leave(node)
@@ -231,26 +231,26 @@ class Faults:
         here = {name: None for name in sorted(self.nodes) if self.random.random() < 0.5}
         there = {name: None for name in sorted(self.nodes) if name not in here}
         cut = Cut(here, there, both=False)
-        self.around.network.cut(cut)
-        self._later(PARTED_MS, lambda: self.around.network.mend(cut))
+        self.env.network.cut(cut)
+        self._later(PARTED_MS, lambda: self.env.network.mend(cut))
 
     def _firewall(self, node: SimNode) -> None:
         """Block a node's inbound connections. Outbound dials and existing sessions still work."""
-        walled = self.around.network.weather.walled
+        walled = self.env.network.fault_state.walled
         walled[node.name] = None
         self._count_hit("port_closed")
         self._later(PARTED_MS, lambda: walled.pop(node.name, None))
 
     def _clog(self, node: SimNode) -> None:
         """Delay everything that a node sends for a while."""
-        until_ms = self.around.schedule.now_ms + between(self.random, *CLOG_MS)
+        until_ms = self.env.schedule.now_ms + between(self.random, *CLOG_MS)
         for peer in sorted(self.nodes):
-            self.around.network.clog(node.name, peer, until_ms)
+            self.env.network.clog(node.name, peer, until_ms)
 
     def _partition(self, node: SimNode) -> None:
         sides = {name: self.random.randint(0, 1) for name in sorted(self.nodes)}
-        self.around.network.partition(sides)
-        self._later(PARTED_MS, lambda: self.around.network.partition({}))
+        self.env.network.partition(sides)
+        self._later(PARTED_MS, lambda: self.env.network.partition({}))
 
     # --- disks ---
 
@@ -275,10 +275,10 @@ class Faults:
     # --- healing ---
 
     def heal(self) -> None:
-        self.around.streams.weather.breaks = self.around.streams.weather.lies = 0.0
-        self.around.streams.weather.stalls = 0.0
+        self.env.streams.fault_state.breaks = self.env.streams.fault_state.lies = 0.0
+        self.env.streams.fault_state.stalls = 0.0
         self.healed = True
-        self.around.network.weather.heal()
+        self.env.network.fault_state.heal()
         for node in self._nodes():
             node.fuse = 0
             node.blobstore.trouble = 0.0

@@ -29,7 +29,7 @@ class Shape:
 USUAL = Shape()
 
 
-def invent_fleet(random: Random, count: int, shape: Shape = USUAL) -> Fleet:
+def generate_fleet(random: Random, count: int, shape: Shape = USUAL) -> Fleet:
     """Generate a cluster with, if they fit, an excluded node, an ephemeral one, an NFS pair and one behind NAT."""
     hosts: dict[str, Host] = {}
     for index in range(count):

@@ -32,18 +32,18 @@ ROLES = ("training", "selfplay", "worker")
 class Operators:
     """Draws `options.commands` commands and runs each on a node that is up."""
 
-    def __init__(self, around: Environment, nodes: dict[NodeId, SimNode], options: Options, seed: int) -> None:
-        self.around = around
-        self.oracle = around.oracle
+    def __init__(self, env: Environment, nodes: dict[NodeId, SimNode], options: Options, seed: int) -> None:
+        self.env = env
+        self.oracle = env.oracle
         self.nodes = nodes
         self.options = options
         self.random = Random(f"{seed}/operators")
-        self.shutdowns = Shutdowns(around, self.random)
-        self.destruction = Destruction(around, nodes, options.busy_ms, self.random)
+        self.shutdowns = Shutdowns(env, self.random)
+        self.destruction = Destruction(env, nodes, options.busy_ms, self.random)
 
     def schedule(self) -> None:
         for _ in range(self.options.commands):
-            self.around.schedule.after(self.random.randint(2_000, self.options.busy_ms), self._command)
+            self.env.schedule.after(self.random.randint(2_000, self.options.busy_ms), self._command)
 
     def _command(self) -> None:
         commands: tuple[tuple[Callable[[SimNode], None], int], ...] = (
@@ -63,7 +63,7 @@ class Operators:
             command(self.random.choice(ready))
 
     def _ask(self, node: SimNode, what: str, record: Record, then: Callable[[Answer], None]) -> int:
-        deadline_ms = self.around.schedule.now_ms + ANSWER_MS
+        deadline_ms = self.env.schedule.now_ms + ANSWER_MS
         return self.oracle.ask(Request(node.name, what, record.name, record.digest, 0, deadline_ms, then))
 
     def _listed(self, node: SimNode, count: int) -> list[Record]:
@@ -113,18 +113,16 @@ class Operators:
 
     def _sync(self, node: SimNode) -> None:
         records = tuple(self._listed(node, SYNC_RECORDS_MAX))
-        to = self.random.choice(
-            ("", *(name for name in sorted(self.nodes) if not self.around.fleet.host(name).excluded))
-        )
+        to = self.random.choice(("", *(name for name in sorted(self.nodes) if not self.env.fleet.host(name).excluded)))
         request = self.oracle.next_request()  # a sync is polled, and the core must not answer it
         node.handle(Sync(request, records, to))
         patient = self.random.random() < 0.7
-        until_ms = self.around.schedule.now_ms + (2 * ANSWER_MS if patient else self.random.randint(0, 2_000))
+        until_ms = self.env.schedule.now_ms + (2 * ANSWER_MS if patient else self.random.randint(0, 2_000))
         node.later(POLL_MS, self._poll_sync, node, request, until_ms)
 
     def _poll_sync(self, node: SimNode, request: int, until_ms: int) -> None:
         sync = node.core.sync_requests.requests[request]
-        if not sync.ended and self.around.schedule.now_ms < until_ms:
+        if not sync.ended and self.env.schedule.now_ms < until_ms:
             node.later(POLL_MS, self._poll_sync, node, request, until_ms)
             return
         for item in sync.items.values():
@@ -181,13 +179,13 @@ class Operators:
 
     def _edit_hosts_file(self, node: SimNode) -> None:
         """Give one host another role, and sometimes ask for one more copy. The nodes reload one after the other."""
-        fleet = self.around.fleet
+        fleet = self.env.fleet
         hosts = {**fleet.hosts, node.name: replace(fleet.hosts[node.name], role=self.random.choice(ROLES))}
         copies = self.oracle.fleet.routing.min_copies + 1 if self.random.random() < 0.5 else fleet.routing.min_copies
-        self.around.fleet = replace(fleet, hosts=hosts, routing=replace(fleet.routing, min_copies=copies))
+        self.env.fleet = replace(fleet, hosts=hosts, routing=replace(fleet.routing, min_copies=copies))
         node.count_hit("hosts_file_edited")
         for _, each in sorted(self.nodes.items()):
             each.later(self.random.randint(0, ROLLOUT_MS_MAX), self._reload, each)
 
     def _reload(self, node: SimNode) -> None:
-        node.handle(FleetChanged(self.around.fleet))
+        node.handle(FleetChanged(self.env.fleet))

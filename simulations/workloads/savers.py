@@ -51,22 +51,22 @@ class Savers:
 
     def __init__(self, clients: Clients) -> None:
         self.clients = clients
-        self.around = clients.around
+        self.env = clients.env
         self.random = Random(f"{clients.seed}/savers")
 
     def schedule(self) -> None:
         random, nodes = self.random, self.clients.nodes
-        self.around.streams.deltas.on_asked = self._damage_base
+        self.env.streams.deltas.on_asked = self._damage_base
         for number in range(self.clients.options.savers):
             weights = tuple(random.randbytes(MINIATURE_BYTES) for _ in range(random.choice(CHUNKS)))
             node, pattern = nodes[random.choice(sorted(nodes))], random.choice(PATHS)
             self._pause(Saver(node, number // 2, pattern, random.random() < 0.2, weights))  # two may share a name
 
     def _pause(self, saver: Saver) -> None:
-        self.around.schedule.after(self.random.randint(*PAUSE_MS), self._begin, saver)
+        self.env.schedule.after(self.random.randint(*PAUSE_MS), self._begin, saver)
 
     def _is_over(self) -> bool:
-        return self.around.schedule.now_ms > self.clients.options.busy_ms
+        return self.env.schedule.now_ms > self.clients.options.busy_ms
 
     def _begin(self, saver: Saver) -> None:
         node, count = saver.node, self.random.choice(CHANGED_BYTES)
@@ -79,14 +79,14 @@ class Savers:
             return
         saver.weights = tuple(changed(chunk, count, self.random) for chunk in saver.weights)
         if saver.open in node.store.files:
-            node.watching.user_removes(saver.open)
+            node.watcher.user_removes(saver.open)
         self._append(saver)
 
     def _append(self, saver: Saver) -> None:
         done = len(saver.written)
         saver.written += saver.weights[done : done + -(-len(saver.weights) // WRITES)]
-        saver.node.watching.user_appends(saver.open, self._known(tuple(saver.written)), saver.written)
-        self.around.schedule.after(self.random.randint(*WRITE_MS), self._resume, saver)
+        saver.node.watcher.user_appends(saver.open, self._known(tuple(saver.written)), saver.written)
+        self.env.schedule.after(self.random.randint(*WRITE_MS), self._resume, saver)
 
     def _resume(self, saver: Saver) -> None:
         node = saver.node
@@ -122,16 +122,16 @@ class Savers:
             self._close(node, saver.path, tuple(chunks[: len(chunks) - self.random.choice((0, 0, 0, 3))]))
         old = saver.pattern.format(saver.number, saver.step - 2)
         if old != saver.path and old in node.store.files and self.clients.may_rotate(node, old):
-            node.watching.user_removes(old)
+            node.watcher.user_removes(old)
         self._pause(saver)
 
     def _close(self, node: SimNode, path: str, chunks: Chunks) -> None:
-        self.clients.last_ms = self.around.schedule.now_ms
-        node.watching.user_writes(path, self._known(chunks), len(chunks) * CHUNK_BYTES)
+        self.clients.last_ms = self.env.schedule.now_ms
+        node.watcher.user_writes(path, self._known(chunks), len(chunks) * CHUNK_BYTES)
 
     def _known(self, chunks: Chunks) -> Digest:
         digest = digest_of(chunks)
-        self.around.chunks[digest] = chunks
+        self.env.chunks[digest] = chunks
         return digest
 
     # --- delta bases ---
@@ -140,7 +140,7 @@ class Savers:
         """Sometimes delete or corrupt the base of a transfer, if it has enough copies and no pending WAL entry."""
         if self._is_over() or self.random.random() >= OLDER_MISHAP:
             return
-        node, stores = self.random.choice((receiver, source)), self.around.oracle.distinct_stores()
+        node, stores = self.random.choice((receiver, source)), self.env.oracle.distinct_stores()
         others = [s for s in stores if s is not node.store and not s.ephemeral and s.holds(older)]
         unreplicated = any(each.disk.protects(older) for each in self.clients.nodes.values())
         if len(others) < 2 or unreplicated or not node.store.holds(older) or any(older in s.rotten for s in stores):
@@ -150,17 +150,17 @@ class Savers:
             return
         for path in [path for path in node.store.paths_of(older) if not is_reserved(path)]:
             node.count_hit("older_removed")
-            node.watching.user_removes(path)
+            node.watcher.user_removes(path)
 
     def _rot(self, node: SimNode, digest: Digest) -> None:
         """Corrupt a copy. The oracle treats this as a user's change, because the node cannot know before it reads."""
-        chunks = self.around.chunks[digest]
+        chunks = self.env.chunks[digest]
         node.count_hit("older_rotted")
         node.store.rotten[digest] = {at: changed(chunks[at], 1, self.random) for at in range(0, len(chunks), 3)}
-        node.store.by_user[digest] = self.around.schedule.now_ms
-        self.around.schedule.after(self.random.randint(*SCRUBBED_MS), self._scrub, node, digest)
+        node.store.by_user[digest] = self.env.schedule.now_ms
+        self.env.schedule.after(self.random.randint(*SCRUBBED_MS), self._scrub, node, digest)
 
     def _scrub(self, node: SimNode, digest: Digest) -> None:
         del node.store.rotten[digest]
         for path in node.store.paths_of(digest):
-            node.watching.user_removes(path)
+            node.watcher.user_removes(path)

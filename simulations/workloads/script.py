@@ -101,19 +101,19 @@ def _ms(seconds: str, what: str) -> int:
 class Script:
     """Executes actions. An action with an end time ends then, even if the run was healed earlier."""
 
-    def __init__(self, around: Environment, nodes: dict[NodeId, SimNode], actions: tuple[Action, ...]) -> None:
-        self.around = around
+    def __init__(self, env: Environment, nodes: dict[NodeId, SimNode], actions: tuple[Action, ...]) -> None:
+        self.env = env
         self.nodes = nodes
         self.actions = actions
 
     def schedule(self) -> None:
         for action in self.actions:
-            self.around.schedule.after(action.at_ms, getattr(self, f"_{action.what}"), action)
+            self.env.schedule.after(action.at_ms, getattr(self, f"_{action.what}"), action)
 
     def _kill(self, action: Action) -> None:
         for name in action.here:
             self.nodes[name].vanish()
-        self.around.left = count_copies(self.around.oracle)
+        self.env.left = count_copies(self.env.oracle)
 
     def _fill(self, action: Action) -> None:
         for name in action.here:
@@ -123,8 +123,8 @@ class Script:
 
     def _part(self, action: Action) -> None:
         cut = Cut(dict.fromkeys(action.here), dict.fromkeys(action.there))
-        self.around.network.cut(cut)
-        self.around.schedule.after(action.until_ms - action.at_ms, self.around.network.mend, cut)
+        self.env.network.cut(cut)
+        self.env.schedule.after(action.until_ms - action.at_ms, self.env.network.mend, cut)
 
     def _halve(self, action: Action) -> None:
         """Partition the even from the odd nodes, which mixes domains and roles."""

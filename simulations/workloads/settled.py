@@ -22,8 +22,8 @@ BEFORE_MS = 3_600_000  # the age of the member rows
 
 def start_settled(nodes: dict[NodeId, SimNode]) -> None:
     everybody = list(nodes.values())
-    around = everybody[0].around
-    known = MemoryCatalog(around.fleet.cluster, "")
+    env = everybody[0].env
+    known = MemoryCatalog(env.fleet.cluster, "")
     known.apply([Batch(Rows(members=tuple(_row(node) for node in everybody)))])
     for node in everybody:
         node.disk.catalog.adopt(known)
@@ -33,7 +33,7 @@ def start_settled(nodes: dict[NodeId, SimNode]) -> None:
     for node in everybody:
         for peer in node.core.members.swim.kept():
             if node.name < peer:
-                around.network.introduce(node.name, peer)
+                env.network.introduce(node.name, peer)
 
 
 def _entry(node: SimNode) -> Belief:
@@ -43,7 +43,7 @@ def _entry(node: SimNode) -> Belief:
 
 
 def _row(node: SimNode) -> Member:
-    fleet = node.around.fleet
+    fleet = node.env.fleet
     host = fleet.host(node.name)
     return Member(
         node.name,

@@ -18,9 +18,9 @@ UNDO_MS = (0, 5_000)  # from the answer to a drain until its operator undoes it
 
 
 class Shutdowns:
-    def __init__(self, around: Environment, random: Random) -> None:
-        self.around = around
-        self.oracle = around.oracle
+    def __init__(self, env: Environment, random: Random) -> None:
+        self.env = env
+        self.oracle = env.oracle
         self.random = random
 
     # --- drain ---
@@ -29,7 +29,7 @@ class Shutdowns:
         if node.core.drain.active:
             return
         then = partial(self._drained, node, self._stored_on(node))
-        deadline_ms = self.around.schedule.now_ms + DRAIN_MS
+        deadline_ms = self.env.schedule.now_ms + DRAIN_MS
         request = self.oracle.ask(Request(node.name, "drain", "", None, 0, deadline_ms, then))
         node.handle(Drain(request, self.random.choice((0, 1)), node.clock_ms() + DRAIN_MS))
 
@@ -52,7 +52,7 @@ class Shutdowns:
 
     def _undo_drain(self, node: SimNode) -> None:
         self.oracle.closed.get(node.name, {}).pop("is drained", None)
-        request = self.oracle.ask(Request(node.name, "undrain", "", None, 0, self.around.schedule.now_ms))
+        request = self.oracle.ask(Request(node.name, "undrain", "", None, 0, self.env.schedule.now_ms))
         node.handle(Drain(request, 0, 0, undo=True))
 
     # --- preemption notices ---
@@ -69,7 +69,7 @@ class Shutdowns:
         node.later(notice_ms, self._notice_ends, node)
 
     def _notice_ends(self, node: SimNode) -> None:
-        if self.around.fleet.host(node.name).ephemeral and self.random.random() < 0.5:
+        if self.env.fleet.host(node.name).ephemeral and self.random.random() < 0.5:
             node.vanish()
             return
         del self.oracle.closed[node.name]["has a preemption notice"]

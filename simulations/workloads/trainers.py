@@ -28,20 +28,20 @@ class Trainers:
 
     def __init__(self, clients: Clients) -> None:
         self.clients = clients
-        self.around = clients.around
+        self.env = clients.env
         self.random = Random(f"{clients.seed}/trainers")
         self.hooks = Random(f"{clients.seed}/hooks")
         self.complete: dict[Digest, None] = {}
 
     def schedule(self) -> None:
-        met_ms = PATIENCE_MS + 2 * FLEET_MS if self.around.oracle.old_nodes else 0
+        met_ms = PATIENCE_MS + 2 * FLEET_MS if self.env.oracle.old_nodes else 0
         for number in range(self.clients.options.trainers):
             node = self.clients.nodes[self.random.choice(sorted(self.clients.nodes))]
             size = self.random.choice((1 << 10, 1 << 20, 4 << 20))
             begins_ms = met_ms + self.random.randint(*STEP_MS)
-            self.around.schedule.after(begins_ms, self._begin, node, f"run{number}", size)
+            self.env.schedule.after(begins_ms, self._begin, node, f"run{number}", size)
         for number in range(self.clients.options.hooks):
-            self.around.schedule.after(self.hooks.randint(*STEP_MS), self._hook, None, f"hook{number}", 0)
+            self.env.schedule.after(self.hooks.randint(*STEP_MS), self._hook, None, f"hook{number}", 0)
 
     def _hook(self, node: SimNode | None, run: str, step: int) -> None:
         """Put the next checkpoint, on another machine if this one is down.
@@ -49,7 +49,7 @@ class Trainers:
         Sometimes the same content is already at the name's path, as when a container mounts the root elsewhere.
         """
         up = [each for _, each in sorted(self.clients.nodes.items()) if each.up]
-        if self.around.schedule.now_ms > self.clients.options.busy_ms:
+        if self.env.schedule.now_ms > self.clients.options.busy_ms:
             return
         if up:
             node = node if node is not None and node.up else self.hooks.choice(up)
@@ -57,22 +57,22 @@ class Trainers:
             size = self.hooks.choice((INLINE_BYTES_MAX, INLINE_BYTES_MAX + 1))
             if self.hooks.random() < 0.2 and path not in node.store.files:
                 node.count_hit("put_over_own_file")
-                node.watching.user_writes(path, digest, size)
+                node.watcher.user_writes(path, digest, size)
             self.clients.ask_put(node, f"checkpoint/{path}", digest, size, rotated=self.hooks.random() < 0.9)
         step = step + 1 if self.hooks.random() < 0.95 else 0
-        self.around.schedule.after(self.hooks.randint(*STEP_MS), self._hook, node, run, step)
+        self.env.schedule.after(self.hooks.randint(*STEP_MS), self._hook, node, run, step)
 
     def _begin(self, node: SimNode, run: str, size: int) -> None:
         """Start a trainer, after its node has learned whether older members lack support for directory artifacts."""
-        older = [name for name in self.around.oracle.old_nodes if not self.around.fleet.host(name).excluded]
-        if older and node.watching.together:
-            self.around.schedule.after(FLEET_MS, self._begin, node, run, size)
+        older = [name for name in self.env.oracle.old_nodes if not self.env.fleet.host(name).excluded]
+        if older and node.watcher.together:
+            self.env.schedule.after(FLEET_MS, self._begin, node, run, size)
         else:
             self._save(node, run, 0, size, ())
 
     def _save(self, node: SimNode, run: str, step: int, size: int, saved: tuple[Digest, ...]) -> None:
         """Write a checkpoint's next file, or crash and later restart the save from an empty directory."""
-        if node.gone or self.around.schedule.now_ms > self.clients.options.busy_ms:
+        if node.gone or self.env.schedule.now_ms > self.clients.options.busy_ms:
             return
         folder = f"{FOLDERS}{run}/step-{step}/"
         written = [node.store.files.get(folder + name) for name in FILES[: len(saved)]]
@@ -80,12 +80,12 @@ class Trainers:
         if self.random.random() < 0.05 or tuple(file and file.digest for file in written) != saved:
             node.count_hit("trainer_died")
             again = self.random.choice((step, step, 0))
-            self.around.schedule.after(self.random.randint(*STEP_MS), self._save, node, run, again, size, ())
+            self.env.schedule.after(self.random.randint(*STEP_MS), self._save, node, run, again, size, ())
         elif not saved and not self._remove(node, folder):
-            self.around.schedule.after(self.random.randint(*STEP_MS), self._save, node, run, step, size, ())
+            self.env.schedule.after(self.random.randint(*STEP_MS), self._save, node, run, step, size, ())
         else:
             digest = self.random.randbytes(32)
-            node.watching.user_writes(folder + FILES[len(saved)], digest, size)
+            node.watcher.user_writes(folder + FILES[len(saved)], digest, size)
             self._saved(node, run, step, size, (*saved, digest))
 
     def _saved(self, node: SimNode, run: str, step: int, size: int, saved: tuple[Digest, ...]) -> None:
@@ -95,7 +95,7 @@ class Trainers:
             node.count_hit("folder_saved")
             self._remove(node, f"{FOLDERS}{run}/step-{(step - 1) % STEPS}/")
             step, saved, pause = (step + 1) % STEPS, (), STEP_MS
-        self.around.schedule.after(self.random.randint(*pause), self._save, node, run, step, size, saved)
+        self.env.schedule.after(self.random.randint(*pause), self._save, node, run, step, size, saved)
 
     def _remove(self, node: SimNode, folder: str) -> bool:
         """Delete a checkpoint directory, unless that would destroy the last copy of an accepted version."""
@@ -103,12 +103,12 @@ class Trainers:
         if not all(self.clients.may_rotate(node, path) for path in paths):
             return False
         for path in paths:
-            node.watching.user_removes(path)
+            node.watcher.user_removes(path)
         return True
 
     def judge(self) -> None:
         """Check that exactly the complete directories became artifacts, and that none is stored as a file."""
-        oracle, known = self.around.oracle, dict[Digest, None]()
+        oracle, known = self.env.oracle, dict[Digest, None]()
         for record in oracle.records.values():
             known[record.digest] = None
             if is_folder(record.name) and record.state is State.LIVE and record.digest not in self.complete:

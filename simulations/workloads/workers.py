@@ -31,8 +31,8 @@ SIZES = (  # (share, min, max): games and models, sample sets, checkpoints
 
 
 class Workers:
-    def __init__(self, around: Environment, nodes: dict[NodeId, SimNode], options: Options, seed: int) -> None:
-        self.around = around
+    def __init__(self, env: Environment, nodes: dict[NodeId, SimNode], options: Options, seed: int) -> None:
+        self.env = env
         self.nodes = nodes
         self.options = options
         self.seed = seed
@@ -40,7 +40,7 @@ class Workers:
         self.refused = 0  # rejected puts, which are not losses because the writer knows
 
     def schedule(self) -> None:
-        kinds = self.around.fleet.kinds
+        kinds = self.env.fleet.kinds
         few = tuple(kind for kind in kinds if kind.strategy != "broadcast") or kinds
         large = len(self.nodes) ** 2 > TO_ALL_MAX
         for place, name in enumerate(sorted(self.nodes)):
@@ -50,14 +50,14 @@ class Workers:
             while at_ms < self.options.busy_ms and count < self.options.operations:
                 kind = random.choice(kinds if place * len(self.nodes) < TO_ALL_MAX else few)
                 size = min(_size(random), TO_ALL_BYTES_MAX) if large and kind not in few else _size(random)
-                self.around.schedule.after(at_ms, self._add, self.nodes[name], kind, count, size)
+                self.env.schedule.after(at_ms, self._add, self.nodes[name], kind, count, size)
                 at_ms += between(random, *BETWEEN_MS)
                 count += 1
 
     def _add(self, node: SimNode, kind: Kind, count: int, size: int) -> None:
         if not node.up:
             return
-        now_ms = self.last_ms = self.around.schedule.now_ms
+        now_ms = self.last_ms = self.env.schedule.now_ms
         owned = (
             f"{node.name}/rehearsal/{count:03d}" if kind.namespace == "node" else f"rehearsal/{node.name}-{count:03d}"
         )
@@ -66,7 +66,7 @@ class Workers:
         if size > INLINE_BYTES_MAX and node.store.free_bytes() < size:
             self.refused += 1
             return
-        request = self.around.oracle.ask(Request(node.name, "put", name, digest, 0, now_ms + 30_000))
+        request = self.env.oracle.ask(Request(node.name, "put", name, digest, 0, now_ms + 30_000))
         node.handle(Put(request, name, digest, digest, size, 0o644, node.spool(digest, size)))
 
 

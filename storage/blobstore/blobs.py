@@ -14,7 +14,7 @@ from protocol.chunks import CHUNK_BYTES
 from protocol.values import ChunkRange, Digest, Place
 from storage.archive.layout import Layout
 from storage.blobstore.partials import ChunkedPartial
-from storage.blobstore.safe_paths import Stamp, stamp_of
+from storage.blobstore.safe_paths import StatSignature, signature_of
 from storage.errors import BlobChangedError, failure
 from storage.files import FileLayer
 
@@ -73,7 +73,7 @@ class InlineBlob:
 class FileBlob:
     """An open file. `stamp` is the stat that the file had when it was matched to `place`."""
 
-    def __init__(self, files: FileLayer, fd: int, place: Place, stamp: Stamp, withdraw: Withdraw) -> None:
+    def __init__(self, files: FileLayer, fd: int, place: Place, stamp: StatSignature, withdraw: Withdraw) -> None:
         self.place = place
         self.stamp = stamp
         self._files = files
@@ -99,7 +99,7 @@ class FileBlob:
 
     def check(self) -> None:
         try:
-            now = stamp_of(self._files.fstat(self._fd))
+            now = signature_of(self._files.fstat(self._fd))
         except OSError as error:
             raise failure(error, f"stat {self.place.path}") from error
         if now != self.stamp:

@@ -37,7 +37,7 @@ from storage.blobstore.publication import Outcome, Publisher, QuickCheck
 from storage.blobstore.removal import Removal
 from storage.blobstore.reuse import Reuse
 from storage.blobstore.revalidation import Confidence, Revalidator
-from storage.blobstore.safe_paths import Stamp, entry_status, place_of, remove_if_there, same_file, stamp_of
+from storage.blobstore.safe_paths import StatSignature, entry_status, place_of, remove_if_there, same_file, signature_of
 from storage.blobstore.shared_root import SharedRoot
 from storage.blobstore.speculative import SpeculativeStaging
 from storage.blobstore.staged_bytes import parts_of
@@ -46,7 +46,7 @@ from storage.blobstore.store import Store
 from storage.blobstore.trash import Dropped, Trash
 from storage.blobstore.trees import Trees, hash_blob
 from storage.blobstore.unpacking import Unpacking
-from storage.errors import NoSpaceError, StorageFailedError, StoreError, sentences
+from storage.errors import NoSpaceError, StorageFailedError, StoreError, storage_errors
 from storage.files import FileLayer
 
 
@@ -80,25 +80,29 @@ class BlobStore:
         self._on_withdrawn = on_withdrawn
         self._places = Places(self._lookups)
         self.trees = Trees(store, self._files, self._places)
-        self.recognition = Revalidator(
+        self.revalidator = Revalidator(
             *(store, self._files, self._lookups, self._places, self.trees),
             *(self._end, on_damaged or on_withdrawn, on_recognised),
         )
         self._reuse = Reuse(self._lookups, self.open_blob)
-        self.predecessors = DeltaBases(self._lookups, self.open_blob, DeltaBaseCache(store, self._lookups.is_recorded))
-        self._staging = Staging(store.staging, self._files, lambda new: self.guesses.fill(new) + self._reuse.fill(new))
-        self.guesses = SpeculativeStaging(self._staging, self._files, space, staging_bytes_max)
-        space.register_caches(lambda: self.guesses.size_bytes, self.guesses, self.predecessors.saves)
+        self.delta_bases = DeltaBases(self._lookups, self.open_blob, DeltaBaseCache(store, self._lookups.is_recorded))
+        self._staging = Staging(
+            store.staging, self._files, lambda new: self.speculative_uploads.fill(new) + self._reuse.fill(new)
+        )
+        self.speculative_uploads = SpeculativeStaging(self._staging, self._files, space, staging_bytes_max)
+        space.register_caches(
+            lambda: self.speculative_uploads.size_bytes, self.speculative_uploads, self.delta_bases.saves
+        )
         self.is_receiving, self.some_chunks = self._staging.is_busy, self._reuse.chunks
         self.is_own_link = self._places.is_own_link
         self._private = PrivateFiles(store, self._files, self._staging, self._places)
         shared = (store, self._files, self._staging, self._private, self._places, space)
         self.root_peers = SharedRoot(store, self._files, self._places, self.trees)
-        self._spool = Spool(*shared, copy_max_bytes, self.recognition.withdraw_if_present)
+        self._spool = Spool(*shared, copy_max_bytes, self.revalidator.withdraw_if_present)
         self._publisher = Publisher(*shared, self._lookups, self.open_blob, quick_check)
         self.trash = space.trash = Trash(store, self._files, self._has_file)
         self._removal = Removal(
-            store, self._files, self._places, self._private, self._lookups, self.recognition, self.trash, space
+            store, self._files, self._places, self._private, self._lookups, self.revalidator, self.trash, space
         )
         self._folder_spool = FolderSpool(self.trees, self._private, self._staging, space, copy_max_bytes)
         self._folder_publisher = FolderPublisher(self.trees, self._staging, space, self._lookups, self.open_blob)
@@ -123,7 +127,7 @@ class BlobStore:
         tried: tuple[Place, ...] | None = None
         while (places := self._places.of(digest)) != tried:  # a concurrent publication may have moved the file
             for place in places:
-                blob = self.recognition.open(place, least)
+                blob = self.revalidator.open(place, least)
                 if blob:
                     return blob
             tried = places
@@ -184,7 +188,7 @@ class BlobStore:
         with closing(blob):
             self.space.require_local(blob.size)
             temp_file = self._staging.temp_file()
-            with sentences(f"write the archive of {record.name}"), temp_file.open("xb") as file:
+            with storage_errors(f"write the archive of {record.name}"), temp_file.open("xb") as file:
                 write_blob(blob, file.fileno())
             return temp_file
 
@@ -199,9 +203,9 @@ class BlobStore:
         if parts_of(record):
             return self.open_partial(record.digest)
         path = self._staging.path(record.digest)
-        with sentences(f"open {record.name}"):
+        with storage_errors(f"open {record.name}"):
             fd = self._files.open(path, os.O_RDONLY | os.O_NOFOLLOW)
-            stamp = stamp_of(self._files.fstat(fd))
+            stamp = signature_of(self._files.fstat(fd))
         return FileBlob(self._files, fd, place_of(str(path), record.digest, stamp), stamp, lambda place, why: None)
 
     def forget_staged(self, record: Record) -> None:
@@ -230,11 +234,11 @@ class BlobStore:
                 content = whole(blob)  # at most 64 KiB: one chunk, or none
                 return (chunk_digest(content),) if content else ()
             else:
-                with sentences(f"hash {blob.place.path}"):
+                with storage_errors(f"hash {blob.place.path}"):
                     hashed = hash_file(self._files, blob.fileno())
             blob.check()
             if hashed.digest != digest:
-                self.recognition.found_damaged(blob.place)
+                self.revalidator.found_damaged(blob.place)
                 return None
         if len(hashed.leaves) > 1:
             self._lookups.save_leaves(digest, hashed.leaves)
@@ -243,13 +247,13 @@ class BlobStore:
     def place_at(self, relpath: str) -> Place | None:
         return self._places.at(relpath)
 
-    def took_away(self, relpath: str) -> bool:
+    def removed_by_spore(self, relpath: str) -> bool:
         """Return whether spore itself recently deleted or moved the file at this path."""
-        return self._places.took_away(relpath)
+        return self._places.removed_by_spore(relpath)
 
-    def knows(self, relpath: str, stamp: Stamp) -> bool:
+    def knows(self, relpath: str, stamp: StatSignature) -> bool:
         """Return whether this state of the file was already published or ingested, so that a scan can skip it."""
-        return self.recognition.knows(relpath, stamp)
+        return self.revalidator.knows(relpath, stamp)
 
     def missing(self, places: Sequence[Place]) -> list[Place]:
         """Return the locations whose file was deleted or moved; none while the disk is unmounted or failing.
@@ -262,7 +266,7 @@ class BlobStore:
         if not gone or not self.store.present(self._files):
             return []
         for place in gone:
-            self.recognition.rescue(place)
+            self.revalidator.rescue(place)
         return gone
 
     def followed(self, entries: Sequence[Entry]) -> tuple[Entry, ...]:
@@ -279,7 +283,7 @@ class BlobStore:
 
     def held(self) -> tuple[str, ...]:
         """Return the paths of the hard links that keep large files until they are replicated."""
-        with sentences("list the private copies"):
+        with storage_errors("list the private copies"):
             return self._private.held() + self.trees.held()
 
     def sole_links(self) -> tuple[str, ...]:
@@ -292,9 +296,9 @@ class BlobStore:
                         found.append(path)
         return tuple(found)
 
-    def let_go(self, path: str) -> None:
+    def unlink_held(self, path: str) -> None:
         """Durably remove one such hard link. The user's own links to the file remain."""
-        with sentences(f"remove {path}"):
+        with storage_errors(f"remove {path}"):
             self._places.note_removal(path)
             self._places.drop(path)
             if is_folder_path(path):
@@ -307,7 +311,7 @@ class BlobStore:
         """Withdraw a location. If it is a held hard link, remove the link: its content has changed."""
         if is_held(place.path):
             with suppress(StoreError):
-                self.let_go(place.path)
+                self.unlink_held(place.path)
         self._on_withdrawn(place, why)
 
     def _follow(self, entry: Entry) -> Entry:
@@ -316,14 +320,14 @@ class BlobStore:
         place = entry.source.place
         with suppress(OSError, StoreError):
             status = entry_status(self._files, self.store.root / place.path)
-            if status is None or not same_file(place, stamp_of(status)):
+            if status is None or not same_file(place, signature_of(status)):
                 aside = self._private.existing(place.digest) or self._private.of_root_peers(place.digest)
                 return Entry(entry.record, PrivateCopy(aside)) if aside else entry
         return entry
 
     def verify(self, place: Place, pace: Pace | None = None) -> str:
         """Hash a file from disk. Return "" if it is intact; else withdraw its location and return the problem."""
-        return self.recognition.verify(place, pace)
+        return self.revalidator.verify(place, pace)
 
     # Receiving
 
@@ -383,11 +387,16 @@ class BlobStore:
     # Ingesting
 
     def accept_file(
-        self, relpath: str, expected: Stamp | None = None, *, take_over: bool = False, copy_max_bytes: int | None = None
+        self,
+        relpath: str,
+        expected: StatSignature | None = None,
+        *,
+        take_over: bool = False,
+        copy_max_bytes: int | None = None,
     ) -> Accepted:
         """Ingest a file below the root. `expected` is the stat that a scan saw; `take_over` breaks a stale claim."""
         accepted = self._spool.accept_file(relpath, expected, take_over, copy_max_bytes)
-        return self._remember_leaves(self.predecessors.saves.note(accepted))
+        return self._remember_leaves(self.delta_bases.saves.note(accepted))
 
     def accept_folder(self, relpath: str, found: Tree | None = None, *, take_over: bool = False) -> Accepted:
         """Ingest a directory below the root as one artifact. `found` is the tree that was judged complete."""
@@ -425,7 +434,7 @@ class BlobStore:
 
     def recorded(self, place: Place) -> None:
         """Note in the file's claim that its put is committed, so that shared-root peers can trust the digest."""
-        with sentences(f"mark {place.path} as recorded"):
+        with storage_errors(f"mark {place.path} as recorded"):
             Claims(self.store, self._files).record(place.path, place.size, place.mtime_ns, place.digest)
 
     def unlink(self, places: Sequence[Place], dropped: Sequence[Dropped] = ()) -> tuple[str, ...]:
@@ -444,22 +453,22 @@ class BlobStore:
         excess_bytes = self._staging.staged_bytes - self._staging_bytes_max
         if excess_bytes > 0:
             freed_bytes += self._staging.make_space(excess_bytes, now_seconds)
-        with sentences("sweep old claims"):
+        with storage_errors("sweep old claims"):
             Claims(self.store, self._files).sweep(now_seconds)
         if starting and keep is not None:
-            with sentences("sweep the private copies"):
+            with storage_errors("sweep the private copies"):
                 freed_bytes += self._private.sweep(now_seconds, keep)
         if starting:
-            with sentences("sweep the folders"):
+            with storage_errors("sweep the folders"):
                 self.trees.sweep(keep)
         self.trees.forget_opened()
         return freed_bytes + self._removal.unlink_again()
 
     def close(self) -> None:
         """Persist the chunk maps and close staging."""
-        self.guesses.drop_all()
+        self.speculative_uploads.drop_all()
         self._staging.close()
-        self.predecessors.saves.drop_all()
+        self.delta_bases.saves.drop_all()
 
     def _reserve_chunked(self, transfer: int, record: Record) -> str:
         try:
@@ -478,8 +487,8 @@ class BlobStore:
 
     def _require_staging(self, record: Record) -> None:
         excess_bytes = self._staging.staged_bytes + record.size - self._staging_bytes_max
-        if excess_bytes + self.guesses.size_bytes > 0:
-            self.guesses.drop_all()
+        if excess_bytes + self.speculative_uploads.size_bytes > 0:
+            self.speculative_uploads.drop_all()
         if excess_bytes > 0 and self._staging.make_space(excess_bytes, time.time()) < excess_bytes:
             limit = f"its limit of {self._staging_bytes_max} bytes"
             raise NoSpaceError(f"staging holds {limit}; retry after other transfers finish")

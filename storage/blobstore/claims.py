@@ -25,7 +25,7 @@ from storage.errors import ClaimedElsewhereError
 from storage.files import FileLayer, opened
 
 CLAIM_SECONDS_MAX = 7 * 86_400  # by then every node has the record, or the file is no longer relevant
-UNHEARD_SECONDS = 600.0  # records spread in seconds; one that is missing this long was lost with its node
+RECORD_WAIT_SECONDS = 600.0  # records spread in seconds; one that is missing this long was lost with its node
 CLAIM_BYTES_MAX = 96  # a node name of at most 63 characters, the digest prefix and PUBLISHED
 MARK_CHARACTERS = 12
 RECORDED = b" recorded"
@@ -64,7 +64,7 @@ class Claims:
         path = self._path(relpath, size, mtime_ns)
         content = self._content(path)
         recorded = content.endswith(RECORDED) and not content.endswith(PUBLISHED)
-        if recorded and self._read(path)[1] > UNHEARD_SECONDS:
+        if recorded and self._read(path)[1] > RECORD_WAIT_SECONDS:
             self._set_aside(path)
 
     def note(self, relpath: str, size: int, mtime_ns: int, digest: Digest) -> None:

@@ -30,7 +30,7 @@ _NUMBER = re.compile(r"[0-9]+")
 
 
 @dataclass(frozen=True, slots=True)
-class Predecessor:
+class DeltaBase:
     """An open base. `by_path` means a directory artifact whose files are rearranged by the newer listing."""
 
     digest: Digest
@@ -46,7 +46,7 @@ class DeltaBases:
         self._open_blob = open_blob
         self.saves = saves
 
-    def of(self, partial: Partial) -> Predecessor | None:
+    def of(self, partial: Partial) -> DeltaBase | None:
         """For the receiver: open the best base that is stored here."""
         digests = self.digests(partial.record.name, series=partial.record.size >= SERIES_BYTES_MIN)
         return open_base(self._open_blob, partial, islice(digests, TRIED_MAX))
@@ -86,14 +86,14 @@ class DeltaBases:
         return [name for _, name in sorted(found)]
 
 
-def open_base(open_blob: OpenBlob, partial: Partial, digests: Iterable[Digest]) -> Predecessor | None:
+def open_base(open_blob: OpenBlob, partial: Partial, digests: Iterable[Digest]) -> DeltaBase | None:
     """Open the first of these digests that is stored here and can serve as a base for an incoming artifact."""
     for digest in digests:
         blob = try_open(open_blob, digest) if digest != partial.record.digest else None
         if isinstance(blob, FolderBlob) and partial.layout is not None:
-            return Predecessor(digest, RearrangedBlob(blob, partial.layout), by_path=True)
+            return DeltaBase(digest, RearrangedBlob(blob, partial.layout), by_path=True)
         if blob is not None and blob.size > CHUNK_BYTES:
-            return Predecessor(digest, blob, by_path=False)
+            return DeltaBase(digest, blob, by_path=False)
         if blob is not None:
             blob.close()
     return None

@@ -25,7 +25,7 @@ from protocol.effects import PrivateCopy
 from protocol.values import Digest, Place
 from storage.blobstore.blobs import Blob, FileBlob
 from storage.blobstore.ingest import Accepted
-from storage.blobstore.safe_paths import FILE_FLAGS, Stamp, same_file, stamp_of
+from storage.blobstore.safe_paths import FILE_FLAGS, StatSignature, same_file, signature_of
 from storage.blobstore.store import Store
 from storage.files import FileLayer
 
@@ -41,7 +41,7 @@ class _Save:
 
     place: Place  # the user's file
     fd: int
-    stamp: Stamp
+    stamp: StatSignature
     until_seconds: float
     instead_of: Digest | None
 
@@ -84,7 +84,7 @@ class DeltaBaseCache:
         """Open a replaced save; None if it is not cached or was modified."""
         with self._lock, suppress(OSError):
             for save in self._replaced.values():
-                if save.place.digest == digest and stamp_of(os.fstat(save.fd)) == save.stamp:
+                if save.place.digest == digest and signature_of(os.fstat(save.fd)) == save.stamp:
                     save.until_seconds = self.clock() + UNUSED_SECONDS
                     return FileBlob(FileLayer(), os.dup(save.fd), save.place, save.stamp, lambda place, why: None)
         return None
@@ -113,7 +113,7 @@ class DeltaBaseCache:
         with suppress(OSError):
             fd = os.open(self._store.root / source.path, FILE_FLAGS)
             try:
-                stamp = stamp_of(os.fstat(fd))
+                stamp = signature_of(os.fstat(fd))
                 if same_file(source, stamp):
                     return _Save(place, os.dup(fd), stamp, self.clock() + SAVING_SECONDS, instead_of)
             finally:
@@ -123,7 +123,7 @@ class DeltaBaseCache:
     def _is_awaited(self, save: _Save) -> bool:
         """Return whether the file is unchanged or its next save is in progress."""
         try:
-            if same_file(save.place, stamp_of(os.lstat(self._store.root / save.place.path))):
+            if same_file(save.place, signature_of(os.lstat(self._store.root / save.place.path))):
                 save.until_seconds = self.clock() + SAVING_SECONDS
         except OSError:
             return False

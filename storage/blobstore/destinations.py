@@ -16,7 +16,7 @@ from protocol.values import Place
 from storage.blobstore.claims import Claims
 from storage.blobstore.file_io import hash_file
 from storage.blobstore.locations import Places
-from storage.blobstore.safe_paths import Folder, checked_parts, entry_status, place_of, refuse_own, stamp_of, walk
+from storage.blobstore.safe_paths import Folder, checked_parts, entry_status, place_of, refuse_own, signature_of, walk
 from storage.blobstore.store import Store
 from storage.errors import InvalidPathError
 from storage.files import FileLayer, opened
@@ -89,7 +89,7 @@ class Destinations:
         """Return the location of the existing file if it may be displaced or already has the new content."""
         if not stat.S_ISREG(now.st_mode):
             return None
-        known = self._places.matching(relpath, stamp_of(now))
+        known = self._places.matching(relpath, signature_of(now))
         if known is None:
             return self._left_over(relpath, now, item.record.name)
         return known if known.published or known.digest in (item.record.digest, item.over) else None
@@ -104,9 +104,9 @@ class Destinations:
         if not (alone or self._claims.published(relpath, now.st_size, now.st_mtime_ns)):
             return None
         with opened(self._files, self._store.root / relpath, os.O_RDONLY | os.O_NOFOLLOW) as fd:
-            stamp = stamp_of(self._files.fstat(fd))
+            stamp = signature_of(self._files.fstat(fd))
             digest = hash_file(self._files, fd).digest
-            unchanged = stamp == stamp_of(self._files.fstat(fd)) == stamp_of(now)
+            unchanged = stamp == signature_of(self._files.fstat(fd)) == signature_of(now)
         if not unchanged or (alone and not self._places.is_version(name, digest)):
             return None
         place = place_of(relpath, digest, stamp, published=True)

@@ -28,7 +28,7 @@ from storage.blobstore.safe_paths import FILE_FLAGS, refuse_own
 from storage.blobstore.staged_bytes import parts_meta
 from storage.blobstore.staging import Staging
 from storage.blobstore.trees import Trees, without_modes
-from storage.errors import BlobChangedError, FileChangingError, FileGoneError, StoreError, sentences
+from storage.errors import BlobChangedError, FileChangingError, FileGoneError, StoreError, storage_errors
 from storage.files import FileLayer, opened
 
 
@@ -132,7 +132,7 @@ class FolderSpool:
         """Ingest a directory, whose path ends in "/", as `found` by the scan. Raises like `Spool.accept_file`."""
         refuse_own(relpath)
         trees, folder = self.trees, self.trees.store.root / relpath
-        with sentences(f"accept {relpath}"):
+        with storage_errors(f"accept {relpath}"):
             tree = found or _read(folder, relpath)
             if trees.store.shared:
                 Claims(trees.store, trees.files).claim(relpath, Layout(tree.listing).size, tree.mtime_ns, take_over)
@@ -184,7 +184,7 @@ class FolderSpool:
                 writer.write(block)
             hashed = finish(writer.hasher)
             source = ArchiveFile(self.trees.files, writer.fd)
-            with sentences("store the directory of a put"):
+            with storage_errors("store the directory of a put"):
                 layout = Layout(read_listing(hashed.size, source.read))
                 make_tree(self.trees.files, source, layout, temp_file, time.time_ns())
                 sync_tree(self.trees.files, temp_file, layout.listing)

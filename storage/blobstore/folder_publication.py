@@ -34,7 +34,7 @@ from storage.blobstore.staged_bytes import StagedBytes, are_there, remove_parts
 from storage.blobstore.staging import Staging
 from storage.blobstore.trees import Trees
 from storage.blobstore.unpacking import begin_tree
-from storage.errors import InvalidPathError, StoreError, sentences
+from storage.errors import InvalidPathError, StoreError, storage_errors
 from storage.files import FileLayer
 
 
@@ -108,7 +108,7 @@ class FolderPublisher:
         record = item.record
         temp_file: _TempFile | None = None
         try:
-            with sentences(f"publish {record.name}"):
+            with storage_errors(f"publish {record.name}"):
                 while (named := self._name(item, temp_file)) is None:
                     temp_file = self._make(record)
         except StoreError as error:

@@ -37,17 +37,17 @@ from storage.blobstore.locations import Places
 from storage.blobstore.private import PrivateFiles
 from storage.blobstore.replica_links import ReplicaLinks
 from storage.blobstore.safe_paths import (
-    Stamp,
+    StatSignature,
     discard_temp_file,
     entry_status,
     open_below,
     place_of,
     refuse_own,
-    stamp_of,
+    signature_of,
 )
 from storage.blobstore.staging import Staging
 from storage.blobstore.store import Store
-from storage.errors import FileChangingError, NoSpaceError, sentences
+from storage.errors import FileChangingError, NoSpaceError, storage_errors
 from storage.files import FileLayer, opened
 
 INLINE_BYTES_MAX = 64 << 10  # above this, a separate file is cheaper than copying the entry in WAL compaction
@@ -86,14 +86,14 @@ class Spool:
         self._links = ReplicaLinks(self._store, self._files)
 
     def accept_file(
-        self, relpath: str, expected: Stamp | None, take_over: bool = False, copy_max_bytes: int | None = None
+        self, relpath: str, expected: StatSignature | None, take_over: bool = False, copy_max_bytes: int | None = None
     ) -> Accepted:
         """Raises FileChangingError, FileGoneError, InvalidPathError, ClaimedElsewhereError or StorageFailedError."""
         refuse_own(relpath)
         fd, status = open_below(self._files, self._store.root, relpath)
         try:
-            with sentences(f"accept {relpath}"):
-                stamp = stamp_of(status)
+            with storage_errors(f"accept {relpath}"):
+                stamp = signature_of(status)
                 if expected is not None and stamp != expected:
                     raise FileChangingError(f"{relpath} changed since the scan and will be scanned again")
                 if expected is not None and self._links.has_link(relpath) and self._places.at(relpath) is None:
@@ -141,7 +141,7 @@ class Spool:
     def accept_temp_file(self, temp_file: Path, mode: int = 0o644) -> Accepted:
         """Ingest a file, such as a snapshot, at a path from `Staging.temp_file`. The temp file is removed."""
         try:
-            with sentences("accept a snapshot"):
+            with storage_errors("accept a snapshot"):
                 with opened(self._files, temp_file, os.O_RDONLY | os.O_NOFOLLOW) as fd:
                     hashed = hash_file(self._files, fd)
                     content = self._files.pread(fd, hashed.size, 0) if hashed.size <= INLINE_BYTES_MAX else None
@@ -151,13 +151,13 @@ class Spool:
             discard_temp_file(self._files, temp_file)
 
     def _finish_stream(self, writer: TempFileWriter, mode: int) -> Accepted:
-        with sentences("store the content of a put"):
+        with storage_errors("store the content of a put"):
             hashed = finish(writer.hasher)
             if writer.temp_file is None:
                 return _accepted(hashed, mode, Inline(bytes(writer.inline)), None)
             return _accepted(hashed, mode, self._keep(writer.temp_file, writer.fd, hashed), None)
 
-    def _secure(self, fd: int, relpath: str, stamp: Stamp, copy_max_bytes: int) -> Accepted:
+    def _secure(self, fd: int, relpath: str, stamp: StatSignature, copy_max_bytes: int) -> Accepted:
         if stamp.size <= INLINE_BYTES_MAX:
             hashed, content = self._read_small(fd)
             self._require_unchanged(fd, relpath, stamp, hashed)
@@ -175,7 +175,7 @@ class Spool:
             discard_temp_file(self._files, temp_file)
         return self._refer(fd, relpath, stamp)
 
-    def _refer(self, fd: int, relpath: str, stamp: Stamp) -> Accepted:
+    def _refer(self, fd: int, relpath: str, stamp: StatSignature) -> Accepted:
         """Ingest by reference. The hard link is made first, because a trainer may delete the file during hashing."""
         temp_file = self._private.link_to_temp(self._store.root / relpath, stamp)
         try:
@@ -214,7 +214,7 @@ class Spool:
 
     def _keep(self, temp_file: Path, temp_file_fd: int, hashed: Hashed) -> PrivateCopy:
         self._files.fsync(temp_file_fd)  # not fdatasync: the location records the mtime, which must be durable too
-        stamp = stamp_of(self._files.fstat(temp_file_fd))
+        stamp = signature_of(self._files.fstat(temp_file_fd))
         place = self._private.adopt_temp_file(temp_file, hashed.digest, stamp, pin=True)
         try:
             self._private.sync()
@@ -223,11 +223,13 @@ class Spool:
             raise
         return PrivateCopy(place)
 
-    def _require_unchanged(self, fd: int, relpath: str, stamp: Stamp, hashed: Hashed, named: bool = True) -> None:
+    def _require_unchanged(
+        self, fd: int, relpath: str, stamp: StatSignature, hashed: Hashed, named: bool = True
+    ) -> None:
         """Raise FileChangingError if the file was modified during the read or, with `named`, replaced at its path."""
         entry = entry_status(self._files, self._store.root / relpath) if named else None
-        same = not named or (entry is not None and stat.S_ISREG(entry.st_mode) and stamp_of(entry) == stamp)
-        if not same or stamp_of(self._files.fstat(fd)) != stamp or hashed.size != stamp.size:
+        same = not named or (entry is not None and stat.S_ISREG(entry.st_mode) and signature_of(entry) == stamp)
+        if not same or signature_of(self._files.fstat(fd)) != stamp or hashed.size != stamp.size:
             raise FileChangingError(f"{relpath} changed while it was read; it is retried when it stops changing")
 
 
@@ -249,7 +251,7 @@ class TempFileWriter:
         space.require_local(0)
 
     def write(self, block: bytes) -> None:
-        with sentences("store the content of a put"):
+        with storage_errors("store the content of a put"):
             if self.temp_file is None and len(self.inline) + len(block) > self._in_memory_max:
                 self._begin_temp_file()
             if self.temp_file is None:

@@ -31,7 +31,7 @@ from protocol.values import DELETED_BYTES, DIGEST_BYTES, Digest, Place, Record, 
 from storage.archive.tree import read_tree
 from storage.blobstore.file_io import Pace, hash_from_disk
 from storage.blobstore.replica_links import MARKER_SUFFIX, ReplicaLinks, saved_layout, verified
-from storage.blobstore.safe_paths import FILE_FLAGS, Stamp, place_of, stamp_of
+from storage.blobstore.safe_paths import FILE_FLAGS, StatSignature, place_of, signature_of
 from storage.blobstore.trees import Trees
 from storage.errors import StoreError
 from storage.files import opened
@@ -69,7 +69,7 @@ class Inventory:
     unknown_private: int = 0  # those of them in `.spore/`
     _unattached: set[str] = field(default_factory=set)  # links whose replica this scan has not found yet
     _mismatches: set[tuple[str, int, Digest]] = field(default_factory=set)
-    _digests: dict[Stamp, Digest] = field(default_factory=dict)
+    _digests: dict[StatSignature, Digest] = field(default_factory=dict)
 
     def scan(self, kinds: Mapping[str, bool], keep_unrecorded: bool) -> Iterator[Copy]:
         """Yield each copy that has no place, with a record of it. Blocks.
@@ -152,7 +152,7 @@ class Inventory:
 
     def _verify(self, path: str, digest: Digest, size: int | None) -> Place | None:
         full = self.trees.store.root / path
-        state = read_tree(full).mark if is_folder_path(path) else hash(stamp_of(os.lstat(full)))
+        state = read_tree(full).mark if is_folder_path(path) else hash(signature_of(os.lstat(full)))
         if (path, state, digest) in self._mismatches:
             return None
         size = saved_layout(self.trees, digest, read_tree(full)).size if size is None else size
@@ -173,7 +173,7 @@ class Inventory:
             return
         path = f"{folder}/{entry.name}" + "/" * entry.is_dir(follow_symlinks=False)
         ours = holder == self.trees.store.node if holder else suffix == self.links.suffix
-        if not ours or self.trees.places.of(digest) or self.trees.places.took_away(path):
+        if not ours or self.trees.places.of(digest) or self.trees.places.removed_by_spore(path):
             return
         self.unknown += 1
         self.unknown_private += 1
@@ -206,7 +206,7 @@ class Inventory:
     def _hash_link(self, link: Path) -> Place:
         files = self.trees.files
         with opened(files, link, FILE_FLAGS) as fd:
-            stamp = stamp_of(files.fstat(fd))
+            stamp = signature_of(files.fstat(fd))
             digest = self._digests.get(stamp) or hash_from_disk(files, fd, self.pace)
         if len(self._digests) < HASHED_MAX:
             self._digests[stamp] = digest

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 
 from protocol.multimap import Multimap
 from protocol.values import NO_DIGEST, Digest, Place
-from storage.blobstore.safe_paths import Stamp, looks_like, same_file
+from storage.blobstore.safe_paths import StatSignature, looks_like, same_file
 
 RECENT_MAX = 16_384  # commits follow within a second; this covers ten seconds of publishing small files
 
@@ -87,7 +87,7 @@ class Places:
         """Return whether any record has this digest, whether or not it is stored here."""
         return self._lookups.is_recorded(digest)
 
-    def matching(self, path: str, stamp: Stamp) -> Place | None:
+    def matching(self, path: str, stamp: StatSignature) -> Place | None:
         """Return the location that matches the file at a path. A file with only a similar stat is hashed."""
         place = self.at(path)
         if place is None or same_file(place, stamp):
@@ -111,7 +111,7 @@ class Places:
             _note(self._removed, path)
         self.release(path)
 
-    def took_away(self, path: str) -> bool:
+    def removed_by_spore(self, path: str) -> bool:
         """Return whether spore, and not a user, removed the file."""
         with self._lock:
             return path in self._removed

@@ -22,7 +22,7 @@ from storage.archive.layout import Layout
 from storage.blobstore.chunkmap import ChunkSet, decode_map, encode_map, map_bytes, read_file, replace_file
 from storage.blobstore.staged_bytes import StagedBytes
 from storage.blobstore.unpacking import Unpacking
-from storage.errors import StorageFailedError, WrongBytesError, sentences
+from storage.errors import StorageFailedError, WrongBytesError, storage_errors
 from storage.files import FileLayer
 
 MARK_CHUNKS = 64  # chunks between syncs: 64 MiB, or about a second on a fast disk
@@ -137,7 +137,7 @@ class ChunkedPartial:
             raise WrongBytesError(f"the chunk list for {self.record.name} does not match its digest and was discarded")
         with self._marking:
             if self._leaves is None:
-                with sentences(f"keep the chunk list of {self.record.name}"):
+                with storage_errors(f"keep the chunk list of {self.record.name}"):
                     replace_file(self._files, sidecar(self._path, "leaves"), b"".join(leaves))
                 self._leaves = tuple(leaves)
 
@@ -179,7 +179,7 @@ class ChunkedPartial:
         with self._flight(index) as wanted:
             if not wanted:
                 return
-            with sentences(f"write {self.record.name} to staging"):
+            with storage_errors(f"write {self.record.name} to staging"):
                 if leaf != BLANK or not self.staged.clear(len(chunk), offset):
                     self.staged.write(chunk, offset)
         self._hint(index)
@@ -221,7 +221,7 @@ class ChunkedPartial:
 
         Raises StorageFailedError. After a failed sync those chunks count as missing.
         """
-        with self._marking, sentences(f"sync {self.record.name} in staging"):
+        with self._marking, storage_errors(f"sync {self.record.name} in staging"):
             with self._changed:
                 pending = frozenset(self._unmarked)
             if len(pending) < chunks_min:

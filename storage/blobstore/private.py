@@ -20,7 +20,14 @@ from protocol.names import OWN_FOLDER, held_path
 from protocol.values import Digest, Place
 from storage.blobstore.file_io import TEMP_FILE_FLAGS, clone_hashed, hash_file
 from storage.blobstore.locations import Places
-from storage.blobstore.safe_paths import Stamp, discard_temp_file, entry_status, place_of, same_file, stamp_of
+from storage.blobstore.safe_paths import (
+    StatSignature,
+    discard_temp_file,
+    entry_status,
+    place_of,
+    same_file,
+    signature_of,
+)
 from storage.blobstore.staging import Staging
 from storage.blobstore.store import Store
 from storage.errors import FileChangingError
@@ -47,7 +54,7 @@ class PrivateFiles:
         self._pins_lock = threading.Lock()  # never held across disk I/O, so the event loop may take it
         self._pins: dict[str, list[float]] = {}  # the expiry times of each path's pins, oldest first
 
-    def adopt_temp_file(self, temp_file: Path, digest: Digest, stamp: Stamp, *, pin: bool = False) -> Place:
+    def adopt_temp_file(self, temp_file: Path, digest: Digest, stamp: StatSignature, *, pin: bool = False) -> Place:
         """Turn a synced temp file into a private copy, or reuse an existing one, and `pin` it. Raises OSError."""
         with self._lock:
             relpath = self._store.private_path(digest)
@@ -61,7 +68,7 @@ class PrivateFiles:
             discard_temp_file(self._files, temp_file)
             return existing
 
-    def link_to_temp(self, path: Path, stamp: Stamp) -> Path | None:
+    def link_to_temp(self, path: Path, stamp: StatSignature) -> Path | None:
         """Hard-link a user's file to a temp path, so that it survives deletion; None if impossible. Raises OSError."""
         temp_file = self._staging.temp_file()
         try:
@@ -72,12 +79,12 @@ class PrivateFiles:
             if error.errno not in NO_LINK:
                 raise
             return None
-        if stamp_of(self._files.lstat(temp_file)) == stamp:
+        if signature_of(self._files.lstat(temp_file)) == stamp:
             return temp_file
         discard_temp_file(self._files, temp_file)  # the file was replaced just now
         return None
 
-    def hold(self, temp_file: Path, digest: Digest, stamp: Stamp) -> Place:
+    def hold(self, temp_file: Path, digest: Digest, stamp: StatSignature) -> Place:
         """Move such a link to the path that the WAL entry will refer to."""
         relpath = held_path(digest, self._store.node, time.time_ns())
         self._move_into_place(temp_file, self._store.root / relpath)
@@ -119,7 +126,7 @@ class PrivateFiles:
 
     def _is_intact(self, place: Place) -> bool:
         status = entry_status(self._files, self._store.root / place.path)
-        return status is not None and same_file(place, stamp_of(status))
+        return status is not None and same_file(place, signature_of(status))
 
     def sweep(self, now_seconds: float, keep: Collection[str]) -> int:
         """Delete old private copies that neither the manifest nor `keep` lists. Return the bytes freed.
@@ -217,14 +224,14 @@ class PrivateFiles:
         if status is None:
             return None
         known = self._places.at(relpath)
-        if known and known.digest == digest and same_file(known, stamp_of(status)):
+        if known and known.digest == digest and same_file(known, signature_of(status)):
             return known
         return self._recognise(path, relpath, digest)
 
     def _recognise(self, path: Path, relpath: str, digest: Digest) -> Place | None:
         """Hash a file that a previous run left at this path. The WAL may still refer to it."""
         with suppress(OSError), opened(self._files, path, os.O_RDONLY | os.O_NOFOLLOW) as fd:
-            stamp = stamp_of(self._files.fstat(fd))
+            stamp = signature_of(self._files.fstat(fd))
             if hash_file(self._files, fd).digest == digest:
                 self._files.fsync(fd)
                 place = place_of(relpath, digest, stamp)
@@ -242,7 +249,7 @@ class PrivateFiles:
             self._files.rename(temp_file, target)
             self._files.fsync_dir(temp_file.parent)
 
-    def _link_or_copy(self, path: Path, temp_file: Path, place: Place) -> Stamp:
+    def _link_or_copy(self, path: Path, temp_file: Path, place: Place) -> StatSignature:
         """Link the file to a temp path, or copy it if linking is impossible, and check that it matches `place`."""
         try:
             self._files.link(path, temp_file)
@@ -250,12 +257,12 @@ class PrivateFiles:
             if error.errno not in NO_LINK:
                 raise
             return self._copy(path, temp_file, place)
-        stamp = stamp_of(self._files.lstat(temp_file))
+        stamp = signature_of(self._files.lstat(temp_file))
         if not same_file(place, stamp):
             raise FileChangingError(f"{place.path} changed while a newer version was replacing it")
         return stamp
 
-    def _copy(self, path: Path, temp_file: Path, place: Place) -> Stamp:
+    def _copy(self, path: Path, temp_file: Path, place: Place) -> StatSignature:
         files = self._files
         with (
             opened(files, path, os.O_RDONLY | os.O_NOFOLLOW) as source,
@@ -264,4 +271,4 @@ class PrivateFiles:
             if clone_hashed(files, source, fd).digest != place.digest:
                 raise FileChangingError(f"{place.path} changed while a newer version was replacing it")
             files.fsync(fd)
-            return stamp_of(files.fstat(fd))
+            return signature_of(files.fstat(fd))

@@ -35,17 +35,17 @@ from storage.blobstore.private import NO_LINK, PrivateFiles
 from storage.blobstore.replica_links import ReplicaLinks
 from storage.blobstore.safe_paths import (
     Folder,
-    Stamp,
+    StatSignature,
     discard_temp_file,
     entry_status,
     place_of,
     same_file,
-    stamp_of,
+    signature_of,
     walk,
 )
 from storage.blobstore.staging import Staging
 from storage.blobstore.store import Store
-from storage.errors import FileChangingError, InvalidPathError, StoreError, WrongBytesError, failure, sentences
+from storage.errors import FileChangingError, InvalidPathError, StoreError, WrongBytesError, failure, storage_errors
 from storage.files import FileLayer, opened
 
 TAKEN = "a user's own file has this path"  # internal: triggers a retry at the next path
@@ -80,7 +80,7 @@ class _Job:
     folder: Folder | None = None
     source: Path | None = None  # None: the content is already at `place`
     is_temp_file: bool = False
-    stamp: Stamp | None = None
+    stamp: StatSignature | None = None
     older: Place | None = None
     moved: Place | None = None
     renamed: bool = False  # a rename is durable only once staging is synced too
@@ -129,7 +129,7 @@ class Publisher:
 
     def forget_staged(self, record: Record) -> None:
         """Remove an artifact from staging, after waiting for any publication of it."""
-        with self._exclusive({record.digest}), sentences(f"remove {record.name} from staging"):
+        with self._exclusive({record.digest}), storage_errors(f"remove {record.name} from staging"):
             self._staging.forget(record.digest)
 
     def _round(self, jobs: list[_Job]) -> None:
@@ -237,7 +237,7 @@ class Publisher:
                 self._files.fchmod(fd, mode)
                 self._files.futime_ns(fd, mtime_ns)
                 status = self._files.fstat(fd)
-        job.stamp = stamp_of(status)
+        job.stamp = signature_of(status)
 
     # Committing
 
@@ -331,7 +331,7 @@ class Publisher:
         assert job.older is not None
         assert job.source is not None
         now = entry_status(self._files, target)
-        if now is not None and not (same_file(job.older, stamp_of(now)) and self._has_no_writer(target)):
+        if now is not None and not (same_file(job.older, signature_of(now)) and self._has_no_writer(target)):
             return False
         self._files.rename(job.source, target)
         job.renamed = True
@@ -376,7 +376,7 @@ class Publisher:
             by_folder.setdefault(_required(job.place).path.rpartition("/")[0], []).append(job)
         for parent, sharers in sorted(by_folder.items()):
             try:
-                with sentences(f"sync the folder {parent or '.'}"):
+                with storage_errors(f"sync the folder {parent or '.'}"):
                     self._sync_folder(parent, sharers)
             except StoreError as error:
                 for job in sharers:

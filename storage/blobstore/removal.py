@@ -24,12 +24,12 @@ from storage.blobstore.safe_paths import (
     is_truncated,
     looks_like,
     same_file,
-    stamp_of,
+    signature_of,
     walk,
 )
 from storage.blobstore.store import Store
-from storage.blobstore.trash import Dropped, OtherFileSystemError, Reason, Trash
-from storage.errors import LookalikeFileError, StoreError, failure, sentences
+from storage.blobstore.trash import Dropped, OtherFileSystemError, Trash, TrashReason
+from storage.errors import LookalikeFileError, StoreError, failure, storage_errors
 from storage.files import FileLayer
 
 
@@ -42,7 +42,7 @@ class Removal:
     _places: Places
     _private: PrivateFiles
     _lookups: BlobStoreLookups
-    recognition: Revalidator
+    revalidator: Revalidator
     _trash: Trash
     _space: DiskSpace
 
@@ -51,7 +51,7 @@ class Removal:
 
     def unlink(self, places: Sequence[Place], dropped: Sequence[Dropped] = ()) -> tuple[str, ...]:
         """Remove the files, keeping one copy of each dropped version in the trash. Return a message per kept file."""
-        ranked = sorted(dropped, key=lambda each: (list(Reason).index(each.reason), each.record.order))
+        ranked = sorted(dropped, key=lambda each: (list(TrashReason).index(each.reason), each.record.order))
         wanted = {each.record.digest: each for each in ranked}  # the entry that is evicted last gets the bytes
         stayed: list[str] = []
         folders: set[str] = set()
@@ -59,7 +59,7 @@ class Removal:
             try:
                 if self._unlink_or_copy(place, wanted):
                     folders.add(place.path.rstrip("/").rpartition("/")[0])
-                self.recognition.links.release(place.path)  # also if a user had deleted the replica already
+                self.revalidator.links.release(place.path)  # also if a user had deleted the replica already
             except StoreError as error:
                 stayed.append(reason_of(error))
         for folder in sorted(folders):
@@ -79,7 +79,7 @@ class Removal:
             return self._unlink_if_ours(place, wanted)
         except OtherFileSystemError:
             dropped = wanted.pop(place.digest)
-        if self._space.can_spare(place.size) and (blob := self.recognition.open(place, Confidence.SAME)):
+        if self._space.can_spare(place.size) and (blob := self.revalidator.open(place, Confidence.SAME)):
             with closing(blob):
                 self._trash.copy_in(dropped, blob)
         return self._unlink_if_ours(place, wanted)
@@ -98,7 +98,7 @@ class Removal:
         try:
             return self._unlink_unless_pinned(place, wanted)
         except LookalikeFileError:
-            now = self.recognition.proved(place)
+            now = self.revalidator.proved(place)
             if now is None:
                 raise
             return self._unlink_unless_pinned(now, wanted)
@@ -126,10 +126,10 @@ class Removal:
 
     def _unlink_one(self, place: Place, wanted: dict[Digest, Dropped]) -> bool:
         if is_folder_path(place.path):
-            self.recognition.trees.remove(place, partial(self._move_to_trash, place, wanted))
+            self.revalidator.trees.remove(place, partial(self._move_to_trash, place, wanted))
             return True
         parts = checked_parts(place.path)
-        with sentences(f"remove {place.path}"):
+        with storage_errors(f"remove {place.path}"):
             try:
                 folder = walk(self._files, self.store.root, parts[:-1])
             except FileNotFoundError:
@@ -138,7 +138,7 @@ class Removal:
             self._places.drop(place.path)
             if status is None:
                 return True  # still sync the directory: an earlier removal may have failed to
-            stamp = stamp_of(status)
+            stamp = signature_of(status)
             # A held hard link may be deleted even if it was modified, because the user's path has the same bytes.
             if not (is_held(place.path) or same_file(place, stamp) or is_truncated(place, stamp)):
                 refusal = LookalikeFileError if looks_like(place, stamp) else StoreError

@@ -23,7 +23,7 @@ from storage.archive.layout import Layout
 from storage.archive.tree import Tree, make_parents, read_tree, remove_tree, sync_tree
 from storage.blobstore.file_io import Pace, hash_from_disk
 from storage.blobstore.folder_blob import FolderBlob
-from storage.blobstore.safe_paths import FILE_FLAGS, ensure_folder, entry_status, place_of, same_file, stamp_of
+from storage.blobstore.safe_paths import FILE_FLAGS, ensure_folder, entry_status, place_of, same_file, signature_of
 from storage.blobstore.store import Store
 from storage.blobstore.trees import Trees, hash_blob, layout_of
 from storage.errors import BlobChangedError, FileChangingError, StoreError
@@ -120,7 +120,7 @@ class ReplicaLinks:
             return None
         with _rescuing, suppress(OSError, StoreError):
             linked = self.has_link(place.path)
-            by_user = linked or (place.published and not trees.places.took_away(place.path))
+            by_user = linked or (place.published and not trees.places.removed_by_spore(place.path))
             if by_user and not os.path.lexists(self.store.root / place.path):
                 with suppress(OSError):  # a full disk has no room for the marker, but the rename needs none
                     self._mark_deleted(place)
@@ -174,7 +174,7 @@ class ReplicaLinks:
         replica, link = self.store.root / place.path, self.link_of(place.path)
         status = entry_status(self.files, link)
         if status is not None:
-            if same_file(place, stamp_of(status)) or not same_file(place, stamp_of(self.files.lstat(replica))):
+            if same_file(place, signature_of(status)) or not same_file(place, signature_of(self.files.lstat(replica))):
                 return
             self._orphan(link)
         try:
@@ -241,11 +241,11 @@ def verified(trees: Trees, path: Path, expected: Place, pace: Pace | None = None
                 return None
         return trees.place_at(expected.path, expected.digest, expected.size, tree)
     with opened(trees.files, path, FILE_FLAGS) as fd:
-        stamp = stamp_of(trees.files.fstat(fd))
+        stamp = signature_of(trees.files.fstat(fd))
         if not same_file(expected, stamp):
             if stamp.size != expected.size or hash_from_disk(trees.files, fd, pace) != expected.digest:
                 return None
-            if stamp_of(trees.files.fstat(fd)) != stamp:
+            if signature_of(trees.files.fstat(fd)) != stamp:
                 return None
             trees.files.fsync(fd)  # a restored file may still be in the page cache only
         return place_of(expected.path, expected.digest, stamp)

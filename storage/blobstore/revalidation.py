@@ -26,19 +26,26 @@ from storage.blobstore.folder_blob import FolderBlob
 from storage.blobstore.locations import BlobStoreLookups, Places
 from storage.blobstore.replica_links import ReplicaLinks
 from storage.blobstore.safe_paths import (
-    Stamp,
+    StatSignature,
     checked_parts,
     entry_status,
     is_truncated,
     looks_like,
     open_below,
     same_file,
-    stamp_of,
+    signature_of,
     walk,
 )
 from storage.blobstore.store import Store
 from storage.blobstore.trees import Trees
-from storage.errors import FileGoneError, InvalidPathError, StorageFailedError, StoreError, WrongBytesError, sentences
+from storage.errors import (
+    FileGoneError,
+    InvalidPathError,
+    StorageFailedError,
+    StoreError,
+    WrongBytesError,
+    storage_errors,
+)
 from storage.files import FileLayer
 
 CHUNKS_COMPARED = 3  # the first, middle and last: further training changes all parts of a file
@@ -59,7 +66,7 @@ class Confidence(enum.IntEnum):
 @dataclass(frozen=True, slots=True)
 class _Found:
     place: Place
-    stamp: Stamp
+    stamp: StatSignature
     confidence: Confidence
 
 
@@ -90,7 +97,7 @@ class Revalidator:
 
     # Queries
 
-    def knows(self, path: str, stamp: Stamp) -> bool:
+    def knows(self, path: str, stamp: StatSignature) -> bool:
         """Return whether the file at a path was already published or ingested.
 
         A file with a similar stat counts as known until it is hashed. Otherwise an old file from a restored backup
@@ -120,7 +127,7 @@ class Revalidator:
             return None
         except StorageFailedError:
             return None  # the failure may be transient, so the location is not withdrawn
-        stamp = stamp_of(status)
+        stamp = signature_of(status)
         if same_file(place, stamp):
             return FileBlob(self.files, fd, place, stamp, self._revalidate)
         try:
@@ -171,7 +178,7 @@ class Revalidator:
         if blob is None:
             return None
         with closing(blob):
-            with sentences(f"hash {place.path}"):
+            with storage_errors(f"hash {place.path}"):
                 digest = hash_from_disk(self.files, blob.fileno(), pace)
             blob.check()
             with self._lock:
@@ -186,7 +193,7 @@ class Revalidator:
         except WrongBytesError:
             raise StoreError(self.found_damaged(place)) from None
 
-    def look_at_unseen(self, count: int) -> int:
+    def sample_pending(self, count: int) -> int:
         """Sample up to `count` files of which only the stat was checked. Return their number."""
         with self._lock:
             unseen = [self._unsampled.popitem(last=False)[1] for _ in range(min(count, len(self._unsampled)))]
@@ -197,20 +204,20 @@ class Revalidator:
                     blob.close()
         return len(unseen)
 
-    def next_in_part(self) -> Place | None:
+    def next_sampled(self) -> Place | None:
         """Pop a sampled file that still needs a full hash."""
         with self._lock:
             return self._sampled.popitem(last=False)[1].place if self._sampled else None
 
-    def _compare(self, fd: int, place: Place, stamp: Stamp) -> Confidence:
+    def _compare(self, fd: int, place: Place, stamp: StatSignature) -> Confidence:
         """Compare the content of a file whose stat differs from its location. Raises StorageFailedError."""
         with self._lock:
             found = self._sampled.get(place.path)
         if found is not None and (found.place, found.stamp) == (place, stamp):
             return found.confidence
-        with sentences(f"read {place.path}"):
+        with storage_errors(f"read {place.path}"):
             confidence = self._read_some(fd, place, stamp)
-            if confidence is not Confidence.OTHER and stamp_of(self.files.fstat(fd)) != stamp:
+            if confidence is not Confidence.OTHER and signature_of(self.files.fstat(fd)) != stamp:
                 return Confidence.DOUBTFUL  # it is being written
         if confidence is Confidence.SAME:
             self._recognised(place, stamp)
@@ -220,7 +227,7 @@ class Revalidator:
                     self._sampled[place.path] = _Found(place, stamp, confidence)
         return confidence
 
-    def _read_some(self, fd: int, place: Place, stamp: Stamp) -> Confidence:
+    def _read_some(self, fd: int, place: Place, stamp: StatSignature) -> Confidence:
         if stamp.size != place.size:
             return Confidence.OTHER
         count = chunk_count(place.size)
@@ -236,7 +243,7 @@ class Revalidator:
 
     # Updating locations
 
-    def _recognised(self, place: Place, stamp: Stamp) -> Place:
+    def _recognised(self, place: Place, stamp: StatSignature) -> Place:
         """Update a location's stat, after its content was fully verified."""
         now = replace(place, device=stamp.device, inode=stamp.inode, mtime_ns=stamp.mtime_ns)
         if self.places.at(place.path) == place:  # otherwise the path has a newer location
@@ -290,14 +297,14 @@ class Revalidator:
         files, path, quarantine = self.files, self.store.root / place.path, self.store.own / "quarantine"
         why = f"{place.path} is damaged: its content does not match its digest"
         try:
-            with sentences("move it"):
+            with storage_errors("move it"):
                 with suppress(FileExistsError):
                     files.mkdir(quarantine)
                 if not is_folder_path(place.path):
                     *parents, name = checked_parts(place.path)
                     status = entry_status(files, walk(files, self.store.root, parents).path / name)
                     if status is None or not (
-                        same_file(place, stamp_of(status)) or is_truncated(place, stamp_of(status))
+                        same_file(place, signature_of(status)) or is_truncated(place, signature_of(status))
                     ):
                         return ""
                 self.places.note_removal(place.path)

@@ -26,7 +26,7 @@ ROUNDED_NS = 1_000  # a timestamp in floating-point seconds is accurate to a qua
 FOLDER_MODE = 0o755  # users must be able to list the directories of published files
 
 
-class Stamp(NamedTuple):
+class StatSignature(NamedTuple):
     """The stat signature of a file."""
 
     device: int
@@ -40,11 +40,11 @@ def refuse_own(relpath: str) -> None:
         raise InvalidPathError(f"{relpath} is inside spore's internal directory; choose a path outside it")
 
 
-def stamp_of(status: os.stat_result) -> Stamp:
-    return Stamp(status.st_dev, status.st_ino, status.st_size, status.st_mtime_ns)
+def signature_of(status: os.stat_result) -> StatSignature:
+    return StatSignature(status.st_dev, status.st_ino, status.st_size, status.st_mtime_ns)
 
 
-def same_file(place: Place, stamp: Stamp) -> bool:
+def same_file(place: Place, stamp: StatSignature) -> bool:
     """Return whether a file has the inode, size and mtime of a location, and so is assumed unchanged.
 
     The device is ignored, because its number changes across reboots and machines. On a mismatch, revalidation.py
@@ -53,21 +53,21 @@ def same_file(place: Place, stamp: Stamp) -> bool:
     return place.inode == stamp.inode and place.mtime_ns == stamp.mtime_ns and place.size == stamp.size
 
 
-def is_truncated(place: Place, stamp: Stamp) -> bool:
+def is_truncated(place: Place, stamp: StatSignature) -> bool:
     """Return whether a replica has lost its end through damage. A program's write would have changed its mtime."""
     return (
         place.published and (place.inode, place.mtime_ns) == (stamp.inode, stamp.mtime_ns) and stamp.size < place.size
     )
 
 
-def looks_like(place: Place, stamp: Stamp) -> bool:
+def looks_like(place: Place, stamp: StatSignature) -> bool:
     """Return whether size and mtime match, as in a restored backup. Archivers may round to seconds or a float."""
     since_ns = place.mtime_ns - stamp.mtime_ns
     same_time = abs(since_ns) < ROUNDED_NS or (not stamp.mtime_ns % SECOND_NS and 0 < since_ns < SECOND_NS)
     return same_time and place.size == stamp.size
 
 
-def place_of(path: str, digest: Digest, stamp: Stamp, published: bool = False) -> Place:
+def place_of(path: str, digest: Digest, stamp: StatSignature, published: bool = False) -> Place:
     """Build the location for a path relative to the root. Paths inside `.spore` are private."""
     private = path.partition("/")[0] == OWN_FOLDER
     return Place(path, digest, stamp.device, stamp.inode, stamp.size, stamp.mtime_ns, private, published)

@@ -26,11 +26,11 @@ from storage.blobstore.safe_paths import (
     place_of,
     remove_if_there,
     same_file,
-    stamp_of,
+    signature_of,
 )
 from storage.blobstore.store import Store
 from storage.blobstore.trees import Trees
-from storage.errors import BlobChangedError, FileGoneError, sentences
+from storage.errors import BlobChangedError, FileGoneError, storage_errors
 from storage.files import FileLayer, opened, write_synced
 
 NONCE_BYTES_MAX = 64
@@ -48,7 +48,7 @@ class SharedRoot:
 
     def mark(self, nonce: bytes) -> None:
         folder = self.store.own / "members"
-        with sentences("write this node's marker into the root"):
+        with storage_errors("write this node's marker into the root"):
             ensure_folder(self.files, folder)
             temp_file = folder / f"{self.store.node}.new"
             remove_if_there(self.files, temp_file)
@@ -58,7 +58,7 @@ class SharedRoot:
 
     def sees_mark(self, node: NodeId, nonce: bytes) -> bool:
         """Return whether a node's marker is in this root, which proves that the root is shared with it."""
-        with sentences(f"read the marker of {node}"):
+        with storage_errors(f"read the marker of {node}"):
             try:
                 with opened(self.files, self.store.own / "members" / node, os.O_RDONLY | os.O_NOFOLLOW) as fd:
                     return self.files.pread(fd, NONCE_BYTES_MAX, 0) == nonce.hex().encode()
@@ -78,11 +78,11 @@ class SharedRoot:
         """
         if is_folder_path(relpath):
             return self._index_folder(record, relpath)
-        with sentences(f"look for {relpath}"):
+        with storage_errors(f"look for {relpath}"):
             status = entry_status(self.files, self.store.root / relpath)
             if status is None or status.st_size != record.size:
                 return None
-            stamp = stamp_of(status)
+            stamp = signature_of(status)
             claims, state = Claims(self.store, self.files), (relpath, stamp.size, stamp.mtime_ns)
             claimed, published = claims.proves(*state, record.digest), claims.published(*state)
         place = replace(place_of(relpath, record.digest, stamp), published=published)
@@ -92,7 +92,7 @@ class SharedRoot:
         return place
 
     def _index_folder(self, record: Record, relpath: str) -> Place | None:
-        with sentences(f"look for {relpath}"), suppress(FileNotFoundError, NotADirectoryError, BlobChangedError):
+        with storage_errors(f"look for {relpath}"), suppress(FileNotFoundError, NotADirectoryError, BlobChangedError):
             folder = self.store.root / relpath
             tree = read_tree(folder)
             claims, state = Claims(self.store, self.files), (relpath, record.size, tree.mtime_ns)
@@ -107,11 +107,11 @@ class SharedRoot:
         return None
 
     def _hashes_to(self, place: Place) -> bool:
-        with suppress(FileGoneError), sentences(f"hash {place.path}"):
+        with suppress(FileGoneError), storage_errors(f"hash {place.path}"):
             fd, _ = open_below(self.files, self.store.root, place.path)
             try:
                 digest = hash_file(self.files, fd).digest
-                return digest == place.digest and same_file(place, stamp_of(self.files.fstat(fd)))
+                return digest == place.digest and same_file(place, signature_of(self.files.fstat(fd)))
             finally:
                 self.files.close(fd)
         return False

@@ -29,7 +29,7 @@ from storage.blobstore.chunkmap import read_file
 from storage.blobstore.partials import Chunk, ChunkedPartial, Partial, SmallPartial, sidecar
 from storage.blobstore.safe_paths import entry_status, remove_if_there
 from storage.blobstore.staged_bytes import StagedBytes, allocate, are_there, remove_parts
-from storage.errors import NotReservedError, StoreError, WrongBytesError, sentences
+from storage.errors import NotReservedError, StoreError, WrongBytesError, storage_errors
 from storage.files import FileLayer
 
 STALE_SECONDS = 7 * 86_400  # a transfer that was not resumed for a week starts over
@@ -89,20 +89,20 @@ class Staging:
         """Return a fresh temp path, after removing any file that a previous run left there."""
         with self._lock:
             path = self._folder / f"draft-{next(self._temp_files)}"
-            with sentences("remove an old temp file in staging"):
+            with storage_errors("remove an old temp file in staging"):
                 remove_if_there(self._files, path)
             return path
 
     def is_allocated(self, record: Record) -> bool:
         """Return whether a multi-chunk artifact is already preallocated. Raises WrongBytesError."""
-        with self._lock, sentences(f"look for {record.name} in staging"):
+        with self._lock, storage_errors(f"look for {record.name} in staging"):
             return record.digest in self._open or self._usable(record)
 
     def allocate(self, record: Record) -> None:
         """Preallocate the data file of a multi-chunk artifact, unless it exists."""
         if chunk_count(record.size) <= 1:
             return
-        with self._lock, sentences(f"allocate {record.size} bytes for {record.name}"):
+        with self._lock, storage_errors(f"allocate {record.size} bytes for {record.name}"):
             if record.digest not in self._open and not self._usable(record):
                 self._create(record)
 
@@ -112,7 +112,7 @@ class Staging:
             return SmallPartial(
                 record, self.here, lambda small, chunk: self.arrive_small([(small, chunk)], strict=True)
             )
-        with self._lock, sentences(f"open {record.name} in staging"):
+        with self._lock, storage_errors(f"open {record.name} in staging"):
             shared = self._open.get(record.digest)
             if shared:
                 if shared.record.size != record.size:
@@ -247,7 +247,7 @@ class Staging:
 
     def sweep(self, now_seconds: float, starting: bool = True) -> int:
         """Delete partials that were idle for a week and, when `starting`, old temp files. Return the bytes freed."""
-        with self._lock, sentences("sweep staging"):
+        with self._lock, storage_errors("sweep staging"):
             if starting:
                 self._remove_temp_files()
             stale = [g for g in self._groups() if now_seconds - g.newest_seconds > STALE_SECONDS]
@@ -255,7 +255,7 @@ class Staging:
 
     def make_space(self, need_bytes: int, now_seconds: float) -> int:
         """Delete the oldest unused partials until `need_bytes` are freed. Return the bytes freed."""
-        with self._lock, sentences("free space in staging"):
+        with self._lock, storage_errors("free space in staging"):
             quiet = [g for g in self._groups() if now_seconds - g.newest_seconds > QUIET_SECONDS]
             return self._remove(quiet, need_bytes)
 
@@ -315,7 +315,7 @@ class Staging:
         if record.digest in self._small:
             return
         path = self.path(record.digest)
-        with sentences(f"write {record.name} to staging"):
+        with storage_errors(f"write {record.name} to staging"):
             fd = self._create_small(path, record.mode & MODE_MASK)
             try:
                 self._files.write(fd, content)

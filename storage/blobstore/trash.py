@@ -35,7 +35,7 @@ from storage.archive.tree import read_tree, remove_tree
 from storage.blobstore.blobs import Blob, FileBlob, write_blob
 from storage.blobstore.disk_space import BLOCK_BYTES, TrashSize
 from storage.blobstore.folder_blob import FolderBlob
-from storage.blobstore.safe_paths import FILE_FLAGS, Stamp, place_of, stamp_of
+from storage.blobstore.safe_paths import FILE_FLAGS, StatSignature, place_of, signature_of
 from storage.blobstore.store import Store
 from storage.blobstore.trees import layout_of
 from storage.errors import StoreError
@@ -58,7 +58,7 @@ _ID = re.compile(
 )
 
 
-class Reason(StrEnum):
+class TrashReason(StrEnum):
     """Why a version was dropped, in eviction order: an explicit deletion is kept longest."""
 
     SUPERSEDED = "superseded"
@@ -70,7 +70,7 @@ class Dropped(NamedTuple):
     """A version that the core has dropped, and why."""
 
     record: Record
-    reason: Reason
+    reason: TrashReason
 
     @classmethod
     def of(cls, record: Record, remaining: Sequence[Record]) -> Dropped:
@@ -78,15 +78,15 @@ class Dropped(NamedTuple):
         newer = [version for version in remaining if version.order > record.order]
         by_users = (version for version in newer if SPACE_MARK not in version.meta)
         if any(version.state is State.DELETED or version.deletes(record.digest) for version in by_users):
-            return cls(record, Reason.DELETED)
-        return cls(record, Reason.SUPERSEDED if newer else Reason.EXPIRED)
+            return cls(record, TrashReason.DELETED)
+        return cls(record, TrashReason.SUPERSEDED if newer else TrashReason.EXPIRED)
 
 
 class Trashed(NamedTuple):
     """A version that can be restored from some node's trash."""
 
     record: Record
-    reason: Reason
+    reason: TrashReason
     at_ns: int
 
     def packed(self) -> dict[str, Any]:
@@ -100,14 +100,14 @@ class Trashed(NamedTuple):
         match fields:
             case {"record": [name, hlc, origin, str(digest), str(plain), *rest], "reason": str(why), "at_ns": int(at)}:
                 row = [name, hlc, origin, bytes.fromhex(digest), bytes.fromhex(plain), *rest]
-                return cls(unpack_record(row), Reason(why), at)
+                return cls(unpack_record(row), TrashReason(why), at)
         raise ValueError("a trash entry needs record, reason and at_ns")
 
 
 @dataclass(frozen=True, slots=True)
 class _Entry:
     at_ns: int
-    reason: Reason
+    reason: TrashReason
     replica: bool  # written by another node, so it counts against `max_bytes`
     disk_bytes: int  # 0: the entry has no data file
     group: str  # a hash of the name and the origin
@@ -124,7 +124,7 @@ class _Entry:
         if found is None:
             return None
         at, reason, owner, size, group, digest = found.groups()
-        return cls(int(at, 16), Reason(reason), owner == "replica", int(size), group, bytes.fromhex(digest))
+        return cls(int(at, 16), TrashReason(reason), owner == "replica", int(size), group, bytes.fromhex(digest))
 
 
 class OtherFileSystemError(SporeError):
@@ -142,7 +142,7 @@ class Trash:
         self._is_held = is_held
         self.clock_ns: Callable[[], int] = time.time_ns
         self._lock = threading.RLock()
-        self._queues: dict[Reason, dict[_Entry, None]] = {reason: {} for reason in Reason}  # the oldest first
+        self._queues: dict[TrashReason, dict[_Entry, None]] = {reason: {} for reason in TrashReason}  # the oldest first
         self._redundant: dict[_Entry, None] = {}  # their bytes are being restored, so they are evicted first
         self._by_digest: Multimap[Digest, _Entry] = Multimap()
         self._by_group: Multimap[str, _Entry] = Multimap()
@@ -235,10 +235,10 @@ class Trash:
         """
         earlier = [other for other in self._by_group.get(entry.group) if other != entry]
         twins = [other for other in earlier if other.digest == entry.digest]
-        if entry.reason is not Reason.SUPERSEDED:
+        if entry.reason is not TrashReason.SUPERSEDED:
             return twins
-        superseded = [other for other in earlier if other.reason is Reason.SUPERSEDED and other not in twins]
-        displaced = [twin for twin in twins if twin.reason is Reason.SUPERSEDED]
+        superseded = [other for other in earlier if other.reason is TrashReason.SUPERSEDED and other not in twins]
+        displaced = [twin for twin in twins if twin.reason is TrashReason.SUPERSEDED]
         if snapshot and superseded:
             last = superseded[-1]
             same_period = last.at_ns // SNAPSHOT_PERIOD_NS == entry.at_ns // SNAPSHOT_PERIOD_NS
@@ -395,10 +395,12 @@ class Trash:
         if is_folder(self._read(entry).record.name):
             tree = read_tree(path)
             layout = layout_of(path.with_suffix(".listing"), tree)
-            place = place_of(f"{relpath}/", entry.digest, Stamp(tree.device, tree.mark, layout.size, tree.mtime_ns))
+            place = place_of(
+                f"{relpath}/", entry.digest, StatSignature(tree.device, tree.mark, layout.size, tree.mtime_ns)
+            )
             return FolderBlob(place, path, tree, layout, lambda place, why: None)
         fd = self._files.open(path, FILE_FLAGS)
-        stamp = stamp_of(self._files.fstat(fd))
+        stamp = signature_of(self._files.fstat(fd))
         return FileBlob(self._files, fd, place_of(relpath, entry.digest, stamp), stamp, lambda place, why: None)
 
 

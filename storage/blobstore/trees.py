@@ -33,7 +33,7 @@ from storage.blobstore.hashing import hashed_in_turns, read_by
 from storage.blobstore.locations import Places
 from storage.blobstore.safe_paths import entry_status, remove_if_there
 from storage.blobstore.store import Store
-from storage.errors import BlobChangedError, StorageFailedError, StoreError, WrongBytesError, sentences
+from storage.errors import BlobChangedError, StorageFailedError, StoreError, WrongBytesError, storage_errors
 from storage.files import FileLayer, write_synced
 
 OPENED_MAX = 2  # cached listings; one with 100,000 files takes 20 MB
@@ -234,7 +234,7 @@ class Trees:
         `keep` gets the detached directory and its listing file, and may move the directory to the trash.
         """
         folder = self.store.root / place.path
-        with sentences(f"remove {place.path}"):
+        with storage_errors(f"remove {place.path}"):
             self.places.drop(place.path)
             try:
                 _require_ours(place, folder)

@@ -95,7 +95,7 @@ class Manifest(ManifestReader):
         self._writer = writer
         self._scanner = scanner
         self._sketch_store = sketch_store
-        self.differences = SetDiff(self._all, cluster_key(cluster), lambda: sketch_store.sketch.fold()[0])
+        self.set_diff = SetDiff(self._all, cluster_key(cluster), lambda: sketch_store.sketch.fold()[0])
         self._closers = AsyncExitStack()
 
     @classmethod

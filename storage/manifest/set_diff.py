@@ -81,7 +81,7 @@ class SetDiff:
             if bare:
                 yield joined(bare)
 
-    async def prints_pages(self) -> AsyncIterator[Prints]:
+    async def fingerprint_pages(self) -> AsyncIterator[Prints]:
         """Yield all fingerprints in ascending order, in contiguous pages."""
         step = min(WIDEST_PREFIXES, max(1, PREFIXES * PAGE_FINGERPRINTS // (self._count_rows() + 1)))
         for first in range(0, PREFIXES, step):

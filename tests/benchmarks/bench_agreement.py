@@ -25,9 +25,9 @@ from protocol.values import RecordKey
 from simulations.checks.oracle import Request
 from simulations.engine.links import Cut
 from simulations.fakes.node import SimNode
-from simulations.workloads.fleets import ROUTING, Shape, invent_fleet
+from simulations.workloads.fleets import ROUTING, Shape, generate_fleet
 from simulations.workloads.options import Options
-from simulations.world import World, uncollected
+from simulations.world import World, gc_disabled
 
 SEEDS = 20
 PARTITIONS = ((100, 120, 500), (1_000, 120, 500), (100, 3_600, 10_000))  # nodes, seconds, new records per side
@@ -44,7 +44,7 @@ def percentile(values: list[float], share: float) -> float:
 
 def settled(count: int, seed: int, **options: object) -> World:
     """Return a converged cluster after five seconds, with the sync and gossip intervals of real persistent hosts."""
-    fleet = invent_fleet(Random(seed), count, Shape(domains=4))
+    fleet = generate_fleet(Random(seed), count, Shape(domains=4))
     often = {"auto_sync_interval_seconds": 60.0}
     fleet = replace(
         fleet,
@@ -114,7 +114,7 @@ def spread(large: bool) -> None:
     for count in (100, 1_000) if large else (100,):
         world = settled(count, 1, equal_latency_ms=HOP_MS)
         told: dict[RecordKey, int] = {}
-        send = world.around.network.send
+        send = world.env.network.send
 
         def counting(
             node: str, peer: str, message: Message, told: dict[RecordKey, int] = told, send: object = send
@@ -124,10 +124,10 @@ def spread(large: bool) -> None:
                     told[record.key] = told.get(record.key, 0) + 1
             return send(node, peer, message)  # type: ignore[operator,no-any-return]
 
-        world.around.network.send = counting  # type: ignore[method-assign]
+        world.env.network.send = counting  # type: ignore[method-assign]
         random, last = Random(count), []
         for number in range(1, SEEDS + 1):
-            put(world, random.choice([n for n in living(world) if not n.around.fleet.host(n.name).excluded]), number)
+            put(world, random.choice([n for n in living(world) if not n.env.fleet.host(n.name).excluded]), number)
             begun = world.schedule.now_ms
             while known(world, f"checkpoint/bench/{number}") < count:
                 world.schedule.run_until(world.schedule.now_ms + 10)
@@ -154,7 +154,7 @@ def loss(large: bool) -> None:
         world = settled(100, seed, packet_loss=0.05)
         random = Random(seed)
         origin, *dead = random.sample([n for n in living(world) if not world.fleet.host(n.name).excluded], 6)
-        world.around.network.weather.packet_loss = 0.05
+        world.env.network.fault_state.packet_loss = 0.05
         for node in dead:
             node.crash(power=True)
         put(world, origin, seed)
@@ -175,7 +175,7 @@ def loss(large: bool) -> None:
 def idle(large: bool) -> None:
     for count in (10, 100, 1_000) if large else (10, 100):
         world = settled(count, 1)
-        network = world.around.network
+        network = world.env.network
         messages, size, seconds = network.messages, network.bytes, 90
         world.schedule.run_until(world.schedule.now_ms + seconds * 1000)
         sent = (network.messages - messages) / count / seconds
@@ -197,12 +197,12 @@ def partition(large: bool) -> None:
 
 def parted(count: int, seconds: int, records: int) -> None:
     """Split the cluster in half, add records on both sides, and measure the time to converge after healing."""
-    with uncollected():
+    with gc_disabled():
         world = settled(count, 1)
         names = sorted(world.nodes)
         halves = [dict.fromkeys(names[side::2]) for side in (0, 1)]
         cut = Cut(*halves)
-        world.around.network.cut(cut)
+        world.env.network.cut(cut)
         begun = world.schedule.now_ms
         makers = [[n for n in half if not world.fleet.host(n).excluded] for half in halves]
         for number in range(2 * records):
@@ -211,7 +211,7 @@ def parted(count: int, seconds: int, records: int) -> None:
             at_ms = burst * (seconds - 10) * 1000 * BURST // records
             world.schedule.after(at_ms, put, world, node, number + 1)
         world.schedule.run_until(begun + seconds * 1000)
-        world.around.network.mend(cut)
+        world.env.network.mend(cut)
         healed = world.schedule.now_ms
         last = f"checkpoint/bench/{2 * records}"
         while len({node.disk.catalog.sketch().fold() for node in living(world)}) > 1 or known(world, last) < count:
@@ -229,7 +229,7 @@ FIGURES = {"hops": hops, "spread": spread, "loss": loss, "idle": idle, "partitio
 
 def main(chosen: Iterator[str] | tuple[str, ...] = tuple(FIGURES), large: bool = False) -> None:
     for name in chosen:
-        with uncollected():
+        with gc_disabled():
             FIGURES[name](large)
 
 

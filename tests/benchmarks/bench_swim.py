@@ -18,7 +18,7 @@ import msgpack
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
 from protocol.swim.claims import Message, Standing
-from simulations.world import uncollected
+from simulations.world import gc_disabled
 from tests.support.swim_cluster import World, names
 
 FRAME_BYTES = 22 + 52 + 4  # a TLS record, IPv4 and TCP with time stamps, a WebSocket header
@@ -80,10 +80,10 @@ def settled(nodes: int, seed: int = 1) -> None:
 
 
 def main(nodes: int = 1_000, seconds: int = 870, seed: int = 1) -> None:
-    with uncollected():
+    with gc_disabled():
         settled(nodes, seed)
     if seconds:
-        with uncollected():
+        with gc_disabled():
             stalls(nodes, seconds, seed)
 
 

@@ -17,7 +17,7 @@ KEEP = 3  # the default of `keep`: a checkpoint with this many successors needs 
 
 
 class Rule(StrEnum):
-    """The ways in which a run can fail. docs/testing.md defines them."""
+    """The ways in which a run can fail. docs/internals/testing.md defines them."""
 
     LOST = "lost"
     STALE = "stale"

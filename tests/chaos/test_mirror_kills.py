@@ -24,7 +24,7 @@ def content(path: str, version: int) -> bytes:
     return version.to_bytes(8) * (SIZES[path] // 8 + version % 2)
 
 
-class Witnesses:
+class WriterAndReader:
     """A writer that saves new versions in place or by rename, and an independent reader that checks the destination."""
 
     def __init__(self, here: Path, there: Path) -> None:
@@ -58,7 +58,7 @@ def test_no_file_is_partly_written_or_rolled_back_and_all_edits_arrive(tmp_path:
     here, random, killed = write(tmp_path, {path: content(path, 0) for path in SIZES}), Random(2), Counter()
     with running({"near": {}, "far": {}}) as fleet, ExitStack() as stack, ThreadPoolExecutor(2) as threads:
         arguments = (fleet, "near", f"{here}/", "far:p", "--debounce", 0.005, "--debounce-max", 0.01)
-        mirror, both = stack.enter_context(live(*arguments)), Witnesses(here, workspace(fleet, "far") / "p")
+        mirror, both = stack.enter_context(live(*arguments)), WriterAndReader(here, workspace(fleet, "far") / "p")
         until_equal(fleet, here, both.there)
         works = [threads.submit(both.keep, work) for work in (both.save, both.check)]
         try:

@@ -9,7 +9,7 @@ import pytest
 
 from node.demo.local_fleet import LocalFleet
 from tests.support.agents import GENEROUS_SECONDS, running, started
-from tests.support.final_flushes import GOING, contents, end, hosts, put_all, troubled
+from tests.support.final_flushes import DEPARTING, contents, end, hosts, put_all, troubled
 from tests.support.preempted_machines import ended
 from tests.support.vanishing import lived
 
@@ -38,7 +38,7 @@ def flushed(fleet: LocalFleet, budget_seconds: int, backlog_bytes: int, seed: in
     """Build a backlog and send SIGTERM. Then restart the node and let it replicate the remainder."""
     artifacts = contents(1_000 * budget_seconds + seed, backlog_bytes)
     with troubled(fleet, trouble):
-        put_all(fleet, GOING, artifacts)
+        put_all(fleet, DEPARTING, artifacts)
         result = end(fleet, artifacts, signal.SIGTERM, budget_seconds)
     print(
         f"budget {budget_seconds} s, {share:.0%}, {trouble or 'healthy'}: {result.backlog_bytes / 1e6:.1f} MB at risk, "
@@ -47,12 +47,12 @@ def flushed(fleet: LocalFleet, budget_seconds: int, backlog_bytes: int, seed: in
         flush=True,
     )
     assert result.seconds <= budget_seconds + SPARE_SECONDS
-    assert result.told_truly
+    assert result.reported_accurately
     assert share > (0.4 if trouble else 0.8) or result.lost == [], result.report
-    started(fleet, GOING)
-    fleet.ask(GOING, "limit", rate="none")  # the remainder is not under test, so send it at full speed
-    fleet.until(lambda: not fleet.ask(GOING, "risk"), "nothing is at risk", 4 * GENEROUS_SECONDS)
-    fleet.ask(GOING, "limit", rate="default")
+    started(fleet, DEPARTING)
+    fleet.ask(DEPARTING, "limit", rate="none")  # the remainder is not under test, so send it at full speed
+    fleet.until(lambda: not fleet.ask(DEPARTING, "risk"), "nothing is at risk", 4 * GENEROUS_SECONDS)
+    fleet.ask(DEPARTING, "limit", rate="default")
 
 
 def killed(runs: int) -> None:

@@ -25,7 +25,7 @@ def storm(seed: int, nodes: int | None = None) -> int:
     taken = world.oracle.gone
     assert len(taken) >= len(world.nodes) // 3
     assert max(taken.values()) - min(taken.values()) <= 60_000
-    if not world.around.bites.get("died_besides"):
+    if not world.env.bites.get("died_besides"):
         assert durable_losses(world.oracle) == ()
     return world.settled_ms - max(taken.values())
 

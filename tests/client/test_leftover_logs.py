@@ -7,8 +7,8 @@ import pytest
 
 from node.mirror.endpoint.access import Access
 from node.objectstore.values import Info
-from node.transfer.download_dir import Spot
-from node.transfer.jobs import Refusal
+from node.transfer.download_dir import DownloadPath
+from node.transfer.jobs import TransferError
 from tests.support.command_line import Agent, agent_fixture, directory_fixture, put, spore  # noqa: F401 - fixtures
 from tests.support.mirrors import mirrored
 
@@ -46,7 +46,7 @@ def test_a_mirror_writes_no_database_beside_the_log_of_a_deleted_one(tmp_path: P
 
 
 def download(folder: Path, name: str, content: bytes) -> None:
-    spot = Spot(str(folder), name, Access("", {}), make=False)
+    spot = DownloadPath(str(folder), name, Access("", {}), make=False)
     descriptor, temp_file = spot.temp_file()
     try:
         os.write(descriptor, content)
@@ -61,7 +61,7 @@ def download(folder: Path, name: str, content: bytes) -> None:
 def test_a_transfer_writes_a_database_only_beside_a_log_from_the_same_bucket(tmp_path: Path) -> None:
     (tmp_path / "stale.db-wal").write_bytes(b"frames")
     os.utime(tmp_path / "stale.db-wal", ns=(0, 1_700_000_000_123_456_789))
-    with pytest.raises(Refusal, match="its log would damage"):
+    with pytest.raises(TransferError, match="its log would damage"):
         download(tmp_path, "stale.db", DATABASE)
     download(tmp_path, "pair.db-wal", b"frames")
     download(tmp_path, "pair.db", DATABASE)

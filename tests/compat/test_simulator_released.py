@@ -23,7 +23,7 @@ from protocol.fleet import Fleet, Host, Kind
 from protocol.wire import codec as wire
 from simulations import Case, run
 from simulations.compat.released import PACKAGE, ReleasedBlobStore, ReleasedCore, released
-from simulations.compat.value_mapping import Crossing, Unknown
+from simulations.compat.value_mapping import UnknownClassError, ValueMapper
 from simulations.engine.disks import LocalDisk, StoreDisk
 from simulations.engine.manifest import MemoryCatalog
 from simulations.scenarios import build_case
@@ -94,7 +94,7 @@ def test_a_value_survives_a_round_trip(value: Any) -> None:
 
 def test_a_message_is_converted_by_the_codecs_of_both_versions(monkeypatch: pytest.MonkeyPatch) -> None:
     frames: list[bytes] = []
-    crossing = Crossing("protocol", PACKAGE)
+    crossing = ValueMapper("protocol", PACKAGE)
     monkeypatch.setattr(crossing, "_encode", lambda message: frames.append(wire.encode(message)) or frames[-1])
     crossing(events.Received("a", messages.Goodbye("it is late")))
     assert frames == [wire.encode(messages.Goodbye("it is late"))]
@@ -129,21 +129,21 @@ def put(module: ModuleType, name: str, fields: list[Any]) -> None:
 
 def test_a_field_that_the_other_version_lacks_is_dropped_and_gets_its_default_on_the_way_back(versions: Any) -> None:
     earlier, later = versions
-    there = Crossing("later", "earlier")(later.Row("a", more=9))
+    there = ValueMapper("later", "earlier")(later.Row("a", more=9))
     assert there == earlier.Row("a")
-    assert Crossing("earlier", "later")(there) == later.Row("a", more=5)
+    assert ValueMapper("earlier", "later")(there) == later.Row("a", more=5)
 
 
 def test_a_moved_class_is_found_and_an_enum_member_is_matched_by_name(versions: Any) -> None:
     earlier, later = versions
-    there = Crossing("earlier", "later")(earlier.Moved((earlier.Row("a"), earlier.State.GONE)))
+    there = ValueMapper("earlier", "later")(earlier.Moved((earlier.Row("a"), earlier.State.GONE)))
     assert type(there).__module__ == "later.effects"
     assert there.rows == (later.Row("a"), later.State.GONE)
 
 
 def test_a_class_that_the_other_version_lacks_is_reported(versions: Any) -> None:
-    with pytest.raises(Unknown, match="earlier has no Added"):
-        Crossing("later", "earlier")(versions[1].Added())
+    with pytest.raises(UnknownClassError, match="earlier has no Added"):
+        ValueMapper("later", "earlier")(versions[1].Added())
 
 
 def test_input_unknown_to_the_released_agent_never_reaches_its_core() -> None:

@@ -53,7 +53,7 @@ class World:
 
         self.fleet.until(failed, f"{transport} fails with {' … '.join(words)}", GENEROUS_SECONDS)
 
-    def came(self, path: str, content: bytes) -> str:
+    def delivered_by(self, path: str, content: bytes) -> str:
         """Wait until b has the file, and return the transport that delivered it."""
         holds(self.fleet, "b", path, content)
         return next(transport for transport, outcome in reversed(self.tried(path)) if outcome == "arrived")
@@ -100,7 +100,7 @@ def _fleet(folder: Path, sshd: Sshd, programs: Path, disk: Path) -> Iterator[Loc
 def test_a_file_on_a_node_without_an_open_port_is_fetched_over_ssh(world: World) -> None:
     content = os.urandom(3 * MIB)
     written(world.fleet, "a", "models/first.pth", content)
-    assert world.came("models/first.pth", content) == "rsync"
+    assert world.delivered_by("models/first.pth", content) == "rsync"
     assert [way for way, _ in world.tried("models/first.pth")] == ["rsync"]
 
 
@@ -109,7 +109,7 @@ def test_without_rsync_a_relay_is_used_and_status_names_the_missing_program(worl
     try:
         content = os.urandom(3 * MIB)
         written(world.fleet, "a", "models/second.pth", content)
-        assert world.came("models/second.pth", content) == "relay"
+        assert world.delivered_by("models/second.pth", content) == "relay"
         assert world.fleet.ask("b", "status")["transports"]["rsync"] == "rsync not installed"
     finally:
         (world.programs / "away").rename(world.programs / "rsync")
@@ -120,7 +120,7 @@ def test_a_changed_host_key_stops_ssh_before_any_data_and_a_relay_is_used(world:
     try:
         content = os.urandom(3 * MIB)
         written(world.fleet, "a", "models/third.pth", content)
-        assert world.came("models/third.pth", content) == "relay"
+        assert world.delivered_by("models/third.pth", content) == "relay"
         world.until_tried("models/third.pth", "rsync", "ost key verification failed")
     finally:
         world.sshd.change_host_key(back=True)
@@ -139,7 +139,7 @@ def test_corrupt_bytes_are_rejected_from_every_transport(world: World) -> None:
     world.until_tried("models/fourth.pth", "relay")
     assert not (fleet.nodes["b"].root / "models/fourth.pth").exists()
     written(fleet, "a", "models/fourth.pth", content)
-    world.came("models/fourth.pth", content)
+    world.delivered_by("models/fourth.pth", content)
 
 
 def rot(root: Path, content: bytes) -> list[Path]:
@@ -174,7 +174,7 @@ def test_a_disk_that_fills_during_a_transfer_is_reported_and_the_transfer_resume
     world.until_tried("models/fifth.pth", "rsync", "o space left")
     assert not (world.disk / "models/fifth.pth").exists()
     filler.unlink()
-    world.came("models/fifth.pth", content)
+    world.delivered_by("models/fifth.pth", content)
     fleet.spore("a", "limit", "default")
 
 
@@ -202,4 +202,4 @@ def test_after_the_source_dies_only_the_missing_part_is_transferred(world: World
     world.sshd.kill_sessions()
     world.until_tried("models/sixth.pth", "rsync", "rsync ended with")
     started(fleet, "a")
-    world.came("models/sixth.pth", content)
+    world.delivered_by("models/sixth.pth", content)

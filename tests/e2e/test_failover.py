@@ -52,21 +52,21 @@ def world() -> Iterator[tuple[LocalFleet, Machines]]:
         shutil.rmtree(folder, ignore_errors=True)
 
 
-def came(fleet: LocalFleet, name: str) -> str:
+def delivered_by(fleet: LocalFleet, name: str) -> str:
     """Return the transport by which b fetched an artifact, or "" if the artifact was pushed to b."""
     facts = fleet.where("b", name)
     assert facts is not None
     return next((t["transport"] for t in facts["transfers"] if t["outcome"] == "arrived"), "")
 
 
-def brought(fleet: LocalFleet, number: int) -> list[str]:
+def write_and_deliver(fleet: LocalFleet, number: int) -> list[str]:
     """Write a large and a small artifact on a, and return the transports that delivered them to b."""
     contents = {f"models/large-{number}.pth": os.urandom(5 << 20), f"models/small-{number}.pth": os.urandom(5_000)}
     for path, content in contents.items():
         written(fleet, "a", path, content)
     for path, content in contents.items():
         holds(fleet, "b", path, content)
-    found = [came(fleet, f"model/{path}") for path in contents]
+    found = [delivered_by(fleet, f"model/{path}") for path in contents]
     fleet.until(
         lambda: not fleet.ask("a", "status")["at_risk"]["artifacts"], "a knows that b has them", GENEROUS_SECONDS
     )
@@ -79,14 +79,16 @@ def test_transfers_fail_over_to_rsync_then_to_a_relay_and_fail_back(
 ) -> None:
     """A closed port refuses connections at once, whereas a filtered port makes every attempt time out."""
     fleet, made = world
-    assert set(brought(fleet, 1)) <= {"", "p2p_http"}
+    assert set(write_and_deliver(fleet, 1)) <= {"", "p2p_http"}
     made.block("a", "b", PORT, silently=silently)
-    assert brought(fleet, 2) == ["rsync", "rsync"]
+    assert write_and_deliver(fleet, 2) == ["rsync", "rsync"]
     made.block("a", "b", SSH_PORT, silently=silently)
-    assert brought(fleet, 3) == ["relay", "relay"]
+    assert write_and_deliver(fleet, 3) == ["relay", "relay"]
     fleet.until(lambda: len(holders(fleet, "c", "model/models/large-3.pth")) > 1, "c hears of both", GENEROUS_SECONDS)
     assert holders(fleet, "c", "model/models/large-3.pth") == {"a", "b"}  # c relayed the file without storing it
     made.unblock("a", "b")
     fleet.until(
-        lambda: set(brought(fleet, 4)) <= {"", "p2p_http"}, "the direct transport works again", GENEROUS_SECONDS
+        lambda: set(write_and_deliver(fleet, 4)) <= {"", "p2p_http"},
+        "the direct transport works again",
+        GENEROUS_SECONDS,
     )

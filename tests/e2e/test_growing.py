@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from node.ingest import open_logs
-from node.ingest.open_logs import Pace, copied_so_far, stays_open
+from node.ingest.open_logs import CopyThrottle, copied_so_far, stays_open
 from protocol.effects import Inline, PrivateCopy
 from protocol.values import NO_DIGEST, OPEN_MARK
 from storage.errors import FileGoneError
@@ -73,7 +73,7 @@ def test_the_next_copy_waits_a_second_per_megabyte_and_at_least_one_interval(
 ) -> None:
     now = 1_000.0
     monkeypatch.setattr(time, "monotonic", lambda: now)
-    pace = Pace()
+    pace = CopyThrottle()
     sizes = {"small.log": 10, "large.log": 2_000_000_000}
     copied: dict[str, list[float]] = {path: [] for path in sizes}
     for now in range(1_000, 1_000 + 3_600, 2):

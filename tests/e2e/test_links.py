@@ -91,7 +91,7 @@ def test_a_symlink_to_anything_but_a_file_in_the_root_is_ignored(node: Node, tar
 def test_a_symlink_on_a_shared_root_is_left_to_the_host_that_ingests_its_target(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(ingestor, "CLAIM_PATIENCE_SECONDS", 0.0)
+    monkeypatch.setattr(ingestor, "CLAIM_TIMEOUT_SECONDS", 0.0)
     monkeypatch.setattr(ingestor, "RETRY_SECONDS", 0.001)  # makes any retry of the link visible
     first, second = (Node(tmp_path, name, shared=True) for name in ("b", "c"))
     first.bench.write("unwatched/step-1.pt", b"weights")
@@ -113,7 +113,7 @@ def test_a_symlink_on_a_shared_root_is_left_to_the_host_that_ingests_its_target(
     assert 0 < len(tries) < 10  # once per scan
 
 
-def lies_once(fleet: LocalFleet, content: bytes) -> bool:
+def is_stored_once(fleet: LocalFleet, content: bytes) -> bool:
     return len(copies_below(fleet, "a", content)) == 2  # the file and the symlink to it
 
 
@@ -129,6 +129,6 @@ def test_a_symlink_is_replicated_under_its_name_and_its_content_is_sent_once() -
                 holds(fleet, node, "checkpoints/latest.pt", content)
         durable(fleet, "a", "checkpoint/checkpoints/latest.pt")
         assert fleet.nodes["a"].root.joinpath("checkpoints/latest.pt").is_symlink()
-        fleet.until(partial(lies_once, fleet, one), "a keeps no copy of its own for the link", GENEROUS_SECONDS)
+        fleet.until(partial(is_stored_once, fleet, one), "a keeps no copy of its own for the link", GENEROUS_SECONDS)
         assert sent_bytes(fleet, "a") < 2.1 * (len(one) + len(two))
         assert [line for line in lines(fleet, "a") if "Traceback" in line or "latest" in line] == []

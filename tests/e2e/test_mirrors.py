@@ -21,7 +21,7 @@ from node.ipc.errors import CommandError
 from node.mirror import tunnels
 from node.mirror.addresses import Address
 from node.mirror.connection import connect
-from node.mirror.endpoint.channel import Broken
+from node.mirror.endpoint.channel import ChannelBrokenError
 from tests.support import released
 from tests.support.agents import (
     GENEROUS_SECONDS,
@@ -149,7 +149,7 @@ def test_an_outbound_only_node_can_be_mirrored_to_and_fetched_from(fleet: LocalF
 
 def test_mirrors_leave_connections_free_for_artifacts(fleet: LocalFleet) -> None:
     with ExitStack() as stack:
-        with pytest.raises(Broken, match="mirrors already"):  # noqa: PT012 - earlier tunnels may not have ended yet
+        with pytest.raises(ChannelBrokenError, match="mirrors already"):  # noqa: PT012 - earlier tunnels may not have ended yet
             for _ in range(tunnels.SERVED_MAX + 1):
                 stack.enter_context(connect(Address("gpu-2", ""), fleet.nodes["gpu-1"].folder))
         written(fleet, "gpu-1", "models/best.pth", os.urandom(300_000))

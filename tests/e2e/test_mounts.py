@@ -101,7 +101,7 @@ def test_an_undeclared_group_is_detected_and_stores_one_copy_that_every_member_s
         for name in GROUP:  # each reads from its own mount, without help from the others
             target = tmp_path / f"got-{name}"
             fleet.until(
-                lambda name=name: lends(fleet, name, facts["digest"]),  # type: ignore[misc]
+                lambda name=name: serves_locally(fleet, name, facts["digest"]),  # type: ignore[misc]
                 f"{name} has indexed it",
                 GENEROUS_SECONDS,
             )
@@ -126,7 +126,7 @@ def test_a_shared_root_peer_resumes_the_download_when_the_receiver_dies(sshd: Ss
         fleet.until(lambda: (folder / "models/large.pth").read_bytes() == content, "it stays", GENEROUS_SECONDS)
 
 
-def lends(fleet: LocalFleet, name: str, digest: str) -> bool:
+def serves_locally(fleet: LocalFleet, name: str, digest: str) -> bool:
     """Return whether this node has recorded a local path for the digest, so that it reads from its own mount."""
     with suppress(CommandError):
         return bool(fleet.ask(name, "lend", digest=digest, to=name)["path"])

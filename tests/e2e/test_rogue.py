@@ -18,7 +18,7 @@ import msgpack
 import pytest
 
 from node.bulk.client import Connections
-from node.bulk.stream import Patience, StreamBrokenError
+from node.bulk.stream import StreamBrokenError, Timeouts
 from node.bulk.uploader import end_push
 from node.demo.local_fleet import LocalFleet
 from node.network.dialer import ClientSocket, new_client, open_socket
@@ -98,7 +98,7 @@ class Rogue:
 
     def pusher(self, transfer: int) -> Pusher:
         """Return a manually driven upload."""
-        near = SimpleNamespace(connections=Connections(self.contexts, {"a": self.address}.get, Patience()))
+        near = SimpleNamespace(connections=Connections(self.contexts, {"a": self.address}.get, Timeouts()))
         far = SimpleNamespace(name="a")
         pusher = Pusher(cast(BulkNode, near), cast(BulkNode, far), transfer)
         try:

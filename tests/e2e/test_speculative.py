@@ -42,7 +42,7 @@ def fleet() -> Iterator[LocalFleet]:
         yield made
 
 
-def guessed(fleet: LocalFleet, node: str) -> list[int]:
+def speculative_sizes(fleet: LocalFleet, node: str) -> list[int]:
     """Return the sizes of the speculative temp files in a node's staging directory."""
     sizes = []
     for path in (fleet.nodes[node].root / ".spore/staging").glob("*/draft-*"):
@@ -52,7 +52,7 @@ def guessed(fleet: LocalFleet, node: str) -> list[int]:
 
 
 def receivers(fleet: LocalFleet, size_bytes: int = MIB) -> set[str]:
-    return {node for node in fleet.nodes if node != "a" and sum(guessed(fleet, node)) >= size_bytes}
+    return {node for node in fleet.nodes if node != "a" and sum(speculative_sizes(fleet, node)) >= size_bytes}
 
 
 def sent_bytes(fleet: LocalFleet) -> int:
@@ -88,7 +88,9 @@ def closed(file: BinaryIO) -> bytes:
 
 def nothing_is_left(fleet: LocalFleet) -> None:
     fleet.until(
-        lambda: not any(guessed(fleet, node) for node in fleet.nodes), "no speculative data is left", GENEROUS_SECONDS
+        lambda: not any(speculative_sizes(fleet, node) for node in fleet.nodes),
+        "no speculative data is left",
+        GENEROUS_SECONDS,
     )
 
 
@@ -166,7 +168,7 @@ def test_a_deleted_file_leaves_no_speculative_data_and_an_unwatched_one_is_never
     others = [begun(fleet, path) for path in ("private/x.npz", "training/.x.npz.part", "training/x.tmp")]
     file = begun(fleet, "training/removed.npz")
     grow(fleet, lambda: len(receivers(fleet, SIZE_BYTES_MIN)) == 2, file, *others)
-    assert sum(len(guessed(fleet, node)) for node in fleet.nodes) == 2
+    assert sum(len(speculative_sizes(fleet, node)) for node in fleet.nodes) == 2
     for each in (file, *others):
         os.unlink(each.name)
         each.close()
@@ -207,7 +209,7 @@ def test_killing_either_side_loses_no_data_and_leaves_no_temp_files() -> None:
         fleet.kill("b")
         fleet.kill("a")
         fleet.start("b")
-        assert guessed(fleet, "b") == []
+        assert speculative_sizes(fleet, "b") == []
         content = closed(file)
         started(fleet, "a")
         for node in "bc":

@@ -21,7 +21,7 @@ from tests.support.agents import (
     stopped,
     written,
 )
-from tests.support.final_flushes import GOING, HOSTS, UPLINK_MBPS, Farewell, contents, end, put_all
+from tests.support.final_flushes import DEPARTING, HOSTS, UPLINK_MBPS, FlushOutcome, contents, end, put_all
 from tests.support.metadata_servers import AwsService, serving
 
 BUDGET_SECONDS = 6
@@ -44,13 +44,13 @@ def fleet(agents: LocalFleet) -> Iterator[LocalFleet]:
     back(agents)
 
 
-def left_with(fleet: LocalFleet, seed: int, share: float) -> Farewell:
+def left_with(fleet: LocalFleet, seed: int, share: float) -> FlushOutcome:
     """Put this share of (grace period * uplink), then send SIGTERM."""
     artifacts = contents(seed, int(share * BUDGET_SECONDS * UPLINK_MBPS * 1e6))
-    put_all(fleet, GOING, artifacts)
+    put_all(fleet, DEPARTING, artifacts)
     result = end(fleet, artifacts, signal.SIGTERM, BUDGET_SECONDS)
     assert result.seconds <= BUDGET_SECONDS + SPARE_SECONDS
-    assert result.told_truly, "the report names exactly what is lost"
+    assert result.reported_accurately, "the report names exactly what is lost"
     assert result.code == (1 if any("unsafe:" in line for line in result.log) else 0)
     return result
 
@@ -60,13 +60,13 @@ def back(fleet: LocalFleet) -> None:
     gone = [name for name, node in fleet.nodes.items() if not node.running]
     if gone:
         started(fleet, *gone)
-    fleet.until(lambda: not fleet.ask(GOING, "risk"), "nothing is at risk", GENEROUS_SECONDS)
+    fleet.until(lambda: not fleet.ask(DEPARTING, "risk"), "nothing is at risk", GENEROUS_SECONDS)
 
 
 def back_with(fleet: LocalFleet, **env: str) -> None:
     """Restart the departing node with these environment variables."""
     fleet.env = env  # type: ignore[misc]
-    fleet.terminate(GOING)
+    fleet.terminate(DEPARTING)
     back(fleet)
 
 
@@ -74,13 +74,13 @@ def test_a_second_signal_ends_the_wait_for_a_last_checkpoint(fleet: LocalFleet) 
     """The grace period is a minute, and a busy machine needs several seconds to shut down."""
     back_with(fleet, SPORE_FLUSH_SECONDS="60")
     began = time.monotonic()
-    signalled(fleet, GOING, signal.SIGTERM)
-    logged(fleet, GOING, "leaving", "for at most 60 s")
+    signalled(fleet, DEPARTING, signal.SIGTERM)
+    logged(fleet, DEPARTING, "leaving", "for at most 60 s")
     time.sleep(TOGETHER_SECONDS)
-    signalled(fleet, GOING, signal.SIGTERM)
-    assert fleet.wait_end(GOING) == 1  # its copies were not confirmed yet
+    signalled(fleet, DEPARTING, signal.SIGTERM)
+    assert fleet.wait_end(DEPARTING) == 1  # its copies were not confirmed yet
     assert time.monotonic() - began < 30
-    logged(fleet, GOING, "unsafe", "not all checked")
+    logged(fleet, DEPARTING, "unsafe", "not all checked")
 
 
 def test_a_backlog_that_fits_the_grace_period_is_saved(fleet: LocalFleet) -> None:
@@ -93,7 +93,7 @@ def test_the_log_and_the_peers_report_exactly_the_artifacts_lost_to_a_short_grac
     result = left_with(fleet, 2, 1.8)
     assert result.code == 1
     assert result.lost
-    said = logged(fleet, "b", "farewell", f"{GOING} leaves", f"{len(result.named)} of them")
+    said = logged(fleet, "b", "farewell", f"{DEPARTING} leaves", f"{len(result.named)} of them")
     assert "are nowhere else" in said
 
 
@@ -111,30 +111,32 @@ def test_a_dead_peer_causes_no_loss(fleet: LocalFleet) -> None:
 
 def test_a_second_signal_exits_immediately_and_loses_nothing_accepted(fleet: LocalFleet) -> None:
     artifacts = contents(5, int(BUDGET_SECONDS * UPLINK_MBPS * 1e6))
-    put_all(fleet, GOING, artifacts)
-    process = fleet.nodes[GOING].process
+    put_all(fleet, DEPARTING, artifacts)
+    process = fleet.nodes[DEPARTING].process
     assert process is not None
-    before = sum("leaving:" in line for line in lines(fleet, GOING))
+    before = sum("leaving:" in line for line in lines(fleet, DEPARTING))
     process.send_signal(signal.SIGTERM)
-    fleet.until(lambda: sum("leaving:" in line for line in lines(fleet, GOING)) > before, "it leaves", GENEROUS_SECONDS)
+    fleet.until(
+        lambda: sum("leaving:" in line for line in lines(fleet, DEPARTING)) > before, "it leaves", GENEROUS_SECONDS
+    )
     time.sleep(TOGETHER_SECONDS)
     process.send_signal(signal.SIGTERM)
     assert process.wait(GENEROUS_SECONDS) == 1
-    assert any("stopped_now:" in line for line in lines(fleet, GOING))
+    assert any("stopped_now:" in line for line in lines(fleet, DEPARTING))
     back(fleet)
     name, content = next(iter(artifacts.items()))
-    durable(fleet, GOING, f"npz/{name}", plain(content))
+    durable(fleet, DEPARTING, f"npz/{name}", plain(content))
 
 
 def test_two_simultaneous_signals_count_as_one(fleet: LocalFleet) -> None:
     """This happens when a process group is signalled and a parent in that group also forwards the signal."""
-    put_all(fleet, GOING, contents(6, int(FITS * BUDGET_SECONDS * UPLINK_MBPS * 1e6)))
-    before = len(lines(fleet, GOING))
-    signalled(fleet, GOING, signal.SIGTERM)
+    put_all(fleet, DEPARTING, contents(6, int(FITS * BUDGET_SECONDS * UPLINK_MBPS * 1e6)))
+    before = len(lines(fleet, DEPARTING))
+    signalled(fleet, DEPARTING, signal.SIGTERM)
     time.sleep(0.1)
-    signalled(fleet, GOING, signal.SIGTERM)
-    fleet.wait_end(GOING)
-    said = lines(fleet, GOING)[before:]
+    signalled(fleet, DEPARTING, signal.SIGTERM)
+    fleet.wait_end(DEPARTING)
+    said = lines(fleet, DEPARTING)[before:]
     assert any("farewell:" in line for line in said)
     assert not any("stopped_now:" in line for line in said)
 
@@ -142,12 +144,12 @@ def test_two_simultaneous_signals_count_as_one(fleet: LocalFleet) -> None:
 def test_a_warning_signal_from_the_scheduler_makes_the_agent_flush_and_exit(fleet: LocalFleet) -> None:
     """Simulates Slurm's --signal. An environment variable gives the number of seconds that remain."""
     back_with(fleet, SPORE_NOTICE_SECONDS="12")
-    process = fleet.nodes[GOING].process
+    process = fleet.nodes[DEPARTING].process
     assert process is not None
     process.send_signal(signal.SIGUSR1)
-    logged(fleet, GOING, "notice", "SIGUSR1")
+    logged(fleet, DEPARTING, "notice", "SIGUSR1")
     content = b"written after the notice" * 100
-    written(fleet, GOING, "checkpoints/last", content)
+    written(fleet, DEPARTING, "checkpoints/last", content)
     assert process.wait(GENEROUS_SECONDS) == 0
     durable(fleet, "b", "checkpoint/checkpoints/last", plain(content))
 

@@ -15,8 +15,8 @@ from pathlib import Path
 import pytest
 
 from node.demo.local_fleet import LocalFleet
-from node.mirror.endpoint.channel import Refused
-from node.transfer.rpc_client import Line
+from node.mirror.endpoint.channel import EndpointError
+from node.transfer.rpc_client import AgentRpc
 from tests.support.agents import GENEROUS_SECONDS, durable, lines, logged, running, started
 from tests.support.buckets import Store, s3_store
 from tests.support.gates import Asked, Reply, error
@@ -135,7 +135,7 @@ def test_the_failures_of_all_nodes_are_listed_and_retried(world: World, tmp_path
 
 def test_concurrent_jobs_all_complete(world: World) -> None:
     def order(number: int) -> str:
-        with closing(Line(world.fleet.nodes["desk"].folder)) as line:
+        with closing(AgentRpc(world.fleet.nodes["desk"].folder)) as line:
             places = {"source": str(world.folder), "destination": f"{world.url}/{number}"}
             return str(line.ask("order", order={**places, "nodes": ["gpu-1"]})["place"])
 
@@ -246,11 +246,11 @@ def test_only_owners_can_start_jobs(world: World) -> None:
         path.chmod(0o777)
     os.seteuid(65534)
     try:
-        line = Line(folder)
+        line = AgentRpc(folder)
     finally:
         os.seteuid(0)
         folder.chmod(0o700)
-    with pytest.raises(Refused, match="only the agent's user and root"):
+    with pytest.raises(EndpointError, match="only the agent's user and root"):
         line.ask("order", order={"source": str(world.folder), "destination": world.url, "nodes": ["gpu-1"]})
     assert line.ask("allow", size=10, url=world.url) == {"size": 10, "rate": 0}
     line.close()

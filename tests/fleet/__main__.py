@@ -1,7 +1,8 @@
 """`python -m tests.fleet short|full|up`: test the Ansible deployment on containers with systemd and sshd.
 
 `short` runs in CI on three hosts: install, rerun, upgrade under load, and a bad release. `full` runs every command in
-docs/operations.md on five hosts and two spares. `up` installs five hosts and keeps them until it is interrupted. Needs
+docs/guides/deployment.md on five hosts and two spares. `up` installs five hosts and keeps them until it is
+interrupted. Needs
 root, mmdebstrap, and network access to build the base root and download wheels.
 """
 

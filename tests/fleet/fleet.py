@@ -29,7 +29,7 @@ class Fleet:
     spare: list[TestHost]  # running machines that are not in the cluster yet
 
     def __post_init__(self) -> None:
-        """Write the hosts file from docs/operations.md, restricted to the hosts that exist."""
+        """Write the hosts file from docs/guides/deployment.md, restricted to the hosts that exist."""
         names = {host.name for host in self.hosts}
         lines = page.hosts_file().splitlines(keepends=True)
         self.hosts_file = "".join(line for line in lines if not line.startswith("  ") or _named(line) in names)
@@ -77,7 +77,7 @@ class Fleet:
     # --- running commands ---
 
     def follow(self, heading: str, without: str = "") -> Iterator[tuple[str, CommandResult]]:
-        """Run the commands in a section of docs/operations.md and yield each with its output.
+        """Run the commands in a section of docs/guides/deployment.md and yield each with its output.
 
         Commands that contain `without` are skipped. An `export` on a host applies to the later commands. TOKEN is
         replaced with the output of the last `spore token`.

@@ -1,4 +1,4 @@
-"""Extracts the shell commands from docs/operations.md, section by section.
+"""Extracts the shell commands from docs/guides/deployment.md, section by section.
 
 `$ ` is the control machine's prompt, and `NAME# ` is root's prompt on the host NAME.
 """

@@ -1,6 +1,6 @@
 """The steps of the fleet test. Each function's name states what it sets up or verifies.
 
-`Fleet.follow` runs the commands of a section of docs/operations.md. Where possible, the steps inspect the hosts
+`Fleet.follow` runs the commands of a section of docs/guides/deployment.md. Where possible, the steps inspect the hosts
 directly instead of asking the agents.
 """
 

@@ -27,7 +27,7 @@ BELOW = {
 }
 
 # The subpackages of each package, one layer per line from the bottom up. Each may import only from lower layers.
-FLOORS = {
+LAYERS = {
     "protocol": """
         errors
         names multimap config_hash backoff
@@ -48,6 +48,39 @@ FLOORS = {
         archive
         wal manifest blobstore
         offline_disk
+    """,
+    "simulations": """
+        engine
+        checks
+        fakes
+        compat inspection workloads
+        world
+        reporting
+        scenarios
+        remedies shrink
+    """,
+    "node": """
+        host
+        ipc
+        render
+        config
+        pki
+        ingest
+        bulk
+        network
+        transports
+        runtime
+        enrollment objectstore dbsearch preemption
+        mirror
+        transfer
+        backup
+        agent
+        api
+        dashboard
+        daemon
+        workflows
+        demo
+        cli
     """,
 }
 
@@ -124,20 +157,24 @@ def test_packages_import_only_from_lower_layers() -> None:
     assert upwards == []
 
 
-@pytest.mark.parametrize("package", sorted(FLOORS))
+@pytest.mark.parametrize("package", sorted(LAYERS))
 def test_subpackages_import_only_from_lower_layers(package: str) -> None:
-    floors = {room: at for at, line in enumerate(FLOORS[package].strip().splitlines()) for room in line.split()}
+    levels = {
+        subpackage: at for at, line in enumerate(LAYERS[package].strip().splitlines()) for subpackage in line.split()
+    }
     upwards = [
         f"{path}:{line} imports {name}"
         for path in modules(package)
-        if (room := room_of(path)) != "__init__"
+        if (subpackage := subpackage_of(path)) != "__init__"
         for name, line in imports(ROOT / path)
-        if name.startswith(f"{package}.") and (other := name.split(".")[1]) != room and floors[other] >= floors[room]
+        if name.startswith(f"{package}.")
+        and (other := name.split(".")[1]) != subpackage
+        and levels[other] >= levels[subpackage]
     ]
     assert upwards == []
 
 
-def room_of(path: str) -> str:
+def subpackage_of(path: str) -> str:
     return Path(path).parts[1].removesuffix(".py")
 
 

@@ -91,7 +91,7 @@ AGREEMENT_MUTANTS: tuple[Mutant, ...] = (
         "protocol/swim/claims.py",
         "    return boot << REFUTATION_BITS",
         "    return 1 << REFUTATION_BITS",
-        "-x tests/protocol/test_swim_returning.py -k life",
+        "-x tests/protocol/test_swim_returning.py -k 'a_restart_has or incarnation_is'",
     ),
     Mutant(
         GOSSIP,

@@ -101,7 +101,7 @@ CONFLICT_MUTANTS: tuple[Mutant, ...] = (
         "node/ingest/sqlite/scheduler.py",
         "if named is not None else opened_here(source)",
         "if named is not None else True",
-        "-x tests/node/ingest/test_databases.py -k shared_root",
+        "-x tests/node/ingest/test_databases.py -k 'shared_root_is or changes_that_a'",
     ),
     Mutant(
         LOSING,

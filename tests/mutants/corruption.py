@@ -49,7 +49,7 @@ CORRUPTION_MUTANTS: tuple[Mutant, ...] = (
         CORRUPTING,
         "accepts a file that changed while it was read",
         "storage/blobstore/ingest.py",
-        "        if not same or stamp_of(self._files.fstat(fd)) != stamp or hashed.size != stamp.size:",
+        "        if not same or signature_of(self._files.fstat(fd)) != stamp or hashed.size != stamp.size:",
         "        if False:",
         "-x tests/storage/test_acceptance.py",
     ),

@@ -74,7 +74,8 @@ DATA_LOSS_MUTANTS: tuple[Mutant, ...] = (
         "gossips, pushes and replies before the commit is on disk",
         "protocol/context.py",
         "        self._started.append(PendingCommit(self._seq, batch, then, failed or self._report_failed_commit))",
-        "        then()\n        self._started.append(PendingCommit(self._seq, batch, lambda: None, failed or self._report_failed_commit))",
+        "        then()\n"
+        "        self._started.append(PendingCommit(self._seq, batch, lambda: None, failed or self._report_failed_commit))",
         "seeds crash",
     ),
     Mutant(

@@ -19,7 +19,7 @@ FEATURE_MUTANTS: tuple[Mutant, ...] = (
         GOSSIP,
         "does not notice that a permanent background task has exited",
         "node/runtime/context.py",
-        "            self._dead.append(for_ever)",
+        "            self._dead.append(permanent)",
         "            pass",
         "-x tests/node/agent/test_unexpected.py",
     ),

@@ -1,6 +1,7 @@
 """The `Mutant` class: a deliberate bug, with the command that must catch it.
 
-The other modules in this directory list the mutants under the headings of docs/lessons.md. `old` must occur exactly
+The other modules in this directory list the mutants under the headings of docs/internals/tested-guarantees.md. `old`
+must occur exactly
 once in `file`. `command` is pytest arguments, or `seeds <scenario>` for the simulator, or both in that order. It names
 no seed, because every change to the core changes what a given seed does.
 """

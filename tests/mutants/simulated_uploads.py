@@ -83,7 +83,7 @@ SIMULATED_UPLOAD_MUTANTS: tuple[Mutant, ...] = (
         FILLING,
         "uploads speculatively to stores that will not be offered the artifact",
         _POLICY,
-        "pool(stand_in(name).encode(),",
+        "pool(rank_alias(name).encode(),",
         "pool(name.encode(),",
         "-x tests/simulations/test_simulator_weights.py -k header",
     ),

@@ -15,7 +15,7 @@ from simulations.compat.released import ReleasedCore
 from simulations.fakes.node import SimNode
 from simulations.scenarios import Case, build_case
 from simulations.workloads.clients import Clients
-from simulations.workloads.fleets import Shape, invent_fleet
+from simulations.workloads.fleets import Shape, generate_fleet
 from simulations.workloads.options import Options
 from simulations.world import World
 from tests.support.cores import Bench, digest, only
@@ -26,7 +26,7 @@ OLD, GOOD, TORN, NEXT = (bytes([number]) * 32 for number in (1, 2, 3, 4))
 
 
 def started(released: float = 0.0) -> World:
-    world = World(Options(nodes=4, operations=0, released=released), invent_fleet(Random(1), 4, Shape()), 1)
+    world = World(Options(nodes=4, operations=0, released=released), generate_fleet(Random(1), 4, Shape()), 1)
     for node in world.nodes.values():
         node.start()
     after(world, 20)
@@ -43,7 +43,7 @@ def today(world: World) -> list[SimNode]:
 
 def saved(world: World, node: SimNode, *contents: Digest) -> None:
     for content in contents:
-        node.watching.user_writes(PATH, content, 2 * CHUNK_BYTES)
+        node.watcher.user_writes(PATH, content, 2 * CHUNK_BYTES)
         after(world, 30)
 
 
@@ -126,14 +126,14 @@ def test_a_removed_version_does_not_return_with_a_node_that_was_down() -> None:
 def test_a_remaining_version_without_a_copy_is_kept_by_its_writer_until_it_has_one() -> None:
     world = started()
     nodes = today(world)
-    world.around.network.partition({node.name: int(node is nodes[0]) for node in nodes})
+    world.env.network.partition({node.name: int(node is nodes[0]) for node in nodes})
     saved(world, nodes[0], GOOD, TORN)
     remove(world, nodes[0], TORN)
     nodes[0].crash(power=True)
     nodes[0].start()
     after(world, 30)
     assert [digests(node) for node in nodes[1:]] == [[]] * 3
-    world.around.network.partition({})
+    world.env.network.partition({})
     after(world, 120)
     assert [digests(node) for node in nodes] == [[GOOD]] * 4
     assert sum(bool(lying(node, GOOD)) for node in nodes) >= 3
@@ -171,11 +171,11 @@ def test_released_agents_converge_on_the_remaining_version_and_restore_nothing()
 def remove_some_version(users: Clients) -> None:
     """Remove one version instead of the whole name, if the name has two and the node supports that."""
     nodes = [node for node in users.nodes.values() if node.up and not isinstance(node.core, ReleasedCore)]
-    known = [(node, node.core.ctx.versions(name)) for node in nodes for name in sorted(users.around.oracle.by_name)]
+    known = [(node, node.core.ctx.versions(name)) for node in nodes for name in sorted(users.env.oracle.by_name)]
     several = [(node, versions) for node, versions in known if len(versions) > 1 and versions[0].state is State.LIVE]
     if several:
         node, versions = users.random.choice(several)
-        users.around.bites["version_removed"] = users.around.bites.get("version_removed", 0) + 1
+        users.env.bites["version_removed"] = users.env.bites.get("version_removed", 0) + 1
         node.handle(Remove(0, versions[0].name, version=users.random.choice(versions[:3]).digest))
 
 
@@ -186,5 +186,5 @@ def test_removing_versions_breaks_no_promise_whatever_fails(
     monkeypatch.setattr(Clients, "_remove", remove_some_version)
     world = build_case(Case(scenario, seed))
     world.run()
-    assert world.around.bites["version_removed"] > 0
+    assert world.env.bites["version_removed"] > 0
     assert world.oracle.violations == []

@@ -13,7 +13,7 @@ from protocol.transfers.inbound import INCOMING_MAX
 from protocol.values import Batch, Holding, Record, Rows
 from simulations.fakes.node import SimNode
 from simulations.scenarios import build
-from simulations.workloads.fleets import invent_fleet
+from simulations.workloads.fleets import generate_fleet
 from simulations.workloads.options import Options
 from simulations.world import World
 
@@ -24,7 +24,7 @@ RECORD = Record("npz/a", STAMP, "node-00", b"d" * 32, b"b" * 32, 5)
 @pytest.fixture
 def world() -> World:
     """A small cluster that starts converged."""
-    world = World(Options(nodes=5, settled=True), invent_fleet(Random(1), 5), 1)
+    world = World(Options(nodes=5, settled=True), generate_fleet(Random(1), 5), 1)
     world.inspection.start()
     for name in world.nodes:
         world.nodes[name].start()

@@ -7,7 +7,7 @@ from random import Random
 import pytest
 
 from simulations.fakes.node import SimNode
-from simulations.workloads.fleets import invent_fleet
+from simulations.workloads.fleets import generate_fleet
 from simulations.workloads.options import Options
 from simulations.world import World
 
@@ -19,7 +19,7 @@ NAME, PATH = "checkpoint/checkpoints/step", "checkpoints/step"
 def world() -> World:
     """Four machines, all with an image from before anything was written."""
     options = Options(nodes=4, busy_ms=8_000, operations=0)
-    made = World(options, invent_fleet(Random(1), 4, options.shape), seed=1)
+    made = World(options, generate_fleet(Random(1), 4, options.shape), seed=1)
     for node in made.nodes.values():
         node.start()
     passing(made, 3_000)
@@ -35,9 +35,9 @@ def passing(world: World, ms: int) -> None:
 def keepers(world: World) -> tuple[SimNode, SimNode]:
     """Write a file and overwrite it once it is replicated, so that only two other machines have the first version."""
     writer = world.nodes["node-00"]
-    writer.watching.user_writes(PATH, OLD, 100)
+    writer.watcher.user_writes(PATH, OLD, 100)
     passing(world, 5_000)
-    writer.watching.user_writes(PATH, NEW, 100)
+    writer.watcher.user_writes(PATH, NEW, 100)
     first, second = (node for node in world.nodes.values() if node.store.holds(OLD))
     return first, second
 

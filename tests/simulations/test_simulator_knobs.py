@@ -19,7 +19,7 @@ from simulations.engine.disks import StoreDisk
 from simulations.engine.frames import Frames
 from simulations.engine.links import Cut, FaultState, Links
 from simulations.engine.rng import between
-from simulations.workloads.fleets import ROUTING, Shape, invent_fleet
+from simulations.workloads.fleets import ROUTING, Shape, generate_fleet
 from simulations.workloads.options import FAULT_NAMES, RATES, STORE_FAULTS, SWARM_WEIGHTS, Options, only, swarm
 from simulations.workloads.script import Action
 from simulations.world import World
@@ -28,7 +28,7 @@ SHORT = Options(nodes=5, busy_ms=8_000, operations=15)
 
 
 def world_of(options: Options, seed: int = 1) -> World:
-    return World(options, invent_fleet(Random(seed), options.nodes, options.shape), seed)
+    return World(options, generate_fleet(Random(seed), options.nodes, options.shape), seed)
 
 
 def finished(options: Options, seed: int = 1) -> World:
@@ -65,8 +65,8 @@ def finished(options: Options, seed: int = 1) -> World:
 )
 def test_an_enabled_fault_occurs(fault: str, point: str) -> None:
     options = replace(SHORT, faults_per_second=2.0, weights=((fault, 1),), clock_ms_max=60_000)
-    assert finished(options).around.bites.get(point, 0) > 0
-    assert point not in finished(SHORT).around.bites
+    assert finished(options).env.bites.get(point, 0) > 0
+    assert point not in finished(SHORT).env.bites
 
 
 @pytest.mark.parametrize(
@@ -83,8 +83,8 @@ def test_an_enabled_fault_occurs(fault: str, point: str) -> None:
     ],
 )
 def test_a_fault_with_a_rate_occurs(field: str, value: float, point: str) -> None:
-    assert finished(replace(SHORT, **{field: value})).around.bites.get(point, 0) > 0
-    assert point not in finished(SHORT).around.bites
+    assert finished(replace(SHORT, **{field: value})).env.bites.get(point, 0) > 0
+    assert point not in finished(SHORT).env.bites
 
 
 def test_every_fault_has_a_name() -> None:
@@ -100,14 +100,14 @@ def test_a_storm_destroys_every_ephemeral_machine_and_notifies_half() -> None:
     ephemeral = [name for name in world.nodes if world.fleet.host(name).ephemeral]
     assert len(ephemeral) == 3
     assert [name for name in sorted(world.nodes) if world.nodes[name].gone] == sorted(ephemeral)
-    assert world.around.bites["notice_given"] == 1
+    assert world.env.bites["notice_given"] == 1
 
 
 def test_an_upgrade_restarts_every_node_and_peers_tolerate_unknown_fields() -> None:
     world = finished(replace(SHORT, upgrade=True, busy_ms=40_000, operations=40))
     assert all(node.newer for node in world.nodes.values())
-    assert world.around.bites["upgraded"] == world.around.bites["left"] == len(world.nodes)
-    assert world.around.bites["unknown_message"] > 0
+    assert world.env.bites["upgraded"] == world.env.bites["left"] == len(world.nodes)
+    assert world.env.bites["unknown_message"] > 0
     later = [key for key, record in world.oracle.records.items() if record.meta]
     assert later
     for node in world.verdict.living():  # older nodes preserve unknown metadata
@@ -174,10 +174,10 @@ def test_a_crash_ends_a_stall() -> None:
 def test_a_restored_machine_has_the_files_and_rows_of_its_image() -> None:
     world = started()
     node = world.nodes["node-00"]
-    node.watching.user_writes("models/a.pth", b"a" * 32, 100)
+    node.watcher.user_writes("models/a.pth", b"a" * 32, 100)
     world.schedule.run_until(world.schedule.now_ms + 5_000)
     node.take_image()
-    node.watching.user_writes("models/b.pth", b"b" * 32, 100)
+    node.watcher.user_writes("models/b.pth", b"b" * 32, 100)
     world.schedule.run_until(world.schedule.now_ms + 5_000)
     assert node.disk.catalog.versions("model/models/b.pth") or node.disk.catalog.versions("model/b.pth")
     assert node.set_back()
@@ -232,23 +232,23 @@ def test_a_fixed_latency_applies_to_every_message() -> None:
 
 
 def test_a_cut_of_one_way_stops_one_way_only() -> None:
-    weather = FaultState(cuts=[Cut({"a": None}, {"b": None}, both=False)])
-    assert not weather.passes("a", "b")
-    assert weather.passes("b", "a")
-    weather.cuts = [Cut({"a": None}, {"b": None})]
-    assert not weather.passes("b", "a")
-    assert weather.passes("a", "c")
-    weather.heal()
-    assert weather.passes("a", "b")
+    fault_state = FaultState(cuts=[Cut({"a": None}, {"b": None}, both=False)])
+    assert not fault_state.passes("a", "b")
+    assert fault_state.passes("b", "a")
+    fault_state.cuts = [Cut({"a": None}, {"b": None})]
+    assert not fault_state.passes("b", "a")
+    assert fault_state.passes("a", "c")
+    fault_state.heal()
+    assert fault_state.passes("a", "b")
 
 
 def test_a_cut_separates_only_its_two_sides() -> None:
     world = started(6)
     names = sorted(world.nodes)
     cut = Cut({names[0]: None}, {names[1]: None})
-    world.around.network.cut(cut)
+    world.env.network.cut(cut)
     world.schedule.run_until(world.schedule.now_ms + 20_000)
-    network = world.around.network
+    network = world.env.network
     assert not network.connected(names[0], names[1])
     assert not network.reachable(names[0], names[1])
     assert network.reachable(names[0], names[2])
@@ -260,11 +260,11 @@ def test_a_cut_separates_only_its_two_sides() -> None:
 def test_a_node_behind_a_closed_port_fetches_instead_of_receiving_uploads() -> None:
     """The existing session carries the offer, the upload's dial fails, and message 29 reports that."""
     world = started()
-    network, behind = world.around.network, world.nodes["node-01"]
-    network.weather.walled[behind.name] = None
+    network, behind = world.env.network, world.nodes["node-01"]
+    network.fault_state.walled[behind.name] = None
     said: list[tuple[str, str]] = []
     behind.handle = _listening(behind.handle, said)  # type: ignore[method-assign]
-    world.nodes["node-00"].watching.user_writes("models/a.pth", b"a" * 32, 100)
+    world.nodes["node-00"].watcher.user_writes("models/a.pth", b"a" * 32, 100)
     world.schedule.run_until(world.schedule.now_ms + 30_000)
     assert ("node-00", "Unreachable") in said
     assert behind.store.holds(b"a" * 32)
@@ -281,7 +281,7 @@ def _listening(handle: Callable[[Event], None], said: list[tuple[str, str]]) -> 
 
 def test_a_clogged_link_delays_messages_without_losing_them() -> None:
     world = started()
-    network = world.around.network
+    network = world.env.network
     heard: list[int] = []
     node = world.nodes["node-01"]
     node.handle = lambda event: heard.append(world.schedule.now_ms)  # type: ignore[method-assign]
@@ -300,10 +300,10 @@ def test_all_that_a_node_sends_shares_its_egress_limit() -> None:
         for index, name in enumerate(("a", "b", "c"), 1)
     }
     world = World(SHORT, Fleet("simulated", ROUTING, hosts=hosts), 1)
-    first_ms = world.around.streams._paced_ms("a", 10_000_000)
+    first_ms = world.env.streams._paced_ms("a", 10_000_000)
     assert first_ms == pytest.approx(1_000, abs=2)
-    assert world.around.streams._paced_ms("a", 10_000_000) == pytest.approx(2_000, abs=4)
-    assert world.around.streams._paced_ms("b", 10_000_000) == first_ms
+    assert world.env.streams._paced_ms("a", 10_000_000) == pytest.approx(2_000, abs=4)
+    assert world.env.streams._paced_ms("b", 10_000_000) == first_ms
 
 
 # --- the wire ---
@@ -369,7 +369,7 @@ def test_draws_are_those_of_randint() -> None:
 
 
 def test_shapes_of_fleets() -> None:
-    fleet = invent_fleet(Random(1), 12, Shape(ephemeral_share=0.5, nfs_size=3, domains=2))
+    fleet = generate_fleet(Random(1), 12, Shape(ephemeral_share=0.5, nfs_size=3, domains=2))
     groups: dict[str, list[str]] = {}
     for name, host in fleet.hosts.items():
         if host.nfs_group:
@@ -381,5 +381,5 @@ def test_shapes_of_fleets() -> None:
 
 def test_a_script_partitions_the_cluster_and_heals_it() -> None:
     world = finished(replace(SHORT, script=(Action("halve", 2_000, 6_000),)))
-    assert world.around.bites["partition_cut"] > 0
-    assert world.around.network.weather.cuts == []
+    assert world.env.bites["partition_cut"] > 0
+    assert world.env.network.fault_state.cuts == []

@@ -10,7 +10,7 @@ import pytest
 
 from protocol.messages import Message, RowsMessage
 from simulations import run
-from simulations.workloads.fleets import invent_fleet
+from simulations.workloads.fleets import generate_fleet
 from simulations.workloads.options import LARGE_FLEET, Options
 from simulations.world import World
 
@@ -18,9 +18,9 @@ QUIET = Options(nodes=30, operations=0, busy_ms=8_000, settled=True)
 
 
 def test_a_converged_cluster_has_its_sessions_and_nothing_to_gossip(monkeypatch: pytest.MonkeyPatch) -> None:
-    world = World(QUIET, invent_fleet(Random(1), 30), 1)
+    world = World(QUIET, generate_fleet(Random(1), 30), 1)
     told: list[Message] = []
-    network = world.around.network
+    network = world.env.network
     send = network.send
 
     def note(node: str, peer: str, message: Message) -> bytes:
@@ -39,7 +39,7 @@ def test_a_converged_cluster_has_its_sessions_and_nothing_to_gossip(monkeypatch:
 
 
 def test_every_node_of_a_converged_cluster_detects_a_failure() -> None:
-    world = World(replace(QUIET, busy_ms=40_000), invent_fleet(Random(1), 30), 1)
+    world = World(replace(QUIET, busy_ms=40_000), generate_fleet(Random(1), 30), 1)
     victim = world.nodes["node-07"]
     world.schedule.after(2_000, victim.vanish)
     world.run()

@@ -15,7 +15,7 @@ CASE = Case("checkpoints", seed=1, nodes=4, operations=10)
 def test_origins_evict_rotated_puts_and_nothing_is_lost() -> None:
     world = build_case(CASE)
     world.run()
-    oracle = world.around.oracle
+    oracle = world.env.oracle
     rotated = [each for each in oracle.records.values() if ROTATED_MARK in each.meta and each.origin not in oracle.gone]
     assert oracle.violations == []
     assert any(not oracle.stores[each.origin].holds(each.digest) and oracle.elsewhere(each.digest) for each in rotated)

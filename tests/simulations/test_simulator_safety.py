@@ -27,7 +27,7 @@ def test_no_seed_breaks_a_rule(worlds: list[World]) -> None:
 
 
 def test_the_simulator_emits_every_event_of_the_core(worlds: list[World]) -> None:
-    emitted = {event for world in worlds for event in world.around.events}
+    emitted = {event for world in worlds for event in world.env.events}
     assert [event.__name__ for event in get_args(Event) if event not in emitted] == []
 
 
@@ -38,13 +38,13 @@ def test_every_command_succeeds_in_some_seed(worlds: list[World]) -> None:
 
 
 def test_every_fault_occurs_in_some_seed(worlds: list[World]) -> None:
-    struck = {fault for world in worlds for fault in world.around.bites}
+    struck = {fault for world in worlds for fault in world.env.bites}
     faults = {"machine_replaced", "backed_up", "backup_lost", "hosts_file_edited", "notice_withdrawn", "synced"}
     assert faults - struck == set()
 
 
 def test_nodes_and_groups_are_destroyed_after_a_yes(worlds: list[World]) -> None:
-    struck = {fault for world in worlds for fault in world.around.bites}
+    struck = {fault for world in worlds for fault in world.env.bites}
     assert {"node_destroyed", "group_destroyed", "safe_said_no", "root_lost"} - struck == set()
 
 
@@ -56,7 +56,7 @@ def test_every_rule_of_deletion_deletes_something(worlds: list[World]) -> None:
 def test_a_cloned_disk_with_space_does_not_count_while_its_twin_is_full() -> None:
     world = build("safety", None, 100601)
     world.run()
-    assert world.around.bites["cloned_disk"] > 0
+    assert world.env.bites["cloned_disk"] > 0
     assert world.oracle.violations == []
 
 

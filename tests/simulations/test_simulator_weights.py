@@ -44,7 +44,7 @@ def world() -> World:
     """Seven connected, idle nodes."""
     hosts = {name: Host(name, f"10.0.0.{index}:7946", name) for index, name in enumerate("abcdefg", 1)}
     made = World(Options(nodes=len(hosts)), Fleet("simulated", ROUTING, hosts=hosts), 1)
-    made.around.folders = True  # makes every node declare its capabilities
+    made.env.folders = True  # makes every node declare its capabilities
     made.start()
     wait(made, 5_000)
     return made
@@ -58,23 +58,23 @@ def grow(world: World, chunks: Chunks) -> None:
     written: list[bytes] = []
     for chunk in chunks:
         written.append(chunk)
-        world.nodes["a"].watching.user_appends(PATH, digest_of(tuple(written)), written)
+        world.nodes["a"].watcher.user_appends(PATH, digest_of(tuple(written)), written)
         wait(world, 100)
     wait(world, 4_000)
 
 
 def close(world: World, chunks: Chunks) -> Digest:
     digest = digest_of(chunks)
-    world.around.chunks[digest] = chunks
-    world.nodes["a"].watching.user_writes(PATH, digest, len(chunks) * CHUNK_BYTES)
+    world.env.chunks[digest] = chunks
+    world.nodes["a"].watcher.user_writes(PATH, digest, len(chunks) * CHUNK_BYTES)
     return digest
 
 
 def chunks_sent_until_safe(world: World) -> float:
-    before = world.around.streams.payload_bytes
+    before = world.env.streams.payload_bytes
     wait(world, 15_000)
     assert world.verdict.unconverged() == world.oracle.violations == []
-    return (world.around.streams.payload_bytes - before) / CHUNK_BYTES
+    return (world.env.streams.payload_bytes - before) / CHUNK_BYTES
 
 
 def uploaded(world: World) -> set[str]:
@@ -133,6 +133,6 @@ def test_a_corrupt_delta_base_causes_whole_chunks_to_be_sent_without_a_penalty(w
         world.nodes[name].store.rotten[digest_of(WEIGHTS)] = {7: TRAINED[8]}
     digest = close(world, TRAINED)
     chunks_sent_until_safe(world)
-    assert world.around.bites["difference_wrong"] >= 1
+    assert world.env.bites["difference_wrong"] >= 1
     assert len(holders(world, digest)) == 2
-    assert "wrong_bytes" not in world.around.bites
+    assert "wrong_bytes" not in world.env.bites

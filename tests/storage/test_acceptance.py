@@ -13,7 +13,7 @@ from protocol.chunks import CHUNK_BYTES
 from protocol.effects import Inline, PrivateCopy, Referenced
 from storage.blobstore.disk_space import DiskLimits, DiskUsage
 from storage.blobstore.ingest import INLINE_BYTES_MAX
-from storage.blobstore.safe_paths import stamp_of
+from storage.blobstore.safe_paths import signature_of
 from storage.errors import (
     BlobChangedError,
     ClaimedElsewhereError,
@@ -226,7 +226,7 @@ def test_a_file_that_is_replaced_while_it_is_read_is_not_accepted(tmp_path: Path
 def test_a_file_that_changed_since_the_scan_is_retried(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     path = bench.write(PATH, b"first")
-    seen = stamp_of(path.stat())
+    seen = signature_of(path.stat())
     path.write_bytes(b"second")
     with pytest.raises(FileChangingError, match="scanned again"):
         bench.blobstore.accept_file(PATH, seen)
@@ -317,10 +317,10 @@ def test_a_replica_that_a_user_modified_is_no_longer_known(tmp_path: Path) -> No
     bench.manifest.places.clear()
     path = bench.write(PATH, b"a user's own work")
     accepted = bench.blobstore.accept_file(PATH)
-    assert not bench.blobstore.knows(PATH, stamp_of(path.stat()))  # until the agent commits the new location
+    assert not bench.blobstore.knows(PATH, signature_of(path.stat()))  # until the agent commits the new location
     assert accepted.place is not None
     bench.manifest.places[PATH] = accepted.place
-    assert bench.blobstore.knows(PATH, stamp_of(path.stat()))
+    assert bench.blobstore.knows(PATH, signature_of(path.stat()))
 
 
 @pytest.mark.parametrize("code", [errno.ENOSPC, errno.EIO])

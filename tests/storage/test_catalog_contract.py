@@ -333,7 +333,7 @@ def test_rows_are_found_by_their_fingerprints(tell: Tell) -> None:
 def test_fingerprint_pages_are_contiguous_and_show_the_differences(tell: Tell) -> None:
     async def body(actor: Actor) -> None:
         await actor.apply(put(*MANY))
-        pages = await actor.prints_pages()
+        pages = await actor.fingerprint_pages()
         assert [page.first for page in pages[1:]] == [page.end for page in pages[:-1]]
         assert (pages[0].first, pages[-1].end) == (0, PREFIXES + 1)
         assert sorted(fingerprint for page in pages for fingerprint in page.fingerprints) == sorted(prints_of(*MANY))

@@ -75,7 +75,7 @@ class Trainer:
     def __init__(self, folder: Path, **more: object) -> None:
         self.bench = Bench(folder, **more)  # type: ignore[arg-type]
         self.now_seconds = 0.0
-        self.saves = self.bench.blobstore.predecessors.saves
+        self.saves = self.bench.blobstore.delta_bases.saves
         self.saves.clock = lambda: self.now_seconds
 
     def save(self, content: bytes, rename: bool, path: str = PATH) -> Digest:
@@ -84,7 +84,7 @@ class Trainer:
         self.bench.manifest.recorded.add(accepted.digest)
         if isinstance(accepted.source, PrivateCopy):
             self.bench.blobstore.unpin(accepted.source.place)
-        self.bench.blobstore.let_go(accepted.source.place.path)  # type: ignore[union-attr]
+        self.bench.blobstore.unlink_held(accepted.source.place.path)  # type: ignore[union-attr]
         return accepted.digest
 
     def has(self, digest: Digest) -> bytes | None:

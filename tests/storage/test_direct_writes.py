@@ -38,8 +38,8 @@ class Noting(FileLayer):
         self.fds: set[int] = set()
         self.direct: list[int] = []
         self.failure = 0
-        self.entered, self.go_on = threading.Event(), threading.Event()
-        self.go_on.set()
+        self.entered, self.raise_if_cancelled = threading.Event(), threading.Event()
+        self.raise_if_cancelled.set()
 
     def open(self, path: Path, flags: int, mode: int = 0o600) -> int:
         fd = super().open(path, flags & ~os.O_DIRECT, mode)
@@ -57,7 +57,7 @@ class Noting(FileLayer):
         if fd not in self.fds:
             return super().pwrite(fd, payload, offset)
         self.entered.set()
-        assert self.go_on.wait(GENEROUS_SECONDS)
+        assert self.raise_if_cancelled.wait(GENEROUS_SECONDS)
         if self.failure:
             raise OSError(self.failure, os.strerror(self.failure))
         count = super().pwrite(fd, payload, offset)
@@ -122,7 +122,7 @@ def test_a_reader_waits_for_the_current_write_and_ends_direct_writes(tmp_path: P
     blob = bench.blobstore.open_partial(RECORD.digest)
     assert blob is not None
     files.entered.clear()
-    files.go_on.clear()
+    files.raise_if_cancelled.clear()
     writer = threading.Thread(target=write, args=(partial, 1))
     reader = threading.Thread(target=blob.read_into, args=(view, 0))
     writer.start()
@@ -130,7 +130,7 @@ def test_a_reader_waits_for_the_current_write_and_ends_direct_writes(tmp_path: P
     reader.start()
     reader.join(0.2)
     waited = reader.is_alive()
-    files.go_on.set()
+    files.raise_if_cancelled.set()
     writer.join()
     reader.join()
     blob.close()
@@ -163,9 +163,9 @@ def test_an_unsupported_direct_write_falls_back_and_other_errors_are_raised(tmp_
 
 def test_a_speculative_upload_that_replaces_the_file_gets_the_later_chunks(tmp_path: Path, files: Noting) -> None:
     bench = Bench(tmp_path, files)
-    bench.blobstore.guesses.begin(RECORD.origin, 1, spare=True)
+    bench.blobstore.speculative_uploads.begin(RECORD.origin, 1, spare=True)
     for index in (0, 1):
-        bench.blobstore.guesses.write(RECORD.origin, 1, index, aligned(CHUNKS[index]))
+        bench.blobstore.speculative_uploads.write(RECORD.origin, 1, index, aligned(CHUNKS[index]))
     partial = spared(bench)
     assert partial.fill() == 2 * CHUNK_BYTES
     write(partial, 2, 3, 4)
@@ -173,10 +173,10 @@ def test_a_speculative_upload_that_replaces_the_file_gets_the_later_chunks(tmp_p
 
 
 def test_a_dropped_speculative_upload_leaves_no_descriptor(tmp_path: Path, files: Noting) -> None:
-    guesses = Bench(tmp_path, files).blobstore.guesses
-    guesses.begin(RECORD.origin, 1, spare=True)
+    speculative_uploads = Bench(tmp_path, files).blobstore.speculative_uploads
+    speculative_uploads.begin(RECORD.origin, 1, spare=True)
     assert len(files.fds) == 1
-    guesses.drop_all()
+    speculative_uploads.drop_all()
     assert files.fds == set()
 
 

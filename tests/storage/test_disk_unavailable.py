@@ -43,7 +43,7 @@ def test_a_deleted_file_is_missing_and_withdrawn_if_the_disk_is_mounted(tmp_path
     record = bench.arrive(CONTENT)
     [(_, place)] = bench.publish(record).done
     assert bench.blobstore.missing([place]) == []
-    bench.blobstore.recognition.links.release(PATH)  # else the replica's hard link keeps the bytes
+    bench.blobstore.revalidator.links.release(PATH)  # else the replica's hard link keeps the bytes
     (bench.root / PATH).unlink()
     assert bench.blobstore.missing([place]) == [place]
     (bench.root / "models").rmdir()

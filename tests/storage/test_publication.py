@@ -13,7 +13,7 @@ import pytest
 from protocol.effects import Publication
 from protocol.values import OfferItem, Place
 from storage.blobstore.publication import SYNC_EACH_MAX, Outcome
-from storage.blobstore.safe_paths import stamp_of
+from storage.blobstore.safe_paths import signature_of
 from storage.errors import ClaimedElsewhereError
 from storage.files import FileLayer
 from tests.support.blobstores import NEW, OLD, Bench, record_of
@@ -39,7 +39,7 @@ def test_a_published_file_has_its_content_mode_and_location(tmp_path: Path) -> N
     )
     assert stat.S_IMODE(status.st_mode) == 0o750
     assert status.st_nlink == 2
-    assert bench.blobstore.recognition.links.link_of(PATH).samefile(bench.root / PATH)
+    assert bench.blobstore.revalidator.links.link_of(PATH).samefile(bench.root / PATH)
     assert (bench.root / PATH).read_bytes() == NEW
     assert bench.staged() == []
     assert bench.manifest.leaves[record.digest] == bench.blobstore.leaves(record.digest)
@@ -53,7 +53,7 @@ def test_a_replica_and_its_location_have_the_original_mtime(tmp_path: Path, cont
     [(_, place)] = bench.publish(record).done
     status = os.stat(bench.root / PATH)
     assert (place.mtime_ns, status.st_mtime_ns) == (modified_ns, modified_ns)
-    assert bench.blobstore.knows(PATH, stamp_of(status))
+    assert bench.blobstore.knows(PATH, signature_of(status))
 
 
 def test_a_republished_older_version_has_its_own_mtime_again(tmp_path: Path) -> None:
@@ -186,7 +186,7 @@ def test_a_file_that_appears_in_the_last_moment_is_left_alone(tmp_path: Path) ->
     bench = Bench(tmp_path, Racing())
     assert _published_at(bench.publish(bench.arrive(NEW), beside=BESIDE)) == BESIDE
     assert (bench.root / PATH).read_bytes() == b"just now"
-    assert not bench.blobstore.knows(PATH, stamp_of(os.stat(bench.root / PATH)))
+    assert not bench.blobstore.knows(PATH, signature_of(os.stat(bench.root / PATH)))
 
 
 def test_a_file_that_changes_while_it_is_displaced_is_left_alone(tmp_path: Path) -> None:

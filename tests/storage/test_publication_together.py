@@ -15,7 +15,7 @@ from storage.blobstore.blobstore import BlobStore
 from storage.blobstore.disk_space import DiskLimits, DiskSpace
 from storage.blobstore.locations import BlobStoreLookups
 from storage.blobstore.publication import SYNC_EACH_MAX, Outcome
-from storage.blobstore.safe_paths import stamp_of
+from storage.blobstore.safe_paths import signature_of
 from storage.blobstore.store import open_store
 from storage.errors import StorageFailedError
 from storage.files import FileLayer
@@ -111,7 +111,7 @@ def test_bytes_whose_log_entry_is_damaged_are_served_from_their_file(tmp_path: P
     assert whole(blob) == NEW
     blob.close()
     (bench.root / PATH).unlink()
-    blobstore.recognition.links.release(PATH)
+    blobstore.revalidator.links.release(PATH)
     with pytest.raises(StorageFailedError):
         blobstore.open_blob(record.digest)
 
@@ -129,9 +129,9 @@ def test_a_scan_recognises_a_replica_before_it_is_committed(tmp_path: Path) -> N
     bench = Bench(tmp_path)
     record = bench.arrive(NEW)
     bench.blobstore.publish([Publication(record, PATH)])
-    assert bench.blobstore.knows(PATH, stamp_of(os.stat(bench.root / PATH)))
+    assert bench.blobstore.knows(PATH, signature_of(os.stat(bench.root / PATH)))
     bench.write(PATH, b"changed")
-    assert not bench.blobstore.knows(PATH, stamp_of(os.stat(bench.root / PATH)))
+    assert not bench.blobstore.knows(PATH, signature_of(os.stat(bench.root / PATH)))
 
 
 def test_no_scan_ever_sees_a_published_file_as_unknown(tmp_path: Path) -> None:
@@ -141,12 +141,12 @@ def test_no_scan_ever_sees_a_published_file_as_unknown(tmp_path: Path) -> None:
         def link(self, source: Path, target: Path) -> None:
             super().link(source, target)
             if target.name == "best.pth":
-                seen.append(bench.blobstore.knows(PATH, stamp_of(os.stat(target))))
+                seen.append(bench.blobstore.knows(PATH, signature_of(os.stat(target))))
 
         def rename(self, source: Path, target: Path) -> None:
             super().rename(source, target)
             if target.name == "best.pth":
-                seen.append(bench.blobstore.knows(PATH, stamp_of(os.stat(target))))
+                seen.append(bench.blobstore.knows(PATH, signature_of(os.stat(target))))
 
     bench = Bench(tmp_path, Looking())
     bench.publish(bench.arrive(OLD))

@@ -16,7 +16,7 @@ from protocol.values import DELETED_BYTES, NO_DIGEST, Digest, Place, Record, Sta
 from storage.archive.tree import read_tree
 from storage.blobstore import replica_links
 from storage.blobstore.inventory import Inventory
-from storage.blobstore.safe_paths import stamp_of
+from storage.blobstore.safe_paths import signature_of
 from storage.errors import FileChangingError
 from storage.files import FileLayer
 from tests.support import folders
@@ -49,7 +49,7 @@ class Holder(Bench):
         return record
 
     def links(self) -> list[str]:
-        return os.listdir(self.blobstore.recognition.links.folder)
+        return os.listdir(self.blobstore.revalidator.links.folder)
 
 
 class NoLinks(FileLayer):
@@ -74,7 +74,7 @@ class Records:
 def scan(bench: Bench, *records: Record, watched: bool = False) -> dict[str, Place]:
     blobstore = bench.blobstore
     inventory = Inventory(
-        blobstore.trees, blobstore.recognition.links, Records(*records), lambda _: watched, lambda _: None
+        blobstore.trees, blobstore.revalidator.links, Records(*records), lambda _: watched, lambda _: None
     )
     return {place.path: place for _, place in inventory.scan(KINDS, keep_unrecorded=True)}
 
@@ -114,7 +114,7 @@ def test_a_directory_is_still_held_after_all_or_part_of_it_is_deleted(tmp_path: 
     place, folder = bench.manifest.places[folders.PATH], bench.root / folders.PATH
     if removed:
         (folder / removed).unlink()
-        assert bench.blobstore.recognition.revalidate_folder(place, read_tree(folder), watched=True) is None
+        assert bench.blobstore.revalidator.revalidate_folder(place, read_tree(folder), watched=True) is None
     else:
         shutil.rmtree(folder)
         bench.blobstore.missing([place])
@@ -142,7 +142,7 @@ def test_without_hard_links_a_deleted_replica_is_fetched_to_another_path(tmp_pat
     bench = Holder(tmp_path, NoLinks())
     record = bench.arrive(OLD)
     assert [place.path for _, place in bench.publish(record, PATH, beside=BESIDE).done] == [BESIDE]
-    bench.blobstore.recognition.links.allow(PATH, record.digest)
+    bench.blobstore.revalidator.links.allow(PATH, record.digest)
     assert [place.path for _, place in bench.publish(record, PATH, beside=BESIDE).done] == [PATH]
 
 
@@ -187,8 +187,8 @@ def test_a_truncated_replica_is_deleted_with_its_name_unless_a_program_wrote_to_
 def test_a_truncated_replica_is_quarantined_unless_a_program_wrote_to_it(tmp_path, damaged):
     bench = Holder(tmp_path)
     truncated_replica(bench, keep_time=damaged)
-    assert bench.blobstore.recognition.knows(PATH, stamp_of((bench.root / PATH).stat())) == damaged
-    bench.blobstore.recognition.look_at_unseen(1)
+    assert bench.blobstore.revalidator.knows(PATH, signature_of((bench.root / PATH).stat())) == damaged
+    bench.blobstore.revalidator.sample_pending(1)
     quarantined = [path.read_bytes() for path in bench.root.glob(".spore/quarantine/*")]
     assert (quarantined, (bench.root / PATH).exists()) == (([OLD[: len(OLD) // 2]], False) if damaged else ([], True))
 
@@ -202,7 +202,7 @@ def test_a_restored_directory_keeps_its_place(tmp_path: Path) -> None:
     bench = restored(tmp_path, before)
     place = bench.manifest.places[folders.PATH] = before.manifest.places[folders.PATH]
     tree = read_tree(bench.root / folders.PATH)
-    now = bench.blobstore.recognition.revalidate_folder(place, tree, watched=False)
+    now = bench.blobstore.revalidator.revalidate_folder(place, tree, watched=False)
     assert now is not None
     assert (now.digest, now.inode, now.published, bench.withdrawn) == (record.digest, tree.mark, True, [])
 
@@ -265,7 +265,7 @@ def test_the_inventory_rescues_replicas_that_were_deleted_while_the_manifest_was
 def test_the_inventory_links_replicas_of_an_earlier_release(tmp_path: Path) -> None:
     bench = Holder(tmp_path)
     records = [bench.replica(), bench.folder_replica(Bench(tmp_path / "origin"))]
-    shutil.rmtree(bench.blobstore.recognition.links.folder)
+    shutil.rmtree(bench.blobstore.revalidator.links.folder)
     assert scan(bench, *records) == {}
     assert len(bench.links()) == 2
 
@@ -298,7 +298,7 @@ def test_a_directory_replica_is_private_and_keeps_its_digest(tmp_path: Path, clo
 def test_private_copies_and_links_are_closed_to_other_users(tmp_path: Path) -> None:
     bench = Holder(tmp_path)
     bench.replica()
-    assert {mode_of(path) for path in (bench.store.own, bench.blobstore.recognition.links.folder)} == {0o700}
+    assert {mode_of(path) for path in (bench.store.own, bench.blobstore.revalidator.links.folder)} == {0o700}
 
 
 def test_a_put_records_a_private_source_and_a_source_in_the_root(tmp_path: Path) -> None:
@@ -315,7 +315,7 @@ def test_a_replica_without_a_place_waits_for_its_record_only_shortly_after_the_s
 ) -> None:
     record = Holder(tmp_path).replica()
     bench = Holder(tmp_path)
-    stamp = stamp_of((bench.root / PATH).stat())
+    stamp = signature_of((bench.root / PATH).stat())
     with pytest.raises(FileChangingError):
         bench.blobstore.accept_file(PATH, stamp)
     assert [place.published for place in scan(bench, record, watched=True).values()] == [True]

@@ -17,7 +17,7 @@ from protocol.chunks import CHUNK_BYTES
 from protocol.values import Place
 from storage.blobstore.blobstore import BlobStore
 from storage.blobstore.revalidation import CHUNKS_COMPARED
-from storage.blobstore.safe_paths import Stamp, looks_like, place_of, same_file, stamp_of
+from storage.blobstore.safe_paths import StatSignature, looks_like, place_of, same_file, signature_of
 from tests.support.agents import GENEROUS_SECONDS, durable, holders, holds, plain, running, started, written
 from tests.support.blobstores import Bench, record_of, some_bytes
 
@@ -49,7 +49,7 @@ class Setup:
         self.bench.manifest.places[place.path] = now
 
     def now(self) -> Place:
-        return place_of(self.place.path, self.place.digest, stamp_of(self.file.stat()))
+        return place_of(self.place.path, self.place.digest, signature_of(self.file.stat()))
 
     def replaced(self, content: bytes, mtime_ns: int = NEW_YEAR_NS) -> None:
         """Replace the file by another inode, as `cp -p`, `rsync -t` and `tar x` do."""
@@ -63,12 +63,12 @@ class Setup:
         return bool(self.blobstore.held_among([self.place.digest]))
 
     def known(self) -> bool:
-        return self.blobstore.knows(self.place.path, stamp_of(self.file.stat()))
+        return self.blobstore.knows(self.place.path, signature_of(self.file.stat()))
 
     def scrubbed(self) -> list[Place]:
         """Hash the sampled files completely, as the scrubber does, and return them."""
         read = []
-        while (place := self.blobstore.recognition.next_in_part()) is not None:
+        while (place := self.blobstore.revalidator.next_sampled()) is not None:
             self.blobstore.verify(place)
             read.append(place)
             assert len(read) < 10, "the same files are read forever"
@@ -157,7 +157,7 @@ def test_other_bytes_of_the_same_size_withdraw_the_copy_and_the_file_stays(
     tmp_path: Path, content: bytes, least: int
 ) -> None:
     setup = Setup(tmp_path, content)
-    setup.blobstore.recognition.links.release(PATH)  # else the replica's hard link keeps the bytes
+    setup.blobstore.revalidator.links.release(PATH)  # else the replica's hard link keeps the bytes
     other = changed_in_the_middle(content)
     setup.replaced(other, NEW_YEAR_NS + least)
     assert not setup.held()
@@ -171,7 +171,7 @@ def test_a_users_file_with_a_replicas_size_and_mtime_is_detected_in_the_backgrou
     setup = Setup(tmp_path, LARGE)
     setup.replaced(some_bytes(len(LARGE), seed=3))
     assert setup.known()  # as far as a scan can see
-    assert setup.blobstore.recognition.look_at_unseen(10) == 1
+    assert setup.blobstore.revalidator.sample_pending(10) == 1
     assert [place for place, _ in setup.bench.withdrawn] == [setup.place]
     del setup.bench.manifest.places[PATH]  # the core forgets the place
     assert not setup.known()  # so the next scan ingests the file
@@ -181,11 +181,11 @@ def test_a_restored_file_that_a_scan_finds_is_hashed_in_the_background(tmp_path:
     setup = Setup(tmp_path, LARGE)
     setup.replaced(LARGE)
     assert setup.known()
-    assert setup.blobstore.recognition.look_at_unseen(10) == 1
+    assert setup.blobstore.revalidator.sample_pending(10) == 1
     setup.scrubbed()
     assert setup.recognised == [(setup.place, setup.now())]
     assert setup.known()
-    assert setup.blobstore.recognition.look_at_unseen(10) == 0
+    assert setup.blobstore.revalidator.sample_pending(10) == 0
 
 
 def test_an_ignored_file_stays_ignored_after_a_restore(tmp_path: Path) -> None:
@@ -194,7 +194,7 @@ def test_an_ignored_file_stays_ignored_after_a_restore(tmp_path: Path) -> None:
     setup.bench.manifest.places[PATH] = setup.place.left_alone()
     setup.replaced(SMALL)
     assert setup.known()
-    assert setup.blobstore.recognition.look_at_unseen(10) == 0
+    assert setup.blobstore.revalidator.sample_pending(10) == 0
 
 
 @pytest.mark.parametrize("path", [PATH, None], ids=["a named file", "a private version"])
@@ -208,9 +208,9 @@ def test_a_lookalike_file_is_removed_only_if_its_content_matches(
 ) -> None:
     setup = Setup(tmp_path, LARGE, path)
     setup.replaced(becomes(LARGE))
-    sentences = setup.blobstore.unlink([setup.place])
+    storage_errors = setup.blobstore.unlink([setup.place])
     assert setup.file.exists() == stays
-    assert bool(sentences) == stays
+    assert bool(storage_errors) == stays
 
 
 def test_a_disk_that_fails_while_bytes_are_compared_withdraws_nothing(
@@ -231,15 +231,15 @@ def test_a_disk_that_fails_while_bytes_are_compared_withdraws_nothing(
 
 @given(st.integers(0, 1 << 62), st.integers(1, 1 << 40), st.integers(0, 1 << 63))
 def test_mtimes_rounded_by_archivers_match_and_a_later_write_does_not(mtime_ns: int, size: int, inode: int) -> None:
-    place = place_of(PATH, b"d" * 32, Stamp(1, inode, size, mtime_ns))
+    place = place_of(PATH, b"d" * 32, StatSignature(1, inode, size, mtime_ns))
     as_float = round(mtime_ns / 1e9 * 1e9) if mtime_ns < 1 << 61 else mtime_ns
     for restored in (mtime_ns, mtime_ns // 10**9 * 10**9, as_float):
-        assert looks_like(place, Stamp(2, inode + 1, size, restored))
+        assert looks_like(place, StatSignature(2, inode + 1, size, restored))
     later = mtime_ns + Random(mtime_ns).randrange(1_000, 1 << 60)
-    assert not looks_like(place, Stamp(1, inode, size, later))
-    assert not looks_like(place, Stamp(1, inode, size + 1, mtime_ns))
-    assert same_file(place, Stamp(2, inode, size, mtime_ns))
-    assert not same_file(place, Stamp(1, inode + 1, size, mtime_ns))
+    assert not looks_like(place, StatSignature(1, inode, size, later))
+    assert not looks_like(place, StatSignature(1, inode, size + 1, mtime_ns))
+    assert same_file(place, StatSignature(2, inode, size, mtime_ns))
+    assert not same_file(place, StatSignature(1, inode + 1, size, mtime_ns))
 
 
 def test_a_copied_disk_keeps_its_replicas_and_a_users_new_file_is_ingested() -> None:

@@ -13,7 +13,7 @@ from protocol.values import DELETED_BYTES, NO_DIGEST, SNAPSHOT_MARK, SPACE_MARK,
 from storage.blobstore import trash as trash_module
 from storage.blobstore.blobs import whole
 from storage.blobstore.disk_space import DiskLimits, DiskUsage
-from storage.blobstore.trash import KEPT_SECONDS, SECOND_NS, SNAPSHOTS_MAX, SUPERSEDED_MAX, Dropped, Reason
+from storage.blobstore.trash import KEPT_SECONDS, SECOND_NS, SNAPSHOTS_MAX, SUPERSEDED_MAX, Dropped, TrashReason
 from storage.errors import NoSpaceError
 from storage.files import FileLayer
 from tests.support.blobstores import Bench, record_of, some_bytes
@@ -41,7 +41,7 @@ def stored(bench: Bench, name: str, content: bytes, **more: Any) -> tuple[Record
     return record, place
 
 
-def dropped(bench: Bench, name: str, content: bytes, reason: Reason = Reason.DELETED, **more: Any) -> Record:
+def dropped(bench: Bench, name: str, content: bytes, reason: TrashReason = TrashReason.DELETED, **more: Any) -> Record:
     record, place = stored(bench, name, content, **more)
     del bench.manifest.places[place.path]
     assert bench.blobstore.unlink([place], [Dropped(record, reason)]) == ()
@@ -69,7 +69,7 @@ def test_a_dropped_file_survives_a_restart_and_expires_after_a_day(tmp_path: Pat
     again = Bench(tmp_path)
     again.blobstore.sweep(True, ())
     [entry], _ = again.blobstore.trash.page()
-    assert (entry.record, entry.reason, trashed(again, record)) == (record, Reason.DELETED, content)
+    assert (entry.record, entry.reason, trashed(again, record)) == (record, TrashReason.DELETED, content)
     again.blobstore.trash.clock_ns = lambda: entry.at_ns + KEPT_SECONDS * SECOND_NS - 1
     again.blobstore.trash.expire()
     assert listed(again) == [record]
@@ -86,7 +86,7 @@ def test_a_directory_is_kept_whole(tmp_path: Path) -> None:
     record = Record("spore-folder/model/run/step-1", 1, "here", accepted.digest, accepted.blake3, accepted.size)
     archive = bench.read(record.digest)
     assert archive
-    assert bench.blobstore.unlink([accepted.source.place, accepted.place], [Dropped(record, Reason.DELETED)]) == ()
+    assert bench.blobstore.unlink([accepted.source.place, accepted.place], [Dropped(record, TrashReason.DELETED)]) == ()
     assert not (bench.root / "run/step-1").exists()
     assert (listed(bench), trashed(bench, record)) == ([record], archive)
     assert bench.blobstore.trash.evict(1)
@@ -99,7 +99,7 @@ def test_a_surplus_copy_and_a_modified_file_are_not_trashed(tmp_path: Path) -> N
     record, place = stored(bench, "edited", b"two")
     (bench.root / "edited").write_bytes(b"the user's new work")
     bench.manifest.places.clear()
-    assert len(bench.blobstore.unlink([surplus, place], [Dropped(record, Reason.DELETED)])) == 1
+    assert len(bench.blobstore.unlink([surplus, place], [Dropped(record, TrashReason.DELETED)])) == 1
     assert (listed(bench), (bench.root / "edited").read_bytes()) == ([], b"the user's new work")
 
 
@@ -107,9 +107,11 @@ def test_every_name_of_identical_files_can_be_restored(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     second, place = stored(bench, "second", b"same")
     first = replace(second, name="model/first")
-    bench.blobstore.unlink([], [Dropped(first, Reason.DELETED), Dropped(record_of(b"never here"), Reason.DELETED)])
+    bench.blobstore.unlink(
+        [], [Dropped(first, TrashReason.DELETED), Dropped(record_of(b"never here"), TrashReason.DELETED)]
+    )
     assert (listed(bench), trashed(bench, first)) == ([first], b"same")
-    bench.blobstore.unlink([place], [Dropped(second, Reason.DELETED)])
+    bench.blobstore.unlink([place], [Dropped(second, TrashReason.DELETED)])
     assert (listed(bench), trashed(bench, first)) == ([first, second], b"same")
 
 
@@ -142,8 +144,8 @@ def test_the_reason_follows_from_the_remaining_records() -> None:
     tombstone = replace(newer, digest=NO_DIGEST, state=State.DELETED)
     without_old = replace(newer, meta=((DELETED_BYTES, old.digest.hex()),))
     reasons = [Dropped.of(old, remaining).reason for remaining in ([], [newer], [tombstone], [without_old])]
-    assert reasons == [Reason.EXPIRED, Reason.SUPERSEDED, Reason.DELETED, Reason.DELETED]
-    assert Dropped.of(old, [replace(tombstone, meta=(SPACE_MARK,))]).reason is Reason.SUPERSEDED
+    assert reasons == [TrashReason.EXPIRED, TrashReason.SUPERSEDED, TrashReason.DELETED, TrashReason.DELETED]
+    assert Dropped.of(old, [replace(tombstone, meta=(SPACE_MARK,))]).reason is TrashReason.SUPERSEDED
 
 
 # --- disk space ---
@@ -176,7 +178,7 @@ def test_a_node_accepts_as_many_replicas_as_without_trash(tmp_path: Path, limits
 
 def test_superseded_data_is_evicted_before_deleted_data_and_only_as_needed(tmp_path: Path) -> None:
     bench = small_disk(tmp_path, other_kib=1_500, limits=CAPPED)
-    reasons = [Reason.DELETED, Reason.EXPIRED, Reason.SUPERSEDED]
+    reasons = [TrashReason.DELETED, TrashReason.EXPIRED, TrashReason.SUPERSEDED]
     records = [dropped(bench, str(reason), some_bytes(SIZE, seed), reason) for seed, reason in enumerate(reasons)]
     for transfer, (size_kib, left) in enumerate([(500, 3), (200, 2), (200, 1), (200, 0)]):
         assert bench.space.reserve(transfer, bytes([transfer]) * 32, size_kib * KIB) == ""
@@ -227,7 +229,9 @@ def test_a_live_database_keeps_one_snapshot_per_hour_and_the_one_before_it_shran
 
     def snapshot(at_ns: int, blocks: int) -> Record:
         bench.blobstore.trash.clock_ns = lambda: at_ns
-        return dropped(bench, "games.db", some_bytes(blocks * 4096, at_ns), Reason.SUPERSEDED, meta=(SNAPSHOT_MARK,))
+        return dropped(
+            bench, "games.db", some_bytes(blocks * 4096, at_ns), TrashReason.SUPERSEDED, meta=(SNAPSHOT_MARK,)
+        )
 
     growing = [snapshot(second, second) for second in range(1, 9)]
     assert listed(bench) == growing[-1:]
@@ -239,7 +243,7 @@ def test_a_live_database_keeps_one_snapshot_per_hour_and_the_one_before_it_shran
 
 def test_one_name_keeps_a_limited_number_of_superseded_versions(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
-    records = [dropped(bench, "a", b"%d" % count, Reason.SUPERSEDED) for count in range(SUPERSEDED_MAX + 2)]
+    records = [dropped(bench, "a", b"%d" % count, TrashReason.SUPERSEDED) for count in range(SUPERSEDED_MAX + 2)]
     assert listed(bench) == records[2:]
 
 
@@ -248,7 +252,7 @@ def test_the_entry_limit_spares_deletions_and_pages_cover_all(tmp_path: Path, mo
     monkeypatch.setattr(trash_module, "PAGE_ENTRIES", 2)
     bench = Bench(tmp_path)
     deleted = dropped(bench, "deleted", b"deleted")
-    superseded = [dropped(bench, f"{count}", b"%d" % count, Reason.SUPERSEDED) for count in range(4)]
+    superseded = [dropped(bench, f"{count}", b"%d" % count, TrashReason.SUPERSEDED) for count in range(4)]
     first, cursor = bench.blobstore.trash.page()
     second, end = bench.blobstore.trash.page(cursor)
     assert ([each.record for each in first + second], end) == ([deleted, *superseded[2:]], "")

@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
-from node.api.server import AdminServer
+from node.api.server import ApiServer
 from node.ipc.address import address_of
 from tests.support.fake_api import FakeApi
 
@@ -58,7 +58,7 @@ class World:
 @asynccontextmanager
 async def serving(folder: Path, **options: Any) -> AsyncIterator[World]:
     api = FakeApi()
-    server = AdminServer(folder / "agent.sock", api, **options)
+    server = ApiServer(folder / "agent.sock", api, **options)
     await server.start()
     world = World(folder / "agent.sock", api)
     try:

@@ -30,7 +30,7 @@ import pytest
 from node.objectstore.bucket import Bucket
 from node.objectstore.locations import read_location
 from node.objectstore.opening import open_bucket
-from node.objectstore.values import Control
+from node.objectstore.values import RequestControl
 from tests.support.gates import KEY, SECRET, Gate
 
 ACCOUNT, ACCOUNT_KEY = "tests", base64.b64encode(b"a key of the tests").decode()
@@ -78,7 +78,7 @@ class Store:
         self._create(name)
         return f"{self.scheme}://{name}"
 
-    def open(self, url: str, control: Control | None = None) -> Bucket:
+    def open(self, url: str, control: RequestControl | None = None) -> Bucket:
         return open_bucket(read_location(url), control, self.env)
 
     def contents(self, url: str) -> dict[str, bytes]:

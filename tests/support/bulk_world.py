@@ -19,7 +19,7 @@ import pytest
 from node.bulk.breakers import CircuitBreakers
 from node.bulk.client import Connection, Connections, Job
 from node.bulk.server import BulkServer, Hooks
-from node.bulk.stream import Patience
+from node.bulk.stream import Timeouts
 from node.bulk.throttle import Throttle
 from node.bulk.transfers import TransferHooks, Transfers
 from node.bulk.upload_frames import FrameWriter
@@ -32,7 +32,7 @@ from protocol.events import Arrived, Pulled, Uploaded
 from protocol.values import ChunkRange, Digest, OfferItem, Record
 from storage.blobstore.blobs import Blob, PartialBlob
 from storage.blobstore.partials import Chunk, Partial
-from storage.blobstore.safe_paths import place_of, stamp_of
+from storage.blobstore.safe_paths import place_of, signature_of
 from storage.files import Bytes, FileLayer
 from tests.support.blobstores import Bench
 
@@ -65,7 +65,7 @@ class Shelf:
     def __init__(self, folder: Path, files: FileLayer | None = None) -> None:
         self.bench = Bench(folder, files)
         self.blobstore = self.bench.blobstore
-        self.predecessors = self.blobstore.predecessors
+        self.delta_bases = self.blobstore.delta_bases
         self.batches: list[int] = []
 
     def hold(self, content: bytes, name: str = "", inline: bool = False) -> Record:
@@ -75,7 +75,7 @@ class Shelf:
             self.bench.manifest.inline[record.digest] = content
         else:
             status = self.bench.write(record.digest.hex(), content).stat()
-            place = place_of(record.digest.hex(), record.digest, stamp_of(status))
+            place = place_of(record.digest.hex(), record.digest, signature_of(status))
             self.bench.manifest.places[place.path] = place
             self.bench.manifest.leaves[record.digest] = tuple(leaves_of(content))
         return record
@@ -159,7 +159,7 @@ class Heard:
 class Node:
     """A node with an identity, a blob store, a bulk server on a real port, and transfers."""
 
-    def __init__(self, identity: Identity, folder: Path, timeouts: Patience, files: FileLayer | None = None) -> None:
+    def __init__(self, identity: Identity, folder: Path, timeouts: Timeouts, files: FileLayer | None = None) -> None:
         self.name = identity.node
         self.identity = identity
         self.revocations: dict[str, int] = {}
@@ -168,7 +168,7 @@ class Node:
         self.heard = Heard()
         self.addresses: dict[str, str] = {}
         self.throttle = Throttle()
-        self.guards = CircuitBreakers()
+        self.breakers = CircuitBreakers()
         heard = self.heard
         self.server = BulkServer(
             self.contexts,
@@ -196,7 +196,7 @@ class Node:
             ),
             timeouts,
             threads=4,
-            guards=self.guards,
+            breakers=self.breakers,
         )
         self.connections = Connections(self.contexts, self.addresses.get, timeouts)
         self.port = Port(self.server.serve)
@@ -280,14 +280,14 @@ class Wire:
 class World:
     """A cluster in one directory."""
 
-    def __init__(self, folder: Path, timeouts: Patience | None = None) -> None:
+    def __init__(self, folder: Path, timeouts: Timeouts | None = None) -> None:
         self.folder = folder
-        self.timeouts = timeouts or Patience()
+        self.timeouts = timeouts or Timeouts()
         self.nodes: dict[str, Node] = {}
         self._issuer = init_identity(folder / "issuer", "fleet", "issuer", now=time.time())
         self._wires: list[Wire] = []
 
-    def node(self, name: str, timeouts: Patience | None = None, files: FileLayer | None = None) -> Node:
+    def node(self, name: str, timeouts: Timeouts | None = None, files: FileLayer | None = None) -> Node:
         directory = self.folder / name
         certificate = self._issuer.issue(begin_join(directory, name), name, ephemeral=False, now=time.time())
         identity = install_identity(
@@ -354,7 +354,7 @@ def parcels(records: Sequence[Record]) -> tuple[OfferItem, ...]:
 
 
 @contextlib.contextmanager
-def world_in(folder: Path, timeouts: Patience | None = None) -> Iterator[World]:
+def world_in(folder: Path, timeouts: Timeouts | None = None) -> Iterator[World]:
     world = World(folder, timeouts)
     try:
         yield world

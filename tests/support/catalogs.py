@@ -51,18 +51,18 @@ class Actor:
         if isinstance(self._both, MemoryCatalog):
             found = [self._both.rows_of(fingerprints)]
         else:
-            found = [rows async for rows in self._both.differences.rows_of(fingerprints)]
+            found = [rows async for rows in self._both.set_diff.rows_of(fingerprints)]
         return [row for rows in found for row in (*rows.records, *rows.holdings, *rows.members)]
 
-    async def prints_pages(self) -> list[Prints]:
+    async def fingerprint_pages(self) -> list[Prints]:
         if isinstance(self._both, MemoryCatalog):
-            return list(self._both.prints_pages(10))
-        return [page async for page in self._both.differences.prints_pages()]
+            return list(self._both.fingerprint_pages(10))
+        return [page async for page in self._both.set_diff.fingerprint_pages()]
 
     async def compare(self, page: Prints) -> tuple[Rows, tuple[int, ...]]:
         if isinstance(self._both, MemoryCatalog):
             return self._both.compare(page)
-        return await self._both.differences.compare(page)
+        return await self._both.set_diff.compare(page)
 
     def last_hlc(self) -> int:
         return self._both.last_hlc()

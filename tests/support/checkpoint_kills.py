@@ -98,7 +98,7 @@ def _write(path: Path, content: bytes) -> None:
             file.write(content[at : at + PIECE_BYTES])
 
 
-class Ordeal:
+class KillRun:
     def __init__(self, fleet: TalliedFleet, random: Random, pause_seconds: float) -> None:
         """`pause_seconds` is the longest time between two kills."""
         self.fleet, self.random, self.pause_seconds = fleet, random, pause_seconds
@@ -191,7 +191,7 @@ def is_whole(folder: Path, name: str = "") -> bool:
     return files == files_of(int((name or folder.name).rpartition("-")[2]), life)
 
 
-def ordeal(folder: Path, kills: int, seed: int) -> tuple[list[str], dict[str, int]]:
+def run_kills(folder: Path, kills: int, seed: int) -> tuple[list[str], dict[str, int]]:
     """Run the test. Return the violations, and counts of speculative uploads and deltas."""
     fleet = TalliedFleet(folder, HOSTS, ROUTING)
     with fleet:
@@ -200,7 +200,7 @@ def ordeal(folder: Path, kills: int, seed: int) -> tuple[list[str], dict[str, in
         fleet.until(fleet.meshed, "the agents are connected")
         # on a busy machine, pauses shorter than this would kill agents before they do any work
         start_seconds = time.monotonic() - began
-        trial = Ordeal(fleet, Random(seed), max(1.5, start_seconds))
+        trial = KillRun(fleet, Random(seed), max(1.5, start_seconds))
         try:
             trial.run(kills)
             trial.settle()
@@ -217,7 +217,7 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=1)
     asked = parser.parse_args()
     folder = Path(tempfile.mkdtemp(prefix="spore-checkpoints-"))
-    broken, counts = ordeal(folder, asked.kills, asked.seed)
+    broken, counts = run_kills(folder, asked.kills, asked.seed)
     for what, count in counts.items():
         print(f"{what:36}{count:>10,}")
     for message in broken:

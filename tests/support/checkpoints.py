@@ -14,7 +14,7 @@ import zlib
 from dataclasses import dataclass
 from pathlib import Path
 
-from node.ingest.checkpoints.frameworks import Checkpoint, writer_of
+from node.ingest.checkpoints.frameworks import Checkpoint, framework_of
 from storage.archive.tree import read_tree
 from tests.support.folders import write_folder
 
@@ -168,13 +168,13 @@ def write_checkpoint(root: Path, writer: str) -> Path:
 
 
 def named_writer(folder: Path) -> str:
-    writer = writer_of(folder.name, Checkpoint(folder, read_tree(folder)).names)
+    writer = framework_of(folder.name, Checkpoint(folder, read_tree(folder)).names)
     return writer.name if writer else ""
 
 
 def lacks(folder: Path) -> str:
     """Return what the framework's completeness check finds missing in a directory."""
     checkpoint = Checkpoint(folder, read_tree(folder))
-    writer = writer_of(folder.name, checkpoint.names)
+    writer = framework_of(folder.name, checkpoint.names)
     assert writer is not None, folder
     return writer.lacks(checkpoint)

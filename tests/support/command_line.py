@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 from click.testing import CliRunner, Result
 
-from node.api.server import AdminServer
+from node.api.server import ApiServer
 from node.cli.app import spore as command
 from tests.support.fake_api import FakeApi
 
@@ -30,7 +30,7 @@ class Agent:
         self.directory = directory
         self.api = FakeApi()
         self._loop = asyncio.new_event_loop()
-        self._server = AdminServer(directory / "agent.sock", self.api)
+        self._server = ApiServer(directory / "agent.sock", self.api)
         self._thread = threading.Thread(target=self._loop.run_forever)
         self._thread.start()
         self._do(self._server.start())

@@ -19,7 +19,7 @@ from node.demo.local_fleet import LocalFleet
 from node.ipc.client import Client, request_line
 from tests.support.agents import process_id, signalled, started, stopped
 
-GOING = "a"  # the node that shuts down
+DEPARTING = "a"  # the node that shuts down
 UPLINK_MBPS = 2.0
 SIZES = (300, 4_000, 30_000, 120_000, 400_000)
 SLOW_SECONDS = (0.45, 0.05)  # a slow peer alternates between being frozen and running for these times
@@ -31,7 +31,7 @@ def hosts(uplink_mbps: float) -> Mapping[str, Mapping[str, Any]]:
         "b": {"provider": "two"},
         "c": {"provider": "three"},
         "d": {"provider": "two"},
-        GOING: {"provider": "one", "ephemeral": True, "bandwidth_limit_mbps": uplink_mbps},
+        DEPARTING: {"provider": "one", "ephemeral": True, "bandwidth_limit_mbps": uplink_mbps},
     }
 
 
@@ -39,7 +39,7 @@ HOSTS = hosts(UPLINK_MBPS)
 
 
 @dataclass(slots=True)
-class Farewell:
+class FlushOutcome:
     """The outcome of one final flush."""
 
     seconds: float
@@ -55,7 +55,7 @@ class Farewell:
         return "\n".join(self.log)
 
     @property
-    def told_truly(self) -> bool:
+    def reported_accurately(self) -> bool:
         """Return whether the log reports every lost artifact.
 
         The log may also report an artifact that arrived but whose receipt did not. It must then name the receiver.
@@ -89,24 +89,24 @@ def put_all(fleet: LocalFleet, node: str, artifacts: Mapping[str, bytes]) -> Non
             client.receive()
 
 
-def end(fleet: LocalFleet, artifacts: Mapping[str, bytes], number: int, budget_seconds: float) -> Farewell:
+def end(fleet: LocalFleet, artifacts: Mapping[str, bytes], number: int, budget_seconds: float) -> FlushOutcome:
     """Signal the departing node, wait for its exit, and check which artifacts its peers have."""
-    risks = {row["name"]: row["size"] for row in fleet.ask(GOING, "risk")}
+    risks = {row["name"]: row["size"] for row in fleet.ask(DEPARTING, "risk")}
     hashes = {f"npz/{name}": blake3(content).hexdigest() for name, content in artifacts.items()}
-    node = fleet.nodes[GOING]
+    node = fleet.nodes[DEPARTING]
     before = len(node.log.read_text(errors="replace").splitlines())
     began = time.monotonic()
-    assert process_id(fleet, GOING)
-    signalled(fleet, GOING, number)  # type: ignore[arg-type]
+    assert process_id(fleet, DEPARTING)
+    signalled(fleet, DEPARTING, number)  # type: ignore[arg-type]
     assert node.process is not None
     code = node.process.wait(budget_seconds + 30)
     seconds = time.monotonic() - began
     log = node.log.read_text(errors="replace").splitlines()[before:]
-    held = set().union(*(held_by(fleet, name) for name in fleet.nodes if name != GOING))
+    held = set().union(*(held_by(fleet, name) for name in fleet.nodes if name != DEPARTING))
     backlog = {name: plain for name, plain in hashes.items() if name in risks}
     lost = sorted(name for name, plain in hashes.items() if plain not in held)
     named = sorted(name for name in hashes for line in log if f" {name} (" in line and "on this disk alone" in line)
-    return Farewell(seconds, code, sum(risks.values()), backlog, lost, named, log)
+    return FlushOutcome(seconds, code, sum(risks.values()), backlog, lost, named, log)
 
 
 @contextmanager

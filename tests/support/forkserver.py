@@ -94,7 +94,7 @@ def _serve(requests: socket.socket) -> bool:
         request, passed, _, _ = socket.recv_fds(requests, REQUEST_BYTES_MAX, 4)
         if not request:
             return False
-        if os.fork() == 0 and _mind(*passed):
+        if os.fork() == 0 and _monitor(*passed):
             arguments, env = json.loads(request)
             os.environ.clear()
             os.environ.update(env)
@@ -107,7 +107,7 @@ def _serve(requests: socket.socket) -> bool:
                 pass
 
 
-def _mind(stdin: int, stdout: int, stderr: int, tells: int) -> bool:
+def _monitor(stdin: int, stdout: int, stderr: int, tells: int) -> bool:
     """Fork again and return True in the child. The parent reports the child's pid and exit code, and then exits.
 
     The server exits with the tests, the monitor with the server, and the child with the monitor.

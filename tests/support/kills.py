@@ -42,8 +42,8 @@ from tests.support.tallies import (
     AIMED_CHUNKS_MAX,
     AIMS,
     AMID_DIRECT,
-    GUESSED,
     SLOW_ENOUGH,
+    SPECULATIVE,
     TalliedFleet,
     writes_directly,
 )
@@ -217,13 +217,13 @@ class Weights(Files):
 
     def _grow(self, file: BinaryIO, content: bytes) -> None:
         """Write slowly until both receivers have speculative chunks of the file."""
-        enough = self.fleet.total(GUESSED) + 2 * (SIZE_BYTES_MIN >> 20)
+        enough = self.fleet.total(SPECULATIVE) + 2 * (SIZE_BYTES_MIN >> 20)
         file.write(bytes(PIECE_BYTES - 1) + b"?" + content[PIECE_BYTES:SIZE_BYTES_MIN])
         self.lull.set()
         try:
             for at in range(SIZE_BYTES_MIN, len(content), PIECE_BYTES):
                 file.write(content[at : at + PIECE_BYTES])
-                self.ending.wait(PIECE_SECONDS if self.fleet.total(GUESSED) < enough else 0)
+                self.ending.wait(PIECE_SECONDS if self.fleet.total(SPECULATIVE) < enough else 0)
         finally:
             self.lull.clear()
 

@@ -12,10 +12,10 @@ from pathlib import Path
 
 from node.demo.local_fleet import LocalFleet
 from node.mirror.addresses import Address
-from node.mirror.destination import Lane
-from node.mirror.endpoint.access import Access, is_ours, of_this_login
+from node.mirror.destination import DestinationSync
+from node.mirror.endpoint.access import Access, is_ours, login_access
 from node.mirror.endpoint.channel import Channel
-from node.mirror.endpoint.sender import Manner
+from node.mirror.endpoint.sender import SyncOptions
 from node.mirror.endpoint.service import serve
 from node.mirror.endpoint.tree import Tree
 from tests.support.agents import GENEROUS_SECONDS
@@ -57,7 +57,7 @@ def far_end(access: Access | None = None, pace: Callable[[int], int] = int) -> I
 
     def run() -> None:
         with far:
-            serve(Channel(far.fileno(), far.fileno()), access or of_this_login())
+            serve(Channel(far.fileno(), far.fileno()), access or login_access())
 
     thread = threading.Thread(target=run)
     thread.start()
@@ -70,15 +70,15 @@ def far_end(access: Access | None = None, pace: Callable[[int], int] = int) -> I
 
 def mirrored(
     source: Path | Tree, to: Path | str, access: Access | None = None, pace: Callable[[int], int] = int, **options: bool
-) -> Lane:
+) -> DestinationSync:
     """Sync the source once."""
     tree = source if isinstance(source, Tree) else Tree(str(source))
-    tree.look()
-    how = Manner(**{"mirror": True, "delete": True, **options})
-    lane = Lane(tree, tree.only, Address("far", str(to)), how, lambda _: far_end(access, pace))
-    lane.looked.set()
-    lane.once()
-    return lane
+    tree.scan()
+    how = SyncOptions(**{"mirror": True, "delete": True, **options})
+    destination = DestinationSync(tree, tree.only, Address("far", str(to)), how, lambda _: far_end(access, pace))
+    destination.scanned.set()
+    destination.once()
+    return destination
 
 
 def ssh_command(sshd: Sshd) -> str:

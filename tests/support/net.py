@@ -15,7 +15,7 @@ from types import TracebackType
 
 import pytest
 
-from node.enrollment.issuer import Issuer, JoinServer, Standing
+from node.enrollment.issuer import Issuer, JoinServer, NodeStatus
 from node.network.connections import ConnectionLimits
 from node.network.listener import BulkHandler, Listener
 from node.network.session import SessionLimits
@@ -24,7 +24,7 @@ from node.network.web import Pace, Web
 from node.pki.identity import Identity, begin_join, init_identity, install_identity
 from node.pki.rejection_log import RefusalLog
 from node.pki.tls import IdentityContexts, client_context
-from node.pki.tokens import BOOK_FILE, TokenStore
+from node.pki.tokens import TOKENS_FILE, TokenStore
 from protocol.chunks import Hasher
 from protocol.effects import Report
 from protocol.events import Challenged, Event
@@ -146,11 +146,11 @@ class Node:
             limits=session_limits,
             behind=lambda: self.is_behind,
         )
-        self.book = TokenStore(identity.folder / BOOK_FILE)
+        self.book = TokenStore(identity.folder / TOKENS_FILE)
         self.issuer = Issuer(
             lambda: self.contexts.identity,
             self.book,
-            standing=lambda node: Standing(node in self.listed, False, node in self.alive),
+            status_of=lambda node: NodeStatus(node in self.listed, False, node in self.alive),
             revocations=self.revocations,
             clock=lambda: self.now,
         )

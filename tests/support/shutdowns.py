@@ -71,7 +71,7 @@ class World:
         self.following(lambda: self.alpha.done(notice))
         return self
 
-    def owes(self, *sizes: int, kind: str = "npz") -> list[Record]:
+    def with_backlog(self, *sizes: int, kind: str = "npz") -> list[Record]:
         """Accept artifacts of these sizes, and return their records."""
         made = []
         for size in sizes:

@@ -26,15 +26,15 @@ from storage.blobstore import direct_writes, partials, staged_bytes
 from storage.files import Bytes, file_system_of
 from tests.support.orphans import die_with_the_parent
 
-GUESSED, USED, MADE, DIRECT = b"g", b"u", b"d", b"w"
+SPECULATIVE, USED, MADE, DIRECT = b"g", b"u", b"d", b"w"
 COUNTED = {
-    GUESSED: "speculative chunks received",
+    SPECULATIVE: "speculative chunks received",
     USED: "speculative chunks used",
     MADE: "chunks rebuilt from deltas",
     DIRECT: "fetched chunks written directly",
 }
 AIMS = {
-    GUESSED: "kills during speculative uploads",
+    SPECULATIVE: "kills during speculative uploads",
     USED: "kills while speculative data is used",
     MADE: "kills during deltas",
 }
@@ -140,13 +140,13 @@ def _count(owner: type, method: str, letters: Callable[[Any], bytes]) -> None:
 
 
 if __name__ == "__main__":
-    from node.bulk.xor_delta import DifferenceReader
+    from node.bulk.xor_delta import XorDeltaReader
     from node.cli import main
     from storage.blobstore.speculative import SpeculativeStaging
 
     die_with_the_parent()
     _write_small_files_directly()
-    _count(SpeculativeStaging, "write", lambda _: GUESSED)
+    _count(SpeculativeStaging, "write", lambda _: SPECULATIVE)
     _count(SpeculativeStaging, "fill", lambda size_bytes: USED * (size_bytes // CHUNK_BYTES))
-    _count(DifferenceReader, "read_chunk", lambda made: MADE * made)
+    _count(XorDeltaReader, "read_chunk", lambda made: MADE * made)
     main()

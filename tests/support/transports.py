@@ -57,10 +57,10 @@ class Fetcher:
             node.addresses.get,
             lambda *told: node.heard.add(node.heard.wrong, told),
         )
-        self.carrier = Failover(
+        self.failover = Failover(
             self.context,
             lambda: relays,
-            lambda peer: node.guards.shut(peer, "p2p_http"),
+            lambda peer: node.breakers.shut(peer, "p2p_http"),
             lambda report: node.heard.add(node.heard.reports, report),
         )
 
@@ -70,11 +70,11 @@ class Fetcher:
 
     def fetch(self, record: Record, *sources: str, job: Job | None = None) -> str:
         effect = Fetch(1, record, sources)
-        return self.carrier.fetch(effect, Meter(1, ",".join(sources), "fetch", record.size), job or Job())
+        return self.failover.fetch(effect, Meter(1, ",".join(sources), "fetch", record.size), job or Job())
 
     def by(self, record: Record) -> list[tuple[str, bool]]:
         """Return each transport that was tried, and whether it succeeded."""
-        return [(c.transport, c.outcome == "arrived") for c in self.carrier.choices(record.digest)]
+        return [(c.transport, c.outcome == "arrived") for c in self.failover.choices(record.digest)]
 
     def has(self, record: Record, content: bytes) -> bool:
         left = list(self.scratch_root.glob("*")) if self.scratch_root.exists() else []

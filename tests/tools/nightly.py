@@ -22,7 +22,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
 from simulations import Case, run, run_case
 from simulations.shrink import shrink
-from simulations.world import uncollected
+from simulations.world import gc_disabled
 from tests.benchmarks import bench_agreement, bench_swim
 
 SEEDS, FIRST = 2_000, 100_001  # far from the seeds that the test suite uses
@@ -97,7 +97,7 @@ def run_a_thousand() -> int:
 def run_ten_thousand() -> None:
     """Simulate only the membership protocol with 10,000 nodes."""
     begun = time.process_time()
-    with uncollected():
+    with gc_disabled():
         bench_swim.settled(10_000)
     peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024 / GIB
     print(f"10,000 nodes: {time.process_time() - begun:.0f} s, {peak:.1f} GiB at most", flush=True)

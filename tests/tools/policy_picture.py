@@ -1,4 +1,4 @@
-"""Draws the placement diagram in docs/policy.md from the actual plan for the example cluster.
+"""Draws the placement diagram in docs/reference/replication.md from the actual plan for the example cluster.
 
 `python -m tests.tools.policy_picture` regenerates it, and a test checks that it is up to date.
 """

@@ -1,4 +1,4 @@
-"""Bring docs/simulation.md up to date: run each command in it as printed, and put its output below it.
+"""Bring docs/reference/simulation.md up to date: run each command in it as printed, and put its output below it.
 
 python tests/tools/simulation_docs.py
 """

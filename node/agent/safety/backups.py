@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from heapq import nlargest
 from typing import TYPE_CHECKING
 
-from node.backup.buckets import Buckets, Fate
+from node.backup.buckets import Buckets, UploadResult
 from protocol.errors import Code, Reason, code_in
 from protocol.values import Record, RecordKey
 from protocol.verdict import Shortfall
@@ -21,21 +21,21 @@ AGAIN_SECONDS_MIN = 0.5  # for that check, when uploads have used up the time
 
 async def verify(
     buckets: Buckets, wanted: Mapping[Uploads, Sequence[Record]], until: float, *, patient: bool
-) -> tuple[list[Fate], list[Fate]]:
+) -> tuple[list[UploadResult], list[UploadResult]]:
     """Upload what the buckets lack, and check again what they had, until a monotonic time.
 
     Returns the versions that are missing, and those that were verified earlier in a bucket that does not answer now.
     Unless `patient`, an unreachable bucket is not waited for.
     """
     while True:
-        distrusts = sum(each.distrusts for each in wanted)
+        cache_invalidations = sum(each.cache_invalidations for each in wanted)
         lacking = {each: [r for r in some if not each.has(r)] for each, some in wanted.items()}
         earlier = {each: [r for r in some if each.has(r)] for each, some in wanted.items()}
         again = {each: nlargest(ASKED_AGAIN_MAX, some, key=lambda r: r.order) for each, some in earlier.items()}
         again = {each: [*filter(each.is_newest, some)] or some[:1] for each, some in again.items()}
         missing = [fate for fate in await buckets.bring(lacking, until, patient) if not fate.url]
         asked = await buckets.bring(again, max(until, time.monotonic() + AGAIN_SECONDS_MIN), patient=False)
-        if distrusts == sum(each.distrusts for each in wanted):
+        if cache_invalidations == sum(each.cache_invalidations for each in wanted):
             refusing = {each.storage.url for each in wanted if each.refuses or each.refused}  # it may be deleted
             failed = [fate for fate in asked if not fate.url]
             missing += [fate for fate in failed if fate.bucket in refusing]

@@ -13,7 +13,7 @@ from contextlib import suppress
 from itertools import takewhile
 from typing import TYPE_CHECKING
 
-from node.ingest.barrier import look
+from node.ingest.barrier import ingest_barrier
 from node.ingest.unprotected import IN_PROGRESS, Group
 from protocol.errors import Code, Reason
 from protocol.names import InvalidNameError, folder_name, is_folder_path, name_of
@@ -54,7 +54,7 @@ class FileCheck:
         self.directories = [str(agent.store.root)]
         while True:
             with ingestor.failures.recording() as failures:
-                self.pending = await look(ingestor, until, unfinished=unfinished)
+                self.pending = await ingest_barrier(ingestor, until, unfinished=unfinished)
                 await ingestor.committed()
                 await asyncio.sleep(0)  # the callbacks of the answers run first
             self.pending |= failures.puts

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from protocol.effects import CheckHeld
 from protocol.events import HeldChecked
 from protocol.values import Digest, Place
-from storage.blobstore.safe_paths import same_file, stamp_of
+from storage.blobstore.safe_paths import same_file, signature_of
 
 if TYPE_CHECKING:
     from node.runtime.context import AgentContext
@@ -45,7 +45,7 @@ def _intact(context: AgentContext, digests: Sequence[Digest]) -> tuple[Digest, .
                 status = os.lstat(path, dir_fd=root)
             except OSError:
                 continue
-            if same_file(Place(path, digest, 0, inode, size, mtime_ns), stamp_of(status)) and stat.S_ISREG(
+            if same_file(Place(path, digest, 0, inode, size, mtime_ns), signature_of(status)) and stat.S_ISREG(
                 status.st_mode
             ):
                 unchanged.add(digest)

@@ -8,7 +8,7 @@ import time
 from node.agent.agent import Agent
 from node.agent.safety.backups import verify
 from node.api import responses as r
-from node.backup.buckets import Fate
+from node.backup.buckets import UploadResult
 from node.backup.uploads import Uploads
 from node.ipc.errors import EXIT_USAGE, ApiError
 from protocol.clock import SCANNED_MAX
@@ -53,10 +53,10 @@ async def back_up_all(agent: Agent, until: float) -> r.Backups:
         fate._replace(why=Reason(code_in(fate.why), f"it was verified earlier, but now: {fate.why}"))
         for fate in unconfirmed
     ]
-    links = await buckets.astray()
+    links = await buckets.broken_links()
     rows: list[r.Obstacle] = [{"name": link, "size": 0, "bucket": "", "why": why} for link, why in links.items()]
     aside = [(each, v) for each, some in taken.items() for v in some if each.has_aside(v) and each.is_newest(v)]
-    missing += [Fate(v, each.storage.url, why=FOUND_LATE) for each, v in aside if v.hlc < SCANNED_MAX]
+    missing += [UploadResult(v, each.storage.url, why=FOUND_LATE) for each, v in aside if v.hlc < SCANNED_MAX]
     rows += [_missing_row(fate) for fate in missing[:MISSING_MAX]]
     return {
         "buckets": [each.storage.url for each in taken],
@@ -87,5 +87,5 @@ async def _written(agent: Agent) -> list[Record]:
     return found
 
 
-def _missing_row(fate: Fate) -> r.Obstacle:
+def _missing_row(fate: UploadResult) -> r.Obstacle:
     return {"name": fate.record.name, "size": fate.record.size, "bucket": fate.bucket, "why": fate.why}

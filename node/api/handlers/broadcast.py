@@ -85,7 +85,7 @@ class BroadcastHandler:
             return {"node": node, "state": "delivered", "bytes_done": record.size, "seconds": seconds, "why": NO_REASON}
         swarms = self.agent.core.swarms
         done = swarms.bytes_of(record.digest, node, record.size)
-        fetching = node in swarms.audiences.get(record.digest, {})
+        fetching = node in swarms.downloaders.get(record.digest, {})
         state = "fetching" if fetching else "waiting"
         why = (
             NO_REASON if fetching else Reason(Code.QUEUED, "it has not started, or reports its progress to other nodes")

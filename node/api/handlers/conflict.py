@@ -12,7 +12,7 @@ from node.api import responses as r
 from node.api.lookup import ask_core, newest_version
 from node.api.put_source import Meta
 from node.api.responses import version_of
-from node.ingest.stability import has_log, look
+from node.ingest.stability import has_log, probe_file
 from node.ipc.errors import EXIT_USAGE, ApiError
 from node.ipc.interface import JsonObject
 from protocol import effects as f
@@ -21,7 +21,7 @@ from protocol.errors import Code
 from protocol.names import PEERS_FOLDER, is_folder_path, is_hidden, name_apart
 from protocol.values import CONFLICT_OF, Place, Record
 from storage.blobstore.leases import OpenState
-from storage.blobstore.safe_paths import same_file, stamp_of
+from storage.blobstore.safe_paths import same_file, signature_of
 from storage.errors import StoreError
 
 LISTED_MAX = 20  # paths that `status` lists; the others are only counted
@@ -79,7 +79,7 @@ class ConflictHandler:
         aside = await self._set_aside(record, path)
         if not self.agent.core.ctx.holds(record.digest):
             await ask_core(self.agent, lambda number: e.Want(number, record))
-        await self.agent.in_thread(self.agent.blobstore.recognition.links.allow, path, record.digest)
+        await self.agent.in_thread(self.agent.blobstore.revalidator.links.allow, path, record.digest)
         await ask_core(self.agent, lambda number: e.Follow(number, name))
         return {**version_of(record), "path": str(self.agent.store.root / path), "set_aside": aside}
 
@@ -97,7 +97,7 @@ class ConflictHandler:
             )
         apart = name_apart(record.name, self.agent.core.ctx.writer(self.agent.node))
         kept = next(iter(self.agent.manifest.versions(apart)), None)  # may be a tombstone
-        known = place if place is not None and not folder and same_file(place, stamp_of(status)) else None
+        known = place if place is not None and not folder and same_file(place, signature_of(status)) else None
         if known is not None and kept is not None and kept.digest == known.digest:
             return apart
         try:
@@ -120,7 +120,7 @@ class ConflictHandler:
 
 def _is_in_use(path: Path) -> bool:
     try:
-        return look(str(path))[1] is OpenState.PRESENT or has_log(str(path))
+        return probe_file(str(path))[1] is OpenState.PRESENT or has_log(str(path))
     except OSError:
         return False  # a symlink, or unreadable; ingesting it reports the error
 

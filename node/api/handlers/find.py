@@ -12,7 +12,7 @@ from node.agent.agent import Agent
 from node.api import responses as r
 from node.api.permissions import require_readable
 from node.api.reader import open_blob, release_blob
-from node.dbsearch.copies import KEY_CHARACTERS_MAX, TIME_IS_UP, Looked, Question
+from node.dbsearch.copies import KEY_CHARACTERS_MAX, TIME_IS_UP, QueryResult, RowQuery
 from node.dbsearch.queries import is_usable
 from node.dbsearch.search import Database, Search
 from node.ipc.errors import EXIT_USAGE, ApiError
@@ -38,15 +38,15 @@ class _Sums:
     skipped_why: str = ""  # the reason for one of the skipped databases
 
     def add(self, page: list[Database]) -> None:
-        found = [database for database in page if database.looked and database.looked.has_key]
+        found = [database for database in page if database.result and database.result.has_key]
         self.found = nlargest(LISTED_MAX, [*self.found, *found], key=lambda d: (modified_ns(d.record), d.record.order))
         self.found_count += len(found)
         for database in page:
-            if database.why or database.looked is None:
+            if database.why or database.result is None:
                 self.leave_out([{"name": called(database.record.name), "why": database.why}])
-            elif database.looked.state == "skipped":
+            elif database.result.state == "skipped":
                 self.skipped_count += 1
-                self.skipped_why = f"{database.record.name}: {database.looked.why}"
+                self.skipped_why = f"{database.record.name}: {database.result.why}"
             else:
                 self.searched += 1
 
@@ -93,13 +93,13 @@ class FindHandler:
         search = self._search(fetch, timeout_seconds)
         async for page in self._searched(search, self._questions(rows, None), glob, user):
             for database in page:
-                skipped = database.looked is not None and database.looked.state == "skipped" and not database.why
+                skipped = database.result is not None and database.result.state == "skipped" and not database.why
                 yield {**_facts(search, database), "skipped": skipped}
 
     def _search(self, fetch: bool, timeout_seconds: float) -> Search:
         return Search(self.agent, self.agent.copies, timeout_seconds, self._fetch if fetch else None)
 
-    def _questions(self, rows: str, key: str | None) -> dict[str, Question]:
+    def _questions(self, rows: str, key: str | None) -> dict[str, RowQuery]:
         """Return the query for each kind. Raises ApiError if no table and column are configured or given."""
         kinds = self.agent.fleet.kinds
         named = {kind.name: rows or kind.rows or "" for kind in kinds if kind.rows or (rows and kind.snapshot)}
@@ -112,7 +112,7 @@ class FindHandler:
         return {kind: _question(text, key) for kind, text in sorted(named.items())}
 
     async def _searched(
-        self, search: Search, questions: dict[str, Question], glob: str | None, user: int
+        self, search: Search, questions: dict[str, RowQuery], glob: str | None, user: int
     ) -> AsyncIterator[list[Database]]:
         """Search the selected databases, and yield them a page at a time in name order."""
         for pattern in [glob] if glob else [f"{kind}/*" for kind in questions]:
@@ -121,7 +121,7 @@ class FindHandler:
                 await search.through([database for database in page if await self._may_read(database, user)])
                 yield page
 
-    async def _without_version(self, questions: dict[str, Question], glob: str | None) -> list[r.NameReason]:
+    async def _without_version(self, questions: dict[str, RowQuery], glob: str | None) -> list[r.NameReason]:
         """List this node's selected databases that have no snapshot yet. Such databases on other nodes are unknown."""
         return [
             {"name": name, "why": why}
@@ -140,7 +140,7 @@ class FindHandler:
             database.why = Reason(Code.PERMISSION_DENIED, "it is a private file of another user here")
         return not database.why
 
-    async def _fetch(self, record: Record, question: Question, seconds: float) -> Looked:
+    async def _fetch(self, record: Record, question: RowQuery, seconds: float) -> QueryResult:
         try:
             async with asyncio.timeout(seconds):
                 blob, staged = await open_blob(self.agent, record)
@@ -149,28 +149,28 @@ class FindHandler:
                 finally:
                     release_blob(self.agent, record, blob, staged)
         except TimeoutError:
-            return Looked("failed", why=TIME_IS_UP)
+            return QueryResult("failed", why=TIME_IS_UP)
         except ApiError as error:
-            return Looked("failed", why=Reason(error.code, f"it cannot be fetched: {error.message}"))
+            return QueryResult("failed", why=Reason(error.code, f"it cannot be fetched: {error.message}"))
 
 
-def _question(rows: str, key: str | None) -> Question:
+def _question(rows: str, key: str | None) -> RowQuery:
     table, _, column = rows.rpartition(".")
     if not (is_usable(table) and is_usable(column)):
         raise ApiError(f"{rows[:80]!r} names no table and column; write them as in games.id", EXIT_USAGE)
-    return Question(table, column, key)
+    return RowQuery(table, column, key)
 
 
 def _facts(search: Search, database: Database) -> r.DatabaseRow:
-    record, looked = database.record, database.looked
+    record, result = database.record, database.result
     return {
         "name": called(record.name),
         "digest": record.digest.hex(),
         "size": record.size,
         "origin": record.origin,
         "modified_at": modified_ns(record) / 1e9,
-        "newest": looked is None or not database.why,
-        "rows": looked.rows if looked else None,
+        "newest": result is None or not database.why,
+        "rows": result.rows if result else None,
         "holders": search.holders(record),
-        "why": database.why or (looked.why if looked else NO_REASON),
+        "why": database.why or (result.why if result else NO_REASON),
     }

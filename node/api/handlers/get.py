@@ -17,8 +17,8 @@ from node.api.lookup import newest_matching, newest_version, version_by_digest
 from node.api.permissions import require_readable
 from node.api.reader import Copy, open_copy, other_holders
 from node.api.responses import version_of
-from node.bulk.range_reader import SourceFailed
-from node.bulk.remote_ranges import Elsewhere
+from node.bulk.range_reader import SourceFailedError
+from node.bulk.remote_ranges import RemoteReader
 from node.ipc.errors import ApiError
 from node.ipc.interface import JsonObject
 from protocol.chunks import CHUNK_BYTES
@@ -99,7 +99,7 @@ class GetHandler:
             raise
         return await self._file_facts(record, entry, copy, offset)
 
-    async def _remote_listing(self, record: Record) -> tuple[Layout, Elsewhere] | None:
+    async def _remote_listing(self, record: Record) -> tuple[Layout, RemoteReader] | None:
         """Return the listing of a directory that only other nodes hold, and a reader for its ranges.
 
         Returns None if the directory is small or its holders cannot be dialled. The caller then fetches all of it.
@@ -109,10 +109,10 @@ class GetHandler:
         elsewhere = other_holders(self.agent, record)
         try:
             return await asyncio.to_thread(lambda: Layout(read_listing(record.size, elsewhere.read))), elsewhere
-        except (SourceFailed, StoreError):
+        except (SourceFailedError, StoreError):
             return None
 
-    def _download(self, elsewhere: Elsewhere, size: int, offset: int) -> Downloaded:
+    def _download(self, elsewhere: RemoteReader, size: int, offset: int) -> Downloaded:
         """Download one file of a directory into an unlinked temp file. Runs in a thread. Raises ApiError."""
         try:
             temp_file = self.agent.blobstore.temp_file(size)
@@ -125,7 +125,7 @@ class GetHandler:
             except BaseException:
                 downloaded.close()
                 raise
-        except (SourceFailed, StoreError, OSError) as error:
+        except (SourceFailedError, StoreError, OSError) as error:
             raise ApiError(f"the file cannot be fetched: {error}", code=code_of(error)) from error
         return downloaded
 

@@ -38,7 +38,7 @@ class NodeHandler:
         now = time.time()
         try:
             token = await asyncio.to_thread(
-                lambda: agent.token_book.create(
+                lambda: agent.token_store.create(
                     ttl_seconds=ttl_seconds,
                     uses=uses,
                     ephemeral=ephemeral,

@@ -21,7 +21,7 @@ from node.api.handlers.policy import PolicyHandler
 from node.api.handlers.unprotected import ROWS_MAX, UnprotectedHandler
 from node.api.lookup import ask_core, deadline_ms, newest_version
 from node.api.responses import totals
-from node.ingest.barrier import look
+from node.ingest.barrier import ingest_barrier
 from node.ipc.errors import EXIT_USAGE, ApiError
 from node.ipc.folder_names import record_name
 from protocol import events as e
@@ -143,7 +143,7 @@ class SafetyHandler:
         backups = await self._outside_until(until) if outside else None
         required = {row["name"]: row["why"] for row in backups["missing"]} if backups else {}
         verdict = inspection.verdict(group=members, required_backups=required)
-        left = set(verdict.unprotected)
+        left = {(group.folder, group.example, group.files) for group in verdict.unprotected}
         groups = [g for g in inspection.files.groups if (g.folder, g.example, g.files) in left]
         ctx = agent.core.ctx
         response: r.Safe = {
@@ -188,7 +188,7 @@ class SafetyHandler:
 
     async def _ingest_pending(self, seconds: float, path: str = "") -> dict[str, Reason]:
         """Ingest pending files. Returns why each remaining path or database is not ingested."""
-        late = await look(self.agent.ingestor, self.agent.loop.time() + seconds * INGEST_SHARE, path)
+        late = await ingest_barrier(self.agent.ingestor, self.agent.loop.time() + seconds * INGEST_SHARE, path)
         if not await self.agent.external.buckets.recorded(max(SURVEY_SECONDS_MIN, seconds * RECORD_SHARE)):
             late[path or str(self.agent.ingestor.root)] = Reason(
                 Code.IO_ERROR, "the latest write is not committed to the disk yet"

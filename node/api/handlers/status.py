@@ -94,7 +94,7 @@ class StatusHandler:
             },
             "transfers": [transfer_row(p) for p in (*agent.transfers.snapshot(), *agent.bulk.inbox.snapshot())],
             "sent_bytes": agent.throttle.sent_bytes,
-            "breakers": agent.guards.facts(),
+            "breakers": agent.breakers.facts(),
             "relays": agent.transport_setup.relay_server.facts(),
             "transports": self.transport.transports(),
             "scrub": agent.scrubber.facts(),
@@ -163,7 +163,7 @@ class StatusHandler:
     async def peers(self) -> list[r.Peer]:
         agent = self.agent
         members = agent.core.members
-        ways = {str(way["peer"]): str(way["why"]) for way in agent.guards.facts()}
+        ways = {str(way["peer"]): str(way["why"]) for way in agent.breakers.facts()}
         rows: list[r.Peer] = []
         for node in sorted({*members.peers, *(m.node for m in agent.manifest.members())} - {agent.node}):
             member = members.alive.get(node) or agent.manifest.member(node)

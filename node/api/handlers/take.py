@@ -13,7 +13,7 @@ from node.agent.agent import Agent
 from node.api import responses as r
 from node.api.handlers.safety import INGEST_SECONDS_MAX, late_reason
 from node.api.responses import version_of
-from node.ingest.barrier import POLL_SECONDS, look
+from node.ingest.barrier import POLL_SECONDS, ingest_barrier
 from node.ingest.patterns import reserved
 from node.ipc.errors import EXIT_USAGE, ApiError
 from protocol.fleet import Kind
@@ -71,11 +71,11 @@ class TakeHandler:
 
     async def _watched_as(self, below: str, is_dir: bool) -> Kind | None:
         fleet, watcher = self.agent.fleet, self.agent.ingestor.watcher
-        if watcher is None or await asyncio.to_thread(watcher.units.find, below) is not None:
+        if watcher is None or await asyncio.to_thread(watcher.matcher.find, below) is not None:
             return None
         if is_dir:
-            is_unit = await asyncio.to_thread(watcher.units.at, below)
-            return fleet.kind(watcher.units.found.get(below, "")) if is_unit else None
+            is_unit = await asyncio.to_thread(watcher.matcher.at, below)
+            return fleet.kind(watcher.matcher.found.get(below, "")) if is_unit else None
         kind = fleet.kind_of_path(below)
         return kind if kind is not None and watcher.watches(below, kind.name) else None
 
@@ -90,7 +90,7 @@ class TakeHandler:
         agent = self.agent
         name = name_of(kind.name, below, agent.node, kind.namespace == "node")
         name = folder_name(name) if is_dir else name
-        late = await look(agent.ingestor, agent.loop.time() + seconds, below)
+        late = await ingest_barrier(agent.ingestor, agent.loop.time() + seconds, below)
         database = below in agent.ingestor.databases
         if late and database:  # a put would bypass the watcher, which alone detects a reset database
             raise ApiError(late_reason(late))

@@ -19,13 +19,13 @@ from node.api.permissions import require_readable
 from node.api.reader import Copy, open_copy
 from node.ipc.address import peer_user, user_name
 from node.ipc.errors import EXIT_USAGE, ApiError
-from node.mirror.endpoint.channel import Broken, Channel, Head, Refused
+from node.mirror.endpoint.channel import Channel, ChannelBrokenError, EndpointError, Head
 from node.objectstore.configured import site_of_bucket, with_settings
 from node.objectstore.locations import read_location
 from node.transfer import job_records
-from node.transfer.job_status import ANSWER_SECONDS, Standing
-from node.transfer.jobs import Order, Refusal, State
-from node.transfer.state_records import states_of, tell
+from node.transfer.job_status import ANSWER_SECONDS, JobStatus
+from node.transfer.jobs import State, TransferError, TransferJob
+from node.transfer.state_records import publish_state, states_of
 from protocol.errors import Code, code_of
 from protocol.fleet import RESERVED_KIND
 from protocol.links.egress import UNLIMITED, Flow, budgets_of
@@ -57,7 +57,7 @@ class RpcConnection:
         self._pages: AsyncIterator[tuple[Listed, ...]] | None = None
         self._copy: Copy | None = None
         self._flow: Flow | None = None
-        self._seen: dict[str, Standing] = {}  # by slot; a record's pages may arrive after the record
+        self._seen: dict[str, JobStatus] = {}  # by slot; a record's pages may arrive after the record
 
     def serve(self) -> None:
         try:
@@ -69,7 +69,10 @@ class RpcConnection:
             _connections.release()
 
     def _converse(self) -> None:
-        with self._sock, suppress(Broken, Refused, CancelledError, RuntimeError):  # the last two occur at shutdown
+        with (
+            self._sock,
+            suppress(ChannelBrokenError, EndpointError, CancelledError, RuntimeError),
+        ):  # the last two occur at shutdown
             waiting = select.poll()
             waiting.register(self._sock, select.POLLIN)
             waiting.poll()  # until then the event loop responds on this socket, and must not block
@@ -79,7 +82,7 @@ class RpcConnection:
                 asked = channel.receive()[0]
                 try:
                     channel.send(*self._answer(asked.pop("do", ""), asked))
-                except (ApiError, InvalidQueryError, Refusal, ValueError, TypeError, KeyError) as error:
+                except (ApiError, InvalidQueryError, TransferError, ValueError, TypeError, KeyError) as error:
                     channel.send({"error": str(error), "code": code_of(error)})
 
     def _answer(self, what: str, asked: Head) -> tuple[Head, bytes]:
@@ -166,9 +169,9 @@ class RpcConnection:
     async def _order(self, order: Head) -> Head:
         """Submit a job and return its slot. If an identical job is running, return that job's slot."""
         async with _ordering:
-            return await self._place(Order.read(order))
+            return await self._place(TransferJob.read(order))
 
-    async def _place(self, wanted: Order) -> Head:
+    async def _place(self, wanted: TransferJob) -> Head:
         context = self._context
         names = dict.fromkeys(
             record.name for record in context.manifest.below(job_records.ORDERS, job_records.ORDERS_MAX)
@@ -178,10 +181,12 @@ class RpcConnection:
         for place, standing in running.items():
             if wanted.does_the_same(standing.order):
                 return {"place": place, "new": False}
-        free = [place for number in range(job_records.PLACES) if (place := f"{context.node}/{number}") not in running]
+        free = [
+            place for number in range(job_records.JOB_SLOTS) if (place := f"{context.node}/{number}") not in running
+        ]
         if not free:
             raise ApiError(
-                f"{job_records.PLACES} transfers that were started here still run; wait for one of them",
+                f"{job_records.JOB_SLOTS} transfers that were started here still run; wait for one of them",
                 code=Code.LIMIT_EXCEEDED,
             )
         place = min(free, key=lambda place: each.order.at if (each := standings.get(place)) else 0)
@@ -209,18 +214,18 @@ class RpcConnection:
         return {"order": standing.order.plain(), "states": states, "alive": sorted(standing.alive)}
 
     async def _tell(self, place: str, state: Head) -> Head:
-        await tell(self._context, place, State.read(state))
+        await publish_state(self._context, place, State.read(state))
         return {}
 
-    def _standing(self, place: str) -> Standing | None:
+    def _standing(self, place: str) -> JobStatus | None:
         context = self._context
         try:
-            order = Order.read(job_records.read(context, f"{job_records.ORDERS}/{place}"))
+            order = TransferJob.read(job_records.read(context, f"{job_records.ORDERS}/{place}"))
         except ValueError:
             return None
-        return Standing(order, states_of(context, place, order), {context.node, *context.core.members.alive})
+        return JobStatus(order, states_of(context, place, order), {context.node, *context.core.members.alive})
 
 
-def _runs(standing: Standing) -> bool:
+def _runs(standing: JobStatus) -> bool:
     fresh = time.time() - standing.order.at < ANSWER_SECONDS and bool(standing.silent())
-    return not standing.order.ended and (fresh or standing.is_at_work())
+    return not standing.order.ended and (fresh or standing.is_running())

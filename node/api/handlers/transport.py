@@ -58,9 +58,9 @@ class TransportHandler:
 
     def transports(self) -> JsonObject:
         """Map each transport to the reason why this machine cannot use it, or to "" if it can."""
-        carrier = self.agent.transport_setup.carrier
-        missing = carrier.missing()
-        return {name: missing.get(name, "") for name in carrier.transports}
+        failover = self.agent.transport_setup.failover
+        missing = failover.missing()
+        return {name: missing.get(name, "") for name in failover.transports}
 
     def choices(self, digest: Digest) -> list[JsonObject]:
         """List the recent fetch attempts and the running uploads of an artifact."""
@@ -73,7 +73,7 @@ class TransportHandler:
                 "at": round(choice.at_seconds, 3),
                 "outcome": choice.outcome,
             }
-            for choice in self.agent.transport_setup.carrier.choices(digest)
+            for choice in self.agent.transport_setup.failover.choices(digest)
         ]
         return tried + [
             {

@@ -6,7 +6,7 @@ from pathlib import Path
 import click
 
 from node.cli.options import SECONDS, ask, command
-from node.ipc.errors import NoAgent
+from node.ipc.errors import NoAgentError
 from node.render.text import in_time, print_json
 
 TOKEN_SECONDS = 3600.0  # long enough to set up another machine, short enough that a leaked token expires soon
@@ -25,7 +25,7 @@ def token(ttl: float, uses: int, ephemeral: bool, directory: Path, as_json: bool
     """
     try:
         facts = ask(directory, "token", ttl_seconds=ttl, uses=uses, ephemeral=ephemeral)
-    except NoAgent:
+    except NoAgentError:
         if not (directory / "identity").is_dir():
             raise
         from node.workflows.certificates import create_token

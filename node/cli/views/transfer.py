@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from node.render.text import LISTED_MAX, counted, in_bytes, in_time, plain, print_json, print_table
-from node.transfer.jobs import Order
+from node.transfer.jobs import TransferJob
 from node.transfer.reports import Report
 from node.workflows.transfer_progress import note
 
 
-def print_report(as_json: bool, order: Order, report: Report, seconds: float) -> None:
+def print_report(as_json: bool, order: TransferJob, report: Report, seconds: float) -> None:
     if as_json:
         print_json(report)
     elif order.dry:
@@ -17,7 +17,7 @@ def print_report(as_json: bool, order: Order, report: Report, seconds: float) ->
         _print_outcome(order, report, seconds)
 
 
-def _print_outcome(order: Order, report: Report, seconds: float) -> None:
+def _print_outcome(order: TransferJob, report: Report, seconds: float) -> None:
     by_node: dict[str, list[int]] = {}
     for result in report["benchmark_results"]:
         row = by_node.setdefault(result["node"], [0, 0])
@@ -37,7 +37,7 @@ def _print_outcome(order: Order, report: Report, seconds: float) -> None:
         print("the other replaced files are kept as NAME~TIME")
 
 
-def _print_estimate(order: Order, report: Report) -> None:
+def _print_estimate(order: TransferJob, report: Report) -> None:
     from protocol.placement.prices import money
 
     nodes = report["nodes"]
@@ -65,7 +65,7 @@ def _print_estimate(order: Order, report: Report) -> None:
         print(f"{plain(cheaper['node'])} would do it for {money(cheaper['cost'])}: --nodes {plain(cheaper['node'])}")
 
 
-def _print_rest(order: Order, report: Report, moved: int, words: list[str]) -> None:
+def _print_rest(order: TransferJob, report: Report, moved: int, words: list[str]) -> None:
     failures, messages = report["failures"], report["failed_messages"]
     named = sum(1 for failure in failures if failure["name"])
     if named == len(failures) and (there := (report["source_files"] or 0) - moved - named) > 0:

@@ -396,7 +396,7 @@ class Framework:
 
     def has_ended(self, checkpoint: Checkpoint) -> bool:
         """Return whether the completion marker exists. One with an old mtime was copied here, so it proves nothing."""
-        framework = writer_of(checkpoint.path.name, checkpoint.names) or self
+        framework = framework_of(checkpoint.path.name, checkpoint.names) or self
         try:
             last = [(checkpoint.path / name).lstat() for name in checkpoint.names if re.fullmatch(framework.last, name)]
         except OSError:
@@ -406,7 +406,7 @@ class Framework:
     def lacks(self, checkpoint: Checkpoint) -> str:
         """Return what is missing or broken, as text to follow "is incomplete: ", or "" if nothing is."""
         # Match again, now that more files exist: diffusers uses Accelerate with Trainer names like `checkpoint-500`.
-        framework = writer_of(checkpoint.path.name, checkpoint.names) or self
+        framework = framework_of(checkpoint.path.name, checkpoint.names) or self
         try:
             if not checkpoint.folders:
                 raise IncompleteError("it has no files")
@@ -472,7 +472,7 @@ FRAMEWORKS = (
 _IDENTIFYING = re.compile("|".join([_STEP, *(held for framework in FRAMEWORKS for held in framework.holds)]))
 
 
-def writer_of(name: str, names: Collection[str]) -> Framework | None:
+def framework_of(name: str, names: Collection[str]) -> Framework | None:
     """Return the framework for a directory with this name and these entries, or None if it is not a checkpoint."""
     identifying = [each for each in names if _IDENTIFYING.fullmatch(each)]
     groups = holds_others(identifying)
@@ -493,4 +493,4 @@ _TEMPORARY_PART = re.compile(r"^tmp[-_.]|[-_.]tmp(?:[-_.].*)?$", re.IGNORECASE |
 def will_be_renamed(name: str, names: Collection[str]) -> bool:
     """Return whether a directory is a checkpoint under a temporary name."""
     own = _TEMPORARY_PART.sub("", name)
-    return own != name and writer_of(own, ()) is not None and writer_of(own, names) is not None
+    return own != name and framework_of(own, ()) is not None and framework_of(own, names) is not None

@@ -32,7 +32,7 @@ from node.ingest.checkpoints.contents import (
     save_time_ns,
     saved_before,
 )
-from node.ingest.checkpoints.frameworks import Checkpoint, holds_others, will_be_renamed, writer_of
+from node.ingest.checkpoints.frameworks import Checkpoint, framework_of, holds_others, will_be_renamed
 from node.ingest.checkpoints.matcher import CheckpointMatcher
 from node.ingest.context import IngestContext, Ingested
 from node.ingest.found import FolderFound, found_at
@@ -44,7 +44,7 @@ from protocol.events import Withdrawn
 from protocol.names import INCOMPLETE, InvalidNameError, folder_name, name_apart, name_of
 from protocol.values import LINK_MARK, NO_DIGEST, OPEN_MARK, ROTATED_MARK, Digest, Record, State
 from storage.archive.tree import Tree, read_tree, with_link_targets
-from storage.blobstore.claims import UNHEARD_SECONDS
+from storage.blobstore.claims import RECORD_WAIT_SECONDS
 from storage.errors import ClaimedElsewhereError, FileChangingError, FileGoneError, StoreError
 
 WORKERS = 4  # directories pinned and hashed concurrently, so that a large one does not delay pinning the others
@@ -107,17 +107,17 @@ class CheckpointIngestor:
         self._split: dict[str, int] = {}  # the change tokens of directories that are no longer artifacts
         self._wake = asyncio.Event()
 
-    def units(self) -> CheckpointMatcher:
+    def matcher(self) -> CheckpointMatcher:
         """Return a matcher for the current hosts file."""
         kinds = self._ingestor.fleet().kinds
-        units = CheckpointMatcher(
+        matcher = CheckpointMatcher(
             os.path.realpath(self._ingestor.root),
             {kind.name: kind.folders for kind in kinds},
             {kind.name: kind.usual_folders for kind in kinds},
             self._mark_of,
         )
-        units.together = not self._ingestor.without_folders()
-        return units
+        matcher.together = not self._ingestor.without_folders()
+        return matcher
 
     def _mark_of(self, path: str) -> int | None:
         """Return the change token of a directory artifact, or None if the path is not one."""
@@ -127,15 +127,15 @@ class CheckpointIngestor:
     def _follow_fleet(self) -> None:
         """While a member lacks directory support, ingest file by file, also in under-replicated directories."""
         watcher, together = self._ingestor.watcher, not self._ingestor.without_folders()
-        if watcher is None or watcher.units.together == together:
+        if watcher is None or watcher.matcher.together == together:
             return
-        units = watcher.units
+        matcher = watcher.matcher
         # reads the manifest, so it may raise
-        kept = {path for path in list(units.found) if together or self._is_safe(path)}
-        units.together = together
-        self._apart = {f"{path}/" for path in list(units.found) if not together and path not in kept}
+        kept = {path for path in list(matcher.found) if together or self._is_safe(path)}
+        matcher.together = together
+        self._apart = {f"{path}/" for path in list(matcher.found) if not together and path not in kept}
         for path in self._apart:
-            units.forget(path[:-1])
+            matcher.forget(path[:-1])
             self._waiting.pop(path[:-1], None)
         if self._apart:
             self._ingestor.spawn(watcher.rescan())
@@ -181,7 +181,7 @@ class CheckpointIngestor:
 
     def being_written(self) -> Iterator[tuple[str, str]]:
         """Yield the path and kind of each directory not yet ingested, except those that are copied periodically."""
-        kinds = self._ingestor.watcher.units.found if self._ingestor.watcher is not None else {}
+        kinds = self._ingestor.watcher.matcher.found if self._ingestor.watcher is not None else {}
         for path in dict.fromkeys([*self._busy, *self._waiting]):
             if kinds.get(path) and not (path in self._waiting and self._waiting[path].copied):
                 yield path, kinds[path]
@@ -252,7 +252,7 @@ class CheckpointIngestor:
             return
         if self._ingestor.watcher is not None:
             self._ingestor.watcher.provenance.blocked(f"{path}/")
-        left_seconds = UNHEARD_SECONDS - claim.age_seconds
+        left_seconds = RECORD_WAIT_SECONDS - claim.age_seconds
         due = time.monotonic() + max(INSPECT_SECONDS_MIN, left_seconds)
         self._again(path, replace(waiting, due=due, claimed=True, orphaned=left_seconds <= 0))
 
@@ -264,7 +264,7 @@ class CheckpointIngestor:
     def _gone(self, path: str) -> None:
         self._ingestor.gone(Path(path))
         if self._ingestor.watcher is not None:
-            self._ingestor.watcher.units.forget(path)
+            self._ingestor.watcher.matcher.forget(path)
             self._ingestor.watcher.provenance.known(f"{path}/")
 
     def _known(self, path: str) -> None:
@@ -281,7 +281,7 @@ class CheckpointIngestor:
         if (known := self._ingestor.blobstore.place_at(f"{path}/")) is not None:
             self._split[known.path] = known.inode
         if self._ingestor.watcher is not None:
-            self._ingestor.watcher.units.forget(path)
+            self._ingestor.watcher.matcher.forget(path)
             self._ingestor.watcher.provenance.known(f"{path}/")
             self._ingestor.watcher.unprotected.known(path)
             self._ingestor.spawn(self._ingestor.watcher.rescan())
@@ -327,16 +327,16 @@ class CheckpointIngestor:
                 watcher.unprotected.count.pass_link(f"{path}/{inside}")
         known = self._ingestor.blobstore.place_at(f"{path}/")
         if known is None:
-            self._ingestor.blobstore.recognition.links.wait_for_record(f"{path}/", tree.mtime_ns)
-        watched = watcher is not None and bool(watcher.units.found.get(path))
-        known = self._ingestor.blobstore.recognition.revalidate_folder(known, tree, watched)
+            self._ingestor.blobstore.revalidator.links.wait_for_record(f"{path}/", tree.mtime_ns)
+        watched = watcher is not None and bool(watcher.matcher.found.get(path))
+        known = self._ingestor.blobstore.revalidator.revalidate_folder(known, tree, watched)
         is_same = known is not None and known.inode == mark
         if (is_same and not (half or broken)) or self._is_kept_by_file(path, tree):
             return Inspection(tree, folders, known=True)
         if (rest_of := self._rest_of(tree, versions)) is not None:
             return Inspection(tree, folders, lacks="files were removed from it", rest_of=rest_of)
         names = {path.partition("/")[0] for path in paths}
-        framework, temp_file = writer_of(folder.name, names), will_be_renamed(folder.name, names)
+        framework, temp_file = framework_of(folder.name, names), will_be_renamed(folder.name, names)
         if framework is None and not temp_file and self._groups_others(path, names):
             return Inspection(tree, folders, grouping=True)
         lacks = "its name is temporary" if temp_file else broken
@@ -369,12 +369,12 @@ class CheckpointIngestor:
 
     def _groups_others(self, path: str, names: set[str]) -> bool:
         watcher = self._ingestor.watcher
-        return holds_others(names) and watcher is not None and not watcher.units.is_stated(path)
+        return holds_others(names) and watcher is not None and not watcher.matcher.is_stated(path)
 
     def _marker(self, path: str) -> str | None:
         """Return the name of the completion marker that the hosts file sets for this directory's kind."""
-        units = self._ingestor.watcher.units if self._ingestor.watcher is not None else None
-        kind = self._ingestor.fleet().kind(units.found.get(path, "") if units is not None else "")
+        matcher = self._ingestor.watcher.matcher if self._ingestor.watcher is not None else None
+        kind = self._ingestor.fleet().kind(matcher.found.get(path, "") if matcher is not None else "")
         return kind.complete if kind is not None else None
 
     def _is_kept_by_file(self, path: str, tree: Tree) -> bool:
@@ -486,14 +486,14 @@ def _read(folder: Path) -> tuple[Tree, str]:
 
     A run's symlinks are not followed: wandb links checkpoints into it, which would be copied with each new log line.
     """
-    tree, by_name = read_tree(folder), writer_of(folder.name, ())
+    tree, by_name = read_tree(folder), framework_of(folder.name, ())
     if by_name is not None and by_name.still_running:
         return tree, ""
     tree = with_link_targets(folder, tree)
     if not tree.left_out:
         return tree, ""
     names = {path.partition("/")[0] for path in (*tree.left_out, *(entry.path for entry in tree.listing.entries))}
-    return tree, broken_link(tree, is_checkpoint=writer_of(folder.name, names) is not None)
+    return tree, broken_link(tree, is_checkpoint=framework_of(folder.name, names) is not None)
 
 
 def _damaged_copy_of(tree: Tree, versions: Sequence[Record]) -> Digest | None:

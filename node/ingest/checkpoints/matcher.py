@@ -9,7 +9,7 @@ import os
 from collections.abc import Callable, Mapping, Sequence
 from itertools import islice
 
-from node.ingest.checkpoints.frameworks import is_temp_file, will_be_renamed, writer_of
+from node.ingest.checkpoints.frameworks import framework_of, is_temp_file, will_be_renamed
 from node.ingest.patterns import NO_GLOBS, KindPatterns, reserved
 from storage.archive.tree import read_tree
 
@@ -81,7 +81,7 @@ class CheckpointMatcher:
         if names is not None and is_temp_file(name):
             if will_be_renamed(name, names):
                 return usual
-        elif names is not None and (stated or writer_of(name, names) is not None):
+        elif names is not None and (stated or framework_of(name, names) is not None):
             return usual
         return (usual or "") if self._mark_of(f"{folder}/") is not None else None
 

@@ -6,7 +6,7 @@ import os
 import re
 from typing import NamedTuple
 
-from node.mirror.endpoint.channel import Refused
+from node.mirror.endpoint.channel import EndpointError
 
 NONE, READ, WRITE = 0, 1, 2
 STATE = ".spore-mirror"  # suffix of the name of a receiver's state directory
@@ -53,15 +53,15 @@ class Access(NamedTuple):
         """Return the real path, with all symlinks resolved. Raises EndpointError unless it has this permission."""
         real = os.path.realpath(self.expand(path))
         if self.right(real) == READ < right:
-            raise Refused(f"{real} may only be read: it is not `writable` in `allowed_paths`, or holds artifacts")
+            raise EndpointError(f"{real} may only be read: it is not `writable` in `allowed_paths`, or holds artifacts")
         if self.right(real) < right:
             known = ", ".join(sorted(folder for folder, given in self.rights.items() if given >= right)) or "none"
-            raise Refused(f"{real} is outside the workspace and the `allowed_paths` of the hosts file ({known})")
+            raise EndpointError(f"{real} is outside the workspace and the `allowed_paths` of the hosts file ({known})")
         below = real[len(self.opened_by(real)) :]
         if right == READ and not self.guest:
             below = _KEPT.sub("/", below)
         if self.who and any(map(is_ours, below.split("/"))):
-            raise Refused(f"{real} is reserved for spore")
+            raise EndpointError(f"{real} is reserved for spore")
         return real
 
     def folders_to(self, path: str) -> list[str]:
@@ -73,5 +73,5 @@ class Access(NamedTuple):
         return found
 
 
-def of_this_login() -> Access:
+def login_access() -> Access:
     return Access(os.path.expanduser("~"), {"/": WRITE})

@@ -20,11 +20,11 @@ _LENGTHS = struct.Struct(">II")
 Head = Dict[str, Any]
 
 
-class Broken(Exception):
+class ChannelBrokenError(Exception):
     """The other endpoint is unreachable or has disconnected. A retry may succeed."""
 
 
-class Refused(Exception):
+class EndpointError(Exception):
     """The request cannot succeed until somebody changes what the message names."""
 
 
@@ -56,22 +56,22 @@ class Channel:
                 rest = rest[count:]
         except OSError:
             self.check()  # the other endpoint may have sent an error first
-            raise Broken("the connection has ended") from None
+            raise ChannelBrokenError("the connection has ended") from None
 
     def receive(self) -> tuple[Head, bytes]:
         """Return the next message. Raises EndpointError or ChannelBrokenError if the message is an error."""
         head_bytes, body_bytes = _LENGTHS.unpack(self._read(_LENGTHS.size))
         if head_bytes > HEAD_BYTES_MAX or body_bytes > BODY_BYTES_MAX:
-            raise Broken("the other end sent a message that is too long")
+            raise ChannelBrokenError("the other end sent a message that is too long")
         text = self._read(head_bytes)
         try:
             head = json.loads(text if text[:1] == b"{" else zlib.decompressobj().decompress(text, HEAD_BYTES_MAX))
         except (ValueError, zlib.error, RecursionError):
             head = None
         if not isinstance(head, dict):
-            raise Broken("the other end sent a malformed message")
+            raise ChannelBrokenError("the other end sent a malformed message")
         if "error" in head:
-            raise (Broken if head.get("passing") else Refused)(str(head["error"]))
+            raise (ChannelBrokenError if head.get("passing") else EndpointError)(str(head["error"]))
         return head, self._read(body_bytes)
 
     def ask(self, head: Head) -> Head:
@@ -84,7 +84,7 @@ class Channel:
         seen = bytearray(self._read(len(GREETING)))
         while not seen.endswith(GREETING):
             if len(seen) > LOGIN_OUTPUT_BYTES_MAX:
-                raise Refused("the remote login script prints too much; silence it for non-interactive shells")
+                raise EndpointError("the remote login script prints too much; silence it for non-interactive shells")
             seen += self._read(1)
         return self.receive()[0]
 
@@ -97,13 +97,13 @@ class Channel:
         parts = []
         while count:
             if self.timeout_seconds and not self._poll.poll(self.timeout_seconds * 1000):
-                raise Broken(f"the other end was silent for {self.timeout_seconds:g} s")
+                raise ChannelBrokenError(f"the other end was silent for {self.timeout_seconds:g} s")
             try:
                 part = os.read(self._incoming, min(count, 1 << 20))
             except OSError:
                 part = b""
             if not part:
-                raise Broken("the connection has ended")
+                raise ChannelBrokenError("the connection has ended")
             parts.append(part)
             count -= len(part)
             self.moved_bytes += len(part)

@@ -12,7 +12,7 @@ from itertools import accumulate, count
 from typing import Callable
 
 from node.mirror.endpoint.channel import reason
-from node.mirror.endpoint.destination import A_FOLDER, Place, shortened
+from node.mirror.endpoint.destination import A_FOLDER, Destination, shortened
 from node.mirror.endpoint.disk import digest_of, has_writer
 from node.mirror.endpoint.folder import Folder, descend, is_git_metadata, joined, link_or_rename
 from node.mirror.endpoint.index import Row
@@ -28,7 +28,9 @@ DATABASE_IN_USE = "the database of this name is in use at the destination"
 class Commit:
     """Renames staged files into `folder`, and collects in `rows` the updates for the sync index."""
 
-    def __init__(self, place: Place, folder: Folder, staging: Staging, rows: dict[str, Row | None], outcome: Outcome):
+    def __init__(
+        self, place: Destination, folder: Folder, staging: Staging, rows: dict[str, Row | None], outcome: Outcome
+    ):
         self._place, self._folder, self._staging, self._rows, self._outcome = place, folder, staging, rows, outcome
         self._gone: list[str] = []
         self._found = f"{FOUND}{time.time_ns()}"

@@ -11,19 +11,19 @@ from contextlib import ExitStack, suppress
 from hashlib import sha256
 
 from node.mirror.endpoint.access import STATE, WRITE, Access
-from node.mirror.endpoint.channel import Broken, Head, Refused
+from node.mirror.endpoint.channel import ChannelBrokenError, EndpointError, Head
 from node.mirror.endpoint.disk import digest_of
 from node.mirror.endpoint.folder import READING, Folder, descend
 from node.mirror.endpoint.index import Row, SyncIndex
-from node.mirror.endpoint.sender import Manner
+from node.mirror.endpoint.sender import SyncOptions
 
 A_FOLDER, A_LINK = "folder", "link:"  # stored instead of a digest
 OWNER = "owner"
 _FORBIDDEN = re.compile(rf"\0|/(?:\.?\.?|\.spore)/|{re.escape(STATE)}/", re.IGNORECASE)
 
 
-def options_of(request: Head) -> Manner:
-    return Manner(*(bool(request.get(name)) for name in Manner._fields))
+def options_of(request: Head) -> SyncOptions:
+    return SyncOptions(*(bool(request.get(name)) for name in SyncOptions._fields))
 
 
 def shortened(name: str) -> str:
@@ -48,7 +48,7 @@ def _owner_in(state: str) -> str:
     return ""
 
 
-class Place:
+class Destination:
     """The destination of a `receive` request. `folder` and `state` are open from `enter` until its stack closes."""
 
     folder: Folder
@@ -58,18 +58,18 @@ class Place:
         self.access, self.options = access, options_of(request)
         path, single = access.expand(request["path"]), request["file"]
         if not single and os.path.isfile(access.resolve(path, WRITE)):
-            raise Refused(f"{path} is a file, but the source is a directory; choose another destination")
+            raise EndpointError(f"{path} is a file, but the source is a directory; choose another destination")
         if not single or path.endswith("/") or os.path.isdir(path):
             path = os.path.join(path, request["name"])
         self.path = access.resolve(path, WRITE)
         if os.path.lexists(self.path) and os.path.isdir(self.path) == single:
             kind = "directory" if single else "file"
-            raise Refused(f"{self.path} is a {kind}, but the source is not; choose another destination")
+            raise EndpointError(f"{self.path} is a {kind}, but the source is not; choose another destination")
         self.root, self._only = os.path.split(self.path) if single else (self.path, "")
         self.whole = self.options.whole and not single
         self._narrows = not single and access.narrows_below(self.path, WRITE)
         if (self.whole or single) and (self._narrows or access.right(os.path.dirname(self.path)) < WRITE):
-            raise Refused(f"{self.path} cannot be replaced as a whole; choose a destination inside it")
+            raise EndpointError(f"{self.path} cannot be replaced as a whole; choose a destination inside it")
         apart = single or self.whole or os.path.isdir(beside(self.path))
         self.state_path = beside(self.path) if apart else f"{self.path}/{STATE}"
         self.who = access.who or str(request["who"])
@@ -100,7 +100,7 @@ class Place:
             self.folder = stack.enter_context(Folder(descend(None, self.root), self._only))
         except FileNotFoundError:
             if not dry:
-                raise Broken(f"{self.path} was removed at the destination and will be recreated") from None
+                raise ChannelBrokenError(f"{self.path} was removed at the destination and will be recreated") from None
             self.exists = False
         if self.options.mirror:
             self._claim(first)
@@ -130,7 +130,9 @@ class Place:
     def _claim(self, first: bool) -> None:
         owner = _owner_in(self.state_path)
         if owner not in ("", self.owner) and not (first and self.options.take_over):
-            raise Refused(f"{self.path} is the mirror of {owner}; choose another destination, or pass --take-over")
+            raise EndpointError(
+                f"{self.path} is the mirror of {owner}; choose another destination, or pass --take-over"
+            )
         if owner != self.owner and not self.options.dry:
             _write(self.state, OWNER, os.fsencode(self.owner))
 

@@ -13,8 +13,8 @@ import time
 from contextlib import contextmanager, suppress
 from typing import Iterator
 
-from node.mirror.endpoint.channel import Refused, reason
-from node.mirror.endpoint.destination import Place
+from node.mirror.endpoint.channel import EndpointError, reason
+from node.mirror.endpoint.destination import Destination
 from node.mirror.endpoint.disk import exchange
 from node.mirror.endpoint.folder import READING, Folder, descend, joined
 from node.mirror.endpoint.staging import Staging, sync_folders
@@ -24,7 +24,7 @@ EARLIER_KEPT = 3  # generations kept, besides those that a process uses as its w
 
 
 @contextmanager
-def clone_and_swap(place: Place, staging: Staging) -> Iterator[Folder]:
+def clone_and_swap(place: Destination, staging: Staging) -> Iterator[Folder]:
     """Yield a clone of the destination, and swap it in when the block ends."""
     name = f"{EARLIER}{time.time_ns()}"
     found = list(_walk(place.folder))
@@ -42,7 +42,7 @@ def clone_and_swap(place: Place, staging: Staging) -> Iterator[Folder]:
             _carry_over(place.folder, dict(found), made)
             sync_folders(parent.descriptor, {""})
     except OSError as error:
-        raise Refused(f"{place.path} cannot be swapped atomically ({reason(error)}); omit --whole") from None
+        raise EndpointError(f"{place.path} cannot be swapped atomically ({reason(error)}); omit --whole") from None
     finally:
         _prune(place.state)
 

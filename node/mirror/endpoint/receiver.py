@@ -7,9 +7,9 @@ import stat
 from contextlib import ExitStack, nullcontext, suppress
 from typing import Callable
 
-from node.mirror.endpoint.channel import Channel, Head, Refused, reason
+from node.mirror.endpoint.channel import Channel, EndpointError, Head, reason
 from node.mirror.endpoint.commit import DATABASE_IN_USE, Commit
-from node.mirror.endpoint.destination import A_FOLDER, A_LINK, Place
+from node.mirror.endpoint.destination import A_FOLDER, A_LINK, Destination
 from node.mirror.endpoint.disk import PIECE_BYTES, SMALL_BYTES, is_settled
 from node.mirror.endpoint.generations import clone_and_swap
 from node.mirror.endpoint.index import Row
@@ -25,17 +25,19 @@ MOVING = "it is kept until it has arrived under its new name"
 class Receiver:
     """Serves one sender, and calls `published` after every commit."""
 
-    def __init__(self, channel: Channel, place: Place, published: Callable[[Outcome], None] = lambda _: None) -> None:
+    def __init__(
+        self, channel: Channel, place: Destination, published: Callable[[Outcome], None] = lambda _: None
+    ) -> None:
         self._channel, self._place, self._published = channel, place, published
-        self.burst: Batch | None = None
+        self.batch: Batch | None = None
         try:
             with ExitStack() as stack:
                 place.enter(stack)
         except OSError as error:
             raise self._rejection(error) from None
 
-    def _rejection(self, problem: OSError) -> Refused:
-        return Refused(f"{self._place.path} cannot be written: {reason(problem)}")
+    def _rejection(self, problem: OSError) -> EndpointError:
+        return EndpointError(f"{self._place.path} cannot be written: {reason(problem)}")
 
     def serve(self) -> Head:
         """Serve until the sender's `end` message, and return it. Raises ChannelBrokenError and EndpointError."""
@@ -48,42 +50,42 @@ class Receiver:
             try:
                 with ExitStack() as stack:
                     self._place.enter(stack)
-                    self.burst = Batch(self._place, stack)
-                    while self._answer(self.burst, head, body):
+                    self.batch = Batch(self._place, stack)
+                    while self._answer(self.batch, head, body):
                         head, body = self._channel.receive()
             except OSError as error:
                 raise self._rejection(error) from None
-            self.burst = None
+            self.batch = None
 
-    def _answer(self, burst: Batch, head: Head, body: bytes) -> bool:
+    def _answer(self, batch: Batch, head: Head, body: bytes) -> bool:
         """Handle one message. Return whether the batch continues."""
         do, send = head["do"], self._channel.send
         if do == "offer":
-            send(burst.consider(head["entries"]))
+            send(batch.consider(head["entries"]))
         elif do == "files":
-            burst.take_files(head["files"], body)
+            batch.take_files(head["files"], body)
         elif do == "hints":
-            send({}, burst.hints(head["path"], head["at"]))
+            send({}, batch.hints(head["path"], head["at"]))
         elif do == "piece":
-            burst.take_piece(head, body)
+            batch.take_piece(head, body)
         elif do in ("unoffered", "drifted"):
-            send({"paths": burst.unoffered() if do == "unoffered" else burst.drifted()})
+            send({"paths": batch.unoffered() if do == "unoffered" else batch.drifted()})
         elif do == "commit":
             if self._place.options.mirror and not self._place.options.dry:
                 self._place.index.follow_disks(self._place.state, head.get("disks", {}))
-            gone = burst.without_moving(head["gone"]) if head.get("last") else head["gone"]
-            outcome = burst.commit(gone, head["complete"])
+            gone = batch.without_moving(head["gone"]) if head.get("last") else head["gone"]
+            outcome = batch.commit(gone, head["complete"])
             self._published(outcome)
             send(outcome._asdict())
         else:
-            raise Refused(f"this endpoint does not support {str(do)[:40]!r}; upgrade spore on its machine")
+            raise EndpointError(f"this endpoint does not support {str(do)[:40]!r}; upgrade spore on its machine")
         return do != "drifted" and not head.get("last")
 
 
 class Batch:
     """The receiver's state from the first offer to the last commit, while the destination is locked."""
 
-    def __init__(self, place: Place, stack: ExitStack) -> None:
+    def __init__(self, place: Destination, stack: ExitStack) -> None:
         self._place, self._dry = place, place.options.dry
         self._space = SpaceBudget(place)
         if not self._dry:
@@ -102,7 +104,7 @@ class Batch:
     def consider(self, entries: dict[str, list[object]]) -> Head:
         self._offered.update(entries)
         if len(self._offered) > ENTRIES_MAX:
-            raise Refused(f"more than {ENTRIES_MAX:,} files were offered")
+            raise EndpointError(f"more than {ENTRIES_MAX:,} files were offered")
         wants, left = {}, {}
         for path, fields in entries.items():
             try:

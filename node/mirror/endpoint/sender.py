@@ -39,7 +39,7 @@ class Outcome(NamedTuple):
     left: dict[str, str]  # why the path was skipped
 
 
-class Manner(NamedTuple):
+class SyncOptions(NamedTuple):
     """Sync options, known to both endpoints."""
 
     mirror: bool = False  # the source owns the destination, and files that are being written are skipped
@@ -52,7 +52,7 @@ class Manner(NamedTuple):
 class Sender:
     """Sends over an open channel. It is unusable after it raises ChannelBrokenError or EndpointError."""
 
-    def __init__(self, channel: Channel, tree: Tree, options: Manner) -> None:
+    def __init__(self, channel: Channel, tree: Tree, options: SyncOptions) -> None:
         self.channel, self._tree, self._options = channel, tree, options
         self.done_bytes = self.total_bytes = 0  # of the current batch
         self._files: list[Any] = []
@@ -63,7 +63,7 @@ class Sender:
         """Return the paths that were changed or deleted at the destination."""
         return list(self.channel.ask({"do": "drifted"})["paths"])
 
-    def burst(self, paths: Iterable[str] | None = None) -> Outcome:
+    def batch(self, paths: Iterable[str] | None = None) -> Outcome:
         """Sync these paths, or the whole tree if `paths` is None."""
         known = self._tree.entries
         found = known.copy() if paths is None else {path: known.get(path) for path in _with_folders(paths)}

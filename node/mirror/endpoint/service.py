@@ -12,9 +12,9 @@ import sys
 from contextlib import suppress
 from functools import partial
 
-from node.mirror.endpoint.access import CLOSED, READ, Access, of_this_login
-from node.mirror.endpoint.channel import GREETING, VERSION, Broken, Channel, Head, Refused, reason
-from node.mirror.endpoint.destination import Place, options_of
+from node.mirror.endpoint.access import CLOSED, READ, Access, login_access
+from node.mirror.endpoint.channel import GREETING, VERSION, Channel, ChannelBrokenError, EndpointError, Head, reason
+from node.mirror.endpoint.destination import Destination, options_of
 from node.mirror.endpoint.receiver import SILENT_SECONDS_MAX, Receiver
 from node.mirror.endpoint.sender import Outcome, Sender
 from node.mirror.endpoint.tree import Tree
@@ -28,7 +28,7 @@ def main() -> None:
     os.set_blocking(0, True)
     with suppress(OSError), open("/proc/self/oom_score_adj", "w") as score:
         score.write("1000")  # the OOM killer picks this process before an agent or a job (proc(5))
-    serve(Channel(0, 1), Access(**json.loads(sys.argv[1])) if sys.argv[1:] else of_this_login())
+    serve(Channel(0, 1), Access(**json.loads(sys.argv[1])) if sys.argv[1:] else login_access())
 
 
 def serve(channel: Channel, access: Access) -> None:
@@ -38,15 +38,17 @@ def serve(channel: Channel, access: Access) -> None:
         channel.timeout_seconds = None
         channel.write(GREETING)
         if request["version"] != VERSION:
-            raise Refused(f"this endpoint has version {VERSION} of the mirror protocol; upgrade spore on both machines")
+            raise EndpointError(
+                f"this endpoint has version {VERSION} of the mirror protocol; upgrade spore on both machines"
+            )
         (_send if request["do"] == "send" else _receive)(channel, request, access)
-    except (Broken, Refused) as error:
-        if isinstance(error, Refused):
+    except (ChannelBrokenError, EndpointError) as error:
+        if isinstance(error, EndpointError):
             _log_event(access, "warning", "mirror_refused", f"was refused: {error}")
-        with suppress(Broken):
-            channel.send({"error": str(error), "passing": isinstance(error, Broken)})
+        with suppress(ChannelBrokenError):
+            channel.send({"error": str(error), "passing": isinstance(error, ChannelBrokenError)})
     except (KeyError, TypeError, ValueError, AttributeError, OverflowError) as error:
-        with suppress(Broken):
+        with suppress(ChannelBrokenError):
             channel.send({"error": f"a message was not understood ({error!r})"})
 
 
@@ -57,12 +59,12 @@ def describe_source(tree: Tree, typed: str) -> Head:
     try:
         mode = os.stat(tree.path).st_mode & 0o777
     except OSError as error:
-        raise Refused(f"{tree.path} cannot be read: {reason(error)}") from None
+        raise EndpointError(f"{tree.path} cannot be read: {reason(error)}") from None
     return {"source": tree.path, "name": name, "file": bool(tree.only), "mode": mode}
 
 
 def _receive(channel: Channel, request: Head, access: Access) -> None:
-    place = Place(request, access)
+    place = Destination(request, access)
     receiver = Receiver(channel, place, partial(_log_commit, place))
     channel.send({"path": place.path, "owner": place.owner})
     receiver.serve()
@@ -80,16 +82,16 @@ def _send(channel: Channel, request: Head, access: Access) -> None:
     tree = Tree(path, skips)
     shape = describe_source(tree, request["path"])
     if access.guest and not all(os.stat(each).st_mode & CLOSED for each in access.folders_to(path)):
-        raise Refused(f"{path}: {PRIVATE}")
+        raise EndpointError(f"{path}: {PRIVATE}")
     channel.send(shape)
-    tree.look()
+    tree.scan()
     _log_event(access, "info", "mirror_read", f"fetches {path}")
-    outcome = Sender(channel, tree, options_of({"dry": request.get("dry")})).burst()
+    outcome = Sender(channel, tree, options_of({"dry": request.get("dry")})).batch()
     outcome.left.update(tree.left)
     channel.send({"do": "end", "files": len(tree.entries), "ignored": len(tree.ignored), **outcome._asdict()})
 
 
-def _log_commit(place: Place, outcome: Outcome) -> None:
+def _log_commit(place: Destination, outcome: Outcome) -> None:
     if outcome.changes and not place.options.dry:
         _log_event(place.access, "info", "mirror_written", f"wrote in {place.root}: {_some(list(outcome.changes))}")
     if outcome.kept:

@@ -9,7 +9,7 @@ from contextlib import ExitStack, suppress
 from hashlib import sha256
 from typing import NamedTuple
 
-from node.mirror.endpoint.destination import Place
+from node.mirror.endpoint.destination import Destination
 from node.mirror.endpoint.disk import BLOCK_BYTES, HINTED_BYTES, PIECE_BYTES, SMALL_BYTES, hints_of, sync_all, write_at
 from node.mirror.endpoint.folder import LISTING, READING, descend
 from node.mirror.endpoint.tree import Entry
@@ -28,7 +28,7 @@ class Staged(NamedTuple):
 
 
 class SpaceBudget:
-    def __init__(self, place: Place) -> None:
+    def __init__(self, place: Destination) -> None:
         there, access = place.root, place.access
         while not os.path.exists(there):
             there = os.path.dirname(there)
@@ -48,7 +48,7 @@ class SpaceBudget:
 class Staging:
     """The staging directory of one batch. Only partial large files are kept afterwards."""
 
-    def __init__(self, place: Place, stack: ExitStack) -> None:
+    def __init__(self, place: Destination, stack: ExitStack) -> None:
         with suppress(FileExistsError):
             os.mkdir("staging", 0o700, dir_fd=place.state)
         self.descriptor = os.open("staging", LISTING, dir_fd=place.state)

@@ -7,7 +7,7 @@ import stat
 from typing import Callable, Iterable, NamedTuple
 
 from node.mirror.endpoint.access import is_ours
-from node.mirror.endpoint.channel import Refused, reason
+from node.mirror.endpoint.channel import EndpointError, reason
 from node.mirror.endpoint.folder import ABSENT, Folder, descend, joined
 from node.mirror.endpoint.sqlite_files import SIDECARS
 
@@ -74,9 +74,9 @@ class Tree:
         try:
             return Folder(descend(None, self.root), self.only)
         except OSError as error:
-            raise Refused(f"{self.root} cannot be read: {reason(error)}") from None
+            raise EndpointError(f"{self.root} cannot be read: {reason(error)}") from None
 
-    def look(self, paths: Iterable[str] = ("",)) -> set[str]:
+    def scan(self, paths: Iterable[str] = ("",)) -> set[str]:
         """Scan these paths recursively. Return those that were changed, added or deleted. Raises EndpointError."""
         changed: set[str] = set()
         self.recent = self.recent and RecentChanges()
@@ -97,7 +97,7 @@ class Tree:
                     if error.errno not in ABSENT:
                         self.left[path] = f"it cannot be read: {reason(error)}"
                 if len(self.entries) > ENTRIES_MAX:
-                    raise Refused(f"{self.path} has more than {ENTRIES_MAX:,} files; exclude some, or split it")
+                    raise EndpointError(f"{self.path} has more than {ENTRIES_MAX:,} files; exclude some, or split it")
         return changed
 
     def _list(self, folder: Folder, path: str) -> list[str]:

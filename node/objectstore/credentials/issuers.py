@@ -17,7 +17,7 @@ from urllib.parse import urlencode, urlsplit
 from node.host.http_request import http_request
 from node.objectstore.connections import Connections
 from node.objectstore.credentials.renewal import Credential
-from node.objectstore.values import BucketUnusableError, Unavailable
+from node.objectstore.values import BucketUnavailableError, BucketUnusableError
 
 LINK_LOCAL = "http://169.254.169.254"  # the metadata service of AWS, GCP and Azure
 METADATA_SECONDS = 2.0  # short, because the service is either local or absent
@@ -46,11 +46,11 @@ def ask(
     try:
         status, _, content = http_request(connection, method, target, ANSWER_BYTES_MAX, headers, body)
     except (OSError, HTTPException, ValueError) as error:
-        raise Unavailable(f"{parts.netloc} gives no credentials: {type(error).__name__}") from None
+        raise BucketUnavailableError(f"{parts.netloc} gives no credentials: {type(error).__name__}") from None
     text = content.decode(errors="replace")
     if status != 200:
         values = re.search(r'(?:<Code>|"error" *: *")([\w .-]{1,80})', text)
-        kind = Unavailable if status >= 500 or status == 429 else BucketUnusableError
+        kind = BucketUnavailableError if status >= 500 or status == 429 else BucketUnusableError
         raise kind(f"{parts.netloc} gives no credentials: {status} {values[1] if values else ''}".strip())
     return text
 

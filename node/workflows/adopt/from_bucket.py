@@ -17,7 +17,7 @@ from node.backup.objects import version_in
 from node.ipc.errors import EXIT_USAGE, CommandError
 from node.objectstore.configured import location_of
 from node.objectstore.opening import open_bucket
-from node.objectstore.values import BucketError, BucketUnusableError, Control, Info, Unavailable
+from node.objectstore.values import BucketError, BucketUnavailableError, BucketUnusableError, Info, RequestControl
 from node.workflows.adopt.submit import Attempt, Delivery, StreamedContent, UnreadableSourceError
 from node.workflows.progress import Position, ProgressLine
 from protocol.errors import Code
@@ -34,7 +34,7 @@ def restore(delivery: Delivery, url: str, directory: Path) -> list[str]:
     """Adopt from the bucket, and return a message for the first invalid object, if any. Raises CommandError."""
     line = ProgressLine("adopt", logged_seconds=LOGGED_SECONDS)
     try:
-        location, control = location_of(url, directory), Control(patience_seconds=TIMEOUT_SECONDS)
+        location, control = location_of(url, directory), RequestControl(patience_seconds=TIMEOUT_SECONDS)
     except ValueError as error:
         raise CommandError(str(error), EXIT_USAGE) from None
     try:
@@ -105,7 +105,7 @@ class _Restoration:
 
             try:
                 self._copy.bucket.read(self._newest[record.name][1], counted)
-            except (Unavailable, BucketUnusableError):
+            except (BucketUnavailableError, BucketUnusableError):
                 raise
             except BucketError as error:
                 raise UnreadableSourceError(str(error)) from None

@@ -9,7 +9,7 @@ from node.ipc.errors import EXIT_USAGE, CommandError
 from node.workflows.adopt.submit import Delivery
 from node.workflows.offline import lock_directory
 from protocol.errors import Code
-from storage.offline_disk import LeftDisk
+from storage.offline_disk import OfflineDisk
 
 
 def adopt_disk(delivery: Delivery, directory: Path, root: Path) -> list[str]:
@@ -22,7 +22,7 @@ def adopt_disk(delivery: Delivery, directory: Path, root: Path) -> list[str]:
         _check_cluster(directory, delivery.client.ask("status")["cluster"])
         scratch = stack.enter_context(TemporaryDirectory(prefix="spore-adopt-"))
         try:
-            disk = stack.enter_context(closing(LeftDisk(directory, root, Path(scratch))))
+            disk = stack.enter_context(closing(OfflineDisk(directory, root, Path(scratch))))
         except OSError as error:
             raise CommandError(f"the WAL of {directory} cannot be read: {error}", code=Code.WAL_ERROR) from error
         delivery.submit_missing(disk.unreplicated(), disk.contents)

@@ -57,7 +57,7 @@ class Pipeline:
         self.tally = Tally(len(sources))
 
     def run(self) -> None:
-        """Put all sources. Raises NoAgent if it cannot connect, and records other failures in `outcomes`."""
+        """Put all sources. Raises NoAgentError if it cannot connect, and records other failures in `outcomes`."""
         start = 0
         while start < len(self._sources):
             with Client(self._directory) as client:

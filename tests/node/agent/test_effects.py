@@ -25,7 +25,7 @@ class SlowPeers:
         self.compared: list[int] = []
         self.sent: list[NodeId] = []
         self.tasks: list[asyncio.Future[None]] = []
-        manifest = SimpleNamespace(differences=self)
+        manifest = SimpleNamespace(set_diff=self)
         self.connected = {"beta", "gamma"}
         core = SimpleNamespace(members=SimpleNamespace(sessions=self.connected))
         agent = SimpleNamespace(manifest=manifest, sessions=self, core=core, spawn=self.spawn)

@@ -70,7 +70,7 @@ def test_a_full_read_only_disk_is_reported_and_nothing_is_evicted(
     space = DiskSpace(DiskLimits(min_free_bytes=K), lambda: DiskUsage(9 * K, 0), trouble=lambda: "it is read-only")
     context = SimpleNamespace(
         space=space,
-        blobstore=SimpleNamespace(sole_links=lambda: ("held",), predecessors=SimpleNamespace(saves=None)),
+        blobstore=SimpleNamespace(sole_links=lambda: ("held",), delta_bases=SimpleNamespace(saves=None)),
         in_thread=in_thread,
         post=lambda event: told.extend(event.sole_links),
         report=lambda report: told.append(report.event),

@@ -11,7 +11,7 @@ from click.testing import CliRunner, Result
 from node.agent.startup import Phases
 from node.cli.app import spore
 from node.ipc.client import patient
-from node.ipc.errors import AgentStartingError, NoAgent
+from node.ipc.errors import AgentStartingError, NoAgentError
 from node.ipc.startup import NAME, NOTE_BYTES, Starting, starting_at
 from node.runtime.context import Stage
 
@@ -63,7 +63,7 @@ def test_a_drain_waits_for_a_starting_agent_but_not_for_a_stopped_one(folder: Pa
     with pytest.raises(AgentStartingError):
         patient(folder, 0.0)
     starting.end()
-    with pytest.raises(NoAgent, match="no agent runs"):
+    with pytest.raises(NoAgentError, match="no agent runs"):
         patient(folder, 60.0)
 
 

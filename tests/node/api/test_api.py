@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from node.api.connection import CONTENT_BYTES_MAX, REQUESTS_MAX
-from node.api.server import AdminServer
+from node.api.server import ApiServer
 from node.ipc.address import INLINE_BYTES_MAX
 from node.ipc.errors import ApiError
 from node.ipc.requests import COMMANDS
@@ -163,7 +163,7 @@ def test_a_disconnect_wakes_a_reader_that_is_blocked_in_a_thread(tmp_path: Path)
 
     async def body() -> None:
         api = Threaded()
-        server = AdminServer(tmp_path / "agent.sock", api)
+        server = ApiServer(tmp_path / "agent.sock", api)
         await server.start()
         world = World(tmp_path / "agent.sock", api)
         talk = await world.talk()

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from node.api.server import CONNECTIONS_MAX, AdminServer, SocketBindError
+from node.api.server import CONNECTIONS_MAX, ApiServer, SocketBindError
 from node.ipc.address import ADDRESS_BYTES_MAX, address_of
 from tests.support.api_world import LARGE, World, put, run, until
 from tests.support.fake_api import FakeApi
@@ -30,7 +30,7 @@ def test_the_socket_is_limited_to_user_and_group_and_removed_at_stop(tmp_path: P
 def test_a_second_agent_is_refused_and_the_first_keeps_serving(tmp_path: Path) -> None:
     async def body(world: World) -> None:
         with pytest.raises(SocketBindError, match=r"another agent answers at .*; stop it first"):
-            await AdminServer(world.path, FakeApi()).start()
+            await ApiServer(world.path, FakeApi()).start()
         talk = await world.talk()
         assert (await talk.ask(id=1, do="peers"))["id"] == 1
 
@@ -51,19 +51,19 @@ def test_the_socket_of_a_killed_agent_is_replaced(tmp_path: Path) -> None:
 def test_a_file_at_the_socket_path_is_not_removed(tmp_path: Path) -> None:
     (tmp_path / "agent.sock").write_text("precious")
     with pytest.raises(SocketBindError, match="is not a socket; move it away"):
-        asyncio.run(AdminServer(tmp_path / "agent.sock", FakeApi()).start())
+        asyncio.run(ApiServer(tmp_path / "agent.sock", FakeApi()).start())
     assert (tmp_path / "agent.sock").read_text() == "precious"
 
 
 def test_a_missing_directory_raises_a_bind_error(tmp_path: Path) -> None:
     with pytest.raises(SocketBindError, match="cannot be created"):
-        asyncio.run(AdminServer(tmp_path / "none" / "agent.sock", FakeApi()).start())
+        asyncio.run(ApiServer(tmp_path / "none" / "agent.sock", FakeApi()).start())
 
 
 def test_stopping_does_not_remove_the_socket_of_a_successor(tmp_path: Path) -> None:
     async def body() -> None:
         path = tmp_path / "agent.sock"
-        first, second = AdminServer(path, FakeApi()), AdminServer(path, FakeApi())
+        first, second = ApiServer(path, FakeApi()), ApiServer(path, FakeApi())
         await first.start()
         path.unlink()
         await second.start()
@@ -118,7 +118,7 @@ def test_stopping_cancels_requests_in_flight(tmp_path: Path) -> None:
     async def body() -> None:
         api = FakeApi()
         api.gate.clear()
-        server = AdminServer(tmp_path / "agent.sock", api)
+        server = ApiServer(tmp_path / "agent.sock", api)
         await server.start()
         world = World(tmp_path / "agent.sock", api)
         talk = await world.talk()
@@ -136,7 +136,7 @@ def test_stopping_cancels_requests_in_flight(tmp_path: Path) -> None:
 def test_stopping_does_not_wait_for_a_client_that_reads_nothing(tmp_path: Path) -> None:
     async def body() -> None:
         api = FakeApi()
-        server = AdminServer(tmp_path / "agent.sock", api)
+        server = ApiServer(tmp_path / "agent.sock", api)
         await server.start()
         world = World(tmp_path / "agent.sock", api)
         talk = await world.talk()

@@ -145,14 +145,14 @@ def test_a_try_is_allowed_within_a_minute_after_any_history(history: list[tuple[
 
 def test_an_open_breaker_reports_its_reason_and_remaining_time() -> None:
     now = [100.0]
-    guards = CircuitBreakers(lambda: now[0], Chance())
-    assert guards.admits("b", P2P_HTTP) == ""
+    breakers = CircuitBreakers(lambda: now[0], Chance())
+    assert breakers.admits("b", P2P_HTTP) == ""
     for _ in range(3):
-        guards.failed("b", P2P_HTTP, "b closed the connection")
-    assert guards.admits("b", P2P_HTTP) == (
+        breakers.failed("b", P2P_HTTP, "b closed the connection")
+    assert breakers.admits("b", P2P_HTTP) == (
         "b is not tried over p2p_http for 1 s after repeated failures: b closed the connection"
     )
-    (fact,) = guards.facts()
+    (fact,) = breakers.facts()
     assert fact == {
         "peer": "b",
         "transport": "p2p_http",
@@ -162,9 +162,9 @@ def test_an_open_breaker_reports_its_reason_and_remaining_time() -> None:
         "why": "b closed the connection",
     }
     now[0] += 1
-    assert guards.admits("b", P2P_HTTP) == ""
-    guards.succeeded("b", P2P_HTTP)
-    assert guards.facts() == []
+    assert breakers.admits("b", P2P_HTTP) == ""
+    breakers.succeeded("b", P2P_HTTP)
+    assert breakers.facts() == []
 
 
 # --- on the bulk path ---
@@ -185,7 +185,7 @@ def world(tmp_path: Path) -> Iterator[World]:
 
 def stop_clock(node: Node) -> None:
     """Freeze the breakers' clock, so that an open breaker stays open however slowly the test runs."""
-    node.guards._clock_seconds = lambda: 100.0
+    node.breakers._clock_seconds = lambda: 100.0
 
 
 def test_the_fourth_upload_to_an_unreachable_peer_is_not_attempted(world: World) -> None:
@@ -199,12 +199,12 @@ def test_the_fourth_upload_to_an_unreachable_peer_is_not_attempted(world: World)
     near.transfers.upload(Upload(3, "b", (OfferItem(record),)))
     assert "not tried over p2p_http" in near.heard.upload_end(4).error
     near.addresses["b"] = far.address
-    near.guards.on_sign_of_life("b")
+    near.breakers.on_sign_of_life("b")
     far.thread_catalog.blobstore.reserve(4, [OfferItem(record)])
     far.server.inbox.expect("a", 4, [OfferItem(record)])
     near.transfers.upload(Upload(4, "b", (OfferItem(record),)))
     assert near.heard.upload_end(5).error == ""
-    assert near.guards.facts() == []
+    assert near.breakers.facts() == []
 
 
 def test_a_rejection_does_not_count_as_a_failure(world: World) -> None:
@@ -213,7 +213,7 @@ def test_a_rejection_does_not_count_as_a_failure(world: World) -> None:
     for number in range(4):
         near.transfers.upload(Upload(number, "b", (OfferItem(record),)))
         assert "not expected" in near.heard.upload_end(number + 1).error
-    assert near.guards.facts() == []
+    assert near.breakers.facts() == []
 
 
 def test_a_peer_that_sends_wrong_bytes_three_times_is_not_asked_again(world: World) -> None:
@@ -308,4 +308,4 @@ def test_the_watchdog_ends_an_upload_that_hangs(world: World) -> None:
     near.transfers.watch()
     near.throttle.set_rate(None)
     assert "not done within" in near.heard.upload_end(1).error
-    assert [fact["failures"] for fact in near.guards.facts()] == [1]
+    assert [fact["failures"] for fact in near.breakers.facts()] == [1]

@@ -10,7 +10,7 @@ from collections.abc import Callable
 import pytest
 
 from node.bulk.inbox import payload_bytes
-from node.bulk.stream import Patience
+from node.bulk.stream import Timeouts
 from protocol.chunks import CHUNK_BYTES
 from protocol.effects import Fetch, Upload
 from protocol.links.egress import RATE_BYTES_PER_SECOND_MIN
@@ -196,7 +196,7 @@ def test_a_file_that_changes_while_it_is_uploaded_never_becomes_wrong_bytes(a: N
     assert (
         bench.blobstore.open_blob(changing.digest) is None
     )  # it is read completely first, so a few chunks are unchanged
-    (doubted,) = iter(bench.blobstore.recognition.next_in_part, None)
+    (doubted,) = iter(bench.blobstore.revalidator.next_sampled, None)
     bench.blobstore.verify(doubted)
     assert [place for place, _ in bench.withdrawn] == [doubted]
     assert b.heard.wrong == []
@@ -210,7 +210,7 @@ def test_an_idle_connection_that_the_peer_closed_is_replaced_silently(
 
     def then_hurry(items: list[tuple[Record, Chunk]]) -> list[tuple[Record, str]]:
         for stream in b.server._streams:  # shorten the idle timeout only after the first request
-            stream.timeouts = Patience(idle_seconds=0.05)
+            stream.timeouts = Timeouts(idle_seconds=0.05)
         return arrive_small(items)
 
     monkeypatch.setattr(b.thread_catalog, "arrive_small", then_hurry)

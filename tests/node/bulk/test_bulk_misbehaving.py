@@ -11,7 +11,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from node.bulk.stream import Patience, StreamBrokenError
+from node.bulk.stream import StreamBrokenError, Timeouts
 from node.bulk.uploader import end_push
 from protocol.chunks import CHUNK_BYTES
 from protocol.effects import Fetch
@@ -32,7 +32,7 @@ from tests.support.bulk_world import (
 )
 
 # The stall timeout must exceed any pause of the test process on a busy machine.
-HURRIED = Patience(stall_seconds=3.0, head_seconds=GENEROUS_SECONDS, answer_seconds=GENEROUS_SECONDS)
+HURRIED = Timeouts(stall_seconds=3.0, head_seconds=GENEROUS_SECONDS, answer_seconds=GENEROUS_SECONDS)
 
 
 def test_wrong_bytes_fail_only_their_artifact_and_are_reported(a: Node, b: Node) -> None:

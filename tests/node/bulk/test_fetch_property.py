@@ -26,7 +26,7 @@ from node.bulk.fetcher import Fetcher
 from node.bulk.http1 import Head
 from node.bulk.progress import Meter
 from node.bulk.speeds import Speeds
-from node.bulk.stream import Patience, StreamBrokenError
+from node.bulk.stream import StreamBrokenError, Timeouts
 from node.bulk.xor_delta import XorDeltaWriter
 from protocol.chunks import CHUNK_BYTES, chunk_count, chunk_length
 from protocol.links.block_delta import BLOCK_BYTES, block_hints
@@ -60,7 +60,7 @@ class FakeStream:
 
     def __init__(self, peer: str, deed: Deed) -> None:
         self.peer, self.deed = peer, deed
-        self.timeouts = Patience()
+        self.timeouts = Timeouts()
         self.answer = memoryview(b"")
         self.sent = 0
         self.asked = b""
@@ -159,13 +159,13 @@ class FakeConnections:
     """Each connection to a source uses its next script. After the last, the source is unreachable."""
 
     deeds: dict[str, deque[Deed]]
-    guards: CircuitBreakers
+    breakers: CircuitBreakers
     streams: int
     speeds: Speeds = field(default_factory=Speeds)
 
     def take(self, peer: str, job: Job, fresh: bool = False) -> Any:
-        job.go_on()
-        if not fresh and (why := self.guards.admits(peer, "p2p_http")):
+        job.raise_if_cancelled()
+        if not fresh and (why := self.breakers.admits(peer, "p2p_http")):
             raise CircuitOpenError(why)
         deeds = self.deeds[peer]
         deed = deeds.popleft() if deeds else Deed(UNREACHABLE)
@@ -181,10 +181,10 @@ class FakeConnections:
         return self.streams
 
     def succeeded(self, peer: str) -> None:
-        self.guards.succeeded(peer, "p2p_http")
+        self.breakers.succeeded(peer, "p2p_http")
 
     def failed(self, peer: str, why: str) -> None:
-        self.guards.failed(peer, "p2p_http", why)
+        self.breakers.failed(peer, "p2p_http", why)
 
 
 class FullDisk(FileLayer):

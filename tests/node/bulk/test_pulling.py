@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from node.bulk.client import Job
-from node.bulk.stream import Patience
+from node.bulk.stream import Timeouts
 from protocol.effects import Pull
 from protocol.events import Pulled
 from protocol.values import ChunkRange, OfferItem, Record
@@ -84,7 +84,7 @@ def test_pieces_from_several_sources_form_one_artifact(story: Story) -> None:
 
 
 def test_a_source_that_stalls_on_the_chunk_list_does_not_block_the_others(tmp_path: Path) -> None:
-    with world_in(tmp_path, Patience(stall_seconds=600.0)) as world:  # so long that waiting for it fails the test
+    with world_in(tmp_path, Timeouts(stall_seconds=600.0)) as world:  # so long that waiting for it fails the test
         _pulled_beside_a_silent_source(Story(world))
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from node.bulk.range_reader import SourceFailed
+from node.bulk.range_reader import SourceFailedError
 from tests.support.bulk_world import MIB, Node, World, content_of
 
 CONTENT = content_of(6 * MIB - 100, 1)
@@ -58,7 +58,7 @@ def test_empty_corrupt_and_unreachable_sources_are_skipped(world: World) -> None
     lies(c)
     assert b.transfers.elsewhere(record, ["nobody", "d", "c", "a"]).read(3 * MIB, 10) == CONTENT[10 : 3 * MIB + 10]
     assert [peer for peer, _, _ in b.heard.wrong] == ["c"]
-    with pytest.raises(SourceFailed):
+    with pytest.raises(SourceFailedError):
         b.transfers.elsewhere(record, [d.name]).read(1, 0)
-    with pytest.raises(SourceFailed, match="no node that holds"):
+    with pytest.raises(SourceFailedError, match="no node that holds"):
         b.transfers.elsewhere(record, []).read(1, 0)

@@ -16,13 +16,13 @@ from typing import Any
 import pytest
 
 from node.agent.speculative_upload import SpeculativeUploader, is_switched_on
-from node.bulk.speculative_sender import Lane, _Sent
+from node.bulk.speculative_sender import SpeculativeSender, _Sent
 from node.bulk.throttle import Throttle
 from node.config.errors import ConfigError
-from node.ingest.open_files import SIZE_BYTES_MIN, Sighting, Unfinished, sightings
+from node.ingest.open_files import SIZE_BYTES_MIN, GrowingFile, Sighting, sightings
 from protocol.chunks import CHUNK_BYTES, chunk_digest
 from protocol.fleet import MIB, Kind
-from protocol.replication.speculative import LEASE_SECONDS, WASTE_BYTES_MAX, Waste, receivers, stand_in
+from protocol.replication.speculative import LEASE_SECONDS, WASTE_BYTES_MAX, Waste, rank_alias, receivers
 from protocol.values import STAND_IN, OfferItem, Record
 from storage.blobstore.disk_space import DiskLimits, DiskUsage
 from storage.blobstore.speculative import ORIGINS_MAX
@@ -36,9 +36,11 @@ ORIGIN = RECORD.origin
 
 
 def guess(bench: Bench, content: bytes = CONTENT, origin: str = ORIGIN, number: int = 1) -> None:
-    bench.blobstore.guesses.begin(origin, number)
+    bench.blobstore.speculative_uploads.begin(origin, number)
     for index in range(len(content) // CHUNK_BYTES):
-        bench.blobstore.guesses.write(origin, number, index, content[index * CHUNK_BYTES : (index + 1) * CHUNK_BYTES])
+        bench.blobstore.speculative_uploads.write(
+            origin, number, index, content[index * CHUNK_BYTES : (index + 1) * CHUNK_BYTES]
+        )
 
 
 def fetched(bench: Bench, content: bytes = CONTENT, record: Record = RECORD, early: tuple[int, ...] = ()) -> list[int]:
@@ -62,7 +64,7 @@ def test_only_the_tail_and_rewritten_chunks_are_fetched(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     guess(bench, b"no header yet" + CONTENT[13:])
     assert fetched(bench) == [0, 6]
-    assert (bench.staged(), bench.blobstore.guesses.size_bytes) == ([], 0)
+    assert (bench.staged(), bench.blobstore.speculative_uploads.size_bytes) == ([], 0)
 
 
 @pytest.mark.parametrize("seed", range(12))
@@ -88,7 +90,11 @@ def test_speculative_data_of_another_file_or_origin_is_not_used(tmp_path: Path) 
     guess(bench, CONTENT[:MIB] + some_bytes(4 * MIB, 2))
     guess(bench, origin="other")
     assert fetched(bench) == list(range(7))
-    assert bench.blobstore.guesses.keep(ORIGIN, [1]) == bench.blobstore.guesses.keep("other", [1]) == [1]
+    assert (
+        bench.blobstore.speculative_uploads.keep(ORIGIN, [1])
+        == bench.blobstore.speculative_uploads.keep("other", [1])
+        == [1]
+    )
 
 
 @pytest.mark.parametrize("call", ["fdatasync", "fsync", "rename", "ftruncate"])
@@ -109,16 +115,16 @@ def test_speculative_data_is_ignored_after_a_disk_error(tmp_path: Path, call: st
 
 def test_speculative_data_is_dropped_when_unlisted_expired_or_at_startup(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
-    guesses = bench.blobstore.guesses
+    speculative_uploads = bench.blobstore.speculative_uploads
     for number in (1, 2):
         guess(bench, number=number)
-    assert guesses.keep(ORIGIN, [2, 3]) == [2]
-    guesses.expire()
-    assert (len(bench.staged()), guesses.are_overdue()) == (1, False)
-    guesses.clock = lambda: time.monotonic() + LEASE_SECONDS + 1
-    assert guesses.are_overdue()
-    guesses.expire()
-    assert (bench.staged(), guesses.size_bytes) == ([], 0)
+    assert speculative_uploads.keep(ORIGIN, [2, 3]) == [2]
+    speculative_uploads.expire()
+    assert (len(bench.staged()), speculative_uploads.are_overdue()) == (1, False)
+    speculative_uploads.clock = lambda: time.monotonic() + LEASE_SECONDS + 1
+    assert speculative_uploads.are_overdue()
+    speculative_uploads.expire()
+    assert (bench.staged(), speculative_uploads.size_bytes) == ([], 0)
     guess(bench)
     Bench(tmp_path).blobstore.sweep()
     assert bench.staged() == []
@@ -127,7 +133,7 @@ def test_speculative_data_is_dropped_when_unlisted_expired_or_at_startup(tmp_pat
 def test_the_number_of_speculating_origins_is_bounded(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     for number in range(ORIGINS_MAX + 3):
-        bench.blobstore.guesses.begin(f"n{number}", 1)
+        bench.blobstore.speculative_uploads.begin(f"n{number}", 1)
     assert len(bench.staged()) == ORIGINS_MAX
 
 
@@ -155,9 +161,9 @@ def test_speculative_data_never_takes_space_from_regular_transfers(
 ) -> None:
     bench = small_disk(tmp_path, limits, **more)
     guess(bench)
-    assert bench.blobstore.guesses.size_bytes == 6 * MIB
+    assert bench.blobstore.speculative_uploads.size_bytes == 6 * MIB
     assert bench.blobstore.reserve(1, [OfferItem(record_of(bytes(19 * MIB)))]).refused == ("",)
-    assert bench.blobstore.guesses.size_bytes == 0
+    assert bench.blobstore.speculative_uploads.size_bytes == 0
 
 
 @pytest.mark.parametrize(("limits", "more"), TWENTY_MIB)
@@ -175,19 +181,19 @@ def test_an_origin_whose_speculative_data_goes_unused_is_rejected_for_a_while(
     """The origin cannot detect the waste, because its file became an artifact with exactly those chunks."""
     monkeypatch.setattr("protocol.replication.speculative.WASTE_BYTES_MAX", 5 * MIB)
     bench, now_seconds = small_disk(tmp_path, DiskLimits(min_free_bytes=0), staging_bytes_max=20 * MIB), 0.0
-    guesses = bench.blobstore.guesses
-    guesses.clock = lambda: now_seconds
+    speculative_uploads = bench.blobstore.speculative_uploads
+    speculative_uploads.clock = lambda: now_seconds
     guess(bench)
     fetched(bench)
     guess(bench, number=2)
-    assert guesses.keep(ORIGIN, [2]) == [2]  # used data does not count as waste
-    guesses.drop_all()
+    assert speculative_uploads.keep(ORIGIN, [2]) == [2]  # used data does not count as waste
+    speculative_uploads.drop_all()
     for origin in (ORIGIN, "other"):
-        guesses.begin(origin, 3)
-    assert (guesses.keep(ORIGIN, [3]), guesses.keep("other", [3])) == ([], [3])
+        speculative_uploads.begin(origin, 3)
+    assert (speculative_uploads.keep(ORIGIN, [3]), speculative_uploads.keep("other", [3])) == ([], [3])
     now_seconds += 60
-    guesses.begin(ORIGIN, 4)
-    assert guesses.keep(ORIGIN, [4]) == [4]
+    speculative_uploads.begin(ORIGIN, 4)
+    assert speculative_uploads.keep(ORIGIN, [4]) == [4]
 
 
 def test_a_local_put_reclaims_the_space_of_speculative_data(tmp_path: Path) -> None:
@@ -212,7 +218,7 @@ def receivers_of(origin: cores.Bench, name: str) -> list[str]:
 @pytest.mark.parametrize("number", range(1, 5))
 def test_speculative_receivers_are_offered_the_artifact_and_others_do_not_fetch_it(number: int) -> None:
     alpha, name = cores.Bench().boot().connect(*FIVE), f"npz/training/{number}.npz"
-    guessed, meta = receivers_of(alpha, name), ((STAND_IN, stand_in(name)),)
+    guessed, meta = receivers_of(alpha, name), ((STAND_IN, rank_alias(name)),)
     assert len(guessed) == 2
     effects = alpha.done(alpha.put(name, number, meta=meta))
     assert sorted(peer for peer, _ in cores.offers(effects)) == guessed
@@ -243,7 +249,7 @@ def test_speculative_uploads_of_a_repeatedly_rewritten_file_are_limited(tmp_path
     guessing, sent_chunks = SpeculativeUploader(context), 0
     for _ in range(20):
         for size_bytes in (20 * MIB, 300 * MIB):
-            asyncio.run(guessing.heed([Sighting("x.pth", "x.pth", (1, 1), size_bytes)], {"x.pth": "model"}))
+            asyncio.run(guessing.update_files([Sighting("x.pth", "x.pth", (1, 1), size_bytes)], {"x.pth": "model"}))
         for file in guessing.files.values():
             file.leaves, file.sent = dict.fromkeys(range(300), b""), dict.fromkeys(range(300), 1)
             sent_chunks += 300
@@ -261,14 +267,14 @@ def test_a_save_similar_to_the_previous_one_is_not_sent_speculatively(tmp_path: 
         path = f"models/step-{step}.pth"
         bench.write(path, content)
         for found in ([], sightings(bench.root, [path], [])):
-            asyncio.run(guessing.heed(found, {path: "model"}))
+            asyncio.run(guessing.update_files(found, {path: "model"}))
     assert [file.barred for file in guessing.files.values()] == [False, True, False]
     names = [file.name for file in guessing.files.values()]
     ranks = [guessing._finished(name, b"d" * 32, [b"1" * 32, b"2" * 32]) for name in names]
-    assert ranks == [(), ((STAND_IN, stand_in(names[1])),), ()]  # the receivers of the previous save of this name
+    assert ranks == [(), ((STAND_IN, rank_alias(names[1])),), ()]  # the receivers of the previous save of this name
 
 
-def looking(bench: Bench) -> tuple[SpeculativeUploader, Callable[..., list[Unfinished]]]:
+def looking(bench: Bench) -> tuple[SpeculativeUploader, Callable[..., list[GrowingFile]]]:
     """Return an uploader, and a function that scans one path and returns the unfinished files."""
     manifest = SimpleNamespace(versions=lambda name: [])
     context: Any = SimpleNamespace(
@@ -276,9 +282,9 @@ def looking(bench: Bench) -> tuple[SpeculativeUploader, Callable[..., list[Unfin
     )
     guessing = SpeculativeUploader(context)
 
-    def look(top: str, kind: str = "model") -> list[Unfinished]:
+    def look(top: str, kind: str = "model") -> list[GrowingFile]:
         found = sightings(bench.root, *(([], [top]) if (bench.root / top).is_dir() else ([top], [])))
-        asyncio.run(guessing.heed(found, {top: kind}))
+        asyncio.run(guessing.update_files(found, {top: kind}))
         return [file for file in guessing.files.values() if file.in_sight]
 
     return guessing, look
@@ -302,7 +308,9 @@ def test_a_preallocated_file_is_sent_as_far_as_it_is_filled(tmp_path: Path) -> N
 def test_a_growing_file_is_sent_whole_if_its_block_count_lags(tmp_path: Path) -> None:
     guessing, _ = looking(Bench(tmp_path))
     for size_bytes in (20 * MIB, 30 * MIB, 40 * MIB, 40 * MIB):
-        asyncio.run(guessing.heed([Sighting("x.pth", "x.pth", (1, 1), size_bytes, size_bytes)], {"x.pth": "model"}))
+        asyncio.run(
+            guessing.update_files([Sighting("x.pth", "x.pth", (1, 1), size_bytes, size_bytes)], {"x.pth": "model"})
+        )
     assert [file.settled for file in guessing.files.values()] == [40]
 
 
@@ -333,9 +341,9 @@ def test_a_file_that_changes_kind_is_no_longer_sent_to_the_old_receivers(tmp_pat
     assert [file.kind.name for file in look("checkpoints/x.pth", "checkpoint")] == ["checkpoint"]
 
 
-def followed(root: Path, path: str, held: frozenset[bytes] = frozenset()) -> Unfinished:
+def followed(root: Path, path: str, held: frozenset[bytes] = frozenset()) -> GrowingFile:
     (seen,) = sightings(root, [path], [])
-    return Unfinished(1, root, seen, path, Kind("model"), held, 0.0, 0.0)
+    return GrowingFile(1, root, seen, path, Kind("model"), held, 0.0, 0.0)
 
 
 def test_zero_chunks_and_chunks_already_stored_are_skipped(tmp_path: Path) -> None:
@@ -383,7 +391,7 @@ def test_speculative_uploads_pause_during_regular_traffic() -> None:
             return super().__getattribute__(name)
 
     throttle = Busy()
-    pace = Lane("b", None, throttle)._pace()  # type: ignore[arg-type]
+    pace = SpeculativeSender("b", None, throttle)._pace()  # type: ignore[arg-type]
     throttle.looks = 3
     assert pace(1000) == 1000
     assert (throttle.looks, throttle.sent_bytes, throttle.regular_bytes) == (0, 1000, 0)
@@ -391,7 +399,7 @@ def test_speculative_uploads_pause_during_regular_traffic() -> None:
 
 def test_a_request_ends_as_soon_as_its_receiver_is_deselected(tmp_path: Path) -> None:
     (tmp_path / "x.pth").write_bytes(CONTENT * 3)
-    lane, due = Lane("b", None, Throttle()), _Sent(followed(tmp_path, "x.pth"))  # type: ignore[arg-type]
+    lane, due = SpeculativeSender("b", None, Throttle()), _Sent(followed(tmp_path, "x.pth"))  # type: ignore[arg-type]
     lane._wanted = (due.file,)
     frames: Any = SimpleNamespace(chunk=lambda _, size: memoryview(bytearray(size)), keep=lambda _: lane.want(()))
     lane._send_chunks(frames, due)
@@ -437,7 +445,7 @@ def test_nothing_is_polled_until_a_file_is_written_or_speculative_data_arrives(
         assert [await counted(), await counted()] == [1, 0]
         guessing._take(ORIGIN, 1, "model")
         assert await counted() > 1  # its lease is being checked
-        blobstore.guesses.drop_all()
+        blobstore.speculative_uploads.drop_all()
         assert [await counted() <= 1, await counted()] == [True, 0]
         task.cancel()
 

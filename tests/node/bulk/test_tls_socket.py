@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from node.bulk import tls_socket
-from node.bulk.stream import Patience, Stream
+from node.bulk.stream import Stream, Timeouts
 from node.bulk.tls_socket import RECORD_BYTES, TlsSocket
 from node.pki.tls import CheckedContext, IdentityContexts
 from tests.support.net import GENEROUS_SECONDS, issuer_identity, joined
@@ -84,7 +84,7 @@ def test_a_large_read_neither_wakes_per_packet_nor_waits_for_extra_bytes(
             greeted = other.submit(theirs.handshake, GENEROUS_SECONDS)
             ours.handshake(GENEROUS_SECONDS)
             greeted.result()
-            stream, came, ours.takes = Stream(ours, "b", Patience()), bytearray(size), 0
+            stream, came, ours.takes = Stream(ours, "b", Timeouts()), bytearray(size), 0
             stream.flow()
             read = other.submit(stream.read_into, memoryview(came))
             for at in range(0, size, 4096):

@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 
 from node.bulk import xor_delta
 from node.bulk.stream import StreamBrokenError
-from node.bulk.xor_delta import DifferenceReader, XorDeltaWriter, unpack_into
+from node.bulk.xor_delta import XorDeltaReader, XorDeltaWriter, unpack_into
 from protocol.chunks import chunk_count
 from protocol.effects import Pull
 from protocol.links.xor_delta import PERCENT_MAX, percent_worth, sample_spans
@@ -129,7 +129,7 @@ def test_a_busy_holder_without_the_base_is_asked_once_and_fails_no_pull(
     record, asked = pair[1].thread_catalog.hold(NEW, "model/step-2.pt"), []
     assert pull(pair[0], "b", record, ChunkRange(0, 0)) == ""  # the chunk list
     monkeypatch.setattr(pair[1].server, "keeps", lambda: False)
-    monkeypatch.setattr(pair[1].thread_catalog.predecessors, "beside", lambda *told: asked.append(told))
+    monkeypatch.setattr(pair[1].thread_catalog.delta_bases, "beside", lambda *told: asked.append(told))
     assert [pull(pair[0], "b", record, ChunkRange(first, 3)) for first in (0, 3, 6)] == ["", "", ""]
     assert (len(asked), pair[0].thread_catalog.arrived_bytes(record)) == (1, NEW)
     assert pair[1].port.accepted == 3  # the rejection closed no connection
@@ -236,7 +236,7 @@ class Body:
 
 def read(body: Body, older: bytes, length: int) -> bytes:
     view = memoryview(bytearray(length))
-    DifferenceReader(InlineBlob(older)).read_chunk(body, "b", 0, view)  # type: ignore[arg-type]
+    XorDeltaReader(InlineBlob(older)).read_chunk(body, "b", 0, view)  # type: ignore[arg-type]
     return bytes(view)
 
 

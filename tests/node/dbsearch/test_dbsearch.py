@@ -15,11 +15,11 @@ from typing import Any, cast
 
 import pytest
 
-from node.dbsearch.copies import TIME_IS_UP, Copies, Looked, Question
+from node.dbsearch.copies import TIME_IS_UP, Copies, QueryResult, RowQuery
 from node.dbsearch.queries import QueryFailedError, _read, answer
 from protocol.errors import Code
 from storage.blobstore.blobs import Blob, FileBlob, InlineBlob
-from storage.blobstore.safe_paths import place_of, stamp_of
+from storage.blobstore.safe_paths import place_of, signature_of
 from storage.files import FileLayer
 
 DIGEST = bytes(32)
@@ -37,7 +37,7 @@ def database(path: Path, *statements: str, rows: tuple[Any, ...] = (), into: str
 
 def blob_of(path: Path) -> Blob:
     descriptor = os.open(path, os.O_RDONLY)
-    stamp = stamp_of(os.fstat(descriptor))
+    stamp = signature_of(os.fstat(descriptor))
     return FileBlob(FileLayer(), descriptor, place_of(path.name, DIGEST, stamp), stamp, lambda place, why: None)
 
 
@@ -46,8 +46,8 @@ def copies_of(path: Path, opening: Any = blob_of) -> Copies:
     return Copies(cast(Any, blobstore), lambda: False)
 
 
-def look(path: Path, key: str | None, table: str = "games", column: str = "id", opening: Any = blob_of) -> Looked:
-    return asyncio.run(copies_of(path, opening).look([DIGEST], Question(table, column, key), 60))[0]
+def look(path: Path, key: str | None, table: str = "games", column: str = "id", opening: Any = blob_of) -> QueryResult:
+    return asyncio.run(copies_of(path, opening).look([DIGEST], RowQuery(table, column, key), 60))[0]
 
 
 @pytest.mark.parametrize(
@@ -67,24 +67,24 @@ def test_a_key_is_found_as_programs_store_it(
     tmp_path: Path, declared: str, stored: Any, typed: str, another: str
 ) -> None:
     path = database(tmp_path / "a.db", f"CREATE TABLE Games (ID {declared})", rows=(stored, 99))
-    assert look(path, typed) == Looked("done", True, 2)
-    assert look(path, another) == Looked("done", False, None)
-    assert look(path, None) == Looked("done", False, 2)
+    assert look(path, typed) == QueryResult("done", True, 2)
+    assert look(path, another) == QueryResult("done", False, None)
+    assert look(path, None) == QueryResult("done", False, 2)
 
 
 def test_table_and_column_names_cannot_inject_sql(tmp_path: Path) -> None:
     path = database(tmp_path / "a.db", 'CREATE TABLE "a"" b;" ("order")', rows=("x",), into='"a"" b;"')
-    assert look(path, "x", 'a" b;', "order") == Looked("done", True, 1)
+    assert look(path, "x", 'a" b;', "order") == QueryResult("done", True, 1)
     assert look(path, "x", "sqlite_schema --", "name").state == "skipped"
     # SQLite treats an unknown quoted name as a string, which would equal the key.
-    assert look(path, "id", 'a" b;', "id") == Looked("skipped", why='its table a" b; has no column id')
+    assert look(path, "id", 'a" b;', "id") == QueryResult("skipped", why='its table a" b; has no column id')
 
 
 def test_views_and_non_databases_are_skipped(tmp_path: Path) -> None:
     endless = "CREATE VIEW games AS WITH RECURSIVE n(id) AS (SELECT 1 UNION SELECT id + 1 FROM n) SELECT id FROM n"
-    assert look(database(tmp_path / "a.db", endless), "x") == Looked("skipped", why="it has no table games")
+    assert look(database(tmp_path / "a.db", endless), "x") == QueryResult("skipped", why="it has no table games")
     (tmp_path / "b.db").write_text("{}")
-    assert look(tmp_path / "b.db", "x") == Looked("skipped", why="it is not a SQLite database")
+    assert look(tmp_path / "b.db", "x") == QueryResult("skipped", why="it is not a SQLite database")
     assert look(tmp_path / "b.db", "x").why.code is Code.UNSUPPORTED_FILE
 
 
@@ -101,7 +101,7 @@ def test_a_database_in_use_is_not_opened_and_one_at_rest_gets_no_sidecars(tmp_pa
     assert [each.name for each in tmp_path.iterdir()] == ["a.db"]
     with closing(sqlite3.connect(path, isolation_level=None)) as writer:
         writer.execute("INSERT INTO games VALUES ('y')")
-        assert look(path, "y") == Looked("failed", why="its copy cannot be read: a program has it open")
+        assert look(path, "y") == QueryResult("failed", why="its copy cannot be read: a program has it open")
 
 
 def test_a_replaced_file_is_not_queried_under_the_old_digest(tmp_path: Path) -> None:
@@ -117,18 +117,18 @@ def test_a_replaced_file_is_not_queried_under_the_old_digest(tmp_path: Path) -> 
 
 def test_row_counts_are_cached_and_failures_are_not(tmp_path: Path) -> None:
     path = database(tmp_path / "a.db", "CREATE TABLE games (id)", rows=("x",))
-    copies, question = copies_of(path), Question("games", "id")
-    assert asyncio.run(copies.look([DIGEST], question, -1)) == [Looked("failed", why=TIME_IS_UP)]
-    assert asyncio.run(copies.look([DIGEST], question, 60)) == [Looked("done", False, 1)]
+    copies, question = copies_of(path), RowQuery("games", "id")
+    assert asyncio.run(copies.look([DIGEST], question, -1)) == [QueryResult("failed", why=TIME_IS_UP)]
+    assert asyncio.run(copies.look([DIGEST], question, 60)) == [QueryResult("done", False, 1)]
     path.unlink()
-    assert asyncio.run(copies.look([DIGEST], question, 60)) == [Looked("done", False, 1)]
+    assert asyncio.run(copies.look([DIGEST], question, 60)) == [QueryResult("done", False, 1)]
 
 
 def test_any_message_from_a_peer_is_parsed_or_refused(tmp_path: Path) -> None:
     copies = copies_of(database(tmp_path / "a.db", "CREATE TABLE games (id)", rows=("x",)))
     good = {"table": "games", "column": "id", "key": "x", "digests": [DIGEST.hex()], "seconds": 60}
     odd = [None, True, -1, 1e99, float("nan"), "", "\0", "\ud800", "x" * 300, [], [1], ["00"], {}, [DIGEST.hex()] * 65]
-    assert asyncio.run(answer(copies, json.dumps(good).encode())) == [Looked("done", True, 1)]
+    assert asyncio.run(answer(copies, json.dumps(good).encode())) == [QueryResult("done", True, 1)]
     random, refused = Random(1), 0
     for _ in range(200):
         try:

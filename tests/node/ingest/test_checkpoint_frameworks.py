@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from node.ingest.checkpoints.frameworks import FRAMEWORKS, Checkpoint, is_temp_file, will_be_renamed, writer_of
+from node.ingest.checkpoints.frameworks import FRAMEWORKS, Checkpoint, framework_of, is_temp_file, will_be_renamed
 from storage.archive.tree import read_tree
 from tests.support.checkpoints import (
     COMPLETE,
@@ -216,7 +216,7 @@ def test_a_wandb_run_that_was_killed_is_complete_once_it_is_silent(tmp_path: Pat
 def test_the_framework_is_matched_again_as_files_appear(tmp_path: Path) -> None:
     """diffusers saves with Accelerate into folders that are named as a Trainer's."""
     folder = tmp_path / "checkpoint-500"
-    trainer = writer_of(folder.name, ["pytorch_lora_weights.safetensors"])
+    trainer = framework_of(folder.name, ["pytorch_lora_weights.safetensors"])
     assert trainer is not None
     assert trainer.name == "Hugging Face Trainer"
     write_folder(folder, {"pytorch_lora_weights.safetensors": WEIGHTS, "optimizer.bin": STATE})
@@ -290,7 +290,7 @@ def test_final_names_are_not_temporary(name: str) -> None:
     ],
 )
 def test_a_directory_name_identifies_the_framework_from_the_first_file(name: str, writer: str) -> None:
-    found = writer_of(name, ["a-file"])
+    found = framework_of(name, ["a-file"])
     assert found is not None
     assert found.name == writer
 
@@ -313,7 +313,7 @@ def test_a_directory_name_identifies_the_framework_from_the_first_file(name: str
     ],
 )
 def test_a_directory_of_checkpoints_or_loose_files_matches_no_framework(name: str, names: list[str]) -> None:
-    assert writer_of(name, names) is None
+    assert framework_of(name, names) is None
 
 
 @pytest.mark.parametrize(
@@ -342,7 +342,7 @@ def test_a_folder_without_a_file_is_not_complete(tmp_path: Path) -> None:
 def test_a_file_that_changed_since_the_listing_is_reported(tmp_path: Path) -> None:
     folder = write_folder(tmp_path / "step-5", {"a.pt": STATE})
     checkpoint = Checkpoint(folder, read_tree(folder))
-    writer = writer_of(folder.name, checkpoint.names)
+    writer = framework_of(folder.name, checkpoint.names)
     assert writer is not None
     (folder / "a.pt").write_bytes(STATE + b"more")
     assert writer.lacks(checkpoint) == "a.pt is being written"
@@ -381,7 +381,7 @@ def test_thousands_of_files_are_checked_quickly(tmp_path: Path) -> None:
     folder = write_folder(tmp_path / "step-5", shards | {".metadata": metadata(dict.fromkeys(shards, 20))})
     checkpoint = Checkpoint(folder, read_tree(folder))
     begun = time.process_time()
-    writer = writer_of(folder.name, checkpoint.names)
+    writer = framework_of(folder.name, checkpoint.names)
     assert writer is not None
     assert writer.lacks(checkpoint) == ""
     assert time.process_time() - begun < 1.5  # 0.2 s on an idle machine
@@ -389,7 +389,7 @@ def test_thousands_of_files_are_checked_quickly(tmp_path: Path) -> None:
 
 def test_a_completion_marker_with_an_old_mtime_is_not_trusted(tmp_path: Path) -> None:
     (tmp_path / "_CHECKPOINT_METADATA").write_text("{}")
-    writer = writer_of("500", ["_CHECKPOINT_METADATA"])
+    writer = framework_of("500", ["_CHECKPOINT_METADATA"])
     assert writer.has_ended(Checkpoint(tmp_path, read_tree(tmp_path)))
     os.utime(tmp_path / "_CHECKPOINT_METADATA", (1e9, 1e9))
     assert not writer.has_ended(Checkpoint(tmp_path, read_tree(tmp_path)))

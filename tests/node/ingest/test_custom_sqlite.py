@@ -8,7 +8,7 @@ import pytest
 
 import spore
 from node.dbsearch.copies import _answer
-from node.dbsearch.queries import Looked, Question
+from node.dbsearch.queries import QueryResult, RowQuery
 from node.ingest.sqlite.row_sample import continues, sample
 from node.ingest.sqlite.snapshot import SourceDamagedError, connect_at_rest, quick_check, snapshot_database
 
@@ -53,8 +53,8 @@ def test_a_healthy_database_is_copied_checked_sampled_and_searched(tmp_path: Pat
     assert continues(copy, rows)
     for key, found in ((f"Game {7:040}", True), (f"Game {493:040}", True), ("no such game", False)):
         with closing(connect_at_rest(copy)) as connection:
-            expected = Looked("done", True, 500) if found else Looked("done")
-            assert _answer(connection, Question("games", "name", key)) == expected
+            expected = QueryResult("done", True, 500) if found else QueryResult("done")
+            assert _answer(connection, RowQuery("games", "name", key)) == expected
 
 
 @each_schema

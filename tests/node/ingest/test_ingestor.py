@@ -116,7 +116,7 @@ def test_small_files_are_batched_and_one_failure_does_not_block_the_others(tmp_p
 def test_a_file_that_only_a_dead_peer_recorded_is_ingested_as_preexisting(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(ingestor, "UNHEARD_SECONDS", 0.0)
+    monkeypatch.setattr(ingestor, "RECORD_WAIT_SECONDS", 0.0)
     group = replace(ingestors.FLEET, hosts={name: Host(name, nfs_group="b") for name in ("b", "c")})
     survivor, dead = (ingestors.Node(tmp_path, name, group, shared=True) for name in ("b", "c"))
     survivor.live()  # so that the file is new to this node
@@ -213,7 +213,7 @@ def test_a_failed_file_is_ingested_when_it_is_reported_again(tmp_path: Path) -> 
 def test_a_removed_hard_link_is_retracted_even_if_its_event_was_lost(tmp_path: Path) -> None:
     bench, events = Bench(tmp_path), list[Event]()
     held = Place(held_path(b"d" * 32, "here", 1), b"d" * 32, 1, 1, 1, 1)
-    bench.blobstore.let_go(held.path)
+    bench.blobstore.unlink_held(held.path)
 
     async def story() -> None:
         with ThreadPoolExecutor(1) as threads:

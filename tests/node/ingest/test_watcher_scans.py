@@ -66,13 +66,13 @@ def test_a_refused_lease_is_interpreted_by_its_errno(
 ) -> None:
     path = tmp_path / "file"
     path.write_bytes(b"x")
-    assert node.ingest.stability.look(str(path))[1] is OpenState.NONE
+    assert node.ingest.stability.probe_file(str(path))[1] is OpenState.NONE
 
     def refuse(*_: object) -> int:
         raise OSError(number, os.strerror(number))
 
     monkeypatch.setattr(storage.blobstore.leases.fcntl, "fcntl", refuse)
-    assert node.ingest.stability.look(str(path))[1] is expected
+    assert node.ingest.stability.probe_file(str(path))[1] is expected
 
 
 NFS = 0x6969

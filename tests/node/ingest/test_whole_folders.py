@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from node.ingest.barrier import look
+from node.ingest.barrier import ingest_barrier
 from node.ingest.checkpoints import frameworks, ingest
 from protocol.events import Put
 from protocol.fleet import Host, Kind
@@ -67,7 +67,7 @@ def test_a_checkpoint_beside_an_older_model_is_an_artifact_of_its_own(node: Node
 
     def save() -> bool:
         watcher = node.ingestor.watcher if node.ingestor is not None else None
-        if watcher is not None and "checkpoints/run" in watcher.units.found and not (run / "checkpoint-500").exists():
+        if watcher is not None and "checkpoints/run" in watcher.matcher.found and not (run / "checkpoint-500").exists():
             write_folder(run / "checkpoint-500", FILES)
         return folder_name("checkpoint/checkpoints/run/checkpoint-500") in node.puts
 
@@ -302,7 +302,7 @@ def test_a_barrier_copies_a_running_programs_directory(node: Node) -> None:
             with log.open("a") as file:
                 file.write(line)
                 file.flush()
-                assert await look(node.ingestor, asyncio.get_running_loop().time() + 60) == {}
+                assert await ingest_barrier(node.ingestor, asyncio.get_running_loop().time() + 60) == {}
                 digests.append(node.puts[folder_name(f"checkpoint/{path}")].digest)
 
     asked: list[asyncio.Task[None]] = []
@@ -337,7 +337,7 @@ def test_a_directory_claimed_by_a_peer_is_taken_over_only_if_the_peer_died(
     ends = time.monotonic() + 1
     survivor.live(until_then=lambda: time.monotonic() > ends)
     assert survivor.puts == {}
-    monkeypatch.setattr(ingest, "UNHEARD_SECONDS", 0.1)
+    monkeypatch.setattr(ingest, "RECORD_WAIT_SECONDS", 0.1)
     survivor.live(NAME)
 
 

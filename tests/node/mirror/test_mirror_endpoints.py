@@ -17,8 +17,8 @@ import pytest
 
 from node.mirror import destination, endpoint
 from node.mirror.endpoint import index, sender, staging, tree
-from node.mirror.endpoint.access import STATE, of_this_login
-from node.mirror.endpoint.channel import Broken, Channel, Refused
+from node.mirror.endpoint.access import STATE, login_access
+from node.mirror.endpoint.channel import Channel, ChannelBrokenError, EndpointError
 from node.mirror.endpoint.receiver import CHANGED_THERE
 from node.mirror.endpoint.source_file import BEING_WRITTEN
 from tests.support.mirrors import far_end, mirrored, read, write
@@ -178,7 +178,7 @@ def test_an_interrupted_transfer_exposes_nothing_and_resumes(here: Path, there: 
     def cutting(count: int) -> int:
         sent.append(count)
         if sum(sent) > 5 * MIB:
-            raise Broken("cut")
+            raise ChannelBrokenError("cut")
         return count
 
     assert mirrored(write(here, {"large": LARGE, "a": b"new"}), there, pace=cutting).state == "away"
@@ -289,7 +289,7 @@ def test_no_folder_is_mirrored_into_itself(here: Path) -> None:
 
 def test_the_read_cache_is_used_only_while_the_file_is_unchanged(here: Path) -> None:
     source, recent = tree.Tree(str(here)), tree.RecentChanges()
-    source.look()
+    source.scan()
     recent.keep(source.entries["a"], "digest", b"one")
     with source.open() as folder:
         assert recent.find(folder, "a", source.entries["a"]) == ("digest", b"one")
@@ -309,7 +309,7 @@ def test_a_file_that_does_not_fit_is_skipped_and_the_rest_is_synced(
     here: Path, there: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     write(here, {"a": LARGE, "small": b"fits"})
-    capped = of_this_login()._replace(capped_device=there.stat().st_dev, cap_percent=0)
+    capped = login_access()._replace(capped_device=there.stat().st_dev, cap_percent=0)
     assert "no space" in mirrored(here, there, capped).outcome.left["a"]
 
     def full(*_: object) -> None:
@@ -375,9 +375,9 @@ def test_a_whole_swap_waits_for_every_file(here: Path, there: Path) -> None:
 
 def test_too_many_files_and_another_version_are_refused(here: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tree, "ENTRIES_MAX", 2)
-    with pytest.raises(Refused, match="more than 2 files"):
-        tree.Tree(str(here)).look()
-    with far_end() as channel, pytest.raises(Refused, match="upgrade spore"):
+    with pytest.raises(EndpointError, match="more than 2 files"):
+        tree.Tree(str(here)).scan()
+    with far_end() as channel, pytest.raises(EndpointError, match="upgrade spore"):
         channel.open({"version": 2})
 
 
@@ -386,7 +386,10 @@ def test_random_bytes_are_rejected_as_a_message(tmp_path: Path) -> None:
     for _ in range(300):
         head = random.choice([b"", b"{", b"x\x01", b'{"a":' * 2000]) + random.randbytes(random.randrange(9))
         lengths = random.choice([len(head).to_bytes(4) + bytes(4), random.randbytes(8)])
-        with (write(tmp_path, {"noise": lengths + head}) / "noise").open("rb") as file, pytest.raises(Broken):
+        with (
+            (write(tmp_path, {"noise": lengths + head}) / "noise").open("rb") as file,
+            pytest.raises(ChannelBrokenError),
+        ):
             Channel(file.fileno(), -1).receive()
 
 

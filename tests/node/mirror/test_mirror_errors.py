@@ -4,7 +4,7 @@ import json
 from pathlib import Path
 
 from node.mirror.destination import listed
-from node.mirror.endpoint.channel import Broken, Refused
+from node.mirror.endpoint.channel import ChannelBrokenError, EndpointError
 from node.mirror.endpoint.sender import Outcome
 from node.mirror.endpoint.source_file import BEING_WRITTEN
 from node.mirror.errors import MirrorError, mirror_reason
@@ -13,7 +13,7 @@ from protocol.errors import Code
 
 
 def test_every_error_has_a_code() -> None:
-    errors = (Broken("a"), Refused("b"), MirrorError("c", Code.CONFLICT), PermissionError(13, "d"))
+    errors = (ChannelBrokenError("a"), EndpointError("b"), MirrorError("c", Code.CONFLICT), PermissionError(13, "d"))
     assert [(reason, reason.code) for reason in map(mirror_reason, errors)] == [
         ("a", Code.PEER_UNREACHABLE),
         ("b", Code.PEER_REJECTED),

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from node.mirror.endpoint.access import NONE, READ, WRITE, Access, of_this_login
-from node.mirror.endpoint.channel import Refused
-from node.mirror.endpoint.destination import Place
+from node.mirror.endpoint.access import NONE, READ, WRITE, Access, login_access
+from node.mirror.endpoint.channel import EndpointError
+from node.mirror.endpoint.destination import Destination
 from node.mirror.endpoint.receiver import Receiver
 from node.mirror.permissions import access_of
 from protocol.fleet import Routing
@@ -29,7 +29,7 @@ def fetched(path: Path | str, into: Path, access: Access) -> dict[str, str]:
     """Fetch a path and return the skipped files."""
     with far_end(access) as channel:
         shape = channel.open({"do": "send", "path": f"{path}/"})
-        return Receiver(channel, Place(shape | {"path": str(into), "who": "far"}, of_this_login())).serve()["left"]
+        return Receiver(channel, Destination(shape | {"path": str(into), "who": "far"}, login_access())).serve()["left"]
 
 
 def test_the_longest_prefix_wins_and_the_workspace_is_always_open(tmp_path: Path) -> None:
@@ -54,14 +54,14 @@ def test_fetching_a_parent_directory_excludes_spores_own_files(tmp_path: Path) -
     access = allowing(write(tmp_path / "far", {"mine": b"1", "old/.spore/key": b"2"}), {"": False})
     fetched(tmp_path / "far", tmp_path / "got", access)
     assert read(tmp_path / "got") == {"mine": b"1", "old": None}
-    with pytest.raises(Refused, match="reserved for spore"):
+    with pytest.raises(EndpointError, match="reserved for spore"):
         fetched(tmp_path / "far/old/.spore", tmp_path / "got", access)
 
 
 def test_a_data_directory_inside_a_source_is_not_sent(tmp_path: Path) -> None:
-    lane = mirrored(write(tmp_path / "here", {**NODE, "a": b"1"}), tmp_path / "there")
+    destination = mirrored(write(tmp_path / "here", {**NODE, "a": b"1"}), tmp_path / "there")
     assert read(tmp_path / "there") == {"a": b"1"}
-    assert "contains its key" in lane.facts()["why"]
+    assert "contains its key" in destination.facts()["why"]
 
 
 def test_symlinks_cannot_escape_the_allowed_paths(tmp_path: Path) -> None:
@@ -71,7 +71,7 @@ def test_symlinks_cannot_escape_the_allowed_paths(tmp_path: Path) -> None:
     )
     fetched("p", tmp_path / "got", access)
     assert read(tmp_path / "got") == {"folder": str(outside), "file": str(outside / "file")}
-    with pytest.raises(Refused, match="is outside"):
+    with pytest.raises(EndpointError, match="is outside"):
         fetched("p/folder", tmp_path / "got", access)
     source = write(tmp_path / "here", {"folder/file": b"new", "file": b"new"})
     assert [mirrored(source, place, access).state for place in ("p/folder", "../../outside", "q")] == ["refused"] * 3
@@ -99,7 +99,7 @@ def test_a_guest_cannot_read_private_files_or_replace_files_of_others(tmp_path: 
     mirrored(source, "p", owner)
     assert set(fetched("p", tmp_path / "got", guest)) == {"secret", "shut"}
     assert read(tmp_path / "got") == {"open": b"1"}
-    with pytest.raises(Refused, match="private"):
+    with pytest.raises(EndpointError, match="private"):
         fetched("p/shut/inner", tmp_path / "got", guest)
     before = read(write(Path(owner.home), {"result": b"of a job"}))
     theirs = write(tmp_path / "theirs", {"result": b"x", "p/added": b"x", "own": b"x"})

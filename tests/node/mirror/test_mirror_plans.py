@@ -9,7 +9,7 @@ import pytest
 
 from node.config import inspect_fleet, parse_fleet
 from node.mirror.addresses import Address, read_address
-from node.mirror.endpoint.channel import Refused
+from node.mirror.endpoint.channel import EndpointError
 from node.mirror.mirror import Debounce
 from node.mirror.plans import Plan, source_path
 from node.mirror.task_files import sky_pairs, with_osmo
@@ -51,7 +51,7 @@ def test_paths_are_taken_literally_and_a_host_cannot_be_an_ssh_option() -> None:
         typed = random.choice([path, path.replace(":", "\\:")])
         assert read_address(f"gpu-[12]:{typed}") == Address("gpu-[12]", path)
         assert read_address(f"me@[::1]:{typed}") == Address("me@::1", path, ("ssh",))
-        with pytest.raises(Refused):
+        with pytest.raises(EndpointError):
             read_address(random.choice(["-", "@-", "./", "s3://"]) + path)
 
 
@@ -91,7 +91,7 @@ def test_a_skypilot_task_gives_its_workdir_and_mounts_and_names_its_buckets(home
     ],
 )
 def test_an_invalid_task_gives_an_error_with_the_cause(home: Path, text: bytes, says: str) -> None:
-    with pytest.raises(Refused, match=says):
+    with pytest.raises(EndpointError, match=says):
         sky_pairs(write(home, {"task.yaml": text}) / "task.yaml", ["a"], lambda mount, place: None)
 
 
@@ -100,7 +100,7 @@ def test_osmos_settings_give_timing_and_the_lower_rate(home: Path) -> None:
     write(home, {"osmo.json": json.dumps({"plugins_config": {"rsync": rsync}}, indent="\t").encode()})
     plan, _ = with_osmo(Plan({"a": ["n:/osmo/run/workspace/x"]}, ""), home / "osmo.json")
     assert plan == Plan({"a": ["n:~/x"]}, "", debounce_seconds=30, bytes_per_second=2097152)
-    with pytest.raises(Refused, match="enabled: false"):
+    with pytest.raises(EndpointError, match="enabled: false"):
         with_osmo(plan, write(home, {"off.yaml": b"enabled: No"}) / "off.yaml")
 
 

@@ -41,7 +41,7 @@ def own_home(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.Monke
 
 def travelling(root: Path, *excludes: str) -> set[str]:
     tree = Source(str(root), Plan({str(root): []}, "", excludes)).tree
-    tree.look()
+    tree.scan()
     return set(tree.entries)
 
 

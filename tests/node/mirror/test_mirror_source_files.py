@@ -13,9 +13,9 @@ import pytest
 
 from node.mirror.endpoint import generations
 from node.mirror.endpoint.access import READ, STATE, WRITE, Access
-from node.mirror.endpoint.channel import Refused
+from node.mirror.endpoint.channel import EndpointError
 from node.mirror.outputs import outputs
-from node.mirror.runs import SERIES, Selection, SendGroup, loads_of
+from node.mirror.runs import SERIES, Selection, SendGroup, send_groups
 from tests.node.mirror import test_mirror_endpoints
 from tests.support.loop_disks import MIB, loop_disk
 from tests.support.mirrors import git, mirrored, read, write
@@ -63,7 +63,7 @@ def test_a_send_keeps_the_result_that_it_replaces(here: Path, tmp_path: Path) ->
     access = Access(str(tmp_path), {str(tmp_path): WRITE}, "me@a")
     assert access.resolve(f"backup/{STATE}/previous", READ)
     for who, right in ((access, WRITE), (access._replace(guest=True), READ)):
-        with pytest.raises(Refused):
+        with pytest.raises(EndpointError):
             who.resolve(f"backup/{STATE}/previous", right)
 
 
@@ -143,7 +143,7 @@ def test_neither_a_symlink_nor_an_empty_successor_prevents_sending_the_weights(t
     )
     write(tmp_path / "run", {"loop": "loop"})
     chosen = Selection(SendGroup(tmp_path, "", False), {"run"}, SERIES, 0)
-    chosen.look()
+    chosen.scan()
     assert chosen.ignored == {"run/m:v6", "run/checkpoint-50"}
 
 
@@ -152,5 +152,5 @@ def test_neither_a_symlink_nor_an_empty_successor_prevents_sending_the_weights(t
 )
 def test_ambiguous_arguments_are_rejected(tmp_path: Path, monkeypatch, words: list[str], why: str) -> None:
     monkeypatch.chdir(write(tmp_path, dict.fromkeys(["p/exp", "p/outputs/exp", "1/run", "2/run"])) / "p")
-    with pytest.raises(Refused, match=why):
-        loads_of(words, Path(os.getcwd()))
+    with pytest.raises(EndpointError, match=why):
+        send_groups(words, Path(os.getcwd()))

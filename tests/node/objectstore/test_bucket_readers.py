@@ -11,13 +11,13 @@ from pathlib import Path
 
 import pytest
 
-from node.mirror.endpoint.access import of_this_login
+from node.mirror.endpoint.access import login_access
 from node.objectstore.locations import Location, read_location
 from node.objectstore.opening import open_bucket
 from node.objectstore.responses import Response
 from node.objectstore.values import BucketError
 from node.transfer import upload_dir
-from node.transfer.jobs import Chunk, Order, State
+from node.transfer.jobs import Chunk, State, TransferJob
 from node.transfer.partition import Entry, Partition
 from node.transfer.reports import report_of
 from node.workflows.transfer_progress import progress_lines
@@ -129,7 +129,7 @@ def test_a_directory_of_any_size_is_walked_in_bucket_order(tmp_path: Path, monke
     monkeypatch.setattr(upload_dir, "SORTED_MAX", 4)
     names = ["a/b", "a.txt", "a0", "a b", "B", "ä", "line\nend", "\U0001f600", "\uff5e", *map(str, range(15))]
     fill(tmp_path, dict.fromkeys([*names, ".spore/store", ".spore-part-1/x"], b""))
-    assert [entry.name for entry in upload_dir.walk(str(tmp_path), of_this_login())] == sorted(names, key=str.encode)
+    assert [entry.name for entry in upload_dir.walk(str(tmp_path), login_access())] == sorted(names, key=str.encode)
 
 
 def owners(team: list[str], entries: list[Entry], **rates: int) -> list[str]:
@@ -165,7 +165,7 @@ def test_progress_shows_the_total_and_each_node() -> None:
 
 def test_the_rate_in_a_report_is_computed_as_in_osmos_example() -> None:
     state = State(chunks=[Chunk(1741290915889, 1741290920902, 104857600, 100)])
-    assert report_of(Order("a", "s3://b"), {"n": state}, [])["benchmark_results"][0]["average_mbps"] == 159
+    assert report_of(TransferJob("a", "s3://b"), {"n": state}, [])["benchmark_results"][0]["average_mbps"] == 159
 
 
 @pytest.mark.parametrize(
@@ -173,4 +173,4 @@ def test_the_rate_in_a_report_is_computed_as_in_osmos_example() -> None:
 )
 def test_an_invalid_job_is_rejected(said: object) -> None:
     with pytest.raises(ValueError, match=r"\w"):
-        Order.read(said)
+        TransferJob.read(said)

@@ -16,13 +16,13 @@ from node.objectstore.uploads import PART_BYTES, MultipartUpload, upload
 from node.objectstore.values import (
     ANYTHING,
     BucketError,
+    BucketUnavailableError,
     BucketUnusableError,
-    Control,
     Info,
     InMemory,
     ObjectConflictError,
     RequestAbortedError,
-    Unavailable,
+    RequestControl,
 )
 from tests.support.buckets import STORES, Store
 from tests.support.gates import Asked, Reply, error
@@ -224,7 +224,7 @@ def test_a_throttling_store_is_retried_until_the_timeout(store: Store, url: str)
         bucket.put("a", b"a")
         assert (bucket.control.retries, store.contents(url)) == (3, {"a": b"a"})
         store.gate.down, bucket.control.patience_seconds = True, 0.2
-        with pytest.raises(Unavailable, match=f"{url} is not available"):
+        with pytest.raises(BucketUnavailableError, match=f"{url} is not available"):
             bucket.stat("a")
 
 
@@ -247,7 +247,7 @@ def test_every_byte_is_rate_limited_and_an_upload_can_be_aborted(store: Store, u
             control.stopped.wait()
         return allowed[-1]
 
-    with store.open(url, control := Control(pace)) as bucket:
+    with store.open(url, control := RequestControl(pace)) as bucket:
         bucket.put("a", bytes(20_500))
         assert sum(allowed) == 20_500
         with pytest.raises(RequestAbortedError):

@@ -13,7 +13,7 @@ import pytest
 
 from node.objectstore.locations import read_location
 from node.objectstore.opening import open_bucket
-from node.objectstore.values import BucketDeniedError, Control
+from node.objectstore.values import BucketDeniedError, RequestControl
 from tests.support.buckets import CLOSED, s3_store
 from tests.support.transfers import MIB, Command, contents_of, fill, some_files
 
@@ -99,7 +99,7 @@ def test_a_rejection_before_the_end_of_the_body_is_read(certificate: Path) -> No
         location = read_location("s3://b", f"https://127.0.0.1:{port}", "us-east-1")
         env = CLOSED | {"AWS_CA_BUNDLE": str(certificate)}
         with (
-            open_bucket(location, Control(patience_seconds=0), env, anonymous=True) as bucket,
+            open_bucket(location, RequestControl(patience_seconds=0), env, anonymous=True) as bucket,
             pytest.raises(BucketDeniedError),
         ):
             bucket.put("key", bytes(32 * MIB))

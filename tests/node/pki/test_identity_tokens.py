@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from node.pki.certificates import csr_key_sha256
 from node.pki.identity import begin_join, init_identity, install_identity
 from node.pki.tokens import (
-    BOOK_FILE,
+    TOKENS_FILE,
     Token,
     TokenError,
     TokenRejectedError,
@@ -31,7 +31,7 @@ KEY = "cd" * 32
 
 @pytest.fixture
 def book(tmp_path: Path) -> TokenStore:
-    return TokenStore(tmp_path / BOOK_FILE)
+    return TokenStore(tmp_path / TOKENS_FILE)
 
 
 def create(
@@ -147,7 +147,7 @@ def test_a_name_outside_the_hosts_file_needs_an_ephemeral_token_and_takes_no_use
 def test_the_token_store_survives_a_restart_and_holds_no_secret(tmp_path: Path, book: TokenStore) -> None:
     token = create(book, uses=2)
     redeem(book, token, "b1")
-    path = tmp_path / BOOK_FILE
+    path = tmp_path / TOKENS_FILE
     assert token.secret.hex() not in path.read_text()
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
     reopened = TokenStore(path)
@@ -176,7 +176,7 @@ def test_joins_at_the_same_moment_never_take_more_uses_than_there_are(tmp_path: 
 
     def join(number: int) -> bool:
         try:
-            redeem(TokenStore(tmp_path / BOOK_FILE), token, f"b{number}")
+            redeem(TokenStore(tmp_path / TOKENS_FILE), token, f"b{number}")
         except TokenRejectedError:
             return False
         return True
@@ -219,14 +219,14 @@ def test_invalid_token_parameters_are_refused(book: TokenStore, terms: dict[str,
 )
 def test_a_damaged_token_store_grants_nothing_and_raises(tmp_path: Path, book: TokenStore, content: str) -> None:
     token = create(book)
-    (tmp_path / BOOK_FILE).write_text(content)
+    (tmp_path / TOKENS_FILE).write_text(content)
     with pytest.raises(TokenStoreDamagedError, match="is damaged: remove it"):
         redeem(book, token)
 
 
 def test_a_token_store_with_a_mistyped_field_is_damaged(tmp_path: Path, book: TokenStore) -> None:
     token = create(book)
-    path = tmp_path / BOOK_FILE
+    path = tmp_path / TOKENS_FILE
     for name, value in (("uses_left", "9"), ("ephemeral", "yes"), ("salt", "zz"), ("check", 1), ("joins", [1])):
         written = json.loads(path.read_text())
         written["tokens"][token.token_id][name] = value
@@ -237,7 +237,7 @@ def test_a_token_store_with_a_mistyped_field_is_damaged(tmp_path: Path, book: To
 
 def test_joining_is_crash_safe_for_the_joiner(tmp_path: Path) -> None:
     issuer = init_identity(tmp_path / "a", "my-fleet", "a1", now=NOW)
-    book = TokenStore(issuer.folder / BOOK_FILE)
+    book = TokenStore(issuer.folder / TOKENS_FILE)
     word = book.create(
         ttl_seconds=3600,
         uses=1,

@@ -15,12 +15,12 @@ from typing import Any
 
 import pytest
 
-from node.enrollment.issuer import FAILURES_PER_ADDRESS_MAX, Issuer, JoinRejectedError, JoinRequest, Standing
+from node.enrollment.issuer import FAILURES_PER_ADDRESS_MAX, Issuer, JoinRejectedError, JoinRequest, NodeStatus
 from node.enrollment.join import HOSTS_FILE, Joined, JoinError, join_cluster
 from node.pki.certificates import DAY_SECONDS, create_csr
 from node.pki.identity import Identity, IdentityError, begin_join
 from node.pki.tls import join_server_context, unverified_join_context
-from node.pki.tokens import BOOK_FILE, TokenStore, parse_token
+from node.pki.tokens import TOKENS_FILE, TokenStore, parse_token
 from tests.support.net import NOW, Node, get, issuer_identity, plain_socket, read_to_end, run, until
 
 
@@ -411,7 +411,7 @@ def test_a_damaged_token_store_grants_nothing_and_is_reported(a: Identity, tmp_p
         async with Node(a) as issuer:
             issuer.listed.add("b")
             token = issuer.token()
-            (a.folder / BOOK_FILE).write_text("{")
+            (a.folder / TOKENS_FILE).write_text("{")
             assert "make new tokens" in await refused(token, tmp_path / "b")
 
     run(story)
@@ -449,7 +449,7 @@ def test_the_issuer_needs_only_its_token_store_and_clock(a: Identity, tmp_path: 
         )
     )
     issuer = Issuer(
-        lambda: a, book, standing=lambda node: Standing(True, True, False), revocations={}, clock=lambda: NOW
+        lambda: a, book, status_of=lambda node: NodeStatus(True, True, False), revocations={}, clock=lambda: NOW
     )
     csr = begin_join(tmp_path / "b", "b")
     request = JoinRequest(token.token_id, token.secret, "b", csr)

@@ -17,7 +17,7 @@ from protocol.events import Put, Remove
 from protocol.values import Batch, Holding, Member, NodeId, Place, Record, Rows, State
 from simulations.checks.oracle import Request
 from simulations.fakes.node import SimNode
-from simulations.workloads.fleets import Shape, invent_fleet
+from simulations.workloads.fleets import Shape, generate_fleet
 from simulations.workloads.options import Options
 from simulations.world import World
 from storage.manifest.manifest import Manifest
@@ -35,7 +35,7 @@ GONE, KEPT, LATE = "model/gone.pth", "model/kept.pth", "npz/late.npz"
 def world() -> World:
     """Replicate both artifacts everywhere. The last node is then partitioned, ingests another one, and dies."""
     options = Options(nodes=4, operations=0)
-    world = World(options, invent_fleet(Random(1), 4, Shape()), 1)
+    world = World(options, generate_fleet(Random(1), 4, Shape()), 1)
     for node in world.nodes.values():
         node.start()
     world.schedule.run_until(20_000)
@@ -44,7 +44,7 @@ def world() -> World:
     put(world, first, KEPT, 2)
     world.schedule.run_until(60_000)
     assert all(len(versions(node, name)) == 1 for node in world.nodes.values() for name in (GONE, KEPT))
-    world.around.network.partition({name: int(name == away.name) for name in world.nodes})
+    world.env.network.partition({name: int(name == away.name) for name in world.nodes})
     put(world, away, LATE, 3)
     world.schedule.run_until(62_000)
     away.crash(power=False)
@@ -77,7 +77,7 @@ def after_125_days(world: World) -> None:
             node.start()
     world.schedule.run_until(world.schedule.now_ms + 60_000)
     assert all(versions(node, GONE) == () for node in world.nodes.values() if node.up)  # the tombstone has expired too
-    world.around.network.partition({})
+    world.env.network.partition({})
 
 
 def test_a_rejoining_node_resurrects_nothing_and_replicates_its_pending_artifacts(world: World) -> None:

@@ -14,8 +14,8 @@ from node.preemption.gcp import Gcp
 from node.preemption.hooks import CommandHook, FileHook
 from node.preemption.metadata import Metadata
 from node.preemption.monitor import NoticePoller, notice_seconds, sources_for
-from node.preemption.notice import Coming, PollResult, SourceError, read_time
-from node.preemption.schedule import Ending
+from node.preemption.notice import PollResult, PreemptionNotice, SourceError, read_time
+from node.preemption.schedule import ShutdownSchedule
 from protocol.effects import Report
 from tests.support.metadata_servers import AwsService, AzureService, GcpService, serving
 
@@ -44,13 +44,15 @@ def test_aws_names_the_action_and_its_time(aws: tuple[AwsService, Aws]) -> None:
     service, source = aws
     service.put(ACTION, '{"action": "terminate", "time": "2026-09-21T14:13:20Z"}')
     seen = source.poll().notice
-    assert seen == Coming(NOON, "AWS will terminate this instance at 2026-09-21T14:13:20Z")
+    assert seen == PreemptionNotice(NOON, "AWS will terminate this instance at 2026-09-21T14:13:20Z")
 
 
 def test_hibernation_is_a_notice_without_a_deadline(aws: tuple[AwsService, Aws]) -> None:
     service, source = aws
     service.put(ACTION, '{"action": "hibernate", "time": "2026-09-21T14:13:20Z"}')
-    assert source.poll().notice == Coming(None, "AWS will hibernate this instance; its processes resume when it wakes")
+    assert source.poll().notice == PreemptionNotice(
+        None, "AWS will hibernate this instance; its processes resume when it wakes"
+    )
 
 
 def test_an_aws_rebalance_recommendation_has_no_deadline(aws: tuple[AwsService, Aws]) -> None:
@@ -225,7 +227,7 @@ def test_azure_redeploy_and_terminate_events_are_notices(azure: tuple[AzureServi
     assert first.at is None
     assert kind in first.why
     source.clock = lambda: NOON + 500
-    assert source.poll().notice == Coming(NOON + 600, first.why)
+    assert source.poll().notice == PreemptionNotice(NOON + 600, first.why)
 
 
 def test_the_earliest_azure_event_decides(azure: tuple[AzureService, Azure]) -> None:
@@ -252,7 +254,7 @@ def test_an_azure_event_without_a_time_gets_thirty_seconds(azure: tuple[AzureSer
     service.preempt("gpu_7", not_before="")
     first = source.poll().notice
     source.clock = lambda: NOON + 5
-    assert first == source.poll().notice == Coming(NOON + 30, first.why if first else "")
+    assert first == source.poll().notice == PreemptionNotice(NOON + 30, first.why if first else "")
 
 
 def test_the_first_azure_request_has_a_long_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -279,9 +281,9 @@ def test_a_notice_file_gives_a_notice_and_its_remaining_time(tmp_path: Path) -> 
     hook = FileHook(path, 60.0, clock=lambda: NOON)
     assert hook.poll() == PollResult()
     path.write_text("90\n")
-    assert hook.poll().notice == Coming(NOON + 90, f"{path} says that this machine will be preempted")
+    assert hook.poll().notice == PreemptionNotice(NOON + 90, f"{path} says that this machine will be preempted")
     hook.clock = lambda: NOON + 30
-    assert hook.poll().notice == Coming(NOON + 90, f"{path} says that this machine will be preempted")
+    assert hook.poll().notice == PreemptionNotice(NOON + 90, f"{path} says that this machine will be preempted")
     path.unlink()
     assert hook.poll() == PollResult()
 
@@ -407,7 +409,7 @@ def watched(monkeypatch: pytest.MonkeyPatch, *steps: PollResult | str) -> tuple[
 
 
 def test_only_changes_of_a_source_are_reported(monkeypatch: pytest.MonkeyPatch) -> None:
-    soon, later = Coming(NOON, "soon"), Coming(NOON + 9, "later")
+    soon, later = PreemptionNotice(NOON, "soon"), PreemptionNotice(NOON + 9, "later")
     notice, _, _ = watched(
         monkeypatch, PollResult(), PollResult(soon), PollResult(soon), PollResult(later), PollResult()
     )
@@ -434,7 +436,7 @@ def test_an_unreadable_source_is_listed_until_it_recovers(monkeypatch: pytest.Mo
 
 
 def test_a_notice_outlives_the_service_that_gave_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    soon = Coming(NOON, "soon")
+    soon = PreemptionNotice(NOON, "soon")
     notice, spots, _ = watched(monkeypatch, PollResult(soon, "spot"), "it is away", PollResult(soon, "spot"))
     assert notice == [soon]
     assert spots == ["spot"]
@@ -444,7 +446,7 @@ def test_a_notice_outlives_the_service_that_gave_it(monkeypatch: pytest.MonkeyPa
 
 
 class Told:
-    """The agent's side of `Ending`."""
+    """The agent's side of `ShutdownSchedule`."""
 
     def __init__(self) -> None:
         self.now = NOON
@@ -452,7 +454,7 @@ class Told:
         self.hurries: list[str] = []
         self.withdrawals: list[str] = []
         self.going: list[float | None] = []
-        self.ending = Ending(
+        self.ending = ShutdownSchedule(
             lambda: self.now,
             lambda seconds, why: self.plans.append(seconds),
             lambda seconds, why: self.hurries.append(why),
@@ -464,15 +466,15 @@ class Told:
 @pytest.mark.parametrize(("left", "goes_in"), [(3600, 3569.0), (120, 89.0), (30, 21.5), (5, 0.0)])
 def test_a_notice_starts_the_plan_at_once_and_the_final_flush_before_the_deadline(left: float, goes_in: float) -> None:
     told = Told()
-    told.ending.noticed("aws", Coming(NOON + left, "soon"))
+    told.ending.noticed("aws", PreemptionNotice(NOON + left, "soon"))
     assert (told.plans, told.going) == ([left - 1], [goes_in])
     assert told.ending.budget_seconds(110) == min(110, left - 1)
 
 
 def test_the_earliest_deadline_decides() -> None:
     told = Told()
-    told.ending.noticed("aws", Coming(NOON + 120, "soon"))
-    told.ending.noticed("file", Coming(NOON + 20, "sooner"))
+    told.ending.noticed("aws", PreemptionNotice(NOON + 120, "soon"))
+    told.ending.noticed("file", PreemptionNotice(NOON + 20, "sooner"))
     assert told.ending.budget_seconds(110) == 19
     told.ending.noticed("file", None)
     assert told.withdrawals == []
@@ -483,7 +485,7 @@ def test_the_earliest_deadline_decides() -> None:
 
 def test_a_notice_without_a_deadline_speeds_up_replication_but_stops_nothing() -> None:
     told = Told()
-    told.ending.noticed("aws", Coming(None, "preemption is likely"))
+    told.ending.noticed("aws", PreemptionNotice(None, "preemption is likely"))
     assert (told.hurries, told.plans, told.going) == (["preemption is likely"], [], [])
     assert told.ending.budget_seconds(110) == 110
 
@@ -491,6 +493,6 @@ def test_a_notice_without_a_deadline_speeds_up_replication_but_stops_nothing() -
 def test_a_machine_that_outlives_its_deadline_keeps_running() -> None:
     """After hibernation or a reprieve, a new agent keeps running and has its full flush time later."""
     told = Told()
-    told.ending.noticed("aws", Coming(NOON - 3_600, "it ended"))
+    told.ending.noticed("aws", PreemptionNotice(NOON - 3_600, "it ended"))
     assert (told.hurries, told.plans, told.going) == (["it ended"], [], [])
     assert told.ending.budget_seconds(110) == 110

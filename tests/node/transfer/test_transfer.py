@@ -12,11 +12,11 @@ from pathlib import Path
 
 import pytest
 
-from node.mirror.endpoint.access import of_this_login
+from node.mirror.endpoint.access import login_access
 from node.objectstore.locations import read_location
 from node.transfer import upload_dir
 from node.transfer.directions import FromFolder
-from node.transfer.jobs import Order
+from node.transfer.jobs import TransferJob
 from node.transfer.local import download
 from node.transfer.partition import Entry
 from tests.support.agents import GENEROUS_SECONDS, one_sentence
@@ -267,7 +267,7 @@ def test_a_retry_fails_again_if_a_parent_directory_is_unreadable(
 ) -> None:
     monkeypatch.setattr(upload_dir, "walk", lambda *_: iter([Entry("a/", 0, problem="a/ cannot be read")]))
     with store.open(url) as bucket:
-        direction = FromFolder(Order(str(tmp_path), url, only=("a/b",)), bucket, of_this_login())
+        direction = FromFolder(TransferJob(str(tmp_path), url, only=("a/b",)), bucket, login_access())
         assert [entry.name for entry in direction.entries()] == ["a/"]
 
 

@@ -258,7 +258,7 @@ def test_rsync_gets_its_rate_in_kibibytes() -> None:
 
 def test_a_swarm_download_is_reported_like_other_transports(world: World) -> None:
     fetcher, record = Fetcher(world.node("b")), record_of(CONTENT)
-    fetcher.carrier.pulled(record, 1, ("a", "c"), False)
-    fetcher.carrier.pulled(record, 1, ("a", "c"), True)
+    fetcher.failover.pulled(record, 1, ("a", "c"), False)
+    fetcher.failover.pulled(record, 1, ("a", "c"), True)
     assert fetcher.by(record) == [("p2p_http", False), ("p2p_http", True)]
-    assert fetcher.carrier.choices(bytes(32)) == []
+    assert fetcher.failover.choices(bytes(32)) == []

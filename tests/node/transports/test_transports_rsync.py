@@ -151,7 +151,7 @@ def test_a_missing_program_disables_its_transport_visibly(
 ) -> None:
     fetcher, record = only_ssh
     monkeypatch.setenv("PATH", str(tmp_path))
-    assert fetcher.carrier.missing() == {"aria2": "aria2c not installed", "rsync": "rsync and ssh not installed"}
+    assert fetcher.failover.missing() == {"aria2": "aria2c not installed", "rsync": "rsync and ssh not installed"}
     assert "rsync" not in fetcher.fetch(record, "a")
     assert fetcher.by(record) == [("p2p_http", False)]
 

@@ -42,7 +42,7 @@ def performed(bench: Bench, effect: f.Effect) -> list[m.Message]:
         case f.StreamRows():
             return [m.RowsMessage(page, effect.backlog) for page in pages(bench.catalog.rows_of(effect.only))]
         case f.StreamPrints():
-            return list(bench.catalog.prints_pages())
+            return list(bench.catalog.fingerprint_pages())
         case f.ComparePrints():
             rows, lacking = bench.catalog.compare(effect.prints)
             messages: list[m.Message] = [m.RowsMessage(page, backlog=True) for page in pages(rows)] if rows else []

@@ -35,7 +35,7 @@ def sizes(seed: int, total: int, of: tuple[int, ...] = ()) -> list[int]:
 @pytest.mark.parametrize("seed", range(4))
 def test_a_backlog_that_fits_four_fifths_of_the_time_is_saved(seed: int, budget_ms: int) -> None:
     w = world()
-    unreplicated = w.owes(*sizes(seed, RATE * budget_ms * 8 // 10_000))
+    unreplicated = w.with_backlog(*sizes(seed, RATE * budget_ms * 8 // 10_000))
     w.connect().leave(budget_ms)
     assert w.lost(unreplicated) == []
     assert w.gone_at_ms <= budget_ms
@@ -45,7 +45,7 @@ def test_a_backlog_that_fits_four_fifths_of_the_time_is_saved(seed: int, budget_
 @pytest.mark.parametrize("seed", range(3))
 def test_a_failing_neighbour_costs_little_of_the_backlog(seed: int, fault: str) -> None:
     w = world({"beta": "prompt", "gamma": fault, "delta": "prompt", "epsilon": "prompt"})
-    unreplicated = w.owes(*sizes(seed, RATE * 3))
+    unreplicated = w.with_backlog(*sizes(seed, RATE * 3))
     w.connect().leave(8_000)
     assert w.lost(unreplicated) == []
     assert w.gone_at_ms <= 8_000
@@ -55,7 +55,7 @@ def test_a_failing_neighbour_costs_little_of_the_backlog(seed: int, fault: str) 
 def test_responsive_neighbours_are_not_abandoned_for_a_silent_one(seed: int) -> None:
     """Uploads do not share the uplink quite evenly: the older ones of both look slow."""
     w = world({"beta": "prompt", "gamma": "dead", "delta": "prompt"}, newest_share=0.7)
-    unreplicated = w.owes(*sizes(seed, RATE * 3, SMALL))
+    unreplicated = w.with_backlog(*sizes(seed, RATE * 3, SMALL))
     w.connect().leave(6_000)
     assert w.lost(unreplicated) == []
 
@@ -64,7 +64,7 @@ def test_responsive_neighbours_are_not_abandoned_for_a_silent_one(seed: int) -> 
 def test_no_upload_is_restarted_if_that_would_finish_later(seed: int) -> None:
     """The limit is three times the link's speed, so everything takes longer than expected."""
     w = world(limit=3 * RATE)
-    unreplicated = w.owes(*sizes(seed, RATE * 3, SMALL))
+    unreplicated = w.with_backlog(*sizes(seed, RATE * 3, SMALL))
     w.connect().leave(6_000)
     assert w.lost(unreplicated) == []
 
@@ -73,7 +73,7 @@ def test_no_upload_is_restarted_if_that_would_finish_later(seed: int) -> None:
 def test_no_neighbour_is_abandoned_if_all_are_late(seed: int) -> None:
     """A busy machine or a slow disk makes all peers seem late. The uplink must still be used."""
     w = world(answer_ms=2_300, sync_ms=3_000)
-    unreplicated = w.owes(*sizes(seed, RATE * 15))
+    unreplicated = w.with_backlog(*sizes(seed, RATE * 15))
     w.connect().leave(25_000)
     assert w.lost(unreplicated) == []
     assert w.sent_bytes >= 0.75 * RATE * 25
@@ -88,7 +88,7 @@ def test_a_node_exits_once_its_artifacts_are_durable_despite_other_commits() -> 
 
 def test_with_too_little_time_the_report_names_exactly_the_lost_artifacts() -> None:
     w = world()
-    unreplicated = w.owes(*[300_000] * 40)
+    unreplicated = w.with_backlog(*[300_000] * 40)
     w.connect().leave(4_000)
     lost = w.lost(unreplicated)
     assert 0 < len(lost) < 40 * 300_000 // RATE * 4
@@ -121,7 +121,7 @@ def test_the_report_names_a_wal_entry_whose_record_cannot_be_committed() -> None
 
 def test_an_unconfirmed_upload_is_reported_with_its_receiver() -> None:
     w = world({"beta": "prompt", "gamma": "slow"})
-    w.owes(*[600_000] * 5)
+    w.with_backlog(*[600_000] * 5)
     w.connect().leave(4_000)
     assert w.exit is not None
     assert w.exit.farewell is not None
@@ -131,21 +131,21 @@ def test_an_unconfirmed_upload_is_reported_with_its_receiver() -> None:
 
 def test_a_first_copy_is_sent_though_its_receipt_would_come_too_late() -> None:
     w = world({"beta": "prompt", "gamma": "prompt"}, sync_ms=250)
-    unreplicated = w.owes(*[20_000] * 20, *[850_000] * 4)
+    unreplicated = w.with_backlog(*[20_000] * 20, *[850_000] * 4)
     w.connect().leave(4_000)
     assert w.lost(unreplicated) == []
 
 
 def test_the_uplink_is_used_to_the_end() -> None:
     w = world()
-    w.owes(*[300_000] * 40)
+    w.with_backlog(*[300_000] * 40)
     w.connect().leave(4_000)
     assert w.sent_bytes >= 0.85 * RATE * 4
 
 
 def test_first_copies_of_all_come_before_second_ones() -> None:
     w = world()
-    unreplicated = w.owes(*[100_000] * 30)
+    unreplicated = w.with_backlog(*[100_000] * 30)
     w.connect().leave(3_700)
     assert w.lost(unreplicated) == []
     assert w.exit is not None
@@ -154,7 +154,7 @@ def test_first_copies_of_all_come_before_second_ones() -> None:
 
 def test_with_enough_time_every_copy_is_made_and_the_node_exits_at_once() -> None:
     w = world()
-    w.owes(*[50_000] * 10)
+    w.with_backlog(*[50_000] * 10)
     w.connect().leave(100_000)
     assert w.exit is not None
     assert w.exit.unsafe == ()
@@ -166,7 +166,7 @@ def test_two_copies_in_one_domain_are_followed_by_one_in_another() -> None:
     w = World({"beta": "prompt", "delta": "prompt", "gamma": "dead"})
     for name, domain in (("beta", "one"), ("delta", "one"), ("gamma", "two")):
         w.following(lambda name=name, domain=domain: w.alpha.connect(name, domain=domain))  # type: ignore[misc]
-    unreplicated = w.owes(*[50_000] * 4)
+    unreplicated = w.with_backlog(*[50_000] * 4)
     w.noticed(60)
     for _ in range(200):
         w.step()
@@ -182,9 +182,9 @@ def test_two_copies_in_one_domain_are_followed_by_one_in_another() -> None:
 def test_high_priority_kinds_are_sent_first_and_then_the_smallest() -> None:
     kinds = (NPZ, Kind("model", versions=1_000, priority="high"))
     w = world({"beta": "prompt"}, kinds=kinds)
-    large = w.owes(900_000)
-    small = w.owes(10_000, 20_000)
-    first = w.owes(500_000, kind="model")
+    large = w.with_backlog(900_000)
+    small = w.with_backlog(10_000, 20_000)
+    first = w.with_backlog(500_000, kind="model")
     w.noticed(60).connect()
     while w.lost(large):
         w.step()
@@ -194,12 +194,12 @@ def test_high_priority_kinds_are_sent_first_and_then_the_smallest() -> None:
 
 def test_a_transfer_that_cannot_finish_in_time_is_abandoned_for_those_that_can() -> None:
     w = world()
-    (huge,) = w.owes(100 * RATE)
+    (huge,) = w.with_backlog(100 * RATE)
     w.connect()
     for _ in range(50):
         w.step()
     assert [stream.records for stream in w.streams] != []
-    small = w.owes(*[200_000] * 8)
+    small = w.with_backlog(*[200_000] * 8)
     w.leave(4_000)
     assert only(w.alpha.effects, f.Abandon) != []
     assert w.lost(small) == []
@@ -209,21 +209,21 @@ def test_a_transfer_that_cannot_finish_in_time_is_abandoned_for_those_that_can()
 def test_an_artifact_that_cannot_fit_is_still_tried_when_nothing_else_is_left() -> None:
     """The estimate may be wrong: here the link is faster than the limit."""
     w = world(rate=10 * RATE, limit=RATE)
-    unreplicated = w.owes(6 * RATE)
+    unreplicated = w.with_backlog(6 * RATE)
     w.connect().leave(4_000)
     assert w.lost(unreplicated) == []
 
 
 def test_an_uplink_slower_than_its_limit_is_detected() -> None:
     w = world(rate=RATE // 4, limit=RATE * 100)
-    unreplicated = w.owes(*[20_000] * 40)
+    unreplicated = w.with_backlog(*[20_000] * 40)
     w.connect().leave(6_000)
     assert w.lost(unreplicated) == []
 
 
 def test_records_are_sent_before_any_data() -> None:
     w = world()
-    unreplicated = w.owes(*[300_000] * 5)
+    unreplicated = w.with_backlog(*[300_000] * 5)
     w.connect()
     before = len(w.alpha.effects)
     w.alpha.done(e.Notice(w.alpha.now_ms + 4_000, "soon"))
@@ -236,7 +236,7 @@ def test_records_are_sent_before_any_data() -> None:
 
 def test_persistent_peers_only_while_there_are_enough() -> None:
     w = World({"beta": "prompt", "gamma": "prompt", "delta": "prompt"})
-    unreplicated = w.owes(*[100_000] * 6)
+    unreplicated = w.with_backlog(*[100_000] * 6)
     w.alpha.connect("beta", "gamma").connect("delta", ephemeral=True)
     w.leave(4_000)
     assert w.lost(unreplicated) == []
@@ -245,7 +245,7 @@ def test_persistent_peers_only_while_there_are_enough() -> None:
 
 def test_ephemeral_peers_are_better_than_none() -> None:
     w = World({"beta": "prompt"})
-    unreplicated = w.owes(*[100_000] * 6)
+    unreplicated = w.with_backlog(*[100_000] * 6)
     w.connect(ephemeral=True).leave(4_000)
     assert w.lost(unreplicated) == []
 
@@ -257,7 +257,7 @@ def test_a_node_with_a_notice_accepts_puts_but_no_replicas() -> None:
     w = world()
     w.connect()
     w.noticed(60)
-    unreplicated = w.owes(50_000)
+    unreplicated = w.with_backlog(50_000)
     for _ in range(20):
         w.step()
     assert w.lost(unreplicated) == []
@@ -273,7 +273,7 @@ def test_a_cancelled_notice_leaves_no_trace() -> None:
     w.alpha.done(e.Notice(0, "the provider has changed its mind"))
     w.alpha.done(e.DiskChanged(True, True, 1 << 40, 1 << 30))
     assert w.alpha.core.members.own.accepting
-    made = w.owes(50_000)
+    made = w.with_backlog(50_000)
     for _ in range(20):
         w.step()
     assert w.lost(made) == []
@@ -281,7 +281,7 @@ def test_a_cancelled_notice_leaves_no_trace() -> None:
 
 def test_peers_are_not_served_while_the_uplink_is_needed() -> None:
     w = world()
-    (made,) = w.owes(50_000)
+    (made,) = w.with_backlog(50_000)
     w.connect()
     w.alpha.done(e.Notice(w.alpha.now_ms + 60_000, "soon"))
     assert sent(w.alpha.hears("beta", m.UploadRequest(5, (made.digest,))), m.Offer) == []

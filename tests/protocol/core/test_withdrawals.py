@@ -62,7 +62,7 @@ def test_the_number_of_rows_does_not_grow_with_the_number_of_saves(monkeypatch: 
     world.start()
     node, rows = world.nodes["node-01"], []
     for version in range(1, 121):
-        node.watching.user_writes("models/best.pth", version.to_bytes(32, "big"), 1_000)
+        node.watcher.user_writes("models/best.pth", version.to_bytes(32, "big"), 1_000)
         world.schedule.run_until(version * 2_000)
         rows.append(max(len(each.disk.catalog.tables.holdings) for each in world.nodes.values()))
     # Each node has a row for each of these versions: 3 that the kind keeps; 10 withdrawn in the last 20 s; and 2 for
