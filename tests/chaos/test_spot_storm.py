@@ -9,7 +9,7 @@ from simulations import Request
 from simulations.checks.further_failures import Copies
 from simulations.checks.losses import durable_losses, judge_storm
 from simulations.scenarios import build, build_case, run
-from tests.simulations.test_what_if import fleet_of, rehearsal
+from tests.simulations.test_what_if import fleet_of, what_if
 
 RESTORED_MS_MAX = 180_000  # from the last preemption until every artifact is fully replicated again
 
@@ -37,7 +37,7 @@ def test_a_storm_loses_nothing_durable_and_is_repaired_within_three_minutes(seed
 
 def test_a_storm_fails_if_durable_artifacts_were_lost_with_ephemeral_machines() -> None:
     fleet = fleet_of("a", "b", "c", "d", min_copies=1)
-    world = build_case(rehearsal(fleet, Request("kill", "[ab]:90")))
+    world = build_case(what_if(fleet, Request("kill", "[ab]:90")))
     world.run()
     judge_storm(world.oracle)
     assert world.oracle.violations == []  # losing persistent nodes is reported with its cost, but is no violation

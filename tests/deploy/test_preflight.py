@@ -102,7 +102,7 @@ def test_an_agent_without_systemd_is_detected_by_the_process_of_its_script(
 
 
 @pytest.mark.parametrize(
-    ("changed", "sentence"),
+    ("changed", "message"),
     [
         ({"now": 1_700_000_000.0}, "s off that of the deploying machine: set it, and run a time service"),
         ({"min_free_bytes": 1 << 60}, "below min_free_bytes"),
@@ -185,7 +185,7 @@ LOOKS = {
 }
 
 
-@pytest.mark.parametrize("sentence", LOOKS)
+@pytest.mark.parametrize("message", LOOKS)
 def test_each_problem_of_the_machine_is_reported(facts: dict[str, Any], message: str) -> None:
     program = f"""
 import importlib.util, platform, shutil, sys

@@ -75,7 +75,8 @@ DATA_LOSS_MUTANTS: tuple[Mutant, ...] = (
         "protocol/context.py",
         "        self._started.append(PendingCommit(self._seq, batch, then, failed or self._report_failed_commit))",
         "        then()\n"
-        "        self._started.append(PendingCommit(self._seq, batch, lambda: None, failed or self._report_failed_commit))",
+        "        "
+        "self._started.append(PendingCommit(self._seq, batch, lambda: None, failed or self._report_failed_commit))",
         "seeds crash",
     ),
     Mutant(

@@ -45,7 +45,7 @@ FEATURE_MUTANTS: tuple[Mutant, ...] = (
         "node/workflows/progress.py",
         '            parts.append("stalled")',
         "            pass",
-        "tests/node/cli/test_cli_files.py -k stalls",
+        "tests/node/cli/test_cli_files.py -k progress_shows",
     ),
     Mutant(
         FEATURES,
@@ -61,7 +61,7 @@ FEATURE_MUTANTS: tuple[Mutant, ...] = (
         "node/cli/cmd/simulate.py",
         "        _fleet(hosts) if hosts is not None else None,",
         "        None,",
-        "tests/simulations/test_what_if.py -k is_exit_0",
+        "tests/simulations/test_what_if.py -k a_passing_what",
     ),
     Mutant(
         FEATURES,

@@ -43,7 +43,7 @@ GOSSIP_MUTANTS: tuple[Mutant, ...] = (
         "protocol/swim/reconnection.py",
         "        self._retries[node] = (now_ms + interval_ms, min",
         "        self._retries[node] = (now_ms + (1 << 40), min",
-        "tests/protocol/test_swim_returning.py -k dialled_for_ever",
+        "tests/protocol/test_swim_returning.py -k dead_nodes_are",
     ),
     Mutant(
         GOSSIP,

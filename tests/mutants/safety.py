@@ -492,7 +492,7 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
         "storage/blobstore/replica_links.py",
         "            if stamp.size != expected.size or hash_from_disk(trees.files, fd, pace) != expected.digest:",
         "            if stamp.size != expected.size:",
-        "-x tests/storage/test_replica_links.py -k other_bytes",
+        "-x tests/storage/test_replica_links.py -k claims_no_file",
     ),
     Mutant(
         REPLICAS,

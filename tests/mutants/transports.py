@@ -11,7 +11,7 @@ TRANSPORT_MUTANTS: tuple[Mutant, ...] = (
         "node/transports/scratch.py",
         "            wrong = chunk_digest(chunk) != leaves[index] if chunk else True\n",
         "            wrong = False\n",
-        "tests/node/transports/test_transports_rsync.py -k wrong_bytes_over_ssh",
+        "tests/node/transports/test_transports_rsync.py -k chunks_over_ssh",
     ),
     Mutant(
         CORRUPTING,
@@ -27,7 +27,7 @@ TRANSPORT_MUTANTS: tuple[Mutant, ...] = (
         "node/transports/relay_server.py",
         "            if job is None or peer not in job.asked_at:\n                return None\n",
         "            if job is None:\n                return None\n",
-        "tests/node/transports/test_transports.py -k only_to_whom",
+        "tests/node/transports/test_transports.py -k a_relay_serves",
     ),
     Mutant(
         LOSING,
@@ -35,7 +35,7 @@ TRANSPORT_MUTANTS: tuple[Mutant, ...] = (
         "protocol/transfers/outbound.py",
         "            self.ctx.emit(ReadAgain(digest))\n",
         "            pass\n",
-        "tests/protocol/core/test_push_failures.py -k read_again",
+        "tests/protocol/core/test_push_failures.py -k limited_rehash",
     ),
     Mutant(
         LOSING,
@@ -43,7 +43,7 @@ TRANSPORT_MUTANTS: tuple[Mutant, ...] = (
         "protocol/transfers/upload_requests.py",
         "if not self._came(record) or self.policy.wants(record)]",
         "if not self._came(record) or True]",
-        "tests/protocol/core/test_upload_requests.py -k excluded_node_carries",
+        "tests/protocol/core/test_upload_requests.py -k and_publishes",
     ),
     Mutant(
         LOSING,
@@ -59,7 +59,7 @@ TRANSPORT_MUTANTS: tuple[Mutant, ...] = (
         "protocol/links/egress.py",
         "            bucket.tokens -= ask.size_bytes\n",
         "            bucket.tokens -= ask.size_bytes / 2\n",
-        "tests/protocol/test_egress.py -k no_window_of_five_seconds",
+        "tests/protocol/test_egress.py -k window_exceeds",
     ),
     Mutant(
         FILLING,
@@ -75,7 +75,7 @@ TRANSPORT_MUTANTS: tuple[Mutant, ...] = (
         "node/transports/subprocesses.py",
         "                start_new_session=True,\n",
         "",
-        "tests/node/transports/test_transports.py -k ended_with_all_it_started",
+        "tests/node/transports/test_transports.py -k is_killed_with",
     ),
     Mutant(
         FILLING,
@@ -83,6 +83,6 @@ TRANSPORT_MUTANTS: tuple[Mutant, ...] = (
         "node/transports/relay_server.py",
         "                if len(self._jobs) >= most:\n",
         "                if not most:\n",
-        "tests/node/transports/test_transports.py -k errands_are_bounded",
+        "tests/node/transports/test_transports.py -k relay_jobs_are",
     ),
 )

@@ -15,7 +15,7 @@ from protocol import messages as m
 from protocol.names import held_path
 from protocol.replication.deletion import DISK_FULL, UNLINK_MS
 from protocol.values import Place
-from tests.storage.test_hard_links import Story
+from tests.storage.test_hard_links import Setup
 from tests.support.cores import NOW, Bench, digest, only, place
 
 STEPS = tuple(f"checkpoint/checkpoints/step-{step}" for step in (1, 2, 3))
@@ -79,17 +79,17 @@ def test_a_failing_store_and_a_file_with_another_link_lose_nothing() -> None:
 
 
 def test_the_blob_store_lists_a_held_file_only_after_its_last_other_link_is_removed(tmp_path: Path) -> None:
-    story = Story(tmp_path)
-    blobstore, moved = story.bench.blobstore, story.file.rename(tmp_path / "moved")
+    setup = Setup(tmp_path)
+    blobstore, moved = setup.bench.blobstore, setup.file.rename(tmp_path / "moved")
     assert blobstore.sole_links() == ()
     moved.unlink()
     assert blobstore.sole_links() == blobstore.held() != ()
 
 
 def test_the_driver_unlinks_a_held_file_and_reports_it_as_withdrawn(tmp_path: Path) -> None:
-    story, posted = Story(tmp_path), list[object]()
-    story.file.unlink()
-    blobstore = story.bench.blobstore
+    setup, posted = Setup(tmp_path), list[object]()
+    setup.file.unlink()
+    blobstore = setup.bench.blobstore
     (path,) = blobstore.sole_links()
     held = blobstore.place_at(path)
     assert held is not None
