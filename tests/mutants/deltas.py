@@ -13,7 +13,7 @@ DELTA_MUTANTS: tuple[Mutant, ...] = (
         "node/bulk/range_reader.py",
         "        self._writer.write(index, buffer, len(view), made)",
         "        self._writer.write(index, buffer, len(view), blocks)",
-        f"{_WIRE} -k damaged",
+        f"{_WIRE} -k 'a_corrupt_base or length_or_ends'",
     ),
     Mutant(
         CORRUPTING,
@@ -21,7 +21,7 @@ DELTA_MUTANTS: tuple[Mutant, ...] = (
         "node/bulk/server.py",
         '            return self._refuse(404, f"{node} does not have these bytes yet", keep=keep)',
         "            pass",
-        f"{_WIRE} -k passes",
+        f"{_WIRE} -k serves_deltas",
     ),
     Mutant(
         CORRUPTING,
@@ -29,7 +29,7 @@ DELTA_MUTANTS: tuple[Mutant, ...] = (
         "node/bulk/xor_delta.py",
         "            with suppress(StoreError):\n                packed =",
         "            with suppress():\n                packed =",
-        f"{_WIRE} -k cut_off",
+        f"{_WIRE} -k base_truncated",
     ),
     Mutant(
         FILLING,
@@ -37,7 +37,7 @@ DELTA_MUTANTS: tuple[Mutant, ...] = (
         "node/bulk/xor_delta.py",
         "ZstdDecompressor(max_window_size=CHUNK_BYTES)",
         "ZstdDecompressor()",
-        f"{_WIRE} -k no_more",
+        f"{_WIRE} -k chunk_whatever",
     ),
     Mutant(
         FILLING,
@@ -45,7 +45,7 @@ DELTA_MUTANTS: tuple[Mutant, ...] = (
         "node/bulk/xor_delta.py",
         "        return 100 * len(self._pack(self._spare[:filled])) <= percent * filled",
         "        return True",
-        f"{_WIRE} -k anew",
+        f"{_WIRE} -k are_sent_whole",
     ),
     Mutant(
         FILLING,
@@ -53,7 +53,7 @@ DELTA_MUTANTS: tuple[Mutant, ...] = (
         "storage/blobstore/disk_space.py",
         "kept = any(self._caches)",
         "kept = self._speculative_bytes()",
-        f"{_SAVES} -k room",
+        f"{_SAVES} -k dropped_before",
     ),
     Mutant(
         FILLING,
@@ -61,6 +61,6 @@ DELTA_MUTANTS: tuple[Mutant, ...] = (
         "storage/blobstore/delta_base_cache.py",
         " and (save.instead_of is None or self._is_recorded(save.instead_of))",
         "",
-        f"{_SAVES} -k allow",
+        f"{_SAVES} -k that_retention",
     ),
 )

@@ -35,7 +35,7 @@ from tests.support.agents import (
     written,
 )
 from tests.support.blobstores import Bench, record_of, some_bytes
-from tests.support.cores import Bench as AgentContext
+from tests.support.cores import Bench as CoreBench
 from tests.support.cores import digest, only, place, private
 from tests.support.recording import FailingFiles
 
@@ -156,11 +156,11 @@ def test_without_hard_links_the_users_file_is_referenced(tmp_path: Path, code: i
 HELD = replace(place(held_path(digest(5), "alpha", 7), 5), private=True)
 
 
-def ready() -> AgentContext:
-    return AgentContext().boot().connect("beta", "gamma")
+def ready() -> CoreBench:
+    return CoreBench().boot().connect("beta", "gamma")
 
 
-def delivered(alpha: AgentContext, made: Record) -> list[f.Effect]:
+def delivered(alpha: CoreBench, made: Record) -> list[f.Effect]:
     """Return all effects that follow once two peers have the artifact."""
     return [*alpha.receipt("beta", made), *alpha.receipt("gamma", made), *alpha.settle()]
 

@@ -70,13 +70,13 @@ def _empty_database(node: Node) -> None:
 @pytest.fixture
 def _denied(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make paths named `private` unreadable, even if the tests run as root."""
-    look, scandir = scan.look, os.scandir
+    look, scandir = scan.probe_file, os.scandir
 
     def denying(path: str) -> None:
         if path.endswith("private"):
             raise PermissionError(errno.EACCES, "Permission denied", path)
 
-    monkeypatch.setattr(scan, "look", lambda path: (denying(path), look(path))[1])
+    monkeypatch.setattr(scan, "probe_file", lambda path: (denying(path), look(path))[1])
     monkeypatch.setattr(scan.os, "scandir", lambda path: (denying(os.fspath(path)), scandir(path))[1])
 
 

@@ -142,14 +142,14 @@ def test_only_symlinks_that_leave_the_root_are_listed(root: Path, agent: Agent, 
 def closed(monkeypatch: pytest.MonkeyPatch) -> set[str]:
     """The names of files to make unreadable, even if the tests run as root."""
     names: set[str] = set()
-    look, scandir, access = scan.look, os.scandir, os.access
+    look, scandir, access = scan.probe_file, os.scandir, os.access
 
     def may(path: str) -> str:
         if os.path.basename(path) in names:
             raise PermissionError(errno.EACCES, "Permission denied", path)
         return path
 
-    monkeypatch.setattr(scan, "look", lambda path: look(may(path)))
+    monkeypatch.setattr(scan, "probe_file", lambda path: look(may(path)))
     monkeypatch.setattr(os, "scandir", lambda path: scandir(may(path)))
     monkeypatch.setattr(os, "access", lambda path, mode: os.path.basename(path) not in names and access(path, mode))
     return names
