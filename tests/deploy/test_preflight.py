@@ -178,7 +178,7 @@ LOOKS = {
         importlib.util.find_spec = lambda name: None""",
     "has 100 MB free, an installation needs 400": """
         shutil.disk_usage = lambda path: type("Usage", (), {"used": 1, "free": 100 << 20})""",
-    "lies on a network file system: the node's folder must be on a local disk": """
+    "is on a network file system: the node's folder must be on a local disk": """
         preflight._file_system = lambda path: "nfs4" """,
     "cannot be written: ": """
         preflight._mark = lambda facts, node: "/proc/no-such/mark"; FACTS |= {"mates": ["b"], "root": "/tmp"}""",

@@ -295,7 +295,7 @@ def a_removed_node_is_not_expected_any_more(fleet: Fleet) -> None:
     assert fleet.issuers() == {"alpha"}
 
 
-def the_only_issuer_is_lost_and_replaced_and_its_copies_are_made_anew(fleet: Fleet) -> None:
+def the_only_issuer_is_lost_and_replaced_and_its_copies_are_restored(fleet: Fleet) -> None:
     """The CA key has a backup, and the lost node's disk is recovered with an unreplicated artifact on it."""
     shutil.copy(fleet.host("alpha").root / "var/lib/spore/identity/ca.key", fleet.host("gamma").root / "root")
     fleet.on("beta", "head -c 3000000 /dev/urandom | spore put - --kind npz --name kept.npz --wait 2")
@@ -333,7 +333,7 @@ def new_nodes_join_by_playbook_and_by_hand(fleet: Fleet) -> None:
         fleet.until(f"{name} sees all", lambda name=name: fleet.sees_all_hosts(name))  # type: ignore[misc]
 
 
-def prometheus_is_told_of_every_node(fleet: Fleet) -> None:
+def prometheus_discovers_every_node(fleet: Fleet) -> None:
     for _ in fleet.follow("Setting up Prometheus"):
         pass
     made = fleet.control.playbooks / "prometheus"
@@ -398,9 +398,9 @@ FORMS: Mapping[str, tuple[Step, ...]] = {
         certificates_and_the_authority_are_replaced_while_all_goes_on,
         what_all_have_lost_comes_back_from_outside,
         a_removed_node_is_not_expected_any_more,
-        the_only_issuer_is_lost_and_replaced_and_its_copies_are_made_anew,
+        the_only_issuer_is_lost_and_replaced_and_its_copies_are_restored,
         new_nodes_join_by_playbook_and_by_hand,
-        prometheus_is_told_of_every_node,
+        prometheus_discovers_every_node,
     ),
     "up": (the_page_takes_five_addresses_to_a_verified_cluster,),
 }

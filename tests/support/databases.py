@@ -66,12 +66,12 @@ for line in sys.stdin:
     elif command == "leave":
         database.close()
         break
-    elif command in ("hurry", "reopen for ever"):
+    elif command in ("hurry", "keep reopening"):
         print("done", flush=True)
         threading.Thread(target=lambda: (sys.stdin.read(), os._exit(0)), daemon=True).start()
         while True:
             play()
-            if command == "reopen for ever":
+            if command == "keep reopening":
                 database.close()
                 while True:
                     try:

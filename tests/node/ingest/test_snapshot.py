@@ -265,7 +265,7 @@ def test_a_snapshot_succeeds_while_a_writer_keeps_reopening_the_database(
 ) -> None:
     with writing(source, journal) as writer:
         writer.tell("fill")
-        assert writer.tell("reopen for ever") == "done"
+        assert writer.tell("keep reopening") == "done"
         counts = []
         for number in range(20):
             copy = tmp_path / "staging" / f"{number}.db"

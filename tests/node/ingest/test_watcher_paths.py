@@ -119,7 +119,7 @@ def test_an_unreadable_file_is_refused_with_advice(
 
     async def scenario() -> None:
         (root / "models" / "private.pth").write_bytes(b"x")
-        monkeypatch.setattr(node.ingest.scan, "look", denied)
+        monkeypatch.setattr(node.ingest.scan, "probe_file", denied)
         async with watching(root, agent) as watcher:
             await watcher.rescan()
             await until(lambda: watcher.facts.candidates == 0)

@@ -141,7 +141,7 @@ def _root(facts):
     """Check that the data directory is local, and that a shared root exists and is writable."""
     found = []
     if _file_system(facts["dir"]).startswith(("nfs", "cifs", "smb", "fuse.sshfs", "ceph", "lustre", "9p")):
-        found.append(f"{facts['dir']} lies on a network file system: the node's folder must be on a local disk")
+        found.append(f"{facts['dir']} is on a network file system: the node's folder must be on a local disk")
     if facts["mates"]:
         if not os.path.isdir(facts["root"]):
             return [*found, f"{facts['root']} does not exist: mount the folder shared with {', '.join(facts['mates'])}"]
