@@ -138,7 +138,7 @@ def _debug(ctx: click.Context, _: click.Parameter, value: bool) -> None:
 def spore() -> None:
     """Replicate checkpoints, models and training data across a cluster of machines.
 
-    A failing command ends its message with an error code, such as [disk_full], that the manual explains.
+    A failing command ends its message with an error code, such as [disk_full]: see docs/reference/error-codes.md.
     """
 
 

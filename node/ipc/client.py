@@ -151,6 +151,6 @@ def _no_agent(directory: Path) -> NoAgentError:
     if (directory / "identity").is_dir():
         return NoAgentError(f"no agent runs at {directory}; start it with `spore agent {directory}`")
     return NoAgentError(
-        f"no agent runs at {directory}, and no node lives there; name the node's folder with --dir or $SPORE_DIR, or "
+        f"no agent runs at {directory}, which is not a data directory; pass one with --dir or $SPORE_DIR, or "
         "make one with `spore init` or `spore join`"
     )

@@ -57,6 +57,8 @@ def _kind_of(path: Path, fleet: Fleet | None) -> str:
         kind = found.pop() if len(found) == 1 else None
     if kind is not None:
         return kind
+    if not path.exists() and str(path) != "-":
+        raise CommandError(f"{path} does not exist", EXIT_USAGE, code=Code.FILE_MISSING)
     kinds = ", ".join(kind.name for kind in fleet.kinds)
     message = f"no kind's globs match {path}; say which with --kind ({kinds})"
     raise CommandError(message, EXIT_USAGE, code=Code.NO_MATCHING_KIND)

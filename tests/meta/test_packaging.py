@@ -103,7 +103,7 @@ def imported() -> dict[str, str]:
         for path in sorted((ROOT / package).rglob("*.py")):
             for node in ast.walk(ast.parse(path.read_text())):
                 names = [alias.name for alias in node.names] if isinstance(node, ast.Import) else []
-                names += [node.module] if isinstance(node, ast.ImportFrom) and node.module else []
+                names += [node.module] if isinstance(node, ast.ImportFrom) and not node.level else []
                 found.update({name.partition(".")[0]: str(path.relative_to(ROOT)) for name in names})
     return {name: by for name, by in found.items() if name not in sys.stdlib_module_names and name not in PACKAGES}
 

@@ -178,8 +178,14 @@ def test_spared_digests_are_in_a_field_that_older_nodes_ignore() -> None:
 
 @pytest.mark.parametrize("kind", sorted(MESSAGES))
 def test_fields_beyond_those_known_are_ignored(kind: str) -> None:
-    longer = [*packed(MESSAGES[kind]), "a later field", {"with": ["anything", None]}]
+    longer = [*packed(MESSAGES[kind]), b"a later field", {"with": ["anything", None]}]
     assert decode(msgpack.packb(longer)) == MESSAGES[kind]
+
+
+def test_the_release_is_the_last_field_of_a_hello_and_is_cut_to_its_limit():
+    hello = MESSAGES["hello, with tables"]
+    assert packed(replace(hello, release="0.2.0")) == [*packed(hello), "0.2.0"]
+    assert decode(msgpack.packb([*packed(hello), "9" * 100])) == replace(hello, release="9" * 64)
 
 
 def test_fields_beyond_those_known_are_ignored_in_rows_too() -> None:

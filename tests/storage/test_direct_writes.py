@@ -100,12 +100,12 @@ def published(bench: Bench, partial: Partial) -> bytes:
 @pytest.mark.parametrize("spare", [True, False])
 def test_a_pull_uses_direct_writes_only_if_no_program_is_waiting(world: World, files: Noting, spare: bool) -> None:
     a, b = world.node("a"), world.node("b", files=files)
-    record = a.thread_catalog.hold(CONTENT)
+    record = a.blobs.hold(CONTENT)
     b.transfers.pulling.is_spare = lambda record: spare
     b.transfers.pulling.pull(Pull(1, 1, record, "a", ChunkRange(0, len(CHUNKS))))
     assert b.heard.pull_end(1).error == ""
     assert files.direct == ([0, 1, 2, 3] if spare else [])
-    assert b.thread_catalog.arrived_bytes(record) == CONTENT
+    assert b.blobs.arrived_bytes(record) == CONTENT
 
 
 def test_the_short_last_chunk_may_come_between_the_others(tmp_path: Path, files: Noting) -> None:

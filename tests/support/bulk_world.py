@@ -59,7 +59,7 @@ def leaves_of(content: bytes) -> list[Digest]:
     return hasher.finish()[2]
 
 
-class Shelf:
+class FakeBlobs:
     """Wraps a real blob store, so that tests can replace its methods and add artifacts."""
 
     def __init__(self, folder: Path, files: FileLayer | None = None) -> None:
@@ -164,7 +164,7 @@ class Node:
         self.identity = identity
         self.revocations: dict[str, int] = {}
         self.contexts = IdentityContexts(identity, clock=time.time, revocations=self.revocations)
-        self.thread_catalog = Shelf(folder, files)
+        self.blobs = FakeBlobs(folder, files)
         self.heard = Heard()
         self.addresses: dict[str, str] = {}
         self.throttle = Throttle()
@@ -172,7 +172,7 @@ class Node:
         heard = self.heard
         self.server = BulkServer(
             self.contexts,
-            self.thread_catalog,
+            self.blobs,
             self.throttle,
             Hooks(
                 lambda arrived: heard.add(heard.arrived, arrived),
@@ -184,7 +184,7 @@ class Node:
         )
         self.transfers = Transfers(
             self.contexts,
-            self.thread_catalog,
+            self.blobs,
             self.throttle,
             self.addresses.get,
             TransferHooks(
@@ -208,7 +208,7 @@ class Node:
         self.port.close()
         assert self.server.stop(GENEROUS_SECONDS)
         self.connections.close()
-        self.thread_catalog.blobstore.close()
+        self.blobs.blobstore.close()
 
 
 class Port:

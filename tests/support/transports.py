@@ -44,10 +44,10 @@ class Fetcher:
         self.fleet = Fleet("fleet", hosts=hosts or {})
         self.reserved: dict[bytes, int] = {}
         self.refusal = ""
-        self.scratch_root = node.thread_catalog.bench.store.own / "transports"
+        self.scratch_root = node.blobs.bench.store.own / "transports"
         self.context = TransportContext(
             node.name,
-            node.thread_catalog,
+            node.blobs,
             node.transfers.connections,
             self.scratch_root,
             self._reserve,
@@ -78,7 +78,7 @@ class Fetcher:
 
     def has(self, record: Record, content: bytes) -> bool:
         left = list(self.scratch_root.glob("*")) if self.scratch_root.exists() else []
-        return self.node.thread_catalog.arrived_bytes(record) == content and not left and not self.reserved
+        return self.node.blobs.arrived_bytes(record) == content and not left and not self.reserved
 
 
 def lender(folder: Path, path: Path, content: bytes, size: int | None = None, rate: int | None = None) -> str:

@@ -45,7 +45,7 @@ def put(
     """Store files and start replicating them.
 
     FILE is a file, a directory, or - for standard input. A directory is one artifact and is replicated atomically. The
-    command returns once spore has its own copy on this node's disk. With --wait K, it returns once K other stores have
+    command returns once spore has its own copy on this node's disk. With --wait K, it returns once K other nodes have
     confirmed their copies too.
     """
     from node.workflows.artifact_names import name_sources

@@ -55,7 +55,7 @@ def _print_status(facts: dict[str, Any]) -> None:
     for place in facts.get("external", ()):
         _print_backup(place)
     members = facts["members"]
-    print(f"members  {members['alive']} alive, {members['suspect']} suspect, {members['down']} down")
+    print(f"members  {members['alive']} alive, {members['suspect']} of them suspect, {members['down']} down")
     _print_health(facts)
     if facts["kinds"]:
         print()

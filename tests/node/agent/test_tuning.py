@@ -12,7 +12,7 @@ from node.host.tuning import tune
 tune()
 import numpy
 print(len(os.listdir("/proc/self/task")))
-CommandHook(f"echo ${{OPENBLAS_NUM_THREADS-unset}} > {sys.argv[1]}; exit 1", 30).look()
+CommandHook(f"echo ${{OPENBLAS_NUM_THREADS-unset}} > {sys.argv[1]}; exit 1", 30).poll()
 """
 FROM_A_SHELL = """
 import resource

@@ -48,20 +48,20 @@ def pair(world: World) -> tuple[Node, Node]:
 def fetched(pair: tuple[Node, Node], content: bytes, name: str = "model/best.pth") -> tuple[bytes, int]:
     """Fetch the content. Return the received bytes, and the payload size that the holder sent."""
     near, far = pair
-    record = far.thread_catalog.hold(content, name)
+    record = far.blobs.hold(content, name)
     number = next(_numbers)
-    near.thread_catalog.blobstore.reserve(number, [OfferItem(record)])
+    near.blobs.blobstore.reserve(number, [OfferItem(record)])
     before = far.throttle.sent_bytes
     arrivals = len(near.heard.arrived) + 1
     near.transfers.fetch(Fetch(number, record, ("b",)))
     arrived = near.heard.arrival(arrivals)
     assert arrived.failed == ()
-    return near.thread_catalog.arrived_bytes(record), far.throttle.sent_bytes - before
+    return near.blobs.arrived_bytes(record), far.throttle.sent_bytes - before
 
 
 def holds_older(node: Node, content: bytes, name: str = "model/best.pth") -> Record:
-    record = node.thread_catalog.hold(content, name)
-    node.thread_catalog.bench.manifest.versions[name] = (record.digest,)
+    record = node.blobs.hold(content, name)
+    node.blobs.bench.manifest.versions[name] = (record.digest,)
     return record
 
 
@@ -92,7 +92,7 @@ def test_only_the_changed_pages_of_a_database_are_sent(pair: tuple[Node, Node]) 
 
 def test_equal_chunks_are_copied_from_any_artifact_at_any_offset(pair: tuple[Node, Node]) -> None:
     chunks = [content_of(MIB, seed) for seed in range(6)]
-    pair[0].thread_catalog.hold(b"".join(chunks), "checkpoint/step-1")
+    pair[0].blobs.hold(b"".join(chunks), "checkpoint/step-1")
     new = b"".join([chunks[4], content_of(MIB, 99), chunks[0], chunks[4], chunks[2]])
     came, payload = fetched(pair, new, "checkpoint/step-2")
     assert came == new
@@ -150,7 +150,7 @@ def test_a_damaged_base_causes_only_that_chunk_to_be_refetched(pair: tuple[Node,
     old = content_of(4 * MIB)
     record = holds_older(pair[0], old)
     new = changed(old, [3, CHUNK_BLOCKS + 9])
-    path = pair[0].thread_catalog.path(record)
+    path = pair[0].blobs.path(record)
     with pytest.MonkeyPatch.context() as patched:
         # Simulate silent corruption between the comparison and the copy.
         put = server_side.Delta.put_together
@@ -178,7 +178,7 @@ def test_a_base_that_changes_during_a_response_causes_its_chunks_to_be_refetched
 
         def ask_then_change(self: object, *told: object) -> object:
             runs = asked(self, *told)  # type: ignore[arg-type]
-            pair[0].thread_catalog.path(record).write_bytes(b"other")
+            pair[0].blobs.path(record).write_bytes(b"other")
             return runs
 
         patched.setattr(server_side.Delta, "ask", ask_then_change)
@@ -207,7 +207,7 @@ def test_false_block_checksums_do_not_corrupt_the_download(pair: tuple[Node, Nod
 def test_a_modified_base_is_no_longer_used(pair: tuple[Node, Node]) -> None:
     old = content_of(4 * MIB)
     record = holds_older(pair[0], old)
-    pair[0].thread_catalog.path(record).write_bytes(content_of(4 * MIB, seed=7))
+    pair[0].blobs.path(record).write_bytes(content_of(4 * MIB, seed=7))
     came, payload = fetched(pair, changed(old, [3]))
     assert came == changed(old, [3])
     assert payload == 4 * MIB
@@ -233,7 +233,7 @@ def ask(pair: tuple[Node, Node], method: str, path: str, body: bytes = b"") -> t
 
 def test_hints_and_blocks_are_served_as_documented(pair: tuple[Node, Node]) -> None:
     content = content_of(2 * MIB + 5000)
-    record = pair[1].thread_catalog.hold(content)
+    record = pair[1].blobs.hold(content)
     path = f"/v1/blocks/{record.digest.hex()}"
     assert ask(pair, "GET", f"{path}?from=1&count=2") == (
         200,
@@ -251,14 +251,14 @@ def test_hints_and_blocks_are_served_as_documented(pair: tuple[Node, Node]) -> N
     ids=["empty", "beneath the one before", "far outside", "over the end"],
 )
 def test_invalid_block_runs_are_rejected(pair: tuple[Node, Node], first: int, count: int) -> None:
-    record = pair[1].thread_catalog.hold(content_of(2 * MIB + 5000))
+    record = pair[1].blobs.hold(content_of(2 * MIB + 5000))
     runs = b"".join(at.to_bytes(8, "little") + n.to_bytes(4, "little") for at, n in [(9, 1), (first, count)])
     assert ask(pair, "POST", f"/v1/blocks/{record.digest.hex()}", runs)[0] == 400
 
 
 @pytest.mark.parametrize("query", ["?from=0&count=0", "?from=3&count=1", "?from=0&count=65", ""])
 def test_checksums_of_chunks_out_of_range_are_rejected(pair: tuple[Node, Node], query: str) -> None:
-    record = pair[1].thread_catalog.hold(content_of(3 * MIB))
+    record = pair[1].blobs.hold(content_of(3 * MIB))
     assert ask(pair, "GET", f"/v1/blocks/{record.digest.hex()}{query}")[0] == 400
 
 

@@ -191,7 +191,7 @@ def stop_clock(node: Node) -> None:
 def test_the_fourth_upload_to_an_unreachable_peer_is_not_attempted(world: World) -> None:
     near, far = world.node("a"), world.node("b")
     stop_clock(near)
-    record = near.thread_catalog.hold(content_of(1000))
+    record = near.blobs.hold(content_of(1000))
     near.addresses["b"] = "127.0.0.1:1"
     for number in range(3):
         near.transfers.upload(Upload(number, "b", (OfferItem(record),)))
@@ -200,7 +200,7 @@ def test_the_fourth_upload_to_an_unreachable_peer_is_not_attempted(world: World)
     assert "not tried over p2p_http" in near.heard.upload_end(4).error
     near.addresses["b"] = far.address
     near.breakers.on_sign_of_life("b")
-    far.thread_catalog.blobstore.reserve(4, [OfferItem(record)])
+    far.blobs.blobstore.reserve(4, [OfferItem(record)])
     far.server.inbox.expect("a", 4, [OfferItem(record)])
     near.transfers.upload(Upload(4, "b", (OfferItem(record),)))
     assert near.heard.upload_end(5).error == ""
@@ -209,7 +209,7 @@ def test_the_fourth_upload_to_an_unreachable_peer_is_not_attempted(world: World)
 
 def test_a_rejection_does_not_count_as_a_failure(world: World) -> None:
     near, _ = world.node("a"), world.node("b")
-    record = near.thread_catalog.hold(content_of(1000))
+    record = near.blobs.hold(content_of(1000))
     for number in range(4):
         near.transfers.upload(Upload(number, "b", (OfferItem(record),)))
         assert "not expected" in near.heard.upload_end(number + 1).error
@@ -220,12 +220,12 @@ def test_a_peer_that_sends_wrong_bytes_three_times_is_not_asked_again(world: Wor
     near, far = world.node("a"), world.node("b")
     stop_clock(near)
     record, content = record_of(content_of(3000)), content_of(3000, seed=2)
-    place = far.thread_catalog.hold(content)
-    other = far.thread_catalog.bench.manifest.places.pop(place.digest.hex())
+    place = far.blobs.hold(content)
+    other = far.blobs.bench.manifest.places.pop(place.digest.hex())
     lie = replace(other, digest=record.digest)
-    far.thread_catalog.bench.manifest.places[lie.path] = lie
+    far.blobs.bench.manifest.places[lie.path] = lie
     for number in range(4):
-        near.thread_catalog.blobstore.reserve(number, [OfferItem(record)])
+        near.blobs.blobstore.reserve(number, [OfferItem(record)])
         near.transfers.fetch(Fetch(number, record, ("b",)))
         near.heard.arrival(number + 1)
     assert len(near.heard.wrong) == 3
@@ -296,8 +296,8 @@ def test_a_queued_transfer_has_no_deadline_yet() -> None:
 
 def test_the_watchdog_ends_an_upload_that_hangs(world: World) -> None:
     near, far = world.node("a"), world.node("b")
-    record = near.thread_catalog.hold(content_of(1000))
-    far.thread_catalog.blobstore.reserve(1, [OfferItem(record)])
+    record = near.blobs.hold(content_of(1000))
+    far.blobs.blobstore.reserve(1, [OfferItem(record)])
     far.server.inbox.expect("a", 1, [OfferItem(record)])
     near.throttle.set_rate(64 << 10)
     near.throttle.take(10 << 20)  # exhausts the rate limit for minutes, so the upload waits

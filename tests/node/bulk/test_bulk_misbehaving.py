@@ -53,8 +53,8 @@ def test_wrong_bytes_fail_only_their_artifact_and_are_reported(a: Node, b: Node)
     assert arrived.complete == (records[0],)
     assert set(fails(arrived)) == {records[1].digest, records[2].digest}
     assert {(peer, digest) for peer, digest, _ in b.heard.wrong} == {("a", r.digest) for r in records[1:]}
-    assert b.thread_catalog.missing(records[2]) == (ChunkRange(1, 1),)  # the good chunks are kept
-    assert not b.thread_catalog.is_staged(records[1])
+    assert b.blobs.missing(records[2]) == (ChunkRange(1, 1),)  # the good chunks are kept
+    assert not b.blobs.is_staged(records[1])
     pusher.close()
 
 
@@ -185,7 +185,7 @@ def test_a_stalled_peer_is_disconnected_and_its_data_is_kept(world: World) -> No
     arrived = b.heard.arrival()
     assert arrived.complete == (whole,)
     assert fails(arrived) == {record.digest: "a stopped sending: closed; the received data is kept"}
-    assert b.thread_catalog.missing(record) == (ChunkRange(5, 3),)
+    assert b.blobs.missing(record) == (ChunkRange(5, 3),)
     pusher.close()
 
 
@@ -209,15 +209,15 @@ def test_a_very_slow_peer_is_disconnected(world: World) -> None:
 
 def test_a_receiver_that_stops_reading_ends_the_upload(world: World) -> None:
     a, b = world.node("a", HURRIED), world.node("b")
-    record = a.thread_catalog.hold(content_of(64 * MIB))
+    record = a.blobs.hold(content_of(64 * MIB))
     held = threading.Event()
-    stuck = b.thread_catalog.partial
+    stuck = b.blobs.partial
 
     def slow_partial(record: Record) -> object:
         held.wait(GENEROUS_SECONDS)
         return stuck(record)
 
-    b.thread_catalog.partial = slow_partial  # type: ignore[method-assign,assignment]
+    b.blobs.partial = slow_partial  # type: ignore[method-assign,assignment]
     push(a, b, 1, parcels([record]))
     assert a.heard.upload_end().error == "b stopped receiving: closed"
     held.set()
@@ -243,7 +243,7 @@ def test_a_disk_error_at_the_receiver_fails_that_artifact_with_a_message(world: 
     disk = FullDisk()
     disk.code = code
     a, b = world.node("a"), world.node("b", files=disk)
-    large, small = a.thread_catalog.hold(content_of(4 * MIB)), a.thread_catalog.hold(content_of(100))
+    large, small = a.blobs.hold(content_of(4 * MIB)), a.blobs.hold(content_of(100))
     push(a, b, 1, parcels([large, small]))
     arrived = b.heard.arrival()
     assert arrived.complete == (small,)
@@ -256,8 +256,8 @@ def test_an_error_with_an_empty_message_is_still_a_failure(a: Node, b: Node) -> 
     def wordless(*_: object) -> list[tuple[Record, str]]:
         raise OSError
 
-    b.thread_catalog.arrive_small = wordless  # type: ignore[method-assign,assignment]
-    record = a.thread_catalog.hold(b"small")
+    b.blobs.arrive_small = wordless  # type: ignore[method-assign,assignment]
+    record = a.blobs.hold(b"small")
     push(a, b, 1, parcels([record]))
     assert fails(b.heard.arrival()) == {record.digest: "OSError()"}
     b.transfers.fetch(Fetch(2, record, ("a",)))

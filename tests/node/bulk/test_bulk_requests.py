@@ -59,7 +59,7 @@ def test_a_foreign_certificate_is_rejected_and_logged(a: Node, b: Node, tmp_path
 
 
 def test_a_peer_revoked_while_its_connection_is_open_is_refused_at_its_next_request(a: Node, b: Node) -> None:
-    first, second = b.thread_catalog.hold(b"first"), b.thread_catalog.hold(b"second")
+    first, second = b.blobs.hold(b"first"), b.blobs.hold(b"second")
     a.transfers.fetch(Fetch(1, first, ("b",)))
     assert a.heard.arrival().complete == (first,)
     b.revocations["a"] = int(time.time()) + 1
@@ -82,7 +82,7 @@ def ask(a: Node, b: Node, method: str, path: str, headers: dict[str, str] | None
 
 def test_blobs_and_chunk_lists_are_plain_http_to_any_client_with_a_certificate(a: Node, b: Node) -> None:
     content = content_of(3 * MIB + 7)
-    record = b.thread_catalog.hold(content)
+    record = b.blobs.hold(content)
     path = f"/v1/blob/{record.digest.hex()}"
     status, headers, body = ask(a, b, "GET", path)
     assert (status, body, headers["etag"]) == (200, content, f'"{record.digest.hex()}"')
@@ -96,7 +96,7 @@ def test_blobs_and_chunk_lists_are_plain_http_to_any_client_with_a_certificate(a
 
 
 def test_a_request_cancelled_midway_is_not_logged(a: Node, b: Node) -> None:
-    record, job = b.thread_catalog.hold(content_of(MIB) * 32), Job()  # more than the socket buffers hold
+    record, job = b.blobs.hold(content_of(MIB) * 32), Job()  # more than the socket buffers hold
     connection = a.connections.take("b", job)
     assert connection.get(f"/v1/blob/{record.digest.hex()}", {}).status == 200
     job.cancel("another source was faster")

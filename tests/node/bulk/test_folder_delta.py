@@ -26,7 +26,7 @@ CHANGES = {
 def test_files_that_only_moved_in_the_archive_are_not_sent(tmp_path: Path, change: str) -> None:
     with world_in(tmp_path) as world:
         near, far = world.node("a"), world.node("b")
-        receiver, origin = near.thread_catalog.bench, far.thread_catalog.bench
+        receiver, origin = near.blobs.bench, far.blobs.bench
         write_folder(origin.root / PATH, FILES)
         old = bring(origin, receiver, origin.blobstore.accept_folder(PATH))
         receiver.publish(old, PATH)

@@ -30,10 +30,10 @@ class Story:
     def __init__(self, world: World) -> None:
         self.content = content_of(CHUNKS * MIB - 100, 1)
         self.a, self.b, self.c = (world.node(name) for name in "abc")
-        self.record = self.a.thread_catalog.hold(self.content)
+        self.record = self.a.blobs.hold(self.content)
         self._number = 0
         for node in (self.b, self.c):
-            node.thread_catalog.blobstore.reserve(1, [OfferItem(self.record)])
+            node.blobs.blobstore.reserve(1, [OfferItem(self.record)])
 
     def pull(self, node: Node, source: Node, first: int, count: int = 1) -> Pulled:
         return node.heard.pull_end(self.start(node, source, first, count))
@@ -50,7 +50,7 @@ def story(world: World) -> Story:
 
 
 def complete(node: Node, record: Record) -> bool:
-    return node.thread_catalog.is_staged(record)
+    return node.blobs.is_staged(record)
 
 
 def test_the_first_pull_downloads_the_chunk_list_and_reports_the_missing_ranges(story: Story) -> None:
@@ -63,7 +63,7 @@ def test_pulling_all_runs_completes_the_artifact(story: Story) -> None:
     for first in (4, 0, 2):
         assert story.pull(story.b, story.a, first, 2).error == ""
     assert complete(story.b, story.record)
-    assert story.b.thread_catalog.arrived_bytes(story.record) == story.content
+    assert story.b.blobs.arrived_bytes(story.record) == story.content
 
 
 def test_a_downloader_serves_only_the_chunks_that_it_has(story: Story) -> None:
@@ -79,7 +79,7 @@ def test_pieces_from_several_sources_form_one_artifact(story: Story) -> None:
     for first in range(CHUNKS):
         assert story.pull(story.b, story.a, first).error == ""
         assert story.pull(story.c, story.b, first).error == ""
-    assert story.c.thread_catalog.arrived_bytes(story.record) == story.content
+    assert story.c.blobs.arrived_bytes(story.record) == story.content
     assert story.a.server.throttle.sent_bytes == len(story.content)
 
 
@@ -107,11 +107,11 @@ def test_a_source_without_the_artifact_reports_that(story: Story) -> None:
 
 
 def test_data_from_a_modified_source_file_is_not_accepted(story: Story) -> None:
-    path = story.a.thread_catalog.path(story.record)
+    path = story.a.blobs.path(story.record)
     story.pull(story.b, story.a, 0)
     path.write_bytes(content_of(CHUNKS * MIB - 100, 2))
     assert story.pull(story.b, story.a, 1).error
-    assert story.b.thread_catalog.missing(story.record) == (ChunkRange(1, CHUNKS - 1),)
+    assert story.b.blobs.missing(story.record) == (ChunkRange(1, CHUNKS - 1),)
 
 
 def test_a_cancelled_pull_is_not_reported(story: Story) -> None:
@@ -125,7 +125,7 @@ def test_a_cancelled_pull_is_not_reported(story: Story) -> None:
 
 def test_ending_a_fetch_closes_its_files(story: Story) -> None:
     story.pull(story.b, story.a, 0)
-    open_now = story.b.thread_catalog.blobstore.open_partial(story.record.digest)
+    open_now = story.b.blobs.blobstore.open_partial(story.record.digest)
     assert open_now is not None
     open_now.close()
     (moving,) = story.b.transfers.snapshot()

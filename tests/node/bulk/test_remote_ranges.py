@@ -22,7 +22,7 @@ def world_fixture(tmp_path: Path) -> Iterator[World]:
 
 def lies(node: Node) -> None:
     """Make the node serve corrupt bytes."""
-    opened = node.thread_catalog.open_blob
+    opened = node.blobs.open_blob
 
     def open_blob(digest: bytes) -> object:
         blob = opened(digest)
@@ -37,7 +37,7 @@ def lies(node: Node) -> None:
         blob.read_into = read_into  # type: ignore[method-assign]
         return blob
 
-    node.thread_catalog.open_blob = open_blob  # type: ignore[method-assign, assignment]
+    node.blobs.open_blob = open_blob  # type: ignore[method-assign, assignment]
 
 
 @pytest.mark.parametrize(
@@ -45,7 +45,7 @@ def lies(node: Node) -> None:
 )
 def test_any_range_matches_the_holders_content(world: World, size: int, offset: int) -> None:
     a, b = world.node("a"), world.node("b")
-    record = a.thread_catalog.hold(CONTENT)
+    record = a.blobs.hold(CONTENT)
     elsewhere = b.transfers.elsewhere(record, ["a"])
     assert elsewhere.read(size, offset) == CONTENT[offset : offset + size]
     assert elsewhere.read(size, offset) == CONTENT[offset : offset + size]  # over the reused connection
@@ -53,8 +53,8 @@ def test_any_range_matches_the_holders_content(world: World, size: int, offset: 
 
 def test_empty_corrupt_and_unreachable_sources_are_skipped(world: World) -> None:
     a, b, c, d = (world.node(name) for name in "abcd")
-    record = a.thread_catalog.hold(CONTENT)
-    c.thread_catalog.hold(CONTENT)
+    record = a.blobs.hold(CONTENT)
+    c.blobs.hold(CONTENT)
     lies(c)
     assert b.transfers.elsewhere(record, ["nobody", "d", "c", "a"]).read(3 * MIB, 10) == CONTENT[10 : 3 * MIB + 10]
     assert [peer for peer, _, _ in b.heard.wrong] == ["c"]

@@ -55,7 +55,7 @@ def both_hold(pair: Pair, content: bytes = OLD, name: str = "model/best.pth") ->
 
 def pull(near: Node, source: str, record: Record, run: ChunkRange | None = None) -> str:
     number = next(_numbers)
-    near.thread_catalog.blobstore.reserve(7, [OfferItem(record)])
+    near.blobs.blobstore.reserve(7, [OfferItem(record)])
     near.transfers.pulling.pull(Pull(number, 7, record, source, run or ChunkRange(0, chunk_count(record.size))))
     return near.heard.pull_end(number).error
 
@@ -126,18 +126,18 @@ def test_a_busy_holder_without_the_base_is_asked_once_and_fails_no_pull(
     pair: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     holds_older(pair[0], OLD, "model/step-1.pt")
-    record, asked = pair[1].thread_catalog.hold(NEW, "model/step-2.pt"), []
+    record, asked = pair[1].blobs.hold(NEW, "model/step-2.pt"), []
     assert pull(pair[0], "b", record, ChunkRange(0, 0)) == ""  # the chunk list
     monkeypatch.setattr(pair[1].server, "keeps", lambda: False)
-    monkeypatch.setattr(pair[1].thread_catalog.delta_bases, "beside", lambda *told: asked.append(told))
+    monkeypatch.setattr(pair[1].blobs.delta_bases, "beside", lambda *told: asked.append(told))
     assert [pull(pair[0], "b", record, ChunkRange(first, 3)) for first in (0, 3, 6)] == ["", "", ""]
-    assert (len(asked), pair[0].thread_catalog.arrived_bytes(record)) == (1, NEW)
+    assert (len(asked), pair[0].blobs.arrived_bytes(record)) == (1, NEW)
     assert pair[1].port.accepted == 3  # the rejection closed no connection
 
 
 @pytest.mark.parametrize("side", [0, 1], ids=["receiver", "holder"])
 def test_a_corrupt_base_causes_a_refetch_and_blames_nobody(pair: Pair, side: int) -> None:
-    path = pair[side].thread_catalog.path(both_hold(pair))
+    path = pair[side].blobs.path(both_hold(pair))
     status = path.stat()
     with path.open("r+b") as file:
         os.pwrite(file.fileno(), b"rot", 3 * MIB + 5)
@@ -152,7 +152,7 @@ def test_a_corrupt_base_causes_a_refetch_and_blames_nobody(pair: Pair, side: int
 def test_a_base_truncated_during_the_transfer_falls_back_to_whole_chunks(
     pair: Pair, side: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    path, send = pair[side].thread_catalog.path(both_hold(pair)), XorDeltaWriter.send
+    path, send = pair[side].blobs.path(both_hold(pair)), XorDeltaWriter.send
     monkeypatch.setattr(XorDeltaWriter, "send", lambda *told: (path.write_bytes(b"other"), send(*told)))
     came, payload = fetched(pair, NEW)
     assert came == NEW
@@ -163,8 +163,8 @@ def test_a_base_truncated_during_the_transfer_falls_back_to_whole_chunks(
 
 def test_a_holder_with_a_corrupt_new_version_is_still_detected(pair: Pair) -> None:
     both_hold(pair)
-    record = pair[1].thread_catalog.hold(NEW, "model/best.pth")
-    path = pair[1].thread_catalog.path(record)
+    record = pair[1].blobs.hold(NEW, "model/best.pth")
+    path = pair[1].blobs.path(record)
     status = path.stat()
     path.write_bytes(trained(OLD, seed=9))
     os.utime(path, ns=(status.st_atime_ns, status.st_mtime_ns))
@@ -176,24 +176,24 @@ def test_a_downloader_serves_deltas_while_it_fetches(world: World, pair: Pair) -
     middle, last = pair[0], world.node("c")
     both_hold(pair)
     holds_older(last, OLD)
-    record = pair[1].thread_catalog.hold(NEW, "model/best.pth")
+    record = pair[1].blobs.hold(NEW, "model/best.pth")
     assert pull(middle, "b", record, ChunkRange(0, 4)) == ""
     assert pull(last, "a", record, ChunkRange(0, 4)) == ""
     assert 0 < middle.throttle.sent_bytes < SMALL / 2
     assert "not have these bytes yet" in pull(last, "a", record, ChunkRange(4, 1))
     assert pull(last, "b", record) == ""
-    assert last.thread_catalog.arrived_bytes(record) == NEW
+    assert last.blobs.arrived_bytes(record) == NEW
     assert last.heard.wrong == []
 
 
 def test_the_files_of_a_checkpoint_folder_are_compared_by_their_paths(world: World, pair: Pair) -> None:
     """The files that a trainer writes before the weights differ in size each time."""
-    origin, last = pair[1].thread_catalog.bench, world.node("c")
+    origin, last = pair[1].blobs.bench, world.node("c")
     names = [folder_name(f"checkpoint/checkpoints/checkpoint-{step}") for step in (500, 1000)]
     paths = [f"checkpoints/checkpoint-{step}/" for step in (500, 1000)]
     write_folder(origin.root / paths[0], {"config.json": b"{}", "model.safetensors": OLD})
     accepted = origin.blobstore.accept_folder(paths[0])
-    for receiver in (pair[0].thread_catalog.bench, last.thread_catalog.bench):
+    for receiver in (pair[0].blobs.bench, last.blobs.bench):
         old = bring(origin, receiver, accepted, names[0])
         receiver.publish(old, paths[0])
         receiver.manifest.versions[names[0]] = (old.digest,)
@@ -205,8 +205,8 @@ def test_the_files_of_a_checkpoint_folder_are_compared_by_their_paths(world: Wor
     for near, far in (pair, (last, pair[0])):
         assert pull(near, far.name, new) == ""
         assert far.throttle.sent_bytes < MIB + SMALL  # the chunk with the listing is sent whole
-    assert last.thread_catalog.bench.publish(new, paths[1]).failed == ()
-    assert read_folder(last.thread_catalog.bench.root / paths[1]) == files
+    assert last.blobs.bench.publish(new, paths[1]).failed == ()
+    assert read_folder(last.blobs.bench.root / paths[1]) == files
 
 
 # --- the wire ---
@@ -214,7 +214,7 @@ def test_the_files_of_a_checkpoint_folder_are_compared_by_their_paths(world: Wor
 
 @pytest.mark.parametrize(("first", "count", "status"), [(0, 0, 400), (9, 1, 400), (8, 2, 400), (0, 1, 404)])
 def test_requests_for_missing_chunks_or_bases_are_rejected(pair: Pair, first: int, count: int, status: int) -> None:
-    digest, older = pair[1].thread_catalog.hold(NEW).digest.hex(), record_of(OLD).digest.hex()
+    digest, older = pair[1].blobs.hold(NEW).digest.hex(), record_of(OLD).digest.hex()
     path = f"/v1/difference/{digest}?from={first}&count={count}&older={older}&by=place&percent=70"
     assert ask(pair, "GET", path)[0] == status
 

@@ -126,7 +126,7 @@ def test_a_missing_agent_exits_3_with_advice(directory: Path, words: list[str]) 
     Path("given").write_bytes(b"x")
     result = spore(*words)
     assert result.exit_code == 3
-    assert result.stderr.startswith(f"spore: no agent runs at {directory}, and no node lives there; name the node's")
+    assert result.stderr.startswith(f"spore: no agent runs at {directory}, which is not a data directory; pass one")
     (directory / "identity").mkdir()
     result = spore(*words)
     assert result.exit_code == 3

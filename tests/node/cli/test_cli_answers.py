@@ -83,7 +83,13 @@ def test_text_output_includes_the_key_facts(agent: Agent) -> None:
     assert "if this node died now you would lose 1 artifact, 2.0 KiB" in spore("risk").stdout
     assert "being sent to node-b" in spore("risk").stdout
     told = spore("status", "--cluster").stdout
-    for words in ("node-a of fleet: worker", "at risk  1 artifact", "41% used", "3 alive, 0 suspect, 1 down", "node-b"):
+    for words in (
+        "node-a of fleet: worker",
+        "at risk  1 artifact",
+        "41% used",
+        "3 alive, 0 of them suspect, 1 down",
+        "node-b",
+    ):
         assert words in told
     assert "not durable yet" in spore("where", "model/a").stdout
 

@@ -32,8 +32,8 @@ def two_sources(world: World, monkeypatch: pytest.MonkeyPatch) -> tuple[Fetcher,
         pytest.skip("aria2c is not installed")
     monkeypatch.setattr(selection, "ARIA2_BYTES_MIN", 4 * MIB)
     a, c, b = world.node("a"), world.node("c"), world.node("b")
-    record = a.thread_catalog.hold(CONTENT)
-    c.thread_catalog.hold(CONTENT)
+    record = a.blobs.hold(CONTENT)
+    c.blobs.hold(CONTENT)
     return Fetcher(b), record, a, c
 
 
@@ -114,7 +114,7 @@ class CarryingNode:
 
         self.relay_server = node.server.relay_server = RelayServer(
             node.name,
-            node.thread_catalog.blobstore,
+            node.blobs.blobstore,
             bring,
             lambda digest: 0,
             lambda: self.most,
@@ -122,9 +122,9 @@ class CarryingNode:
         )
 
     def come(self, record: Record, content: bytes) -> None:
-        partial = self.node.thread_catalog.partial(record)
+        partial = self.node.blobs.partial(record)
         if record.size <= CHUNK_BYTES:
-            assert self.node.thread_catalog.arrive_small([(record, content)]) == []
+            assert self.node.blobs.arrive_small([(record, content)]) == []
         else:
             partial.set_leaves(leaves_of(content))
             for index in range(0, -(-record.size // CHUNK_BYTES)):
@@ -151,7 +151,7 @@ def test_a_relay_forwards_an_artifact_and_does_not_keep_it(world: World, size: i
         [],
     )
     assert {"relay", "relayed"} <= {report.event for report in c.heard.reports}
-    assert c.thread_catalog.blobstore.open_blob(record.digest) is None  # not a holder
+    assert c.blobs.blobstore.open_blob(record.digest) is None  # not a holder
 
 
 def test_a_relay_serves_an_artifact_only_to_its_requester(world: World) -> None:

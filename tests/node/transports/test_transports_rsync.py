@@ -78,7 +78,7 @@ def test_the_restricted_login_of_the_manual_allows_only_exports(world: World, ss
 def test_rsync_resumes_from_the_chunks_in_staging(only_ssh: tuple[Fetcher, Record]) -> None:
     """Nine of ten chunks are in staging, so SSH carries one chunk instead of the file."""
     fetcher, record = only_ssh
-    partial = fetcher.node.thread_catalog.partial(record)
+    partial = fetcher.node.blobs.partial(record)
     partial.set_leaves(leaves_of(CONTENT))
     for index in range(9):
         if index != 4:
@@ -102,8 +102,8 @@ def test_wrong_chunks_over_ssh_are_dropped_and_reported(only_ssh: tuple[Fetcher,
     (tmp_path / "held.bin").write_bytes(lie)
     why = fetcher.fetch(record, "a")
     assert "1 chunks of" in why
-    assert not fetcher.node.thread_catalog.is_staged(record)
-    assert [stripe.count for stripe in fetcher.node.thread_catalog.missing(record)] == [1]
+    assert not fetcher.node.blobs.is_staged(record)
+    assert [stripe.count for stripe in fetcher.node.blobs.missing(record)] == [1]
     ((peer, digest, _),) = [told for told in fetcher.node.heard.wrong if told[0] == "a"]
     assert (peer, digest, fetcher.reserved) == ("a", record.digest, {})
 
@@ -122,7 +122,7 @@ def test_an_export_that_does_not_match_the_request_is_rejected(
     assert ("exported a different file" if lie == "size" else "chunk list received over SSH is wrong") in fetcher.fetch(
         record, "a"
     )
-    assert len(fetcher.node.thread_catalog.missing(record)) == 0  # unchanged by the rejected download
+    assert len(fetcher.node.blobs.missing(record)) == 0  # unchanged by the rejected download
 
 
 def test_a_changed_host_key_aborts_before_any_data(only_ssh: tuple[Fetcher, Record], tmp_path: Path) -> None:
@@ -168,7 +168,7 @@ def test_the_next_transport_resumes_after_the_source_dies(
 ) -> None:
     """rsync is killed during a slow transfer, and by then the bulk port is reachable again."""
     a, b = world.node("a"), world.node("b")
-    record = a.thread_catalog.hold(CONTENT)
+    record = a.blobs.hold(CONTENT)
     b.addresses["a"] = closed_port()
     (tmp_path / "held").write_bytes(CONTENT)
     command = lender(tmp_path / "loan", tmp_path / "held", CONTENT, rate=6 * MIB)
@@ -182,7 +182,7 @@ def test_the_next_transport_resumes_after_the_source_dies(
     why = fetcher.fetch(record, "a")
     timer.join()
     assert "rsync exited" in why or why == ""
-    got = MIB * sum(10 - sum(s.count for s in b.thread_catalog.missing(record)) for _ in range(1))
+    got = MIB * sum(10 - sum(s.count for s in b.blobs.missing(record)) for _ in range(1))
     assert got >= MIB
     assert fetcher.fetch(record, "a") == ""
     assert fetcher.has(record, CONTENT)
