@@ -44,7 +44,7 @@ def test_a_storm_fails_if_durable_artifacts_were_lost_with_ephemeral_machines() 
     hosts = {name: replace(host, ephemeral=name in "ab") for name, host in fleet.hosts.items()}
     world.oracle.fleet = replace(fleet, hosts=hosts)
     judge_storm(world.oracle)
-    assert "ephemeral machines took it along: a, b" in world.oracle.violations[0]
+    assert "was lost with ephemeral machines: a, b" in world.oracle.violations[0]
 
 
 def test_the_loss_from_further_failures_is_computed_over_all_combinations_of_nodes() -> None:

@@ -200,6 +200,6 @@ def test_after_the_source_dies_only_the_missing_part_is_transferred(world: World
     under_way(world, "models/sixth.pth")
     fleet.kill("a")
     world.sshd.kill_sessions()
-    world.until_tried("models/sixth.pth", "rsync", "rsync ended with")
+    world.until_tried("models/sixth.pth", "rsync", "rsync exited with")
     started(fleet, "a")
     world.delivered_by("models/sixth.pth", content)

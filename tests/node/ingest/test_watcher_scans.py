@@ -124,10 +124,10 @@ def test_a_growing_log_on_a_share_without_leases_is_copied(
 
 LEASE_UNDER_FIRE = """
 import sys
-from node.ingest.stability import OpenState, look
+from node.ingest.stability import OpenState, probe_file
 seen = {OpenState.NONE: 0, OpenState.PRESENT: 0}
 while min(seen.values()) < 3000:
-    seen[look(sys.argv[1])[1]] += 1
+    seen[probe_file(sys.argv[1])[1]] += 1
 """
 OPEN_AND_CLOSE = """
 import os, sys
