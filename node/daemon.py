@@ -1,7 +1,7 @@
 """The `spore agent` process: takes the lock, sets up logging and signals, notifies systemd, and runs an `Agent`.
 
-It exits with 0 if the verdict after the final flush is yes (see `node.agent.shutdown`), with 1 if it is no (the log
-says why), and with 2 if the node cannot start as configured. An agent whose core has halted restarts itself.
+It exits with 0 if all data was replicated at shutdown (see `node.agent.shutdown`), with 1 if not (the log says why),
+and with 2 if the node cannot start as configured. After an internal fault, the agent restarts itself.
 """
 
 from __future__ import annotations
@@ -89,7 +89,7 @@ def run(directory: Path, starting: Starting | None = None) -> int:
 
 
 def _needs_supervisor(directory: Path, host: Host) -> bool:
-    """Never under systemd: it accepts notifications only from its own child, and has its own stop timeout."""
+    """Whether the agent needs a supervising parent: its root is on FUSE, and systemd does not already supervise it."""
     return "NOTIFY_SOCKET" not in os.environ and is_on_fuse(root_of(host, directory))
 
 
@@ -254,7 +254,7 @@ class _Process:
             self.service.close()
 
     async def _until_the_end(self) -> int:
-        """Wait for the final flush to finish, or for the core to halt."""
+        """Wait until the shutdown upload finishes or an internal fault halts the agent. Returns the exit code."""
 
         async def leave() -> int:
             await self.stopping.wait()
@@ -307,7 +307,7 @@ class _Process:
         self._end_now()
 
     def _stop(self) -> None:
-        """Begin the final flush, after a signal or a preemption notice."""
+        """Start uploading unreplicated data before exit, after a signal or a preemption notice."""
         self._count_down()
         self.stopping.set()
 
@@ -326,7 +326,7 @@ class _Process:
         end.start()
 
     def _time_is_over(self) -> None:
-        """Log the unsafe artifacts and exit. Runs on a timer thread if the event loop has not finished in time."""
+        """Log the unreplicated artifacts and exit. Runs on a timer thread if the shutdown deadline is about to pass."""
         if not self.told:
             with contextlib.suppress(Exception):  # the event loop changes the core concurrently
                 unsafe = tuple(pending.record for pending in self.agent.core.backlog.own_open())
@@ -355,7 +355,7 @@ class _Process:
         os._exit(EXIT_UNSAFE)
 
     def _reload(self) -> None:
-        """Reload the hosts file and the identity. If a start would refuse them, log the error and keep the old ones."""
+        """Reload the hosts file and the certificates. If they are invalid, log the error and keep the old ones."""
         self.notifier.reloading()
         path = self.agent.directory / HOSTS_FILE_NAME
         try:

@@ -35,19 +35,17 @@ class Catalog(Protocol):
         ...
 
     def sharers(self, digest: Digest) -> tuple[Record, ...]:
-        """Live records with this digest, in key order. If there are more than `SHARERS_MAX`, any subset of that
-        size.
-        """
+        """Live records with this digest, in key order: an arbitrary `SHARERS_MAX` of them if there are more."""
         ...
 
     def holding(self, key: HoldingKey) -> Holding | None: ...
 
     def holdings(self, digest: Digest) -> tuple[Holding, ...]:
-        """Present holdings of a digest, ordered by (node, store), at most `HOLDERS_MAX`."""
+        """The unretracted announcements that nodes store a digest, by (node, store), at most `HOLDERS_MAX`."""
         ...
 
     def statements(self, digest: Digest) -> tuple[Holding, ...]:
-        """All holdings of a digest, including retracted ones, ordered by (node, store), at most `HOLDERS_MAX`."""
+        """All announcements that nodes store a digest, even retracted ones, by (node, store), at most `HOLDERS_MAX`."""
         ...
 
     def below(self, prefix: str, limit: int) -> tuple[Record, ...]:
@@ -55,15 +53,15 @@ class Catalog(Protocol):
         ...
 
     def versions_of(self, names: Collection[str]) -> dict[str, tuple[Record, ...]] | None:
-        """`versions` of many names, or None if that exceeds `MANY_ROWS_MAX` rows."""
+        """The versions of each name, newest first, or None if that exceeds `MANY_ROWS_MAX` rows."""
         ...
 
     def statements_of(self, digests: Collection[Digest]) -> dict[Digest, tuple[Holding, ...]] | None:
-        """`statements` of many digests, or None if that exceeds `MANY_ROWS_MAX` rows."""
+        """Which nodes store or have retracted each digest, or None if that exceeds `MANY_ROWS_MAX` rows."""
         ...
 
     def places_at(self, paths: Collection[str]) -> dict[str, Place]:
-        """`place` of many paths. Unknown paths are omitted."""
+        """The manifest's entry for the local file at each path. Unknown paths are omitted."""
         ...
 
     def member(self, node: NodeId) -> Member | None: ...
@@ -77,19 +75,19 @@ class Catalog(Protocol):
         ...
 
     def places_among(self, digests: Collection[Digest]) -> dict[Digest, tuple[Place, ...]] | None:
-        """`places` of many digests, or None if that exceeds `MANY_ROWS_MAX` rows."""
+        """The local files that have each digest, or None if that exceeds `MANY_ROWS_MAX` rows."""
         ...
 
     def stored(self, after: Digest, limit: int) -> StoredPage:
-        """The next `limit` digests that have a file in our store. Begin with b""."""
+        """A page of up to `limit` locally stored digests that sort after `after`. Pass b"" for the first page."""
         ...
 
     def held_in(self, store: StoreId, digests: Collection[Digest]) -> list[Digest]:
-        """The digests among these for which `store` has a present holding, sorted."""
+        """Those of `digests` that `store` is recorded as holding, sorted."""
         ...
 
     def place(self, path: str) -> Place | None: ...
 
     def sketch(self) -> Sketch:
-        """The sketch of all committed records, present holdings and members. Callers must not modify it."""
+        """The summary of all committed rows that anti-entropy compares with a peer's. Callers must not modify it."""
         ...

@@ -147,7 +147,7 @@ class CatalogCache:
         paths: Collection[str] = (),
         placed: Collection[Digest] = (),
     ) -> None:
-        """Prefetch versions by name, holdings by digest, places by path, and places by digest (`placed`).
+        """Prefetch in bulk: versions of `names`, holders of `digests`, and local files by path or digest (`placed`).
 
         A single key is not prefetched.
         """
@@ -185,7 +185,7 @@ class CatalogCache:
     # --- updates ---
 
     def begin(self, batch: Batch) -> None:
-        """Note that a batch is in flight. `committed` or `ended` must follow."""
+        """Stop caching the names and paths that a batch changes until `committed` or `ended` is called for it."""
         for label in _labels(batch):
             self._changing[label] = self._changing.get(label, 0) + 1
 
@@ -201,7 +201,7 @@ class CatalogCache:
             table.clear()
 
     def committed(self, batch: Batch) -> None:
-        """Apply a durable batch, deletions first, as the manifest does."""
+        """Update the cache with a committed batch, deletions first, as the manifest does."""
         self.ended(batch)
         for key in batch.forget_records:
             self._drop_record(key)
@@ -289,7 +289,7 @@ class CatalogCache:
 
 
 def _labels(batch: Batch) -> Iterator[str]:
-    """Yield the names and paths that a batch changes. A name that equals a path only causes extra lookups."""
+    """Yield the names and paths that a batch changes. If a name equals a path, the only cost is a cache miss."""
     for key in batch.forget_records:
         yield key.name
     yield from batch.forget_places

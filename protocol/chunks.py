@@ -89,7 +89,7 @@ class Hasher:
             self._close_chunk_if(len(self._gathered) == CHUNK_BYTES)
 
     def add_chunk(self, chunk: bytes | bytearray | memoryview, leaf: Digest) -> None:
-        """Like `update`, for the next chunk, whose digest `leaf` another thread has already computed."""
+        """Add the next whole chunk, reusing its digest `leaf`, which another thread has already computed."""
         assert not self.size % CHUNK_BYTES, "only the last chunk is short"
         self._plain.update(chunk)
         self.size += len(chunk)
@@ -112,7 +112,7 @@ def split_leaves(packed: bytes) -> tuple[Digest, ...]:
 
 
 def overlap(missing: Iterable[ChunkRange], wanted: Iterable[ChunkRange]) -> tuple[ChunkRange, ...]:
-    """The parts of `wanted` that are missing."""
+    """Return the intersection of the `wanted` chunk ranges with the `missing` ones."""
     found = []
     for want in wanted:
         for gap in missing:

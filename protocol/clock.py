@@ -21,7 +21,7 @@ LEADS_MAX = 256  # moments remembered for `stamp_at`; most files are ingested wi
 
 
 def stamp_ms(hlc: Hlc) -> int:
-    """Return the milliseconds since 1970 of a timestamp that is not from a scan."""
+    """Return the wall-clock part of a hybrid timestamp in Unix milliseconds. Not valid for scanned files."""
     return hlc >> COUNTER_BITS
 
 
@@ -41,7 +41,7 @@ def modified_ns(record: Record) -> int:
 
 
 def saved_stamp(record: Record) -> Hlc:
-    """Return the save time that ranks a version among other names (see replication/save_times.py).
+    """Return when a version was saved, as a timestamp that orders checkpoints with different names.
 
     It is the time that the record states, else the modification time if that is plausible, else the timestamp.
     """
@@ -59,16 +59,16 @@ def age_ms(hlc: Hlc, now_ms: int) -> int:
 
 
 class HybridClock:
-    """Issues one node's timestamps, each above all that it has issued from its own clock or followed before."""
+    """A hybrid logical clock: each timestamp exceeds all that this node has issued or adopted from peers."""
 
     def __init__(self, last: Hlc = 0) -> None:
         self.last = last
         self._leads: deque[tuple[int, int]] = deque(maxlen=LEADS_MAX)  # (now_ms, ms of `last`) while `last` was ahead
 
     def stamp(self, now_ms: int, above: Hlc = 0) -> Hlc:
-        """Return a new timestamp above all of ours and above `above`, the version that it replaces.
+        """Return a new timestamp, greater than all of ours and than `above`, that of the version being replaced.
 
-        The clock follows `above` unless it is too far in the future, so that no later timestamp repeats this one.
+        The clock advances to `above` unless that is too far in the future, so that no later timestamp repeats this one.
         """
         reach_ms = max(now_ms + FUTURE_MS_MAX, stamp_ms(self.last))
         self.last = max(self.last + 1, now_ms << COUNTER_BITS)
@@ -80,13 +80,13 @@ class HybridClock:
         return above + 1
 
     def observe(self, hlc: Hlc, now_ms: int) -> None:
-        """Follow a peer's timestamp, unless it is more than `FUTURE_MS_MAX` ahead of our wall clock."""
+        """Advance the clock to a peer's timestamp, unless that is over `FUTURE_MS_MAX` ahead of our wall clock."""
         if stamp_ms(hlc) <= now_ms + FUTURE_MS_MAX:
             self.last = max(self.last, hlc)
             self._note_lead(now_ms)
 
     def stamp_at(self, then_ms: int) -> Hlc:
-        """Return the timestamp of an earlier moment: its time, or more if this clock had seen a later one by then.
+        """Return a timestamp for a past wall-clock time, raised above any that this clock had seen by then.
 
         A checkpoint saved on a node whose clock is slow thus ranks above the checkpoint that the run resumed from.
         """
@@ -115,7 +115,7 @@ class HybridClock:
         self.restate(last + life % UNHEARD)
 
     def remember(self, hlc: Hlc) -> None:
-        """Advance well past one of our timestamps that only a peer remembers: other peers may have seen later ones."""
+        """Advance well past a timestamp of ours that we forgot and a peer reported: we may have issued later ones."""
         self.restate(hlc)
         self.restate(hlc + UNHEARD)
 

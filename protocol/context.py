@@ -84,7 +84,7 @@ class Context:
 
     @property
     def routing(self) -> Routing:
-        """This node's routing, cached until the hosts file changes."""
+        """This node's `routing` settings from the hosts file, cached until that file changes."""
         if self._routing is None:
             self._routing = self.fleet.routing_for(self.node)
         return self._routing
@@ -108,14 +108,14 @@ class Context:
         return max(copies, record.copies_asked) if record.meta else copies
 
     def know_holders(self, roots: frozenset[NodeId]) -> bool:
-        """Set the roots that could hold copies. Returns whether they changed, and possibly `min_copies` with them."""
+        """Set the stores that could hold copies. Returns whether they changed, which may change `min_copies`."""
         changed, self._holders = roots != self._holders, roots
         if changed:
             self._copies.clear()
         return changed
 
     def is_pair(self, origin: NodeId) -> bool:
-        """Whether the fleet has exactly one root, beside the origin's, that could hold its artifacts."""
+        """Whether exactly one store other than the origin's could hold the origin's artifacts."""
         return len(self._holders - {self.fleet.host(origin).nfs_group or origin}) == 1
 
     @property
@@ -126,7 +126,7 @@ class Context:
         return self._kinds.get(kind_in(name))
 
     def writer(self, node: NodeId) -> NodeId:
-        """Return the writer that a node belongs to (see frameworks.py)."""
+        """Return the writer name of a node. Nodes that share a store count as one writer."""
         return self.writers.of(node, self.fleet)
 
     def expired(self, record: Record) -> bool:
@@ -137,7 +137,7 @@ class Context:
         return age_ms(record.hlc, self.now_ms) > kind.expire_after_seconds * 1000
 
     def accepted_here(self, record: Record) -> bool:
-        """Whether our WAL is responsible for a version: it was put here, or adopted from another node's disk."""
+        """Whether our WAL is responsible for a version: it was put here, or rescued from another node's disk."""
         return record.origin == self.node or record.key in self.adopted
 
     # --- effects ---
@@ -177,9 +177,7 @@ class Context:
 
     @property
     def has_unlogged_puts(self) -> bool:
-        """Whether the WAL entry of an accepted artifact is in flight. The backlog does not list such an artifact
-        yet.
-        """
+        """Whether a put's WAL entry is still being written. The backlog does not list such an artifact yet."""
         return bool(self._logging)
 
     def accepted_now(self) -> list[Digest]:
@@ -269,30 +267,30 @@ class Context:
         return sorted(merged.values(), key=lambda record: record.order, reverse=True)
 
     def current(self, name: str) -> Record | None:
-        """The newest version, whatever its state."""
+        """Return the newest record of a name, which may be a tombstone."""
         versions = self.versions(name)
         return versions[0] if versions else None
 
     def knows_among(self, record: Record, versions: list[Record]) -> bool:
-        """Like `knows_record`, for a caller that already has the versions of the name."""
+        """Whether this record is committed or in flight, given the already loaded `versions` of its name."""
         if len(versions) >= VERSIONS_MAX:
             return self.knows_record(record)  # the list may be truncated
         return any(version.key == record.key and version.state >= record.state for version in versions)
 
     def under_way(self, record: Record) -> bool:
-        """Whether a commit or a publication of this record is in flight."""
+        """Whether this record is being committed, or its file is being moved to its path."""
         return self.is_naming(record) or record.key in self._records.get(record.name, {})
 
     def is_naming(self, record: Record) -> bool:
-        """Whether a publication of this record is in flight."""
+        """Whether this version's file is being moved to its path in the root."""
         return any(record.key in keys for keys in self._naming.values())
 
     def naming(self, publication: int, records: Iterable[Record]) -> None:
-        """Note that records are being published: their files may appear before the manifest lists them."""
+        """Note that these versions' files are being moved to their paths, before the manifest lists them there."""
         self._naming[publication] = frozenset(record.key for record in records)
 
     def named(self, publication: int) -> None:
-        """Note that a publication is complete and committed."""
+        """Note that an operation has moved its files to their paths, and that the manifest lists them there."""
         self._naming.pop(publication, None)
 
     def knows_record(self, record: Record) -> bool:
@@ -301,12 +299,12 @@ class Context:
         return ours is not None and ours.state >= record.state
 
     def is_newer(self, holding: Holding) -> bool:
-        """Whether a holding is newer than the one that we have under its key."""
+        """Whether a node's statement about its copy is newer than the one that we have for that copy."""
         key = holding.key
         return newer(self._holdings.get(key) or self.catalog.holding(key), holding)
 
     def holds(self, digest: Digest) -> bool:
-        """Whether any node on our root has a holding of a digest for our store, committed or in flight."""
+        """Whether our store is recorded to hold a digest, by any node on our root, counting in-flight commits."""
         started = self._holdings.get(HoldingKey(digest, self.node, self.store))
         if started is not None:
             return started.present
@@ -318,13 +316,13 @@ class Context:
         return tuple([each for each in self.catalog.held_in(self.store, digests) if each not in withdrawing])
 
     def states(self, digest: Digest) -> bool:
-        """Whether this node itself has a present holding of a digest, committed or in flight."""
+        """Whether this node itself, not a peer on its root, advertises a digest, counting in-flight commits."""
         key = HoldingKey(digest, self.node, self.store)
         ours = self._holdings.get(key) or self.catalog.holding(key)
         return ours is not None and ours.present
 
     def has_stated(self, digest: Digest) -> bool:
-        """Whether this node itself has a committed, present holding of a digest, for any store."""
+        """Whether the committed manifest lists this node as a holder of a digest, in any store."""
         return any(holding.node == self.node for holding in self.catalog.holdings(digest))
 
     def deleted(self, record: Record) -> bool:
@@ -344,7 +342,7 @@ class Context:
         return started[1] if started is not None else self.catalog.place(path)
 
     def coming(self, digest: Digest) -> bool:
-        """Whether a version or a place with this digest is being committed."""
+        """Whether a commit in flight adds a version or a local file with this digest."""
         return digest in self._coming
 
     def logging(self, digest: Digest, name: str = "") -> bool:

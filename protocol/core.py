@@ -74,7 +74,7 @@ class NodeCore:
     ) -> None:
         """`base` lists the nodes believed alive at the start; a simulation shares one among thousands of nodes.
 
-        A node that lacks at least `many_rows` rows uses snapshot sync.
+        A node that lacks at least `many_rows` manifest rows copies a peer's tables in bulk.
         """
         self.ctx = ctx = Context(node, store, fleet, CatalogCache(catalog))
         self.boot = boot
@@ -377,7 +377,7 @@ class NodeCore:
                     self.inbound.fetch_again(record, damaged=True)
 
     def _on_backup_verified(self, event: e.BackupVerified) -> None:
-        """Only a node without peers deletes data on the strength of a backup."""
+        """Record a verified backup, but only on a node without peers: no other node relies on one to delete data."""
         if self.backlog.is_alone:
             self.backlog.backups.on_verified(event)
 
@@ -415,7 +415,7 @@ class NodeCore:
             self.evacuation.enqueue(pending)
 
     def _on_settled(self, pending: PendingReplication) -> None:
-        """Handle an artifact that reached K committed receipts: publish it locally and release its WAL entry."""
+        """Handle an artifact that became durable: write it to its local path and release its WAL entry."""
         if pending.own:
             self.releases.on_settled(pending.record, pending.removed)
         self.retention.committed(pending.record)
@@ -514,7 +514,7 @@ class NodeCore:
         self.outbound.on_receipt(peer, receipt)
 
     def _on_confirmed(self, peer: NodeId, message: m.Confirmed) -> None:
-        """Older releases answer an audit as if it were an eviction."""
+        """Route a peer's confirmation of its copies. Audits get every one, as older releases omit the audit id."""
         self.audits.on_confirmed(peer, message)
         if not message.audit:
             self.eviction.on_confirmed(peer, message)
@@ -542,14 +542,14 @@ class NodeCore:
     # --- flushing and leaving ---
 
     def _on_scanned(self, event: e.Scanned) -> None:
-        """Pass a scanned page to the sweep and the drain, whose operation numbers are disjoint."""
+        """Pass a page of records to the periodic sweep and to the drain; each ignores the other's pages."""
         if event.op > 0:
             withdraw_former(self.ctx, self.members, (h for _, held in event.page for h in held), self._tell)
         self.sweep.on_scanned(event)
         self.drain.on_scanned(event)
 
     def _on_flush_or_notice(self, event: e.Flush | e.Notice) -> None:
-        """Start a flush or act on a notice. Our own artifacts in the repair queue are enqueued at once."""
+        """Start a flush or act on a preemption notice, first enqueueing our own artifacts that await repair."""
         for record in self.repair.take_own():
             self._enqueue(record)
         if isinstance(event, e.Flush):

@@ -100,7 +100,7 @@ class Hangup:
 
 @dataclass(frozen=True, slots=True)
 class Admit:
-    """Answers `Challenged`: admit this instance of `peer`, or reject it with `refusal`."""
+    """Admit a second instance of a connected peer, or reject it if `refusal` gives a reason."""
 
     peer: NodeId
     instance: int
@@ -136,7 +136,7 @@ class ComparePrints:
 
 @dataclass(frozen=True, slots=True)
 class ServeTable:
-    """Send `peer` the requested `TablePage`, preceded by all members if it is the first page."""
+    """Send `peer` the page of our metadata tables that it requested; before the first page, all member rows."""
 
     peer: NodeId
     wanted: TableWanted
@@ -144,7 +144,7 @@ class ServeTable:
 
 @dataclass(frozen=True, slots=True)
 class TakeRows:
-    """Commit the rows whose names or keys are new to the manifest. Answered by `RowsTaken`, in order."""
+    """Insert a page of a peer's rows, skipping names and keys that the manifest has. Answered by `RowsTaken`."""
 
     rows: TableRows
 
@@ -194,7 +194,7 @@ class Pull:
 
 @dataclass(frozen=True, slots=True)
 class CutPull:
-    """Cancel a pull. A late `Pulled` for it is ignored."""
+    """Cancel the download of one chunk range. A late result for it is ignored."""
 
     number: int
 
@@ -222,10 +222,10 @@ class Unreserve:
 
 @dataclass(frozen=True, slots=True)
 class Publication:
-    """One record to publish from staging or from a local copy. If `path` is None, it is stored as a private file.
+    """One version to move to `path` from staging or a local copy. If `path` is None, it is kept below `.spore/`.
 
     An existing file at `path` is moved aside if its digest is `over`. Any other file there belongs to a user and is not
-    touched: the data is then stored at `beside`, or as a private file if `beside` is None.
+    touched: the data is then stored at `beside`, or below `.spore/` if `beside` is None.
     """
 
     record: Record
@@ -244,12 +244,12 @@ class Publish:
 
 @dataclass(frozen=True, slots=True)
 class Unlink:
-    """Delete these files, each only if its stat still matches its place: a modified file belongs to the user.
+    """Delete these files, each only if its stat is unchanged: a modified file belongs to the user.
 
-    `trash` names the deleted, expired or superseded versions in these files, which the driver moves to the trash. It is
-    empty for surplus replicas and spare private copies. `replicas` lists the digests that this node no longer holds for
-    others, which stop counting against `max_bytes`. With `why`, the manifest still lists the places, and the driver
-    answers `Withdrawn` with that reason for each deleted file. Only `replication.deletion` emits this effect.
+    `trash` names the deleted, expired or superseded versions in these files, which are moved to the trash. It is empty
+    for surplus replicas and spooled copies. `replicas` lists the digests that stop counting against `max_bytes`. With
+    `why`, the manifest still lists the files, and the driver posts `Withdrawn` with that reason for each deleted one.
+    Only `replication.deletion` emits this effect.
     """
 
     places: tuple[Place, ...]
@@ -260,16 +260,14 @@ class Unlink:
 
 @dataclass(frozen=True, slots=True)
 class ReadAgain:
-    """Rehash our files with this digest after a receiver got wrong bytes. Quarantine damaged ones; post `Withdrawn`."""
+    """Rehash our files with this digest after a receiver got wrong bytes. Quarantine and report damaged ones."""
 
     digest: Digest
 
 
 @dataclass(frozen=True, slots=True)
 class CheckHeld:
-    """Check that the files of the digests in `stays` are unchanged. Answered by `HeldChecked`, which repeats
-    `asked`.
-    """
+    """Check for a peer that our files with the digests in `stays` are unchanged. Answered by `HeldChecked`."""
 
     peer: NodeId
     asked: tuple[Digest, ...]
@@ -279,14 +277,14 @@ class CheckHeld:
 
 @dataclass(frozen=True, slots=True)
 class Mark:
-    """Write our marker file into the store, for shared-root peers to find."""
+    """Write a marker file into our store, so that peers can detect that they share the same file system."""
 
     nonce: bytes
 
 
 @dataclass(frozen=True, slots=True)
 class LookForMark:
-    """Check whether the marker file of `peer` is in our store. Answered by `MarkSeen`."""
+    """Check whether `peer` shares our store by looking for its marker file. Answered by `MarkSeen`."""
 
     peer: NodeId
     nonce: bytes
@@ -294,12 +292,12 @@ class LookForMark:
 
 @dataclass(frozen=True, slots=True)
 class ClaimFiles:
-    """From now on, write a claim file before ingesting a file, because other nodes share this root."""
+    """From now on, lock each file with a claim file before ingesting it, because other nodes share this root."""
 
 
 @dataclass(frozen=True, slots=True)
 class Index:
-    """Locate a file that a shared-root peer has published at this path. Answered by `Indexed`."""
+    """Stat the file that another node on our shared root wrote at this path, to record it. Answered by `Indexed`."""
 
     record: Record
     path: str

@@ -42,10 +42,10 @@ class Boot:
 class Put:
     """A new artifact whose data is already safe in `source`. The core decides whether it is a new version.
 
-    - `request` is 0 if nobody waits for an answer. `watched` means that the watcher waits, and no user.
+    - `request` is 0 if nobody waits for an answer. `watched` means that only the file watcher waits.
     - `place` is the user's file in the root, or None for data from the CLI. For a symlink it has no digest.
     - `known` is False if a scan found the file without knowing its history. It then outranks no version.
-    - `live` means that the write was observed or came from the CLI. A scan may instead find a file that we published
+    - `live` means that the write was observed or came from the CLI. A scan may instead find a replica that we wrote
       just before a crash.
     - `apart` lists earlier versions that this one does not continue, such as those of a recreated database, each with
       the label under which it is kept: `NAME~<label>`.
@@ -83,7 +83,7 @@ class Adopt:
 
 @dataclass(frozen=True, slots=True)
 class Remove:
-    """Delete a name: with `before_ms`, only if its newest version is older; with `version`, only that digest."""
+    """Delete an artifact: with `before_ms`, only if its newest version is older; with `version`, only that one."""
 
     request: int
     name: str
@@ -124,7 +124,7 @@ class Await:
 
 @dataclass(frozen=True, slots=True)
 class Want:
-    """Fetch an artifact into staging for a user, without becoming a holder. `direct`: we are a relay, so use none."""
+    """Download an artifact for a user without keeping a replica. `direct` forbids relays: we are one ourselves."""
 
     request: int
     record: Record
@@ -152,7 +152,7 @@ class Cancel:
 
 @dataclass(frozen=True, slots=True)
 class Durable:
-    """Every durable effect up to and including `upto` is on disk, except for rejected rows if `refused` is set."""
+    """All WAL and manifest writes up to number `upto` are on disk. `refused`: the manifest rejected some rows."""
 
     upto: int
     refused: bool = False
@@ -160,7 +160,7 @@ class Durable:
 
 @dataclass(frozen=True, slots=True)
 class DurableFailed:
-    """The durable effects from `first` to `upto` could not be written."""
+    """The WAL and manifest writes numbered `first` to `upto` have failed."""
 
     first: int
     upto: int
@@ -169,9 +169,9 @@ class DurableFailed:
 
 @dataclass(frozen=True, slots=True)
 class RowsTaken:
-    """Answers the oldest `TakeRows`: the `new` rows are committed; the `known` ones conflict and were skipped.
+    """The result of the oldest bulk insert: `new` rows are committed; `known` ones conflict and were skipped.
 
-    With an `error` it answers every outstanding `TakeRows`, and none was committed.
+    With an `error` it answers every outstanding bulk insert (`TakeRows`), and none was committed.
     """
 
     new: TableRows
@@ -216,7 +216,7 @@ class Received:
 
 @dataclass(frozen=True, slots=True)
 class Reserved:
-    """Answers `Reserve`, with the missing chunk ranges of each item (empty: all), or why it does not fit."""
+    """The result of reserving disk space: each item's missing chunk ranges (empty: all), or why it does not fit."""
 
     peer: NodeId
     transfer: int
@@ -226,7 +226,7 @@ class Reserved:
 
 @dataclass(frozen=True, slots=True)
 class Uploaded:
-    """Answers `Upload`. Only receipts prove what was stored. `unreachable`: the receiver could not be dialled."""
+    """An upload has ended; only a receipt proves what was stored. `unreachable`: the dial to the receiver failed."""
 
     transfer: int
     error: str
@@ -263,7 +263,7 @@ class Pulled:
 
 @dataclass(frozen=True, slots=True)
 class Published:
-    """Answers `Publish`. `moved` lists the older versions that were moved aside to free a path."""
+    """The result of moving files to their final paths. `moved` lists older versions that were moved aside."""
 
     op: int
     done: tuple[tuple[Record, Place], ...]
@@ -273,12 +273,11 @@ class Published:
 
 @dataclass(frozen=True, slots=True)
 class Withdrawn:
-    """One of our files is missing, modified or damaged, so its place no longer holds its digest.
+    """One of our files is missing, modified or damaged, so it no longer counts as a copy.
 
-    - `removed`: the watcher saw it being deleted. For a kind with `delete: propagate`, that deletes the name.
+    - `removed`: the watcher saw it being deleted. For a kind with `delete: propagate`, that deletes the artifact.
     - `damaged`: the disk corrupted it, so it is fetched again, even if a user wrote it.
-    - `aside`: where the data is now. A shared-root peer moved it there or, at the same path, a new file has the same
-      data.
+    - `aside`: where the data is now: a node on our shared root moved it, or a new file at the path has the same data.
     """
 
     place: Place
@@ -290,7 +289,7 @@ class Withdrawn:
 
 @dataclass(frozen=True, slots=True)
 class HeldChecked:
-    """Answers `CheckHeld`: `held` lists the digests whose files are unchanged."""
+    """The result of checking our copies for a peer: `held` lists the digests whose files are unchanged."""
 
     peer: NodeId
     asked: tuple[Digest, ...]
@@ -300,7 +299,7 @@ class HeldChecked:
 
 @dataclass(frozen=True, slots=True)
 class MarkSeen:
-    """Answers `LookForMark`."""
+    """Whether a peer's marker file was `found` in our store, which proves that both nodes share the store."""
 
     peer: NodeId
     nonce: bytes
@@ -309,7 +308,7 @@ class MarkSeen:
 
 @dataclass(frozen=True, slots=True)
 class Indexed:
-    """Answers `Index`. `place` is None if the peer's file is not visible or has changed."""
+    """The result of locating a file that another node wrote to our shared root: None if invisible or changed."""
 
     record: Record
     place: Place | None
@@ -317,9 +316,9 @@ class Indexed:
 
 @dataclass(frozen=True, slots=True)
 class RootKnown:
-    """Every file that was in the root at startup has been matched to a place or put. Posted once per run.
+    """The startup scan has matched every file in the root to the manifest or ingested it. Posted once per run.
 
-    Until then, a file may contain a version that the previous run published but did not commit.
+    Until then, a file may contain a version that the previous run wrote but did not commit.
     """
 
 
@@ -354,7 +353,7 @@ class Timer:
 
 @dataclass(frozen=True, slots=True)
 class Scanned:
-    """Answers `Scan` with records and their holdings. `last` marks the final page."""
+    """One page of a manifest scan: records with the nodes that store them. `last` marks the final page."""
 
     op: int
     page: tuple[tuple[Record, tuple[Holding, ...]], ...]
@@ -363,7 +362,7 @@ class Scanned:
 
 @dataclass(frozen=True, slots=True)
 class Flush:
-    """Replicate all at-risk artifacts now. With `leave`, also stop accepting, and `Exit` by `deadline_ms`."""
+    """Replicate all under-replicated artifacts now. With `leave`, also refuse new data and exit by `deadline_ms`."""
 
     request: int
     deadline_ms: int

@@ -169,7 +169,7 @@ class Kind:
 
     @property
     def newest_kept(self) -> int:
-        """How many of the newest in a series keep all their copies; 0 if all do."""
+        """How many of the newest checkpoints in a numbered series keep all their replicas; 0 if all do."""
         return self.keep or self.usual_keep
 
     def matches(self, path: str) -> bool:
@@ -177,7 +177,7 @@ class Kind:
         return not is_reserved(path) and any(path_matches(pattern, path) for pattern in self.paths)
 
     def matches_usual(self, path: str) -> bool:
-        """Whether a path matches the fallback globs, which apply if no kind `matches` it."""
+        """Whether a path matches this kind's fallback globs, which apply to files that match no kind's `paths`."""
         return not is_reserved(path) and any(path_matches(pattern, path.lower()) for pattern in self.usual)
 
 
@@ -284,7 +284,7 @@ class Host:
 
     @property
     def own_domain(self) -> str:
-        """The failure domain by this entry alone; `Fleet.domain` also knows NFS groups."""
+        """The host's failure domain, ignoring NFS groups: as configured, else provider/region."""
         parts = (self.provider or "unspecified", self.region)
         return self.domain or "/".join(part for part in parts if part)
 
@@ -318,7 +318,7 @@ class Fleet:
     def unlisted(
         self, node: str, *, address: str | None = None, provider: str | None = None, region: str | None = None
     ) -> Host:
-        """The entry of a node that joined with an ephemeral token: only such a token admits unlisted names."""
+        """Return the entry for a node that is not in the hosts file. It is ephemeral, as only such tokens admit it."""
         return _unlisted(node, address, provider, region, self.exclude_from_sync)
 
     def with_joined(self, host: Host) -> "Fleet":
@@ -409,7 +409,7 @@ class Fleet:
         return not host.excluded and host.receive.get(kind, True)
 
     def min_copies(self, kind: Kind, origin: str) -> int:
-        """How many receipts an artifact of this kind from this origin needs."""
+        """Return how many remote copies an artifact of this kind from this origin needs to be durable."""
         return kind.min_copies or self.routing_for(origin).min_copies
 
     def states_min_copies(self, kind: Kind | None, origin: str) -> bool:
@@ -417,7 +417,7 @@ class Fleet:
         return self.min_copies_stated or bool(kind and kind.min_copies) or "min_copies" in self.host(origin).overrides
 
     def copy_max_bytes(self, kind: Kind, node: str) -> int:
-        """Return the size up to which a node spools a file of this kind by copying. Larger files are referenced."""
+        """Return the size up to which a node copies a new file of this kind to protect it. Larger ones are linked."""
         return self.routing_for(node).copy_max_bytes if kind.copy_max_bytes is None else kind.copy_max_bytes
 
 

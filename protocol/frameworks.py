@@ -24,7 +24,7 @@ class Writers:
             self._sharing.setdefault(store, {})[node] = None
 
     def of(self, node: NodeId, fleet: Fleet) -> NodeId:
-        """Return the name of the writer that a node belongs to."""
+        """Return the name that a node's writes count under. Nodes that share a store all get the same name."""
         sharing = self._sharing.get(self._stores.get(node, b""), ())
         if len(sharing) == 1:  # nearly always
             return self._first(node, fleet)

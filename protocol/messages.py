@@ -87,23 +87,23 @@ class RowsMessage:
 
 @dataclass(frozen=True, slots=True)
 class CellsMessage:
-    """The first cells of the sender's sketch, from which the receiver decodes the difference (see anti_entropy.py)."""
+    """A summary (sketch) of the sender's rows, from which the receiver computes which rows differ."""
 
     cells: Cells
 
 
 @dataclass(frozen=True, slots=True)
 class CellsWanted:
-    """Requests the first `count` cells, because the difference could not be decoded."""
+    """Requests a longer sketch of `count` cells, because the last was too short to reveal the differing rows."""
 
     count: int
 
 
 @dataclass(frozen=True, slots=True)
 class Lacking:
-    """Requests the rows with these fingerprints, or all rows if there are none.
+    """Requests the rows with these fingerprints, or all rows if the list is empty.
 
-    `backlog` is set in the answer to a page of `Prints`, and the reply repeats it.
+    `backlog` marks the request as part of a bulk catch-up, and the reply repeats it.
     """
 
     fingerprints: tuple[int, ...]
@@ -112,7 +112,7 @@ class Lacking:
 
 @dataclass(frozen=True, slots=True)
 class Prints:
-    """The sender's fingerprints with a prefix in the range [`first`, `end`), ascending.
+    """One sorted page of the sender's row fingerprints: those whose 24-bit prefix is in [`first`, `end`).
 
     The page that starts at `PREFIXES` has the rows without data, whose fingerprints have no prefix.
     """
@@ -174,7 +174,7 @@ class Take:
 
 @dataclass(frozen=True, slots=True)
 class Receipt:
-    """Acknowledges `holdings` as verified, fsynced, renamed and committed. `failed` lists the rest with reasons."""
+    """Confirms that the copies in `holdings` are verified and durably stored. `failed` says why others are not."""
 
     transfer: int
     holdings: tuple[Holding, ...]
@@ -183,7 +183,7 @@ class Receipt:
 
 @dataclass(frozen=True, slots=True)
 class UploadRequest:
-    """Requests an offer of these digests. Used for batches of small artifacts, and if the holder cannot be dialled."""
+    """Asks a holder to upload these digests. Used for batches of small artifacts, and if it cannot be dialled."""
 
     transfer: int
     digests: tuple[Digest, ...]
@@ -204,10 +204,10 @@ class Confirm:
 
 @dataclass(frozen=True, slots=True)
 class Confirmed:
-    """Answers `Confirm`: the sender has just checked the files in `held`, and keeps them for at least two minutes.
+    """Confirms that the sender has just checked its copies in `held`, and keeps them for at least two minutes.
 
-    The digests in `spared` are superseded in their series, so the sender makes no new copy while one exists. The answer
-    to an `audit` repeats its number, and promises only that the files were there.
+    `spared` lists older checkpoints for which the sender makes no new copy while one exists. The answer to an `audit`
+    (`spore safe`) repeats its number, and promises only that the files were there.
     """
 
     asked: tuple[Digest, ...]
@@ -218,7 +218,7 @@ class Confirmed:
 
 @dataclass(frozen=True, slots=True)
 class Saved:
-    """In a `Farewell`: the artifacts and bytes that one node acknowledged."""
+    """Part of a leaving node's final report: how many artifacts and bytes one peer acknowledged."""
 
     node: NodeId
     artifacts: int
@@ -227,7 +227,7 @@ class Saved:
 
 @dataclass(frozen=True, slots=True)
 class Unsafe:
-    """In a `Farewell`: one artifact that is not durable, with its number of remote copies and the reason."""
+    """Part of a leaving node's final report: an under-replicated artifact, its remote copies and the reason."""
 
     key: RecordKey
     digest: Digest
@@ -280,7 +280,7 @@ class Unreachable:
 
 @dataclass(frozen=True, slots=True)
 class IndirectQuery:
-    """Asks which of these records `asked` knows and holds, or answers that. A third node forwards both."""
+    """Asks the node `asked` which of these versions it stores, or carries its answer. A third node relays both."""
 
     asker: NodeId
     asked: NodeId
@@ -290,7 +290,7 @@ class IndirectQuery:
 
 @dataclass(frozen=True, slots=True)
 class RootPeerHello:
-    """Asks a node with the same store UUID to look for the marker file with this nonce (see shared_root.py)."""
+    """Asks a node with the same store UUID to look for our marker file, to prove that both share one root."""
 
     store: StoreId
     nonce: bytes
@@ -337,6 +337,6 @@ _REFUSAL_CODES = (
 
 
 def refusal_reason(text: str, default: Code) -> Reason:
-    """Return a peer's refusal, or the error of a push, with a code. A `Reason` keeps its own."""
+    """Attach an error code to a peer's refusal or an upload error by matching its text, unless it has a code."""
     code = next((code for words, code in _REFUSAL_CODES if words.search(text)), default)
     return Reason(code_in(text, code), text)

@@ -42,7 +42,7 @@ def is_folder(name: str) -> bool:
 
 
 def is_folder_path(path: str) -> bool:
-    """Whether the path of a place denotes a directory artifact."""
+    """Whether a stored path denotes a directory artifact, which a trailing slash marks."""
     return path.endswith("/")
 
 
@@ -63,19 +63,19 @@ def kind_in(name: str) -> str:
 def held_path(digest: bytes, node: str, since_ns: int, folder: bool = False) -> str:
     """Return the path of the hard link, or directory of hard links, that protects data too large to copy.
 
-    Only these paths contain a plus. Each is unique, so a decision about one never affects a later one.
+    Only these paths contain a plus sign. Each is unique, so a decision about one never affects a later one.
     """
     beside = f"{digest.hex()}+{node}+{since_ns:x}"
     return f"{OWN_FOLDER}/folders/{beside}/" if folder else f"{OWN_FOLDER}/versions/{beside}"
 
 
 def is_held(path: str) -> bool:
-    """Whether this is a `held_path`. Such a file survives deletion by the user, but not modification."""
+    """Whether this is the path of our hard link to a user's file, which survives deletion but not modification."""
     return path.startswith((f"{OWN_FOLDER}/versions/", f"{OWN_FOLDER}/folders/")) and "+" in path
 
 
 def held_facts(path: str) -> tuple[bytes, str, int]:
-    """Return the digest, the node and the creation time (nanoseconds since 1970) in a `held_path`."""
+    """Parse the digest, node and creation time (Unix nanoseconds) from the path of a protective hard link."""
     digest, node, since = path.rstrip("/").rpartition("/")[2].split("+")
     return bytes.fromhex(digest), node, int(since, 16)
 
@@ -91,7 +91,7 @@ def rescued_path(digest: bytes, path: str) -> str:
 
 
 def is_rescued(path: str) -> bool:
-    """Return whether a place holds a replica that a user deleted from the root."""
+    """Whether this path is in `.spore/removed`, which keeps the replicas that a user deleted from the root."""
     return path.startswith(f"{REMOVED_FOLDER}/")
 
 
@@ -135,7 +135,7 @@ def _path_problem(path: str) -> str:
     parts = path.split("/")
     for part in parts:
         if part in NOT_PARTS:
-            return f"the part {part!r} is not allowed; write the path plainly"
+            return f"the part {part!r} is not allowed; remove '.', '..' and extra slashes"
     if len(encoded) > PART_BYTES_MAX:
         for part in parts:
             if len(part.encode()) > PART_BYTES_MAX:
@@ -158,7 +158,7 @@ def check_name(name: str) -> str:
 
 
 def name_of(kind: str, path: str, origin: str, per_node: bool) -> str:
-    """The name of the file at `path` below the root of `origin`."""
+    """Return the validated artifact name for the file at `path` below the root of the node `origin`."""
     name = check_name(f"{kind}/{origin}/{path}" if per_node else f"{kind}/{path}")
     check_publishable(name, origin, per_node)
     return name
@@ -212,12 +212,12 @@ def publication_path(name: str, origin: str, own_node: str, per_node: bool) -> s
 
 
 def publishable(name: str, origin: str, per_node: bool) -> bool:
-    """Whether every node can publish a valid name. If not, a received record with that name is rejected."""
+    """Whether every node can safely store a file under this name. If not, a received record is rejected."""
     return not _publication_problem(name, origin, per_node)
 
 
 def check_publishable(name: str, origin: str, per_node: bool) -> None:
-    """Raise `InvalidNameError` unless every node can publish this valid name below its root."""
+    """Raise `InvalidNameError` unless every node can safely store a file under this name below its root."""
     problem = _publication_problem(name, origin, per_node)
     if problem:
         raise InvalidNameError(f"name {name[:80]!r} is not usable: {problem}")

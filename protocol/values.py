@@ -82,22 +82,22 @@ class Record:
         return kind_in(self.name)
 
     def deletes(self, digest: Digest) -> bool:
-        """Whether this tombstone names a digest, so that any file with it counts as deleted, however new.
+        """Whether this tombstone lists a digest, so that any file with that content counts as deleted, however new.
 
-        A live record names the digests of removed versions (see replication/removals.py).
+        A live record can list digests too: those of individually removed versions (see replication/removals.py).
         """
         return (DELETED_BYTES, digest.hex()) in self.meta
 
     @property
     def deleted_version(self) -> tuple[Hlc, NodeId] | None:
-        """The version that this tombstone deletes with its writer's older ones; None if an older release made it."""
+        """The (timestamp, origin) up to which this tombstone deletes one writer's versions; None if not recorded."""
         said = dict(self.meta)
         stamp = said.get(DELETED_STAMP)
         return (stamp, str(said.get(DELETED_ORIGIN, ""))) if isinstance(stamp, int) else None
 
     @property
     def copies_asked(self) -> int:
-        """The copies that the put asked for, if more than policy makes or keeps; else 0."""
+        """The number of copies that `spore put` requested, if that exceeds the policy's number; else 0."""
         return copies_asked(self.meta)
 
     @property
@@ -107,9 +107,7 @@ class Record:
 
     @property
     def ranked_by(self) -> bytes:
-        """The key that ranks stores: the digest, or the stand-in of a speculative upload
-        (replication/speculative.py).
-        """
+        """The key that placement hashes: the digest, or a provisional key if the upload began during the write."""
         return (self.meta and text_in(self.meta, STAND_IN).encode()) or self.digest
 
     @property
@@ -123,7 +121,7 @@ def copies_asked(meta: tuple[tuple[str, str | int], ...]) -> int:
 
 
 def number_in(meta: tuple[tuple[str, str | int], ...], wanted: str) -> int | None:
-    """Return the first number under a key. This is a hot path, where a generator would be five times slower."""
+    """Return the first integer under a key in a record's metadata, or None. A generator is five times slower."""
     for key, said in meta:
         if key == wanted and isinstance(said, int):
             return said
@@ -131,7 +129,7 @@ def number_in(meta: tuple[tuple[str, str | int], ...], wanted: str) -> int | Non
 
 
 def text_in(meta: tuple[tuple[str, str | int], ...], wanted: str) -> str:
-    """Return the first value under a key as text, or ""."""
+    """Return the first value under a key in a record's metadata as text, or ""."""
     for key, said in meta:
         if key == wanted:
             return str(said)
@@ -235,7 +233,7 @@ class Place:
 
 @dataclass(frozen=True, slots=True)
 class Batch:
-    """The changes of one `Commit`: rows and places to insert, and those to delete."""
+    """The changes of one manifest transaction: replicated rows and local file entries to insert and delete."""
 
     rows: Rows = Rows()
     places: tuple[Place, ...] = ()
@@ -264,7 +262,7 @@ class OfferItem:
 
 
 def stores_of(holdings: Iterable[Holding]) -> frozenset[StoreId]:
-    """Return the distinct stores with a present holding. An NFS group counts once."""
+    """Return the distinct stores that currently hold a copy. Nodes that share an NFS root count once."""
     return frozenset(holding.store for holding in holdings if holding.present)
 
 

@@ -42,7 +42,7 @@ class CopyReport:
 
 
 class FileGroup(NamedTuple):
-    """Files of one directory that are not artifacts, for one reason."""
+    """Files in one directory that are not replicated, all for the same reason."""
 
     folder: str
     example: str
@@ -60,7 +60,7 @@ class FileReport:
 
 
 class MemberVerdict(NamedTuple):
-    """The verdict of another node in the group about itself."""
+    """Another node's answer to whether it may be destroyed together with this one."""
 
     safe: bool = False
     why: Reason = Reason(Code.TIMEOUT, "it did not answer in time")
@@ -82,8 +82,9 @@ class Evidence:
 
 
 class Obstacle(NamedTuple):
-    """One reason for a no. `name` is an artifact or a path. A `general` reason concerns a whole node: `name` is then
-    that node, or empty for this one."""
+    """One reason why the machine must not be destroyed. `name` is an artifact or a path. If `general` is set, the
+    reason concerns a whole node, and `name` is that node, or empty for this one.
+    """
 
     name: str
     size: int
@@ -93,7 +94,7 @@ class Obstacle(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """`obstacles` and `unprotected` say why the answer is no. `ephemeral_only` qualifies a yes."""
+    """Whether the machine may be destroyed, and if not, why. `ephemeral_only` counts data on spot nodes only."""
 
     safe: bool
     obstacles: tuple[Obstacle, ...]
@@ -103,7 +104,7 @@ class Verdict:
 
 
 def decide(evidence: Evidence) -> Verdict:
-    """Say yes only if every file is matched to confirmed copies or to an ignore pattern."""
+    """Decide whether the machine may be destroyed: only if every file has confirmed copies or is ignored."""
     copies, files = evidence.copies, evidence.files
     obstacles = [Obstacle("", 0, evidence.store_trouble, general=True)] if evidence.store_trouble else []
     obstacles += [Obstacle(name, 0, why) for name, why in files.pending.items()]
@@ -131,7 +132,7 @@ def _about(name: str, why: Reason) -> Reason:
 
 
 def is_ignored(group: FileGroup, patterns: Sequence[str]) -> bool:
-    """Whether a pattern covers all files of a group. Only one of them is known by name."""
+    """Whether an ignore pattern covers all files of an unprotected group, of which only one name is known."""
     any_file = f"{group.folder}/\0".lstrip("/")
     return any(fnmatchcase(group.example if group.files == 1 else any_file, pattern) for pattern in patterns)
 

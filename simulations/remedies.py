@@ -1,4 +1,4 @@
-"""Finds settings that reduce the losses of a what-if run.
+"""Finds settings that reduce the artifacts lost in a simulation of user-specified faults.
 
 Each candidate changes one setting of the hosts file and repeats the run with the same seed, artifacts and faults.
 """

@@ -102,7 +102,7 @@ class Case:
 def run(
     scenario: str = "first-light", nodes: int | None = None, seed: int = 1, fleet: Fleet | None = None, hosts: str = ""
 ) -> Report:
-    """Run one seed. Raises InvalidCaseError."""
+    """Simulate a scenario with one seed and return its report. Raises InvalidCaseError for invalid arguments."""
     return run_case(Case(scenario, seed, nodes, fleet, hosts))
 
 

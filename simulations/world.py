@@ -117,10 +117,10 @@ class World:
         return dict.fromkeys(Random(f"{self.seed}/released").sample(names, share), released_version())
 
     def _uuids(self) -> dict[str, StoreId]:
-        """Return each root's UUID, by group or node. A cloned machine has the UUID of its original.
+        """Return each storage root's UUID, by NFS group or node. A cloned machine has the UUID of its original.
 
-        A clone has its original's domain and ephemeral flag. Otherwise the store's properties would depend on which
-        node reports them, and artifacts would stay at risk until an operator resolves the conflict that `status` shows.
+        A clone also has its original's failure domain and ephemeral flag. Otherwise the two would describe one store
+        differently, and artifacts would stay at risk until an operator resolved that conflict.
         """
         random, found = Random(f"{self.seed}/images"), dict[str, StoreId]()
         images: dict[tuple[str, bool], list[StoreId]] = {}
@@ -171,7 +171,7 @@ class World:
         self.inspection.judge()
 
     def settle(self) -> None:
-        """Wait until the cluster stays converged. Then check the traffic, unless the cluster was not idle."""
+        """Run until the cluster stays converged or time runs out. If it is then idle, check that it sends little."""
         end = self.schedule.now_ms + self.options.heal_ms_max
         steady_since, sent_bytes, given_up = -1, 0, 0
         while self.schedule.now_ms < end:

@@ -18,7 +18,7 @@ LEFT_BEHIND = "or a killed program left its log; end its program, or read it onc
 
 
 class StoreError(SporeError):
-    """The base class of the store's errors. A message that is a `Reason` sets the code."""
+    """The base class of the store's errors. If the message is a `Reason`, its error code becomes `code`."""
 
     code = Code.IO_ERROR
 
@@ -69,7 +69,7 @@ class FileGoneError(StoreError):
 
 
 class ClaimedElsewhereError(StoreError):
-    """A shared-root peer has claimed this file and will ingest it."""
+    """Another node that shares this root has reserved the file and will ingest it."""
 
     code = Code.SHARED_ROOT
 
@@ -111,7 +111,7 @@ ADVICE = {
 
 
 def failure(error: OSError, doing: str) -> StorageFailedError:
-    """Convert a failed system call, as in "cannot write x.part: the disk is full; free some space"."""
+    """Convert an OSError to a StorageFailedError whose message reads "cannot <doing>: <cause and advice>"."""
     code = error.errno or 0
     return StorageFailedError(f"cannot {doing}: {ADVICE.get(code) or os.strerror(code).lower()}", code)
 

@@ -261,7 +261,7 @@ def _fallocate(fd: int, mode: int, offset: int, size_bytes: int) -> None:
 
 
 def _renameat2(source: Path, target: Path, flags: int) -> None:
-    """See renameat2(2); glibc has it since 2.28, musl does not."""
+    """Call renameat2(2). Raises EINVAL where it is missing: on macOS, musl, and glibc before 2.28."""
     if sys.platform == "darwin" or not hasattr(_libc(), "renameat2"):
         raise OSError(errno.EINVAL, os.strerror(errno.EINVAL))
     at_cwd = -100  # AT_FDCWD

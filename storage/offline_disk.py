@@ -58,7 +58,7 @@ class OfflineDisk:
         return sorted((entry.record for entry in self._log.values()), key=lambda record: record.order, reverse=True)
 
     def held(self) -> Iterator[Record]:
-        """Yield all other stored records, including older versions and replicas."""
+        """Yield the records of stored content that is not pending in the WAL, including old versions and replicas."""
         if self._manifest is None:
             return
         try:
@@ -70,7 +70,7 @@ class OfflineDisk:
             self._damaged(error)
 
     def heard_ms(self) -> int:
-        """Return the time of the node's last write. It knew of the deletions up to that time."""
+        """Return the time of the node's last manifest write, or 0. The node knew of deletions up to that time."""
         with suppress(sqlite3.Error):  # `held` reports the error
             return (
                 stamp_ms(int(ManifestReader(self._manifest).fact("last_hlc") or 0)) if self._manifest is not None else 0

@@ -26,7 +26,7 @@ LOG_TAIL_BYTES = 2_000  # enough to include the last line
 
 @dataclass(frozen=True)
 class Agent:
-    """A running agent. Leaving a `with` block stops it if this call `started` it."""
+    """A running agent. Leaving a `with` block stops it, unless it was already running before `start` was called."""
 
     directory: Path
     started: bool

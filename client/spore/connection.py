@@ -123,7 +123,7 @@ def is_starting(folder: Path) -> bool:
 
 
 class Connection:
-    """One connection. Methods raise the agent's errors, Interrupted if it disconnects, and TimedOut if it hangs."""
+    """A connection to the agent. Methods raise its errors, Interrupted if it disconnects, and TimedOut if it hangs."""
 
     def __init__(self, folder: Path, limit: Deadline | None = None) -> None:
         self.folder, self._limit = folder, limit
@@ -179,7 +179,7 @@ class Connection:
                 raise self._closed_error() from None
 
     def receive(self) -> JsonObject:
-        """Return the next line, or raise it if it is an error."""
+        """Return the agent's next response line, or raise the matching exception if it is an error."""
         return checked(self._line())
 
     def block(self, size: int) -> bytearray:

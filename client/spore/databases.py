@@ -85,7 +85,7 @@ def snapshot(path: str, copy: str) -> str:
     for _ in range(COPIES_MAX):
         if how := _try_snapshot(source, Path(copy)):
             return how
-    raise TimeoutError("a program on another host keeps writing it; put it from that host")
+    raise TimeoutError("cannot copy the database: a program on another host keeps writing it; put it from that host")
 
 
 def problems(path: str, copy: str) -> list[str]:
@@ -107,7 +107,7 @@ def problems(path: str, copy: str) -> list[str]:
 
 
 def _try_snapshot(source: Path, copy: Path) -> str:
-    """Make one attempt of `snapshot`. Return "" if the database changed meanwhile."""
+    """Try once to copy a database. Return "plain" (byte-identical), "snapshot", or "" if it changed meanwhile."""
     import shutil
 
     from spore.sqlite_checks import execute
@@ -144,7 +144,7 @@ def _connect(path: Path, mode: str) -> sqlite3.Connection:
 
 
 def _is_locked_here(source: Path) -> bool:
-    """Return whether a local process uses a WAL database; each holds a lock (proc_locks(5)). True without /proc."""
+    """Whether a process on this host has a WAL-mode database open, according to /proc/locks. True without /proc."""
     try:
         return f":{source.stat().st_ino} " in Path("/proc/locks").read_text()
     except FileNotFoundError:

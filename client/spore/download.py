@@ -62,7 +62,7 @@ def name_of(name: str | Artifact | Saved | None) -> str:
 
 
 class Incoming:
-    """The response to a `get`. The agent checks the hash; if it is too old, the package `blake3` does, if installed."""
+    """An artifact being downloaded. The agent verifies it; if the agent is too old, `blake3` does, if installed."""
 
     def __init__(
         self, agent: Connection, name: str, version: str | None = None, progress: OnProgress | None = None

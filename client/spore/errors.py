@@ -90,6 +90,6 @@ def error_of(line: dict[str, Any]) -> SporeError:
 
 
 def converted(error: FileError) -> SporeError:
-    """Return the client's exception for an error of `spore.portable`."""
+    """Convert a file or archive error of `spore.portable` into the client's `Damaged` or `Refused`."""
     kind = Damaged if isinstance(error, (DamagedError, ArchiveError)) else Refused
     return kind(f"{error} with to=" if isinstance(error, DestinationError) else str(error), code=error.code)

@@ -1,4 +1,4 @@
-"""Queries for self-play data: find a game by its id, and summarize each configuration."""
+"""Queries for self-play data: find a game by its id, and summarize the data for each board and player count."""
 
 from __future__ import annotations
 
@@ -29,8 +29,8 @@ def find(
 ) -> Found:
     """Find the databases that contain the row with this id, and the nodes that hold them.
 
-    `rows` is TABLE.COLUMN, for a kind that does not configure it. `glob` restricts the search. With `fetch`, databases
-    that no holder can search are downloaded to this node.
+    `rows` names the id column as TABLE.COLUMN, if the hosts file does not. `glob` restricts the search. With `fetch`,
+    databases that no holder can search are downloaded to this node.
     """
     limit, asked = Deadline(timeout), {"key": str(key), "glob": glob, "rows": rows, "fetch": fetch}
     response = call(directory, lambda agent: agent.ask("find", **asked, timeout_seconds=limit.left()), limit)
@@ -47,10 +47,10 @@ def configurations(
     timeout: float | None = 60.0,
     directory: Location | None = None,
 ) -> dict[str, Configuration]:
-    """Return the age of the newest data and the number of games of each configuration, across the cluster.
+    """Return the number of games and the age of the newest data for each game configuration, across the cluster.
 
-    `names` defaults to all configurations that look like `hex8_2p`. `rows` is TABLE.COLUMN, for a kind that does not
-    configure it.
+    A configuration is a board and player count in artifact names, such as `hex8_2p`; `names` defaults to all of them.
+    `rows` names the id column as TABLE.COLUMN, if the hosts file does not.
     """
     limit = Deadline(timeout)
 

@@ -28,7 +28,7 @@ def artifact_of(row: JsonObject) -> Artifact:
 
 
 def with_mtimes(agent: Connection, rows: list[JsonObject]) -> list[JsonObject]:
-    """Return rows of `ls` with `modified_at`. An older agent omits that field, so it is asked about each name."""
+    """Add `modified_at` to listed artifacts that lack it. An older agent omits it, so query each name separately."""
     undated = [row for row in rows if "modified_at" not in row]
     for index, line in agent.pipeline("where", [{"name": row["name"]} for row in undated]):
         if "answer" in line:  # otherwise it was just deleted
@@ -39,7 +39,7 @@ def with_mtimes(agent: Connection, rows: list[JsonObject]) -> list[JsonObject]:
 
 
 def newest(glob: str, *, directory: Location | None = None) -> Artifact | None:
-    """Return the most recently written complete match that was not lost with its node, or None.
+    """Return the most recently written, complete artifact that matches `glob` and is not lost, or None.
 
     Directories take precedence over files, such as the logs beside them. If `glob` ends in `/`, only directories match.
     """

@@ -136,7 +136,7 @@ def _verdict(agent: Connection, limit: Deadline, arguments: JsonObject) -> JsonO
 def _verdict_of_older_agent(
     agent: Connection, limit: Deadline, outside: bool | None, ignore: tuple[str, ...]
 ) -> JsonObject:
-    """Compute the verdict here. Older agents do not support `ignore`, and the first release has no `safe` request."""
+    """Decide whether the machine can be destroyed, for old agents that lack `ignore` or the `safe` request."""
     try:
         response: JsonObject = agent.ask("safe", deadline_seconds=limit.left(), outside=outside)
     except OldAgent:
@@ -152,6 +152,6 @@ def _verdict_of_older_agent(
 
 
 def _is_ignored(group: JsonObject, patterns: tuple[str, ...]) -> bool:
-    """Return whether a pattern matches every file of a group, for which the agent names only one example."""
+    """Whether an ignore pattern covers a whole group of unreplicated files, of which the agent names only one."""
     named = group["example"] if group["files"] == 1 else f"{group['folder']}/\0".lstrip("/")
     return any(fnmatchcase(named, pattern) for pattern in patterns)

@@ -1,7 +1,7 @@
 """`sync`: start pending transfers now, or copy artifacts to chosen nodes.
 
-An agent can upload only what it holds. For any other artifact, the client pins it to the target node, which downloads
-it from any holder, and then removes the pin.
+An agent can upload only what it holds. For any other artifact, the client temporarily pins it to the target node, which
+makes that node download it from any holder.
 """
 
 from __future__ import annotations
@@ -112,7 +112,7 @@ class _Sync:
         return results
 
     def _complete(self, request: JsonObject, result: JsonObject) -> None:
-        """Transfer what this node does not hold. A result lists at most 1,000 items, so repeat while they arrive."""
+        """Have the target fetch the artifacts that this node lacks, in rounds: the agent lists 1,000 at a time."""
 
         def on_wait(why: str) -> None:
             self._report(request, self._sums["moved_bytes"] + self._sums["there_bytes"], why, why and "in_progress")
@@ -129,7 +129,7 @@ class _Sync:
             self._sums["left_count"] += result["left_count"] - expected
 
     def _arrivals(self, remote: list[NotMoved], on_wait: Callable[[str], None]) -> Iterator[NotMoved]:
-        """Count the artifacts that arrive, and yield those that fail."""
+        """Have the targets download these artifacts. Count those that arrive, and yield those that fail."""
         for each in self._pins.transfer(self._agent, remote, on_wait):
             if each.why:
                 yield each
@@ -144,7 +144,7 @@ class _Sync:
 
 
 class Pins:
-    """The pins of one `sync` call. It outlives agent restarts, so a retry does not mistake them for the user's."""
+    """The temporary pins that make targets download artifacts. Kept across retries, to tell them from the user's."""
 
     def __init__(self, directory: Location | None, limit: Deadline) -> None:
         self._directory, self._limit = directory, limit
@@ -162,7 +162,7 @@ class Pins:
         yield from self._watch(agent, pending, on_wait)
 
     def _begin(self, agent: Connection, each: NotMoved, peers: dict[str, JsonObject]) -> NotMoved | None:
-        """Pin one artifact and return None, or return it with the reason why it cannot arrive."""
+        """Pin an artifact to its target node and return None, or return it with the reason it cannot arrive."""
         try:
             pinned = agent.ask("plan", name=each.name).get("pinned")
             if pinned is None:  # an older agent does not list pins, so this call could remove one of the user's
@@ -198,7 +198,7 @@ class Pins:
             if now > min(self._limit.until, arrived_at + timeout):
                 break
             if pending:
-                on_wait(f"{pending[0].name}: {pending[0].to} fetches it from a holder")
+                on_wait(f"{pending[0].name}: waiting while {pending[0].to} fetches it from a holder")
                 pause(max(TICK_SECONDS, POLL_BACKOFF * (now - began)))
         for each in pending:
             why = f"timed out: {each.to} has not fetched it; run `spore status` on that node"

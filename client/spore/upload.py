@@ -67,7 +67,7 @@ def put(
         raise Refused("domains= requires wait=")
     if isinstance(source, (bytes, bytearray, memoryview)):
         if not (kind and name):
-            raise Refused("bytes have no name; give kind= and name=")
+            raise Refused("put() cannot infer a name for bytes; give kind= and name=")
         given: Path | memoryview = memoryview(source).cast("B")
     else:
         given = Path(os.path.abspath(source))
@@ -122,7 +122,7 @@ def _saved(answer: JsonObject) -> Saved:
 
 
 def _named(agent: Connection, path: Path, kind: str | None, name: str | None, limit: Deadline) -> JsonObject:
-    """Return `kind` and `name`. The result also has `taken` if the agent watches this path and ingested it in place."""
+    """Ask the agent for a path's `kind` and `name`. `taken` is set too if it already stored the watched file itself."""
     status = path.stat()
     files = (os.path.join(at, each) for at, _, names in os.walk(path) for each in sorted(names))
     inside = [os.path.relpath(file, path) for file in islice(files, INSIDE_MAX)]

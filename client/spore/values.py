@@ -1,6 +1,6 @@
 """The result types. Fields are named as in the CLI's `--json`. Sizes are in bytes and times in Unix seconds.
 
-`why_code` is the stable code of the explanation beside it, and is empty if that is empty.
+`why` explains a result to people, and `why_code` is a stable code for the same reason. Both may be empty.
 """
 
 from __future__ import annotations
@@ -202,7 +202,7 @@ class NotMoved:
 
 @dataclass(frozen=True)
 class Synced:
-    """The result of `sync`, true if nothing is left. An artifact, file or directory, counts once per target node."""
+    """The counts of a `sync`: `moved`, already `there`, or `left`, per artifact and target. True if none is left."""
 
     moved: int
     moved_bytes: int
@@ -217,7 +217,7 @@ class Synced:
 
 @dataclass(frozen=True)
 class Configuration:
-    """A summary of the artifacts that have a configuration, such as `hex8_2p`, in their names.
+    """A summary of the artifacts whose names contain one game configuration (board and players), such as `hex8_2p`.
 
     `games` is None if the agent cannot count games, and `games_why` gives the reason. If both are set, `games` is a
     lower bound.
@@ -248,7 +248,7 @@ class Database:
 
 @dataclass(frozen=True)
 class Found:
-    """The databases that contain a row, newest first. It is true if there are any.
+    """The result of `find`: the databases that contain the row, newest first. It is true if there are any.
 
     `complete` means that every database was searched. Otherwise `unsearched` gives the reason for some of the others.
     """

@@ -29,7 +29,7 @@ def rejection_reason(context: AgentContext) -> str:
 
 
 def _refusing(context: AgentContext) -> list[str]:
-    """List the peers that reject this node, but only if it has no session at all, or if issuers reject it."""
+    """List the peers that reject this node, but only if it has no connected peer or issuers reject it."""
     peers, refusing = context.sessions.peers(), context.sessions.unreached.refusing()
     issuers = {name for name, host in context.fleet.hosts.items() if host.issuer}
     by_issuer = not context.contexts.identity.issuer and issuers.intersection(refusing) and issuers.isdisjoint(peers)

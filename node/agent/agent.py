@@ -100,7 +100,7 @@ class Agent(AgentContext):
     # --- start and stop ---
 
     async def start(self) -> None:
-        """Recover from disk, listen, and start watching. The caller must call `stop` even if this raises."""
+        """Recover from disk, listen for peers and watch for new files. Call `stop` even if this raises."""
         await self._open_storage()
         self._make_context()
         self.stage = Stage.CORE
@@ -124,7 +124,7 @@ class Agent(AgentContext):
             self.spawn(self.ask(lambda number: e.Declare(number, name)))
 
     def start_mirrors(self) -> None:
-        """Start mirrors and transfer jobs. They use the local socket, so it must be listening."""
+        """Start directory mirroring and transfer jobs. Both need the local socket to be listening already."""
         self.spawn(self.persist(self.tunnels.answer_calls), permanent="periodic: answer_calls")
         self.spawn(self.persist(JobWatcher(self).follow_jobs), permanent="periodic: follow_orders")
         self.deliveries.follow_fleet()
@@ -192,7 +192,7 @@ class Agent(AgentContext):
         await periodic.record_replaced_versions(self)
         freed = await self.in_thread(self.blobstore.sweep, True, self._paths_to_keep())
         if freed:
-            self.report(Report("info", "staging_swept", f"{freed} bytes of old transfers were removed from staging"))
+            self.report(Report("info", "staging_swept", f"{freed} bytes of leftover partial transfers were deleted"))
 
     async def _watch_store(self) -> None:
         """Stop accepting copies while the store is unhealthy, and halt if it was removed or replaced.
@@ -209,15 +209,15 @@ class Agent(AgentContext):
                 self.report(Report("error", "store_failed", f"{health.trouble}; this node accepts no copies meanwhile"))
             elif hung and not health.trouble:
                 hung = False
-                self.report(Report("info", "store_works", "the root responds again"))
+                self.report(Report("info", "store_works", "the storage root responds again"))
             lost = lost + 1 if health.lost else 0
             if lost == LOST_PROBES:
-                why = f"{health.trouble}; the agent is restarting with the store that it finds or creates there"
+                why = f"{health.trouble}; the agent is restarting, and will open or recreate its storage at that path"
                 self.halt(Reason(Code.STORE_UNAVAILABLE, why))
             await asyncio.sleep(PROBE_SECONDS)
 
     def _seems_shared(self, root: Path, files: FileLayer) -> bool:
-        """Whether the root is on a network mount or has other nodes' marker files. A false positive costs little."""
+        """Whether other nodes may share this storage root: it is a network mount or has their marker files."""
         return network_file_system(root) is not None or bool(others(files, root / OWN_FOLDER, self.node))
 
     def _recover(self) -> tuple[f.Entry, ...]:
@@ -393,7 +393,7 @@ class Agent(AgentContext):
     # --- reconfiguration ---
 
     def change_fleet(self, fleet: Fleet) -> None:
-        """Apply a new hosts file. Limits, kinds and peers change without a restart."""
+        """Apply a changed cluster configuration. Limits, artifact kinds and peers change without a restart."""
         self.fleet = on_this_machine(fleet, self.node, self.env, self.machine, self._laptop)
         for setting, variable in overridden(self._told, fleet, self.node, self.env).items():
             self.report(
@@ -410,7 +410,7 @@ class Agent(AgentContext):
         self.spawn(self.persist(self._watch_again))
 
     async def _watch_again(self) -> None:
-        """Restart the watcher once the root responds: a new watcher resolves the root's path on the event loop."""
+        """Restart the file watcher once the root responds: on a hung mount, that would block the event loop."""
         await self.store_monitor.probe(HANG_SECONDS)
         while self.store_monitor.hangs():  # noqa: ASYNC110 - a hang lasts for minutes
             await asyncio.sleep(PROBE_SECONDS)
@@ -423,7 +423,7 @@ class Agent(AgentContext):
         return [*sentences, self._root_warning] if self._root_warning else sentences
 
     def found_spot(self, why: str) -> None:
-        """Treat this machine as ephemeral, as its provider reports, unless the hosts file says otherwise."""
+        """Mark this node as ephemeral because its provider reports a spot instance. The hosts file overrides it."""
         if not self.machine.ephemeral:
             self.machine = replace(self.machine, ephemeral=why)
             self.change_fleet(self._told)

@@ -1,4 +1,4 @@
-"""Performs the core's effects, and posts the events that report their results.
+"""Performs the I/O actions (effects) that the protocol core requests, and posts their results back as events.
 
 `perform` runs on the event loop and returns at once; slow work runs in a task or a thread. The result event is posted
 even if the work fails, because the core would otherwise wait forever.
@@ -35,7 +35,7 @@ REASON_CHARS_MAX = 400  # of an error sent to a peer; the wire format bounds the
 
 
 class EffectExecutor:
-    """Performs the effects of one agent's core."""
+    """Performs the I/O actions (effects) that the protocol state machine requests."""
 
     def __init__(self, context: AgentContext) -> None:
         self.context = context
@@ -176,7 +176,7 @@ class EffectExecutor:
         self.context.post(e.Published(effect.op, outcome.done, outcome.failed, outcome.moved))
 
     async def _uncount(self, effect: f.Unlink) -> None:
-        """Subtract deleted replicas from the bytes held for others. The next full count may be minutes away."""
+        """Subtract deleted replicas from this node's replica byte count; the next recount may be minutes away."""
         sizes = {place.digest: place.size for place in effect.places if place.digest in effect.replicas}
         recent = (await self.context.in_thread(self.context.space.uncounted)).intersection(sizes)
         counted_bytes = sum(size for digest, size in sizes.items() if digest not in recent)
@@ -199,7 +199,7 @@ class EffectExecutor:
             await asyncio.to_thread(self.context.blobstore.verify, place)
 
     async def _stream_rows(self, effect: f.StreamRows) -> None:
-        """Send committed rows as fast as the peer reads them. A peer gets at most one full stream at a time."""
+        """Send manifest rows as fast as the peer reads them. A peer gets at most one full stream at a time."""
         manifest = self.context.manifest
         if effect.only is not None:
             await self._send_found(effect, manifest.set_diff.rows_of(effect.only))
@@ -216,7 +216,7 @@ class EffectExecutor:
                 return
 
     async def _send_rows(self, peer: NodeId, rows: Rows, backlog: bool) -> bool:
-        """Returns False if the session has ended."""
+        """Send manifest rows to a peer in pages. Returns False if the connection has closed."""
         for page in pages(rows):
             if not await self.context.sessions.send_waiting(peer, RowsMessage(page, backlog)):
                 return False
@@ -228,9 +228,9 @@ class EffectExecutor:
                 return
 
     async def _compare_prints(self, peer: NodeId, prints: Prints) -> None:
-        """Compare one fingerprint page at a time for each peer.
+        """Compare a page of a peer's row hashes with the local manifest, and exchange the missing rows.
 
-        A peer sends pages faster than it receives its missing rows, and those of all pages may be the whole manifest.
+        Pages are handled one at a time per peer, because the missing rows of all pages may be the whole manifest.
         """
         async with self._comparisons.setdefault(peer, asyncio.Lock()):
             self._pages_waiting -= 1

@@ -54,7 +54,7 @@ async def watch_disk(context: AgentContext) -> None:
             why = f"{state.trouble}; this node accepts no replicas; copies on other nodes are not affected"
             context.report(Report("error", "store_failed", why))
         elif before and not state.trouble:
-            context.report(Report("info", "store_works", "the store works again"))
+            context.report(Report("info", "store_works", "this node's storage works again"))
         before = state.trouble
         await asyncio.sleep(DISK_POLL_SECONDS)
 
@@ -67,7 +67,7 @@ def report_space(context: AgentContext, state: DiskState, sole_links: tuple[str,
 
 
 async def remove_stale_links(context: AgentContext) -> None:
-    """Remove the hard links that a crash left for files that are now durable. A link without a record is kept."""
+    """Remove leftover hard links that protected files until they were replicated. Unknown links are kept."""
     while True:
         await asyncio.sleep(STALE_LINK_SECONDS)
         for path in await context.in_thread(context.blobstore.held):
@@ -88,10 +88,10 @@ def _is_delivered(context: AgentContext, digest: Digest) -> bool:
 
 
 async def count_held(context: AgentContext) -> None:
-    """Recount the bytes of replicas periodically, for `max_bytes`. Between counts, published files are added.
+    """Periodically recount the bytes of replicas stored for other nodes, for the `max_bytes` quota.
 
-    A count includes the files recorded before it. The others are counted in the next round, which comes sooner; a file
-    that is still unrecorded by then was lost to a disk failure.
+    Files that are not in the manifest yet are added separately, and make the next count come sooner. A file that is
+    still not in the manifest by then was lost to a disk failure.
     """
     waiting: frozenset[Digest] = frozenset()
     while True:
@@ -128,13 +128,14 @@ async def watch_log(context: AgentContext) -> None:
 
 
 async def record_replaced_versions(context: AgentContext) -> None:
-    """Record old versions that were renamed just before a crash. Runs at start, before the cleanup and the watcher."""
+    """At startup, index older versions whose files were moved aside just before a crash, so cleanup keeps them."""
     try:
         places = await context.in_thread(context.blobstore.unrecorded)
         if places:
             await context.manifest.apply([Batch(places=places)])
     except (OSError, ManifestFailedError) as error:  # the files are kept; the next start records them
-        context.report(Report("warning", "not_recorded", f"replaced older versions could not be recorded: {error}"))
+        why = f"could not index older versions set aside before a crash: {error}"
+        context.report(Report("warning", "not_recorded", f"{why}; they are kept, and the next start retries"))
 
 
 async def sweep(context: AgentContext) -> None:
@@ -147,7 +148,7 @@ async def sweep(context: AgentContext) -> None:
 
 
 async def revalidate_files(context: AgentContext) -> None:
-    """Compare files that have a new inode: each is a restored backup, or another file of equal size and time."""
+    """Check the content of files whose inode changed but whose size and mtime did not, as after a restore."""
     while True:
         if not await context.in_thread(context.blobstore.revalidator.sample_pending, REVALIDATION_PAGE):
             await asyncio.sleep(REVALIDATION_SECONDS)

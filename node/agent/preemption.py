@@ -16,7 +16,7 @@ from protocol.effects import Report
 
 
 class PreemptionMonitor:
-    """Connects preemption notices to an agent between `start` and `stop`. `go` begins the final flush.
+    """Watches for spot preemption notices, and calls `go` when it is time for the last upload before shutdown.
 
     Raises ValueError if an environment variable is invalid.
     """
@@ -69,7 +69,7 @@ class PreemptionMonitor:
         self._agent.post(e.Notice(0, why))
 
     def _go_in(self, seconds: float | None) -> None:
-        """Schedule the final flush, replacing an earlier schedule. None cancels it."""
+        """Schedule the shutdown flush in `seconds`, replacing an earlier schedule. None cancels it."""
         if self._going is not None:
             self._going.cancel()
         self._going = None if seconds is None else self._agent.loop.call_later(seconds, self._go)

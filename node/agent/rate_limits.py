@@ -27,7 +27,7 @@ DELAY_SECONDS = 2.0  # a limit that made a sender wait this recently is the bott
 
 
 class Limits:
-    """Keeps an agent's throttle and core up to date with its limits."""
+    """Tracks the upload bandwidth limits, and passes changes to the rate limiter and the upload planner."""
 
     def __init__(self, context: AgentContext) -> None:
         self._context = context
@@ -40,7 +40,7 @@ class Limits:
         return budgets_of(self._context.fleet, self._context.node, self._context.env, self.stated)
 
     def apply(self) -> None:
-        """Pass the current limits to the throttle, and to the core for its planning."""
+        """Pass the current bandwidth limits to the rate limiter, and to the protocol core for planning uploads."""
         budgets, fleet = self.budgets(), self._context.fleet
         self._context.throttle.set_rate(budgets)
         limit = None if budgets.node is None else int(budgets.node)

@@ -37,7 +37,7 @@ class _StoppedError(SporeError):
 
 
 class Scrubber:
-    """Runs scrub rounds until it is cancelled."""
+    """Periodically rereads and verifies every local copy, until it is cancelled."""
 
     def __init__(self, context: AgentContext) -> None:
         self._context = context
@@ -48,7 +48,7 @@ class Scrubber:
         self._stopping = threading.Event()
 
     def facts(self) -> JsonObject:
-        """Report the progress of the round, for `status`."""
+        """Report the progress of the current pass over all local copies, for `spore status`."""
         return {
             "period_seconds": round(self._period_ms() / 1000, 3),
             "round_seconds": round((self._context.now_ms() - self._round.began_ms) / 1000, 1),

@@ -1,4 +1,4 @@
-"""Performs the effects for a shared root: writes and reads marker files, and indexes files that peers published."""
+"""I/O for nodes that share a storage directory, as over NFS: marker files, and indexing of each other's files."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ async def _look_for_mark(context: AgentContext, effect: LookForMark) -> None:
 
 
 async def _index(context: AgentContext, effect: Index) -> None:
-    """Index a file that a shared-root peer published. The NFS client's cache may hide it for up to a minute."""
+    """Index a file that a peer wrote to the shared directory. Retries, as NFS caching may hide it for a minute."""
     place: Place | None = None
     for _ in range(INDEX_POLLS):
         with suppress(StoreError):

@@ -38,10 +38,10 @@ LINGER_SECONDS = 0.05  # between checks for new writes
 
 
 class FinalFlush:
-    """Runs the final flush. `leave` returns in time to sync and exit, and `verdict` determines the exit code.
+    """Uploads unreplicated data at shutdown. `leave` returns before the deadline; `verdict` sets the exit code.
 
-    If the machine will be destroyed, the verdict is that of `spore safe`. Otherwise the disk survives: replicas held
-    for other nodes and files that no kind matches are then out of scope.
+    If the machine will be destroyed, the checks are those of `spore safe`. Otherwise the disk survives, so replicas
+    held for other nodes and files that match no configured artifact kind are not checked.
     """
 
     def __init__(self, agent: Agent) -> None:
@@ -51,7 +51,7 @@ class FinalFlush:
         self._machine_goes = True
 
     def verdict(self) -> Verdict:
-        """Decide on the evidence so far. Another thread may call this, and must then expect RuntimeError."""
+        """Decide whether exiting now loses no data. A caller on another thread must expect RuntimeError."""
         agent, evidence = self._agent, self._inspection.evidence
         copies = evidence.copies if self._machine_goes else CopyReport(complete=True)
         unreplicated = {pending.record.key: pending.record for pending in agent.core.backlog.own_open()}
@@ -63,7 +63,7 @@ class FinalFlush:
         return self._inspection.verdict(copies=replace(copies, shortfalls=shortfalls), backed_up=backed_up)
 
     def reasons(self, verdict: Verdict, but: Iterable[Record]) -> list[str]:
-        """List the reasons for a negative verdict, for the log. The farewell already explains the versions in `but`."""
+        """List why exiting is unsafe, for the log. Skips the versions in `but`, which are logged separately."""
         explained, root = {record.name for record in but}, self._agent.store.root
         found = [f"{each.name or root}: {each.why}" for each in verdict.obstacles if each.name not in explained]
         found += [f"{group.example}: {group.why}" for group in self._inspection.files.groups]
@@ -96,7 +96,7 @@ class FinalFlush:
         return self._outside.without_backed_up(agent.exit_report or f.Exit(unsafe))
 
     async def _ingest(self, seconds: float, deadline: float, *, final: bool) -> None:
-        """Begin a new inspection with the files as they are now. A `final` one covers all that `spore safe` does."""
+        """Start a new safety check and record newly written files. With `final`, cover all that `spore safe` does."""
         agent, until = self._agent, self._agent.loop.time() + seconds
         self._inspection = inspection = Inspection(agent)
 
@@ -109,7 +109,7 @@ class FinalFlush:
         await within(agent, min(deadline, until + seconds), work)
 
     async def _confirm(self, inspection: Inspection, deadline: float) -> None:
-        """If the machine will be destroyed, have all copies confirmed. New data gets the uplink and the CPU first."""
+        """If the machine will be destroyed, ask peers and buckets to confirm all copies, after new data is uploaded."""
         if not self._machine_goes:
             return
         agent = self._agent
@@ -122,7 +122,7 @@ class FinalFlush:
         await within(agent, deadline, work)
 
     async def _linger(self, until: float, machine_goes: bool) -> None:
-        """Keep running normally while more writes may come and there is time to upload them."""
+        """Delay the shutdown while more writes may come and there is still time to upload them."""
         agent, began = self._agent, time.time()
         quiet_seconds = math.inf if machine_goes else agent.fleet.routing_for(agent.node).linger_seconds
         while self._has_takers() and time.time() - max(began, await last_written(agent.ingestor)) < quiet_seconds:
@@ -135,6 +135,6 @@ class FinalFlush:
         return bool(self._agent.core.members.sessions) or any(not uploads.refuses for uploads in buckets)
 
     def _backlog_seconds(self) -> float:
-        """Estimate how long the upload of the data at risk takes."""
+        """Estimate how many seconds it takes to upload the under-replicated data."""
         rate = self._agent.core.outbound.uplink_rate()
         return sum(record.size for record in self._outside.at_risk()) / rate if rate else 0.0

@@ -32,7 +32,7 @@ POLL_SECONDS = 0.005  # between checks whether the committer has caught up
 
 
 class SnapshotSyncDriver:
-    """Serves and applies snapshot pages for one agent. Its tasks run only while there is work."""
+    """Sends pages of the manifest to peers that are catching up, and commits the pages that peers send."""
 
     def __init__(self, context: AgentContext) -> None:
         self.context = context
@@ -43,7 +43,7 @@ class SnapshotSyncDriver:
         self._gathered = asyncio.Event()
 
     def hello(self) -> Hello:
-        """Complete the core's hello with two facts that only the agent knows: it serves pages, and its version."""
+        """Build the handshake message, adding this agent's release and its support for bulk manifest sync."""
         return replace(self.context.core.hello(), tables=True, release=release_name())
 
     def serve(self, effect: ServeTable) -> None:

@@ -46,7 +46,7 @@ HELD_CHUNKS_MAX = 1 << 17  # stored chunks to skip: 128 GiB of artifacts in 12 M
 
 
 def is_switched_on(env: Mapping[str, str]) -> bool:
-    """Whether the environment enables speculative upload. Raises ConfigError."""
+    """Whether the environment allows uploading files while they are being written. Raises ConfigError."""
     said = env.get(SWITCH, "").strip().lower()
     if said not in ("", "true", "yes", "on", "1", "false", "no", "off", "0"):
         findings = Findings()
@@ -70,7 +70,7 @@ def _series_of(file: GrowingFile) -> str:
 
 
 class SpeculativeUploader:
-    """Runs speculative uploads for one agent. All methods except `_take` run on the event loop."""
+    """Uploads chunks of files that are still being written. All methods except `_take` run on the event loop."""
 
     def __init__(self, context: AgentContext) -> None:
         self._context = context
@@ -97,7 +97,7 @@ class SpeculativeUploader:
             self._connections.close()
 
     def _take(self, origin: NodeId, number: int, kind_name: str) -> None:
-        """Accept a speculative upload, except on a shared root, where peers could not reclaim its space."""
+        """Accept a peer's upload of an unfinished file, except on shared storage, where others could not free it."""
         context, kind = self._context, self._context.fleet.kind(kind_name)
         barred = context.core.inbound.stopping or context.store.shared
         if not barred and kind is not None and context.core.policy.receives(kind_name):
@@ -112,7 +112,7 @@ class SpeculativeUploader:
         self._context.ingestor.writing.set()
 
     async def _tidy(self) -> None:
-        """Drop received uploads whose lease has expired. Drop all of them if this node now refuses the kind of any."""
+        """Drop expired uploads of peers' unfinished files; drop all if this node no longer accepts the kind of one."""
         speculative_uploads = self._context.blobstore.speculative_uploads
         if not all(map(self._context.core.policy.receives, self._taken)):
             self._taken.clear()
@@ -137,9 +137,9 @@ class SpeculativeUploader:
                 await context.ingestor.writing.wait()
 
     def _being_written(self) -> tuple[dict[str, str], dict[str, str]]:
-        """Map the open files and unfinished directories to their kinds.
+        """Return two maps from path to artifact kind: the open files, and the unfinished directories.
 
-        Both maps are empty on a shared root, because it is unknown which node will ingest them.
+        Both are empty if several nodes share the storage root, because it is unknown which node will ingest them.
         """
         ingestor, fleet = self._context.ingestor, self._context.fleet
         if ingestor.watcher is None or self._context.store.shared:
@@ -156,7 +156,7 @@ class SpeculativeUploader:
         return files, dict(islice(ingestor.folders.being_written(), PATHS_MAX))
 
     async def update_files(self, found: list[Sighting], kinds: Mapping[str, str]) -> None:
-        """Update the followed files from one poll. `kinds` has the kind of each polled file and directory."""
+        """Start, continue or stop tracking growing files after a poll. `kinds` maps polled paths to artifact kinds."""
         now = time.monotonic()
         for seen in found:
             file = self._followed(seen, kinds[seen.top])
@@ -175,12 +175,12 @@ class SpeculativeUploader:
                 self._give_up(file)
 
     def _followed(self, seen: Sighting, kind_name: str) -> GrowingFile | None:
-        """Find the followed file with this inode. The kind must match too, since it determines the receivers."""
+        """Find the tracked file with this inode. The artifact kind must match too: it determines the receivers."""
         unfinished = (file for file in self.files.values() if not file.finished and file.kind.name == kind_name)
         return next((file for file in unfinished if file.seen.identity == seen.identity), None)
 
     def _has_grown(self, seen: Sighting) -> bool:
-        """Whether a file has grown since the last poll, at which it may have been small or not yet in its directory."""
+        """Whether a file has grown since the last poll, or has newly appeared with enough data to upload."""
         before = self._seen.get(seen.identity)
         return seen.is_beyond(before) if before else seen.top in self._tops and seen.filled_bytes >= SIZE_BYTES_MIN
 
@@ -202,7 +202,7 @@ class SpeculativeUploader:
             self.files[number] = file
 
     def _is_like_the_last(self, key: str, sample: bytes) -> bool:
-        """Whether a file resembles the previous save, in which case its receivers fetch a delta instead."""
+        """Whether a file resembles its previous version, so that receivers should fetch only the differences."""
         before = self._samples.pop(key, b"")
         self._samples[key] = sample
         if len(self._samples) > PATHS_MAX:
@@ -218,10 +218,10 @@ class SpeculativeUploader:
             self._waste.add(file.account()[1], time.monotonic())
 
     def _finished(self, name: str, digest: Digest, leaves: Sequence[Digest]) -> Meta:
-        """Finish the speculative uploads of an ingested artifact, and return the meta field that keeps their receivers.
+        """End the early uploads of a file that is now complete. Return metadata that places it on the same receivers.
 
-        The field is also set if the artifact resembles the previous save, because only that save's holders can use a
-        delta.
+        The metadata is also set if the file resembles its previous version, because only that version's holders can use
+        a delta.
         """
         final = set(leaves) if self.files else set()
         ranked_by, ahead_bytes = "", 0
@@ -238,7 +238,7 @@ class SpeculativeUploader:
         return ((STAND_IN, ranked_by),) if ranked_by else ()
 
     def _steer(self) -> None:
-        """Give each receiver's sender its current list of files."""
+        """Assign each growing file to the senders for its likely receivers, and start or stop senders as needed."""
         context, wanted = self._context, dict[NodeId, list[GrowingFile]]()
         for file in () if context.core.outbound.held else self.files.values():
             kind = context.fleet.kind(file.kind.name)

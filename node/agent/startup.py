@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 class Phases:
-    """Derives the phase and its progress from the agent's `stage`. The thread of `Starting` calls it."""
+    """Reports a starting agent's current step and completed fraction. The progress file's thread calls it."""
 
     def __init__(self, agent: Agent) -> None:
         self._agent = agent

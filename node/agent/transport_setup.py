@@ -25,7 +25,7 @@ SCRATCH = -1  # the reservation number for the files of external programs; the c
 
 
 class TransportSetup:
-    """Connects the transports to one agent."""
+    """Builds an agent's download failover, relay server and rsync exporter."""
 
     def __init__(self, context: AgentContext, connections: Connections) -> None:
         self._context = context

@@ -34,7 +34,7 @@ PAGES_MAX = 200  # twice what a full trash needs: a faulty peer must not keep a 
 
 @dataclass(slots=True)
 class Found:
-    """One version, and the nodes that can provide its bytes."""
+    """A version in the trash, and the nodes that can provide its bytes."""
 
     trashed: Trashed
     nodes: list[NodeId] = field(default_factory=list)
@@ -84,14 +84,14 @@ async def answer(context: AgentContext, body: bytes) -> dict[str, object]:
             check_glob(pattern)
             page, following = await local_page(context, pattern, after)
             return {"entries": [each.packed() for each in page], "after": following}
-    raise ValueError("it needs pattern and after")
+    raise ValueError("a trash listing request needs the string fields `pattern` and `after`")
 
 
 # --- all nodes ---
 
 
 async def search(context: AgentContext, pattern: str) -> tuple[list[Found], dict[NodeId, Reason]]:
-    """Find the selected versions in the trash of all nodes. Also returns why each unreachable node was not asked."""
+    """Search the trash of all nodes for `pattern`. Also returns the error for each node that could not be asked."""
     check_glob(pattern)
     found: dict[tuple[str, Digest], Found] = {}
     not_asked: dict[NodeId, Reason] = {}
@@ -158,7 +158,7 @@ async def _remote(context: AgentContext, node: NodeId, line: str, body: bytes, s
     if not context.core.members.is_alive(node):
         raise QueryFailedError("it is down")
     if (address := context.address_of(node)) is None:
-        raise QueryFailedError("it only dials out; run the command on that node")
+        raise QueryFailedError("it accepts no inbound connections; run the command on that node")
     async with request(context.contexts, node, address, line, body, seconds) as response:
         if response.status == b"404":
             raise _failed(Code.PEER_TOO_OLD, "it runs an older release, which has no trash")

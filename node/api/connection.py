@@ -231,7 +231,7 @@ class Connection:
         await self._stream_out(request_id, facts, _checked(facts, blocks) if check else blocks)
 
     async def _rows(self, request_id: Id, rows: AsyncIterator[JsonObject]) -> None:
-        """Send each row in a line with `more`, then a final line without a row."""
+        """Send each row as a JSON line with `"more": true`, then a final line without a row."""
         count = 0
         try:
             async for row in rows:
@@ -247,7 +247,7 @@ class Connection:
             await _close(rows)
 
     async def _stream_out(self, request_id: Id, facts: JsonObject, blocks: AsyncIterator[bytes]) -> None:
-        """Send the metadata, then each block after a line with its size, then a final line."""
+        """Send the metadata line, then each block preceded by a line with its size, then a final line."""
         try:
             self._send({"id": request_id, "more": True, "answer": facts})
             async for block in blocks:
@@ -264,7 +264,7 @@ class Connection:
         self._send({"id": request_id, "answer": answer})
 
     def _require_running(self) -> None:
-        """Raise ApiError if the core has halted, because a response computed from its state may be wrong."""
+        """Raise ApiError if the agent has halted after a fault, because its in-memory state may be wrong."""
         if why := self._halted():
             raise ApiError(why)
 
@@ -273,7 +273,7 @@ class Connection:
 
     @contextmanager
     def _answering(self, request_id: Id) -> Iterator[None]:
-        """Send an exception of the request as its error line. A cancelled request gets no response."""
+        """Turn an exception in the block into an error response to the client. A cancelled request gets none."""
         try:
             yield
         except ConnectionError:
@@ -350,7 +350,7 @@ async def close_writer(writer: asyncio.StreamWriter) -> None:
 
 
 async def _checked(facts: JsonObject, blocks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
-    """Hash the blocks of a get for a client that cannot. Raises ApiError after the last block on a mismatch."""
+    """Verify a download's checksum for a client that cannot. Raises ApiError after the last block on a mismatch."""
     hasher = blake3()
     try:
         async for block in blocks:

@@ -53,9 +53,9 @@ def live_versions(agent: Agent, name: str) -> list[Record]:
 
 
 async def kept_versions(agent: Agent, name: str) -> list[Record]:
-    """Return all retained versions, newest first. Raises ApiError if there is none.
+    """Return all retained versions of a name, newest first. Raises ApiError if there is none.
 
-    A version that has a conflict copy appears once, under the copy's name, because it is retained under that name.
+    A version that was also saved under a conflict name (`NAME~…`) appears once, under that name, which retains it.
     """
     siblings = await agent.manifest.queries.beginning(f"{name}~")
     apart = [v for sibling in siblings for v in live_versions(agent, sibling.name) if v.conflict_of == name]
@@ -93,7 +93,7 @@ async def conflict_copies(agent: Agent, name: str) -> list[r.ConflictCopy]:
 
 
 async def newest_matching(agent: Agent, glob: str) -> str:
-    """Return the name of the last written match. Raises ApiError if nothing matches.
+    """Return the name of the most recently written artifact that matches the glob. Raises ApiError if none does.
 
     Directories rank above files, and a trailing "/" excludes files. Conflict copies and incomplete checkpoints never
     match. An artifact that no live node has is returned only if no other match is reachable.
@@ -109,7 +109,7 @@ async def newest_matching(agent: Agent, glob: str) -> str:
 
 
 def _is_within_reach(agent: Agent, record: Record) -> bool:
-    """Whether a live node holds this version or is its origin."""
+    """Whether a node that is up stores this version or originally wrote it."""
     holders = (held.node for held in agent.manifest.holdings(record.digest) if held.present)
     return any(map(agent.core.members.is_alive, (record.origin, *holders)))
 
@@ -124,7 +124,7 @@ def _is_whole(record: Record) -> bool:
 
 
 async def trash_logged(agent: Agent, versions: Iterable[Record], reason: TrashReason) -> None:
-    """Copy the versions that exist only in the WAL to the trash, since dropping them moves no file."""
+    """Copy versions that exist only in the write-ahead log to the trash: they have no file to move there."""
     for record in versions:
         if agent.pending.protects(record.digest) and not agent.manifest.places(record.digest):
             await asyncio.to_thread(agent.blobstore.trash_logged, Dropped(record, reason))

@@ -42,7 +42,7 @@ def _own_files(agent: Agent, digest: Digest) -> list[str]:
 
 
 def _linked_folder(agent: Agent, record: Record) -> list[str]:
-    """Return the path of a user's directory that was stored with the targets of its links. Its place has no digest."""
+    """Return the source path of a directory artifact whose symlinks were followed; a lookup by digest misses it."""
     kind = agent.fleet.kind(record.kind)
     if kind is None or record.origin != agent.node or LINK_MARK not in record.meta or not is_folder(record.name):
         return []

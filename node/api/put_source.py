@@ -33,7 +33,7 @@ Meta = tuple[tuple[str, str | int], ...]
 
 
 def stated_meta(request: PutRequest) -> Meta:
-    """Return the meta fields for the modification time and rotation that the client states. Raises ApiError."""
+    """Return the metadata for the mtime and checkpoint rotation that the client sent with a put. Raises ApiError."""
     try:
         stated = as_meta(json.loads(request.meta or "[]"))
     except (ValueError, RecursionError) as error:
@@ -47,7 +47,7 @@ def stated_meta(request: PutRequest) -> Meta:
 
 
 def put_meta(root: Path, source: Path, name: str, per_node: bool) -> Meta:
-    """Return the umask for the replicas, and `PUT_FROM_ROOT_MARK` if the source has the path of `name`.
+    """Return a put's metadata: the umask for its replicas, and a flag if the source is at the artifact's own path.
 
     Blocks on the file system of the source.
     """
@@ -63,7 +63,7 @@ def put_meta(root: Path, source: Path, name: str, per_node: bool) -> Meta:
 
 
 def stated_source(request: PutRequest) -> Path | None:
-    """Return the source path of a put whose `meta` is valid. A very long path is truncated, and then not absolute."""
+    """Return the source path that the client sent with a put. A very long path arrives truncated and not absolute."""
     stated = unquote_to_bytes(text_in(as_meta(json.loads(request.meta or "[]")), SOURCE_FIELD))
     return Path(os.fsdecode(stated)) if stated and b"\0" not in stated else None
 
@@ -73,7 +73,7 @@ def source_meta(source: Path | None) -> Meta:
 
 
 def directory_hash(source: Path | None) -> str:
-    """Identify the directory of a source. Returns "" if the path is missing or was truncated."""
+    """Return a short hash of the source's parent directory, or "" if the path is missing or was truncated."""
     return _hash(source.parent) if source and source.is_absolute() else ""
 
 
@@ -82,18 +82,18 @@ def _hash(source: Path | None) -> str:
 
 
 def replaces_other_source(previous: Record, digest: bytes, source: Path | None) -> bool:
-    """Whether a put has other bytes than the live version `previous`, and states another source."""
+    """Whether a put differs from the current version `previous` in both content and source path."""
     differs = previous.state is State.LIVE and previous.digest != digest
     return differs and _hash(source) != text_in(previous.meta, SOURCE_FIELD)
 
 
 def came_from_watched_file(previous: Record, source: Path | None, watched: Path) -> bool:
-    """Whether the source is the watched file of this name. The watcher records no source for its versions."""
+    """Whether a put comes from the same watched file as `previous`. The file watcher records no source path."""
     return source == watched and not text_in(previous.meta, SOURCE_FIELD)
 
 
 def notice(previous: Record) -> r.Replaced:
-    """Build the field `replaced` of a put's response."""
+    """Build the warning that a put replaced a version from another path, with the command that restores it."""
     recorded = text_in(previous.meta, SOURCE_FIELD)
     name, version = called(previous.name), previous.digest.hex()[:DIGEST_DIGITS]
     origin = "came from a different source path" if recorded else "is not known to come from this path"

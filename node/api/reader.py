@@ -31,7 +31,7 @@ async def open_copy(agent: Agent, record: Record) -> Copy:
 
 
 async def open_blob(agent: Agent, record: Record) -> tuple[Blob, bool]:
-    """Open an artifact's blob. The flag says whether it was fetched into staging only for this request."""
+    """Open an artifact's content, fetching it if necessary. Also returns whether it is a temporary download."""
     blobstore = agent.blobstore
     try:
         for _ in range(PUBLISH_POLLS):
@@ -49,7 +49,7 @@ async def open_blob(agent: Agent, record: Record) -> tuple[Blob, bool]:
 
 
 def release_blob(agent: Agent, record: Record, blob: Blob, staged: bool) -> None:
-    """Close a blob from `open_blob` and delete its staged file. Returns at once, so a cancelled request can call it."""
+    """Close an artifact and delete its temporary download, if any. Never blocks, so a cancelled request can call it."""
     agent.close_later(blob.close)
     if staged:
         agent.spawn(_forget_staged(agent, record))
@@ -61,7 +61,7 @@ async def _forget_staged(agent: Agent, record: Record) -> None:
 
 
 def other_holders(agent: Agent, record: Record) -> RemoteReader:
-    """Return a reader of verified ranges of an artifact from the other live nodes that hold it."""
+    """Return a reader that downloads and verifies byte ranges of an artifact from other live nodes that store it."""
     holders = {held.node for held in agent.manifest.holdings(record.digest) if held.present}
     sources = sorted(filter(agent.core.members.is_alive, holders - {agent.node}))
     return agent.transfers.elsewhere(record, sources)

@@ -46,7 +46,7 @@ class ApiServer:
         user_of: Callable[[socket.socket], int] = peer_user,
         halted: Callable[[], str] = str,
     ) -> None:
-        """`halted` returns why the agent's state cannot be trusted, or "". While it cannot, every request fails."""
+        """`halted` returns why the agent has stopped after a fault, or "". While it is not "", every request fails."""
         self._halted = halted
         self._path, self._api, self._user_of = path, api, user_of
         self._owner = os.geteuid() if owner is None else owner

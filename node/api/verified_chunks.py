@@ -12,20 +12,19 @@ from storage.errors import BlobChangedError, WrongBytesError
 
 
 class VerifiedChunks:
-    """Reads one blob. `staged` means that a fetch has just put it into staging."""
+    """Reads an artifact in chunks and checks each hash. `staged` means that it was just downloaded and verified."""
 
     def __init__(self, blobstore: BlobStore, record: Record, blob: Blob, staged: bool) -> None:
         self._blobstore, self._record, self._blob, self._staged = blobstore, record, blob, staged
         self._leaves: Sequence[Digest] | None = None
 
     def read(self, index: int) -> bytearray:
-        """Return one chunk. Blocks. Raises BlobChangedError, StorageFailedError, and WrongBytesError if the copy is
-        damaged."""
+        """Read and verify a chunk. Blocks. Raises BlobChangedError, StorageFailedError or WrongBytesError."""
         chunk = bytearray(chunk_length(self._record.size, index))
         count = self._blob.read_into(memoryview(chunk), index * CHUNK_BYTES)
         self._blob.check()
         if count < len(chunk):
-            raise BlobChangedError("the file ended early; it is being checked, try again")
+            raise BlobChangedError("the local copy is shorter than recorded and is being rechecked; try again")
         if not self._is_right(index, chunk_digest(chunk)):
             raise WrongBytesError("this node's copy is damaged")
         return chunk

@@ -1,4 +1,4 @@
-"""The queue of versions that this node has not yet seen in one bucket."""
+"""The queue of artifact versions that this node has yet to upload to, or verify in, one bucket."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ QueueKey = tuple[bool, bool]  # (awaited by a user, large): separate queues, so 
 
 @dataclass(slots=True, eq=False)
 class Item:
-    """A version that is queued until it is in the bucket or no longer concerns this node. Times are monotonic."""
+    """A queued version that is not yet verified in the bucket, with its retry state. Times are monotonic."""
 
     record: Record
     path: str
@@ -41,7 +41,7 @@ class Item:
 
 
 class Backlog:
-    """`next` hands each item to one worker at a time. The worker must then call `later` or `drop`."""
+    """An upload queue. `next` hands each item to one worker, which must then call `later` (retry) or `drop`."""
 
     def __init__(self) -> None:
         self.items: dict[RecordKey, Item] = {}
@@ -66,7 +66,7 @@ class Backlog:
             self._queues[item.waiters > 0, item.is_large].put_nowait((item.ticket, item))
 
     def wake(self) -> None:
-        """Requeue all delayed items now, because circumstances have changed."""
+        """Requeue all items that await a retry, after the bucket has recovered or an uploading node dropped out."""
         for item in self.items.values():
             if item.timer is not None:
                 item.checks = 0

@@ -1,8 +1,8 @@
 """Stores artifact versions in one bucket. All methods block and are thread-safe.
 
-The readable key of a name holds its newest uploaded version. It is overwritten only by a conditional write, and only
-after the old object was copied to a versioned key. So with any number of writers, an older version never replaces a
-newer one and no version is lost.
+The key named after an artifact holds its newest uploaded version. That key is overwritten only by a conditional write,
+and only after the old object was copied to a versioned key. So with any number of writers, an older version never
+replaces a newer one and no version is lost.
 """
 
 from __future__ import annotations
@@ -60,9 +60,9 @@ class CheckedBytes:
 
 
 class BucketCopy:
-    """Reads and writes versions. Raises BucketError, and StoreError for local data.
+    """Reads and writes artifact versions in one bucket. Raises BucketError, and StoreError for local data.
 
-    `path` comes from `protocol.placement.backup.path_in`. `is_newest` means that the cluster knows no newer version.
+    `path` is the artifact's path under the bucket's prefix. `is_newest` means that the cluster knows no newer version.
     """
 
     def __init__(self, bucket: Bucket) -> None:
@@ -91,7 +91,7 @@ class BucketCopy:
         return self._url(self.bucket.stat(self.keys.kept(newest, version_of(record))), record)
 
     def put(self, record: Record, path: str, is_newest: bool, source: Source) -> str:
-        """Upload a version. Return its URL after the object store has verified it and reports it as that version."""
+        """Upload a version. Return its URL once the bucket has verified the bytes and a lookup finds the version."""
         newest = self.keys.newest(path, record)
         if not has_record(metadata_of(record)):
             self._create(self.keys.record(version_of(record)), note(record).encode())
@@ -106,7 +106,7 @@ class BucketCopy:
         raise BucketError(f"{self.bucket.named(newest)} cannot be written: {why}")
 
     def record_of(self, info: Info) -> Record | None:
-        """Return the record of an object from `stat`, or None if the object is not a version."""
+        """Return the artifact record in an object's metadata or side file, or None for a non-artifact object."""
         version = version_in(info.metadata)
         if version is None or has_record(info.metadata):
             return record_in(info.metadata)
@@ -131,7 +131,7 @@ class BucketCopy:
             self._upload(newest, record, source, there)
 
     def _keep(self, there: Info) -> None:
-        """Copy an object that is about to be replaced to a key of its own."""
+        """Copy an object to a key under `versions/`, so that overwriting the original loses nothing."""
         version = version_in(there.metadata)
         key = self.keys.kept(there.key, version) if version else self.keys.found(there.key, there.etag)
         kept = self.bucket.stat(key)
@@ -151,7 +151,7 @@ class BucketCopy:
         return upload(self.bucket, key, source, record.digest.hex(), replaces, metadata_of(record), STREAMS)
 
     def _create(self, key: str, content: bytes) -> None:
-        """Write an object unless it exists. Its key determines its content."""
+        """Write an object unless it exists. An existing object is correct, since the key determines the content."""
         with suppress(ObjectConflictError):
             self.bucket.put(key, content)
 
@@ -162,7 +162,7 @@ class BucketCopy:
 
 
 def _may_overwrite(there: Info | None, record: Record) -> bool:
-    """Return whether the readable key may be overwritten: it is absent, foreign, or not newer than this version."""
+    """Return whether `record` may replace the object: it is absent, not written by spore, or not newer."""
     version = version_in(there.metadata) if there else None
     return version is None or version <= version_of(record)
 

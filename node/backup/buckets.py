@@ -40,7 +40,7 @@ class UploadResult(NamedTuple):
 
 
 class Buckets:
-    """`each` maps the buckets in the current hosts file to their uploaders."""
+    """Runs one uploader per backup bucket in the current hosts file. `each` maps a bucket to its uploader."""
 
     def __init__(self, context: AgentContext) -> None:
         self._context = context
@@ -71,7 +71,7 @@ class Buckets:
         return [storage for storage in storages if storage.url]
 
     def verified(self, pending: Sequence[Entry]) -> tuple[BackupVerified, ...]:
-        """Return, by bucket, the pending versions that are in the verified cache. The agent passes them to `Boot`."""
+        """Return, by bucket, the WAL entries already backed up. Used at startup, if this node has no peers."""
         context = self._context
         buckets = [key_of(storage) for storage in self._configured()]
         if not (buckets and context.core.backlog.is_alone):
@@ -85,7 +85,7 @@ class Buckets:
             self._context.report(Report("error", "external_link", why))
 
     async def broken_links(self) -> dict[str, Reason]:
-        """Create each bucket's directory and `link`. Return the links that failed, whose output is not backed up."""
+        """Create each bucket's local directory and the symlink to it. Return an error message per failed symlink."""
         context, routing = self._context, self._context.fleet.routing_for(self._context.node)
         failed = {}
         for storage in [storage for storage in self.each if storage.folder]:
@@ -94,7 +94,7 @@ class Buckets:
         return failed
 
     def on_committed(self, batches: Sequence[Batch]) -> None:
-        """Schedule the handling of new records, so that no exception from it reaches the committer."""
+        """Queue newly committed records in a later loop callback, so that an error cannot fail the commit."""
         if self.each:
             self._context.loop.call_soon(self._queue_records, batches)
 
@@ -104,7 +104,7 @@ class Buckets:
             uploads.rescan_soon()
 
     def _queue_records(self, batches: Sequence[Batch]) -> None:
-        """Queue new versions, and versions whose content has just arrived, since any holder may be the uploader."""
+        """Queue new versions for upload, and those whose content just arrived: any node with a copy may upload."""
         context = self._context
         records = [record for batch in batches for record in batch.rows.records]
         held = [h.digest for batch in batches for h in batch.rows.holdings if h.present and h.node == context.node]
@@ -124,7 +124,7 @@ class Buckets:
         return True
 
     def having(self, record: Record) -> list[str]:
-        """Return the buckets in which this version was verified. For an open file, a later version also counts."""
+        """Return the buckets known to hold this version, or a later one if its file was still being written."""
         if not self.each:
             return []
         versions = self._context.manifest.versions(record.name) if OPEN_MARK in record.meta else ()
@@ -135,7 +135,7 @@ class Buckets:
         return [uploads for uploads in self.each.values() if uploads.path_of(record) is not None]
 
     def advice(self, newest: Sequence[Record]) -> list[Advice]:
-        """Return advice on the cost of uploading these versions to the live buckets."""
+        """Return cost advice for uploading these versions to the buckets that are backed up continuously."""
         members, found = self._context.core.members, []
         for record in newest:
             holders = [h.node for h in self._context.manifest.holdings(record.digest) if members.is_alive(h.node)]
@@ -148,9 +148,9 @@ class Buckets:
     async def bring(
         self, wanted: Mapping[Uploads, Sequence[Record]], until: float, patient: bool = True
     ) -> list[UploadResult]:
-        """Upload these versions, waiting until the monotonic time `until`.
+        """Upload the given versions to each bucket, and return the results by the monotonic time `until`.
 
-        An unreachable bucket is waited for only if `patient`. A bucket that denies access never is.
+        Gives up at once on a bucket that denies access, and on an unreachable bucket unless `patient` is set.
         """
 
         def give_up(uploads: Uploads) -> bool:

@@ -1,6 +1,6 @@
-"""The keys and metadata of versions in a bucket.
+"""The object keys and metadata under which artifact versions are stored in a bucket.
 
-An object carries its whole record as metadata, so both appear atomically and `spore adopt` needs nothing else.
+An object's metadata holds the whole artifact record, so both appear atomically and suffice to restore the artifact.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _YEAR_9999_SECONDS = 253_402_300_799
 
 
 class Version(NamedTuple):
-    """Identifies the version in an object. Versions sort in the same order as in the cluster."""
+    """Identifies which artifact version an object holds. Sorts by timestamp, as versions do in the cluster."""
 
     hlc: Hlc
     origin: NodeId
@@ -66,7 +66,7 @@ def record_in(metadata: Mapping[str, str]) -> Record | None:
 
 
 def is_aside(url: str) -> bool:
-    """Return whether an object is under `versions/` rather than at the readable key of its name."""
+    """Return whether an object's URL is under `versions/`, where versions other than the newest are stored."""
     return f"/{OURS}/versions/" in url
 
 
@@ -75,7 +75,7 @@ class Keys:
         self.prefix = f"{prefix}/" if prefix else ""
 
     def newest(self, path: str, record: Record) -> str:
-        """Return the readable key of a name. A path that is too long is truncated and made unique with a hash."""
+        """Return the key of an artifact's newest version. An overlong path is truncated and gets a hash suffix."""
         space = PREFIX_AND_PATH_BYTES_MAX - len(self.prefix.encode())
         if len(path.encode()) > space:
             mark = blake2b(path.encode(), digest_size=8).hexdigest()
@@ -88,7 +88,7 @@ class Keys:
         return f"{self._versions(newest)}/{time.strftime('%Y%m%dT%H%M%SZ', moment)}-{version.origin}-{version.mark}"
 
     def found(self, newest: str, etag: str) -> str:
-        """Return the key at which a foreign object is saved before it is replaced."""
+        """Return the key under which an object that another program wrote is saved before spore overwrites it."""
         return f"{self._versions(newest)}/found-{blake2b(etag.encode(), digest_size=8).hexdigest()}"
 
     def removed(self, newest: str, record: Record) -> str:
@@ -110,7 +110,7 @@ class Keys:
         return f"{self.prefix}{OURS}/README.txt"
 
     def is_ours(self, key: str) -> bool:
-        """Return whether a key belongs to one of spore's auxiliary objects."""
+        """Return whether a key is spore's own: anything under `.spore/`, or the file list beside a tar."""
         return f"/{OURS}/" in f"/{key}" or bool(_LISTING.search(key))
 
     def _versions(self, newest: str) -> str:

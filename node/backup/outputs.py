@@ -1,4 +1,4 @@
-"""Creates a bucket's local `folder`, and the `link` through which jobs write to it."""
+"""Creates the local directory that is backed up to a bucket, and the symlink through which jobs write to it."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from protocol.fleet import ExternalStorage, Routing
 
 
 def prepare(storage: ExternalStorage, routing: Routing, directory: Path, root: Path) -> Reason:
-    """Create the directory and the link, which may replace only an empty directory. Return any failure."""
+    """Create a bucket's local directory and its symlink, replacing only an empty directory. Return any error."""
     folder = os.path.abspath(root / storage.folder)
     link = Access(workspace_of(routing, directory), {}).expand(storage.link).rstrip("/")
     try:

@@ -36,7 +36,7 @@ POLL_SECONDS = 5.0  # between checks for a due backup; schedules have a resoluti
 SETTLED_INTERVALS = 2  # gossip intervals after startup until the other nodes' attempts are known
 PUBLISH_SECONDS = 60.0  # between progress records of a running attempt
 PAGE = 1_000
-CONFIG_CHANGED = Reason(Code.CANCELLED, "the hosts file has changed")
+CONFIG_CHANGED = Reason(Code.CANCELLED, "the backup was cancelled because its entry in the hosts file has changed")
 EGRESS_SHARE = 2  # a backup uses at most half of this node's egress limit
 
 
@@ -71,7 +71,7 @@ class BackupScheduler:
         return runner(key_of(storage), occurrence, int(time.time()), eligible, self.attempts(storage), prices)
 
     def eligible(self, storage: ExternalStorage) -> list[NodeId]:
-        """Return the live, non-excluded nodes that may use this storage. Ephemeral nodes count only if all are."""
+        """Return the live replica-holding nodes allowed to run this backup: the persistent ones, if any exist."""
         context = self.context
         members = [*context.core.members.alive.values(), context.core.members.own]
         allowed = (m for m in members if storage in context.fleet.routing_for(m.node).allowed_external_storage)
@@ -80,7 +80,7 @@ class BackupScheduler:
         return sorted(member.node for member in lasting or able)
 
     def attempts(self, storage: ExternalStorage) -> list[Attempt]:
-        """Return the latest attempt that each eligible node has published."""
+        """Return the status of the latest backup run from each node that may run this backup."""
         names = [record_name(key_of(storage), node) for node in self.eligible(storage)]
         newest = [versions[0] for name in names if (versions := self.context.manifest.versions(name))]
         return [attempt for record in newest if (attempt := attempt_of(record)) is not None]
@@ -125,7 +125,7 @@ class BackupScheduler:
             return reason_for(error), 0
 
     async def _copy_to_bucket(self, uploads: Uploads, outcome: Outcome) -> tuple[Reason, int]:
-        """Upload the newest version or the tombstone of every name."""
+        """Upload every artifact's newest version or tombstone. Return any bucket error and the failure count."""
         files, size_bytes, left = uploads.files, uploads.size_bytes, 0
         async for page in uploads.pages():
             results = await bring(uploads, [*filter(uploads.is_newest, page)], lambda _: bool(uploads.trouble), False)
@@ -136,7 +136,7 @@ class BackupScheduler:
         return NO_REASON, left
 
     async def _copy(self, copy: SshBackup, wanted: list[Record], outcome: Outcome) -> int:
-        """Send local files in batches, then fetch, send and discard the others one by one. Return the failure count."""
+        """Back up local artifacts in batches, then fetch and back up the others singly. Return the failure count."""
         path_of = self.context.blobstore.path_of
         here = [Item(each, path) for each in wanted if (path := await asyncio.to_thread(path_of, each.digest))]
         left = len((await asyncio.to_thread(copy.send, here, lambda so_far: _follow(outcome, so_far))).failed)
@@ -149,7 +149,7 @@ class BackupScheduler:
         return left
 
     async def _fetch_and_send(self, copy: SshBackup, record: Record) -> Outcome:
-        """Send an artifact that has no local file: a remote one, or a directory artifact as its archive."""
+        """Back up an artifact that has no local file: fetch it from a peer, or pack a directory into a tar."""
         if is_folder(record.name):
             return await self._send_archive(copy, record)
         answer = await self.context.ask(lambda number: e.Want(number, record))
@@ -173,14 +173,13 @@ class BackupScheduler:
             archive.unlink()
 
     async def _records(self) -> list[Record]:
-        """Return the newest version of every name."""
         records: list[Record] = []
         async for page in self.context.manifest.queries.all_artifacts():
             records += [listed.record for listed in page if listed.record.kind != RESERVED_KIND]
         return records
 
     async def _removed(self, names: Iterable[str]) -> list[Record]:
-        """Return the tombstones of these names. An unknown name may belong to another cluster or not be synced yet."""
+        """Return the tombstones of the deleted names. Skip unknown names: unsynced, or another cluster's."""
         found = []
         for number, name in enumerate(sorted(names)):
             if number % PAGE == 0:
@@ -201,7 +200,7 @@ class BackupScheduler:
         await self.context.ask(lambda number: e.Declare(number, name, attempt.meta))
 
     def facts(self) -> list[JsonObject]:
-        """Return, for `spore status`, each storage's settings, last attempt and current runner."""
+        """Return, for `spore status`, each backup's settings, its last run, and the node that runs it now."""
         return [self._status_of(storage) for storage in self.storages]
 
     def _status_of(self, storage: ExternalStorage) -> JsonObject:

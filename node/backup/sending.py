@@ -39,7 +39,7 @@ class NoBytesError(StoreError):
 
 
 class BucketIo:
-    """Methods raise BucketError and StoreError. `is_awaited` returns whether a user is waiting for this bucket."""
+    """Async I/O for one bucket. Raises BucketError and StoreError. `is_awaited()` is true while a user waits."""
 
     def __init__(self, context: AgentContext, storage: ExternalStorage, is_awaited: Callable[[], bool]) -> None:
         self._context, self._storage, self._is_awaited = context, storage, is_awaited
@@ -55,7 +55,7 @@ class BucketIo:
             self._copy.bucket.close()
 
     async def probe(self) -> bool:
-        """Open the bucket and run `BucketCopy.probe`. Call it before the other methods."""
+        """Open the bucket and check access. Return False if it ignores conditional writes. Call this first."""
         self._copy = self._copy or await self._in_thread(self._open)
         return await self._in_thread(self._copy.probe)
 
@@ -71,7 +71,7 @@ class BucketIo:
         answer = await context.ask(lambda number: e.Want(number, record))
         try:
             if answer.error or not (url := await self._in_thread(send)):
-                raise NoBytesError(answer.error or "its content was evicted right after the fetch")
+                raise NoBytesError(answer.error or "the artifact was fetched, but evicted before it could be uploaded")
             return url
         finally:
             await self._in_thread(partial(context.blobstore.forget_staged, record))

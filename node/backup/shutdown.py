@@ -1,7 +1,7 @@
 """The final bucket uploads during a graceful shutdown.
 
-Peers have priority, because a holder can upload a version later. A version that no peer accepts is uploaded to every
-matching bucket, regardless of schedule. If the machine will be destroyed, the backlog of live buckets is uploaded too.
+Sending to peers has priority, because a peer can upload later. A version that no peer accepts is uploaded to every
+matching bucket, regardless of schedule. If the machine will be destroyed, continuous backups are flushed too.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ NAMED_MAX = 1_000  # missing versions that are logged by name
 
 
 class FinalUploads:
-    """Runs the final uploads. Without a bucket, it does nothing."""
+    """Uploads under-replicated artifacts to the backup buckets, if there are any, while the agent shuts down."""
 
     def __init__(self, context: AgentContext, buckets: Buckets) -> None:
         self._context, self._buckets = context, buckets
@@ -86,7 +86,7 @@ class FinalUploads:
                 self._log_missing(uploads, record)
 
     def without_backed_up(self, result: Exit) -> Exit:
-        """Remove the versions that are in a bucket from the result's unsafe list."""
+        """Remove the versions that a bucket holds from the shutdown result's list of under-replicated versions."""
         saved = {record.key for record in result.unsafe if self._buckets.having(record)}
         if not saved:
             return result
@@ -95,7 +95,7 @@ class FinalUploads:
         return replace(result, unsafe=tuple(r for r in result.unsafe if r.key not in saved), farewell=None)
 
     def _recheck_samples(self) -> None:
-        """Recheck one version per bucket that relies on the verified cache. A miss clears the cache."""
+        """Spot-check one cached "already uploaded" entry per bucket. A missing object clears that bucket's cache."""
         for uploads in self._buckets.each.values():
             relied = filter(uploads.has, (pending.record for pending in self._context.core.backlog.own_open()))
             first = islice(filter(uploads.is_newest, relied), 1)
@@ -124,7 +124,7 @@ class FinalUploads:
         return unreplicated
 
     def _is_current(self, uploads: Uploads, record: Record) -> bool:
-        """Return False for a version that was requested and has since left the backlog, for example when superseded."""
+        """Return False if the version was queued for upload and has left the queue, for example when superseded."""
         return (uploads.key, record.key) not in self._asked or record.key in uploads.backlog.items
 
     def _log_missing(self, uploads: Uploads, record: Record) -> None:

@@ -56,7 +56,7 @@ class Outcome:
 
 
 class SshBackup:
-    """Sends to one storage. Raises ProgramFailedError, TransferCancelledError and OSError."""
+    """Copies artifacts to one SSH backup host. Raises ProgramFailedError, TransferCancelledError and OSError."""
 
     def __init__(self, reach: SshTarget, path: str, job: Job, rate_bytes_per_second: int | None) -> None:
         self._reach = reach

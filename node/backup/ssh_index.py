@@ -35,7 +35,7 @@ class IndexSummary:
 
 
 def summed(lines: Iterable[str]) -> IndexSummary:
-    """Summarize an index, which may have a million lines."""
+    """Return the version keys and the undeleted names in a backup index, streaming up to a million lines."""
     keys: set[RecordKey] = set()
     newest: dict[str, tuple[tuple[int, str], bool]] = {}
     for record in map(noted, lines):

@@ -19,7 +19,7 @@ PUBLISH_SECONDS = 60.0  # between records that only update counters, because eac
 
 
 class UploaderSet:
-    """The uploaders of one live bucket. `attempts` and `uploaders` are as of the last `refresh`."""
+    """Tracks which nodes can upload to one continuously backed-up bucket. `refresh` updates the attributes."""
 
     def __init__(self, context: AgentContext, storage: ExternalStorage, site: Site) -> None:
         self._context, self._key, self._site = context, key_of(storage), site
@@ -34,7 +34,7 @@ class UploaderSet:
         self._cached.pop(record.name.removeprefix(self.prefix), None)
 
     def refresh(self, reaches: bool) -> bool:
-        """Recompute the uploaders, with this node if it `reaches` the bucket. Return whether a peer dropped out."""
+        """Recompute which nodes can upload (this one if `reaches` is true). Return whether a peer dropped out."""
         context, members = self._context, self._context.core.members
         cached = self._cached
         self._cached = {node: cached[node] if node in cached else self._read(node) for node in members.alive}
@@ -51,12 +51,12 @@ class UploaderSet:
         return price_of(self._context, node, self._site)
 
     def uploaders_of(self, record: Record) -> list[NodeId]:
-        """Return a version's uploaders. A version that is only in its origin's WAL has no holders yet."""
+        """Return the nodes that should upload a version. If no copy is recorded yet, assume its origin has one."""
         holders = [holding.node for holding in self._context.manifest.holdings(record.digest)]
         return self.uploaders.of(record, holders or [record.origin])
 
     def publish(self, attempt: Attempt) -> None:
-        """Publish this node's status: at once if it affects the others' decisions, else at most every TELL_SECONDS."""
+        """Publish this node's upload status: at once if it changes who uploads, else once per PUBLISH_SECONDS."""
         last = self._published
         if last is not None and (can_upload(last), last.sending) == (can_upload(attempt), attempt.sending):
             same = replace(last, at=attempt.at) == attempt and attempt.state != RUNNING
@@ -67,7 +67,7 @@ class UploaderSet:
         self._context.post(e.Declare(0, self.prefix + attempt.node, attempt.meta))
 
     def _read(self, node: NodeId) -> Attempt | None:
-        """Return a node's status. Its record is ignored if the bucket is no longer in its hosts file."""
+        """Return a node's last published upload status, or None if it has none or no longer uses this bucket."""
         listed = self._key in map(key_of, self._context.fleet.routing_for(node).allowed_external_storage)
         versions = self._context.manifest.versions(self.prefix + node) if listed else ()
         return attempt_of(versions[0]) if versions else None

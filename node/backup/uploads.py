@@ -1,7 +1,7 @@
 """Keeps one bucket up to date: tracks the pending versions, and runs the workers that check for them or upload them.
 
-`protocol.placement.backup.step` makes the decisions. A live bucket gets every version; a scheduled bucket gets only
-those requested. Nothing else in the agent waits for this.
+`protocol.placement.backup.step` makes the decisions. A bucket with the schedule `live` gets every version at once; any
+other gets only the versions requested. Nothing else in the agent waits for these uploads.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 # Small uploads are bound by latency, large ones by bandwidth.
 WORKERS: dict[QueueKey, int] = {(False, False): 8, (False, True): 2, (True, False): 16, (True, True): 2}
 TICK_SECONDS = 1.0
-SOON_SECONDS = 0.2  # between checks of an awaited version, and before the first check of a new one
+SOON_SECONDS = 0.2  # between checks of a version that a user waits for, and before the first check of a new one
 PAUSE_SECONDS_MAX, AWAITED_PAUSE_SECONDS_MAX = 300.0, 2.0  # backoff caps
 PROBE_SECONDS_MAX = 30.0  # backoff cap for an unreachable bucket
 FAILURES_MAX = 5  # for a version that no node can deliver; the next manifest scan retries it
@@ -60,7 +60,7 @@ class Uploads:
         self.uploader_set = UploaderSet(context, storage, self.sending.site)
         self.trouble = NO_REASON
         self.refuses = False  # the failure is permanent: the bucket is missing or access is denied
-        self.refused = False  # the same as of the last probe; stays set while the next probe is pending
+        self.refused = False  # like `refuses`, but stays set until the next probe has finished
         self.files = self.size_bytes = 0  # uploaded since startup
         self.cache_invalidations = 0  # how often the verified cache proved wrong
         self._awaited = 0
@@ -78,7 +78,7 @@ class Uploads:
                 for work in (*workers, *map(self.context.persist, watchers)):
                     group.create_task(work)
         finally:
-            self.trouble, self.refuses = Reason(Code.CANCELLED, "its hosts-file entry has changed; try again"), True
+            self.trouble, self.refuses = Reason(Code.CANCELLED, "the bucket's configuration changed; try again"), True
             self.backlog.clear()
             self.sending.close()
 
@@ -92,11 +92,11 @@ class Uploads:
         return self.cache.has(self.key, record.key)
 
     def has_aside(self, record: Record) -> bool:
-        """Return whether the version was stored under `versions/`, although the cluster knew no newer one."""
+        """Return whether the version was uploaded under `versions/` because the bucket already had a newer one."""
         return self.cache.has(self._aside_key, record.key)
 
     def forget(self) -> None:
-        """Clear the verified cache of this bucket."""
+        """Forget which versions were verified in this bucket, so that none counts as backed up until rechecked."""
         self.cache.forget_all(self.key)
         self.cache.forget_all(self._aside_key)
         self.context.post(BackupLost(self.key))
@@ -105,7 +105,7 @@ class Uploads:
         self._rescan_requested.set()
 
     def on_record(self, record: Record) -> None:
-        """Handle a record that was committed here, or whose content has arrived."""
+        """Queue a new version for continuous backup, or note that a node's upload status record has changed."""
         if record.name.startswith(self.uploader_set.prefix):
             self.uploader_set.on_record(record)
         elif self.live and (path := self.path_of(record)) is not None and not self.has(record):
@@ -143,7 +143,7 @@ class Uploads:
         return text or (Reason(Code.IN_PROGRESS, "it is being uploaded") if item.running else QUEUED)
 
     async def pages(self) -> AsyncIterator[list[Record]]:
-        """Yield pages of versions that the bucket may lack. Also removes dropped versions from the verified cache."""
+        """Yield pages of versions that the bucket may lack, and purge cache rows of versions that no longer exist."""
         after, last = RecordKey(*START), False
         while not last:
             began = time.monotonic()
@@ -183,7 +183,7 @@ class Uploads:
         return replace(self.attempt(), state=state, left=left)
 
     def attempt(self) -> Attempt:
-        """Return this node's upload status, as published to the others."""
+        """Return this node's upload status for the other nodes: state, totals, and large uploads in flight."""
         working = self._in_flight or time.monotonic() - self._sent_at < PUBLISH_SECONDS
         state = FAILED if self.trouble else RUNNING if working else DONE
         sending = tuple(sorted(mark_of(item.record) for item in self._in_flight.values() if item.is_large))
@@ -207,7 +207,7 @@ class Uploads:
             await asyncio.sleep(0)  # yield, because thousands of items may need no request
 
     async def _advance(self, item: Item) -> float | None:
-        """Take an item's next step. Return the delay until the following step, or None if the item is finished."""
+        """Look for a queued version in the bucket and upload it if due. Return the retry delay, or None if done."""
         record = item.record
         dropped = self.context.manifest.record(record.key) is None
         if dropped or (OPEN_MARK in record.meta and not self.is_newest(record)):
@@ -240,7 +240,7 @@ class Uploads:
         return None
 
     async def _skip_dropped(self, item: Item) -> None:
-        """Skip a dropped version. Retention does not wait for backups, so the origin warns if it was never uploaded."""
+        """Skip a deleted or superseded version. Retention ignores backups, so warn if it was never uploaded."""
         record, item.replaced = item.record, True
         unreplicated = self.live and record.origin == self.context.node and record.state is State.LIVE
         if unreplicated and OPEN_MARK not in record.meta and not await self.sending.find(record, item.path, False):
@@ -277,7 +277,7 @@ class Uploads:
             del self._in_flight[item.path]
         self.files, self.size_bytes, self._sent_at = self.files + 1, self.size_bytes + record.size, time.monotonic()
         if is_newest and is_aside(url) and self.is_newest(record):
-            text = f"{called(record.name)} is stored at {url}: the object at its key is a newer version"
+            text = f"{called(record.name)} was uploaded to {url}, because the bucket already has a newer version"
             self.context.report(Report("warning", "external_older", text))
         # S3 gives equal content the same ETag, so the condition may have missed a newer version
         if is_newest and not self.is_newest(record):
@@ -303,7 +303,7 @@ class Uploads:
         return None if given_up else self._pause(item, item.failures + 1)
 
     def _pause(self, item: Item, count: int) -> float:
-        """Return the retry delay. It is short for the origin, and longer for uploaders whose turn comes later."""
+        """Return the backoff delay. It starts shorter if this node created the version or its upload was requested."""
         first = SOON_SECONDS if item.asked_at or item.record.origin == self.context.node else 2 * TICK_SECONDS
         return backoff(first, AWAITED_PAUSE_SECONDS_MAX if item.asked_at else PAUSE_SECONDS_MAX, count)
 
@@ -363,7 +363,7 @@ class Uploads:
             self.uploader_set.publish(self.attempt())
 
     async def _scan_manifest(self) -> None:
-        """Scan the manifest for versions that predate startup, overflowed the backlog, or others left undone."""
+        """Periodically queue missed versions: from before startup, a full queue, or a node that dropped out."""
         await asyncio.sleep(START_SECONDS)
         while True:
             await self._usable.wait()

@@ -27,7 +27,7 @@ _BETWEEN = "place = ? AND (name, hlc, origin) > (?, ?, ?) AND (name, hlc, origin
 
 
 class VerifiedCache:
-    """Used on the event loop, since each call touches only a few pages. `place` is a storage's key."""
+    """A SQLite set of verified versions per bucket (`place`). Calls are quick enough for the event loop."""
 
     def __init__(self, directory: Path) -> None:
         self._path = directory / FILE

@@ -57,7 +57,7 @@ def send_hints(stream: Stream, blob: Blob, first: int, count: int, buffer: memor
 
 
 def read_runs(stream: Stream, length: int, size: int) -> list[BlockRun]:
-    """Read the runs in a request body. Raises BadHeadError unless they are in range, ordered and disjoint."""
+    """Read the block ranges in a request body. Raises BadHeadError unless in bounds, ordered and disjoint."""
     if length > RUNS_BYTES_MAX or length % _RUN.size or not length:
         raise BadHeadError(f"block runs take {_RUN.size} bytes each and {RUNS_BYTES_MAX} in all at most, not {length}")
     runs = list(_RUN.iter_unpack(stream.read(length)))
@@ -78,7 +78,7 @@ def runs_length(size: int, runs: Sequence[BlockRun]) -> int:
 def send_runs(
     stream: Stream, blob: Blob, runs: Sequence[BlockRun], buffer: memoryview, allow: Callable[[int], int]
 ) -> None:
-    """Send the runs one buffer at a time. The blob is checked for changes before each buffer is sent."""
+    """Send the requested block ranges, checking before each buffer is sent that the file has not changed."""
     filled = 0
     for first, count in runs:
         at, end = first * BLOCK_BYTES, min(blob.size, (first + count) * BLOCK_BYTES)
@@ -99,7 +99,7 @@ def _sent(stream: Stream, blob: Blob, view: memoryview, allow: Callable[[int], i
 
 
 class Delta:
-    """Downloads the blocks of a run of chunks that differ from the local delta base."""
+    """Downloads only the 4 KiB blocks that differ from an older local version of the artifact."""
 
     def __init__(self, connection: Connection, digest: Digest, size: int, older: Blob) -> None:
         self._connection = connection
@@ -109,9 +109,9 @@ class Delta:
         self.asked_bytes = 0
 
     def ask(self, run: ChunkRange, buffer: memoryview, headers: dict[str, str]) -> dict[int, list[BlockRun]]:
-        """Compare up to 64 chunks and request the differing blocks. Return each chunk's runs, relative to the chunk.
+        """Compare up to 64 chunks with the older version and request the differing blocks. Raises NoDeltaError.
 
-        The bytes then arrive on the connection in chunk order. Raises NoDeltaError.
+        Returns the requested block ranges, relative to each chunk. Their bytes then arrive in chunk order.
         """
         theirs = self._hints(run)
         runs: dict[int, list[BlockRun]] = {}
@@ -128,9 +128,9 @@ class Delta:
         return runs
 
     def put_together(self, index: int, runs: Sequence[BlockRun], view: memoryview) -> None:
-        """Fill `view` with one chunk, from the delta base and the received blocks.
+        """Fill `view` with one chunk, from the older local version and the blocks that the peer sends.
 
-        A modified base yields a wrong chunk, which is detected and fetched whole. The peer's bytes are read regardless.
+        If the older file was modified, the chunk fails verification and is fetched whole. The blocks are always read.
         """
         older_bytes = min(len(view), max(0, self._older.size - index * CHUNK_BYTES))
         if older_bytes:
@@ -145,11 +145,11 @@ class Delta:
         if head.status != 200:
             raise NoDeltaError(self._connection.read_error(head))
         if head.length != length:
-            raise StreamBrokenError(f"{self._connection.peer} announces {head.length} bytes of hints, not {length}")
+            raise StreamBrokenError(f"{self._connection.peer} announces {head.length} checksum bytes, not {length}")
         return self._connection.stream.read(length)
 
     def _older_hints(self, index: int, buffer: memoryview) -> bytes:
-        """Return the block checksums of a chunk of the delta base. Blocks beyond its end match nothing."""
+        """Return the block checksums of one chunk of the older local version, as far as that file extends."""
         length = min(chunk_length(self._size, index), max(0, self._older.size - index * CHUNK_BYTES))
         view = buffer[:length]
         if length:

@@ -26,7 +26,7 @@ class CircuitBreakers:
         self._breakers = Breakers()
 
     def admits(self, peer: NodeId, transport: str) -> str:
-        """Return "" if the transport may be tried now, else why not and for how long. Report the result of the try."""
+        """Return "" if the transport may be tried now, else why not. The caller must report the attempt's result."""
         with self._lock:
             now_ms = self._now_ms()
             if self._breakers.admits(peer, transport, now_ms):
@@ -34,7 +34,7 @@ class CircuitBreakers:
             return self._refusal(peer, transport, now_ms)
 
     def shut(self, peer: NodeId, transport: str) -> str:
-        """Like `admits`, but for planning: it does not use up the trial of a half-open breaker."""
+        """Return why the circuit breaker is open, or "". Does not use up a half-open breaker's one trial."""
         with self._lock:
             now_ms = self._now_ms()
             if self._breakers.phase(peer, transport, now_ms) is not Phase.OPEN:

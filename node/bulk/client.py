@@ -51,7 +51,7 @@ class Abortable(Protocol):
     """A connection or subprocess that a job can abort."""
 
     def abort(self) -> None:
-        """Abort it. Any thread may call this."""
+        """Abort the connection or subprocess. Any thread may call this."""
 
 
 class Job:
@@ -82,7 +82,6 @@ class Job:
             self._streams.discard(stream)
 
     def raise_if_cancelled(self) -> None:
-        """Raise TransferCancelledError if the job was cancelled."""
         if self.why:
             raise TransferCancelledError(self.why)
 
@@ -120,7 +119,7 @@ class Connection:
         try:
             length = head.length
             if length > MESSAGE_BYTES_MAX:
-                raise StreamBrokenError(f"{self.peer} answered {head.status} with {length} bytes")
+                raise StreamBrokenError(f"{self.peer} sent an oversized {head.status} response of {length} bytes")
             return f"{self.peer}: {sentence_of(json.loads(self.stream.read(length))['error'])}"
         except (BadHeadError, ValueError, KeyError, TypeError):
             return f"{self.peer} answered {head.status}"
@@ -149,9 +148,9 @@ class Connections:
         self._closed = False
 
     def take(self, peer: NodeId, job: Job, fresh: bool = False) -> Connection:
-        """Return an idle or new connection for this job. Raises StreamBrokenError.
+        """Return a pooled or new connection. The caller must report `succeeded` or `failed`. Raises StreamBrokenError.
 
-        The caller must report `succeeded` or `failed`. `fresh` repeats an attempt that the breaker already admitted.
+        `fresh` is for a retry: it always dials and skips the circuit breaker, which admitted the first attempt.
         """
         job.raise_if_cancelled()
         if not fresh and (why := self.breakers.admits(peer, P2P_HTTP)):
@@ -187,7 +186,7 @@ class Connections:
         return 1 if rtt_seconds < NEAR_SECONDS else 2 if rtt_seconds < FAR_SECONDS else 4
 
     def succeeded(self, peer: NodeId) -> None:
-        """Record that the peer responded, even if with an error."""
+        """Record a success in the peer's circuit breaker. An error response counts, since the connection worked."""
         self.breakers.succeeded(peer, P2P_HTTP)
 
     def failed(self, peer: NodeId, why: Exception | str) -> None:

@@ -29,7 +29,7 @@ STREAMS_MAX = 4  # connections per fetch: enough to bypass a slow source and to 
 
 
 class Fetcher:
-    """Runs one fetch in the calling thread, and starts more threads for parallel streams."""
+    """Downloads one artifact in the calling thread, and starts more threads for parallel connections."""
 
     def __init__(
         self,
@@ -58,7 +58,7 @@ class Fetcher:
         self._disk_error = ""
 
     def run(self) -> str:
-        """Fetch the artifact. Return "" if all of it is verified in staging, else the reason."""
+        """Download the artifact to the staging area. Return "" if it is complete and verified, else the error."""
         try:
             if chunk_count(self._record.size) <= 1:
                 return self._fetch_small()
@@ -81,7 +81,7 @@ class Fetcher:
             raise WrongBytesError(f"{connection.peer} sent wrong bytes for {record.name}; they were dropped")
         self._meter.enter(DISK)
         for _, why in self._blobstore.arrive_small([(record, content)]):
-            raise StoreError(why or "it could not be written")
+            raise StoreError(why or "the downloaded artifact could not be written to disk")
         self._meter.moved(record.size)
 
     def _get_leaves(self, connection: Connection, partial: Partial) -> None:
@@ -104,7 +104,7 @@ class Fetcher:
             return "" if partial.complete else self._disk_error or self._why_not()
 
     def learn_list(self) -> str:
-        """Fetch only the chunk list, for another transport's download. Return "" on success, else the reason."""
+        """Fetch only the chunk hashes, to verify another transport's download. Return "" or the error."""
         if chunk_count(self._record.size) <= 1:
             return ""
         try:
@@ -123,7 +123,7 @@ class Fetcher:
         return ""
 
     def _round(self, partial: Partial) -> None:
-        """Fetch until no runs or no streams are left. Working sources remain available for another round."""
+        """Download the queued chunk ranges in parallel, until none is left or every connection has failed."""
         self._slots.clear()
         for _ in range(self._connections.streams_to(self._sources[0])):
             self._slots.extend(self._sources)
@@ -140,7 +140,7 @@ class Fetcher:
         self._job.raise_if_cancelled()
 
     def _work(self, partial: Partial) -> None:
-        """Run one stream: fetch runs from one source after another, until no runs or no sources are left."""
+        """Download queued chunk ranges in one thread, switching to the next source when one fails."""
         reader = RunReader(
             self._record, partial, self._blobstore, self._meter, self._job, self._connections.speeds, self._headers
         )
@@ -213,7 +213,7 @@ class Fetcher:
 
     def _why_not(self) -> str:
         self._job.raise_if_cancelled()
-        return sentence_of("; ".join(self._reasons) or "no source is left")
+        return sentence_of("; ".join(self._reasons) or "no peer is left to download the artifact from")
 
     def _next_source(self) -> NodeId | None:
         self._job.raise_if_cancelled()
@@ -221,7 +221,7 @@ class Fetcher:
             return self._sources.popleft() if self._sources else None
 
     def _next_slot(self) -> NodeId | None:
-        """Return the next source for this stream that has not failed."""
+        """Return the next source that has not failed, for one download thread, or None if there is none."""
         self._job.raise_if_cancelled()
         with self._lock:
             while self._slots:

@@ -1,7 +1,7 @@
 """Tracks the uploads that this node has agreed to receive. A peer cannot push anything that is not listed here.
 
-The agent calls `expect` before it sends a Take, and `forget` when the core abandons the transfer. A server thread calls
-`claim` when the stream begins. Each transfer ends exactly once: with `Arrived`, or silently if forgotten unclaimed.
+The agent calls `expect` before it accepts a peer's offer, and `forget` when it abandons the transfer. A server thread
+calls `claim` when the upload begins. Each transfer reports `Arrived` once, unless it is forgotten before it begins.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ EXPECTED_MAX = 256  # the core accepts 64 at once; abandoned ones may remain unt
 
 @dataclass(slots=True)
 class Item:
-    """One digest of an expected transfer, with the records that need it and the number of chunks requested.
+    """One content digest in an expected upload, with the records that share it and the number of chunks requested.
 
-    `staged` means that all chunks were already in staging when space was reserved, so the sender sends none.
+    `staged` means that this node already had all the chunks when it accepted the offer, so the sender sends none.
     """
 
     records: list[Record]
@@ -38,7 +38,7 @@ class Item:
 
 @dataclass(slots=True)
 class Expected:
-    """An expected transfer. Once it is claimed, only the receiving thread modifies it."""
+    """An upload that this node has agreed to receive. Once it begins, only the receiving thread modifies it."""
 
     peer: NodeId
     transfer: int
@@ -75,7 +75,7 @@ class Inbox:
     def expect(
         self, peer: NodeId, transfer: int, parcels: Sequence[OfferItem], missing: Sequence[tuple[ChunkRange, ...]] = ()
     ) -> None:
-        """Allow `peer` to push these items. `missing[i]` (see `Reserved`) overrides the stripes of item i."""
+        """Allow `peer` to upload these items. `missing[i]`, if given, replaces the chunk ranges offered for item i."""
         items: dict[Digest, Item] = {}
         for index, offered in enumerate(parcels):
             stripes = missing[index] if index < len(missing) and missing[index] else offered.stripes
@@ -93,7 +93,7 @@ class Inbox:
             self._report(evicted)
 
     def forget(self, peer: NodeId, transfer: int) -> None:
-        """Stop expecting a transfer. A stream in progress is aborted and ends with `Arrived`."""
+        """Stop expecting an upload. If it has begun, abort its connection; its result is still reported."""
         with self._lock:
             self._waiting.pop((peer, transfer), None)
             running = self._running.get((peer, transfer))
@@ -116,7 +116,7 @@ class Inbox:
             return expected
 
     def finish(self, expected: Expected, why: str) -> None:
-        """End a transfer. Items without a result fail with `why`."""
+        """End an incoming upload and report its results. Items without a result fail with the message `why`."""
         expected.settle_rest(why)
         with self._lock:
             self._running.pop((expected.peer, expected.transfer), None)
@@ -137,7 +137,7 @@ def _item(record: Record, stripes: tuple[ChunkRange, ...]) -> Item:
 
 
 def asked_bytes(size: int, stripes: Sequence[ChunkRange]) -> int:
-    """Return the payload size of these stripes of an artifact. No stripes means the whole artifact."""
+    """Return the size in bytes of these chunk ranges of an artifact. No ranges means the whole artifact."""
     return payload_bytes(size, stripes) if stripes else size
 
 

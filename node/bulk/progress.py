@@ -24,7 +24,7 @@ _STILL_SECONDS = 2.0  # after this long without a byte, the current phase is rep
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """A snapshot of a `Meter`, for the socket API. Times are in seconds, relative to now."""
+    """A snapshot of one transfer's progress, for the socket API. Times are in seconds, relative to now."""
 
     transfer: int
     peer: str
@@ -75,13 +75,13 @@ class Meter:
         self._spent_seconds = dict.fromkeys((QUEUED, CONNECTING, NETWORK, LINK, PEER, DISK, LIMIT, CPU), 0.0)
 
     def start(self) -> None:
-        """Start the deadline. Called when a thread picks up the transfer."""
+        """Start the clock for the transfer's time limit. Called when a worker thread picks up the transfer."""
         self.enter(CONNECTING)
         with self._lock:
             self._started = self._moved = time.monotonic()
 
     def enter(self, phase: str) -> None:
-        """Set the calling thread's phase."""
+        """Attribute the calling thread's time from now on to `phase`, such as disk or network."""
         with self._lock:
             self._clocks[threading.get_ident()] = _Clock(phase, *self._charge())
             self._phase = phase
@@ -114,7 +114,7 @@ class Meter:
         )
 
     def _charge(self) -> tuple[float, float]:
-        """Account for this thread's time since its last call. Return the current monotonic and CPU time."""
+        """Add this thread's elapsed time to the CPU and phase totals. Return the current monotonic and CPU time."""
         now, cpu = time.monotonic(), time.thread_time()
         clock = self._clocks.get(threading.get_ident())
         if clock is not None:

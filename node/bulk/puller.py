@@ -1,7 +1,7 @@
-"""Executes the core's `Pull` effects in a thread pool. A pull copies one run of chunks from one source to staging.
+"""Runs multi-source downloads in a thread pool. A pull copies one range of chunks from one peer to a staging file.
 
-A fetch's staging file stays open from its first pull until the core releases its space. Other downloaders can be served
-from it meanwhile, and no piece needs an fsync. A thread reports each pull once with `Pulled`, unless it was cut.
+The staging file stays open from a download's first pull until its disk reservation is released. Other downloaders can
+be served from it meanwhile, and no piece needs an fsync. Each pull reports `Pulled` once, unless it is cancelled.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ OnEnded = Callable[[Record, int, tuple[NodeId, ...], bool], None]
 
 
 class Puller:
-    """Executes `Pull` and `CutPull`. `end` closes a fetch's open state."""
+    """Downloads chunk ranges from peers in a thread pool. Call `end` to close a download's files."""
 
     def __init__(
         self,
@@ -81,7 +81,7 @@ class Puller:
         self._stopping = False
 
     def pull(self, effect: Pull) -> None:
-        """Start a pull and return at once."""
+        """Start downloading one range of chunks from one peer, and return at once."""
         with self._lock:
             if self._stopping:
                 return
@@ -95,14 +95,14 @@ class Puller:
             self._workers.add(task)
 
     def cut(self, number: int) -> None:
-        """Cancel a pull that is no longer needed."""
+        """Cancel the download of one chunk range. Its result is not reported."""
         with self._lock:
             task = self._tasks.pop(number, None)
         if task is not None:
-            task.job.cancel("it is not needed any more")
+            task.job.cancel("the requested chunks are no longer needed")
 
     def end(self, transfer: int) -> None:
-        """End a fetch: cancel its pulls, and close its files as soon as no thread uses them."""
+        """End a download: cancel its chunk requests, and close its files as soon as no thread uses them."""
         with self._lock:
             target = self._targets.pop(transfer, None)
             tasks = [task for task in self._tasks.values() if task.target is target]
@@ -117,7 +117,7 @@ class Puller:
                 threading.Thread(target=self._close_unused, args=(target,), name="discard", daemon=True).start()
 
     def _report_end(self, target: _Target) -> None:
-        """Report the result to `on_ended`, and log it if the fetch was large and is complete."""
+        """Pass a download's result to the `on_ended` callback, and log it if it was large and is complete."""
         progress = target.meter.read()
         whole = progress.bytes_done >= progress.bytes_total
         self.on_ended(target.record, progress.transfer, tuple(sorted(target.sources)), whole)
@@ -135,7 +135,7 @@ class Puller:
         return tuple(target.meter.read() for target in targets)
 
     def stop(self, deadline_seconds: float) -> bool:
-        """Cancel all pulls and wait for the threads. Return whether all have ended."""
+        """Cancel all downloads and wait for the threads. Return whether all ended in time."""
         with self._lock:
             self._stopping = True
             tasks = list(self._tasks)
@@ -147,15 +147,15 @@ class Puller:
         return self._workers.wait(deadline_seconds)
 
     def _perform(self, task: _Task) -> None:
-        """Run a pull and report its result, even after an unexpected exception."""
+        """Download one chunk range and report the result, even after an unexpected exception."""
         effect = task.effect
-        answer = Pulled(effect.number, "it failed unexpectedly")
+        answer = Pulled(effect.number, "the chunk download failed unexpectedly")
         try:
             answer = self._pull(task)
         except (StoreError, OSError) as error:
             answer = Pulled(effect.number, sentence_of(error))
         except Exception as error:  # a bug fails one pull and is logged; the agent continues
-            self._on_report(Report("error", "transfer_fault", f"pull {effect.number}: {error!r}"))
+            self._on_report(Report("error", "transfer_fault", f"chunk download {effect.number} crashed: {error!r}"))
         finally:
             task.target.meter.leave()
             with self._lock:
@@ -176,7 +176,7 @@ class Puller:
                 partial.close()
 
     def _pull(self, task: _Task) -> Pulled:
-        """Pull over an idle connection, and retry on a new one if the peer had closed it."""
+        """Download one chunk range over a pooled connection, retrying on a new one if the peer had closed it."""
         source, number = task.effect.source, task.effect.number
         for fresh in (False, True):
             connection, kept = None, False
@@ -207,9 +207,9 @@ class Puller:
         raise AssertionError("a fresh connection returns or raises")
 
     def _run(self, task: _Task, connection: Connection) -> tuple[ChunkRange, ...] | None:
-        """Download the chunk list if necessary, then the missing chunks of the run.
+        """Download the chunk hashes if necessary, then the missing chunks of the task's range.
 
-        The first pull of a fetch returns the ranges that are still missing after locally available chunks were copied.
+        The first task of a download also copies locally available chunks, and returns the ranges still missing.
         """
         target, run = task.target, task.effect.run
         partial, missing = self._partial(target), None
@@ -231,7 +231,7 @@ class Puller:
     def _bring_first(self, target: _Target, partial: Partial, connection: Connection) -> None:
         """Download the chunks that are needed first, such as a directory listing, unless another thread does.
 
-        These readers are not reused, because later readers use the listing to find their delta base.
+        Its readers are not pooled: later readers need the listing to find the older version to diff against.
         """
         if target.heading.acquire(timeout=0 if target.listed else HEADING_SECONDS):
             try:
@@ -261,7 +261,6 @@ class Puller:
         return missing or (ChunkRange(0, 0),)
 
     def _reader(self, target: _Target, partial: Partial) -> RunReader:
-        """Return an idle or new reader. Readers are reused for their buffers."""
         with suppress(IndexError):
             return target.readers.pop()
         return RunReader(target.record, partial, self._blobstore, target.meter, Job(), self._connections.speeds)

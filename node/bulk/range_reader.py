@@ -1,10 +1,10 @@
-"""Downloads runs of chunks from a peer, either whole or as a delta against a local older version.
+"""Downloads ranges of chunks from a peer, either whole or as a delta against a local older version.
 
 If the peer also has that version, it sends an `xor_delta`. Otherwise the two sides use a `block_delta`.
 
-While one chunk is received, a second thread hashes and writes the previous one, using two reusable buffers. A run of
-one chunk needs no second thread. If a chunk built from a delta fails verification, it is fetched whole before the peer
-is blamed, because the delta base may be damaged on either side.
+While one chunk is received, a second thread hashes and writes the previous one, using two reusable buffers. A single
+chunk needs no second thread. If a chunk built from a delta fails verification, it is fetched whole before the peer is
+blamed, because the older version may be damaged on either side.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ class BadDataError(SourceFailedError):
 
 
 class RunReader:
-    """Downloads runs of one artifact into its staging file. For one thread; close it after use."""
+    """Downloads chunk ranges of one artifact into its staging file. For one thread; close it after use."""
 
     def __init__(
         self,
@@ -77,7 +77,7 @@ class RunReader:
         self._writer = _Writer(partial, meter)
 
     def get(self, connection: Connection, run: ChunkRange) -> None:
-        """Download a run of at most RUN_CHUNKS chunks. Chunks that arrived before an error are kept.
+        """Download at most RUN_CHUNKS consecutive chunks. Chunks that arrived before an error are kept.
 
         Raises SourceFailedError, StreamBrokenError, WrongBytesError and StorageFailedError.
         """
@@ -102,7 +102,7 @@ class RunReader:
             self._base = None
 
     def _compares(self, peer: NodeId, run: ChunkRange) -> bool:
-        """Return whether to use a block delta. Chunks beyond the end of the base cannot use one."""
+        """Return whether to request only changed blocks: an older local version covers the range, and it pays off."""
         if self._older is None or not self._shares or run.first * CHUNK_BYTES >= self._older.size:
             return False
         return worth_comparing(self._speeds.of(peer))
@@ -121,7 +121,7 @@ class RunReader:
         self._take_run(connection.peer, run, lambda _, view: connection.stream.read_into(view))
 
     def _take_run(self, peer: NodeId, run: ChunkRange, fill: Fill) -> None:
-        """Receive a run. If all its chunks came whole, record the speed of the link."""
+        """Receive a range of chunks. If none was a delta and the disk kept up, record the link's speed."""
         began, waited = time.monotonic(), self._writer.waited_seconds
         made = [self._take(index, fill) for index in range(run.first, run.first + run.count)]
         seconds, waited = time.monotonic() - began, self._writer.waited_seconds - waited
@@ -145,7 +145,7 @@ class RunReader:
         return made
 
     def _get_wrong(self, connection: Connection) -> bool:
-        """Refetch whole the chunks whose delta failed verification. Return whether there were any."""
+        """Download in full the chunks that were rebuilt from a delta and failed verification. Return whether any."""
         self._writer.settle()
         wrong = self._writer.take_wrong()
         for index in wrong:
@@ -153,7 +153,7 @@ class RunReader:
         return bool(wrong)
 
     def _get_xor_delta(self, connection: Connection, run: ChunkRange) -> bool:
-        """Try to download the run as an XOR delta. Return whether that was done."""
+        """Try to download the chunks as a compressed XOR against an older version. Return False if not possible."""
         older, reader, peer = self._base, self._xor_delta, connection.peer
         percent = percent_worth(self._speeds.of(peer))
         if older is None or reader is None or not percent or run.first * CHUNK_BYTES >= older.blob.size:
@@ -171,7 +171,7 @@ class RunReader:
         return True
 
     def _get_blocks(self, connection: Connection, run: ChunkRange) -> bool:
-        """Try to download the run as a block delta. Return whether that was done."""
+        """Try to download only the blocks that differ from an older local version. Return False if not possible."""
         assert self._older is not None
         delta = Delta(connection, self._record.digest, self._record.size, self._older)
         buffer = self._writer.buffer()
@@ -303,7 +303,7 @@ def request_run(connection: Connection, record: Record, run: ChunkRange, headers
 
 
 def get_leaves(connection: Connection, record: Record) -> tuple[Digest, ...]:
-    """Download the chunk list, unverified. Raises SourceFailedError, BadDataError and StreamBrokenError."""
+    """Download the chunk hashes, unverified. Raises SourceFailedError, BadDataError and StreamBrokenError."""
     total = chunk_count(record.size)
     packed = memoryview(bytearray(total * DIGEST_BYTES))
     for first in range(0, total, LIST_PAGE_CHUNKS):

@@ -69,12 +69,12 @@ class Receiver:
         while True:
             frame = self._frames.next()
             if isinstance(frame, End):
-                self._require(self._open is None, "ended inside an artifact")
+                self._require(self._open is None, "ended its upload in the middle of an artifact")
                 return
             self._take(frame)
 
     def close(self) -> None:
-        """Store the complete artifacts and close the open one. Does not raise for storage or peer errors."""
+        """Store the buffered small artifacts and close any partly received one. Storage errors are not raised."""
         with contextlib.suppress(StreamBrokenError):
             self._deliver()
         opened, self._open = self._open, None
@@ -126,7 +126,7 @@ class Receiver:
         return self._arena[self._arena_end : self._arena_end + size]
 
     def _deliver(self) -> None:
-        """Write the batch to the blob store. Its bytes stay in the arena until the next batch overwrites them."""
+        """Write the buffered small artifacts to the blob store, record each result, and free the buffer for reuse."""
         batch, self._batch, self._arena_end = self._batch, [], 0
         if not batch:
             return
@@ -188,7 +188,7 @@ class Receiver:
             self._expected.meter.moved(frame.length)
 
     def _store(self, opened: _Open, size: int, act: Callable[[Partial], None]) -> bool:
-        """Run a write on the open artifact. The first failure becomes the artifact's error."""
+        """Run a write for the large artifact being received. Return False on failure, keeping the first error."""
         assert opened.partial is not None
         self._expected.meter.enter(DISK)
         try:
@@ -214,7 +214,7 @@ class Receiver:
         if complete:
             self._expected.settle(opened.item)
         elif opened.error or not interrupted:
-            self._expected.settle(opened.item, opened.error or "some of its chunks are still missing")
+            self._expected.settle(opened.item, opened.error or "the upload ended with chunks still missing")
 
     def _gone(self, frame: Gone) -> None:
         opened = self._open
@@ -226,7 +226,7 @@ class Receiver:
             self._expected.settle(self._begin(frame.digest), frame.why)
 
     def _begin(self, digest: Digest) -> Item:
-        self._require(self._open is None, "began an artifact inside another")
+        self._require(self._open is None, "began an artifact before it finished the previous one")
         item = self._expected.items.get(digest)
         self._require(item is not None and digest not in self._seen, "sent an artifact that was not asked for")
         assert item is not None
@@ -234,7 +234,7 @@ class Receiver:
         return item
 
     def _required_open(self) -> _Open:
-        self._require(self._open is not None, "sent chunks outside an artifact")
+        self._require(self._open is not None, "sent chunks without first naming their artifact")
         assert self._open is not None
         return self._open
 

@@ -52,7 +52,7 @@ class RemoteReader:
                 yield piece
 
     def _chunks(self, first: int, count: int) -> Iterator[bytes]:
-        """Yield as many chunks of a run as the first source delivers. A source that fails is dropped."""
+        """Yield consecutive chunks from the first source until it fails. A failed source is not used again."""
         if self._last[0] == first:
             yield self._last[1]
             return

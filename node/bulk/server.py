@@ -87,7 +87,7 @@ class RelayHandler(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Hooks:
-    """The server's callbacks, called from its threads. `refused` takes (reason, address without port, message)."""
+    """The server's callbacks, run in its threads. `refused(reason, host, message)` reports a rejected peer."""
 
     on_arrived: Callable[[Arrived], None]
     on_wrong_bytes: WrongBytesHook
@@ -146,7 +146,7 @@ class BulkServer:
             self._leave(stream)
 
     def stop(self, deadline_seconds: float) -> bool:
-        """Abort all connections and return whether their threads ended in time. Uploads report `Arrived` first."""
+        """Abort all connections. Return whether their threads reported their results and ended in time."""
         with self._changed:
             self._stopping = True
             for stream in self._streams:
@@ -251,7 +251,7 @@ class _Connection:
         return self._refuse(404, "no such resource", keep=keep)
 
     def _with_blob(self, digest: Digest, keep: bool, answer: Callable[[Blob], bool], coming: bool = False) -> bool:
-        """Respond from a stored blob or, with `coming`, also from a download in progress."""
+        """Call `answer` with the stored blob, or send 404. With `coming`, an unfinished download is served too."""
         try:
             blob = self._server.blobstore.open_blob(digest) or self._relayed_blob(digest)
             if blob is None and coming:
@@ -292,7 +292,7 @@ class _Connection:
         run, node = ChunkRange(int(asked["first"]), int(asked["count"])), self._server.contexts.identity.node
         first, end = run.first * CHUNK_BYTES, min(blob.size, (run.first + run.count) * CHUNK_BYTES)
         if not run.count or run.first + run.count > chunk_count(blob.size):
-            raise BadHeadError(f"there are no {run.count} chunks from {run.first} on")
+            raise BadHeadError(f"the range of {run.count} chunks from chunk {run.first} is empty or out of bounds")
         if isinstance(blob, PartialBlob) and not blob.covers(first, end):
             return self._refuse(404, f"{node} does not have these bytes yet", keep=keep)
         older = self._server.blobstore.delta_bases.beside(blob, bytes.fromhex(asked["older"]), asked["by"] == "path")
@@ -358,7 +358,7 @@ class _Connection:
     def _push(self, transfer: int, head: Head, keep: bool) -> bool:
         waits = head.headers.get("expect", "").lower() == "100-continue"
         if head.headers.get("transfer-encoding", "").lower() != "chunked":
-            return self._refuse(411, "an upload is sent in chunked transfer coding", keep=False)
+            return self._refuse(411, "an upload must use chunked transfer coding", keep=False)
         expected = self._server.inbox.claim(self._stream.peer, transfer, self._stream.abort)
         if expected is None:
             message = f"transfer {transfer} is not expected from {self._stream.peer}"
@@ -369,7 +369,7 @@ class _Connection:
         return self._json(200, {"complete": len(expected.complete), "failed": failed}, keep)
 
     def _receive(self, expected: Expected, waits: bool) -> bool:
-        """Receive an upload, which always reports `Arrived` once. Return whether the stream was complete."""
+        """Receive an upload and report its result exactly once. Return whether the request body was complete."""
         frames = FrameReader(ChunkedBody(self._stream), self._stream.peer)
         receiver = Receiver(expected, self._server.blobstore, frames, self._server.hooks.on_wrong_bytes)
         why = "the upload was interrupted"
@@ -378,7 +378,7 @@ class _Connection:
                 self._stream.send(b"HTTP/1.1 100 Continue\r\n\r\n")
             self._stream.flow()
             receiver.receive()
-            why = f"{self._stream.peer} did not send it"
+            why = f"{self._stream.peer} ended its upload without sending this artifact"
             return True
         except StreamBrokenError as error:
             why = sentence_of(error)

@@ -35,9 +35,9 @@ _NUMBERS = re.compile(r"(?:\d{1,19}(?:,\d{1,19})*)?")
 
 
 class SpeculativeReceiver:
-    """`begin(origin, number, kind)` starts an upload if this node would store such an artifact now.
+    """Receives chunks of files that a peer is still writing.
 
-    It is called from the server's threads, and may raise StoreError and OSError.
+    Server threads call `begin(origin, number, kind)` to accept an upload. It may raise StoreError and OSError.
     """
 
     def __init__(self, blobstore: BlobStore, begin: Callable[[NodeId, int, str], None]) -> None:
@@ -45,7 +45,7 @@ class SpeculativeReceiver:
         self._begin = begin
 
     def answer(self, stream: Stream, head: Head) -> dict[str, object]:
-        """Handle one request. Raises BadHeadError and StreamBrokenError."""
+        """Store one request's chunks; return the uploads kept here. Raises BadHeadError and StreamBrokenError."""
         speculative_uploads, origin = self._blobstore.speculative_uploads, stream.peer
         keep, (number, *_) = _numbers(head, KEEP), _numbers(head, GUESS) or [0]
         speculative_uploads.keep(origin, keep)
@@ -59,7 +59,7 @@ class SpeculativeReceiver:
         return {"kept": speculative_uploads.keep(origin, keep), "wait": self._blobstore.is_receiving()}
 
     def _receive(self, stream: Stream, number: int, name: str) -> bool:
-        """Store the chunks. Return whether they resemble a local older version, making a delta far cheaper."""
+        """Store the chunks. Return True if most resemble an older local version, so a delta would be far cheaper."""
         frames, alike = FrameReader(ChunkedBody(stream), stream.peer), list[bool]()
         chunk = memoryview(b"")
         while not isinstance(frame := frames.next(), End):

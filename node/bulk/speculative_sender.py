@@ -1,7 +1,7 @@
-"""Sends speculative uploads, with one thread per receiver. `speculative_receiver` describes the requests.
+"""Sends chunks of files that are still being written (speculative uploads), with one thread per receiver.
 
 Each chunk is sent at most once, within the rate limits, and only while this node sends nothing else. The sender has its
-own connections and circuit breakers, so that a failure affects nothing but the speculative upload.
+own connections and circuit breakers, so a failure affects no other transfer. `speculative_receiver` has the protocol.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ class _Sent:
 
 
 class SpeculativeSender:
-    """Sends to one receiver. `want` and `stop` are called on the event loop."""
+    """Sends files that are still being written to one peer. Call `want` and `stop` on the event loop."""
 
     def __init__(self, peer: NodeId, connections: Connections, throttle: Throttle) -> None:
         self._peer, self._connections, self._throttle = peer, connections, throttle
@@ -97,7 +97,7 @@ class SpeculativeSender:
             time.sleep(BUSY_SECONDS if wait or failures else 0)
 
     def _follow(self) -> list[_Sent]:
-        """Return the active uploads. One that has ended or left the wanted set is never restarted."""
+        """Sync the active uploads with the requested files and return them. An ended upload is never restarted."""
         wanted = {file.number: file for file in self._wanted}
         for number, file in wanted.items():
             if number not in self._sent and file.first_time_to(self._peer):
@@ -113,7 +113,7 @@ class SpeculativeSender:
         return self._regular_bytes != before
 
     def _request(self, live: list[_Sent], due: _Sent | None) -> tuple[list[int], bool]:
-        """Return the uploads that the receiver keeps, and whether it asks to wait. Raises StreamBrokenError."""
+        """Send one request. Return the uploads that the receiver keeps, and whether it asks this node to pause."""
         headers = {"Transfer-Encoding": "chunked", KEEP: ",".join(str(sent.file.number) for sent in live)}
         if due is not None:
             headers[GUESS] = str(due.file.number)
@@ -164,7 +164,7 @@ class SpeculativeSender:
             began = time.monotonic()
             while wanted_bytes > FRAMING_BYTES and self._yielded():
                 if time.monotonic() - began > left_seconds or self._job.cancelled:
-                    raise StreamBrokenError("regular transfers have priority")
+                    raise StreamBrokenError("the speculative upload was abandoned: regular transfers have priority")
             left_seconds -= time.monotonic() - began
             return allow(wanted_bytes)
 
@@ -172,7 +172,7 @@ class SpeculativeSender:
 
 
 def _answer(connection: Connection) -> tuple[list[int], bool, bool]:
-    """Return `kept`, `wait`, and whether the connection is reusable. A peer without this feature keeps nothing."""
+    """Parse the response: (upload numbers kept, whether to pause, connection reusable). Old peers keep none."""
     head = connection.read_response(connection.stream.timeouts.answer_seconds)
     try:
         if head.status != 200 or head.length > MESSAGE_BYTES_MAX:

@@ -1,4 +1,4 @@
-"""Remembers each peer's recent link speed and its missing XOR deltas, to choose how chunks are requested."""
+"""Remembers each peer's download speed and the XOR deltas it cannot serve, to choose how to request chunks."""
 
 from __future__ import annotations
 
@@ -33,9 +33,9 @@ class Speeds:
             return self._known.get(peer)
 
     def disable_xor_delta(self, peer: NodeId, digest: Digest) -> None:
-        """Stop requesting XOR deltas of this artifact from this peer, which lacks the base or sent wrong chunks.
+        """Stop requesting XOR deltas of this artifact from a peer that lacks the older version or sent wrong chunks.
 
-        This applies to all streams, because a busy source of an older release closes the connection at each rejection.
+        This covers all connections, because a busy peer on an older release closes the connection at each rejection.
         """
         with self._lock:
             self._refusals[peer, digest] = None

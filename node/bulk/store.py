@@ -17,7 +17,7 @@ from storage.errors import BlobChangedError
 class BulkBlobStore(Protocol):
     @property
     def delta_bases(self) -> DeltaBases:
-        """The older versions that serve as delta bases."""
+        """Finds the older local versions against which deltas are computed."""
 
     def open_blob(self, digest: Digest) -> Blob | None:
         """Open a stored blob, or return None if this node does not have it."""
@@ -26,13 +26,13 @@ class BulkBlobStore(Protocol):
         """Open the verified chunks of a download in progress, or return None."""
 
     def leaves(self, digest: Digest) -> tuple[Digest, ...] | None:
-        """Return the chunk list of a stored blob or a download in progress."""
+        """Return the chunk hashes of a stored blob or of a download in progress, or None if they are unknown."""
 
     def partial(self, record: Record) -> Partial:
-        """Open the staging file of a record for which space is reserved."""
+        """Open the temporary file that receives an artifact's chunks. Disk space must already be reserved."""
 
     def unpack(self, partial: Partial) -> None:
-        """Extract a directory artifact while it is downloaded, because it will be published."""
+        """Start extracting a directory artifact while it is still downloading, since its files will be needed."""
 
     def older(self, partial: Partial) -> Blob | None:
         """Open a local older version as the base of a block delta. The caller closes it."""
@@ -42,7 +42,7 @@ class BulkBlobStore(Protocol):
 
 
 def read_checked(blob: Blob, view: memoryview, offset: int) -> None:
-    """Fill the view with bytes that are safe to send. Raises BlobChangedError or a disk error."""
+    """Fill the view, then check that the file is unmodified. Raises BlobChangedError or a disk error."""
     at = 0
     while at < len(view):
         count = blob.read_into(view[at:], offset + at)

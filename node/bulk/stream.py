@@ -31,7 +31,7 @@ def sentence_of(problem: object) -> str:
 
 
 def reason_for(problem: Exception | str) -> Reason:
-    """Return `sentence_of` with the code of the exception or the `Reason`."""
+    """Return an error as a `Reason`: one bounded, printable line with the error's code."""
     code = code_in(problem, Code.TRANSFER_FAILED) if isinstance(problem, str) else code_of(problem)
     return Reason(code, sentence_of(problem))
 
@@ -56,7 +56,7 @@ class Timeouts:
 
 
 class Stream:
-    """Reads and writes one TLS connection. Reads have a deadline until `flow` is called."""
+    """Reads and writes one TLS connection. Reads have a deadline until `flow` switches to stall detection."""
 
     def __init__(self, tls: TlsSocket, peer: str, timeouts: Timeouts) -> None:
         self.peer = peer
@@ -126,7 +126,7 @@ class Stream:
             self._fill()
 
     def read_into(self, view: memoryview) -> None:
-        """Fill the whole view."""
+        """Block until the whole view is filled. Raises StreamBrokenError."""
         at = min(len(view), self._end - self._start)
         view[:at] = self._buffer[self._start : self._start + at]
         self._start += at

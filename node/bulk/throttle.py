@@ -22,7 +22,7 @@ Describe = Callable[[NodeId], tuple[str, Priority]]
 
 
 class Throttle:
-    """A thread-safe `Egress`. `describe` returns a peer's provider and its priority in the hosts file."""
+    """A thread-safe egress rate limiter. `describe` returns a peer's cloud provider and configured priority."""
 
     def __init__(
         self, budgets: Budgets | float | None = None, describe: Describe = lambda peer: ("", "normal")
@@ -51,9 +51,9 @@ class Throttle:
     def pace(
         self, peer: NodeId, transfer: int, priority: str = "", digests: Iterable[Digest] = ()
     ) -> Callable[[int], int]:
-        """Return `allow` for one transfer to one peer.
+        """Return the blocking rate-limit function for one transfer to one peer.
 
-        The priority is a digest's `urgent` one, else `priority` unless it is "normal", else the peer's own.
+        Its priority is the one set by `urgent` for any of `digests`, else `priority` unless "normal", else the peer's.
         """
         provider, usual = self._describe(peer)
         with self._lock:
@@ -101,7 +101,7 @@ class Throttle:
                 self._pass_on(turn)
 
     def lend(self, share: float, size_bytes: int) -> float | None:
-        """Reserve a share of the bandwidth for an external program; see `Egress.lend`."""
+        """Reserve a share of the bandwidth for an external program. Return its rate, or None if there is no limit."""
         with self._lock:
             return self._egress.lend(share, size_bytes, time.monotonic())
 

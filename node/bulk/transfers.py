@@ -1,7 +1,7 @@
-"""Executes the core's `Upload` and `Fetch` effects in a thread pool.
+"""Runs uploads and whole-artifact downloads in a thread pool.
 
-A thread reports each effect exactly once, even after cancellation or shutdown: an upload with `Uploaded`, and a fetch
-with `Arrived` under this node's own name.
+Each transfer reports its result exactly once, even after cancellation or shutdown: an upload with `Uploaded`, and a
+download with `Arrived`, whose peer is this node.
 """
 
 from __future__ import annotations
@@ -89,7 +89,7 @@ class Transfers:
         self._start(_Task(effect, Meter(effect.transfer, effect.peer, "out", total), Job()))
 
     def fetch(self, effect: Fetch) -> None:
-        """Start fetching a record for which space is reserved, and return at once."""
+        """Start downloading an artifact and return at once. Disk space must already be reserved."""
         meter = Meter(effect.transfer, ", ".join(effect.sources), "fetch", effect.record.size)
         self._start(_Task(effect, meter, Job()))
 
@@ -204,7 +204,7 @@ class Transfers:
             raise
 
     def _push(self, task: _Task, effect: Upload) -> str:
-        """Push over an idle connection, and retry on a new one if the peer had closed it."""
+        """Upload over a pooled connection, redialling if the peer had closed it. Return "" or the peer's refusal."""
         digests = [item.record.digest for item in effect.parcels]
         allow = self._throttle.pace(effect.peer, effect.transfer, effect.priority, digests)
         for fresh in (False, True):

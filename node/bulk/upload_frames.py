@@ -51,7 +51,7 @@ class Small:
 
 @dataclass(frozen=True, slots=True)
 class Large:
-    """Opens an artifact of several chunks."""
+    """The frame that starts an artifact of several chunks."""
 
     digest: Digest
     size: int
@@ -59,14 +59,14 @@ class Large:
 
 @dataclass(frozen=True, slots=True)
 class ListPage:
-    """A page of the open artifact's chunk list, already read."""
+    """A frame with some of the chunk hashes of the artifact being sent."""
 
     leaves: tuple[Digest, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class Chunk:
-    """One chunk of the open artifact, whose `length` bytes follow."""
+    """The frame header of one chunk of the artifact being sent. `length` bytes follow."""
 
     index: int
     length: int
@@ -74,12 +74,12 @@ class Chunk:
 
 @dataclass(frozen=True, slots=True)
 class Close:
-    """Closes the open artifact."""
+    """The frame that ends an artifact of several chunks."""
 
 
 @dataclass(frozen=True, slots=True)
 class Gone:
-    """The sender no longer has this artifact. If the artifact is open, this closes it."""
+    """The frame that says the sender cannot send this artifact, and why. It ends a partly sent artifact."""
 
     digest: Digest
     why: str
@@ -118,7 +118,7 @@ class FrameReader:
 
     def _list_page(self, count: int) -> ListPage:
         if not 0 < count <= LIST_PAGE_CHUNKS:
-            raise StreamBrokenError(f"{self._peer} sent a list page of {count} chunks: closed")
+            raise StreamBrokenError(f"{self._peer} sent an invalid number of chunk hashes ({count}): closed")
         packed = bytearray(count * DIGEST_BYTES)
         self._body.read_into(memoryview(packed))
         return ListPage(split_leaves(bytes(packed)))
@@ -162,17 +162,17 @@ class FrameWriter:
             self._flush_from(_GATHER_BYTES)
 
     def chunk(self, index: int, length: int) -> memoryview:
-        """Like `small`, for one chunk of the open artifact."""
+        """Start a chunk frame and return the view for its bytes. Call `keep` after filling it."""
         self._put(bytes([_CHUNK]) + _CHUNK_HEAD.pack(index, length), length)
         return self._buffer[self._end : self._end + length]
 
     def keep(self, length: int) -> None:
-        """Commit the view that `small` or `chunk` returned."""
+        """Add the payload just written to the view from `small` or `chunk`, and send the buffer if it is full."""
         self._end += length
         self._flush_from(_GATHER_BYTES)
 
     def drop_small(self) -> None:
-        """Undo `small`, because the bytes could not be read."""
+        """Discard the frame header that `small` wrote, because the artifact's bytes could not be read."""
         self._end -= 1 + _SMALL_HEAD.size
 
     def drop_chunk(self) -> None:

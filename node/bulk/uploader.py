@@ -39,18 +39,18 @@ def begin_push(connection: Connection, transfer: int) -> None:
 
 
 def end_push(connection: Connection) -> bool:
-    """Read the response and return whether the connection is reusable. Failures are reported in the receipt."""
+    """Read the upload's response and return whether the connection is reusable. Its failure list is ignored."""
     head = connection.read_response(connection.stream.timeouts.answer_seconds)
     if head.status != 200:
         raise StreamBrokenError(connection.read_error(head))
     if head.length > _ANSWER_BYTES_MAX:
-        raise StreamBrokenError(f"{connection.peer} answered with {head.length} bytes")
+        raise StreamBrokenError(f"{connection.peer} sent an oversized response of {head.length} bytes")
     connection.stream.read(head.length)
     return not head.closes
 
 
 class Uploader:
-    """Writes the offer items of one transfer to one connection."""
+    """Streams the artifacts of one upload to one connection."""
 
     def __init__(
         self,
@@ -142,7 +142,7 @@ class Uploader:
 
 
 def has_nothing_missing(item: OfferItem) -> bool:
-    """Return whether the receiver has every chunk. It says so with empty stripes, since no stripes would mean all."""
+    """Return whether the receiver has every chunk, which it signals with zero-length ranges (none means all)."""
     return bool(item.stripes) and not any(stripe.count for stripe in item.stripes)
 
 

@@ -30,7 +30,7 @@ _FRONT_BYTES = _SIZE_LINE_BYTES + _HEAD.size
 
 
 class XorDeltaWriter:
-    """Encodes the responses of one connection, using 3 MiB of buffers."""
+    """Sends chunks as compressed XOR deltas on one connection, using 3 MiB of buffers."""
 
     def __init__(self, stream: Stream) -> None:
         import zstandard
@@ -41,7 +41,7 @@ class XorDeltaWriter:
         self._spare = memoryview(bytearray(CHUNK_BYTES))
 
     def send(self, blob: Blob, older: Blob, run: ChunkRange, percent: int, allow: Callable[[int], int]) -> None:
-        """Send the body. Raises StoreError if `blob` fails. If `older` fails, chunks are sent whole."""
+        """Send chunks of `blob` as deltas against `older`, or whole if `older` is unreadable. Raises StoreError."""
         for index in range(run.first, run.first + run.count):
             chunk = self._frame[_FRONT_BYTES : _FRONT_BYTES + chunk_length(blob.size, index)]
             read_checked(blob, chunk, index * CHUNK_BYTES)
@@ -81,7 +81,7 @@ class XorDeltaWriter:
 def request_xor_delta(
     connection: Connection, digest: Digest, older: DeltaBase, run: ChunkRange, percent: int, headers: dict[str, str]
 ) -> ChunkedBody | None:
-    """Request these chunks and return the body, or None if the peer lacks the base or does not support deltas."""
+    """Request chunks as XOR deltas. Return the body, or None if the peer lacks `older` or delta support."""
     query = f"from={run.first}&count={run.count}&older={older.digest.hex()}&by={'path' if older.by_path else 'place'}"
     head = connection.get(f"/v1/difference/{digest.hex()}?{query}&percent={percent}", headers)
     if head.status != 200:
@@ -91,7 +91,7 @@ def request_xor_delta(
 
 
 class XorDeltaReader:
-    """Decodes the frames, in one thread."""
+    """Rebuilds chunks from XOR deltas and an older local version. For one thread."""
 
     def __init__(self, older: Blob) -> None:
         self._older = older
@@ -133,7 +133,7 @@ def unpack_into(view: memoryview, packed: memoryview) -> None:
 
 
 def _read_older(older: Blob, view: memoryview, offset: int) -> None:
-    """Read from the delta base, padding with zeros beyond its end."""
+    """Read from the older version, padding with zeros beyond its end."""
     count = min(len(view), max(0, older.size - offset))
     if count:
         read_checked(older, view[:count], offset)

@@ -88,7 +88,7 @@ class Spore(click.Group):
             return _fail(message, Code.INTERNAL_ERROR)
 
     def _command_path(self, args: Sequence[str] | None, prog_name: str) -> str:
-        """Find the command among the arguments, for errors that click raises without a context."""
+        """Return `spore COMMAND` from the arguments, for usage errors that click raises without a context."""
         given = sys.argv[1:] if args is None else args
         return " ".join([prog_name, *[word for word in given if word in self.commands][:1]])
 

@@ -18,7 +18,7 @@ SECONDS_MAX = 365 * 86_400.0  # a duration above a year is almost certainly a ty
 
 
 class UserPath(click.Path):
-    """A path with a leading `~` expanded. Shells leave it in `--option=~/x`, and unit files leave it in variables."""
+    """A path parameter that expands a leading `~`, which stays literal in `--option=~/x` and in systemd variables."""
 
     def __init__(self, **checks: Any) -> None:
         super().__init__(path_type=Path, **checks)

@@ -38,7 +38,7 @@ KINDS_MAX = 64  # every new file is matched against every kind's globs
 
 
 def build_fleet(tree: dict[str, object], findings: Findings) -> Fleet:
-    """Build the fleet from the valid settings. The result is usable only if `findings` has no errors."""
+    """Build the cluster configuration from a parsed hosts file. It is usable only if `findings` gets no errors."""
     top = read_section(FileSettings, tree, (), findings)
     if "cluster" not in tree:
         _name_missing(tree, findings)
@@ -62,9 +62,7 @@ def build_fleet(tree: dict[str, object], findings: Findings) -> Fleet:
 
 
 def _name_missing(tree: dict[str, object], findings: Findings) -> None:
-    """Warn about a missing cluster name. With an unknown top-level key it is an error, since that may be a typo of
-    it.
-    """
+    """Warn that `cluster` is missing. If an unknown top-level key may be a misspelling of it, record an error."""
     if set(tree) <= set(FileSettings.model_fields):
         findings.warning(
             (), f"cluster is missing, so it is called {CLUSTER_DEFAULT}", "Add a line such as cluster: my-fleet."
@@ -74,7 +72,7 @@ def _name_missing(tree: dict[str, object], findings: Findings) -> None:
 
 
 def routing_stated(settings: SharedSettings, path: Path, findings: Findings) -> dict[str, Any]:
-    """Return the `Routing` fields that a section sets or implies."""
+    """Return the replication settings that a hosts file section sets or implies, as `Routing` field values."""
     if {"bandwidth_limit", "bandwidth_limit_mbps"} <= settings.model_fields_set:
         here = (*path, "bandwidth_limit_mbps")
         findings.error(here, "bandwidth_limit is also set", "Keep one of the two.")
@@ -94,7 +92,7 @@ def routing_stated(settings: SharedSettings, path: Path, findings: Findings) -> 
 
 
 def _disk_bounds(found: dict[str, Any], path: Path, findings: Findings) -> dict[str, float]:
-    """Derive the other disk limit if only one is set. Both describe the same threshold."""
+    """Derive the maximum used or minimum free disk percentage from the other. Warn if both are set and conflict."""
     used: float | None = found.get("max_disk_usage_percent")
     free: float | None = found.get("min_free_disk_percent")
     if used is None:
@@ -219,7 +217,7 @@ def _check_targets(fleet: Fleet, findings: Findings) -> None:
 def _check(
     fleet: Fleet, routing: SyncRoutingSettings, raw_hosts: object, findings: Findings, hosts_are_whole: bool
 ) -> None:
-    """Run all cross-checks. Those that compare hosts would mislead unless every host is valid."""
+    """Check the settings against each other. Hosts are compared only if all are valid, to avoid misleading errors."""
     names = tuple(raw_hosts) if isinstance(raw_hosts, dict) else ()
     _check_patterns(names, routing, findings)
     _check_groups(fleet, names, routing, findings)
@@ -262,7 +260,7 @@ def _check_groups(fleet: Fleet, names: tuple[str, ...], routing: SyncRoutingSett
                 hint = did_you_mean(name, names, "List it below hosts:.")
                 findings.error((*here, position), f"{name} is not a listed host", hint, name)
             if name in seen:
-                hint = "Name every host once; a root is one store."
+                hint = "List each host in at most one group, once."
                 findings.error((*here, position), f"{name} is in two groups or twice in one", hint, name)
             seen[name] = index
         _check_group_members([fleet.hosts[name] for name in group if name in fleet.hosts], here, findings)

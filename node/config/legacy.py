@@ -94,7 +94,7 @@ def _excluded(routing: Mapping[str, object], legacy: LegacyConfig) -> list[objec
 
 
 def _routing(tree: Tree, gone: set[str], legacy: LegacyConfig) -> Tree:
-    """Merge `sync_routing` and `auto_sync`."""
+    """Translate the legacy `sync_routing` and `auto_sync` sections to one, omitting `gone` hosts from exclusions."""
     routing, automatic = _section(tree.get("sync_routing")), _section(tree.get("auto_sync"))
     found: Tree = {}
     excluded = [*_excluded(routing, legacy), *_names(automatic.get("exclude_hosts"))]

@@ -1,6 +1,6 @@
-"""Computes this node's effective entry from the hosts file, the detected machine and the environment.
+"""Computes this node's effective settings from the hosts file, the detected machine and the environment.
 
-The config hash remains that of the file. Other nodes learn the effective values from this node's member row.
+The config hash stays that of the file. Other nodes learn the effective values through membership gossip.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ STATED = "its entry in the hosts file"  # must match `node.config.checks`; detec
 
 
 def on_this_machine(fleet: Fleet, node: str, env: Mapping[str, str], machine: Machine, laptop: bool = False) -> Fleet:
-    """Return the fleet with this node's effective entry. Raises ConfigError for invalid variables."""
+    """Return the cluster config with this node's detected and environment settings applied. Raises ConfigError."""
     host = _detected(fleet, fleet.host(node), machine)
     if laptop:
         host = replace(host, excluded=True, address=None, advertise=None, listen="127.0.0.1:0")
@@ -33,7 +33,7 @@ def on_this_machine(fleet: Fleet, node: str, env: Mapping[str, str], machine: Ma
 
 
 def _detected(fleet: Fleet, host: Host, machine: Machine) -> Host:
-    """Apply detected properties that are not set. An issuer or a node with a shared root never becomes ephemeral."""
+    """Apply the detected provider and ephemeral flag, if unset. Issuers and NFS nodes never become ephemeral."""
     if host.provider is None and machine.provider:
         host = replace(host, provider=machine.provider)
     bound = host.issuer or host.nfs_group is not None or host.ephemeral_by == STATED
@@ -50,7 +50,7 @@ def _limited(fleet: Fleet, host: Host, env: Mapping[str, str]) -> Host:
 
 
 def _overrides(fleet: Fleet, host: Host, env: Mapping[str, str], machine: Machine) -> dict[str, object]:
-    """Return the routing overrides from the environment, and the provider's flush time if none is set."""
+    """Return the settings that environment variables change, and the provider's default `flush_seconds` if unset."""
     routing = before = replace_host(fleet, host).routing_for(host.name)
     if routing.flush_seconds is None and machine.flush_seconds is not None:
         routing = replace(routing, flush_seconds=machine.flush_seconds)
@@ -69,10 +69,9 @@ def replace_host(fleet: Fleet, host: Host) -> Fleet:
 
 
 def root_of(host: Host, directory: Path) -> Path:
-    """Resolve a node's root. A relative root is relative to the data directory. Raises StartupError for `~unknown`.
+    """Resolve a node's root directory, relative to its data directory. Raises StartupError for `~unknown`.
 
-    Older releases resolved it from the working directory and did not expand `~`. A store that they created stays in
-    use.
+    If an older release created the store elsewhere (in the working directory, or in a literal `~`), that path is kept.
     """
     stated = host.root or "files"
     expanded = os.path.expanduser(stated)
@@ -86,7 +85,7 @@ def root_of(host: Host, directory: Path) -> Path:
 
 
 def unexpanded_root(host: Host, root: Path) -> str:
-    """Return a warning if `root_of` chose a store in a directory named `~`, and otherwise ""."""
+    """Return a warning if the store is in a literal `~` directory that an older release created, or else ""."""
     expanded = os.path.expanduser(host.root or "")
     if expanded == (host.root or "") or root == Path(expanded):
         return ""

@@ -68,7 +68,7 @@ class Section(BaseModel):
 
 
 class ExternalSettings(Section):
-    """One entry of `allowed_external_storage`."""
+    """The settings of one backup destination, an SSH host or a bucket (`allowed_external_storage`)."""
 
     host: Annotated[str | None, _reads(values.read_host_name)] = _setting(
         "host name", "the backup host, outside the cluster"
@@ -104,7 +104,7 @@ class ExternalSettings(Section):
 
 
 class AllowedSettings(Section):
-    """One entry of `allowed_paths`."""
+    """A directory that other nodes may read or write with mirrors (an entry of `allowed_paths`)."""
 
     path: Folder = Field(description="a directory that other nodes may read", json_schema_extra={"unit": "path"})
     writable: Flag = _setting("true, false", "whether other nodes may also write to it")
@@ -202,7 +202,7 @@ class SharedSettings(Section):
 
 
 class SyncRoutingSettings(SharedSettings):
-    """The section `sync_routing`."""
+    """The cluster-wide replication settings (the hosts file's `sync_routing` section)."""
 
     exclude_from_sync: list[Pattern] | None = _setting(
         "list of patterns",
@@ -221,7 +221,7 @@ class SyncRoutingSettings(SharedSettings):
 
 
 class KindSettings(Section):
-    """One entry of `kinds`. For a default kind, unset fields keep their defaults."""
+    """The settings of one artifact kind (an entry of `kinds`). A built-in kind keeps its defaults for unset fields."""
 
     paths: list[Glob] | None = _setting(
         "list of globs", "the files of this kind below the root; `**` matches any number of directories", max_length=64
@@ -291,7 +291,7 @@ class SshSettings(Section):
 
 
 class TargetSettings(Section):
-    """One entry of `targets`."""
+    """A named destination for finished runs, on a node or an SSH host (an entry of `targets`)."""
 
     node: Annotated[str | None, _reads(values.read_node)] = _setting("host", "the node that has the target directory")
     ssh: SshSettings | None = _setting(

@@ -14,7 +14,7 @@ OF_BUCKETS = ("kinds", "folder", "link", "endpoint", "region", "profile", "provi
 
 
 def read_storages(places: list[ExternalSettings], path: Path, findings: Findings) -> tuple[ExternalStorage, ...]:
-    """Parse the entries of one section, recording any errors."""
+    """Parse the backup destinations of one hosts file section, recording any errors."""
     found: list[ExternalStorage] = []
     for index, place in enumerate(places):
         here = (*path, KEY, index)
@@ -40,7 +40,7 @@ def _behind_ssh(place: ExternalSettings, here: Path, findings: Findings) -> Exte
 
 def _bucket(place: ExternalSettings, here: Path, findings: Findings) -> ExternalStorage:
     for key in sorted(place.model_fields_set.intersection(OF_SSH)):
-        findings.error((*here, key), "a bucket is named by its url alone", f"Remove {key}, or url.")
+        findings.error((*here, key), "an SSH setting cannot be used with a bucket url", f"Remove {key}, or url.")
     scheme, _, rest = (place.url or "").partition("://")
     bucket, _, prefix = rest.partition("/")
     given = {key: value for key, value in stated(place, ExternalStorage).items() if key in OF_BUCKETS}
@@ -56,7 +56,7 @@ def _bucket(place: ExternalSettings, here: Path, findings: Findings) -> External
 
 
 def with_outputs(fleet: Fleet) -> Fleet:
-    """Add the kind `output`, which matches the otherwise unmatched files in each bucket's `folder`."""
+    """Add an artifact kind, `output`, for files in directories synced to a bucket that no other kind matches."""
     folders = sorted({escape(storage.folder.lower()) for _, storage in _listed(fleet) if storage.folder})
     if not folders:
         return fleet

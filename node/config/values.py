@@ -74,7 +74,7 @@ def read_bytes(text: str, least: int) -> int:
 
 
 def read_percent(text: str) -> float:
-    """Parse a share of a disk. 0 and 100 are rejected, because they would stop or fill a machine."""
+    """Parse a disk percentage from 1 to 99. 0 and 100 would stop replication or fill the disk."""
     return _within(read_quantity(text, {"": 1, "%": 1}, "70"), 1, 99, text, " percent")
 
 
@@ -145,7 +145,7 @@ read_pattern = partial(
 
 
 def read_address(text: str, binds: bool = False) -> str:
-    """Normalize `host:port`, `[ipv6]:port` or a bare host (port 7946). A wildcard address requires `binds`."""
+    """Normalize `host:port`, `[ipv6]:port` or a bare host (port 7946). Only `binds` allows 0.0.0.0 and `::`."""
     match = re.fullmatch(r"(?:\[([0-9A-Fa-f:.]{2,45})\]|([^:\[\]]{1,253}))(?::(\d{1,5}))?", text, re.ASCII)
     if match is None:
         hint = f"Write [{text}]:{PORT_DEFAULT}." if _is_ip(text) else "Write host:port, such as 10.0.0.5:7946."
@@ -278,7 +278,7 @@ def read_endpoint(text: str) -> str:
 def read_root_folder(text: str) -> str:
     """Parse the path of one directory below the root."""
     if "*" in text:
-        raise BadValueError(f"{shown(text)} is a pattern", "Name one folder, such as outputs.")
+        raise BadValueError(f"{shown(text)} is a glob, not a directory", "Name one folder, such as outputs.")
     return read_folder_glob(text.removeprefix("./"))
 
 

@@ -148,7 +148,7 @@ class Feed:
             await self._ask(query)
 
     async def _ask(self, query: Callable[[], Awaitable[object]]) -> None:
-        """Run a query when it is due. After a failure its part goes stale, which tabs display."""
+        """Run a dashboard query when it is due. If it fails, browser tabs show its data as stale."""
         try:
             async with self._rates[query].turn():
                 await query()

@@ -74,7 +74,7 @@ def _tile(row: JsonObject) -> JsonObject:
 
 
 def listed(rows: list[JsonObject], query: Mapping[str, str]) -> JsonObject:
-    """Return the page at `first` of the nodes that match `node`, `provider`, `domain` and `text`. Raises ApiError."""
+    """Return one page of the nodes that match the query's filters, from offset `first`. Raises ApiError."""
     first, text = query.get("first", "0"), query.get("text", "").strip().lower()
     if not (first.isascii() and first.isdigit() and len(first) < 10):
         raise ApiError("first must be a whole number", EXIT_USAGE)

@@ -30,7 +30,7 @@ PORTS_TRIED = 20  # before letting the kernel choose a port
 
 
 class DashboardLauncher:
-    """The agent has one launcher. It calls `resume`, then `ask` any number of times, then `stop`."""
+    """Starts and stops the dashboard's web server on demand. Call `resume` first and `stop` last."""
 
     def __init__(self, api: AgentApi, directory: Path, node: str, report: Callable[[Report], None]) -> None:
         self._api, self._path, self._report = api, directory / TOKENS_FILE, report
@@ -40,7 +40,7 @@ class DashboardLauncher:
         self._changing = asyncio.Lock()
 
     async def resume(self) -> None:
-        """Serve the tabs that were open before a restart. A failure here never prevents the agent from starting."""
+        """After a restart, reopen the dashboard's port if its URLs are still valid. A failure never blocks startup."""
         with suppress(OSError):
             if not self._path.exists():
                 return
@@ -55,7 +55,7 @@ class DashboardLauncher:
                 self._path.unlink()
 
     async def ask(self, close: bool, user: int) -> JsonObject:
-        """Implement `AgentApi.page`."""
+        """Issue a dashboard URL for this user, or with `close`, revoke the user's URLs."""
         async with self._changing:
             return await (self._close(user) if close else self._open(user))
 

@@ -18,7 +18,7 @@ UNCHECKED: JsonObject = {"safe": False, "lost": [], "unprotected": [], "complete
 
 @dataclass(frozen=True, slots=True)
 class Check:
-    """A response of `AgentApi.safe`, its time, and the `check_inputs` of the status that followed it."""
+    """The result of one check whether this machine can be destroyed, its time, and the status fields it depends on."""
 
     answer: JsonObject
     at: float
@@ -27,7 +27,7 @@ class Check:
 
 @dataclass(slots=True)
 class Evidence:
-    """The latest `status`, `risk` and `unprotected` groups from the API, and the last check if it is still valid."""
+    """The latest API data from which the dashboard decides whether this machine can be destroyed."""
 
     status: JsonObject = field(default_factory=dict)
     risk: list[JsonObject] = field(default_factory=list)
@@ -35,7 +35,7 @@ class Evidence:
     check: Check | None = None
 
     def update_status(self, status: JsonObject) -> bool:
-        """Store a status, and drop the check if it is outdated. Return whether the inputs of a check changed."""
+        """Store a node status and drop an outdated safety check. Return whether the check's inputs changed."""
         changed = bool(self.status) and check_inputs(status) != check_inputs(self.status)
         self.status = status
         if self.check is not None and self.check.check_inputs != check_inputs(status):
@@ -43,7 +43,7 @@ class Evidence:
         return changed
 
     def is_quiet(self) -> bool:
-        """Return whether a check would only read.
+        """Whether a safety check would only read, because nothing is unreplicated or being written.
 
         Otherwise it would replicate data and copy databases and open files of any size, so a user must request it.
         """
@@ -92,13 +92,13 @@ class Evidence:
         }
 
     def _unprotected(self, checked: list[JsonObject]) -> list[JsonObject]:
-        """Merge the root's unprotected files with those that only a check finds, which are in mirrored directories."""
+        """Merge the storage root's unreplicated files with those a safety check found in mirrored directories."""
         in_root = self.groups if self.status["unprotected"]["files"] else []
         groups = {(group["folder"], group["whole"], group["reason"]): group for group in (*checked, *in_root)}
         return sorted(groups.values(), key=lambda group: -group["bytes"])
 
 
 def check_inputs(status: JsonObject) -> tuple[object, ...]:
-    """Return the status fields whose change invalidates an earlier check."""
+    """Return the status fields whose change invalidates an earlier check that this machine can be destroyed."""
     ingesting = [status.get("watcher", {}).get(key) for key in ("taking_in", "open")]
     return (status["at_risk"], sorted(status["databases"]), status["unprotected"], status["members"], ingesting)

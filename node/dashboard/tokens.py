@@ -29,7 +29,7 @@ class Grant:
 
 
 class Tokens:
-    """The grants, and the port for which they were issued."""
+    """The dashboard's valid access tokens, and the port for which they were issued."""
 
     def __init__(self, path: Path, now: float) -> None:
         self._path = path
@@ -59,7 +59,7 @@ class Tokens:
         return _hashed(self.run_nonce + grant.key).encode()
 
     def save(self) -> None:
-        """Write the file, or delete it if there are no grants. Raises OSError."""
+        """Write the tokens to disk, or delete the file if there are none. Raises OSError."""
         if self.grants:
             kept = {"port": self.port, "grants": [astuple(grant) for grant in self.grants]}
             replace_file(self._path, json.dumps(kept).encode())
@@ -72,7 +72,7 @@ def _hashed(text: str) -> str:
 
 
 def _read(path: Path) -> tuple[int, list[Grant]]:
-    """Load the port and the grants. An unreadable file grants no access, and `spore ui` overwrites it."""
+    """Load the port and the token hashes. An unreadable file grants no access, and `spore ui` overwrites it."""
     try:
         kept = json.loads(path.read_bytes())
         grants = [Grant(str(key), int(user), float(until)) for key, user, until in kept["grants"]]

@@ -63,7 +63,7 @@ class _NotAtRest(SporeError):
 
 
 class Copies:
-    """Runs queries for one agent. Call it on the event loop; it reads in its own threads."""
+    """Runs SQLite queries on this node's database replicas. Call it on the event loop; it reads in its own threads."""
 
     def __init__(self, blobstore: BlobStore, stopping: Callable[[], bool]) -> None:
         self._blobstore = blobstore
@@ -82,7 +82,7 @@ class Copies:
             self._counts[digest, question] = result
 
     async def look(self, digests: Sequence[Digest], question: RowQuery, seconds: float) -> list[QueryResult]:
-        """Return one result per digest, within `seconds`."""
+        """Query the local database copy for each digest, and return one result each, within `seconds`."""
         until, answers = time.monotonic() + seconds, []
         for digest in digests:
             result = self.counted(digest, question) or await self._in_thread(self._look, digest, question, until)
@@ -91,7 +91,7 @@ class Copies:
         return answers
 
     async def look_into(self, blob: Blob, question: RowQuery, seconds: float) -> QueryResult:
-        """Query a blob that was fetched for this search."""
+        """Query a database that was downloaded for this search."""
         return await self._in_thread(self._look_into, blob, question, time.monotonic() + seconds)
 
     async def _in_thread(
@@ -116,7 +116,7 @@ class Copies:
         except StoreError as error:
             return QueryResult("failed", why=reason_of(error))
         if blob is None:
-            return QueryResult("failed", why=Reason(Code.FILE_MISSING, "its copy is gone"))
+            return QueryResult("failed", why=Reason(Code.FILE_MISSING, "its copy of the database is missing"))
         with closing(blob):
             return self._look_into(blob, question, stop)
 
@@ -152,7 +152,7 @@ class Copies:
             yield connection
         blob.check()
         if not os.path.samestat(os.fstat(blob.fileno()), os.stat(path)):
-            raise _NotAtRest("a newer version took its place meanwhile")
+            raise _NotAtRest("a newer version replaced the file during the query")
 
 
 def _answer(connection: sqlite3.Connection, question: RowQuery) -> QueryResult:

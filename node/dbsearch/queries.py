@@ -38,7 +38,7 @@ class QueryFailedError(SporeError):
 
 
 async def answer(copies: Copies, body: bytes) -> list[QueryResult]:
-    """Serve a request. Raises ValueError if it is invalid."""
+    """Run a peer's query on the local database copies. Raises ValueError if the request is invalid."""
     match json.loads(body):
         case {
             "table": str(table),
@@ -50,7 +50,7 @@ async def answer(copies: Copies, body: bytes) -> list[QueryResult]:
             digests = [bytes.fromhex(str(each)) for each in listed]
             if all(len(digest) == DIGEST_BYTES for digest in digests):
                 return await copies.look(digests, RowQuery(table, column, key), seconds)
-    raise ValueError("it needs table, column, key, digests and seconds, each within its bounds")
+    raise ValueError("a database query needs table, column, key, digests and seconds, each within its bounds")
 
 
 def is_usable(text: str | None) -> bool:
@@ -138,7 +138,7 @@ def _read(answered: bytes, count: int) -> list[QueryResult]:
 
 
 def _looked(row: object) -> QueryResult:
-    """Parse one result, ignoring fields that a later release adds. The wire has no code, so derive one."""
+    """Parse one result row from a peer, ignoring extra fields. Rows carry no error code, so one is inferred."""
     match row:
         case ["done" | "skipped" | "failed" as state, bool(has_key), int() | None as rows, str(why), *_]:
             code = Code.NOT_FOUND if state == "skipped" else Code.TIMEOUT if why == TIME_IS_UP else Code.UNAVAILABLE

@@ -42,7 +42,7 @@ class Database:
 
 
 class Search:
-    """One search, on the event loop. `fetch`, if given, downloads a version and queries it locally."""
+    """Runs one query across the cluster's databases. `fetch`, if given, downloads one and queries it locally."""
 
     def __init__(self, context: AgentContext, copies: Copies, seconds: float, fetch: Fetch | None) -> None:
         self._context = context
@@ -58,7 +58,7 @@ class Search:
         return self._until - time.monotonic()
 
     async def through(self, databases: Sequence[Database]) -> None:
-        """Query the databases, and set `looked`, `why` or both on each."""
+        """Query each database, falling back to older versions. Sets `result`, and `why` if the newest failed."""
         newest = [database.record for database in databases]
         left = await self._versions(databases)
         for database in left:
@@ -75,7 +75,7 @@ class Search:
         return sorted(nodes, key=lambda node: (not self._context.core.members.is_alive(node), node))
 
     async def _versions(self, databases: Sequence[Database]) -> list[Database]:
-        """Query the current `record` of each database. Return those for which every holder failed."""
+        """Query the selected version of each database. Return the databases that no node could query."""
         for database in databases:
             database.result = self._copies.counted(database.record.digest, database.question)
         while self._seconds > 0 and (assignments := self._assign(databases)):
@@ -84,7 +84,7 @@ class Search:
         return [database for database in databases if database.result is None]
 
     def _assign(self, databases: Sequence[Database]) -> dict[tuple[NodeId, RowQuery], list[Database]]:
-        """Assign each database to this node if possible, and otherwise to the least loaded holder."""
+        """Assign each database to this node if it has a copy, and otherwise to the least loaded node that has one."""
         assignments: defaultdict[tuple[NodeId, RowQuery], list[Database]] = defaultdict(list)
         load = Counter[NodeId]()
         for database in databases:
@@ -95,7 +95,7 @@ class Search:
         return assignments
 
     def _candidates(self, database: Database) -> list[NodeId]:
-        """Return the untried holders, or else the origin, which may have the version only in its WAL."""
+        """List the untried nodes that store this version, or else its writer, which may have it only in its WAL."""
         holders, origin = self.holders(database.record), database.record.origin
         may_have_it = not holders or self._context.core.members.is_alive(origin)
         return self._left(database, holders) or self._left(database, [origin] * may_have_it)
@@ -132,7 +132,7 @@ class Search:
         if node == context.node:
             return await self._copies.look(digests, question, self._seconds)
         if (address := context.address_of(node)) is None:
-            raise QueryFailedError("it only dials out")
+            raise QueryFailedError("it accepts no inbound connections")
         return await ask(context.contexts, node, address, digests, question, max(0.0, self._seconds))
 
     def _take(self, database: Database, node: NodeId, result: QueryResult) -> None:

@@ -1,1 +1,1 @@
-"""`spore demo`: a failure `scenario` on a `local_fleet` of six agents, with `game` and `trainer` as workloads."""
+"""`spore demo`: runs six local agents with self-play and training workloads, and injects failures."""

@@ -160,12 +160,12 @@ class LocalFleet:
         return False
 
     def kill(self, name: str) -> None:
-        """Send SIGKILL, so that the agent cannot flush, and wait for it to exit."""
+        """Send SIGKILL, so that the agent cannot upload its pending data, and wait for it to exit."""
         self._signal(name, signal.SIGKILL)
         self.wait_end(name)
 
     def terminate(self, name: str) -> int:
-        """Send SIGTERM, wait for the final flush, and return the agent's exit code."""
+        """Send SIGTERM, wait until the agent has uploaded its pending data and exited, and return its exit code."""
         self._signal(name, signal.SIGTERM)
         return self.wait_end(name)
 
@@ -210,7 +210,7 @@ class LocalFleet:
 
     @classmethod
     def run(cls, command: Sequence[str], stdin: str = "") -> subprocess.CompletedProcess[str]:
-        """Like `subprocess.run`, but with temp files, so that a substituted `popen` need not support pipes."""
+        """Like `subprocess.run`, but with temp files, so that a test's fake `Popen` need not support pipes."""
         with TemporaryFile("w+") as given, TemporaryFile("w+") as out, TemporaryFile("w+") as errors:
             given.write(stdin)
             given.seek(0)
@@ -245,7 +245,7 @@ class LocalFleet:
         return all(self.ask(name, "status")["members"]["alive"] >= len(running) for name in running)
 
     def where(self, asked: str, name: str) -> dict[str, Any] | None:
-        """Return an agent's `where` response for an artifact, or None if the agent does not know it yet."""
+        """Ask the agent on node `asked` which nodes store an artifact. Return None if it does not know the name yet."""
         try:
             found: dict[str, Any] = self.ask(asked, "where", name=name)
         except CommandError:

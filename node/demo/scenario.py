@@ -282,7 +282,7 @@ class Demo:
                 yield f"{node} played {played[node]} games; {name} holds {kept}"
 
     def _files_by_root(self) -> dict[str, dict[str, list[Path]]]:
-        """Return the files of each distinct root by BLAKE3 hash. A root is named after its first node."""
+        """Map each storage directory to its files by BLAKE3 hash. A shared one is keyed by its first node's name."""
         found: dict[str, dict[str, list[Path]]] = {}
         for name, node in self.fleet.nodes.items():
             if self._store_of(name) == name:
@@ -322,7 +322,7 @@ def _finished_files(root: Path) -> list[Path]:
 
 
 def _keeps_content(path: Path) -> bool:
-    """Return whether a path can hold a copy. Most of `.spore` is bookkeeping."""
+    """Return whether a path can be an artifact's copy: most of `.spore` holds only bookkeeping files."""
     return path.parts[0] != ".spore" or path.parts[1] in ("versions", "quarantine", "removed")
 
 

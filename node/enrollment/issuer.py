@@ -140,8 +140,8 @@ class Issuer:
             raise RenewalRejectedError(str(error)) from error
 
     def _refuse_taken_name(self, node: str, status: NodeStatus) -> None:
-        """Reject a name in use, whose two machines would keep ending each other's sessions. Call it after the token
-        check.
+        """Reject a join under a live node's name: the two would keep disconnecting each other. Check the token
+        first.
         """
         if node == self._identity().node or status.alive:
             raise JoinRejectedError(
@@ -163,9 +163,7 @@ class JoinServer(AppServer):
         refusals: RefusalLog,
         admitted: Callable[[str], None] = lambda node: None,
     ) -> None:
-        """`seeds` returns addresses for a new node to dial, `hosts_file` runs in a thread, `admitted` follows a
-        join.
-        """
+        """`seeds` lists addresses for a joiner, `hosts_file` runs in a thread, `admitted` gets each joined node."""
         self._issuer = issuer
         self._hosts_file = hosts_file
         self._seeds = seeds

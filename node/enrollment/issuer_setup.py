@@ -1,6 +1,4 @@
-"""Creates an agent's issuer and join endpoint. Every agent has both, because it may receive the CA key while it
-runs.
-"""
+"""Creates an agent's certificate issuer and join endpoint. Every agent has both: it may receive the CA key later."""
 
 from __future__ import annotations
 
@@ -45,6 +43,6 @@ def _status_of(context: AgentContext, node: str) -> NodeStatus:
 
 
 def _readmit(context: AgentContext, node: str) -> None:
-    """Clear the `removed` record of a node that has rejoined."""
+    """Clear the cluster-wide "removed" mark of a node that has rejoined."""
     if node in context.core.members.removed:
         context.post(Declare(0, removed_name(node), (("removed", 0),)))

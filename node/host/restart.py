@@ -30,8 +30,9 @@ HELD_SIGNALS = (*STOP_SIGNALS, signal.SIGHUP, signal.SIGUSR1)  # blocked across 
 
 @dataclass(slots=True)
 class Restarts:
-    """The restarts that led to this process image. `over_at` is the end of the grace period if the agent was told to
-    stop before it had finished restarting; it then starts at once and runs the final flush."""
+    """The count of consecutive self-restarts. `over_at` is the shutdown deadline if a stop signal arrived during a
+    restart; the agent then starts at once and uploads its unreplicated data.
+    """
 
     count: int = 0
     over_at: float = 0.0
@@ -40,7 +41,7 @@ class Restarts:
 
     @classmethod
     def inherited(cls, environment: MutableMapping[str, str]) -> Restarts:
-        """Read the variable and remove it, so that child processes do not see it."""
+        """Read the restart state from `SPORE_RESTART` and unset it, so that child processes do not see it."""
         count, _, over_at = environment.pop(VARIABLE, "").partition(" ")
         try:
             return cls(int(count), float(over_at))
@@ -56,7 +57,7 @@ class Restarts:
         return Restarts(1 if time.monotonic() - self._began > STABLE_SECONDS else self.count + 1, over_at)
 
     def pause(self, grace_seconds: float) -> None:
-        """Wait before starting. From here on a signal ends the wait, and SIGTERM or SIGINT begins the grace period."""
+        """Back off before a restart. A signal ends the wait, and SIGTERM or SIGINT also sets the shutdown deadline."""
 
         def received(number: int, _frame: FrameType | None) -> None:
             if number in STOP_SIGNALS:
@@ -77,7 +78,7 @@ class Restarts:
             signal.raise_signal(self._deferred.pop())
 
     def enforce_grace_period(self, started: threading.Event) -> None:
-        """End the process if the grace period is over before `started` is set: a start can hang on the root."""
+        """Exit if the shutdown deadline passes before `started` is set, because startup can hang on a stalled mount."""
 
         def watch() -> None:
             while not started.wait(0.05):

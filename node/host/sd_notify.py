@@ -108,7 +108,7 @@ class Notifier:
 
     def _complain(self, error: OSError) -> None:
         if not self._complained:
-            log.warning("the service manager cannot be told %s; check NOTIFY_SOCKET and NotifyAccess", error)
+            log.warning("could not notify systemd: %s; check NOTIFY_SOCKET and NotifyAccess", error)
         self._complained = True
 
 
@@ -120,7 +120,7 @@ def _socket_address(address: str) -> str:
         return "\0" + address[1:]  # abstract addresses begin with NUL
     if address.startswith("/"):
         return address
-    log.warning("NOTIFY_SOCKET=%.80r is neither a path nor @name; the service manager is not told anything", address)
+    log.warning("NOTIFY_SOCKET=%.80r is neither a path nor @name; systemd notifications are disabled", address)
     return ""
 
 

@@ -28,9 +28,9 @@ OLD_SECONDS = 60.0  # an open file that is idle for this long is unlikely to be 
 async def ingest_barrier(
     ingestor: Ingestor, until_seconds: float, path: str = "", unfinished: bool = False
 ) -> dict[str, Reason]:
-    """Ingest everything written so far, below the root or at `path`, until the loop time `until_seconds`.
+    """Ingest all files written so far below the root (or only `path`), giving up at loop time `until_seconds`.
 
-    Return the reasons for what remains, by path or database name. With `unfinished`, open files are awaited too.
+    Return why each remaining file or database was not ingested. With `unfinished`, also wait for open files to close.
     """
     return await _not_ingested(ingestor, until_seconds, path, unfinished) | ingestor.databases.troubles(path)
 
@@ -51,7 +51,7 @@ async def _not_ingested(ingestor: Ingestor, until_seconds: float, path: str, unf
         found = [*_ingesting(ingestor), *behind]
         late = {each: Reason(Code.TIMEOUT, "there was no time to ingest it") for each in found if path in ("", each)}
         if watcher is None:
-            late[path or str(ingestor.root)] = Reason(Code.TIMEOUT, "there was no time to read it completely")
+            late[path or str(ingestor.root)] = Reason(Code.TIMEOUT, "the deadline passed before this path was scanned")
         late |= being_written(ingestor) if unfinished else {}
         return late | _incomplete(ingestor, path)
     return _incomplete(ingestor, path)
@@ -96,12 +96,12 @@ def _ingesting(ingestor: Ingestor, unfinished: bool = False) -> Iterator[str]:
 
 
 def _to_be_closed(watcher: Watcher) -> Iterator[str]:
-    """Yield the open files that are useful only once they are closed."""
+    """Yield the files still open for writing, except logs, which are copied while open."""
     return (path for path in watcher.being_written if not stays_open(path))
 
 
 async def _copy_open(ingestor: Ingestor, asked: str, whatever_size: bool) -> None:
-    """Queue a copy of each open log. Large logs keep their own schedule unless `whatever_size` is set."""
+    """Queue a copy of each changed open log. Logs over `SOON_BYTES` are skipped unless `whatever_size` is set."""
     assert ingestor.watcher is not None, "the ingestor has started"
     paths = [path for path in ingestor.watcher.being_written if asked in ("", path) and stays_open(path)]
     for path, status in (await _statuses(ingestor, paths)).items():
@@ -112,7 +112,7 @@ async def _copy_open(ingestor: Ingestor, asked: str, whatever_size: bool) -> Non
 
 
 async def last_written(ingestor: Ingestor) -> float:
-    """Return the wall-clock time of the latest activity that may produce an artifact."""
+    """Return the Unix time of the last ingestion or write to an open file; a write within a minute counts as now."""
     changes = [status.st_mtime for status in (await _statuses(ingestor, list(being_written(ingestor)))).values()]
     now = time.time()
     return max([ingestor.put_at, *(now if now - changed < OLD_SECONDS else changed for changed in changes)])

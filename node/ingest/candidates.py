@@ -17,9 +17,9 @@ BATCH_CANDIDATES = 256  # examined per call to a thread: about 10 ms of system c
 
 @dataclass(frozen=True, slots=True)
 class Candidate:
-    """A path to examine. `created` means that it was seen being created but not closed.
+    """A file that may be ready to ingest. `created` means that an event reported its creation but not its close.
 
-    `identity` and `looked_at_seconds` come from the last examination that could not detect whether it has a writer.
+    If the kernel cannot detect writers, `identity` is its last stat and `looked_at_seconds` when that was first seen.
     """
 
     path: str
@@ -54,7 +54,7 @@ class Candidates:
         return path in self._now or path in self._in_hand
 
     def add(self, candidate: Candidate, *, hurry: bool = True) -> bool:
-        """Queue a path, or return False if the queue is full. Without `hurry`, a settling path keeps waiting."""
+        """Queue a path to examine; return False if the queue is full. Without `hurry`, a delayed path stays delayed."""
         path = candidate.path
         if not hurry and path in self._later:
             due_seconds, waiting = self._later[path]
@@ -94,7 +94,7 @@ class Candidates:
         return batch
 
     async def space(self) -> None:
-        """Wait until a scan may add more."""
+        """Wait until the queue is short enough for a directory scan to add more files."""
         while len(self._now) > SCAN_AHEAD_MAX:
             self._taken.clear()
             await self._taken.wait()
@@ -116,5 +116,5 @@ class Candidates:
 
 
 def _merged(earlier: Candidate, later: Candidate) -> Candidate:
-    """Merge two candidates for one path, keeping the earlier observation."""
+    """Merge two queue entries for one path, keeping the stat and time recorded in the earlier one."""
     return replace(earlier, live=earlier.live or later.live, created=earlier.created and later.created)

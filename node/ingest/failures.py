@@ -1,4 +1,4 @@
-"""Collects the ingestions that fail while a safety check is running."""
+"""Collects the files that fail to be ingested while spore checks whether this machine can be destroyed safely."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ RECORDED_MAX = 1_000  # per check and table; one failure is enough to fail the c
 
 @dataclass(slots=True, eq=False)
 class Recorded:
-    """Why the latest attempt failed. A later success removes the entry."""
+    """The files and artifacts whose latest ingestion failed, with the reasons. A later success removes an entry."""
 
     files: dict[str, Reason] = field(default_factory=dict)  # by path: could not be read or copied
     puts: dict[str, Reason] = field(default_factory=dict)  # by artifact name: the core refused it, or its commit failed
 
 
 class Failures:
-    """Records failures only during a check. The check's own scan retries every file that failed earlier."""
+    """Records ingestion failures only during a safety check, whose own scan retries every file that failed earlier."""
 
     def __init__(self) -> None:
         self._listeners: list[Recorded] = []

@@ -51,7 +51,7 @@ class WatcherFacts:
 
 @dataclass(frozen=True, slots=True)
 class FolderFound:
-    """A checkpoint directory that may have changed. `live` is as in `Found`."""
+    """A checkpoint directory that may have changed. `live` is False if it existed before the agent began watching."""
 
     path: str
     kind: str  # empty if no kind matches, as for a replica of a directory that was put

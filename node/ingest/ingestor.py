@@ -73,7 +73,7 @@ class FileRequest:
 
 @dataclass(slots=True)
 class Ingestor:
-    """Feeds the core with `Put` and `Withdrawn`. All methods run on the event loop."""
+    """Ingests watched files and reports new and removed ones to the protocol core. Runs on the event loop."""
 
     node: NodeId
     root: Path
@@ -194,14 +194,14 @@ class Ingestor:
         return self.fleet().routing_for(self.node).auto_sync_interval_seconds
 
     def gone(self, path: Path) -> None:
-        """Handle a deleted or moved path: retract the local copies there, but delete no artifact."""
+        """Handle a deleted or moved path: stop counting its files as local copies. The artifacts are not deleted."""
         self.queue.pop(path.as_posix(), None)
         self.databases.gone(path.as_posix())
         self.folders.remainders.pop(path.as_posix(), None)
         self.spawn(self._withdraw_missing(path.as_posix(), seen=True))
 
     async def _withdraw_missing(self, below: str = "", seen: bool = False) -> None:
-        """Retract the missing copies at and below a path, or everywhere if `below` is empty."""
+        """Unregister the local copies whose files no longer exist, at or under the path `below` ("" means all)."""
         known = (self.manifest.place(path) for path in (below, f"{below}/")) if below else ()
         await self._withdraw_if_missing([place for place in known if place is not None], seen)
         after = f"{below}/" if below else ""
@@ -213,7 +213,7 @@ class Ingestor:
             after = page[-1].path
 
     async def _withdraw_if_missing(self, places: list[Place], seen: bool) -> None:
-        """Retract those of `places` that are missing. `seen` means that an event reported the deletion."""
+        """Unregister those of these local copies whose files are missing. `seen`: inotify reported the deletion."""
         loop = asyncio.get_running_loop()
         missing = await loop.run_in_executor(self.threads, self.blobstore.missing, places)
         for place in missing:
@@ -254,7 +254,9 @@ class Ingestor:
             self.spawn(self._withdraw_missing())
 
     async def _save_preexisting(self) -> None:
-        """Save the paths before the end of the scan, or a crash in between would make these old files look new."""
+        """Persist the list of pre-existing files, then mark the scan done: otherwise a crash would make them look
+        new.
+        """
         noted, note = self.preexisting.to_note(), self.preexisting.note()
         await self.manifest.set_fact(FACT, note)
         if not self.manifest.scanned():
@@ -262,10 +264,10 @@ class Ingestor:
         self.preexisting.noted = noted
 
     async def _post_root_known(self) -> None:
-        """Post `RootKnown` once every file of the first scan is ingested or blocked.
+        """Notify the core (`RootKnown`) once every file of the first scan is ingested or known to be stuck.
 
-        Until then the core drops no version, because a file whose version is gone would look like a user's new file.
-        This method therefore polls and does not wait for the next scan.
+        Until then the core deletes no old version, because that version's file would then look like a user's new file.
+        Polling avoids a wait for the next scan.
         """
         loop = asyncio.get_running_loop()
         while self.watcher is not None and (waiting := self.watcher.provenance.undecided()[:PLACES_PAGE]):
@@ -404,7 +406,9 @@ class Ingestor:
         raise FileChangingError(f"the database {asked.path} was opened while it was read; it is accepted as a snapshot")
 
     def _not_accepted(self, found: Found, problem: Exception) -> None:
-        """Schedule a retry of a failed file, unless it was deleted. Nothing waits for it in the meantime."""
+        """Schedule a retry for a file that could not be ingested, unless it was deleted. Startup does not wait for
+        it.
+        """
         if self.watcher is not None:
             self.watcher.provenance.blocked(found.path)
         match problem:
@@ -437,10 +441,10 @@ class Ingestor:
         self.report(Report(level, event, why))
 
     def is_new(self, name: str, found: Found, accepted: Accepted) -> bool:
-        """Return whether a file that was not seen being written is a user's new file.
+        """Return whether a file found by a scan was newly written by a user, and so may supersede existing versions.
 
-        It is new if it replaces a known file or is not pre-existing, unless a known version has the same digest: then
-        the agent placed it and crashed before the commit. An unwatched path is never new, because no scan would find
+        It is new if it replaces a known file or postdates the first scan, unless a known version has the same digest:
+        then it is a replica stored just before a crash. An unwatched file is never new: no scan would identify it as
         such a replica before its version is dropped.
         """
         if self.watcher is None or not self.watcher.watches(found.path, found.kind):
@@ -452,7 +456,9 @@ class Ingestor:
         return all(known.digest != accepted.digest for known in self.manifest.versions(name))
 
     def _claim_is_orphaned(self, found: Found) -> bool:
-        """Return whether the claimer of a file has had time to record it and did not, so this node takes over."""
+        """Return whether to take over a file that another node on the shared root claimed but did not record in
+        time.
+        """
         if time.time() - found.mtime_ns / 1e9 < CLAIM_TIMEOUT_SECONDS:
             return False
         kind = self.fleet().kind(found.kind)
@@ -461,7 +467,7 @@ class Ingestor:
         return not self.manifest.versions(f"{kind.name}/{found.path}")
 
     def _is_unheard_of(self, found: Found, claimer: NodeId) -> bool:
-        """Return whether this node knows no version of a file under the claimer's name for it."""
+        """Return whether no record has arrived for a file that `claimer`, a node on the same root, began to ingest."""
         with contextlib.suppress(InvalidNameError):  # a corrupt claim has no valid node name
             return not self.manifest.versions(self.databases.name_of(found.kind, found.path, claimer))
         return False
@@ -495,7 +501,7 @@ class Ingestor:
         )
 
     def _answered(self, answered: asyncio.Future[Answer], name: str, accepted: Accepted) -> None:
-        """Unpin the private copy once the put is committed or refused, and tell shared-root peers about a commit."""
+        """After a put, unpin its temporary copy and log any error. On a shared root, mark the file as recorded."""
         if isinstance(accepted.source, PrivateCopy):
             self.blobstore.unpin(accepted.source.place)
         if answered.cancelled():

@@ -98,7 +98,9 @@ class Watches:
         self._folders[watch.wd], self._watches[folder] = folder, watch
 
     def watch_next_save(self, path: str, size_bytes: int) -> None:
-        """Report the next write to a large file once. An in-place save otherwise gives no event until its close."""
+        """Watch a large file for its next write, because overwriting it in place otherwise gives no event until
+        close.
+        """
         if self._inotify is None or size_bytes < SIZE_BYTES_MIN:
             return
         from asyncinotify import Mask

@@ -1,7 +1,7 @@
-"""Schedules scans of the store's inventory, and reports the copies that they find to the core.
+"""Periodically scans the store for copies that the manifest does not list, and reports them to the core.
 
-A node that lost its manifest receives the records from its peers after it has started. So a scan that left files
-unexplained is repeated when the manifest changes.
+A node that lost its manifest receives the records from its peers only after it has started. A scan that found files
+without a record is therefore repeated when the manifest changes.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class _Stopped(Exception):
 
 
 class InventoryTask:
-    """Runs on the event loop for as long as the ingestor does."""
+    """A background task that repeatedly scans the store for copies that the manifest does not list."""
 
     def __init__(self, ingestor: IngestContext) -> None:
         self._ingestor = ingestor
@@ -51,7 +51,7 @@ class InventoryTask:
             try:
                 found = await self._scan()
             except Exception as error:  # nothing else would notice that this task has ended
-                why = f"the inventory of the store failed and will be retried: {error!r}"
+                why = f"scanning the store for unrecorded copies failed and will be retried: {error!r}"
                 self._ingestor.report(Report("warning", "tried_again", why))
                 await asyncio.sleep(RETRY_SECONDS)
                 continue
@@ -86,7 +86,7 @@ class InventoryTask:
         return count
 
     async def _withdraw_if_removed(self, places: list[Place]) -> None:
-        """The core forgets a private file before it unlinks the file, and a scan can run in between."""
+        """Unregister found copies that were deleted moments later: a scan can see a file that is being removed."""
         await asyncio.sleep(POLL_SECONDS)
         for place in await asyncio.to_thread(self._ingestor.blobstore.missing, places):
             self._ingestor.post(Withdrawn(place, f"{place.path} was removed"))

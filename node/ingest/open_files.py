@@ -59,7 +59,7 @@ class Sighting:
 
 @dataclass(slots=True, eq=False)
 class GrowingFile:
-    """A file that is uploaded speculatively. The event loop updates it, and one thread per receiver calls `read`."""
+    """A file uploaded while still being written. The event loop updates it; one thread per receiver calls `read`."""
 
     number: int
     root: Path
@@ -99,7 +99,7 @@ class GrowingFile:
         return first
 
     def account(self, final: Collection[Digest] = ()) -> tuple[int, int]:
-        """Return the bytes sent that are among the `final` chunks, and the bytes wasted."""
+        """Return how many bytes sent early were useful (their chunks are in `final`, the finished file) and wasted."""
         with self._lock:
             used = sum(times for index, times in self.sent.items() if self.leaves[index] in final)
             return used * CHUNK_BYTES, (sum(self.sent.values()) - used) * CHUNK_BYTES
@@ -172,7 +172,7 @@ def _empty_bytes(status: os.stat_result) -> int:
 
 
 def _may_speculate(root: Path, path: str) -> bool:
-    """Return False for logs and databases, which have their own mechanisms while they are open."""
+    """Return whether a file may be uploaded while being written. Logs and databases are snapshotted instead."""
     is_log = stays_open(path) or path.endswith(LOG_ENDINGS)
     return not is_log and sidecar_base(path) is None and not has_log(str(root / path))
 

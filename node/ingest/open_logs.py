@@ -60,9 +60,9 @@ class CopyThrottle:
 
 
 def copied_so_far(blobstore: BlobStore, path: str, final: bool = False) -> Accepted:
-    """Copy an open file's current content. Its location records the stat but does not count as a copy. Blocks.
+    """Store a copy of an open log's current content. The log itself does not count as a stored copy. Blocks.
 
-    A `final` copy of a plain log includes an unfinished last line, such as a progress bar. Half a JSON line is no use.
+    Text is cut after the last complete line. A `final` copy of a `.log` keeps the partial line, such as a progress bar.
     """
     whole_lines = path.endswith(TEXT_ENDINGS) and not (final and path.endswith(".log"))
     files = FileLayer()

@@ -30,7 +30,9 @@ class InvalidPatternError(SporeError, ValueError):
 
 
 class KindPatterns:
-    """The globs of all kinds; the first match wins. `usual` globs come last, ignore case and skip temp files."""
+    """Maps paths to kinds by the first matching glob. Default (`usual`) globs come last and ignore case and temp
+    files.
+    """
 
     def __init__(self, patterns: Mapping[str, Sequence[str]], usual: Mapping[str, Sequence[str]] = NO_GLOBS) -> None:
         self._stated, self._usual = (

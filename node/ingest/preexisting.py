@@ -26,7 +26,9 @@ Noted = tuple[int, tuple[str, ...], Globs]  # a summary of the saved state: file
 
 @dataclass(slots=True)
 class PreexistingFiles:
-    """Used on the event loop, and `mark_ingested` also from threads. Inodes are ignored: a reboot can change them."""
+    """Files that predate watching, tracked without inodes (reboots change them). Only `mark_ingested` is
+    thread-safe.
+    """
 
     since_ns: int = 0  # when the first scan began; files written later are new
     files: dict[str, tuple[int, int]] = field(default_factory=dict)  # path → size and mtime_ns as the scan saw them
@@ -44,7 +46,7 @@ class PreexistingFiles:
 
     @classmethod
     def read(cls, note: str | None) -> PreexistingFiles:
-        """Parse the output of `note`. An unreadable note gives an empty state."""
+        """Restore the state from the JSON saved in the manifest. Missing or invalid JSON gives an empty state."""
         try:
             since_ns, files, folders, watched = json.loads(note or "")
             known = {str(path): (int(size), int(mtime_ns)) for path, size, mtime_ns in files}
@@ -68,7 +70,7 @@ class PreexistingFiles:
                 self._before = KindPatterns(self.watched)
 
     def include(self, path: str, size: int, mtime_ns: int, now_ns: int) -> bool:
-        """Return whether this state of a file is pre-existing. An mtime in the future does not prove that it is new."""
+        """Return whether a file with this size and mtime predates watching. A future mtime does not prove it new."""
         if path in self.files:
             return self.files[path] == (size, mtime_ns)
         if self._before is not None and self._before.kind_of(path) is None:
@@ -76,7 +78,7 @@ class PreexistingFiles:
         return self._unseen(path) and not self.since_ns <= mtime_ns <= now_ns
 
     def scanned(self, old: Mapping[str, FileIdentity], unread: Collection[str], complete: bool, now_ns: int) -> None:
-        """Record the pre-existing files that a scan found. `complete` is False if `old` could not hold them all."""
+        """Record the files in `old` that predate watching. `complete` is False if the scan had to truncate `old`."""
         for path, state in old.items():
             if path not in self.files and self.include(path, state.size_bytes, state.mtime_ns, now_ns):
                 self.files[path] = (state.size_bytes, state.mtime_ns)
@@ -93,7 +95,7 @@ class PreexistingFiles:
         self.files.pop(path, None)
 
     def needs_saving(self) -> bool:
-        """Return whether to save the state again. Stale entries are harmless, so removals wait until half are gone."""
+        """Return whether the saved file list is outdated. Removals are harmless, and count only once half are gone."""
         files, *rules = self.noted
         count, *now = self.to_note()
         return now != rules or count > files or (files > 0 and count <= files // 2)

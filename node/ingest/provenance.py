@@ -19,7 +19,7 @@ UNREAD_FOLDERS_MAX = 10_000  # beyond this, the scan does not count as complete
 
 @dataclass(frozen=True, slots=True)
 class Baseline:
-    """The coverage of the last complete scan."""
+    """What the last complete scan covered: the root's inode, the mounted devices and the unreadable directories."""
 
     root: tuple[int, int]
     devices: frozenset[int]
@@ -58,7 +58,7 @@ class Provenance:
         self.unread.add(folder)
 
     def scanned(self, path: str, status: os.stat_result, *, remember: bool) -> bool:
-        """Return whether a scanned file is live. If it is not, `remember` records it as pre-existing."""
+        """Return whether a scanned file was written while the agent watched. If not, `remember` records it as older."""
         self._devices.add(status.st_dev)
         baseline, identity = self._baseline, FileIdentity.of(status)
         covered = baseline is not None and not self._forgets and baseline.covered(path, status.st_dev)
@@ -83,15 +83,15 @@ class Provenance:
 
     @property
     def remembers_all(self) -> bool:
-        """Whether `old` is complete."""
+        """Whether every pre-existing file is tracked, which is False once there are more than `OLD_FILES_MAX`."""
         return not self._forgets
 
     def undecided(self) -> list[str]:
-        """Return the pre-existing files that are not blocked."""
+        """Return the pre-existing files that still await ingestion, except those known to be stuck."""
         return [path for path in self._old if path not in self._blocked]
 
     def blocked(self, path: str) -> None:
-        """Mark a file as blocked, for example because it is unreadable, open or not a regular file."""
+        """Mark a pre-existing file as impossible to ingest now (unreadable, open, special), so nothing waits for it."""
         if path in self._old:
             self._blocked.add(path)
 
@@ -101,7 +101,7 @@ class Provenance:
         self._blocked.discard(path)
 
     def end_scan(self) -> None:
-        """Finish a scan. If it was complete, it becomes the baseline."""
+        """Finish a scan. If it was complete, later scans treat the files that it did not see as newly written."""
         self._forgets = self._forgot
         complete = "" not in self.unread and len(self.unread) <= UNREAD_FOLDERS_MAX
         if complete:

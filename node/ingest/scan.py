@@ -72,7 +72,7 @@ Entry = FileSeen | FolderSeen | CheckpointSeen | FolderUnread | Refused
 
 @dataclass(frozen=True, slots=True)
 class State:
-    """The state of a candidate. For a database, `log_identity` is its non-empty WAL and `at_rest` is as in `Found`."""
+    """A file's stat and writer. For a database: its WAL's stat, and `at_rest` if it has no writer, WAL or journal."""
 
     status: os.stat_result
     writer: OpenState
@@ -83,7 +83,7 @@ class State:
 
 @dataclass(frozen=True, slots=True)
 class InCheckpoint:
-    """The candidate is inside a checkpoint directory."""
+    """The examined file is inside a checkpoint directory, which is ingested as a whole."""
 
     folder: str
     status: os.stat_result
@@ -97,7 +97,9 @@ class Gone:
 def read_folder(
     root: str, folder: str, patterns: KindPatterns, count: Count, matcher: CheckpointMatcher
 ) -> Generator[Entry, None, None]:
-    """Yield a directory's relevant entries and count the others. A deleted directory yields nothing more."""
+    """Yield a directory's entries that match a kind or may contain matches, and count the rest. Stops if it is
+    deleted.
+    """
     try:
         known = count.begin(folder)
         if known.unchanged:
@@ -136,7 +138,7 @@ def folder_seen(root: str, path: str, matcher: CheckpointMatcher) -> FolderSeen 
 
 
 def examine(root: str, path: str, checkpoint: str | None = None) -> State | Gone | Refused | InCheckpoint:
-    """Return a candidate's type and whether it has a writer. `checkpoint` is the directory artifact around it, if
+    """Return a file's type and whether it has a writer. `checkpoint` is the directory artifact containing it, if
     any.
     """
     try:
@@ -160,9 +162,9 @@ def examine(root: str, path: str, checkpoint: str | None = None) -> State | Gone
 
 
 def next_batch(entries: Iterator[Entry], stats_at: StatsAt) -> tuple[list[Entry], set[str]]:
-    """Return the next entries, and the paths of those that match their recorded stat.
+    """Return the next batch of directory entries, and the paths whose stat equals the one in the manifest.
 
-    This is `same_file` for a whole batch: one manifest query here replaces one per file on the event loop.
+    One manifest query for the batch replaces one per file on the event loop.
     """
     batch = list(islice(entries, BATCH_ENTRIES))
     files = [entry for entry in batch if isinstance(entry, FileSeen) and not entry.logged]

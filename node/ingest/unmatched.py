@@ -80,8 +80,8 @@ class Count:
         self.complete = True  # False if the directory limit was reached
 
     def recount(self, until: float) -> None:
-        """Discard the counts for a safety check that runs until this monotonic time: in-place writes make them
-        stale.
+        """Invalidate the cached counts, which miss in-place writes, and raise the directory limit until time
+        `until`.
         """
         self._stale_ns, self._checking_until = time.time_ns(), max(until, self._checking_until)
 
@@ -103,7 +103,7 @@ class Count:
         return folder
 
     def _is_outdated(self, folder: Folder) -> bool:
-        """Return whether to recount. A file can become known without a directory change, as through the inventory."""
+        """Return whether a directory's cached count is stale, as when its example file has since been recorded."""
         if folder.begun_ns < self._stale_ns:
             return True
         if not (folder.counted and folder.example):
@@ -182,7 +182,7 @@ class Unmatched:
         self.globs |= other.globs
 
     def paths(self) -> list[str]:
-        """Return globs that match these files and not those of other kinds."""
+        """Return globs that a user could configure to cover these files without matching files of other kinds."""
         if self.extent == "tree":
             hidden = any(glob.startswith(".") for glob in self.globs)
             return [_below(self.folder, glob) for glob in ("**", *["**/.*"] * hidden)]
@@ -227,7 +227,7 @@ def _joined(found: Iterable[Unmatched]) -> list[Unmatched]:
 
 
 def _top(path: str, mixed: set[str]) -> str:
-    """Return the highest ancestor without matching files. Stop at a hidden directory, which `**` would skip."""
+    """Return the highest ancestor with no file of any kind below it. Stop at a hidden directory, which `**` skips."""
     while path not in mixed and not path.rpartition("/")[2].startswith(".") and _above(path) not in mixed:
         path = _above(path)
     return path

@@ -63,7 +63,7 @@ class Group:
 
 
 class Unprotected:
-    """The unprotected files of one watcher. `is_known` (files) and `is_kept` (directories) must be thread-safe."""
+    """Tracks the files that are not replicated. The `is_known` and `is_kept` callbacks must be thread-safe."""
 
     def __init__(self, root: str, is_known: IsKnown, is_kept: Callable[[str], bool]) -> None:
         def knows(path: str, status: os.stat_result) -> bool:
@@ -112,7 +112,9 @@ class Unprotected:
         self._scanned.set()
 
     async def survey(self) -> None:
-        """Wait for a scan to end, then read the directories that it skipped and refresh the groups."""
+        """Wait for a scan to end, then read the directories that it skipped and update the list of unprotected
+        files.
+        """
         await self._scanned.wait()
         self._scanned.clear()
         await self._in_thread(self._survey)
@@ -161,7 +163,7 @@ class Unprotected:
         return sum(group.size_bytes for group in self.groups)
 
     async def now(self, rescan: Callable[[], Awaitable[None]] | None = None) -> Unprotected:
-        """Refresh the groups, or keep the old ones if that is slow. New unmatched files appear only with `rescan`."""
+        """Update the list of unprotected files, or keep the old one if that is slow. Only `rescan` finds new files."""
         await _ends_within(self._refresh_in_thread(rescan, self._refresh), REFRESH_SECONDS_MAX)
         return self
 
@@ -170,13 +172,13 @@ class Unprotected:
             count.recount(until)
 
     async def read_all(self, seconds: float, *, everywhere: bool = True) -> bool:
-        """Refresh the groups; with `everywhere`, also read skipped directories. Return whether that ended in time."""
+        """Update the list within `seconds`, or return False. `everywhere` includes the directories that scans skip."""
         work = self._refresh_in_thread(None, self._survey if everywhere else self._refresh)
         return await _ends_within(work, seconds) and not self._closed
 
     async def behind(self, asked_ns: int, unfinished: bool) -> dict[str, Reason]:
-        """Return the matching files that were last changed before `asked_ns` and are not recorded yet, with reasons.
-        Open and incomplete ones are included only with `unfinished`, and open logs never.
+        """Return the watched files last changed before `asked_ns` that are not ingested yet, with reasons.
+        Open files and incomplete checkpoints are included only with `unfinished`; open logs are never included.
         """
         reasons = IN_PROGRESS if unfinished else ("waiting",)
         return await asyncio.to_thread(self._behind, asked_ns, reasons)
@@ -226,7 +228,7 @@ class Unprotected:
         return groups.values()
 
     def _now(self, path: str, blocked: Blocked) -> tuple[Category, int] | None:
-        """Return the category and size of a blocked file, or None if it was deleted or ingested."""
+        """Return why a file is still not ingested, and its size, or None if it has been deleted or ingested."""
         full = os.path.join(self._root, path)
         try:
             status = os.lstat(full)

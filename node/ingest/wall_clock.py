@@ -12,6 +12,6 @@ _START_OFFSET_NS = time.time_ns() - time.monotonic_ns()
 
 
 def save_time_meta(saved_ns: int, modified_ns: int) -> tuple[tuple[str, int], ...]:
-    """Return the meta field that tells the core when a file or directory was saved, if `modified_ns` does not."""
+    """Return metadata with the save time, corrected for clock steps, or nothing if it is within 1 s of the mtime."""
     steady_ns = saved_ns - (time.time_ns() - time.monotonic_ns() - _START_OFFSET_NS)
     return ((SAVED_NS, steady_ns),) if abs(steady_ns - modified_ns) >= STEP_NS_MIN else ()

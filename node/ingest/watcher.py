@@ -166,7 +166,7 @@ class Watcher:
                 self._consider(FileSeen(path, kind, status, logged=True), live=False)
 
     def deciding(self) -> Iterator[str]:
-        """Yield the candidates that may be reported soon. Open files count only if they are about to be examined."""
+        """Yield the queued files that may be ready to ingest soon. Open files count only if their next check is due."""
         return (path for path in self._candidates if path not in self._open or self._candidates.is_next(path))
 
     @property
@@ -313,7 +313,9 @@ class Watcher:
         self._listings.discard(entries)
 
     def _skip(self, unchanged: FileSeen) -> bool:
-        """Note that a file is still known. Returns False for a database, whose log may have changed."""
+        """Mark an unchanged file as ingested and return True. Return False for a database, whose WAL may have
+        changed.
+        """
         if unchanged.logged or unchanged.kind in self._snapshot_kinds:
             return False
         self.provenance.known(unchanged.path)
@@ -331,7 +333,7 @@ class Watcher:
                 waiting.append(path)
             case FolderSeen(path):
                 self.provenance.folder_unread(path)
-                why = f"folder {path[:80]!r} was not scanned: too many folders in one tree; divide the tree"
+                why = f"folder {path[:80]!r} was not scanned: over {FOLDERS_MAX} are queued; use fewer directories"
                 self._log_once(path, Reason(Code.LIMIT_EXCEEDED, why))
             case FolderUnread(path, message):
                 self.provenance.folder_unread(path)
@@ -488,7 +490,7 @@ class Watcher:
         self._refused.add(path)
         log.warning("%s", message)
         if len(self._refused) == REFUSALS_MAX:
-            log.warning("%d paths were refused; further ones are not logged", REFUSALS_MAX)
+            log.warning("%d paths cannot be replicated; further ones are not logged", REFUSALS_MAX)
 
     def _call_safely(
         self, callback: Callable[Arguments, None], *args: Arguments.args, **more: Arguments.kwargs

@@ -14,7 +14,7 @@ _MARK = re.compile(rf"(?<![\w./~-]){FOLDER_KIND}/(?=[a-z])")
 
 
 def record_name(manifest: Manifest, name: str) -> str:
-    """Return the record name of the newest artifact that users call `name`."""
+    """Return the internal name of the newest file or directory artifact that users call `name`."""
     return record_names(manifest, name)[0]
 
 
@@ -37,7 +37,7 @@ def _newest(manifest: Manifest, name: str) -> Record | None:
 
 
 def shown(answer: Any) -> Any:
-    """Strip the directory prefix from every name in a JSON value, including names inside messages."""
+    """Strip the internal `spore-folder/` prefix from every name in a JSON value, including names inside messages."""
     match answer:
         case str():
             return _MARK.sub("", answer)
@@ -49,5 +49,5 @@ def shown(answer: Any) -> Any:
 
 
 def names_folder(text: str) -> bool:
-    """Whether an encoded response may contain the directory prefix. Most do not, and need no conversion."""
+    """Whether a response may contain the internal `spore-folder/` prefix. Most do not, and need no conversion."""
     return f"{FOLDER_KIND}/" in text

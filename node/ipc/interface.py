@@ -47,4 +47,4 @@ class AgentApi(Protocol):
         """Return the method that handles a command. It returns an awaitable, or an asynchronous iterator of rows."""
 
     def record_name(self, name: str) -> str:
-        """Return the record name for a name that a user typed. The record of a directory has a prefix."""
+        """Return the internal name for an artifact name that a user typed. Directories have a prefix internally."""

@@ -33,7 +33,7 @@ def error_code(line: dict[str, Any]) -> str:
 
 
 def why_code(row: dict[str, Any]) -> str:
-    """Return the code of a row's `why`, or "" if the row has no `why`."""
+    """Return the machine-readable code for a row's explanation text (`why`), or "" if the row has none."""
     return _code(row.get("why_code"), row["why"], _WHY_PHRASES) if row.get("why") else ""
 
 

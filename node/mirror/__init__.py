@@ -10,5 +10,5 @@ In the user's process:
 
 In the agent:
 - `tunnels` connects two nodes, and `permissions` limits the remote endpoint.
-- `outputs` finds job output in the workspace, and `deliveries` implements a kind's `send_to`.
+- `outputs` finds files that jobs wrote, and `deliveries` copies artifacts to their configured `send_to` targets.
 """

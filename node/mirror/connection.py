@@ -1,4 +1,4 @@
-"""Opens a channel to a remote endpoint: through the local agent, or over SSH after uploading the endpoint's code."""
+"""Connects to the remote side of a directory sync: through the local agent, or over SSH after uploading its code."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Implements `send_to`: sends each complete artifact of a kind to the kind's targets.
+"""Copies each finished artifact to the remote directories (targets) that its kind lists in the setting `send_to`.
 
-The origin sends an artifact, or one of its holders while the origin is down. Each verified delivery becomes a record
-`spore/sent/…`, which all nodes see. A `node.workflows.delivery_worker` process transfers the bytes.
+The node that created the artifact sends it, or a node with a replica while that one is down. Each verified delivery is
+recorded for all nodes as `spore/sent/…`. A `node.workflows.delivery_worker` process transfers the bytes.
 """
 
 from __future__ import annotations
@@ -41,19 +41,19 @@ WORKER_FAILED = Reason(Code.PROGRAM_FAILED, "the delivery worker failed; see the
 
 
 def receipt_name(target: Target, record: Record) -> str:
-    """Name the delivery record. It depends on the target's host and paths, not on its name or SSH key."""
+    """Name the record that marks an artifact as delivered. It hashes the target's address, not its name or key."""
     place = target.ssh.host if target.ssh else target.node, target.path, sorted(target.paths.items())
     return f"{RESERVED_KIND}/sent/{sha256(json.dumps([*place, record.name]).encode()).hexdigest()[:32]}"
 
 
 def is_complete(record: Record, now_ms: int) -> bool:
-    """Return whether an artifact is final. A silent open run counts too: a killed run writes no final version."""
+    """Return whether an artifact is finished. A run that stopped updating counts: a killed job never marks it final."""
     goes_on = OPEN_MARK in record.meta and now_ms - stamp_ms(record.hlc) < SILENT_SECONDS * 1000
     return not (goes_on or is_incomplete(record.name))
 
 
 class Deliveries:
-    """Runs one task per target, so that an unreachable target does not delay the others."""
+    """Copies artifacts to their `send_to` targets, with one task each, so that an unreachable one delays no other."""
 
     def __init__(self, context: AgentContext) -> None:
         self._context = context
@@ -77,14 +77,14 @@ class Deliveries:
                 if away:
                     break
             if why and why != facts["why"]:
-                message = f"{facts['pending']} waiting for the target {name}: {why}"
+                message = f"{facts['pending']} artifact(s) are waiting for the target {name}: {why}"
                 context.report(Report("warning", "not_sent", message))
             facts["why"], pause = why, min(2 * pause, RETRY_SECONDS_MAX) if why else POLL_SECONDS
             await asyncio.sleep(max(pause, seen * REST_SECONDS))
         del self.standing[name]
 
     async def _due(self, target: Target, kinds: list[str]) -> tuple[list[Record], int]:
-        """Return the undelivered records, and the number of records scanned."""
+        """Return the artifacts that this node must still send to the target, and how many were scanned."""
         due, seen = [], 0
         for kind in kinds:
             async for page in self._context.manifest.queries.all_artifacts(f"{kind}/*", PAGE):
@@ -108,7 +108,7 @@ class Deliveries:
         return context.node in holders and not any(node < context.node and members.is_alive(node) for node in holders)
 
     async def _send(self, name: str, target: Target, records: list[Record]) -> tuple[Reason, bool]:
-        """Deliver one batch. Return the last failure, and whether the whole target failed."""
+        """Send a batch of artifacts in a subprocess. Return the last error, and whether the subprocess failed."""
         from node.host.interpreter import python_running
 
         context, pipe = self._context, asyncio.subprocess.PIPE

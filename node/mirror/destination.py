@@ -87,7 +87,7 @@ class DestinationSync:
         self._connected(work)
 
     def keep(self, on_result: Callable[[DestinationSync, Outcome | None], None]) -> None:
-        """Sync until `stop`. Calls back with each batch that changed something, and with None after a new error."""
+        """Sync until stopped. Pass `on_result` each batch that changed something, or None after a new error."""
         seconds, reported = RETRY_SECONDS, ""
         while not self._stopped:
             before = self.outcome
@@ -190,7 +190,7 @@ class DestinationSync:
 
 
 def listed(outcome: Outcome, named_max: int | None = None) -> JsonObject:
-    """Format an outcome for `--json`."""
+    """Format a sync's changes, conflicts and skipped paths for `--json`. `named_max` limits the last two lists."""
     changes, skipped = sorted(outcome.changes.items()), islice(outcome.left.items(), named_max)
     return {
         "changes": [{"path": path, "change": how, "size": size} for path, (how, size) in changes],

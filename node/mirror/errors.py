@@ -1,4 +1,4 @@
-"""Error codes for mirrors. `endpoint` cannot import them, because it also runs on hosts without spore."""
+"""Adds error codes to the errors of `endpoint`, which cannot import them because it runs on hosts without spore."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class MirrorError(SporeError, EndpointError):
 
 
 def mirror_reason(error: Exception) -> Reason:
-    """Return the message of an error from an endpoint, or from the code around it, with its code."""
+    """Return an exception's message with an error code, choosing one for sync errors that carry none."""
     if isinstance(error, ChannelBrokenError | EndpointError) and not isinstance(error, SporeError):
         return Reason(
             Code.PEER_UNREACHABLE if isinstance(error, ChannelBrokenError) else Code.PEER_REJECTED, reason(error)
@@ -35,5 +35,5 @@ def mirror_reason(error: Exception) -> Reason:
 
 
 def skip_reason(text: str, prefix: str = "") -> Reason:
-    """Attach a code to an endpoint's reason for skipping a path."""
+    """Attach an error code to the text that explains why a sync skipped a path."""
     return Reason(_SKIP_CODES.get(text, Code.TRANSFER_FAILED), prefix + text)

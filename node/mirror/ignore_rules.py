@@ -44,7 +44,7 @@ class Scope(NamedTuple):
 
 
 class Rules:
-    """The ignore rules of a source, by real path. Call `enter` on each directory before querying its entries."""
+    """The ignore rules of a source tree. Call `enter` on each directory before querying its entries."""
 
     def __init__(self, root: str, excludes: Sequence[str] = ()) -> None:
         self._root, self._excludes = root.rstrip("/"), tuple(excludes)

@@ -20,7 +20,7 @@ EVENTS_MAX = 1024  # per call, so that the caller can check its timers
 
 
 class Notifications:
-    """For one thread. If `gap` is set, it says why events may be missed, and the caller must poll."""
+    """An inotify watcher for one thread. If `gap` is set, it says why events may be missed; the caller must poll."""
 
     def __init__(self, root: str) -> None:
         self._root = root

@@ -53,7 +53,7 @@ class Debounce:
 
 
 class Source:
-    """One source directory or file of a plan, with its destinations."""
+    """One directory or file that a mirror watches, with the destinations it is synced to."""
 
     def __init__(self, typed: str, plan: Plan) -> None:
         self.typed, self._plan = typed, plan
@@ -107,7 +107,7 @@ class Source:
         return is_rule(name) or not (is_ours(name) or self._rules.ignores(path, is_folder))
 
     def _scan(self, paths: set[str], heard: set[str], reconcile: bool = False) -> None:
-        """Scan `paths` and offer the changes. `heard` paths are always offered: a close may not change the stat."""
+        """Rescan `paths` and queue the changes, plus those inotify reported (`heard`): a close may keep the stat."""
         try:
             if "" in paths and (now := os.path.realpath(self.typed)) != self.tree.path:
                 raise MirrorError(f"{self.typed} now points to {now}; stop the mirror and restart it with --take-over")
@@ -122,7 +122,7 @@ class Source:
 
 
 class Mirror:
-    """All sources of a plan. Raises MirrorError if the plan is invalid."""
+    """Syncs every configured source to its destinations. Raises MirrorError if the configuration is invalid."""
 
     def __init__(self, plan: Plan, dry: bool = False, take_over: bool = False) -> None:
         self.sources = [Source(typed, plan) for typed in plan.pairs]
@@ -138,7 +138,7 @@ class Mirror:
         return [destination for source in self.sources for destination in source.destinations.values()]
 
     def new_destinations(self) -> list[DestinationSync]:
-        """Add and return destinations for newly matching nodes. Stop those of nodes that have left permanently."""
+        """Add and return destinations for nodes that newly match a glob. Stop syncing to nodes that left for good."""
         if any(address.is_glob for address in self.addresses):
             with suppress(CommandError), Client(self._directory) as client:
                 self._nodes = [peer["node"] for peer in client.ask("peers") if _is_expected(peer)]

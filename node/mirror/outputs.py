@@ -1,4 +1,4 @@
-"""Finds workspace files that no mirror sent. These are job outputs, which `spore safe` must report."""
+"""Finds files that jobs wrote in the directory that mirrors sync to (the workspace). `spore safe` must report them."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ WasSent = Callable[[str, os.stat_result], bool]
 
 
 def outputs(workspace: str, but: Collection[str], until_seconds: float) -> list[Group]:
-    """Return one group per top-level name, skipping the directories in `but`. Raises TimeoutError."""
+    """Group the files that no mirror sent by top-level directory, skipping those in `but`. Raises TimeoutError."""
     groups: dict[str, Group] = {}
     for path, size in _unsent(workspace, but, until_seconds):
         below = path[len(workspace) + 1 :]

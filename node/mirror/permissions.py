@@ -1,4 +1,4 @@
-"""Limits other nodes' access to this node's workspace and `allowed_paths`, excluding spore's own files."""
+"""Confines other nodes' syncs to the configured `workspace` and `allowed_paths`, and hides spore's own files."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def workspace_of(routing: Routing, directory: Path) -> str:
 
 
 def access_of(routing: Routing, directory: Path, root: Path, holds_copies: bool) -> Access:
-    """Build the access rules. The root is never writable, and the rest of the data directory is always hidden."""
+    """Build a remote sync's permissions. Artifact storage is never writable, and the agent's own files are hidden."""
     own, store = os.path.realpath(directory), os.path.realpath(root)
     home = workspace_of(routing, directory)
     stated = {

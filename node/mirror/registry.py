@@ -1,4 +1,4 @@
-"""Tracks a user's live mirrors in files: a plan, a lock that the process holds, a status and a pause flag.
+"""Tracks each running mirror of a user in four files: configuration, process lock, status and pause flag.
 
 The files are in the data directory if the user owns it, so that the agent can restart the mirrors after a reboot. The
 process polls them twice a second. No signals are used, so control also works from another host with the same home.
@@ -36,7 +36,7 @@ def folders_of(directory: Path) -> list[Path]:
 
 
 class Registered:
-    """One mirror, identified by its plan file."""
+    """The control files of one mirror, located by the path of its JSON configuration."""
 
     def __init__(self, file: Path) -> None:
         self.file, self.name = file, file.stem

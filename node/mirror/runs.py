@@ -33,7 +33,7 @@ SERIES = re.compile(rf"{VERSIONS.pattern}|(?<![a-z])(checkpoint|ckpt|step|epoch|
 
 
 class SendGroup(NamedTuple):
-    """A local directory whose selected entries are sent to the project directory `there` at the target."""
+    """A local directory from which `spore send` copies entries. `there` is their path in the remote project."""
 
     folder: Path
     there: str
@@ -41,7 +41,7 @@ class SendGroup(NamedTuple):
 
 
 def send_groups(words: Sequence[str], project: Path) -> dict[SendGroup, set[str]]:
-    """Resolve the arguments of `spore send`. Raises MirrorError for one that is neither a sweep nor a path."""
+    """Map paths and sweep names to the entries to send, by directory. Raises MirrorError for any other argument."""
     loads: dict[SendGroup, set[str]] = {}
     taken: dict[tuple[str, str], Path] = {}
     for word in words:
@@ -121,9 +121,9 @@ def fields(message: bytes, *numbers: int) -> Iterator[bytes]:
 
 
 def superseded(names: Iterable[str], series: re.Pattern[str], size_of: Callable[[str], int] = lambda _: 0) -> set[str]:
-    """Return the names in one directory that a newer member of their series supersedes.
+    """Return the names that a higher-numbered sibling supersedes, as `step-200` does `step-100`.
 
-    A name without a number is in no series. A member of less than half the size is truncated and supersedes nothing.
+    Unnumbered names are never superseded. A sibling under half the size counts as truncated and supersedes nothing.
     """
     members: dict[tuple[str, ...], list[tuple[float, str]]] = {}
     for name in names:
@@ -147,7 +147,7 @@ def _size_of(path: Path) -> int:
 
 
 class Selection(Tree):
-    """The tree of one `SendGroup`. With `series`, it includes only the newest member of each series."""
+    """The files that `spore send` copies from one directory. With `series`, only the newest numbered versions."""
 
     def __init__(self, load: SendGroup, names: set[str], series: re.Pattern[str] | None, depth_max: int) -> None:
         super().__init__(str(load.folder), self._skips_path, names)

@@ -19,7 +19,7 @@ HSM_FILES = (".hsm/sync_config.yaml", "sweeps/sync_config.yaml")
 
 
 class Recipient(NamedTuple):
-    """A target's address from this node, and the defaults for what it receives."""
+    """A named destination of `spore send`: its address, and the defaults for which files it receives."""
 
     name: str
     address: Address  # of the remote project directory
@@ -37,7 +37,7 @@ class Recipient(NamedTuple):
 
 
 def recipient_of(name: str, target: Target, directory: Path, command: tuple[str, ...] = ("ssh",)) -> Recipient:
-    """Resolve a target. The user's own SSH configuration applies too, unless the hosts file pins a host key."""
+    """Build a configured target's address. The user's SSH configuration applies too, unless a host key is pinned."""
     ssh = target.ssh
     if ssh is None:
         return Recipient(name, Address(target.node or "", target.path), target.paths)

@@ -62,7 +62,7 @@ def flag(settings: dict[str, Any], key: str, file: Path) -> bool:
 def sky_pairs(
     file: Path, hosts: Sequence[str], from_bucket: Callable[[BucketMount, str], str | None]
 ) -> tuple[dict[str, list[str]], list[str]]:
-    """Return a plan's pairs, and a message for each skipped mount. `from_bucket` is `BucketMounts.source`."""
+    """Map a SkyPilot task's sources to destinations, and explain skipped mounts. `from_bucket` downloads a bucket."""
     mounts = _mounts(file)
     if not mounts:
         raise MirrorError(f"{file} has no `workdir` and no `file_mounts`")
@@ -104,7 +104,7 @@ def _filled(text: str, task: dict[str, Any]) -> str:
 
 
 def with_osmo(plan: Plan, file: Path) -> tuple[Plan, list[str]]:
-    """Apply OSMO's settings to a plan. Also return notes on where spore behaves differently."""
+    """Apply NVIDIA OSMO's rsync settings to a mirror's configuration. Also return notes on where spore differs."""
     settings = next(iter(documents(file)), {})
     for key in ("plugins_config", "rsync"):
         settings = section(settings.get(key, settings), f"{file}, {key}")
@@ -122,13 +122,13 @@ def with_osmo(plan: Plan, file: Path) -> tuple[Plan, list[str]]:
 
 
 class UnsupportedMountError(SporeError):
-    """spore cannot provide a mount. The message suggests a remedy."""
+    """spore cannot mirror an entry of a SkyPilot task's `file_mounts`. The message suggests a remedy."""
 
     code = Code.INVALID_CONFIG
 
 
 class BucketMount(NamedTuple):
-    """A bucket in `file_mounts`. `url` has no scheme if the task names no store. `exists` means that it is a source."""
+    """A bucket in SkyPilot's `file_mounts`. `exists` is false for an output bucket, whose `url` may lack a scheme."""
 
     url: str
     mode: str = COPY

@@ -1,7 +1,7 @@
-"""Tunnels a mirror between two agents over a bulk connection. The remote agent starts the remote endpoint.
+"""Relays a directory sync over a connection between two agents. The remote agent starts the remote sync process.
 
-The endpoint is a separate process, so that it shares neither memory, the GIL nor database locks with the agent. To
-reach a node that cannot be dialled, the caller writes a record `spore/calls/NODE/CALLER`, and that node dials back.
+That process is separate, so that it shares neither memory, the GIL nor database locks with the agent. To reach a node
+that accepts no connections, the caller publishes a record `spore/calls/NODE/CALLER`, and that node connects back.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ USER, GUEST, CALL = "spore-user", "spore-guest", "spore-call"
 
 
 class Tunnels:
-    """The tunnels of one agent. `open` and `answer_calls` run on the event loop, everything else in threads."""
+    """Relays syncs between agents. `open` and `answer_calls` run on the event loop, everything else in threads."""
 
     def __init__(self, context: AgentContext) -> None:
         self._context = context
@@ -57,7 +57,7 @@ class Tunnels:
         self._calling: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)  # one call at a time per node
 
     async def open(self, node: str, guest: bool, sock: socket.socket) -> None:
-        """Connect a duplicate of `sock` to a new endpoint on `node`. Raises ApiError."""
+        """Connect a duplicate of the local client's socket to a new sync process on `node`. Raises ApiError."""
         context, members = self._context, self._context.core.members
         requester = {USER: quote(user_name(peer_user(sock))), GUEST: str(int(guest))}
         if node not in (context.node, *context.fleet.hosts, *members.peers):
@@ -118,7 +118,7 @@ class Tunnels:
         try:
             await asyncio.wait_for(asyncio.wrap_future(answered), CALL_SECONDS)
         except TimeoutError:
-            message = f"{node} did not call back: it is down, or runs a release without mirrors"
+            message = f"{node} did not connect back: it is down, or runs a release without mirrors"
             raise ApiError(message, code=Code.PEER_UNREACHABLE) from None
         finally:
             if unanswered := self._calls.pop((node, word), None):
@@ -137,7 +137,7 @@ class Tunnels:
                     call[1].set_result(None)
                     self._forward(stream, sock)
             else:
-                return "this call has expired"
+                return "the mirror that requested this connection has stopped waiting for it"
         except OSError as error:
             return f"its mirror endpoint cannot be started: {sentence_of(error)}"
         finally:

@@ -10,7 +10,7 @@ from node.network.listener import ProtocolFactory
 
 
 class AppServer:
-    """`protocol` creates the handler for one connection. `settings` are passed to aiohttp's runner."""
+    """Runs an aiohttp app on sockets accepted elsewhere. `protocol` creates each handler; `settings` go to aiohttp."""
 
     def __init__(self, app: web.Application, **settings: Any) -> None:
         self._runner = web.AppRunner(app, access_log=None, **settings)

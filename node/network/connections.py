@@ -53,9 +53,9 @@ class ConnectionCount:
         """Return why a connection from this address must be rejected now, or ""."""
         limits = self._limits
         if self._open[address] >= limits.open_per_address_max:
-            return f"it has {limits.open_per_address_max} connections open already"
+            return f"this client address already has {limits.open_per_address_max} connections open, the limit"
         if self._unproven[address] >= limits.unproven_per_address_max:
-            return f"it has {limits.unproven_per_address_max} unfinished handshakes already"
+            return f"this client address already has {limits.unproven_per_address_max} unfinished handshakes, the limit"
         if self._open.total() >= limits.open_max:
             return f"this node has {limits.open_max} connections open, which is its limit"
         if self._unproven.total() >= limits.unproven_max:

@@ -27,7 +27,7 @@ ClientSocket = aiohttp.ClientWebSocketResponse[Any]
 
 
 class DialError(SporeError):
-    """A dial failed. `reason` is that of a `HandshakeFault`, or empty."""
+    """Connecting to a peer failed. `reason` classifies a TLS handshake failure (such as "expired"), or is empty."""
 
     code = Code.PEER_UNREACHABLE
 
@@ -44,7 +44,9 @@ class Unreached:
         self.why: dict[NodeId, Reason] = {}
 
     def failed(self, peer: NodeId, address: str, why: str, reason: str) -> None:
-        """Record a failure. `reason` is that of a `HandshakeFault`, or empty."""
+        """Record a failed connection to a peer, and log it if it is new. `reason` classifies a TLS failure, or is
+        empty.
+        """
         code = Code.PEER_REJECTED if reason in ("closed", "foreign") else Code.PEER_UNREACHABLE
         before, self.why[peer] = self.why.get(peer), Reason(code, why if address in why else f"{address}: {why}")
         if before != self.why[peer]:
@@ -71,7 +73,7 @@ async def open_socket(
     address: str,
     limits: SessionLimits,
 ) -> tuple[ClientSocket, bytes | None]:
-    """Return a connection to `peer` and its certificate. No message is sent before the check. Raises DialError."""
+    """Open a WebSocket to `peer`; return it and the certificate, verified before any message. Raises DialError."""
     try:
         check_address(address)
         async with asyncio.timeout(limits.connect_seconds):
@@ -120,7 +122,7 @@ def explain_dial_error(problem: BaseException) -> HandshakeFault:
 def _explain_other(problem: BaseException) -> str:
     if isinstance(problem, aiohttp.WSServerHandshakeError):
         reason = problem.headers.get(REASON_HEADER, "") if problem.headers is not None else ""
-        return f"refused the session: {reason[:300]}" if reason else f"answered {problem.status}, not a session"
+        return f"refused the session: {reason[:300]}" if reason else f"refused the upgrade: HTTP {problem.status}"
     if any(isinstance(cause, ConnectionRefusedError) for cause in _causes(problem)):
         return "nothing listens there"
     if isinstance(problem, OSError) and problem.strerror:

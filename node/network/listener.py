@@ -177,7 +177,7 @@ class Listener:
         if self._bulk_handler is None or len(hosts) >= self._limits.bulk_threads_max:
             raise HelloRejectedError("crowded", f"this node serves {len(hosts)} bulk connections, which is its limit")
         if hosts.count(host) >= self._limits.bulk_per_address_max:
-            raise HelloRejectedError("crowded", f"it has {hosts.count(host)} bulk connections here already")
+            raise HelloRejectedError("crowded", f"the client already has {hosts.count(host)} bulk connections")
         # Wrapping a socket in TLS detaches its descriptor, so a duplicate carries the connection count until the end.
         duplicate = sock.dup()
         ended, sock.on_close = sock.on_close, None
@@ -210,7 +210,7 @@ class Listener:
             sock.setblocking(True)
             handler(sock, address)
         except Exception as error:
-            self._report(Report("error", "bulk-failed", f"serving {address} failed: {type(error).__name__} {error}"))
+            self._report(Report("error", "bulk-failed", f"bulk transfer with {address} failed: {error!r}"))
         finally:
             sock.close()  # does nothing if the handler has closed or wrapped it
             with contextlib.suppress(RuntimeError):  # the event loop was closed before this thread ended

@@ -74,7 +74,7 @@ class SessionFacts:
 
 
 class Session:
-    """An established session, after both Hellos. `dialled` means that this node opened it."""
+    """An open WebSocket to a peer, after both sides have sent their Hello. `dialled`: this node opened it."""
 
     def __init__(
         self,
@@ -141,7 +141,7 @@ class Session:
         return self.send(frame)
 
     async def _read_by_peer(self) -> None:
-        """Wait until the peer has read the queue, so that requests and probes do not wait behind kernel buffers."""
+        """Wait until the peer has read all queued frames, so that later requests do not wait behind kernel buffers."""
         gone = self.sent_bytes + self._queued_bytes
         while self.sent_bytes < gone and not self.why:  # noqa: ASYNC110 - cheaper than an event per frame
             await asyncio.sleep(POLL_SECONDS)
@@ -193,7 +193,7 @@ class Session:
                 self._drained.set()
 
     async def read(self, on_frame: Callable[[Session, bytes], None], behind: Callable[[], bool]) -> None:
-        """Pass every frame to `on_frame` until the session ends. Reading pauses while `behind` returns True."""
+        """Pass every frame to `on_frame` until the session ends. Pause while `behind()` reports a local backlog."""
         taken = 0
         try:
             while not self.why:

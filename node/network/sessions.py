@@ -65,9 +65,9 @@ class _RejectedError(Exception):
 
 
 def keeps_current(current: Session, hello: Hello, *, dialled: bool, own: NodeId, now: float, contest: float) -> bool:
-    """Return whether to keep the current session instead of a new one. Both ends reach the same result.
+    """Return whether to keep the existing session with a peer and reject a new one. Both ends decide alike.
 
-    `dialled` means that this node dialled the new one. Within `contest` seconds, two dials count as simultaneous.
+    If both dialled within `contest` seconds, the smaller node id's dial wins. `dialled`: this node opened the new one.
     """
     if current.hello.instance != hello.instance or dialled == current.dialled or now - current.opened_at > contest:
         return False
@@ -169,7 +169,7 @@ class Sessions:
             session.finish(why)
 
     def admit(self, peer: NodeId, instance: int, refusal: str) -> None:
-        """Answer `Challenged`: admit this instance of `peer` if `refusal` is empty, and reject it otherwise."""
+        """Admit a second process that connects as `peer` (a restart or a clone), or reject it if `refusal` is set."""
         waiting = self._challenges.get((peer, instance))
         if waiting is not None and not waiting.done():
             waiting.set_result(refusal)
@@ -274,7 +274,9 @@ class Sessions:
         return connection
 
     async def _welcome(self, connection: WebSocket, peer: NodeId) -> Hello:
-        """Read a dialling peer's Hello. If this node's own dial would win, wait briefly for that first."""
+        """Read an incoming peer's Hello. If we are dialling it too and have the smaller id, briefly wait for our
+        dial.
+        """
         self._greeting.add(connection)
         try:
             async with asyncio.timeout(self._limits.hello_seconds):
@@ -321,7 +323,7 @@ class Sessions:
         return ""
 
     async def _challenge(self, peer: NodeId, hello: Hello) -> None:
-        """Have the core probe the connected instance of `peer`. Raises _RejectedError if that instance responds."""
+        """If a new process connects as `peer`, probe the connected one. Raise _RejectedError if that is still alive."""
         current, key = self._current(peer), (peer, hello.instance)
         if current is None or current.hello.instance == hello.instance:
             return
@@ -340,7 +342,7 @@ class Sessions:
             raise _RejectedError(CODE_TWIN, refusal)
 
     def _judge(self, peer: NodeId, hello: Hello, *, dialled: bool) -> None:
-        """Raise _RejectedError if the current session with `peer` wins over the new one."""
+        """Raise _RejectedError if this node is stopping, or both sides dialled and the existing session is kept."""
         if self._stopping:
             raise _RejectedError(CODE_STOPPING, "the node is stopping")
         current, now = self._current(peer), asyncio.get_running_loop().time()

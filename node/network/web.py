@@ -223,7 +223,7 @@ class Web(AppServer):
             partial = _wanted(request, digest, size)
         except UnsatisfiableRangeError:
             return _text_response(
-                416, f"the range begins beyond the {size} bytes", {"Content-Range": f"bytes */{size}"}
+                416, f"the range starts past the end of the {size}-byte artifact", {"Content-Range": f"bytes */{size}"}
             )
         first, end = partial or (0, size)
         if partial:
@@ -253,7 +253,7 @@ class Web(AppServer):
         try:
             piece = await self._blocking(self._read, blob, first, end, allow)
         except (StoreError, OSError) as error:
-            return _text_response(503, f"the bytes cannot be read any more: {error}")
+            return _text_response(503, f"this node can no longer read the artifact: {error}")
         await response.prepare(request)
         try:
             while True:

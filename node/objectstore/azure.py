@@ -2,7 +2,7 @@
 
 Uploaded blocks stay uncommitted until a block list commits some and discards the rest. All block IDs of a blob must
 have the same length (https://learn.microsoft.com/rest/api/storageservices/put-block and …/put-block-list). There is no
-call to begin an upload, so a block ID consists of the label, the part number and the MD5.
+call to begin an upload, so a block ID consists of a hash that identifies the upload, the part number and the MD5.
 """
 
 from __future__ import annotations

@@ -87,7 +87,7 @@ class Bucket(ABC):
             marker = following
 
     def read(self, info: Info, write: Callable[[memoryview], object], first: int = 0, end: int | None = None) -> None:
-        """Pass a byte range to `write`, in order and once. Raises ObjectConflictError if the object changed."""
+        """Stream a byte range to `write`, repeating no byte on retry. Raises ObjectConflictError if it changed."""
         at, last = first, (info.size if end is None else min(end, info.size)) - 1
         buffer = memoryview(bytearray(max(0, min(PIECE_BYTES, last + 1 - first))))
 
@@ -129,7 +129,7 @@ class Bucket(ABC):
     def put(
         self, key: str, content: bytes | Body, replaces: Replaces = None, metadata: Mapping[str, str] | None = None
     ) -> Info:
-        """Write an object in one verified request. Raises ObjectConflictError unless the key holds `replaces`."""
+        """Write an object in one request. Raises ObjectConflictError unless the existing object is `replaces`."""
         body = content if isinstance(content, Body) else Body(InMemory(content), 0, len(content))
         md5 = body.md5()
         metadata = {**(metadata or {}), MD5: md5.hex()}
@@ -161,7 +161,7 @@ class Bucket(ABC):
 
     @abstractmethod
     def find_upload(self, key: str, label: bytes) -> str | None:
-        """Return the ID of an unfinished upload with this label. If there are several, all nodes choose the same."""
+        """Return the ID of an unfinished upload of the content that `label` hashes. All nodes pick the same one."""
 
     @abstractmethod
     def begin_upload(self, key: str, label: bytes, metadata: Mapping[str, str]) -> str: ...
@@ -178,7 +178,7 @@ class Bucket(ABC):
     def complete(
         self, key: str, upload: str, parts: list[Part], replaces: Replaces, metadata: Mapping[str, str]
     ) -> None:
-        """Make the object visible atomically."""
+        """Commit the uploaded parts, which makes the object visible atomically."""
 
     @abstractmethod
     def drop_uploads(self, key: str) -> None:

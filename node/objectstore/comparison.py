@@ -14,7 +14,7 @@ USUAL_PART_MIB = (8, 5, 16, 50, 64, 100, 15, 10, 32, 128)
 
 
 def is_same(bucket: Bucket, listed: Info, source: Source, version: str) -> bool:
-    """Return True only if the contents are known to be equal. A large source is hashed only if its version differs."""
+    """Return True only if object and source provably match. Hashes a large source only if `version` differs."""
     if listed.size != source.size:
         return False
     if source.size <= PIECE_BYTES and has_md5(source, listed.md5):
@@ -26,7 +26,7 @@ def is_same(bucket: Bucket, listed: Info, source: Source, version: str) -> bool:
 
 
 def has_md5(source: Source, md5: str) -> bool:
-    """Return whether the source matches `Info.md5`. For a multipart MD5, the part size is inferred from the count."""
+    """Return whether the source has this MD5. For a multipart `MD5-N`, the part size is inferred from N."""
     _, dash, count = md5.partition("-")
     if not dash:
         return bool(md5) and Body(source, 0, source.size).md5().hex() == md5

@@ -8,10 +8,10 @@ from node.objectstore.values import ANYTHING, Info, ObjectConflictError, ObjectM
 
 
 def copy(bucket: Bucket, source: Info, key: str, replaces: Replaces = None) -> Info:
-    """Copy an object of any size with its metadata.
+    """Copy an object of any size with its metadata to `key`, on the server.
 
-    Raises ObjectConflictError if the source has changed, or if `key` holds neither `replaces` nor this copy. GCS and
-    Azure enforce the latter as a condition; for S3 it is checked just before the copy.
+    Raises ObjectConflictError if the source has changed, or if the object at `key` is neither the expected one
+    (`replaces`) nor this copy. GCS and Azure enforce that atomically; for S3 it is checked just before the copy.
     """
     now = bucket.stat(source.key)
     if now is None or now.etag != source.etag:

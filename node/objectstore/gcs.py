@@ -59,7 +59,7 @@ class Gcs(S3):
     def complete(
         self, key: str, upload: str, parts: list[Part], replaces: Replaces, metadata: Mapping[str, str]
     ) -> None:
-        """Complete unconditionally, which is all that GCS supports. The caller has just checked the condition."""
+        """Complete a multipart upload without a precondition, which GCS lacks. The caller has just checked it."""
         super().complete(key, upload, parts, ANYTHING, metadata)
 
     def _generation_of(self, listed: Info) -> str:

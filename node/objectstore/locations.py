@@ -17,7 +17,7 @@ _WORD = re.compile(r"[A-Za-z0-9-]{0,64}")
 
 @dataclass(frozen=True, slots=True)
 class Location:
-    """A bucket and a prefix. If one of the last four fields is empty, it is taken from the environment."""
+    """A bucket and a key prefix. An empty endpoint, region, profile or account is taken from the environment."""
 
     scheme: str  # s3, gs or az
     bucket: str

@@ -2,9 +2,9 @@
 
 The operations follow the API reference in botocore's `data/s3/2006-03-01/service-2.json`.
 
-A listing of unfinished uploads shows neither their metadata nor their content. spore therefore uploads its label as an
-extra part that is never committed, and recognizes it by its ETag. If encryption makes ETags opaque, the sizes of four
-such parts encode the label.
+A listing of unfinished uploads shows neither their metadata nor their content. To find one again, spore uploads a label
+(a hash that identifies the object) as an extra part that is never committed, and recognizes it by its ETag. If
+encryption makes ETags opaque, the sizes of four such parts encode the label.
 """
 
 from __future__ import annotations

@@ -81,7 +81,7 @@ class Body:
     def _filled(self, view: memoryview, at: int) -> memoryview:
         if self.source.read_into(view, self.first + at) < len(view):
             self.source.check()
-            raise BucketError("its source was truncated")
+            raise BucketError("the upload failed because its source was truncated")
         return view
 
     def md5(self) -> bytes:
@@ -120,7 +120,7 @@ class Reply:
 
     @property
     def is_good(self) -> bool:
-        """S3 may send status 200 with an error: see CompleteMultipartUpload in botocore's `service-2.json`."""
+        """Whether the request succeeded. S3 may send an error body with status 200 (CompleteMultipartUpload)."""
         return 200 <= self.status < 300 and not _ERROR.match(self.content)
 
 
@@ -197,7 +197,7 @@ class Session:
         origin, target, headers = self._dialect.signed(request, time.time() + self._skew_seconds)
         lines = [f"{request.method} {target} HTTP/1.1", *(f"{name}: {value}" for name, value in headers.items())]
         if not "".join(lines).isprintable():
-            raise BucketError(f"{self._dialect.named('')}: a request would have a control character in its head")
+            raise BucketError(f"{self._dialect.named('')}: request not sent: a header has a control character")
         connection, usable = self.connections.take(origin), False
         try:
             self._control.hold(connection.cut)

@@ -60,7 +60,7 @@ def upload(
     """Upload an object, and return when it is complete and the store has verified every byte.
 
     `version` must change whenever the content does, because existing parts of the same version are reused. Raises
-    ObjectConflictError if the key holds neither `replaces` nor this version.
+    ObjectConflictError if the object at `key` is neither the expected one (`replaces`) nor this version.
     """
     if source.size <= WHOLE_BYTES_MAX:
         return bucket.put(key, Body(source, 0, source.size), replaces, {**(metadata or {}), VERSION: version})
@@ -149,7 +149,7 @@ class MultipartUpload:
                 raise ObjectConflictError(f"{self._bucket.named(self._key)} was changed by another writer")
 
     def finished(self) -> Info | None:
-        """Return the object if it exists in this version."""
+        """Return the object if it already exists with this upload's size and metadata, else None."""
         there = self._there()
         return there if there is not None and self._is_ours(there) else None
 

@@ -99,9 +99,9 @@ class InMemory:
 
 
 class RequestControl:
-    """Rate-limits, counts and aborts all requests of one bucket. A bulk `Job` can hold it, because it has `abort`.
+    """Rate-limits, counts and aborts all requests to one bucket.
 
-    `pace(n)` blocks before a send and returns how many bytes may be sent, like `Throttle.allow`.
+    `pace(n)` blocks before a send and returns how many of `n` bytes may be sent.
     """
 
     def __init__(self, pace: Callable[[int], int] = int, patience_seconds: float = RETRY_SECONDS) -> None:
@@ -131,7 +131,7 @@ class RequestControl:
             raise RequestAbortedError("it was stopped")
 
     def hold(self, cut: Callable[[], None]) -> None:
-        """Register a function that `abort` calls, until `release`."""
+        """Register a callback that closes a connection when requests are aborted. `release` unregisters it."""
         with self._lock:
             self.check()
             self._cuts.add(cut)

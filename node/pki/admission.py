@@ -30,7 +30,7 @@ class PeerRejectedError(SporeError, ssl.SSLError):
 
 
 class HandshakeFault(NamedTuple):
-    """Why a handshake failed. `reason` is as in PeerRejectedError, or plaintext, protocol, closed, timeout, other."""
+    """Why a TLS handshake failed: a stable `reason` word, such as expired, foreign or timeout, and a message."""
 
     reason: str
     message: str
@@ -108,7 +108,7 @@ _THEY_REFUSED = {
 
 
 def explain_handshake_error(error: BaseException) -> HandshakeFault:
-    """Explain an error from a handshake or the first read, where a rejected TLS 1.3 client learns of it."""
+    """Classify and describe a TLS error from the handshake or the first read, where TLS 1.3 reports a rejection."""
     if isinstance(error, PeerRejectedError):
         return HandshakeFault(error.reason, error.message)
     if isinstance(error, ssl.SSLCertVerificationError):

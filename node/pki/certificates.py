@@ -116,7 +116,7 @@ def issue(
 ) -> bytes:
     """Issue a certificate for `node` with the key in a signed request. Raises CertificateError, InvalidNameError.
 
-    A renewal passes the old `joined_at`. A revoked node's join passes a time after the revocation, despite clock skew.
+    `joined_at` is the join time to embed: the original one for a renewal, or one after the revocation for a rejoin.
     """
     ca_key, ca = _load_key(ca_key_pem), _load_certificate(ca_pem)
     if ca_key.public_key() != ca.public_key():

@@ -76,7 +76,7 @@ class Identity:
 
     @property
     def ca_pin(self) -> str:
-        """The pin of `authority_pem`."""
+        """The SHA-256 of the signing CA's public key, which join tokens use to authenticate the issuer."""
         return ca_pin(self.authority_pem)
 
     @property
@@ -112,7 +112,7 @@ class Identity:
         return create_csr(self.node, _read_file(self.key_path))[1]
 
     def issue(self, csr_pem: bytes, node: str, *, ephemeral: bool, now: float, joined_at: int | None = None) -> bytes:
-        """Issue a certificate for `node` (see `certificates.issue`). Raises IdentityError unless this is an issuer."""
+        """Sign a certificate for `node` with the cluster's CA key. Raises IdentityError if this node lacks the key."""
         if not self.issuer:
             raise IdentityError(
                 "missing", f"{self.node!r} holds no authority key: ask a host marked `issuer: true` in the hosts file"
@@ -165,7 +165,7 @@ def install_identity(
     now: float,
     anew: bool = False,
 ) -> Identity:
-    """Complete a join: check the issuer's response against the pin, the key and the node id, and install it."""
+    """Complete a join: check the issued certificate against the token's CA hash, our key and id, and install it."""
     _refuse_existing(directory, anew=anew)
     staged = directory / _JOINING_FOLDER
     _check_returned(_split_returned(ca_pem), certificate_pem, node, pin, now)
@@ -203,7 +203,7 @@ def replace_certificate(identity: Identity, answer_pem: bytes, *, now: float) ->
 
 
 def _remove_keys(folder: Path, authorities: tuple[bytes, ...]) -> None:
-    """Delete the CA keys that belong to none of these CAs."""
+    """Delete the CA private keys in `folder` that match none of the certificates in `authorities`."""
     for path in (folder / CA_KEY, folder / CA_NEXT_KEY):
         if path.exists() and not any(key_matches(path.read_bytes(), authority) for authority in authorities):
             path.unlink()

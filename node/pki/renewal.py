@@ -20,10 +20,10 @@ class RenewalFailedError(SporeError):
 def renew_certificate(
     contexts: IdentityContexts, issuers: Sequence[tuple[str, str]], *, now: float, marked: bool = True
 ) -> Identity:
-    """Try each (node, address) in `issuers`, and load the new certificate into all contexts. Blocks.
+    """Renew this node's certificate at the first (node, address) in `issuers` that works, and start using it. Blocks.
 
-    An issuer signs its own certificate, unless it is no longer `marked` as one: its CA key may have been replaced.
-    Raises RenewalFailedError, in which case the old certificate stays in use.
+    A node with the CA key signs its own, unless the hosts file no longer lists it as an issuer (`marked`): that key may
+    be outdated. Raises RenewalFailedError, in which case the old certificate stays in use.
     """
     identity = contexts.identity
     csr = identity.renewal_csr()

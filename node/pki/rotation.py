@@ -19,7 +19,7 @@ from protocol.fleet import RESERVED_KIND
 
 
 def begin(directory: Path, *, now: float) -> Identity:
-    """Create the second CA. Idempotent. Raises IdentityError, OSError."""
+    """Start a CA rotation: create and trust a second CA. Idempotent. Raises IdentityError, OSError."""
     identity = _issuer(directory, now)
     if len(identity.authorities) > 1:
         return identity
@@ -36,7 +36,7 @@ def switch(directory: Path, *, now: float) -> Identity:
     if following.exists():
         key = following.read_bytes()
         if not any(key_matches(key, authority) for authority in identity.authorities):
-            raise IdentityError("mismatch", f"{following} matches no CA in {CA_CERTIFICATE}: begin again")
+            raise IdentityError("mismatch", f"{following} matches no CA in {CA_CERTIFICATE}: run `spore rotate begin`")
         following.rename(identity.folder / CA_KEY)
         fsync_folder(identity.folder)
     elif len(identity.authorities) == 1:
@@ -45,7 +45,7 @@ def switch(directory: Path, *, now: float) -> Identity:
 
 
 def end(directory: Path, *, now: float) -> Identity:
-    """Trust only the signing CA."""
+    """Finish a CA rotation: stop trusting the old CA."""
     identity = _issuer(directory, now)
     if (identity.folder / CA_NEXT_KEY).exists():
         raise IdentityError("exists", "the second authority does not sign yet: run `spore rotate switch` first")
@@ -75,14 +75,14 @@ def renewed_name(node: str) -> str:
 
 
 def known_authorities(identity: Identity) -> str:
-    """Return that record's value: the pin prefixes of the trusted CAs, with the certificate's signer first."""
+    """Return the key hash prefixes of the CAs that this node trusts, starting with its own certificate's signer."""
     pins = [ca_pin(ca) for ca in identity.authorities]
     signer = next(ca_pin(ca) for ca in identity.authorities if issued_by(identity.certificate_pem, ca))
     return " ".join(pin[:PIN_CHARACTERS] for pin in sorted(pins, key=lambda pin: (pin != signer, pin)))
 
 
 def behind(identity: Identity, said: dict[str, str]) -> list[str]:
-    """Return the nodes whose records show that they have not renewed since this issuer's last step."""
+    """Return the nodes that have not renewed since the last CA rotation step. `said` has each node's reported CAs."""
     if len(identity.authorities) == 1:
         return []
     pins = {ca_pin(ca)[:PIN_CHARACTERS] for ca in identity.authorities}

@@ -36,7 +36,7 @@ def take_key(contexts: IdentityContexts, key_pem: bytes) -> None:
     except CertificateError as error:
         raise IdentityError("damaged", f"the received key is invalid: {error}") from error
     if not ours:
-        raise IdentityError("mismatch", "this is not the key of the authority that this node trusts")
+        raise IdentityError("mismatch", "the received CA key matches no CA that this node trusts")
     if not identity.issuer:
         replace_file(identity.folder / CA_KEY, key_pem)
         contexts.reload()

@@ -148,7 +148,7 @@ def server_context(identity: Identity, alpn: Sequence[str], peer_check: PeerChec
 
 
 def client_context(identity: Identity, alpn: Sequence[str], peer_check: PeerCheck) -> CheckedContext:
-    """Create the matching client context. After connecting, the caller must check which node it reached."""
+    """Create a mutual TLS client context. After connecting, the caller must check which node it reached."""
     context = _verifying(ssl.PROTOCOL_TLS_CLIENT, identity.ca_pem, alpn, peer_check)
     context.use(identity)
     return context
@@ -206,7 +206,7 @@ class IdentityContexts:
         self._changing = threading.Lock()  # one thread may create a context while another reloads them all
 
     def check(self, certificate: bytes | None, expected_node: str | None = None) -> CertificateFacts:
-        """Run `admission.check_peer` with this node's cluster, clock and revocations, and reject retired CAs."""
+        """Validate a peer's certificate (cluster, dates, revocation, node id, trusted CA). Raises PeerRejectedError."""
         facts = check_peer(
             certificate,
             expected_node=expected_node,

@@ -214,10 +214,11 @@ class TokenStore:
     def redeem(
         self, token_id: str, secret: bytes, node: str, key_sha256: str, *, listed: bool, now: float
     ) -> Iterator[TokenGrant]:
-        """Consume one use durably when the block exits without an exception. Return the certificate only after that.
+        """Validate a join token, and durably consume one use if the block succeeds. Send the certificate only
+        afterwards.
 
-        `key_sha256` is the request's `csr_key_sha256`, and `listed` is whether the hosts file has the node. Raises
-        TokenRejectedError, TokenStoreDamagedError or OSError, in which case no use was consumed.
+        `key_sha256` identifies the joiner's key, so a retry is free. `listed` is whether the hosts file has the node.
+        Raises TokenRejectedError, TokenStoreDamagedError or OSError, in which case no use was consumed.
         """
         with self._locked():
             entries = self._read()
@@ -264,7 +265,7 @@ class TokenStore:
 
 def _check_terms(ttl_seconds: float, uses: int, addresses: Sequence[str]) -> None:
     if not 1 <= ttl_seconds <= TTL_SECONDS_MAX:
-        raise TokenError(f"a token may live 1 second to {TTL_SECONDS_MAX // 86400} days, not {ttl_seconds:g} seconds")
+        raise TokenError(f"a token lasts 1 second to {TTL_SECONDS_MAX // 86400} days, not {ttl_seconds:g} seconds")
     if not 1 <= uses <= USES_MAX:
         raise TokenError(f"a token may have 1 to {USES_MAX} uses, not {uses}")
     if not 1 <= len(addresses) <= ADDRESSES_MAX:

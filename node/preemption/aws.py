@@ -70,7 +70,7 @@ class Aws:
         except ValueError:
             found = None
         if not isinstance(found, dict):
-            raise SourceError(f"AWS answered {answer.status} for {path}, which cannot be read")
+            raise SourceError(f"AWS metadata returned no JSON object for {path} (HTTP {answer.status})")
         return found
 
     def _get(self, path: str) -> Answer:
@@ -81,7 +81,7 @@ class Aws:
             if answer.status != 401:
                 return answer
             self._token = ""
-        raise SourceError("AWS rejects the token that it has just issued")
+        raise SourceError("the AWS metadata service rejected the token that it just issued")
 
     def _new_token(self) -> str:
         lifetime = {"X-aws-ec2-metadata-token-ttl-seconds": str(TOKEN_SECONDS)}
@@ -90,5 +90,5 @@ class Aws:
         except SourceError as error:
             raise SourceError(f"{error}; {HOP_LIMIT}") from error
         if answer.status != 200 or not answer.text:
-            raise SourceError(f"AWS gave no token: it answered {answer.status}")
+            raise SourceError(f"AWS refused a metadata (IMDSv2) token: HTTP {answer.status}")
         return answer.text

@@ -65,7 +65,7 @@ class Azure:
         return PreemptionNotice(at if near else None, f"{ENDS[kind]}: its {kind} event is scheduled")
 
     def _time(self, event: dict[str, Any]) -> float:
-        """Return an event's deadline. A started event has none, so use its earlier one, or 30 s from now."""
+        """Return an event's deadline. Azure omits it once the event starts: use the last one seen, or 30 s from now."""
         stated = read_time(str(event.get("NotBefore", "")))
         return stated or self._at.get(_key(event)) or self.clock() + NOTICE_SECONDS
 

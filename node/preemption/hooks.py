@@ -23,7 +23,9 @@ SECONDS_MAX = 30 * 86_400.0
 
 @dataclass(slots=True)
 class _Hook:
-    """Keeps the deadline from the first poll, so that later polls do not postpone it."""
+    """A user-defined preemption notice, whose deadline is fixed at the first poll so that later ones cannot delay
+    it.
+    """
 
     seconds: float
     clock: Callable[[], float]
@@ -45,7 +47,7 @@ def _seconds(line: str, otherwise: float) -> float:
 
 @dataclass(slots=True)
 class FileHook:
-    """Gives a notice while the file `SPORE_NOTICE_FILE` exists."""
+    """Reports an upcoming preemption while the file named by `SPORE_NOTICE_FILE` exists."""
 
     path: Path
     seconds: float
@@ -68,7 +70,7 @@ class FileHook:
 
 @dataclass(slots=True)
 class CommandHook:
-    """Gives a notice while the shell command `SPORE_NOTICE_COMMAND` exits with 0."""
+    """Reports an upcoming preemption while the shell command in `SPORE_NOTICE_COMMAND` exits with 0."""
 
     command: str
     seconds: float

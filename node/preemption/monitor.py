@@ -35,7 +35,9 @@ class Source(Protocol):
     def interval_seconds(self) -> float: ...
 
     def poll(self) -> PollResult:
-        """Return the current state. May block for minutes. Raises SourceError."""
+        """Return the current preemption notice, if any, and the spot status. May block for minutes. Raises
+        SourceError.
+        """
         ...
 
 
@@ -52,7 +54,7 @@ def notice_seconds(environment: Mapping[str, str]) -> float:
 
 
 def sources_for(provider: str, environment: Mapping[str, str]) -> dict[str, Source]:
-    """Return the sources for a provider and for the hooks in the environment. Raises BadValueError."""
+    """Return the preemption notice sources: the cloud's metadata service and user hooks. Raises BadValueError."""
     metadata = Metadata(environment.get(METADATA_URL, "").strip() or LINK_LOCAL_URL)
     sources: dict[str, Source] = {}
     if provider == "aws":
@@ -71,7 +73,7 @@ def sources_for(provider: str, environment: Mapping[str, str]) -> dict[str, Sour
 
 @dataclass(slots=True)
 class NoticePoller:
-    """Polls the sources. The callbacks run in the polling threads."""
+    """Polls each source of preemption notices in its own thread, in which the callbacks also run."""
 
     sources: Mapping[str, Source]
     on_notice: Callable[[str, PreemptionNotice | None], None]

@@ -21,7 +21,7 @@ HURRY_SECONDS = 60.0  # the time to push pending data after a notice without a d
 
 @dataclass(slots=True)
 class ShutdownSchedule:
-    """Tracks the notices of all sources. The callbacks belong to the agent. Deadlines are in Unix time."""
+    """Schedules the agent's final flush and exit from all sources' preemption notices. Deadlines are in Unix time."""
 
     clock: Callable[[], float]
     begin_plan: Callable[[float, str], None]

@@ -12,7 +12,7 @@ AGES = ((1.0, "1 s"), (60.0, "1 min"), (3_600.0, "1 h"), (86_400.0, "1 day"), (3
 
 
 def ages(rows: Sequence[JsonObject], title: str = "") -> str:
-    """Draw the age of the newest version under each prefix, from the rows of `AgentApi.age`."""
+    """Draw an SVG bar chart of the age of the newest artifact under each name prefix."""
     return svg.bars([_bar(row) for row in rows], AGES, title)
 
 

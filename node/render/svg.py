@@ -71,7 +71,7 @@ class Bar:
 
 
 def picture(title: str, command: str, panels: Sequence[Panel]) -> str:
-    """Return a complete SVG document. The output is deterministic."""
+    """Return a deterministic SVG document of stacked line charts, with `command` as the subtitle."""
     lines = wrap(command, COMMAND_CHARACTERS, break_long_words=False, break_on_hyphens=False)
     top = TOP + LINE * (len(lines) - 1)
     height = top + len(panels) * (PANEL + GAP)

@@ -68,7 +68,7 @@ def _column(cells: list[str], right: bool) -> Column:
 
 
 def fitted(columns: Sequence[Column], spare: Sequence[str], cells: int) -> list[Column]:
-    """Return the columns that fit into `cells`, with their widths set."""
+    """Return the columns that fit a terminal `cells` wide, with their widths set. `spare` names the optional ones."""
     shown = list(columns)
     wanted = {id(c): c.needs(SENTENCE_CELLS if c.is_sentences() else NAME_CELLS) for c in columns}
     for heading in [*(column.heading for column in columns[1:] if set(column.cells[1:]) == {NOTHING}), *spare]:

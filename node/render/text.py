@@ -15,7 +15,7 @@ DIGEST_CHARACTERS = 12  # digest prefix in tables: enough to distinguish artifac
 
 
 def print_json(value: Any) -> None:
-    """Print one indented JSON value, with a `why_code` beside each `why`. NaN is invalid JSON and raises an error."""
+    """Print indented JSON, adding an error code (`why_code`) to each reason (`why`). NaN raises ValueError."""
     print(json.dumps(with_codes(value), indent=2, allow_nan=False))
 
 
@@ -60,7 +60,7 @@ def yes(value: Any) -> str:
 
 
 def in_bytes(count: float) -> str:
-    """1536 → 1.5 KiB."""
+    """Format a byte count, such as 1536 as `1.5 KiB`."""
     if count < 1024:
         return f"{count:.0f} B"
     for unit in ("KiB", "MiB", "GiB", "TiB"):
@@ -71,7 +71,7 @@ def in_bytes(count: float) -> str:
 
 
 def in_time(seconds: float) -> str:
-    """7.3 → 7.3 s; 4000 → 1 h 6 min."""
+    """Format a duration in seconds, such as 4000 as `1 h 6 min`."""
     if seconds < 60:
         return f"{seconds:.1f} s" if seconds < 10 else f"{seconds:.0f} s"
     whole = int(seconds)

@@ -138,7 +138,7 @@ class AgentContext:
         return self._wall_ms + int(time.monotonic() * 1000)
 
     def post(self, event: e.Event) -> None:
-        """Pass an event to the core and perform its effects. Events that those effects post are queued."""
+        """Pass an event to the protocol state machine and perform the I/O it requests. Nested events are queued."""
         if self.halted:
             self._refuse(getattr(event, "request", 0))
             return
@@ -153,18 +153,18 @@ class AgentContext:
             self._handling = False
 
     def _handle(self, event: e.Event) -> None:
-        """Handle one event. An exception leaves the core half updated, so it halts the agent."""
+        """Handle one event. An exception may leave the protocol state half updated, so it halts the agent."""
         if isinstance(event, e.SessionUp):
             self.breakers.on_sign_of_life(event.peer)
         try:
             effects = self.core.handle(event, self.now_ms())
         except sqlite3.Error as error:
             self.manifest_health.failed(error, time.monotonic())
-            self._fault(f"the core failed at {type(event).__name__}", error)
+            self._fault(f"the protocol core failed to handle the event {type(event).__name__}", error)
             self.halt(Reason(Code.IO_ERROR, f"the disk of this node cannot be read: {error}; check it, then try again"))
             return
         except Exception as error:
-            self._fault(f"the core failed at {type(event).__name__}", error)
+            self._fault(f"the protocol core failed to handle the event {type(event).__name__}", error)
             self.halt(INTERNAL_ERROR)
             return
         if isinstance(event, e.Timer):
@@ -179,9 +179,9 @@ class AgentContext:
                 return
 
     def halt(self, why: Reason) -> None:
-        """Stop the core permanently and fail every pending request with `why`. `node.daemon` then restarts the agent.
+        """Stop the protocol state machine and fail all pending requests with `why`. The agent then restarts.
 
-        The core handles no further event, so the effects that a failed event left in it are never performed.
+        No further event is handled, so the I/O that a failed event had queued is never performed.
         """
         if self.halted:
             return
@@ -211,7 +211,7 @@ class AgentContext:
             self.loop.call_soon_threadsafe(self.report, report)
 
     def request(self) -> tuple[int, asyncio.Future[f.Answer]]:
-        """Return a new request number, and the future that its `Answer` resolves."""
+        """Allocate a request number, and the future that receives the protocol core's answer to that request."""
         self._requests += 1
         future: asyncio.Future[f.Answer] = self.loop.create_future()
         self.answers[self._requests] = future
@@ -238,7 +238,7 @@ class AgentContext:
         return self._trouble(self.store_monitor.health())
 
     async def probe_store(self, seconds: float) -> Reason:
-        """Like `store_trouble`, from a probe that begins now. Returns within `seconds` even if the root hangs."""
+        """Probe the storage and return why it is unusable, or "". Takes at most `seconds`, even on a hung mount."""
         return self._trouble(await self.store_monitor.probe(seconds))
 
     def _trouble(self, health: Health) -> Reason:
@@ -250,7 +250,7 @@ class AgentContext:
         return state or self.last_space_state()
 
     def last_space_state(self) -> DiskState:
-        """Return the disk space that the core last received, for a store that cannot be measured."""
+        """Return the last known disk usage, for when the storage cannot be measured."""
         own, routing = self.core.members.own, self.core.ctx.routing
         return DiskState(
             accepting=False,
@@ -268,11 +268,11 @@ class AgentContext:
     # --- threads and tasks ---
 
     def healthy(self) -> bool:
-        """Whether the core ticks and all permanent tasks are running. The systemd watchdog depends on this."""
+        """Whether the protocol timer still fires and all background tasks run. The systemd watchdog depends on this."""
         return time.monotonic() - self.ticked < TICK_SECONDS_MAX and not self.not_running()
 
     def not_running(self) -> list[str]:
-        """List the permanent tasks that have ended. Such a failure could otherwise go unnoticed for days."""
+        """List the background tasks that should run forever but have ended, so that this does not go unnoticed."""
         return [*self._dead, *self.ingestor.ended(), *self.sessions.ended(), *self.listener.ended()]
 
     async def in_thread(self, function: Callable[..., T], *arguments: object) -> T:
@@ -319,7 +319,7 @@ class AgentContext:
         return (member.address if member else "") or self.fleet.host(peer).dial_address
 
     async def renew(self) -> Reason:
-        """Renew the certificate from any issuer, and return the error or "". Open connections keep the old one."""
+        """Renew this node's TLS certificate, and return the error or "". Open connections keep the old one."""
         issuers = [(name, host.dial_address) for name, host in sorted(self.fleet.hosts.items()) if host.issuer]
         known = [(name, address) for name, address in issuers if address and name != self.node]
         try:
@@ -335,7 +335,7 @@ class AgentContext:
         return NO_REASON
 
     async def load_revocations(self) -> None:
-        """Load the revocations from their control records. TLS consults them at every handshake."""
+        """Load the list of revoked nodes from the manifest. TLS consults it at every handshake."""
         prefix = f"{RESERVED_KIND}/revoked/"
         async for page in self.manifest.queries.all_artifacts(prefix + "*"):
             for listed in page:

@@ -33,7 +33,7 @@ GROUP_MAX = 2_000  # effects per group: a few ms of SQLite, so that the first on
 
 
 class GroupCommitter:
-    """Commits durable effects in groups. It owns all writes to the WAL and the manifest."""
+    """Batches all writes to the write-ahead log and the manifest, so that many share one disk sync."""
 
     def __init__(
         self,
@@ -73,7 +73,7 @@ class GroupCommitter:
         self._wake.set()
 
     async def committed(self) -> None:
-        """Wait until all effects added so far are durable or have failed."""
+        """Wait until all writes queued so far are on disk or have failed."""
         added = self._added
         while self._ended < added:  # noqa: ASYNC110 - rarely used; an event would slow every group
             await asyncio.sleep(POLL_SECONDS)
@@ -108,16 +108,16 @@ class GroupCommitter:
         return self.wal.space(INLINE_BYTES_MAX, others, others_bytes)
 
     def release(self, records: Iterable[Record]) -> None:
-        """Release the WAL entries of these records.
+        """Mark the WAL entries of these records as no longer needed.
 
-        The next group writes the release before the rows that cause their private copies to be deleted. Otherwise a
-        restart could find an entry without its bytes, and report a loss.
+        The next commit writes this before the manifest rows that cause the agent's copies of the files to be deleted.
+        Otherwise a restart could find an entry without its bytes, and report a loss.
         """
         self._released += self.pending.forget(records)
         self._wake.set()
 
     async def run(self) -> None:
-        """Commit groups until cancelled. Effects that are still queued then were never acknowledged."""
+        """Commit queued writes in batches until cancelled. Writes still queued then were never acknowledged."""
         while True:
             await self._wake.wait()
             self._wake.clear()
@@ -167,7 +167,7 @@ class GroupCommitter:
         return ids
 
     def _release_and_compact(self, released: list[int]) -> None:
-        """Release entries and compact the WAL. No guarantee depends on either, and the next sync retries a failure."""
+        """Free unneeded WAL entries and compact the WAL. Errors are harmless and ignored; the next sync retries."""
         with suppress(OSError):
             if released:
                 self.wal.release(released)
@@ -176,7 +176,7 @@ class GroupCommitter:
                 more = self.wal.compact()
 
     def _fail(self, group: list[Log | Commit], logs: list[Log], ids: list[int], problem: Exception) -> None:
-        """Report a failed group. It was never acknowledged, so its entries that reached the WAL are released."""
+        """Report a failed batch of writes. It was never acknowledged, so its WAL entries are discarded."""
         if ids:
             self.release([effect.entry.record for effect in logs])
         if group:

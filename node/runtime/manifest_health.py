@@ -35,7 +35,7 @@ class ManifestHealth:
         if now - self.last > QUIET_SECONDS:
             self.since = now
             why = f"the manifest below {self.folder} cannot be read ({problem}): check the disk"
-            then = f"the agent ends if this lasts for {PATIENCE_SECONDS:g} s"
+            then = f"the agent exits if this lasts for {PATIENCE_SECONDS:g} s"
             self.report(Report("error", "disk_failed", f"{why}; {then}"))
         self.last = now
 

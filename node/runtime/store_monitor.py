@@ -23,7 +23,7 @@ T = TypeVar("T")
 
 
 class StoreMonitor:
-    """Holds the result of the latest probe. Use it on the event loop; `check` runs on the probe's thread."""
+    """Tracks whether the storage mount is healthy. Use it on the event loop; `check` runs on its own thread."""
 
     def __init__(self, root: Path, check: Callable[[], Health]) -> None:
         self._root, self._check = root, check
@@ -36,11 +36,11 @@ class StoreMonitor:
         return self._running is not None and time.monotonic() - self._began >= HANG_SECONDS
 
     def health(self) -> Health:
-        """Return the result of the latest probe, or a hang if the running probe is overdue."""
+        """Return the latest storage probe's result, or a "does not respond" error if the running one is overdue."""
         return self._hang() if self.hangs() else self._health
 
     async def probe(self, seconds: float) -> Health:
-        """Return the result of a probe that began after this call, or a hang if there is none within `seconds`."""
+        """Run a fresh storage health probe. Returns a "does not respond" error if it takes longer than `seconds`."""
         if self.hangs():
             return self._hang()
         try:

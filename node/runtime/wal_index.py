@@ -62,12 +62,12 @@ class PendingEntries:
         return ids
 
     def protects(self, digest: Digest) -> bool:
-        """Whether a live entry exists for this digest."""
+        """Whether the write-ahead log still has an unreleased entry for this content digest."""
         with self._lock:
             return digest in self._protected
 
     def content(self, digest: Digest) -> bytes | None:
-        """Return an artifact's inline content, or None. Raises StorageFailedError if the WAL cannot be read."""
+        """Return a small artifact's bytes from its WAL entry, or None. Raises StorageFailedError on a read error."""
         with self._lock:
             kept = self._recent.get(digest, self._ahead.get(digest))
             ids = self._inline.get(digest) if kept is None else ()
@@ -86,11 +86,11 @@ class PendingEntries:
                     self._remember([pair for pair in map(inline_bytes, found) if pair is not None])
                 return source.content
         if trouble:
-            raise StorageFailedError(f"the log entry of {digest.hex()[:12]} cannot be read: {trouble}")
+            raise StorageFailedError(f"the write-ahead log entry of {digest.hex()[:12]} cannot be read: {trouble}")
         return kept
 
     def _read(self, entry_id: int) -> list[bytes]:
-        """Read an entry. Read ahead only if access is sequential, because a run costs ten times as much."""
+        """Read a WAL entry. Read ahead only if access is sequential, because that costs ten times as much."""
         with self._lock:
             in_order = any(0 < entry_id - latest <= BESIDE for latest in self._latest)
             self._latest.append(entry_id)

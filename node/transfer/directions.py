@@ -1,4 +1,4 @@
-"""The three directions of a transfer. Each lists its entries in sorted order and opens a `FileCopy` for each."""
+"""The three kinds of transfer: directory to bucket, artifacts to bucket, and bucket to directory."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ ASKED_MAX = 32  # up to this many files are checked one by one, because their pr
 class Direction(ABC):
     """A source and a destination. Raises TransferError and BucketError if nothing at all can be copied."""
 
-    view = ""  # equal on nodes that share the work
+    view = ""  # identifies the local data; nodes with the same value share the work
     may_replace = True
 
     def __init__(self, order: TransferJob, bucket: Bucket) -> None:
@@ -46,7 +46,7 @@ class Direction(ABC):
                 yield entry
 
     def paired(self) -> Iterator[Entry]:
-        """Yield the same entries, each with its object from a listing of the destination."""
+        """Yield the selected source entries. An upload adds each entry's existing object from a bucket listing."""
         return self.entries()
 
     @abstractmethod
@@ -54,7 +54,7 @@ class Direction(ABC):
 
     @abstractmethod
     def open(self, entry: Entry) -> FileCopy | None:
-        """Open the copy of one entry. Returns None in a dry run if the destination's directory does not exist."""
+        """Prepare to copy one file. Return None in a dry run if the destination's directory does not exist."""
 
     def settle(self) -> None:  # noqa: B027 - only downloads have anything to do
         """Make the copied files durable."""

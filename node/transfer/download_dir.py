@@ -115,7 +115,7 @@ class DownloadPath:
         return kept
 
     def _logs_are_downloads(self) -> bool:
-        """Return whether the SQLite logs beside the file came from the bucket too, judging by `stamp_ns`."""
+        """Return whether the SQLite logs beside the file were downloaded too, judging by their synthetic mtimes."""
         for ending in SQLITE_LOGS:
             with suppress(OSError):
                 log = os.lstat(self.name + ending, dir_fd=self.folder)
@@ -124,7 +124,7 @@ class DownloadPath:
         return True
 
     def _may_discard(self, new: int, overwrite: bool) -> bool:
-        """Return whether the existing file may be discarded. Compares content, as file systems may round mtimes."""
+        """Return whether the old file needs no backup: `overwrite` is set, or its content equals the download."""
         with suppress(OSError), open(self.opened(), "rb") as old:
             if is_database_in_use(old.fileno(), self.path):
                 raise TransferError(

@@ -16,7 +16,7 @@ REQUEST_SECONDS = 0.05  # assumed latency per small object
 
 
 def estimate(order: TransferJob, states: Mapping[str, State], facts: Head) -> dict[str, Any]:
-    """Return the estimate. `facts` has the agent's rates and prices, and is empty without an agent."""
+    """Estimate a dry run's time and cost per node. `facts` has the agent's rates and prices, if it is running."""
     rows: list[dict[str, Any]] = []
     for node, state in sorted(states.items()):
         known = facts.get("nodes", {}).get(node, {})

@@ -31,7 +31,7 @@ class Opened(Source, Protocol):
 
 
 class FileCopy(Protocol):
-    """The copy of one file. `send` is thread-safe. Methods raise BucketError, TransferError and OSError."""
+    """Uploads or downloads one file. `send` is thread-safe. Raises BucketError, TransferError and OSError."""
 
     size: int
     replaces: bool  # the destination has other content under this name
@@ -47,7 +47,7 @@ class FileCopy(Protocol):
         """Return whether any node has begun the multipart copy."""
 
     def has_ended(self) -> bool:
-        """After `find` returned False, return whether another node has completed the copy."""
+        """Return whether another node has completed the multipart copy. Call it when `find` finds none running."""
 
     def begin(self) -> None: ...
 
@@ -238,7 +238,7 @@ class Download:
         return hasher.digest()
 
     def _verify(self, file: FileSource) -> None:
-        """Check the file against the object's MD5. This is impossible if another tool chose the part sizes."""
+        """Check the download's size and MD5. The MD5 is skipped if another tool chose the object's part sizes."""
         there = self._described()
         # a server-side copy changes the parts
         cut_by_us = VERSION in there.metadata and there.md5.endswith(f"-{len(self._ranges)}")

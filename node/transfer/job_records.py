@@ -1,8 +1,8 @@
-"""Stores transfer jobs and worker states as control records. Each node reuses a few job slots in turn.
+"""Stores transfer jobs and worker states as replicated records. Each node reuses a few job slots (N) in turn.
 
-    spore/transfer-orders/ASKER/N          the job; written by the requester, ended by any node that sees it finish
-    spore/transfer-states/ASKER/N/NODE     that node's state
-    spore/transfer-pages/…/K               overflow of either record: names to retry, or failures
+    spore/transfer-orders/REQUESTER/N         the job; any node that sees it finish marks it as ended
+    spore/transfer-states/REQUESTER/N/NODE    that node's state
+    spore/transfer-pages/…/K                  overflow of either record: names to retry, or failures
 
 The content is compressed JSON. The first record has the page count and a checksum, because pages may arrive later.
 """
@@ -39,7 +39,7 @@ def pages_of(content: Any) -> list[str]:
 
 
 async def write(context: AgentContext, name: str, pages: list[str]) -> None:
-    """Write a record and its overflow pages. Raises ApiError."""
+    """Write the first page as the record `name`, and each further page as its own record. Raises ApiError."""
     head = (("text", pages[0]), ("pages", len(pages)), ("sum", _sum(pages)))
     metas = {**{_page(name, at): (("text", page),) for at, page in enumerate(pages) if at}, name: head}
     answers = await asyncio.gather(

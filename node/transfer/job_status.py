@@ -1,6 +1,6 @@
-"""Derives a job's status from all worker states: the worker groups, their phase, and the result.
+"""Derives a transfer job's status from its workers' states. Workers that see the same directory form a group.
 
-These are pure functions. Workers and the command each apply them to their own agent's records and membership.
+These are pure functions. Each worker and the CLI apply them to their own agent's records and membership.
 """
 
 from __future__ import annotations
@@ -55,17 +55,17 @@ class JobStatus:
         return len(set(seen)) == 1 and (len(seen) > 1 or len(self.order.nodes) == 1 or seen[0].startswith(SHARED))
 
     def by_name(self, view: str) -> bool:
-        """Return whether the group partitions by name hash, as it does once two listings have differed."""
+        """Return whether this directory's workers assign files by name hash, as they do once listings differ."""
         states = [state for state in self.states.values() if state.view == view]
         return any(state.by_name for state in states)
 
     def all_have(self, own: State, *phases: str) -> bool:
-        """Return whether the whole worker group uses this node's plan and is in one of these phases."""
+        """Return whether all workers in `own.team` agree on how to split the files and are in one of `phases`."""
         states = [self.states.get(node, State()) for node in own.team]
         return all((state.team, state.by_name) == (own.team, own.by_name) and state.phase in phases for state in states)
 
     def final_state(self, view: str) -> State | None:
-        """Return the state of a node that saw its whole group finish. It has the group's failures."""
+        """Return the state, with all failures, of a worker that saw everyone on this directory finish, or None."""
         ended = (state for _, state in sorted(self.states.items()) if (state.view, state.phase) == (view, OVER))
         return next(ended, None)
 
@@ -79,11 +79,11 @@ class JobStatus:
         return any(self.team(view) for view in self.views() if self.final_state(view) is None)
 
     def awaits_figures(self) -> bool:
-        """Return whether some node's final figures have not arrived yet."""
+        """Return whether a live worker is still copying, so that its file and byte totals are not final."""
         return any(self.states[node].phase in (MOVING, SENT) for view in self.views() for node in self.team(view))
 
     def is_awaited(self) -> bool:
-        """Return whether a directory is unfinished and its nodes have not failed, so they may return."""
+        """Return whether an unfinished directory has a worker that has not failed, and so may still come back."""
         unfinished = {view for view in self.views() if self.final_state(view) is None}
         return any(state.view in unfinished and state.phase != FAILED for state in self.states.values())
 
@@ -104,7 +104,7 @@ class JobStatus:
         return found
 
     def failures(self) -> list[Failure]:
-        """Return the final failures. An absent node's share counts as done only if others see its directory."""
+        """Return the job's failures, including each absent node unless other workers finished its directory."""
         last = {view: state for view in self.views() if (state := self.final_state(view))}
         found = [failure for state in last.values() for failure in state.failures]
         one_for_all = bool(last) and self.is_one_folder()

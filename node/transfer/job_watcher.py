@@ -16,7 +16,7 @@ POLL_SECONDS = 0.5  # between checks for new commits; jobs are read only after a
 
 
 class JobWatcher:
-    """Runs on the agent's event loop."""
+    """Passes each new or changed transfer job to the supervisor. Runs on the agent's event loop."""
 
     def __init__(self, context: AgentContext) -> None:
         self._context = context

@@ -35,7 +35,7 @@ class Failure(NamedTuple):
 
 
 class Chunk(NamedTuple):
-    """The totals of one node's pass."""
+    """The start time, end time and totals of one node's pass over the file listing."""
 
     start_ms: int
     end_ms: int
@@ -100,7 +100,7 @@ class TransferJob:
         if not (_is_like(order, blank) and _are(str, order.nodes + order.only) and _are(int, order.rates)):
             raise ValueError("a field has the wrong type")
         if not 1 <= order.streams <= STREAMS_MAX:
-            raise ValueError("there are too many streams")
+            raise ValueError(f"the number of streams must be between 1 and {STREAMS_MAX}")
         return order
 
 
@@ -112,7 +112,7 @@ class State:
     phase: str = JOINED
     view: str = ""  # identifies the directory; nodes with the same view share the work
     team: list[str] = field(default_factory=list)  # the worker group that this node partitions among
-    by_name: bool = False  # see `partition`
+    by_name: bool = False  # files are assigned by name hash, because the workers' listings differed
     listing: str = ""  # a hash of all names and sizes, set when the listing is complete
     files: int = 0  # in the whole source, once counted
     size_bytes: int = 0

@@ -1,4 +1,4 @@
-"""Runs a transfer in this process, with the user's permissions and credentials. Workers reuse `prepared`."""
+"""Runs a transfer in this process, with the user's permissions and credentials. Workers share its setup code."""
 
 from __future__ import annotations
 
@@ -24,8 +24,7 @@ from node.transfer.runner import TRANSFER_ERRORS, TransferPass
 def prepared(
     order: TransferJob, node: str, location: Location, access: Access, rpc: AgentRpc | None, anonymous: bool = False
 ) -> Iterator[Direction]:
-    """Open the bucket and yield the direction. With an RPC client, the agent's rate limits apply. Raises
-    `TRANSFER_ERRORS`."""
+    """Open the bucket and yield the source and destination. With `rpc`, the agent's rate limits apply."""
     with ExitStack() as stack:
         paces: list[Callable[[int], int]] = []
         if order.limit:
@@ -51,7 +50,7 @@ def _through_all(paces: list[Callable[[int], int]], size: int) -> int:
 
 
 def run(direction: Direction, node: str, state: State) -> Exception | None:
-    """Run one pass, recording progress and failures in `state`. Return the error that aborted it, if any."""
+    """Copy all files, recording progress and failures in `state`. Return the error that aborted it, if any."""
     state.view, state.team, state.phase = direction.view, [node], MOVING
     work = TransferPass(direction, Partition([node], {}, by_name=False), node, state)
     try:

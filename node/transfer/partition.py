@@ -3,7 +3,7 @@
 Each file, or each part of a very large file, is assigned to the node that would finish it first. This is balanced to
 within one file, but requires identical listings. If the source changes and the listings differ, the workers repeat the
 pass with `by_name`, which assigns by a hash of each name and is less balanced. If the listings still differ, a file's
-owner may have missed it, so each worker also sweeps the others' shares.
+owner may have missed it, so each worker also checks and copies the files assigned to the others.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ class Entry(NamedTuple):
 
 
 class Partition:
-    """The partition of one pass. Call `owners` for every entry, in listing order."""
+    """Assigns the files of one listing to workers. Call `owners` for every entry, in listing order."""
 
     def __init__(self, team: Sequence[str], rates: Mapping[str, int], by_name: bool) -> None:
         self._team, self._by_name = sorted(team), by_name
@@ -49,7 +49,7 @@ class Partition:
         return self._listing.hexdigest()
 
     def owners(self, entry: Entry) -> list[str]:
-        """Return the owner of each part, or one owner for the whole file. The first begins and completes the object."""
+        """Return the node that copies each part, or one for the whole file. The first node starts the copy."""
         if len(self._team) == 1:
             return self._team
         able = [at for at, node in enumerate(self._team) if node in entry.holders] if entry.holders else []

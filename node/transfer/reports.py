@@ -13,7 +13,7 @@ Report = dict[str, Any]
 
 
 def report_of(order: TransferJob, states: Mapping[str, State], failures: Sequence[Failure]) -> Report:
-    """Build the report. A chunk is one node's pass. The fields after `benchmark_results` are spore's own."""
+    """Build the `result_all.json` content. The fields after `benchmark_results` are spore's extensions."""
     chunks = sorted((chunk, node) for node, state in states.items() for chunk in state.chunks)
     moved = [(chunk, node) for chunk, node in chunks if chunk.size_bytes or chunk.files]
     size_bytes = sum(chunk.size_bytes for chunk, _ in chunks)

@@ -19,7 +19,7 @@ RECONNECT_SECONDS = 0.5  # between attempts to reconnect to the agent
 
 
 class AgentRpc:
-    """A thread-safe connection. Connecting raises CommandError; calls raise EndpointError and ChannelBrokenError."""
+    """A thread-safe agent connection. Opening raises CommandError; calls EndpointError or ChannelBrokenError."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -55,7 +55,7 @@ def connect_agent(directory: Path) -> AgentRpc:
 
 
 class AgentRateLimiter:
-    """Applies the node's egress limit to a `RequestControl`. While the agent is down, the last known rate applies."""
+    """Applies the node's egress limit to bucket requests. While the agent is down, the last known rate applies."""
 
     def __init__(self, directory: Path, url: str) -> None:
         self._directory, self._url = directory, url

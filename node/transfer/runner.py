@@ -1,7 +1,7 @@
-"""One worker's pass over the listing: copies the files of its share that are not yet at the destination.
+"""One worker's pass over the file listing: copies its assigned files that are not yet at the destination.
 
-When nodes share a large file, the owner of the first part begins it, and any node that finds no part missing completes
-it. After all have sent, that owner retries it in `close`, so it ends complete or as a failure even if the others died.
+If nodes share a large file, the first part's owner starts the multipart copy, and any node that finds no part missing
+completes it. At the end that owner copies any missing parts, so the file completes or fails even if the others died.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ TRANSFER_ERRORS = (BucketError, TransferError, EndpointError, ChannelBrokenError
 
 
 class TransferPass:
-    """One pass, which reports progress in `state`. `may_begin(node)` is whether a node may still begin objects."""
+    """Copies this node's files, with progress in `state`. `may_begin(node)`: may it still start a shared file?"""
 
     def __init__(
         self, direction: Direction, partition: Partition, node: str, state: State, may_begin: NodeCheck = bool
@@ -59,13 +59,13 @@ class TransferPass:
         state.chunks = [*(() if direction.order.dry else state.chunks), Chunk(_now_ms(), _now_ms())]
 
     def send(self) -> None:
-        """Copy this node's share. Raises any error that aborts the whole pass."""
+        """Copy the files and parts assigned to this node. Raises any error that stops the copying of all files."""
         if not self._state.counted and self._node == min(self._state.team, default=self._node):
             threading.Thread(target=self._count, name="count", daemon=True).start()
         self._perform(self._jobs())
 
     def sweep(self) -> None:
-        """Copy the other nodes' shares too, because their listings may lack files that this node sees."""
+        """Copy the files assigned to other nodes too, because their listings may lack files that this node sees."""
         others = (entry for entry in self._direction.paired() if self._node not in self._partition.owners(entry))
         self._perform((entry, partial(self._move, entry, [self._node])) for entry in others)
 
@@ -110,7 +110,7 @@ class TransferPass:
                     state.files, state.size_bytes, state.counted = files, size_bytes, True
 
     def _perform(self, jobs: Iterator[tuple[Entry, Callable[[], None]]]) -> None:
-        """Run the jobs in threads, in listing order, so that two nodes never wait for each other to begin an object."""
+        """Run the copies in threads, in listing order, so that nodes cannot deadlock waiting on shared files."""
         taking, large = threading.Lock(), threading.Semaphore(self._streams)
 
         def work() -> None:
@@ -165,7 +165,7 @@ class TransferPass:
     def _copy(self, entry: Entry, move: FileCopy, owners: list[str], left: dict[int, int], closes: bool) -> None:
         first, shared = owners[0] == self._node, len(set(owners)) > 1
         if shared and move.size != entry.size:
-            raise TransferError("its size has changed")
+            raise TransferError(f"{entry.name} was not copied: its size has changed since it was listed")
         if move.is_there():
             self._open.pop(entry.name, None)
             self._note(files=closes, replaced=closes and entry.info is not None and not self._direction.order.down)
@@ -208,7 +208,7 @@ class TransferPass:
         return True
 
     def _join(self, move: FileCopy, first: str) -> bool:
-        """Find the multipart copy, or begin it as first owner. Return False if it is done or nobody will begin it."""
+        """Wait for node `first` to start the multipart copy, or start it. Return False if done or abandoned."""
         pause_seconds = POLL_SECONDS_MIN
         while True:
             expected = self._may_begin(first)
@@ -224,7 +224,7 @@ class TransferPass:
             pause_seconds = min(POLL_SECONDS_MAX, pause_seconds * 1.5)
 
     def _all_of(self, works: list[Callable[[], None]]) -> None:
-        """Run the functions concurrently. Never returns or raises while one runs, because their file is closed next."""
+        """Run the functions concurrently. Wait for all even after an error, because the caller closes their file."""
         futures = [self._parts.submit(work) for work in works]
         try:
             for future in futures:

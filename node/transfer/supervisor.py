@@ -33,7 +33,7 @@ WORKERS_MAX = 8  # each has 43 threads by default; the systemd unit allows 512
 
 
 class JobSupervisor:
-    """Runs on the agent's event loop."""
+    """Starts and restarts this node's transfer worker processes. Runs on the agent's event loop."""
 
     def __init__(self, context: AgentContext) -> None:
         self._context = context
@@ -56,14 +56,14 @@ class JobSupervisor:
         own = self._own(place, order)
         if own.phase == FAILED or any((state.view, state.phase) == (own.view, OVER) for state in states.values()):
             return
-        message = f"{order.who} transfers {order.source} to {order.destination}"
+        message = f"transfer of {order.source} to {order.destination} started, as requested by {order.who}"
         context.report(Report("info", "transfer_started", message))
         self._workers += 1
         try:
             await self._keep_working(place, order)
         except (TransferError, ValueError, OSError) as error:
             context.report(
-                Report("warning", "transfer_refused", f"the transfer of {order.who} failed on this node: {error}")
+                Report("warning", "transfer_refused", f"the transfer requested by {order.who} failed here: {error}")
             )
             own = self._own(place, order)
             own.phase, own.trouble = FAILED, str(error)
@@ -83,7 +83,7 @@ class JobSupervisor:
             earlier, moved = moved, sum(chunk.size_bytes for chunk in self._own(place, order).chunks)
             if (deaths := 0 if moved > earlier else deaths + 1) >= CRASHES_MAX:
                 raise TransferError(
-                    f"its worker has died {CRASHES_MAX} times; see the agent's log", Code.PROGRAM_FAILED
+                    f"the worker process has died {CRASHES_MAX} times; see the agent's log", Code.PROGRAM_FAILED
                 )
 
     async def _run_worker(self, place: str, order: TransferJob) -> bool:
@@ -102,7 +102,7 @@ class JobSupervisor:
         return worker.returncode == 0
 
     def _worker_argument(self, place: str, order: TransferJob) -> str:
-        """Return the worker's JSON argument. Raises TransferError and ValueError."""
+        """Return the worker's job, bucket and permissions as JSON. Raises TransferError and ValueError."""
         context = self._context
         routing = context.fleet.routing_for(context.node)
         location = allowed(routing, order.of_node(context.node).url, writes=not order.down)

@@ -27,7 +27,7 @@ SETTLE_SECONDS, SETTLE_POLLS = 0.02, 110  # waiting for the file system's clock 
 
 
 def walk(root: str, access: Access) -> Iterator[Entry]:
-    """Yield all files, following symlinks to files. An unreadable path is yielded with its `problem`."""
+    """Yield all files, following symlinks to files. An unreadable path yields an entry with an error message."""
     narrows, folders = access.narrows_below(root, READ), [("", _names(root))]
     while folders:
         below, names = folders[-1]
@@ -82,7 +82,7 @@ def in_order(names: Iterable[str]) -> Iterator[str]:
 
 
 class FileSource:
-    """An open file that is valid while its stat is unchanged. Close it after use."""
+    """An open file to upload. `check` raises if its stat has changed since it was opened. Close it after use."""
 
     def __init__(self, descriptor: int, path: str) -> None:
         self._descriptor, self._path = descriptor, path
@@ -140,7 +140,7 @@ def is_database_in_use(descriptor: int, path: str) -> bool:
 
 
 def view_of(path: str) -> str:
-    """Identify a directory across nodes. In doubt the views differ, which repeats work but loses nothing."""
+    """Return an ID that is equal on nodes that share this directory. If unsure, IDs differ and work repeats."""
     there = next(each for each in (Path(path), *Path(path).parents) if each.exists())
     status, place = there.stat(), ""
     with suppress(OSError, StopIteration):

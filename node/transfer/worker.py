@@ -1,8 +1,8 @@
 """The process that runs one node's share of a transfer. It exits when its agent does.
 
-A worker group makes one pass per plan, which is the set of its live members. A pass starts when all agree on the plan,
-so that nothing is sent twice. If a member dies, the others finish their shares and repeat the pass without it. If a
-member joins, they stop at once and restart with it.
+Workers that see the same directory split its files. A pass over the files starts when all agree on who is alive, so
+that nothing is sent twice. If a worker dies, the others finish their shares and repeat the pass without it. If a worker
+joins, they stop at once and restart with it.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ class Worker:
         self._publish()
 
     def _round(self, direction: Direction) -> bool:
-        """Run one pass under one plan. Return whether the whole group completed it."""
+        """Copy this node's share of the files. Return False if the workers must split them again and repeat."""
         state, order = self.state, self._status.order
         state.team, state.by_name = self._plan()
         state.listing, state.failures = "", []
@@ -97,7 +97,7 @@ class Worker:
         return self._plan() != (self.state.team, self.state.by_name)
 
     def _agree(self) -> bool:
-        """Wait for agreement and return whether the plan is still current. No timeout applies while a member copies."""
+        """Wait for the workers to agree on the file split; return False if it changed. No timeout while one copies."""
         state, until = self.state, time.monotonic() + AGREE_SECONDS
         state.phase = READY
 
@@ -112,7 +112,7 @@ class Worker:
         return not self._is_outdated()
 
     def _barrier(self, *phases: str) -> bool:
-        """Enter the first of these phases and wait for the group. Return False if the plan changes first."""
+        """Enter `phases[0]` and wait until all workers are in `phases`. Return False if the file split changes."""
         self.state.phase = phases[0]
         self._wait(lambda: self._status.all_have(self.state, *phases) or self._is_outdated())
         return self._status.all_have(self.state, *phases)
@@ -127,7 +127,7 @@ class Worker:
         return is_with_us and now - since < STILL_SECONDS
 
     def _run_and_poll(self, work: TransferPass, step: Callable[[], None]) -> None:
-        """Run a step in a thread, while polling the others and publishing progress."""
+        """Run `step` in a thread while publishing progress. Interrupt it if a worker joins or the split changes."""
         problems: list[BaseException] = []
 
         def guarded() -> None:
@@ -171,7 +171,7 @@ class Worker:
             self._published = state.phase, time.monotonic()
 
     def part(self) -> None:
-        """Publish the final figures after another node has ended the transfer."""
+        """Publish this worker's final file and byte totals after the job was ended elsewhere."""
         if self.state.chunks and self._status.final_state(self.state.view) is None:
             self._rpc.ask("tell", place=self._place, state=self.state.plain())
 

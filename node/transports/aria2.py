@@ -52,7 +52,6 @@ class Aria2:
             return sentence_of(error)
 
     def _download(self, request: FetchRequest, nodes: tuple[NodeId, ...], scratch: Scratch) -> None:
-        """Download the file. Raises ProgramFailedError."""
         addresses = [address for node in nodes[:SOURCES_MAX] if (address := self._context.address_of(node))]
         urls = [f"https://{address}/v1/blob/{request.record.digest.hex()}" for address in addresses]
         rpc = _Rpc(_free_port(), secrets.token_urlsafe(24))

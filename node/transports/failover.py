@@ -54,9 +54,9 @@ class Choice:
 
 
 class Failover:
-    """Fetches with the first transport that works.
+    """Downloads an artifact with the first transport that works.
 
-    `relays` returns the nodes with an open session. `refused` returns why a node's port should be avoided, or "".
+    `relays()` lists the connected nodes, which could relay. `refused(node)` returns why not to dial a node, or "".
     """
 
     def __init__(
@@ -84,8 +84,8 @@ class Failover:
             return [choice for choice in self._choices if choice.digest == digest]
 
     def pulled(self, record: Record, transfer: int, nodes: tuple[NodeId, ...], whole: bool) -> None:
-        """Record the end of a swarm download, which always uses the bulk protocol."""
-        why = Reason(Code.SELECTED, "large: pulled piece by piece from all reachable holders")
+        """Add a finished multi-source download to the history of transport attempts."""
+        why = Reason(Code.SELECTED, "the artifact is large, so it is pulled piece by piece from all reachable holders")
         outcome = ARRIVED if whole else "it is incomplete; the downloaded chunks are kept"
         with self._lock:
             self._choices.append(Choice(record.digest, transfer, P2P_HTTP, nodes, why, time.time(), outcome))
@@ -106,7 +106,7 @@ class Failover:
         choice = Choice(digest, transfer, route.transport, route.nodes, route.why, time.time())
         with self._lock:
             self._choices.append(choice)
-        message = f"{request.record.name} from {', '.join(route.nodes)} by {route.transport}: {route.why}"
+        message = f"fetching {request.record.name} from {', '.join(route.nodes)} by {route.transport}: {route.why}"
         self._report(Report("info" if again or route.transport != P2P_HTTP else "debug", "transport", message))
         why = "it was interrupted"
         try:
@@ -120,7 +120,7 @@ class Failover:
             if choice in self._choices:
                 self._choices[self._choices.index(choice)] = replace(choice, outcome=why or ARRIVED)
         if why:
-            message = f"{', '.join(choice.nodes)} by {choice.transport}: {why}"
+            message = f"could not fetch from {', '.join(choice.nodes)} by {choice.transport}: {why}"
             self._report(Report("info", "transport_failed", sentence_of(message)))
 
     def _situation(self, effect: Fetch) -> Situation:

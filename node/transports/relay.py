@@ -40,7 +40,7 @@ class Relay:
             if not (why := self._by(request, node)):
                 return ""
             reasons.append(why)
-        return sentence_of("; ".join(reasons) or "no node reaches both sides")
+        return sentence_of("; ".join(reasons) or "no node can relay between this node and the source")
 
     def _by(self, request: FetchRequest, node: NodeId) -> str:
         try:
@@ -66,7 +66,7 @@ class Relay:
                 before, moved_at = done, time.monotonic()
                 request.meter.moved(0)  # progress at the relay prevents the stall timeout
             if time.monotonic() - moved_at > STALL_SECONDS:
-                raise RelayRejectedError(f"{node} made no progress relaying it for {STALL_SECONDS:.0f} s")
+                raise RelayRejectedError(f"{node} made no progress relaying the artifact for {STALL_SECONDS:.0f} s")
             time.sleep(ASK_SECONDS)
 
     def _ask(self, request: FetchRequest, node: NodeId, done: bool = False) -> dict[str, object]:
@@ -89,7 +89,7 @@ def _answer(connection: Connection, path: str) -> dict[str, object]:
     if head.status != 200:
         raise RelayRejectedError(connection.read_error(head))
     if head.length > _ANSWER_BYTES_MAX:
-        raise StreamBrokenError(f"{connection.peer} answered with {head.length} bytes")
+        raise StreamBrokenError(f"{connection.peer} sent an oversized response of {head.length} bytes")
     try:
         return dict(json.loads(connection.stream.read(head.length)))
     except (ValueError, TypeError) as error:

@@ -25,7 +25,7 @@ COMING, HERE, FAILED = "coming", "here", "failed"
 
 
 class StagingBlobStore(Protocol):
-    """Access to verified blobs in staging, which have no replica record."""
+    """The blob store's access to verified downloads that are held temporarily and do not count as replicas."""
 
     def open_staged(self, record: Record) -> Blob | None: ...
 
@@ -49,14 +49,14 @@ class RelayJob:
 
     def why(self) -> str:
         problem = None if self.future.cancelled() else self.future.exception()
-        return sentence_of(problem or "it was dropped")
+        return sentence_of(problem or "the relay job was cancelled")
 
     def record(self) -> Record | None:
         return self.future.result() if self.state == HERE else None
 
 
 class RelayServer:
-    """Thread-safe. `bring` starts a fetch into staging and returns its future. `progress` returns the bytes done."""
+    """Relays artifacts for peers. Thread-safe. `bring` starts a download; `progress` returns its bytes done."""
 
     def __init__(
         self,
@@ -89,7 +89,7 @@ class RelayServer:
             case "coming":
                 return 200, {"here": False, "bytes_done": self._progress(digest)}
         self._drop(job)
-        return 503, {"error": f"{self._node} could not fetch it: {job.why()}"}
+        return 503, {"error": f"{self._node} could not fetch the artifact to relay: {job.why()}"}
 
     def finish(self, peer: NodeId, digest: Digest) -> tuple[int, dict[str, object]]:
         """Count a delivery, and drop the artifact unless other peers are waiting for it."""

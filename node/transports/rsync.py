@@ -67,7 +67,7 @@ class Rsync:
         return why
 
     def _request_export(self, request: FetchRequest, node: NodeId, scratch: Scratch) -> dict[str, Any]:
-        """Run `spore lend` on the source and return the export. Raises ProgramFailedError and ValueError."""
+        """Run `spore lend` over SSH; return the file's path, size and rate. Raises ProgramFailedError, ValueError."""
         ssh = reach(self._context.fleet().host(node), self._context.identity.parent).ssh
         words = [*shlex.split(ssh.command), "lend", request.record.digest.hex(), "--to", self._context.node, "--json"]
         words += ["--priority", request.fetch.priority, *(["--dir", ssh.dir] if ssh.dir else [])]
@@ -125,7 +125,7 @@ def _options(export: dict[str, Any]) -> list[str]:
 
 
 def _growth(request: FetchRequest, scratch: Scratch) -> Iterator[bool]:
-    """Yield, at each poll, whether more was written. Also updates the meter."""
+    """Yield, at each poll, whether rsync has written more bytes, and add them to the transfer's progress."""
     seen = scratch.size()
     while True:
         now = scratch.size()

@@ -43,7 +43,7 @@ class RsyncExporter:
         self._folder = blobstore.store.own / "lent"
 
     def lend(self, digest: Digest, priority: Priority) -> Iterator[dict[str, object]]:
-        """Yield the export's path, size and rate, then the pages of the chunk list. Raises NothingToExportError."""
+        """Export an artifact for rsync: yield its path, size and rate, then hashes. Raises NothingToExportError."""
         self.tidy()
         try:
             path, size = self._export(digest)
@@ -56,7 +56,7 @@ class RsyncExporter:
             yield {"leaves": b"".join(leaves[first : first + LIST_PAGE_CHUNKS]).hex()}
 
     def tidy(self) -> None:
-        """Delete expired exports."""
+        """Delete the files exported for rsync more than EXPORT_SECONDS ago."""
         oldest = time.time() - EXPORT_SECONDS
         with suppress(OSError):
             for path in sorted(self._folder.iterdir()):

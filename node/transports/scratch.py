@@ -135,7 +135,7 @@ def sweep(scratch_root: Path) -> None:
 
 
 def scratch_key(digest: Digest) -> Digest:
-    """Return the key that reserves scratch space, distinct from the digest, which reserves staging space."""
+    """Derive the key of the scratch space reservation. The digest itself is the key for the staging file's."""
     return blake2b(digest, digest_size=32, person=b"spore.scratch").digest()
 
 
@@ -183,7 +183,7 @@ def _absorb(context: TransportContext, request: FetchRequest, source: int) -> Re
 
 
 def _wrong_chunks(request: FetchRequest, partial: Partial, source: int) -> Iterator[bool]:
-    """Import each missing chunk, and yield whether it is still missing."""
+    """Copy each missing chunk that verifies from the program's output to staging. Yield True for each bad one."""
     leaves = partial.leaves() or ()
     for stripe in partial.missing():
         for index in range(stripe.first, stripe.first + stripe.count):

@@ -19,7 +19,7 @@ RELAYS_MAX = 3  # a source that none of these can reach is in another network pa
 
 @dataclass(frozen=True, slots=True)
 class Source:
-    """A holder of the artifact. `port` and `ssh` are "" if usable from here, else the reason why not."""
+    """A node that stores the artifact. `port` and `ssh` say why that route is unusable from here, or are ""."""
 
     node: NodeId
     port: str = ""
@@ -29,7 +29,7 @@ class Source:
 
 @dataclass(frozen=True, slots=True)
 class Situation:
-    """The inputs of `ways`. `missing` maps the transports that are unusable on this machine to the reason."""
+    """The facts that decide the choice of transport. `missing` maps locally unusable transports to the reason."""
 
     wanted_bytes: int  # excluding the chunks already in staging
     sources: tuple[Source, ...]
@@ -47,7 +47,7 @@ class Route:
 
 
 def routes(situation: Situation) -> tuple[Route, ...]:
-    """Return the routes in order. An unreachable source gets one too, so that a fetch always tries and reports why."""
+    """Return the transports to try, in order. Unreachable sources come last, so a failure always has a reason."""
     missing = situation.missing or {}
     sources = sorted(situation.sources, key=lambda source: not source.near)  # stable sort, near sources first
     reached = tuple(source.node for source in sources if not source.port)

@@ -1,4 +1,4 @@
-"""Chooses the kind and the name of each file given to `spore put`."""
+"""Chooses the artifact name and the kind (a configured category, such as model) of each file given to `spore put`."""
 
 from __future__ import annotations
 

@@ -22,7 +22,7 @@ def is_laptop(directory: Path) -> bool:
 
 
 def agent_at(directory: Path) -> None:
-    """Return once the agent responds, starting it first on a laptop. Raises NoAgentError."""
+    """Wait until the agent responds. On a node that joined with `--laptop`, start it if needed. Raises NoAgentError."""
     try:
         Client(directory).close()
     except NoAgentError as error:
@@ -32,8 +32,7 @@ def agent_at(directory: Path) -> None:
 
 
 def start(directory: Path, peers_seconds: float) -> int:
-    """Start an agent and return its PID once it has reached a peer or tried for `peers_seconds`. Raises
-    NoAgentError."""
+    """Start an agent, wait up to `peers_seconds` for it to reach a peer, and return its PID. Raises NoAgentError."""
     process = _spawn(directory)
     _await(directory, process, peers_seconds)
     return process

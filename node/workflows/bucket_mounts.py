@@ -28,13 +28,13 @@ RULES = ".skyignore"
 
 
 class BucketMounts:
-    """The bucket mounts of one task. `node.mirror.task_files.sky_pairs` calls `source`; `note` prints a message."""
+    """Turns the bucket mounts of one SkyPilot task into local directories to mirror. `note` prints a message."""
 
     def __init__(self, hosts: Sequence[str], directory: Path, dry: bool, note: Callable[[str], None]) -> None:
         self._hosts, self._directory, self._dry, self._note = tuple(hosts), directory, dry, note
 
     def source(self, mount: BucketMount, place: str) -> str | None:
-        """Return the local path to mirror to `place`, or None. Raises UnsupportedMountError, Refused or Broken."""
+        """Download a bucket and return its local path, or None if it only takes job output or this is a dry run."""
         if mount.mode != COPY and (url := self._written_to(mount, place)):
             self._note(f"job output in {place} goes to {url}; `spore adopt {url}` restores it")
             return None

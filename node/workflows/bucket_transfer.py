@@ -154,7 +154,7 @@ def _new_job(options: Options) -> TransferJob:
 
 
 def _connect(directory: Path, needed: bool) -> AgentRpc | None:
-    """Connect to the local agent, or return None if it is unavailable and not `needed`. Then no rate limit applies."""
+    """Connect to the local agent, which enforces rate limits. Return None if it is unavailable and not `needed`."""
     try:
         return AgentRpc(directory)
     except CommandError as error:
@@ -293,7 +293,7 @@ def _conclude(
 
 
 def _retry_command(report: str, options: Options) -> str:
-    """Return the retry command. Reports omit the endpoint, or their author could redirect the user's credentials."""
+    """Return the retry command with the endpoint options. A report that set them could redirect the credentials."""
     stated = {"--endpoint": options.endpoint, "--region": options.region, "--profile": options.profile}
     words = [word for pair in stated.items() if pair[1] for word in pair] + ["--anonymous"] * options.anonymous
     return shlex.join(["spore", "transfer", "--retry", report, *words])

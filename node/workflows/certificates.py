@@ -1,4 +1,4 @@
-"""Operations that use an issuer's data directory directly: join tokens, a second issuer, and CA rotation."""
+"""Operations on a node that holds the CA key: creating join tokens, sharing the key, and rotating the CA."""
 
 import time
 from contextlib import suppress
@@ -18,7 +18,7 @@ from protocol.errors import Code, code_of
 
 
 def create_token(directory: Path, ttl: float, uses: int, ephemeral: bool) -> dict[str, Any]:
-    """Create a token without the agent, and return the same fields. The token store's lock excludes a running agent."""
+    """Create a join token directly on disk, in the agent's response format. A file lock guards against the agent."""
     now = time.time()
     with usage_errors(ConfigError, IdentityError, TokenError, TokenStoreDamagedError, writing=directory):
         fleet = load_fleet(directory / HOSTS_FILE_NAME)

@@ -1,6 +1,6 @@
-"""The subprocess that delivers artifacts to one target: it downloads each into an outbox, and sends it from there.
+"""The subprocess that copies artifacts to one `send_to` target: it downloads each to a temp directory and sends that.
 
-The target therefore gets the accepted content, even if the user's files have changed since. The job arrives as JSON on
+The target therefore gets the stored version, even if the user's files have changed since. The job arrives as JSON on
 standard input, and one result line is printed per artifact. Exits 1 if the target is unreachable.
 """
 

@@ -12,7 +12,7 @@ from protocol.errors import Code, Reason, code_of
 
 @contextmanager
 def usage_errors(*kinds: type[Exception], writing: Path | None = None) -> Iterator[None]:
-    """Report these exceptions with exit code 2 and their own code. With `writing`, report an OSError likewise."""
+    """Turn `kinds` into CommandError with exit code 2. With `writing`, report an OSError as a failed write to it."""
     try:
         yield
     except kinds as error:
@@ -25,7 +25,7 @@ def usage_errors(*kinds: type[Exception], writing: Path | None = None) -> Iterat
 
 
 def row_code(row: dict[str, Any], default: Code) -> Code:
-    """Return the code of a row's `why`, or `default` if it has none that this release knows."""
+    """Return the error code of a response row's reason, or `default` if it has none that this release knows."""
     why = row.get("why")
     code = why.code if isinstance(why, Reason) else Code.__members__.get(why_code(row).upper(), default)
     return default if code is Code.UNSPECIFIED else code

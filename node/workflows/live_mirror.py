@@ -1,4 +1,4 @@
-"""The process of a live mirror, in a terminal or in the background. It logs changes and obeys the mirror registry."""
+"""The process of a continuous mirror. It logs changes, and polls its control files for pause and stop requests."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def main() -> None:
 
 
 def statuses(registered: Registered, take_over: bool) -> Iterator[Fields]:
-    """Run a mirror until its plan file is removed, and yield its status whenever it changes."""
+    """Run a mirror until its configuration file is removed, and yield its status whenever that changes."""
     mirror = Mirror(registered.plan(), take_over=take_over)
     watchers = [threading.Thread(target=source.watch, daemon=True) for source in mirror.sources]
     for watcher in watchers:

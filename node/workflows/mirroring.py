@@ -98,7 +98,7 @@ def _plan(
     directory: Path,
     **stated: Any,
 ) -> tuple[Plan, int]:
-    """Return the mirror's plan, and the number of the task's mounts that are unsupported."""
+    """Build a mirror's configuration from the options. Also count the unsupported mounts of a SkyPilot task."""
     left, notes = list[str](), list[str]()
     if task:
         from node.mirror.task_files import sky_pairs
@@ -169,7 +169,7 @@ def _has_started(status: Fields) -> bool:
 
 @_command_errors()
 def run_mirrors(action: str | None, names: Sequence[str], directory: Path) -> tuple[list[Fields], list[Fields]]:
-    """Apply the action, if any. Return the status of each mirror and of each `send_to` target."""
+    """Stop, pause or resume mirrors if asked. Return the status of each mirror and automatic delivery target."""
     known = {mirror.name: mirror for mirror in registered(*folders_of(directory))}
     if unknown := [name for name in names if name not in known]:
         message = plain(f"there is no mirror {unknown[0]}; there are: {', '.join(known) or 'none'}")
@@ -209,7 +209,7 @@ def _await(mirror: Registered, state: str) -> None:
     until = time.monotonic() + REACTION_SECONDS
     while mirror.is_running() and mirror.status().get("state") != state:
         if time.monotonic() > until:
-            message = f"process {mirror.status().get('pid')} of {mirror.name} does not respond"
+            message = f"process {mirror.status().get('pid')} of the mirror {mirror.name} does not respond"
             raise CommandError(message, code=Code.TIMEOUT)
         time.sleep(REDRAW_SECONDS)
 
@@ -222,7 +222,7 @@ def _status(mirror: Registered) -> Fields:
 
 @_command_errors()
 def run_fetch(remote: str, local: str, dry: bool, ssh: str, directory: Path) -> Fields:
-    """Copy a remote path here, and return the result in the form of a mirror's destination row."""
+    """Copy a remote path to this machine, and return the same result fields as a mirror does for a destination."""
     address = read_address(remote, _ssh_command(ssh))
     if address.is_glob:
         raise MirrorError(f"{address.host} may match several nodes; name one")
@@ -291,7 +291,7 @@ def run_send(
     if links := sorted(
         {path for each in destinations.values() for destination in each for path in _links_out(destination.tree)}
     ):
-        note(f"{counted(len(links), 'symlink')} such as {links[0]} point outside; their targets are not sent")
+        note(f"{counted(len(links), 'symlink')} such as {links[0]} point outside the run; their targets are not sent")
     ignored = {path for each in destinations.values() for destination in each for path in destination.tree.ignored}
     if weights := sorted(path for path in ignored if path.endswith((".ckpt", ".pth"))):
         note(f"not sent: {counted(len(weights), 'checkpoint')} such as {weights[0]}; pass its path to send one")
@@ -299,14 +299,14 @@ def run_send(
 
 
 def _links_out(tree: Tree) -> Iterator[str]:
-    """Yield the symlinks that leave the tree, as `wandb.save` creates, except every run's debug log link."""
+    """Yield the symlinks that point outside the tree, as `wandb.save` creates them, except wandb's debug log link."""
     for path, entry in tree.entries.items():
         if entry.kind == LINK and not path.endswith("/logs/debug-core.log"):
             yield from [path] * (os.path.normpath(os.path.join(os.path.dirname(path), entry.mark)) not in tree.entries)
 
 
 def _run_once(queues: list[list[DestinationSync]], label: str) -> None:
-    """Run the queues in parallel, and scan the sources while the connections are being opened."""
+    """Sync each destination once, with a thread per queue, and scan the sources while the connections open."""
     destinations = [destination for queue in queues for destination in queue]
     threads = [threading.Thread(target=list, args=[map(DestinationSync.once, queue)], daemon=True) for queue in queues]
     with _progress(label, lambda: [destination.sender for destination in destinations]):

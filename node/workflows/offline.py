@@ -23,7 +23,7 @@ def lock_directory(directory: Path, advice: str) -> FileIO:
 
 
 def rebuild_manifest(manifest: Path) -> Path | None:
-    """Replace the manifest with an empty one, which the agent fills when it starts. Return the old one's new path."""
+    """Replace the metadata database with an empty one, which the agent refills. Return where the old one was moved."""
     directory = manifest.parent
     if not (directory / "identity").is_dir():
         raise CommandError(f"there is no node at {directory}; pass its data directory with --dir", EXIT_USAGE)

@@ -18,7 +18,7 @@ from protocol.values import NodeId
 
 
 def plan_offline(name: str, hosts_file: Path, origin: str | None) -> dict[str, Any]:
-    """Return the plan for `name`. The name's hash replaces the unknown content digest, which breaks ties."""
+    """Return which nodes would store `name`. Ties are broken by the name's hash, as the content digest is unknown."""
     with usage_errors(ConfigError, InvalidNameError):
         fleet = load_fleet(hosts_file)
         check_name(name)

@@ -147,7 +147,7 @@ def watching(directory: Path, line: ProgressLine, poll: Callable[[Client], Posit
 
 
 class ReplicationProgress:
-    """Polls the bytes that other nodes have received, for one artifact or, without `name`, for the whole backlog."""
+    """Polls the bytes that other nodes have received of one artifact or, without `name`, of all pending ones."""
 
     def __init__(self, name: str = "", copies: int = 0) -> None:
         self._name, self._copies = name, copies

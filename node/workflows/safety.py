@@ -8,7 +8,7 @@ from protocol.errors import NO_REASON, Code
 
 
 def request_verdict(client: Client, arguments: dict[str, Any]) -> dict[str, Any]:
-    """Request the verdict. An older agent that still runs after an upgrade rejects `ignore`, so apply it here."""
+    """Ask the agent whether this machine can be destroyed. If it is too old for `--ignore`, apply that option here."""
     try:
         return dict(client.ask("safe", **arguments))
     except AgentResponseError as refusal:

@@ -128,7 +128,7 @@ def _stop_process(process: int) -> None:
 
 
 def _is_zombie(process: int) -> bool:
-    """Raises FileNotFoundError or ProcessLookupError once the process has been reaped. See proc_pid_stat(5)."""
+    """Return whether the process is a zombie. Raises FileNotFoundError or ProcessLookupError once it is reaped."""
     return Path(f"/proc/{process}/stat").read_bytes().rpartition(b")")[2].split()[0] == b"Z"
 
 

@@ -67,7 +67,7 @@ class Unit:
         return [] if self.system else ["--user"]
 
     def made_for(self) -> Path | None:
-        """Return the unit's data directory, or None without a unit file. Raises CommandError for a foreign file."""
+        """Return the data directory in the unit file, if that exists. Raises CommandError if spore did not write it."""
         if not os.path.lexists(self.path):
             return None
         first = self.path.read_text(errors="replace").partition("\n")[0] if self.path.is_file() else ""

@@ -65,7 +65,7 @@ class AntiEntropy:
         self._changed_ms = self.ctx.now_ms
 
     def on_backlog_page(self) -> None:
-        """Note that a page of a backlog has arrived or is about to."""
+        """Note that a bulk metadata catch-up from a peer is in progress, which suspends comparisons."""
         self._backlog_ms = self.ctx.now_ms
 
     def is_receiving_backlog(self) -> bool:
@@ -79,7 +79,7 @@ class AntiEntropy:
         return receiving or not self.larger_peers.isdisjoint(self.members.alive)
 
     def session_up(self, peer: NodeId, fold: tuple[int, int]) -> None:
-        """Start a comparison. A nearly empty node requests all rows; otherwise the node with the smaller id begins."""
+        """Compare metadata with a new peer. A nearly empty node requests all rows; otherwise the smaller id begins."""
         own = self.ctx.catalog.sketch().fold()
         self._sent_cells_to.discard(peer)
         if own[0] * NEARLY_NONE < fold[0]:
@@ -94,7 +94,7 @@ class AntiEntropy:
             self._send_cells(peer, PREFIX_CELLS)
 
     def tick(self) -> None:
-        """Send our sketch to a random peer each interval and, after a change, to the nodes beyond our neighbours."""
+        """Send our metadata sketch to a random peer each interval and, after a change, to nodes two ring hops away."""
         now = self.ctx.now_ms
         if now >= self._forget_due_ms:
             self._forget_due_ms = now + RETRY_MS_MAX
@@ -145,10 +145,10 @@ class AntiEntropy:
             self._stream(StreamPrints(peer))
 
     def _uses_snapshot_sync(self, peer: NodeId, ours: int, theirs: int, differing: int) -> bool:
-        """Start snapshot sync, or send our cells so that the peer can. Returns whether either happened.
+        """Start a bulk read of the peer's tables, or send our sketch so that it can read ours. True if either happened.
 
-        Only the node that lacks rows knows since when. The peer gets our cells once, or the two would answer each other
-        forever. A nearly empty peer gets them every time, because it always responds with a request.
+        Only the node that lacks rows knows since when. The peer gets our sketch once, or the two would answer each
+        other forever. A nearly empty peer gets it every time, because it always responds with a request.
         """
         if self.tables.read(peer, ours, theirs, differing):
             return True
@@ -161,7 +161,7 @@ class AntiEntropy:
         return True
 
     def _handle_newcomer(self, peer: NodeId, ours: int, theirs: int) -> bool:
-        """Handle the case that one side is nearly empty, and return True if so. It asks only one peer for all rows."""
+        """If either node has almost no rows, have that node request all rows from one peer. Returns whether handled."""
         if self.is_receiving_backlog():
             return False
         if ours * NEARLY_NONE < theirs:
@@ -175,7 +175,7 @@ class AntiEntropy:
         return False
 
     def on_cells_wanted(self, peer: NodeId, message: m.CellsWanted) -> None:
-        """Send cells from the first one on, because our rows may have changed since the earlier cells were sent."""
+        """Send a peer a longer sketch, again from cell 0, because our rows may have changed since the last one."""
         self._send_cells(peer, message.count)
 
     def on_lacking(self, peer: NodeId, message: m.Lacking) -> None:
@@ -196,7 +196,7 @@ class AntiEntropy:
         self.larger_peers.clear()
 
     def _still_settling(self, peer: NodeId) -> bool:
-        """Whether rows in flight may explain the difference. This is assumed for a few intervals at most."""
+        """Whether our metadata may differ from a peer's only by rows in flight. Assumed for a few intervals at most."""
         now = self.ctx.now_ms
         agreed_ms = self._agreed_ms.setdefault(peer, now)  # or when they began to differ
         timeout_ms = GOSSIP_INTERVALS_MAX * int(self.ctx.routing.gossip_interval_seconds * 1000)
@@ -207,7 +207,7 @@ class AntiEntropy:
         self.ctx.send(peer, m.CellsMessage(self.ctx.catalog.sketch().cells(0, min(count, CELLS_MAX))))
 
     def _fresh(self, peer: NodeId, fingerprints: Iterable[int]) -> tuple[int, ...]:
-        """Return the fingerprints whose backoff has expired. Recently sent rows may still be in the peer's queue."""
+        """Return the row fingerprints that may be exchanged with a peer again, and lengthen their backoff."""
         if len(self._tried) > TRIED_MAX:
             self._tried.clear()
         now, fresh, poison = self.ctx.now_ms, [], 0
@@ -224,7 +224,7 @@ class AntiEntropy:
         return tuple(fresh)
 
     def _stream(self, effect: StreamRows | StreamPrints) -> None:
-        """Start a full exchange with a peer, at most once per `STREAM_MS_MIN`."""
+        """Send a peer all our rows or all their fingerprints, at most once per `STREAM_MS_MIN`."""
         last = self._streamed_ms.get(effect.peer)
         if last is None or self.ctx.now_ms - last >= STREAM_MS_MIN:
             self._streamed_ms[effect.peer] = self.ctx.now_ms

@@ -31,12 +31,12 @@ def folders_name(node: NodeId) -> str:
 
 
 def older_name(node: NodeId) -> str:
-    """Return the name of the record that says that a node was seen running a release without that support."""
+    """Return the name of the record that marks a node as running a release without directory artifacts."""
     return f"{RESERVED_KIND}/older/{node}"
 
 
 class Capabilities:
-    """Answers whether a directory can be ingested as one artifact."""
+    """Tracks which members support directory artifacts, to decide if a directory can be ingested as one."""
 
     def __init__(self, ctx: Context, members: Membership) -> None:
         self.ctx = ctx
@@ -45,12 +45,12 @@ class Capabilities:
         self._inherited: frozenset[NodeId] = frozenset()  # the members that were silent when this process started
 
     def declaration(self) -> str:
-        """Return the name of the record that this node must create at startup, or "" if it exists."""
+        """Return the name of the record that declares our support for directory artifacts, or "" if it exists."""
         name = folders_name(self.ctx.node)
         return name if self.ctx.current(name) is None else ""
 
     def met(self, node: NodeId, folders: bool) -> str:
-        """Return the name of the record that this node must create about a peer after its hello, usually ""."""
+        """Return the name of a record to create if a peer lacks directory support and is not recorded yet, else ""."""
         return "" if folders or self._recorded(node) is not None else older_name(node)
 
     def without_folders(self) -> list[NodeId]:
@@ -70,7 +70,7 @@ class Capabilities:
         return [node for node in late if older or node in self._inherited] + older
 
     def is_recent(self, node: NodeId) -> bool:
-        """Whether a member is known to support directory artifacts, and therefore speculative uploads."""
+        """Whether a member's release is known to support directory artifacts and uploads of unfinished files."""
         return node in self.members.peers and self._supports_folders(node) is True
 
     def _comes_back(self, node: NodeId) -> bool:
@@ -79,7 +79,7 @@ class Capabilities:
         return expected and self._supports_folders(node) is False
 
     def _silent_since(self, since_ms: int, node: NodeId) -> int:
-        """Restart the timeout of a node that went down before it expired."""
+        """Return when the wait for a node's capability record began. The wait restarts if the node goes down."""
         had_time = self.ctx.now_ms - since_ms >= PATIENCE_MS
         return since_ms if had_time or self.members.is_alive(node) else self.ctx.now_ms
 

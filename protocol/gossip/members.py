@@ -58,7 +58,7 @@ class Peer:
 
 
 class Membership:
-    """Dials peers, and answers which nodes are alive and what their member rows say."""
+    """Dials peers, and tracks which nodes are alive and what each advertises about itself."""
 
     def __init__(self, ctx: Context, random: Random, boot: int, base: Base = NOTHING) -> None:
         self.ctx = ctx
@@ -123,7 +123,7 @@ class Membership:
         self._candidates_changed()
 
     def state(self, **facts: object) -> None:
-        """Update fields of our member row. `restatement` advertises them."""
+        """Update fields of this node's member row. Peers get the change with the next advertisement."""
         before = self.own
         if all(getattr(before, name) == fact for name, fact in facts.items()):
             return
@@ -132,15 +132,15 @@ class Membership:
             self._candidates_changed(self.own)
 
     def state_disk(self, capacity_bytes: int, used_bytes: int, trouble: bool) -> None:
-        """Report our disk's figures, unless the store has failed (see `tick`)."""
+        """Record our disk's capacity and usage for advertising, unless the store is marked as failed."""
         self._trouble_since_ms = (self._trouble_since_ms or self.ctx.now_ms) if trouble else 0
         if not (trouble and self.own.failed):
             self.state(capacity_bytes=capacity_bytes, used_bytes=used_bytes)
 
     def restatement(self) -> Batch | None:
-        """Return a batch with our member row under a new sequence number, if one is due. Commit it, then announce it.
+        """Return a batch with this node's changed member row if it is due for advertising. Commit it, then gossip it.
 
-        Every announced row reaches every node, so a backlog that clears within seconds is never advertised.
+        Every advertised row reaches every node, so a minor change that reverts within seconds is never advertised.
         """
         now = self.ctx.now_ms
         if not self._differs():
@@ -171,7 +171,7 @@ class Membership:
             self._advertised = replace(self._advertised, seq=0)
 
     def hello(self, boot: int) -> Hello:
-        """Return our hello, with the figures last advertised: one sequence number must not identify two rows."""
+        """Return our handshake message. Its usage figures are those last advertised under that sequence number."""
         told = self._advertised
         own = replace(
             self.own, used_bytes=told.used_bytes, at_risk_count=told.at_risk_count, at_risk_bytes=told.at_risk_bytes
@@ -198,9 +198,7 @@ class Membership:
         return candidate_table(rows, lambda node: self.ctx.fleet.receives(node, kind))
 
     def _refresh_candidates(self) -> None:
-        """Update the candidate tables for the changed stores only, which is cheap while nodes come and go one by
-        one.
-        """
+        """Update the cached placement candidates for the stores that changed, or clear the cache if many did."""
         changed, self._changed_stores = self._changed_stores, {}
         if len(changed) > CHANGED_STORES_MAX:
             self._tables.clear()
@@ -226,11 +224,11 @@ class Membership:
         return node in self.alive or node == self.ctx.node
 
     def neighbours(self) -> Sequence[NodeId]:
-        """Return the peers that get our rumors: the next live, connected node on each ring."""
+        """Return the peers to which we gossip new rows: the next live, connected node on each ring."""
         return self.swim.neighbours()
 
     def beyond(self) -> Sequence[NodeId]:
-        """Return the nodes after our neighbours on the rings, which miss a rumor if a neighbour has just died."""
+        """Return the second live node on each gossip ring, which misses an update if the first has just died."""
         return self.swim.beyond()
 
     def standing(self, node: NodeId) -> Standing:
@@ -248,7 +246,7 @@ class Membership:
         return self.ctx.now_ms - (peer.down_since_ms if peer else 0)
 
     def counts(self, node: NodeId, store: StoreId) -> bool:
-        """Whether a node's holding for a store counts as a copy.
+        """Whether a copy that `node` announced in `store` counts as a replica.
 
         It counts if any live node has that store, or if the node is only briefly down. A dead, failed or replaced disk
         does not count.
@@ -259,14 +257,14 @@ class Membership:
         return self.is_around(node) and (row is None or (row.store == store and not row.failed))
 
     def mark_audited(self, nodes: Iterable[NodeId], brief: bool = False) -> None:
-        """Note that these nodes are being audited and may be destroyed without further notice."""
+        """Note that `spore safe` is checking these nodes, so they may be destroyed without further notice."""
         until_ms = self.ctx.now_ms + (AUDITED_BRIEF_MS if brief else AUDITED_MS)
         for node in nodes:
             if node == self.ctx.node or node in self.peers:
                 self._audited_until_ms[node] = max(until_ms, self._audited_until_ms.get(node, 0))
 
     def was_audited(self, node: NodeId) -> bool:
-        """Whether a node was audited recently. Its copies then justify no deletion elsewhere."""
+        """Whether `spore safe` checked a node recently. It may be destroyed, so no deletion may rely on its copies."""
         return self.ctx.now_ms < self._audited_until_ms.get(node, 0)
 
     def is_around(self, node: NodeId) -> bool:
@@ -274,9 +272,9 @@ class Membership:
         return self.is_alive(node) or self.gone_ms(node) < REPAIR_GRACE_MS
 
     def count_holders(self) -> bool:
-        """Give the context the roots that could hold copies, if they are at most two. Returns whether they changed.
+        """Record which roots can store copies if the fleet has at most two. Returns whether that set changed.
 
-        A listed host counts until it is removed, and an unlisted one while `is_around`.
+        A listed host counts until it is removed, and an unlisted one while it is alive or only briefly down.
         """
         fleet, roots = self.ctx.fleet, set[NodeId]()
         for node in chain((self.ctx.node,), fleet.hosts, self.peers):
@@ -309,7 +307,7 @@ class Membership:
         return self.ctx.fleet.host(node).ephemeral or (row is not None and row.ephemeral)
 
     def has_left(self, node: NodeId) -> bool:
-        """Whether the node said goodbye: it is not expected back soon."""
+        """Whether a node is down because it left on purpose or was removed, so that it is not expected back soon."""
         if self.is_alive(node):
             return False
         member = self.row(node)
@@ -440,7 +438,7 @@ class Membership:
         kept = dict.fromkeys(self.swim.kept())
         for node in [node for node in self.sessions if node not in kept]:
             if self.ctx.now_ms - self.peers[node].used_ms >= UNUSED_MS:
-                self.ctx.emit(Hangup(node, "the session is idle and no ring needs it"))
+                self.ctx.emit(Hangup(node, "the session is idle and not needed for gossip"))
 
     def wake(self) -> None:
         self._follow(self.swim.wake(self.ctx.now_ms))
@@ -497,7 +495,7 @@ class Membership:
             return
         if node not in self.peers:
             if len(self.peers) >= MEMBERS_MAX:
-                self.ctx.report("warning", "members_full", f"{node} is ignored: {MEMBERS_MAX} members are known")
+                self.ctx.report("warning", "members_full", f"{node} is ignored: the limit is {MEMBERS_MAX} members")
                 return
             self.peers[node] = Peer(address, down_since_ms=self.ctx.now_ms)
         elif address:
@@ -511,7 +509,7 @@ class Membership:
             self._enrol()
 
     def _place(self, member: Member) -> bool:
-        """Put an unlisted node on the rings, unless it has left. Returns whether the rings must be rebuilt."""
+        """Add a node that the hosts file does not list to the gossip rings. Returns whether they must be rebuilt."""
         apart = member.node in self.ctx.fleet.hosts or member.node == self.ctx.node or member.node in self.removed
         if moved := not (apart or member.presence is Presence.LEFT or self._unlisted.get(member.node) == member.domain):
             self._unlisted[member.node] = member.domain

@@ -82,7 +82,7 @@ class Rumors:
 
     def _is_new_record(self, record: Record) -> bool:
         if record.state is State.DELETED and not self._may_delete(record):
-            why = f"{record.origin} is ephemeral and may not remove {record.name}"
+            why = f"ignored a deletion: {record.origin} is ephemeral and may not remove {record.name}"
             self.ctx.report("warning", "delete_refused", why)
             return False
         versions = self.ctx.versions(record.name)
@@ -100,14 +100,14 @@ class Rumors:
         return own or not self.members.is_ephemeral(tombstone.origin)
 
     def _is_new_holding(self, holding: Holding) -> bool:
-        """Whether to commit a holding. A holding about this node is never accepted from a peer, only corrected."""
+        """Whether a peer's statement about a stored copy is new. A statement about this node is corrected instead."""
         if holding.node == self.ctx.node:
             self._correct(holding)
             return False
         return self.ctx.is_newer(holding)
 
     def _correct(self, holding: Holding) -> None:
-        """Override a holding about this node that is from an earlier run or forged, with a higher sequence number."""
+        """Override a stale or forged claim that this node has or lacks a copy, using a higher sequence number."""
         if not self.ctx.is_newer(holding):
             return
         self.ctx.clock.remember(holding.seq)

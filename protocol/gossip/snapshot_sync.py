@@ -31,7 +31,7 @@ PAUSE_MS = 10_000  # after the commit of a page has failed
 
 
 class SnapshotReader:
-    """Runs one snapshot sync at a time. It pauses on a full disk, and the next comparison resumes it with any peer."""
+    """Reads one peer's metadata tables in pages to catch up. It pauses on a full disk, and resumes with any peer."""
 
     def __init__(self, ctx: Context, members: Membership, many_rows: int = MANY_ROWS) -> None:
         self.ctx = ctx
@@ -69,7 +69,7 @@ class SnapshotReader:
             self._in_sync_ms, self._next = self.ctx.now_ms, None
 
     def read(self, peer: NodeId, ours: int, theirs: int, differing: int) -> bool:
-        """Start or resume a snapshot sync from a peer if that is the best method. Returns whether it is."""
+        """Start or resume a bulk read of a peer's tables if we lack enough rows. Returns whether one is used."""
         spared = self.ctx.now_ms < self._skipped_until_ms.get(peer, 0)
         if peer not in self._serving or spared or min(theirs, differing) < self.many_rows:
             return False
@@ -107,7 +107,7 @@ class SnapshotReader:
         return peer == self.peer and self._next is not None and page.after == self._next.after
 
     def on_page(self, peer: NodeId, page: m.TablePage) -> None:
-        """Advance past the expected page. If it has rows, `taken` or `refused` must follow."""
+        """Accept a page of a peer's table and request the next. The caller must report how its commit ended."""
         wanted, self._asked_ms = self._next, None
         assert wanted is not None
         if page.columns[0]:

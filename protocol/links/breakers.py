@@ -37,7 +37,7 @@ class Phase(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class Breaker:
-    """One breaker, as `status` shows it. It exists only if there was a failure since the last success."""
+    """The circuit breaker of one peer and transport. It exists only after a failure since the last success."""
 
     failures: int = 0  # in a row
     waits: int = 0  # how often it was opened since its last success
@@ -58,7 +58,7 @@ class Breakers:
         self._known: dict[Key, Breaker] = {}
 
     def admits(self, peer: NodeId, transport: str, now_ms: int) -> bool:
-        """Whether a transfer may use this transport now. The caller must report the result, as it may be the probe."""
+        """Whether a transfer may use this transport now. The caller must report the result: it may be the trial."""
         breaker = self._known.get((peer, transport))
         if breaker is None or breaker.failures < FAILURES_MAX:
             return True

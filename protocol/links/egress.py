@@ -129,7 +129,7 @@ class PriorityClass:
 
 
 class Egress:
-    """The scheduler. Call `ask`, then `grant` at once and at `wake_at`, which returns tickets in sending order."""
+    """Schedules sends under rate limits. Queue a piece with `ask`; call `grant` then and at `wake_at` to send."""
 
     def __init__(self, budgets: Budgets | None = None) -> None:
         self.budgets = budgets or Budgets()
@@ -146,7 +146,7 @@ class Egress:
         return int(max(PIECE_BYTES_MIN, min(PIECE_BYTES_MAX, slowest / PIECES_PER_SECOND)))
 
     def ask(self, flow: Flow, size_bytes: int) -> int:
-        """Queue a piece and return its ticket."""
+        """Queue a request to send `size_bytes`, and return a ticket number that `grant` returns on its turn."""
         rank = self._ranks[flow.priority]
         queue = rank.queues.setdefault(flow, FlowQueue(finish=rank.virtual))
         credit = CREDIT_PIECES * size_bytes
@@ -202,7 +202,7 @@ class Egress:
         return all(bucket.tokens > 0 for bucket in self._of(flow, now))
 
     def _held(self, rank: PriorityClass, now: float) -> bool:
-        """Whether to wait for a priority that precedes this one and was just served."""
+        """Whether to wait briefly for another priority class whose turn it is and whose sender is about to return."""
         node = self._buckets.get("node")
         if node is None or node.tokens > self._half(node):
             return False
@@ -240,9 +240,7 @@ class Egress:
     # --- limits ---
 
     def change(self, budgets: Budgets) -> None:
-        """Apply new limits, also to queued pieces. Tokens carry over; virtual times are reset, as piece sizes
-        change.
-        """
+        """Apply new rate limits, also to queued sends. Tokens carry over; the fair-queueing state is reset."""
         self.budgets = budgets
         for rank in self._ranks.values():
             rank.finish = self._virtual

@@ -43,7 +43,7 @@ TRIM_SWEEPS = 30  # a surplus copy is evicted after this many intervals without 
 
 @dataclass(slots=True)
 class Candidate:
-    """A copy that may be evicted. If policy wants it here (`wanted`), only a disk emergency evicts it."""
+    """A replica that may be evicted. If policy wants it here (`wanted`), only a nearly full disk evicts it."""
 
     record: Record
     wanted: bool
@@ -95,7 +95,7 @@ class Eviction:
         self._quiet_from_ms = self.ctx.now_ms
 
     def on_space(self, excess_bytes: int) -> bool:
-        """Note a measurement of the disk. Returns whether an emergency has just begun."""
+        """Record how many bytes must be freed on the disk. Returns True if that number has just become positive."""
         begins = excess_bytes > 0 and not self.excess_bytes
         self.excess_bytes, self._freed_bytes = excess_bytes, 0
         if begins:
@@ -111,7 +111,7 @@ class Eviction:
             del self._retry[digest]
 
     def consider(self, record: Record, holdings: Iterable[Holding]) -> None:
-        """Add a live record from the sweep as a candidate if our copy may be evicted."""
+        """Make a scanned version an eviction candidate if our copy is surplus or the disk is nearly full."""
         if len(self._candidates) >= CANDIDATES_MAX:
             return
         held = list(holdings)
@@ -172,7 +172,7 @@ class Eviction:
             self._ask(self._next())
 
     def _next(self) -> list[Candidate]:
-        """Take the next batch of candidates. In an emergency, take only as many as are needed."""
+        """Dequeue the next batch of replicas to evict. On a full disk, take only enough to free the space needed."""
         chosen: list[Candidate] = []
         size = self._freed_bytes
         for candidate in nsmallest(BATCH_MAX, self._candidates.values(), key=lambda each: each.order):
@@ -185,7 +185,7 @@ class Eviction:
         return chosen
 
     def _needed(self, candidate: Candidate) -> bool:
-        """Whether a candidate must still be evicted: the emergency may have ended since the sweep."""
+        """Whether a replica must still be evicted: the disk may no longer be full since it was selected."""
         if self._is_time():
             return bool(self.excess_bytes) or not candidate.wanted
         return not candidate.wanted and self._is_outgrown(candidate.record.digest)
@@ -216,12 +216,12 @@ class Eviction:
         return sorted(nodes.values())
 
     def _origins(self, digest: Digest) -> list[NodeId]:
-        """Return the origins of a digest, even if briefly down. They may have it at risk without a holding."""
+        """Return the nodes that accepted this data, even if briefly down: they may still be replicating it."""
         origins = [record.origin for record in self.ctx.catalog.sharers(digest)]
         return [node for node in origins if node != self.ctx.node and self.members.is_around(node)]
 
     def on_confirmed(self, peer: NodeId, message: Confirmed) -> None:
-        """Count a holder's answer. It has checked and promised only the digests in `held`."""
+        """Count a holder's promise to keep its copies, and evict ours once enough holders have promised."""
         named = dict.fromkeys(message.held)
         for digest in message.asked:
             asking = self._asking.get(digest)
@@ -240,7 +240,7 @@ class Eviction:
     def _is_safe(self, asking: Asking) -> bool:
         """Whether the confirmed copies, without ours and the origin's, make every version with this digest durable.
 
-        One copy is enough once all nodes asked have listed the digest as `spared`.
+        For a superseded checkpoint, one copy is enough if every node asked has promised not to make new copies.
         """
         spared = asking.spared and not asking.asked and self._is_outgrown(asking.record.digest)
         for record in self.ctx.catalog.sharers(asking.record.digest):
@@ -290,13 +290,13 @@ class Eviction:
         return True
 
     def on_held_checked(self, event: HeldChecked) -> None:
-        """Confirm the checked files that are unchanged and that we still hold."""
+        """Tell an evicting peer which of the requested files passed our check and are still stored here."""
         held = tuple(digest for digest in event.held if digest in self._promised and self.ctx.has_stated(digest))
         if event.peer in self.members.sessions:
             self.ctx.send(event.peer, Confirmed(event.asked, held, tuple(filter(self._spares, event.asked))))
 
     def _spares(self, digest: Digest) -> bool:
-        """Whether we promise to make no new copy while one exists. Never while it is at risk here or we are leaving."""
+        """Whether we agree that one copy of a superseded checkpoint is enough. Not while sending it or stopping."""
         at_risk = self.ctx.coming(digest) or self.backlog.of(digest) or self.backlog.has_pending(digest)
         if self.inbound.stopping or at_risk:
             return False

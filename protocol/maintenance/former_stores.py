@@ -15,7 +15,7 @@ from protocol.values import Batch, Holding, Rows
 
 
 def withdraw_former(ctx: Context, members: Membership, held: Iterable[Holding], tell: Callable[[Rows], None]) -> None:
-    """Withdraw those of these holdings that this node stated for another store, unless a live node may have them."""
+    """Retract this node's holdings in its previous stores, unless a live node may still have those files."""
     former = {h.key: h for h in held if h.node == ctx.node and h.store != ctx.store}
     gone = [h for h in former.values() if not members.counts(h.node, h.store) or _is_doubtful(ctx, members, h)]
     if gone:
@@ -24,8 +24,9 @@ def withdraw_former(ctx: Context, members: Membership, held: Iterable[Holding], 
 
 
 def _is_doubtful(ctx: Context, members: Membership, holding: Holding) -> bool:
-    """Whether the live node with that store id may have a cloned disk, which never had this copy. It may also share the
-    root without the hosts file saying so, and therefore the last known copy stays listed."""
+    """Whether a copy in our old store may be gone, because the live node with that store id may be a disk clone. The
+    last known copy stays listed, because that node may instead share the old root.
+    """
     if any(row.store == holding.store and ctx.fleet.host(node).nfs_group for node, row in members.alive.items()):
         return False
     others = (h for h in ctx.catalog.holdings(holding.digest) if h.store != holding.store)

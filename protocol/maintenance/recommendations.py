@@ -88,7 +88,7 @@ def _newest(each: Newest, price: Callable[[NodeId, NodeId], float | None]) -> li
     found = []
     if not each.plan.enough:
         able = sum(holder.counts for holder in each.plan.holders)
-        why = f"only {able} of the {each.plan.copies} stores it needs can hold it: add a host or free disks"
+        why = f"it needs {each.plan.copies} stores, but only {able} can hold it: add a host or free disk space"
         found.append(Advice("grow", each.record.name, "", "", Reason(Code.NOT_ENOUGH_NODES, why)))
     holding = [holder.node for holder in each.plan.holders if holder.holds]
     source = holding[0] if holding else each.record.origin
@@ -115,8 +115,8 @@ def priced(move: Advice, size_bytes: int, prices: Mapping[NodeId, float | None])
 def upload(
     record: Record, url: str, uploader: NodeId, prices: Mapping[NodeId, float | None], due: bool
 ) -> list[Advice]:
-    """Report an upload to a bucket if it is `due`, or if a holder without access to the bucket would pay less."""
-    why = Reason(Code.BACKUP_PENDING, "it is not there yet")
+    """Recommend an upload to a bucket if one is due, or bucket access for a holder whose egress is cheaper."""
+    why = Reason(Code.BACKUP_PENDING, "the bucket does not have this version yet")
     move = priced(Advice("upload", record.name, uploader, url, why, True), record.size, prices)
     if not move.cheaper:
         return [move] * due

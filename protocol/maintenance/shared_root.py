@@ -43,7 +43,7 @@ class RootPeer:
 
 
 class SharedRootPeers:
-    """Verifies shared-root peers, reports contradictions, and indexes the files that they publish."""
+    """Verifies which peers share our root directory, reports misconfigurations, and indexes those peers' files."""
 
     def __init__(self, ctx: Context, members: Membership, policy: Policy, random: Random) -> None:
         self.ctx = ctx
@@ -108,7 +108,7 @@ class SharedRootPeers:
         self._contradictions.pop(node, None)
         self.ctx.emit(ClaimFiles())
         if node not in self.ctx.fleet.nfs_members(self.ctx.node):
-            self.ctx.report("info", "mate_found", f"{node} shares our root, which the hosts file does not say")
+            self.ctx.report("info", "mate_found", f"{node} shares our root but is not in our nfs_sharing_groups")
 
     def _compare_with_the_hosts_file(self) -> None:
         for node in self.ctx.fleet.nfs_members(self.ctx.node):
@@ -145,7 +145,7 @@ class SharedRootPeers:
                     self.ctx.emit(Index(record, path))
 
     def on_indexed(self, event: Indexed) -> None:
-        """Commit the place of an indexed file. The holding remains the peer's."""
+        """Record the path of a file that a peer wrote to our shared root. The peer remains its holder."""
         if event.place is None or self.ctx.places(event.record.digest):
             return
         if not self.ctx.holds(event.record.digest) or self.ctx.place(event.place.path) is not None:

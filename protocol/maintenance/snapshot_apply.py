@@ -33,7 +33,7 @@ _CONFLICT, _REMOVAL = CONFLICT_OF.encode(), DELETED_BYTES.encode()  # meta keys 
 
 
 class SnapshotApplier:
-    """Splits each page into plain rows and others, and handles the others once the plain rows are committed."""
+    """Applies pages of a peer's manifest: bulk-inserts rows that need no action, then processes the others."""
 
     def __init__(self, ctx: Context, rumors: Rumors, inbound: Inbound) -> None:
         self.ctx = ctx
@@ -77,7 +77,7 @@ class SnapshotApplier:
         return m.TableRows(plain), m.TableRows(others)
 
     def _plain_age_ms(self, name: str, count: int) -> float | None:
-        """Return the maximum age at which these `count` records of one kind are plain, or None if none is."""
+        """Return the maximum age at which records of this kind may be bulk-inserted, or None if none may be."""
         kind = self.ctx.kind(name)
         if kind is None:
             return None if kind_in(name) == RESERVED_KIND else inf
@@ -108,14 +108,14 @@ class SnapshotApplier:
             self.rumors.on_rows(peer, rows, backlog=True)
 
     def _still_valid(self, holdings: tuple[Holding, ...]) -> tuple[Holding, ...]:
-        """Filter out awaited holdings that later commits have retracted, so that they do not count as receipts."""
+        """Drop the holdings of pending artifacts that a later commit retracted, so they do not count as copies."""
         backlog, catalog = self.inbound.policy.backlog, self.ctx.catalog
         if not backlog.open:
             return holdings
         return tuple([h for h in holdings if not backlog.awaits(h.digest) or catalog.holding(h.key) == h])
 
     def _observe(self, stamps: list[int]) -> None:
-        """Advance our clock to the highest of these timestamps that it may follow."""
+        """Advance our hybrid clock to the highest of these timestamps that is not too far in the future."""
         for hlc in sorted(stamps, reverse=True):
             self.ctx.clock.observe(hlc, self.ctx.now_ms)
             if hlc <= self.ctx.clock.last:

@@ -33,7 +33,7 @@ START = ("", 0, "")
 
 
 class Sweep:
-    """Drives the scan and passes each record to the components that it affects."""
+    """Scans all records periodically, and passes each to retention, eviction, repair and fetching."""
 
     def __init__(
         self,
@@ -80,10 +80,9 @@ class Sweep:
         self.hurry(self.ctx.now_ms + left_ms)
 
     def tick(self, catching_up: bool) -> None:
-        """Start a sweep if one is due.
+        """Start a scan of all records if one is due.
 
-        While `catching_up`, the regular sweep waits. An extra sweep runs on partial data, so another follows at the
-        end.
+        While the manifest is `catching_up` with peers, only extra scans run, and another follows once it has caught up.
         """
         if self._catching_up and not catching_up:
             self.hurry(self.ctx.now_ms)
@@ -131,7 +130,7 @@ class Sweep:
         self._due_ms = self.ctx.now_ms + max(interval_ms, SHARE * took_ms)
 
     def _reconcile(self, record: Record, holdings: tuple[Holding, ...]) -> bool:
-        """Pass a record to retention, series and eviction. Returns False if it needs `_examine`."""
+        """Pass a record to retention, series tracking and eviction. Returns False if it may need repair or a fetch."""
         lost = not holdings and bool(record.conflict_of)
         if record.name == self._before or record.state is not State.LIVE or self.ctx.expired(record) or lost:
             self.retention.committed(record)  # the name may have a version to drop
@@ -143,9 +142,9 @@ class Sweep:
         return True
 
     def _in_order(self, record: Record, holdings: tuple[Holding, ...]) -> bool:
-        """Whether the page alone shows that a record needs nothing: it is durable, and is stored here if wanted.
+        """Whether a scanned record needs no action: it is durable, and is stored here if policy wants that.
 
-        A record that is being sent from or to this node also needs nothing, because its sender tracks it.
+        A record that is being sent from or to this node also needs none, because its sender tracks it.
         """
         here = any(holding.store == self.ctx.store for holding in holdings)
         if record.key in self.backlog.open:
@@ -156,13 +155,13 @@ class Sweep:
         return self.backlog.durable_by(record, holdings, copies) and (here or not self.inbound.policy.wants(record))
 
     def _has_unannounced_copy(self, digest: Digest) -> bool:
-        """Whether a private file has this digest although our store has no holding for it."""
+        """Whether spore has a private copy of this data that the manifest does not advertise to peers."""
         if self.ctx.excluded or self.ctx.holds(digest):
             return False
         return any(place.private for place in self.ctx.places(digest))
 
     def _is_adopted_without_copy(self, record: Record) -> bool:
-        """Whether another node's version is only in our log, because its publication failed or was interrupted."""
+        """Whether a version rescued from another node's disk is only in our WAL, because writing its file failed."""
         waiting = record.key in self.ctx.adopted and record.key in self.backlog.open and record.origin != self.ctx.node
         if not waiting or self.ctx.excluded:
             return False

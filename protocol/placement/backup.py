@@ -160,7 +160,7 @@ class Uploader(NamedTuple):
 
 
 class Uploaders:
-    """The ranked uploaders of one bucket, rebuilt when they change. `of` takes constant time in their number."""
+    """The nodes that can upload to one bucket, ranked by price. A lookup takes constant time in their number."""
 
     def __init__(self, able: Iterable[Uploader]) -> None:
         self._ranked = sorted(able, key=lambda each: (each.rank, each.node))
@@ -182,7 +182,7 @@ class Uploaders:
 
 
 def can_upload(attempt: Attempt | None) -> bool:
-    """Whether a node reports that it can reach a live bucket. Older releases and nodes without credentials do not."""
+    """Whether a node reports that it can reach a continuous-backup bucket. Older releases never report that."""
     return attempt is not None and attempt.occurrence == AT_ONCE and attempt.state != FAILED
 
 
@@ -194,7 +194,7 @@ class Step(enum.Enum):
 
 
 class Due(NamedTuple):
-    """A version that a node does not know to be in the bucket."""
+    """The state of a version that may still have to be uploaded to a bucket."""
 
     mark: str
     uploaders: Sequence[NodeId]
@@ -207,7 +207,7 @@ class Due(NamedTuple):
 
 
 def step(node: NodeId, due: Due, attempts: Mapping[NodeId, Attempt], now: int) -> Step:
-    """Decide this node's next step for a version. `attempts` has the other live nodes' reports for this bucket."""
+    """Decide whether this node uploads a version, checks the bucket, waits, or leaves it to other nodes."""
     asked = due.asked_seconds is not None
     if not (asked or due.own or node in due.uploaders):
         return Step.FORGET

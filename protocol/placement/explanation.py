@@ -35,7 +35,7 @@ class NodeView:
 
 @dataclass(frozen=True, slots=True)
 class Holder:
-    """A store that should hold the artifact, and its receiving node. `counts`: its copy is one of the K receipts."""
+    """A store that should hold the artifact, and its receiving node. `counts`: its copy counts for durability."""
 
     node: NodeId
     store: StoreId
@@ -56,7 +56,7 @@ class Refused:
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """The holders in serving order, the skipped nodes, and whether enough stores are eligible."""
+    """An artifact's placement: the chosen nodes, the skipped nodes, and whether enough stores are eligible."""
 
     holders: tuple[Holder, ...]
     others: tuple[Refused, ...]
@@ -68,7 +68,7 @@ class Plan:
 def plan(
     digest: Digest, kind: Kind, copies: int, views: Collection[NodeView], origin: NodeId, origin_store: StoreId
 ) -> Plan:
-    """Return the plan of one artifact. The copy in `origin_store` never counts as a replica."""
+    """Return the nodes that should store an artifact, and the reason why each other node was skipped."""
     known = {view.member.node: view for view in views}
     can = [view.member for view in views if view.eligible and view.member.node != origin]
     candidates = eligible(can, origin_store)
@@ -82,7 +82,7 @@ def plan(
 
 
 def candidates_of(fleet: Fleet, members: Collection[Member], kind: str) -> list[NodeView]:
-    """Return views of these members for one kind, assuming that all are alive."""
+    """Return the placement inputs of these members for one artifact kind, assuming that all are alive."""
     return [
         NodeView(m, receives=fleet.receives(m.node, kind), priority=fleet.host(m.node).sync_priority) for m in members
     ]
@@ -132,7 +132,7 @@ def _further(
     first: Sequence[PlacementCandidate],
     kind: Kind,
 ) -> list[Holder]:
-    """Return the holders beyond the first K, which get a copy by strategy or pin."""
+    """Return the nodes that get an extra copy, beyond `min_copies`, because of the kind's strategy or a pin."""
     taken = {candidate.store for candidate in first}
     found = []
     for candidate in candidates:

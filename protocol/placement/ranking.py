@@ -66,7 +66,7 @@ class CandidateTable:
 
 
 class PlacementCandidates:
-    """An unordered view of a table that may omit one candidate: the store of an artifact's origin."""
+    """An unordered view of the eligible stores that may omit one: the store of an artifact's origin."""
 
     def __init__(self, table: CandidateTable, but: PlacementCandidate | None = None) -> None:
         self._table, self._but = table, but
@@ -133,7 +133,7 @@ def eligible(members: Iterable[Member], own_store: StoreId) -> PlacementCandidat
 
 
 def wanted_by_role(kind: Kind, role: str) -> bool:
-    """Whether the kind's strategy gives every store of this role a copy, beyond the K that make it durable."""
+    """Whether the kind's strategy gives every store of this role a copy, regardless of `min_copies`."""
     if kind.strategy == "broadcast":
         return not kind.roles or role in kind.roles
     return kind.strategy == "hybrid" and role in kind.roles
@@ -150,7 +150,7 @@ def pool(
 
 
 def unranked(candidates: PlacementCandidates, copies: int, domains: int = 0) -> Pool:
-    """Return a pool with only the required copies and domains, which is enough to count receipts."""
+    """Return the numbers of copies and failure domains required, without the cost of ranking the stores."""
     return Pool((), copies, domains or domains_needed(counting_candidates(candidates, copies), copies))
 
 
@@ -165,7 +165,7 @@ def _order(
 def is_target(
     store: StoreId, digest: Digest, candidates: PlacementCandidates, copies: int, kind: Kind | None = None
 ) -> bool:
-    """Whether a store is among the first K.
+    """Whether a store is one of the `copies` best-ranked stores, which should replicate this digest.
 
     Every node calls this for every record, so it stops as soon as it has found enough better stores in enough domains.
     """
@@ -186,12 +186,12 @@ def is_target(
 
 
 def counting_candidates(candidates: PlacementCandidates, copies: int) -> PlacementCandidates:
-    """Return the candidates that count for K copies: ephemeral ones only if persistent ones are too few."""
+    """Return the persistent stores, or all eligible stores if fewer than `copies` are persistent."""
     return candidates.persistent if len(candidates.persistent) >= copies else candidates
 
 
 def domains_needed(counted: PlacementCandidates, copies: int) -> int:
-    """Return how many domains K copies must span: all that exist, at most K."""
+    """Return how many failure domains the copies must span: all that exist, but at most `copies`."""
     return min(copies, counted.domains)
 
 
@@ -223,7 +223,7 @@ def targets(
 
 
 def lacking(copies: int, domains: int, have: Sequence[PlacementCandidate]) -> int:
-    """Return the minimum number of additional stores needed."""
+    """Return how many stores must be added to `have` to reach the required copies and failure domains."""
     return max(copies - len({c.store for c in have}), domains - len({c.domain for c in have}), 0)
 
 
@@ -233,7 +233,7 @@ def durable(
     candidates: PlacementCandidates,
     explicit_domains: int = 0,
 ) -> bool:
-    """Whether these receipts, which exclude the origin's store, meet the copies and domains of the pool `around`."""
+    """Whether these remote copies reach the number of copies and failure domains that `around` requires."""
     counting = counted(receipts, around, candidates)
     needed = explicit_domains or around.domains
     if not explicit_domains and len(candidates.persistent) < around.copies and not any(c.ephemeral for c in counting):
@@ -245,7 +245,7 @@ def durable(
 def counted(
     receipts: Mapping[StoreId, PlacementCandidate], around: Pool, candidates: PlacementCandidates
 ) -> list[PlacementCandidate]:
-    """The receipts that count: ephemeral ones only while persistent stores, eligible or holding, are fewer than K."""
+    """Return the receipts that count: ephemeral nodes' only if there are too few persistent stores for all copies."""
     others = [r for r in receipts.values() if not r.ephemeral and candidates.persistent.at(r.store) is None]
     all_count = len(candidates.persistent) + len({receipt.store for receipt in others}) < around.copies
     return [candidate for candidate in receipts.values() if all_count or not candidate.ephemeral]

@@ -85,7 +85,7 @@ class Acceptance:
         versions = self.ctx.versions(put.name)
         current = versions[0] if versions else None
         if current is not None and current.hlc >= HLC_MAX:
-            why = f"{put.name}: no version can rank above the one of {current.origin}; use a new name"
+            why = f"{put.name}: no timestamp can rank above that of {current.origin}'s version; use a new name"
             self._refuse(put.request, Reason(Code.CONFLICT, why))
         elif current is not None and current.digest == put.digest and self._kept_already(put, current):
             self._hold_again(put, current)
@@ -124,10 +124,10 @@ class Acceptance:
         return NO_REASON
 
     def _kept_already(self, put: Put, current: Record) -> bool:
-        """Whether a put of the current version's data needs no WAL entry, because the data is safe here or durable.
+        """Whether a put that repeats the current version needs no WAL entry: its data is safe here or durable.
 
         Another node's acceptance is not enough, since it may die before replicating. Nor is our own holding, since its
-        file may have just been deleted. A place or a WAL entry must protect the data.
+        file may have just been deleted. A local file or a WAL entry must protect the data.
         """
         if current.state is not State.LIVE or copies_asked(put.meta) > self.ctx.min_copies(current):
             return False
@@ -143,9 +143,9 @@ class Acceptance:
         return unreplicated or bool(self.ctx.places(put.digest)) or self.ctx.logging(put.digest, put.name)
 
     def _published_before(self, put: Put, versions: list[Record]) -> Record | None:
-        """Return the known version that a scan found at a path that the manifest does not list.
+        """Return the known version that matches a scanned file whose path the manifest does not list.
 
-        We published it and crashed before the commit. Treating it as a user's write would rank old data above new.
+        We wrote that replica and crashed before the commit. As a user's write, it would rank old data above new.
         """
         if put.live or put.place is None or self.ctx.place(put.place.path) is not None:
             return None
@@ -154,7 +154,7 @@ class Acceptance:
     def _unchanged(self, put: Put, versions: list[Record]) -> Record | None:
         """Return the existing version of a watched file that was only touched, so that it does not outrank newer ones.
 
-        The exception is a newer version by a shared-root peer, which was at this same path whatever our manifest says.
+        Returns None if a node that shares our root has written a newer version, because that one used this same path.
         """
         before = self.ctx.place(put.place.path) if put.place and (put.watched or not put.request) else None
         if before is None or before.digest != put.digest:
@@ -167,10 +167,10 @@ class Acceptance:
         return next((v for v in same if v.state is State.LIVE and all(m.order <= v.order for m in root_peers)), None)
 
     def _put_scanned(self, put: Put, versions: list[Record]) -> None:
-        """Accept a file of unknown history. Known data becomes a holding, and other data a version below all others.
+        """Accept a scanned file of unknown age: as a copy of a version with the same data, else as the oldest version.
 
-        Nothing can rank below a tombstone. There, a file modified after the delete is a new version, and any other file
-        is left alone: it may be the deleted data, or a user's file that was never replicated.
+        Nothing can rank below a tombstone. If the name was deleted, a file modified after the delete is a new version.
+        Any other file is left alone: it may be the deleted data, or a user's file that was never replicated.
         """
         mtime_s = put.place.mtime_ns // 1_000_000_000 if put.place else 0
         if versions and versions[0].state is State.DELETED:
@@ -184,7 +184,7 @@ class Acceptance:
                 self._hold_again(put, version)
                 return
         if versions:
-            why = f"{put.name}: a file without history was found beside newer versions; it is kept as an older version"
+            why = f"{put.name}: a scan found a file that matches no known version; it is kept as an older version"
             self.ctx.report("warning", "older_file_found", why)
         hlc = scanned(mtime_s)
         if put.place and not versions and self._is_output(put.place):
@@ -194,15 +194,15 @@ class Acceptance:
         self._put_version(put, hlc, versions)
 
     def _is_output(self, place: Place) -> bool:
-        """Whether a file is in a bucket's `folder` on a node without peers.
+        """Whether this node has no peers and the file is in a directory that a bucket backs up (its `folder` option).
 
-        Only earlier runs can have used its name, and a job that started before the agent wrote it after them.
+        Such a file is job output from before the agent started, so it must rank above the versions of earlier runs.
         """
         folders = tuple(f"{each.folder}/" for each in self.ctx.routing.allowed_external_storage if each.folder)
         return place.path.startswith(folders) and self.backlog.is_alone
 
     def _leave_alone(self, put: Put) -> None:
-        """Record a file without a digest, so that scans skip it, and answer with what the user can do."""
+        """Refuse a file whose name was deleted, and record its path without a digest so that scans skip it."""
         why = Reason(
             Code.DELETED,
             f"{put.name} was deleted after this file was last changed, so the file is kept but not replicated; "
@@ -229,13 +229,13 @@ class Acceptance:
         )
 
     def _waited_for(self, put: Put) -> tuple[tuple[str, int], ...]:
-        """Return a meta field that exempts a put from `keep` if its user waits for copies."""
+        """Return the metadata that stops `keep` from evicting a version's copies, if its put waits for copies."""
         kind = self.ctx.kind(put.name)
         stays = put.wait_copies and kind is not None and kind.newest_kept and not copies_asked(put.meta)
         return ((COPIES_ASKED, put.wait_copies),) if stays else ()
 
     def _conflict_copies(self, put: Put, record: Record, versions: list[Record]) -> list[Record]:
-        """Return the conflict copies to create: each other writer's last version, and those in `put.apart`."""
+        """Return the conflict copies that a put creates: other writers' last versions, and any that the put lists."""
         if not (versions or put.apart):
             return []
         ranked = sorted([record, *versions], key=lambda version: version.order, reverse=True)
@@ -264,14 +264,14 @@ class Acceptance:
         return (self.ctx.holding(put.digest, True),)
 
     def _replaced(self, put: Put) -> Place | None:
-        """Return the place that this put overwrote, if it was our only copy of different data."""
+        """Return the manifest entry of the file that this put overwrote, if it was our only copy of other data."""
         before = self.ctx.place(put.place.path) if put.place else None
         if before is None or before.digest == put.digest:
             return None
         return None if any(place.path != before.path for place in self.ctx.places(before.digest)) else before
 
     def _withdrawals(self, replaced: Place | None) -> tuple[Holding, ...]:
-        """Retract the holding of overwritten data, if there is one. An excluded node has none."""
+        """Retract this node's statement that it stores the overwritten data, if it made one."""
         return (self.ctx.holding(replaced.digest, False),) if replaced and self.ctx.holds(replaced.digest) else ()
 
     def _accepted(self, put: Put, record: Record, rows: Rows, replaced: Place | None) -> None:
@@ -320,7 +320,7 @@ class Acceptance:
         self.backlog.wait(Wait(event.request, record, event.copies, event.domains, event.deadline_ms))
 
     def own_pending(self, name: str) -> Record | None:
-        """Return this node's pending version of a name, even if a peer has written a newer one: a wait refers to it."""
+        """Return this node's not yet durable version of a name, even if a peer has written a newer one."""
         own = name_apart(name, self.ctx.writer(self.ctx.node))
         versions = [*self.ctx.versions(name), *(v for v in self.ctx.versions(own) if v.conflict_of == name)]
         backlog = (self.backlog.open.get(version.key) for version in versions)
@@ -335,7 +335,7 @@ class Acceptance:
             self._refuse(event.request, _not_found(event.name))
             return
         if event.before_ms and age_ms(current.hlc, event.before_ms) < 0:
-            self._refuse(event.request, Reason(Code.CONFLICT, f"{event.name} has a newer version by now and is kept"))
+            self._refuse(event.request, Reason(Code.CONFLICT, f"{event.name} was not deleted: it has a newer version"))
             return
         if event.before_ms and self.series.outlives_expiry(current):
             why = "is the newest checkpoint of its series; to delete it, run `spore rm` without --expire"
@@ -346,7 +346,7 @@ class Acceptance:
             self._refuse(event.request, Reason(Code.PERMISSION_DENIED, why))
             return
         if current.hlc >= HLC_MAX:
-            why = f"{event.name}: nothing can rank above the version of {current.origin}"
+            why = f"cannot delete {event.name}: no timestamp can rank above that of {current.origin}'s version"
             self._refuse(event.request, Reason(Code.CONFLICT, why))
             return
         if event.version:
@@ -355,7 +355,7 @@ class Acceptance:
         self.delete(event.request, current)
 
     def delete(self, request: int, current: Record, *marks: tuple[str, int]) -> None:
-        """Commit a tombstone for the newest version of a name, with these additional meta fields."""
+        """Commit a tombstone for the newest version of a name. `marks` are extra metadata for the tombstone."""
         hlc = self.ctx.clock.stamp(self.ctx.now_ms, above=current.hlc)
         meant: tuple[tuple[str, str | int], ...] = (
             (DELETED_BYTES, current.digest.hex()),
@@ -368,7 +368,7 @@ class Acceptance:
         self._commit_bare(request, tombstone, conflict_copies)
 
     def _remove_version(self, event: Remove) -> None:
-        """Delete one version by recording the others again above it (see removals.py)."""
+        """Delete one version by giving the remaining ones newer records that name it as removed."""
         versions = self.ctx.versions(event.name)
         there = standing(versions)
         others = [version for version in there if version.digest != event.version]
@@ -390,8 +390,8 @@ class Acceptance:
     def removed_names(self, event: Withdrawn) -> list[str]:
         """Return the names to delete because a user deleted their file and the kind has `delete: propagate`.
 
-        The file must be the newest version, and this node itself must hold it. Files that spore deletes are retracted
-        beforehand, and a shared-root peer handles its own holdings.
+        The file must be the newest version, and this node must still be listed as its holder. That excludes files that
+        spore itself deletes, and files held by another node on the same root.
         """
         digest, path = event.place.digest, event.place.path
         if not self.ctx.has_stated(digest):
@@ -426,12 +426,12 @@ class Acceptance:
             if request:
                 self.ctx.emit(Answer(request, NO_REASON, record, durable=True))
 
-        self.ctx.commit(Batch(rows), done, lambda error: self._refuse(request, write_failure("not done", error)))
+        self.ctx.commit(Batch(rows), done, lambda error: self._refuse(request, write_failure("commit failed", error)))
 
     # --- losses ---
 
     def withdrawn(self, event: Withdrawn) -> None:
-        """Handle a file that no longer has its digest: retract the holding unless we have another copy."""
+        """Handle a deleted, changed or corrupt file: stop advertising its data unless we have another copy."""
         place = event.place
         if event.aside is not None and event.aside.path == place.path and self.ctx.place(place.path) != place:
             return  # other data was ingested at this path while it was being read
@@ -468,7 +468,7 @@ class Acceptance:
                 self.ctx.report("info", "set_apart", describe_conflict_copy(record))
 
     def _report_loss(self, digest: Digest, why: str) -> None:
-        """Drop and report the pending versions that were accepted by reference and whose file changed or vanished.
+        """Drop, and log as lost, the unreplicated versions whose only copy was a user's file that changed or vanished.
 
         A version in the WAL or in a private file stays pending, because no user modifies those and a read error may be
         temporary. A version that is backed up or was already sent is not reported as lost.

@@ -24,7 +24,7 @@ def bound(
     receivers: int,
     downlinks: Mapping[NodeId, int] | None = None,
 ) -> Bound:
-    """Return max(F/u of the source, F/d of the slowest downlink, N·F/Σu) for size F and N receivers.
+    """Return the minimum time to send F bytes to N receivers: max(F/source uplink, F/slowest downlink, N·F/Σuplinks).
 
     `uplinks` has the bytes per second of the source and of each dialable receiver, or None for no limit. `downlinks`
     has those that are configured.

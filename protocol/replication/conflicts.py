@@ -44,15 +44,15 @@ def describe_conflict_copy(copy: Record) -> str:
 
 
 def are_kept(ctx: Context, name: str) -> bool:
-    """Whether a name gets conflict copies. Kinds with `handover` and control records do not."""
+    """Whether a name gets conflict copies. Control records, and kinds with the `handover` option, do not."""
     kind = ctx.kind(name)
     return kind is not None and not kind.handover and not name.startswith(f"{RESERVED_KIND}/")
 
 
 def continues(ctx: Context, newer: Record, version: Record) -> bool:
-    """Whether `newer` is a later version by the same writer.
+    """Whether `newer` succeeds `version`: the same writer wrote it later, and knew of `version`.
 
-    A scanned file ranks below every observed write however new it is, so only a write after its mtime continues it.
+    A file found by a scan ranks low however new it is, so only a write after its mtime succeeds it.
     """
     if newer.order <= version.order or ctx.writer(newer.origin) != ctx.writer(version.origin):
         return False
@@ -64,7 +64,7 @@ def continues(ctx: Context, newer: Record, version: Record) -> bool:
 
 
 def outranked(ctx: Context, versions: Sequence[Record]) -> list[Record]:
-    """Return the versions that need a conflict copy and lack one. `versions` has all of a name, newest first."""
+    """Return other writers' overwritten versions that still lack a conflict copy. `versions` is newest first."""
     if len(versions) < 2 or not are_kept(ctx, versions[0].name):
         return []
     live = [version for version in versions if version.state is State.LIVE]
@@ -110,9 +110,9 @@ def conflict_of(ctx: Context, version: Record) -> Record | None:
 
 
 def _label(ctx: Context, version: Record) -> tuple[str, Record | None]:
-    """Return the label for a version's conflict copy, and the existing record under it that covers the version.
+    """Return the suffix for a version's conflict copy `NAME~suffix`, and the record of that copy if it exists.
 
-    The label is the writer's name. It gets a number if that name is taken by the tombstone of another version, by a
+    The suffix is the writer's name. It gets a number if that name is taken by the tombstone of another version, by a
     user's artifact, or by an unrelated version.
     """
     writer = ctx.writer(version.origin)
@@ -135,12 +135,12 @@ def _label(ctx: Context, version: Record) -> tuple[str, Record | None]:
 
 
 def logged_as(record: Record) -> tuple[Record, ...]:
-    """Return the records under which our WAL may hold a version. A conflict copy was logged under its first name."""
+    """Return the records under which our WAL may list a version: for a conflict copy, also its original name."""
     return (record, replace(record, name=record.conflict_of, meta=())) if record.conflict_of else (record,)
 
 
 def is_void(ctx: Context, record: Record) -> bool:
-    """Whether this conflict copy was recorded while a user deleted its data, and no node has that data any more."""
+    """Whether this is a conflict copy of data that a user has deleted and that no node stores any more."""
     if not record.conflict_of or ctx.catalog.holdings(record.digest):
         return False
     tombstones = (version for version in ctx.versions(record.conflict_of) if version.state is State.DELETED)
@@ -161,7 +161,7 @@ class ConflictCopies:
             self.ctx.report("info", "set_apart", describe_conflict_copy(record))
 
     def complete(self, versions: Sequence[Record]) -> bool:
-        """Commit the missing conflict copies for which it is our turn. Returns whether none was missing."""
+        """Create a name's missing conflict copies if this node is responsible. Returns whether none was missing."""
         missing = lacking(self.ctx, versions)
         ours = [conflict_copy for conflict_copy in missing if self._is_our_turn(conflict_copy)]
         if ours:

@@ -42,7 +42,7 @@ class ControlRecords:
             known.boot()
 
     def on_record(self, record: Record) -> str:
-        """Apply a committed record. Returns the name that this node may now have to fetch, or ""."""
+        """Cache a committed pin or broadcast. Returns the artifact name that this node may have to fetch, or ""."""
         for folder, known in self._known.items():
             if record.name.startswith(f"{folder}/"):
                 known.on_record(record)
@@ -69,7 +69,7 @@ class ControlRecords:
 
 
 class _Remembered:
-    """Caches the meta fields of the newest records below one prefix, while there are few."""
+    """Caches the metadata of all pin records or all broadcast records, unless there are too many."""
 
     def __init__(self, ctx: Context, folder: str) -> None:
         self.ctx = ctx
@@ -97,7 +97,7 @@ class _Remembered:
         return _meta(current) if current is not None else {}
 
     def pinned_names(self) -> dict[str, None]:
-        """Return the pinned names, without their nodes."""
+        """Return the artifact names that are pinned on any node."""
         pins = (what for what, meta in self._metas.items() if meta.get("pinned") == 1)
         return {what.removeprefix(f"{self.folder}/").partition("/")[2]: None for what in pins}
 

@@ -53,7 +53,7 @@ class Deletions:
     # --- unreferenced bytes ---
 
     def drop_versions(self, drops: Sequence[Record], versions: Sequence[Record], failed: Failure) -> None:
-        """Remove `drops` from the manifest, and delete the bytes that no other version has.
+        """Remove the versions in `drops` from the manifest, and delete the data that no other version shares.
 
         `versions` lists all versions of their name, newest first.
         """
@@ -100,7 +100,7 @@ class Deletions:
     def unlink_unreferenced(
         self, places: Iterable[Place], trash: tuple[Record, ...] = (), replicas: Collection[Digest] = ()
     ) -> tuple[Place, ...]:
-        """Unlink the places whose bytes no version has and no pending replication needs. Returns those places."""
+        """Unlink and return those of the files whose data no version or pending replication needs."""
         unneeded = tuple(place for place in places if not self._is_referenced(place.digest))
         freed = tuple(dict.fromkeys(place.digest for place in unneeded if place.digest in replicas))
         self.ctx.emit(Unlink(unneeded, trash, freed))
@@ -109,7 +109,7 @@ class Deletions:
     def unlink_deleted(self, tombstone: Record) -> None:
         """Unlink the file of a deleted name if a crash came between the commit and the unlink.
 
-        A user's file with other bytes than the tombstone names is kept.
+        A user's file is kept if its content differs from the deleted version.
         """
         kind = self.ctx.kind(tombstone.name)
         if kind is None:
@@ -136,10 +136,10 @@ class Deletions:
         return self.ctx.coming(digest) or bool(self.ctx.catalog.sharers(digest)) or self.backlog.has_pending(digest)
 
     def _is_meant(self, tombstone: Record, place: Place, drops: Sequence[Record]) -> bool:
-        """Whether a delete also covers the user's own file at this place.
+        """Whether deleting an artifact should also delete the user's original file.
 
-        It does not cover a file that a scan found after the delete, the file of a conflict copy, or a file whose own
-        name was never deleted.
+        The file is kept if a scan found it after the delete, if it belongs to a conflict copy, or if its own name was
+        never deleted.
         """
         digest = place.digest
         if SPACE_MARK in tombstone.meta or not self._was_deleted(place.path):
@@ -178,7 +178,7 @@ class Deletions:
     # --- replicated bytes ---
 
     def may_evict(self, digest: Digest) -> bool:
-        """Whether this node's copy is a replica that no promise, pending replication or running put depends on."""
+        """Whether our replica may be evicted: we promised no peer to keep it, and no replication or put needs it."""
         if digest in self.promised or self.backlog.of(digest) or self.backlog.has_pending(digest):
             return False
         if self.ctx.coming(digest) or self.ctx.logging(digest):
@@ -194,7 +194,7 @@ class Deletions:
         return True
 
     def _withdraw(self, digest: Digest, then: Continuation) -> None:
-        """Retract this node's holding of bytes whose versions stay, then unlink the files and call `then`."""
+        """Stop advertising our copy of a digest, then unlink its files and call `then`. The records are kept."""
         places = tuple(self.ctx.places(digest))
         rows = Rows(holdings=(self.ctx.holding(digest, False),) if self.ctx.states(digest) else ())
         # A file in the root stays in the manifest until it is unlinked, or a scan would ingest it as a user's new file.
@@ -212,7 +212,7 @@ class Deletions:
     # --- spare copies ---
 
     def unlink_spare(self, places: Iterable[Place]) -> None:
-        """Unlink copies that spore made and that the manifest has forgotten, unless they are needed again."""
+        """Unlink spore's own copies that the manifest no longer lists, unless a pending replication needs them."""
         spare = (place for place in places if is_ours(place) and self.ctx.catalog.place(place.path) is None)
         self.ctx.emit(Unlink(tuple(place for place in spare if not (place.private and self.backlog.of(place.digest)))))
 
@@ -245,10 +245,10 @@ class Deletions:
     # --- a full disk ---
 
     def on_disk_changed(self, disk: DiskChanged, series: Series) -> None:
-        """Below `min_free_bytes`, unlink pending files that their user removed, so that the trainer can still write.
+        """When the disk is nearly full, unlink spore's hard links to unreplicated files that their user has deleted.
 
         Files that another store has are unlinked first, then the oldest. The newest checkpoint of a series is unlinked
-        only if a later measurement is still too low and no other such file is left.
+        only if free space is still below `min_free_bytes` afterwards and no other such file is left.
         """
         missing_bytes = self.ctx.routing.min_free_bytes - (disk.capacity_bytes - disk.used_bytes)
         if disk.trouble or not disk.sole_links or missing_bytes <= 0 or self.ctx.now_ms < self._freeing_due_ms:
@@ -266,13 +266,13 @@ class Deletions:
             self.ctx.emit(Unlink(tuple(chosen), why=DISK_FULL))
 
     def on_withdrawn(self, place: Place) -> None:
-        """Act on measurements of the disk again once the driver has unlinked all chosen files."""
+        """Note that a file was unlinked. After the last one chosen to free space, resume checking free space."""
         if self._freeing == {place.path}:
             self._freeing_due_ms = self.ctx.now_ms + MEASURED_MS
         self._freeing.discard(place.path)
 
     def _removed_files(self, sole_links: Collection[str]) -> list[tuple[Record, Place]]:
-        """Return the pending versions that only a hard link keeps on this node, in the order of deletion."""
+        """Return the user-deleted files that only spore's hard link keeps, with their records, in deletion order."""
         idle = (r for r in self.postponed if not (self.backlog.has_pending(r.digest) or self.ctx.coming(r.digest)))
         found = [(r, place) for r in idle for place in self.ctx.places(r.digest) if place.path in sole_links]
         for pending in sorted(

@@ -18,7 +18,7 @@ CARRIED_BYTES_MIN = 8 << 20  # even without a notice, one offer of small artifac
 
 @dataclass(frozen=True, slots=True)
 class Exposure:
-    """The artifacts that would be lost if this node died now, and how many a notice could save."""
+    """The artifacts that would be lost if this node died now, and how many fit within a preemption notice."""
 
     lost_artifacts: int
     lost_bytes: int
@@ -32,7 +32,7 @@ class Exposure:
 def measure(
     backlog: Iterable[PendingReplication], notice_seconds: float, uplink_bytes_per_second: int | None
 ) -> Exposure:
-    """Return the exposure of those of our pending replications that have no remote copy."""
+    """Count the artifacts and bytes with no remote copy, and how many can be uploaded within the notice period."""
     alone = [pending.record for pending in backlog if not pending.receipts]
     space = carried_bytes(notice_seconds, uplink_bytes_per_second)
     saved = saved_bytes = 0
@@ -54,12 +54,12 @@ def carried_bytes(notice_seconds: float, uplink_bytes_per_second: int | None) ->
 
 
 def is_urgent(backlog_bytes: int, notice_seconds: float, uplink_bytes_per_second: int | None) -> bool:
-    """Whether the backlog is approaching the amount that a notice can save."""
+    """Whether the backlog exceeds half of what can be uploaded within the preemption notice period."""
     space = carried_bytes(notice_seconds, uplink_bytes_per_second)
     return space is not None and backlog_bytes > max(space, CARRIED_BYTES_MIN) * URGENT
 
 
 def is_too_much(backlog_bytes: int, notice_seconds: float, uplink_bytes_per_second: int | None) -> bool:
-    """Whether the backlog exceeds the amount that a notice can save. A put that waits for copies is then delayed."""
+    """Whether the backlog is too large to upload within the preemption notice. Puts that wait are then delayed."""
     space = carried_bytes(notice_seconds, uplink_bytes_per_second)
     return space is not None and backlog_bytes > max(space, CARRIED_BYTES_MIN)

@@ -1,4 +1,4 @@
-"""Tells whether a newer version was written with knowledge of an older one, so that any node can check before a drop.
+"""Determines whether a newer version was written with knowledge of an older one, so that the older may be dropped.
 
 A node name does not identify a writer. A replacement machine has the name but none of the files, and a machine that was
 restored from an image lacks its latest ones. Either may write many versions before it learns of the old ones. Each
@@ -42,7 +42,7 @@ def lineage_fields(record: Record) -> tuple[tuple[str, str | int], ...]:
 
 
 def compared_with(record: Record) -> list[str]:
-    """Return the digest prefixes of the versions that the writer compared with this version of a database."""
+    """Return digest prefixes of the earlier snapshots that this database snapshot was compared with when taken."""
     return text_in(record.meta, NOTE).partition("/")[2].split(",")
 
 
@@ -52,7 +52,7 @@ def _unseen(record: Record) -> list[tuple[Hlc, Hlc]]:
 
 
 class Lineages:
-    """Adds the lineage fields to the records that this node writes."""
+    """Adds metadata to this node's new records that says which earlier versions the node knew of."""
 
     def __init__(self, ctx: Context) -> None:
         self.ctx = ctx
@@ -60,7 +60,7 @@ class Lineages:
         self._first_hlc = 0  # of the first version written since the agent started
 
     def marked(self, record: Record, versions: Sequence[Record]) -> Record:
-        """Return a new record with its lineage fields. `versions` are the known ones of its name, newest first."""
+        """Return the record with metadata on which of the name's `versions` (newest first) its writer knew."""
         if record.hlc >= SCANNED_MAX:
             self._first_hlc = self._first_hlc or record.hlc
         before = next((version for version in versions if self._precedes(version, record)), None)
@@ -71,7 +71,7 @@ class Lineages:
         return replace(record, meta=tuple(sorted((*others, *(item for item in fields.items() if item[1])))))
 
     def _precedes(self, version: Record, record: Record) -> bool:
-        """Whether the new record carries on the chain of this version."""
+        """Whether the new record succeeds `version`: it has the same writer, and this machine knew that version."""
         ctx = self.ctx
         if version.state is not State.LIVE or ctx.writer(version.origin) != ctx.writer(ctx.node):
             return False

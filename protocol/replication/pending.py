@@ -31,7 +31,7 @@ WAITS_MAX = 100_000  # waiting requests; each is a client's open connection or o
 
 @dataclass(slots=True)
 class PendingReplication:
-    """One artifact at risk: its receipts so far, and the state of the missing ones."""
+    """An artifact that is not yet durable: the receipts so far, and the nodes that were asked or have refused."""
 
     record: Record
     own: bool
@@ -74,7 +74,7 @@ class Wait:
 
 
 class ReplicationBacklog:
-    """Opens, counts and settles pending replications, and answers waits."""
+    """Tracks artifacts until they have enough remote copies, and answers the requests that wait for them."""
 
     def __init__(self, ctx: Context, members: Membership, settled: Callable[[PendingReplication], None]) -> None:
         self.ctx = ctx
@@ -96,7 +96,7 @@ class ReplicationBacklog:
     def add(
         self, record: Record, own: bool, kept: bool = False, just_accepted: bool = False, copies: int = 0
     ) -> PendingReplication | None:
-        """Open a pending replication and return it, or return None if the version already has enough receipts.
+        """Start tracking a version's replication and return the entry, or None if it already has enough copies.
 
         With `just_accepted`, existing holders may not know this record, so only those that answer an offer of it count.
         `copies` overrides the policy's number; 0 means the policy's, and takes precedence over an earlier override.
@@ -126,7 +126,7 @@ class ReplicationBacklog:
         self._withheld[record.key] = pending
 
     def drop(self, key: RecordKey) -> PendingReplication | None:
-        """Close a pending replication without settling it, for example because the version was deleted."""
+        """Stop replicating a version that is not durable yet, for example because it was deleted."""
         self._withheld.pop(key, None)
         pending = self.open.pop(key, None)
         if pending is not None:
@@ -148,22 +148,19 @@ class ReplicationBacklog:
         return [self.open[key] for key in self._by_digest.get(digest)]
 
     def on_holding(self, holding: Holding) -> list[PendingReplication]:
-        """Count a committed holding. Returns the digest's remaining pending replications, which need replanning."""
+        """Count a node's newly recorded or retracted copy. Returns the digest's replications that are unfinished."""
         still_open = [pending for pending in self.of(holding.digest) if self._count_and_settle(pending, holding)]
         self._answer_waits(holding.digest)
         return still_open
 
     def _count_and_settle(self, pending: PendingReplication, holding: Holding) -> bool:
-        """Count a holding for one pending replication. Returns whether it is still open."""
         self._count(pending, holding)
         if not holding.present or holding.store in pending.receipts:
             pending.unask(holding.node)
         return not self.settle_if_durable(pending)
 
     def on_have(self, node: NodeId, record: Record) -> list[PendingReplication]:
-        """Count a peer's holdings from now on, because it has acknowledged this record. Returns as `on_holding`
-        does.
-        """
+        """Count a peer's existing copy now that it acknowledged the record. Returns the replications to replan."""
         member, pending = self.members.row(node), self.open.get(record.key)
         if member is None or pending is None or pending.knowing is None:
             return []
@@ -199,7 +196,7 @@ class ReplicationBacklog:
             self._answer_waits(digest)
 
     def _update_origin_store(self, pending: PendingReplication) -> None:
-        """Count the receipts again if the origin's store has changed, because that store is never a receipt."""
+        """Recount the receipts if the origin's store has changed, because the origin's own copy does not count."""
         store = self.origin_store(pending.record)
         if store != pending.origin_store:
             pending.origin_store, pending.receipts = store, {}
@@ -219,7 +216,7 @@ class ReplicationBacklog:
         return sum(pending.record.size for pending in self.open.values() if pending.own and not pending.receipts)
 
     def released_with(self, record: Record) -> tuple[Record, ...]:
-        """Return the WAL entries to release with a version, except one that is still pending under its other name."""
+        """Return a version's WAL entries, under its own or its original name, that are no longer pending."""
         return tuple(entry for entry in logged_as(record) if entry.key not in self.open)
 
     @property
@@ -232,7 +229,7 @@ class ReplicationBacklog:
         return self.is_alone and self.backups.has(record)
 
     def was_sent(self, record: Record) -> bool:
-        """Whether the manifest shows another store with this data that counts, or that received it after the put.
+        """Whether the manifest shows this data on another store that is still up or received it after the put.
 
         A pending replication restored from the WAL has no receipts yet, although it may have been settled: the release
         of a WAL entry is not fsynced, but the receipts before it are.
@@ -246,11 +243,11 @@ class ReplicationBacklog:
         return withheld or any(pending.own for pending in self.of(digest))
 
     def own_open(self) -> list[PendingReplication]:
-        """Return the pending replications of artifacts accepted here, including withheld ones."""
+        """Return the pending replications of artifacts accepted here, including those only in the WAL so far."""
         return [*(pending for pending in self.open.values() if pending.own), *self._withheld.values()]
 
     def origin_store(self, record: Record) -> StoreId:
-        """Return the origin's store, whose copy is never a receipt, or b"" if it is unknown."""
+        """Return the store id of the node that accepted a version, or b"" if it is unknown."""
         if record.origin == self.ctx.node:
             return self.ctx.store
         member = self.members.row(record.origin)
@@ -269,9 +266,7 @@ class ReplicationBacklog:
                 pending.receipts.pop(holding.store, None)
 
     def copies_of(self, digest: Digest) -> list[Holding]:
-        """Return a digest's present holdings, except those of a lost node that a live node on its root has
-        retracted.
-        """
+        """Return a digest's recorded copies, except a dead node's copy that a live node on its root retracted."""
         statements = self.ctx.catalog.statements(digest)
         denied = {h.store: h.seq for h in statements if not h.present and self.members.is_alive(h.node)}
         return [
@@ -286,7 +281,7 @@ class ReplicationBacklog:
             self.out_of_reach(pending, holding.node)
 
     def out_of_reach(self, pending: PendingReplication, node: NodeId) -> None:
-        """Schedule an indirect query for a holder without a session (see transfers/indirect_queries.py)."""
+        """Arrange to ask a holder through other nodes about its copy, because we have no connection to it."""
         if node in pending.stated:
             self.unreached.setdefault(node, {})[pending.record.key] = None
 
@@ -301,7 +296,7 @@ class ReplicationBacklog:
     # --- waits ---
 
     def receipts(self, record: Record) -> dict[StoreId, PlacementCandidate]:
-        """Return the receipts that count for any record, pending or not."""
+        """Return the remote copies that count towards a version's durability, by store."""
         if record.key in self.open:
             return self.counting(self.open[record.key].receipts)
         pending = PendingReplication(record, False, self.origin_store(record))
@@ -319,10 +314,9 @@ class ReplicationBacklog:
         return {store: candidate for store, candidate in receipts.items() if self.members.counts(candidate.node, store)}
 
     def durable_by(self, record: Record, holdings: Collection[Holding], copies: int = 0) -> bool:
-        """Like `enough(record, copies, 0)`, for a caller that has the present holdings.
+        """Whether these `holdings` make a version durable, without reading the manifest.
 
-        Returns False if a holder is lost while a node on its root is alive, since that node may have retracted the
-        copy.
+        Returns False if a holder is dead but a node on its root is alive: that node may have retracted the copy.
         """
         if any(not self.members.is_around(h.node) and self.members.counts(h.node, h.store) for h in holdings):
             return False
@@ -335,7 +329,7 @@ class ReplicationBacklog:
         return self._is_durable(record, self.receipts(record), copies, domains)
 
     def stays_durable(self, record: Record, copies: int = 0) -> bool:
-        """Whether a version is durable without the recently audited nodes, which may be destroyed."""
+        """Whether a version is durable without the nodes that just ran `spore safe` and may be destroyed."""
         receipts = {store: c for store, c in self.receipts(record).items() if not self.members.was_audited(c.node)}
         return self._is_durable(record, receipts, copies, 0)
 
@@ -354,11 +348,11 @@ class ReplicationBacklog:
         return durable(receipts, unranked(candidates, needed, domains), candidates, domains)
 
     def wait(self, wait: Wait) -> None:
-        """Answer now, or when enough receipts are committed, or with an error at the deadline (see `tick`)."""
+        """Answer a request once its artifact has enough remote copies, or with an error at its deadline."""
         if self.enough(wait.record, wait.copies, wait.domains):
             self._answer(wait, NO_REASON)
         elif len(self._wait_digest) >= WAITS_MAX:
-            self._answer(wait, Reason(Code.LIMIT_EXCEEDED, f"{WAITS_MAX} requests wait already; ask again later"))
+            self._answer(wait, Reason(Code.LIMIT_EXCEEDED, f"{WAITS_MAX} requests are awaiting copies; retry later"))
         else:
             self._waits.setdefault(wait.record.digest, {})[wait.request] = wait
             self._wait_digest[wait.request] = wait.record.digest
@@ -371,7 +365,7 @@ class ReplicationBacklog:
                 del self._waits[digest]
 
     def tick(self) -> None:
-        """Continue recounting, and fail the waits whose deadline has passed."""
+        """Recount the next batch of receipts, and fail the waiting requests whose deadline has passed."""
         self._recount_some()
         for waits in list(self._waits.values()):
             for wait in list(waits.values()):
@@ -383,7 +377,7 @@ class ReplicationBacklog:
         return len(self._wait_digest)
 
     def why(self, pending: PendingReplication, around: Pool) -> Reason:
-        """Return why an artifact is at risk. `around` has the stores that may hold it now."""
+        """Return why an artifact is not durable yet. `around` lists the stores that are eligible to hold it."""
         if pending.withheld:
             return NOT_RECORDED
         if not around.enough:

@@ -21,7 +21,7 @@ from protocol.values import LINK_MARK, NO_DIGEST, OPEN_MARK, SNAPSHOT_MARK, Dige
 
 
 class Policy:
-    """Answers policy questions for one node, without side effects."""
+    """Decides, without side effects, which versions this node should store and at which paths."""
 
     def __init__(
         self, ctx: Context, members: Membership, backlog: ReplicationBacklog, declarations: ControlRecords
@@ -45,9 +45,7 @@ class Policy:
         return self.series.copies_needed(record) or self.ctx.min_copies(record)
 
     def holds(self, digest: Digest) -> bool:
-        """Whether our store holds a digest. A lost shared-root peer's holding stops counting once a live one
-        retracts.
-        """
+        """Whether our store holds a digest, ignoring a dead node's copy that a live node on our root retracted."""
         if not self.ctx.holds(digest):
             return False
         return self.ctx.states(digest) or any(h.store == self.ctx.store for h in self.backlog.copies_of(digest))
@@ -74,9 +72,9 @@ class Policy:
         return NO_REASON
 
     def wants(self, record: Record) -> bool:
-        """Whether this node should hold a version permanently because of its role, a pin or a broadcast.
+        """Whether this node should hold a version because of its role, a pin or a broadcast.
 
-        The first K replicas are decided separately, in `_completes`.
+        Replicas that are needed only for durability are decided in `_completes`.
         """
         kind = self.ctx.kind(record.name)
         if kind is None or not self.receives(record.kind):
@@ -117,7 +115,7 @@ class Policy:
         return kind is None or self._beyond_retention(kind, record)
 
     def publication(self, record: Record, paths: Sequence[str]) -> Publication:
-        """Choose the first of `paths` that no user's file occupies. If there is none, store the version privately."""
+        """Choose where to write a replica: the first of `paths` that no user's file occupies, else a private file."""
         free = [path for path in paths if self._may_take(path, record)]
         if not free:
             return Publication(record, None)
@@ -136,7 +134,7 @@ class Policy:
         return [path for path in (None if others else wished, beside_path(record.name)) if path]
 
     def wished_path(self, record: Record) -> str | None:
-        """Return the path of a version's name, or None if this version must not be published there."""
+        """Return the path in the root that a version's name maps to, or None if it must not be written there."""
         if record.conflict_of:
             return None
         kind = self.ctx.kind(record.name)
@@ -148,7 +146,7 @@ class Policy:
         return publication_path(record.name, record.origin, self.ctx.node, kind.namespace == "node")
 
     def _may_take(self, path: str, record: Record) -> bool:
-        """Whether the known file at a path may be moved aside. The blob store checks for unknown files."""
+        """Whether a version may be written to `path`, displacing the file that the manifest lists there, if any."""
         place = self.ctx.catalog.place(path)
         if place is None or place.digest == record.digest:
             return True
@@ -183,7 +181,7 @@ class Policy:
         return self.backlog.origin_store(record) == store and any(continues(self.ctx, record, v) for v in versions)
 
     def is_target(self, record: Record) -> bool:
-        """Whether our store is among the first K for this record."""
+        """Whether placement ranks our store among the `min_copies` stores that should replicate this version."""
         candidates, copies = self.backlog.candidates_of(record), self.ctx.min_copies(record)
         return is_target(self.ctx.store, record.ranked_by, candidates, copies, self.ctx.kind(record.name))
 
@@ -194,7 +192,7 @@ class Policy:
         return all(self.ctx.node < node for node in able)
 
     def _completes(self, kind: Kind, record: Record) -> bool:
-        """Whether we are among the first K and the version lacks copies. Existing copies never move to a new node."""
+        """Whether a version lacks copies and placement selects our store. Existing copies are never rebalanced."""
         if kind.strategy == "pull" or not self.receives(record.kind):
             return False
         return not self.enough(record) and self.is_target(record)

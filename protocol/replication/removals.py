@@ -20,9 +20,9 @@ AGAIN_MAX = 32  # records per removal; if a kind keeps more, older releases stil
 
 
 def recorded_again(others: Sequence[Record], removed: Digest, above: Hlc, versions: int) -> tuple[Record, ...]:
-    """Return new records above `above` for the remaining versions, oldest first. `others` is newest first.
+    """Return new records, oldest first and with timestamps after `above`, for the versions that survive a removal.
 
-    The oldest is repeated until there are as many records as the kind keeps.
+    `others` lists the survivors, newest first. The oldest is repeated to reach the kind's limit of `versions`.
     """
     count = versions if versions <= AGAIN_MAX else 1
     stay = [*others, *[others[-1]] * count][:count]
@@ -30,7 +30,7 @@ def recorded_again(others: Sequence[Record], removed: Digest, above: Hlc, versio
 
 
 def _again(record: Record, removed: Digest, hlc: Hlc) -> Record:
-    """Return a copy of a record with a new timestamp that names this removal and its earlier ones."""
+    """Return a copy of a record with a new timestamp, and with the removed version's digest added to its metadata."""
     named = [*_named(record), (DELETED_BYTES, removed.hex())][-NAMED_MAX:]
     others = [item for item in record.meta if item[0] not in (DELETED_BYTES, MODIFIED)]
     return replace(record, hlc=hlc, meta=tuple(sorted([*others, *named, (MODIFIED, modified_ns(record))])))
@@ -49,13 +49,13 @@ def standing(versions: Sequence[Record]) -> list[Record]:
 
 
 def _recorded_before(versions: Sequence[Record]) -> list[Record]:
-    """Return the versions that have been recorded again since."""
+    """Return the records that were replaced by a re-timestamped copy when another version was removed."""
     naming = _naming(versions)
     return [v for v in versions if any(n.order > v.order and n.digest == v.digest for n in naming)]
 
 
 def names_removed(record: Record) -> bool:
-    """Whether a version was recorded again because another one was removed."""
+    """Whether this record was rewritten by `spore rm --version` and so lists the digest of a removed version."""
     return record.state is State.LIVE and bool(_named(record))
 
 

@@ -58,7 +58,7 @@ class Repair:
         self._filled_ms = 0
 
     def is_ours(self, record: Record) -> bool:
-        """Whether this node is the one that makes the missing copies."""
+        """Whether this node is responsible for restoring a version's missing copies."""
         if not self.can_send(record):
             return False
         if record.origin == self.ctx.node:

@@ -52,7 +52,7 @@ class Retention:
         enqueue: Callable[[Record, bool], None],
         name_held: Callable[[Record], None],
     ) -> None:
-        """`name_held` publishes the newest version at its path if the file there has turned out to be a replica."""
+        """The `name_held` callback writes a name's newest version to its path if the file there is a replica."""
         self.ctx = ctx
         self.members = members
         self.backlog = backlog
@@ -84,7 +84,7 @@ class Retention:
             self._replicate_conflict_copy(conflict_copy)
 
     def _replicate_conflict_copy(self, conflict_copy: Record) -> None:
-        """Make the holders acknowledge our own conflict copy if we wrote a newer version under the first name.
+        """Replicate the conflict copy of our own version if we have since written a newer one under the original name.
 
         A holder that does not know the conflict copy treats the newer version as a successor and deletes the data.
         """
@@ -98,7 +98,7 @@ class Retention:
                 pending.was_durable = pending.was_durable or not unsent
 
     def committed(self, record: Record) -> None:
-        """Queue a record's name for a check, unless it is the only version: a new node receives a million of those."""
+        """Queue a name for a retention check. A sole live version is skipped: a new node receives a million."""
         alone = len(self.ctx.versions(record.name)) == 1 and not record.conflict_of
         if record.state is not State.LIVE or self.ctx.expired(record) or not alone:
             self._names[record.name] = None
@@ -144,14 +144,14 @@ class Retention:
                 self._names[name] = None
 
     def _is_under_way(self, version: Record) -> bool:
-        """Whether a commit or publication of a version or of its conflict copy is in flight. It must finish first."""
+        """Whether a version or its conflict copy is still being committed or written to its path."""
         apart = conflict_of(self.ctx, version)
         return self.ctx.under_way(version) or (apart is not None and self.ctx.under_way(apart))
 
     def _hides_sharers(self, version: Record, drops: list[Record]) -> bool:
-        """Whether the lookup of versions with this digest may be truncated, and all that it returns are being dropped.
+        """Whether the size-limited lookup of versions with this digest returns only versions that are being dropped.
 
-        Whether any version remains is only visible after those drops are committed.
+        Other versions may still need the data, but they are visible only after those drops are committed.
         """
         sharers = self.ctx.catalog.sharers(version.digest) if self._dropping else ()
         return len(sharers) >= SHARERS_MAX and all(r.key in self._dropping or r in drops for r in sharers)
@@ -164,7 +164,7 @@ class Retention:
         return self._is_aged(version) or is_void(self.ctx, version)
 
     def _is_aged(self, version: Record) -> bool:
-        """Whether a version is dropped for its age: never while config hashes differ or it is unreplicated here."""
+        """Whether an expired version may be dropped: not while hosts files differ or we still have to send it."""
         if not self._has_expired(version):
             return False
         # A repair does not count: the peers refuse an expired version, so it would never end.
@@ -199,11 +199,10 @@ class Retention:
         return record.state is State.DELETED and self.ctx.now_ms - stamp_ms(record.hlc) > TOMBSTONE_MS
 
     def _superseded(self, ranked: list[Record]) -> list[Record]:
-        """Return the versions beyond the kind's limit that may be dropped.
+        """Return the versions beyond the kind's `versions` limit that may be dropped.
 
-        The newest version must be durable (control records always are), and each must pass `_is_succeeded`. A node
-        without peers drops those that a bucket has. Nothing is dropped while config hashes differ, because the other
-        hosts file may keep more.
+        The newest version must be durable, and no writer may lose its last version. A node without peers drops those
+        that a bucket has. Nothing is dropped while the nodes' hosts files differ, because another may keep more.
         """
         if not ranked or not self.members.policies_agree():
             return []
@@ -243,7 +242,7 @@ class Retention:
 
     def _drop(self, drops: list[Record], versions: list[Record]) -> None:
         def failed(error: str) -> None:
-            self.ctx.report("error", "commit_failed", f"older versions are not dropped yet: {error}")
+            self.ctx.report("error", "commit_failed", f"could not delete older versions, will retry: {error}")
             for record in drops:
                 self.committed(record)
 
@@ -258,8 +257,8 @@ class Retention:
     def release_version(self, record: Record, kept: bool, here: bool = True, unreplicated: bool = False) -> bool:
         """End the replication of a dropped version and release its WAL entry. Returns False if the entry must stay.
 
-        It stays if the version has a conflict copy that is not durable, which is then enqueued instead. Pass
-        `unreplicated` after a start: holders may have the data under another name without knowing this one.
+        The entry stays if the version has a conflict copy that is not durable, which is then replicated instead. Pass
+        `unreplicated` after a restart: holders may have the data under another name without knowing this one.
         """
         unsent = unreplicated or self.backlog.is_unsent(record)
         unreplicated = unreplicated or record.key in self.backlog.open
@@ -283,7 +282,7 @@ class Retention:
         return True
 
     def _conflict_copy_of(self, record: Record) -> Record | None:
-        """Return this version's conflict copy, labelled by its writer or as part of a recreated database."""
+        """Return the conflict copy (`NAME~…`) that preserves exactly this version, if there is one."""
         apart = conflict_of(self.ctx, record)
         if apart is not None and apart.digest == record.digest:
             return apart

@@ -66,7 +66,7 @@ class Round:
 
 
 class Rotation:
-    """Deletes rotated checkpoints on behalf of this node's pending ones."""
+    """Deletes old checkpoints that the trainer has already removed, to make space for this node's new ones."""
 
     def __init__(
         self,
@@ -77,7 +77,7 @@ class Rotation:
         acceptance: Acceptance,
         offer: Callable[[PendingReplication], None],
     ) -> None:
-        """`offer` plans the replication of a pending version again."""
+        """The `offer` callback retries the replication of a pending version."""
         self.ctx = ctx
         self.members = members
         self.backlog = backlog
@@ -174,7 +174,7 @@ class Rotation:
             self._rounds[series] = made
 
     def _abandon(self, pending: PendingReplication) -> None:
-        """Stop replicating a pending checkpoint that newer ones have overtaken. One remote copy of it is kept."""
+        """Stop replicating an obsolete checkpoint: settle for one remote copy, or delete it if it has none."""
         if receipts := self.backlog.counting(pending.receipts):
             for node, row in sorted(self.members.alive.items()):
                 asked = (node, pending.record.digest)
@@ -185,9 +185,9 @@ class Rotation:
             self._delete(pending.record, "before it was replicated, to leave the room to newer checkpoints")
 
     def on_confirmed(self, peer: NodeId, message: Confirmed) -> None:
-        """Settle an overtaken checkpoint with one copy once its holder has checked that copy and promised to keep it.
+        """Stop replicating an obsolete checkpoint once a holder has checked its copy and promised to keep it.
 
-        Settling deletes our own copy, and a receipt alone may come from a machine that was destroyed since.
+        We then delete our own copy, so a receipt is not enough: its sender may have been destroyed since.
         """
         for digest in message.held:
             if self._confirming.get((peer, digest), 0) <= self.ctx.now_ms or self.members.was_audited(peer):
@@ -198,7 +198,7 @@ class Rotation:
                     self.backlog.settle_if_durable(pending)
 
     def _delete(self, record: Record, purpose: str) -> None:
-        """Delete every name of these bytes: a run whose directory was renamed has two."""
+        """Delete a checkpoint under every name that has its data. A run whose directory was renamed has two."""
         for sharer in self.ctx.catalog.sharers(record.digest):
             why = f"the trainer had deleted it, and {self.series.kept(sharer)} newer checkpoints are durable"
             self.ctx.report(
@@ -226,7 +226,7 @@ class Rotation:
     # --- which checkpoints may be deleted ---
 
     def _is_expendable(self, record: Record) -> bool:
-        """Whether these bytes may be deleted under every name that they have."""
+        """Whether a checkpoint may be deleted to free space, under every name that has its data."""
         sharers = self.ctx.catalog.sharers(record.digest)
         return bool(sharers) and not self.ctx.coming(record.digest) and all(map(self._is_rotated_out, sharers))
 
@@ -257,7 +257,7 @@ class Rotation:
                 yield newer.name
 
     def _was_deleted_by_trainer(self, record: Record) -> bool:
-        """Whether the original is gone while a newer one is still there. If all are gone, the disk may have failed."""
+        """Whether a checkpoint's file was deleted while a newer one remains. If none does, the disk may be lost."""
         if any(mark in record.meta for mark in (SNAPSHOT_MARK, LINK_MARK, OPEN_MARK)):
             return False
         # A replacement machine has the node's name and none of its files, so its saves say nothing about those files.

@@ -16,7 +16,7 @@ from protocol.values import MODIFIED, SAVED, SAVED_NS, Hlc, Record, State, numbe
 
 
 def with_save_time(ctx: Context, record: Record) -> Record:
-    """Return a new record with the meta field `SAVED` added, unless `saved_stamp` is right without it."""
+    """Return the record with an explicit save time in its metadata, if its modification time would mislead."""
     saved = number_in(record.meta, SAVED)
     if saved is None:
         saved = _of_original(ctx, record) or _by_file_time(ctx, record)

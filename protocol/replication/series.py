@@ -63,7 +63,7 @@ class SeriesEntry(NamedTuple):
 
 @lru_cache(maxsize=1024)  # a sweep calls this several times per record
 def series_of(name: str) -> tuple[str, int] | None:
-    """Return a name's series and its number there.
+    """Split a name such as `checkpoint-500` into the key of its series and its step number.
 
     Returns None for a name without a step number, a conflict copy (`NAME~label`) or a control record.
     """
@@ -79,7 +79,7 @@ def series_of(name: str) -> tuple[str, int] | None:
 
 
 class Series:
-    """Tracks the newest members of each series, as of the last complete sweep."""
+    """Tracks the newest checkpoints of each series, as of the last complete scan of the manifest."""
 
     def __init__(self, ctx: Context, backlog: ReplicationBacklog, declarations: ControlRecords) -> None:
         self.ctx = ctx
@@ -103,7 +103,7 @@ class Series:
         self._read, self._members, self._is_full = {}, 0, False
 
     def read(self, record: Record, holdings: Iterable[Holding]) -> None:
-        """Collect a live record. One without a remote copy, or from a file that was still open, supersedes nothing."""
+        """Note a scanned checkpoint as a possible successor, unless it has no remote copy or was still open."""
         place = self._place_of(record)
         if place is None or self._is_full or OPEN_MARK in record.meta:
             return
@@ -125,9 +125,7 @@ class Series:
             self._is_full = self._members > MEMBERS_MAX // 2  # otherwise enough space was freed to continue
 
     def end(self) -> bool:
-        """Finish a sweep. Returns True if it was the first and found series, so that their members need another
-        sweep.
-        """
+        """Finish a manifest scan. Returns True if the first scan found series, which then need a second scan."""
         self._forget_lone_ones()
         first_result = not self.is_known and bool(self._read)
         self._newest, self._read, self.is_known = self._read, {}, True
@@ -140,7 +138,7 @@ class Series:
     # --- queries ---
 
     def copies_needed(self, record: Record) -> int:
-        """Return 1 if a once-durable version is superseded in its series, else 0, which means the usual number."""
+        """Return 1 if newer checkpoints make one remote copy of this version enough, else 0 for `min_copies`."""
         place = self._place_of(record)
         if place is None or self.is_requested(record):
             return 0
@@ -173,12 +171,12 @@ class Series:
         return (found[0], self.ctx.writer(record.origin)), _order(record, found[1])
 
     def kept(self, record: Record) -> int:
-        """Return `keep` of the record's kind, or 0 if the kind keeps all copies."""
+        """Return how many of a series' newest checkpoints keep all their copies (the kind's `keep`); 0 means all."""
         kind = self.ctx.kind(record.name)
         return kind.newest_kept if kind else 0
 
     def is_requested(self, record: Record) -> bool:
-        """Whether a user has asked for its copies: by a number, a pin, or a broadcast."""
+        """Whether a user has explicitly requested copies of a version, by a copy count, a pin or a broadcast."""
         return bool(record.copies_asked) or self.declarations.is_declared(record.name)
 
     # --- questions that decide about the last copy ---

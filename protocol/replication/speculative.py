@@ -1,9 +1,9 @@
 """Rules for speculative uploads, which send the chunks of a file while it is still being written.
 
-Placement ranks stores by digest, which a growing file lacks. A *stand-in* derived from the name ranks them instead,
-both for the speculative upload and for the finished artifact, whose record contains it. All nodes must rank alike,
-because a store that considers itself one of the first K fetches unasked. Eligibility, domains and roles apply as usual.
-A speculative upload never counts as a copy and is never written to the WAL.
+Placement ranks stores by digest, which a growing file lacks. A hash of the name ranks them instead, both for the
+speculative upload and for the finished artifact, whose record contains that hash. All nodes must rank alike, because a
+store that considers itself selected fetches unasked. Eligibility, domains and roles apply as usual. A speculative
+upload never counts as a copy and is never written to the WAL.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ def are_alike(before: bytes, now: bytes) -> bool:
 
 
 def is_like(sent: Mapping[int, Digest], leaves: Sequence[Digest]) -> bool:
-    """Whether most speculatively sent chunks, given as digests by index, match the chunk list `leaves`."""
+    """Whether most of a sample of the chunks sent in advance match the finished file's chunk digests, `leaves`."""
     sample = list(sent)[:: len(sent) // SAMPLE_CHUNKS + 1]
     return 2 * sum(index < len(leaves) and leaves[index] == sent[index] for index in sample) > len(sample)
 
@@ -48,10 +48,9 @@ def proved(sent: Mapping[int, Digest], leaves: Sequence[Digest]) -> list[int]:
 
 
 def receivers(ctx: Context, members: Membership, kind: Kind, name: str) -> list[NodeId]:
-    """Return the nodes that should receive a speculative upload of this name.
+    """Return the nodes that should receive this file's chunks while it is still being written.
 
-    There are none if we cannot be dialled: only a receiver that fetches gets the chunk list before it says what it
-    lacks.
+    Returns none if peers cannot dial us: a receiver can reuse those chunks only if it fetches the finished file.
     """
     if not members.own.address:
         return []

@@ -22,7 +22,7 @@ UNDELETED_MARK = ("undeleted", 1)  # in a record's meta: a user restored it, so 
 
 
 def is_restored(ctx: Context, version: Record) -> bool:
-    """Whether this data is the newest version of its name, or has been restored as its conflict copy."""
+    """Whether a version from the trash is already restored, as its name's newest version or as a conflict copy."""
     names = (version.name, name_apart(version.name, _label(version)))
     return any(live.digest == version.digest for name in names for live in standing(ctx.versions(name))[:1])
 

@@ -1,4 +1,4 @@
-"""Tells the files that users wrote from those that spore created, so that a deleted file is not created again."""
+"""Distinguishes files that users wrote from those that spore created, so that a deleted file is not recreated."""
 
 from __future__ import annotations
 
@@ -16,6 +16,6 @@ PUT_FROM_ROOT_MARK = ("in_root", 2)
 
 
 def was_rescued(paths: Sequence[str], places: Iterable[Place]) -> bool:
-    """Return whether one of `places` is a replica that a user removed from one of `paths`."""
+    """Whether one of the files in `places` is spore's saved copy of a replica that a user deleted from `paths`."""
     rescued = [place for place in places if is_rescued(place.path)]
     return any(place.path.startswith(rescued_path(place.digest, path)) for place in rescued for path in paths)

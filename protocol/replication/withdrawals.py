@@ -20,7 +20,7 @@ EXAMINED_MAX = 500  # digests examined per second: 20 ms of work
 
 
 class Withdrawals:
-    """Checks each retracted holding of any node once, after a delay."""
+    """Deletes the manifest rows of retracted copies after ten minutes, if no version has their digest."""
 
     def __init__(self, ctx: Context) -> None:
         self.ctx = ctx

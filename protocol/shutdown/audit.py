@@ -51,7 +51,7 @@ class Failure(NamedTuple):
 
 @dataclass(slots=True)
 class Item:
-    """One content that is not proven yet, under the name with the highest demands."""
+    """Data whose remote copies are not confirmed yet, with the record that requires the most copies of it."""
 
     record: Record
     wanted: int  # copies to confirm where possible
@@ -88,14 +88,14 @@ class AuditRun:
     # --- scope ---
 
     def begin_listing(self) -> None:
-        """Take into scope what the store does not list, and then its first page."""
+        """Start the audit with our pending artifacts, the request's extra digests, and the store's first page."""
         for pending in self.backlog.own_open():  # small artifacts exist only in the log
             self.add(pending.record, ())
         self._add_contents(self._represented)
         self.list_page()
 
     def list_page(self) -> None:
-        """Take the next contents of our store into scope. Those with the same origin, kind and holders go together."""
+        """Add the store's next page of digests to the audit, grouped by origin, kind and holders."""
         page = self.ctx.catalog.stored(self._listed_upto, PAGE)
         self.listed = page.last is None
         self._listed_upto = page.last or b""
@@ -115,7 +115,7 @@ class AuditRun:
         self._add_contents(special)
 
     def _sufficient(self, sample: Digest, holders: Holders) -> list[PlacementCandidate]:
-        """The holders whose confirmations would prove contents like this one; none if the recorded ones are too few."""
+        """Return the holders to ask about digests placed like `sample`, or [] if too few copies are recorded."""
         record = next(iter(self.ctx.catalog.sharers(sample)), None)  # a commit may just have dropped it
         if record is None or record.kind == RESERVED_KIND or (self.event.drain and self.members.has_root_peers()):
             return []
@@ -133,7 +133,7 @@ class AuditRun:
                 self.add(record, catalog.holdings(digest))
 
     def add(self, record: Record, holdings: Iterable[Holding]) -> None:
-        """Take a version into scope if its bytes are here, and ask its holders."""
+        """Add a version to the audit if its data is on this node, and ask its holders to confirm their copies."""
         if record.state is not State.LIVE or record.kind == RESERVED_KIND:
             return
         pending, own = self.backlog.open.get(record.key), self.ctx.accepted_here(record)
@@ -166,7 +166,7 @@ class AuditRun:
         return not self.event.copies and self.backlog.has_pending(item.record.digest)
 
     def _is_obsolete(self, item: Item) -> bool:
-        """Whether the version was dropped or its bytes have left this node. Its successor then takes its place."""
+        """Whether a version was dropped or is no longer stored here. If so, audit the name's newest one instead."""
         record, ctx = item.record, self.ctx
         if self.backlog.has_pending(record.digest):
             return False
@@ -212,7 +212,7 @@ class AuditRun:
         return [storage for storage in self.ctx.routing.allowed_external_storage if storage.url]
 
     def _counts(self, node: NodeId) -> PlacementCandidate | None:
-        """The store of a node whose confirmation would count."""
+        """Return a node's store, or None if the node is down or is about to be destroyed together with this one."""
         row = self.members.alive.get(node)
         if row is None or node in self.ending or row.store in self._ending_stores:
             return None
@@ -220,7 +220,7 @@ class AuditRun:
         return candidate._replace(ephemeral=True) if self.ctx.fleet.host(node).ephemeral else candidate
 
     def _lacks(self, item: Item, candidates: Iterable[PlacementCandidate]) -> tuple[int, bool]:
-        """How many more copies are wanted beside these, and whether the minimum is still missing."""
+        """Return how many copies are needed beyond `candidates`, and whether the data would be lost with those."""
         stores = {candidate.store: candidate for candidate in candidates}
         return item.wanted - len(stores), not survives(stores.values(), self._needs_persistent(item.record))
 
@@ -232,7 +232,7 @@ class AuditRun:
         return [*item.confirmed.values(), *(candidate for candidate in waiting if candidate is not None)]
 
     def _ask_holders(self, item: Item, holdings: Iterable[Holding]) -> None:
-        """Ask just enough of the recorded holders."""
+        """Ask as many recorded holders to confirm their copies as are needed to reach the required number."""
         expected = self._expected(item)
         for candidate in self._ranked(holdings):
             if candidate.node in item.asked or not self._may_retry(item, candidate.node) or candidate in expected:
@@ -243,12 +243,12 @@ class AuditRun:
                 expected += [] if self.questions.is_silent(candidate.node) else [candidate]
 
     def _ranked(self, holdings: Iterable[Holding]) -> list[PlacementCandidate]:
-        """One node to ask for each store that counts: persistent and connected ones first."""
+        """Return one live node per surviving store that has a copy, persistent and connected nodes first."""
         candidates = {c.store: c for c in map(self._holder, holdings) if c is not None}
         return sorted(candidates.values(), key=lambda c: (c.ephemeral, c.node not in self.members.sessions))
 
     def _holder(self, holding: Holding) -> PlacementCandidate | None:
-        """The node to ask about a holding: its author or, if that is down, a node that shares its root."""
+        """Return the node to ask about a copy: its holder or, if that is down, a node on the same root."""
         if holding.store in self._ending_stores:
             return None
         candidate = self._counts(holding.node)
@@ -281,7 +281,7 @@ class AuditRun:
                 continue
             item.asked = tuple([other for other in item.asked if other != node])
             if candidate is None or digest not in held:
-                self._fail(item, node, "it does not confirm its copy", refused=False)
+                self._fail(item, node, "the node does not confirm its copy", refused=False)
                 continue
             item.confirmed[candidate.store] = candidate
             if len(item.confirmed) >= item.wanted:
@@ -308,7 +308,7 @@ class AuditRun:
     # --- sending copies ---
 
     def review(self) -> None:
-        """Examine some of the unconfirmed contents: ask further holders, or send a copy."""
+        """For a batch of unconfirmed digests, ask further holders to confirm, or send a copy to another node."""
         self._add_contents(self._bulk.take_unanswered(REVIEWS_MAX, only_silent=True))
         offered = self.outbound.open_offers()
         offers: dict[NodeId, list[Record]] = {}
@@ -327,7 +327,7 @@ class AuditRun:
                     self._items[record.digest].sending_to = node
 
     def _review(self, item: Item) -> NodeId:
-        """Returns the node that should be offered a copy, if any."""
+        """Ask further holders about one unconfirmed digest. Returns the node to send a copy to, or ""."""
         if item.sending_to:  # the transfer has ended
             self._ask(item, item.sending_to)
             item.sending_to = ""
@@ -381,8 +381,7 @@ class AuditRun:
     # --- the result ---
 
     def is_finished(self) -> bool:
-        """Whether everything is proven. If that took long, the holders are first asked once more: a node may have died
-        or received a preemption notice since it answered."""
+        """Whether all copies are confirmed. Holders that answered long ago are asked again: they may have died."""
         if not self.listed or self._items or self._bulk:
             return False
         if self._closing is None:
@@ -395,7 +394,7 @@ class AuditRun:
         return not (self._closing or self.void)
 
     def report(self, finished: bool) -> CopyReport:
-        """Return the current result. Unless `finished` is set, it never amounts to a yes."""
+        """Return the audit's result so far. Unless `finished` is set, it never says that destruction is safe."""
         self._add_contents(self._bulk.take_unanswered(EXPLAINED_MAX, only_silent=False))
         shortfalls = (*self._shortfalls(), *self._for_bucket)
         complete = finished or (self.listed and bool(self._items) and not (self._bulk or self.void))

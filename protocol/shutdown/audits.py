@@ -37,7 +37,7 @@ class Audits:
 
     def start(self, event: Audit) -> None:
         if len(self._running) >= AUDITS_MAX and event.request not in self._running:
-            why = Reason(Code.AGENT_BUSY, f"{AUDITS_MAX} checks are running already; ask again later")
+            why = Reason(Code.AGENT_BUSY, f"{AUDITS_MAX} shutdown safety checks are already running; retry later")
             self.ctx.emit(Answer(event.request, why))
             return
         self._count += 1
@@ -75,7 +75,7 @@ class Audits:
                 self._answer(request, finished=False)
 
     def step(self) -> None:
-        """Called after each event."""
+        """After each event, send the audits' queued questions, answer finished audits and restart invalid ones."""
         if not self._running:
             return
         for request, running in list(self._running.items()):
@@ -102,7 +102,7 @@ class Audits:
         self.ctx.emit(Answer(request, durable=report.complete and not report.shortfalls, audit=report))
 
     def on_confirm(self, peer: NodeId, message: Confirm) -> None:
-        """Have the driver check our files, and stop relying on the nodes that may be destroyed after the answer."""
+        """Check our files for a peer's audit, and stop relying on the nodes that the peer says may be destroyed."""
         self.members.mark_audited(message.ending)
         held = self.ctx.held_among(message.digests) if self._is_reliable() else ()
         self.ctx.emit(CheckHeld(peer, message.digests, held, message.audit))

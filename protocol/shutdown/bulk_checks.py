@@ -1,7 +1,7 @@
-"""The fast path of an audit: contents whose recorded holders are enough if all of them confirm.
+"""The fast path of an audit, for digests that are safe if all their recorded holders confirm their copies.
 
-Nearly everything is of this sort, so it is tracked by digest alone, without reading its records. A content that is
-denied, or whose holder stays silent, is handed back to the audit's detailed path.
+That is nearly every digest, so their records are not read. If a holder denies having a copy or does not answer, the
+digest returns to the audit's detailed path.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from protocol.values import Digest, NodeId
 
 
 class BulkChecks:
-    """Counts the confirmations that each content still needs."""
+    """Counts the holders that have yet to confirm their copy of each digest."""
 
     def __init__(self, questions: Confirmations) -> None:
         self.questions = questions
@@ -36,7 +36,7 @@ class BulkChecks:
             self.questions.ask(candidate.node, *digests)
 
     def on_answer(self, node: NodeId, asked: Iterable[Digest], held: Collection[Digest]) -> list[Digest]:
-        """Returns the contents that the node has denied."""
+        """Count a holder's confirmations. Returns the digests that it was asked about and does not have."""
         waiting, missing, denied = self._asked.get(node, {}), self._missing, []
         for digest in asked:
             if digest not in waiting:
@@ -55,7 +55,7 @@ class BulkChecks:
         return denied
 
     def take_unanswered(self, limit: int, *, only_silent: bool) -> list[Digest]:
-        """Give up on at most `limit` contents, and return them."""
+        """Stop waiting for up to `limit` unconfirmed digests, and return them for individual checks."""
         taken: list[Digest] = []
         for node, waiting in self._asked.items():
             if not only_silent or self.questions.is_silent(node):

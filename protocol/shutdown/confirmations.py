@@ -24,14 +24,14 @@ class _Peer:
 
 
 class Confirmations:
-    """The questions of one audit. `ending` names the nodes that the audit expects to be destroyed."""
+    """Asks peers to confirm their copies for one audit. `ending` lists the nodes that may be destroyed."""
 
     def __init__(self, ctx: Context, members: Membership, number: int, ending: tuple[NodeId, ...]) -> None:
         self.ctx, self.members, self.number, self.ending = ctx, members, number, ending
         self._peers: dict[NodeId, _Peer] = {}
 
     def ask(self, node: NodeId, *digests: Digest) -> None:
-        """Queue questions; `send` sends them."""
+        """Queue digests that a node should confirm it still stores."""
         peer = self._peers.get(node) or self._peers.setdefault(node, _Peer())
         peer.queued.extend(digests)
         peer.waiting_since_ms = peer.waiting_since_ms or self.ctx.now_ms
@@ -45,7 +45,7 @@ class Confirmations:
                 self.ctx.send(node, Confirm(batch, self.number, self.ending))
 
     def accept(self, node: NodeId, answer: Confirmed) -> bool:
-        """Whether this answers one of our questions. Older releases do not repeat the audit's number."""
+        """Match a peer's answer to an open request; False if none matches. Older releases omit the audit number."""
         peer = self._peers.get(node)
         if peer is None or answer.audit not in (0, self.number) or answer.asked not in peer.in_flight:
             return False

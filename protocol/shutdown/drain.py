@@ -82,7 +82,7 @@ class NodeDrain:
             self._begin_pass()
 
     def tick(self) -> None:
-        """Recheck the current page, advance when it is durable, and answer at the deadline."""
+        """Recheck the current page of records, read the next once all are durable, and enforce the deadline."""
         if self.drain is None or self.safe:
             return
         for record in list(self._short.values()):
@@ -118,7 +118,7 @@ class NodeDrain:
             return NO_REASON
         count = len(self._short)
         if not count:
-            return Reason(Code.IN_PROGRESS, "the records of this node are still being read; give it more time")
+            return Reason(Code.IN_PROGRESS, "the drain is still scanning this node's records; allow more time")
         first = next(iter(self._short.values()))
         around = self.backlog.pool_of(first, self._copies())
         pending = self.backlog.open.get(first.key)
@@ -177,7 +177,7 @@ class NodeDrain:
             self._answer(NO_REASON)
 
     def _is_recent(self, record: Record) -> bool:
-        """Whether a record was accepted here just before or during this pass. It does not require another pass."""
+        """Whether a record was accepted here so recently that the drain does not scan again because of it."""
         pending = self.backlog.open.get(record.key)
         return (
             pending is not None and pending.own and pending.since_ms > max(self._asked_ms, self._began_ms - RECENT_MS)
@@ -209,7 +209,7 @@ class NodeDrain:
         return not (durable(self.backlog.receipts(record), needed, candidates) or self._only_origin(record, holdings))
 
     def _only_origin(self, record: Record, holdings: tuple[Holding, ...]) -> bool:
-        """Whether, for a short stop with one copy, the live origin holds the record and no other node could."""
+        """Whether a one-copy drain may rely on the origin's own copy: the origin is up and no other node fits."""
         keeps = any(held.node == record.origin and held.present for held in holdings)
         alone = self._copies() == 1 and record.origin != self.ctx.node and self.members.is_alive(record.origin)
         return keeps and alone and self._most(record)[0] == 0

@@ -47,7 +47,7 @@ FIT_BYTES_PER_SECOND = 16 << 20  # the assumed upload rate without a measurement
 
 
 class Evacuation:
-    """Controls `Outbound` from `begin` until `end`."""
+    """Takes over the upload schedule to save as much data as possible before a shutdown deadline."""
 
     def __init__(self, ctx: Context, members: Membership, backlog: ReplicationBacklog, outbound: Outbound) -> None:
         self.ctx = ctx
@@ -107,7 +107,7 @@ class Evacuation:
             self._enqueue(pending)
 
     def _tell_records(self, own: list[PendingReplication]) -> None:
-        """Send the records at risk before any data. Most were announced when accepted, but the newest may not be."""
+        """Send peers the records of at-risk artifacts before any data, as the newest may not be announced yet."""
         rate = self.outbound.uplink_rate()
         space = RECORDS_MAX if rate is None else rate * self._left_ms() // (1000 * RECORDS_SHARE * RECORD_BYTES)
         newest = sorted((pending.record for pending in own), key=lambda record: record.order, reverse=True)
@@ -133,7 +133,7 @@ class Evacuation:
                 self._remember(offer.records[0].key, peer, gone)
 
     def _remember(self, key: RecordKey, peer: NodeId, there_bytes: int) -> None:
-        """Remember that a peer has a large part of an artifact in staging, which need not be sent again."""
+        """Remember how many bytes a peer has from an abandoned upload, so that it can be resumed there."""
         if there_bytes >= SMALL_BYTES:
             self._begun[key] = (peer, there_bytes)
 
@@ -146,7 +146,7 @@ class Evacuation:
     # --- updating the schedule ---
 
     def step(self) -> None:
-        """Update the transfers in flight, and start new ones as the window allows."""
+        """Update the running transfers, and start new ones until enough data is in flight to fill the uplink."""
         if not self.active:
             return
         self.flights.move(self.ctx.now_ms, self.outbound.uplink_rate())
@@ -157,7 +157,7 @@ class Evacuation:
             self.ctx.emit(SetTimer(PLAN, self.ctx.now_ms + STEP_MS))
 
     def on_receipt(self, peer: NodeId, receipt: Receipt) -> None:
-        """Count a receipt. Call this before `Outbound` closes the offer."""
+        """Add a peer's receipt to the evacuation's totals. Call this before `Outbound` closes the offer."""
         offer = self.outbound.find(peer, receipt.transfer) if self.active else None
         if offer is None or offer.asked:
             return
@@ -205,7 +205,7 @@ class Evacuation:
             if others and transfer in late:
                 self._abandon(transfer, flight, late[transfer], avoid=True)
             elif self._hopeless(flight):
-                self._abandon(transfer, flight, Reason(Code.TIMEOUT, "it cannot end in time"), avoid=False)
+                self._abandon(transfer, flight, Reason(Code.TIMEOUT, "the upload would miss the deadline"), avoid=False)
 
     def _answers(self, node: NodeId) -> bool:
         """Whether a peer has answered an offer during this evacuation."""
@@ -213,9 +213,9 @@ class Evacuation:
 
     def _is_late(self, flight: InFlightOffer) -> Reason:
         if self.flights.waits_too_long(flight, self.ctx.now_ms, self._take_ms):
-            return Reason(Code.TIMEOUT, "it did not answer in time")
+            return Reason(Code.TIMEOUT, "the peer did not answer in time")
         too_slow = flight.taken_ms and not flight.arrived_ms and self._is_too_slow(flight)
-        return Reason(Code.TIMEOUT, "it receives too slowly") if too_slow else NO_REASON
+        return Reason(Code.TIMEOUT, "the upload to this peer is too slow") if too_slow else NO_REASON
 
     def _is_too_slow(self, flight: InFlightOffer) -> bool:
         """Whether an upload takes far longer than expected, or later uploads of several times its size have finished.
@@ -273,7 +273,7 @@ class Evacuation:
         return len(flights) >= UNSYNCED_PER_PEER or sum(not f.arrived_ms for f in flights) >= OFFERS_PER_PEER
 
     def _reconsider(self) -> None:
-        """Requeue the artifacts that fit now, because others finished early or were abandoned."""
+        """Requeue deferred artifacts that can now be sent before the deadline, because other uploads have ended."""
         while self._late:
             size, key = self._late[0]
             pending = self.backlog.open.get(key)
@@ -294,7 +294,7 @@ class Evacuation:
         self._requeue(record.key for record in records)  # for the next copy
 
     def _offer_anyway(self, peers: list[PlacementCandidate]) -> None:
-        """Offer an artifact that seems not to fit. The estimate may be wrong, and the uplink is idle."""
+        """Use an idle uplink for an artifact that is estimated to miss the deadline: the estimate may be wrong."""
         size, key = heappop(self._late)
         pending = self.backlog.open.get(key)
         candidate = next((c for c in peers if pending is not None and self._suits(c, pending, peers)), None)
@@ -361,7 +361,7 @@ class Evacuation:
         return narrow or len(pending.receipts) + on_the_way < needed
 
     def _safety(self, pending: PendingReplication) -> int:
-        """Return how safe an artifact is. A receipt counts twice as much as an offer, whose receiver may stall."""
+        """Score an artifact's safety: 2 per stored remote copy, and 1 per open offer, whose receiver may stall."""
         return 2 * len(pending.receipts) + self._on_the_way(pending)
 
     def _on_the_way(self, pending: PendingReplication) -> int:
@@ -376,7 +376,7 @@ class Evacuation:
     def _peers(self) -> list[PlacementCandidate]:
         """Return the receivers: persistent stores, and ephemeral ones only if those are fewer than `min_copies`.
 
-        Avoided peers are included if no other peer answers, so that the uplink does not idle.
+        Peers that recently timed out are included only if no other peer answers, so that the uplink does not idle.
         """
         candidates = [c for c in self.members.candidates(self.ctx.store) if c.node != self.ctx.node]
         persistent = [candidate for candidate in candidates if not candidate.ephemeral]

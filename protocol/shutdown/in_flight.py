@@ -64,7 +64,7 @@ class InFlightOffers:
         return not flight.taken_ms and now_ms - flight.since_ms >= max(least_ms, TIMEOUT_FACTOR * self.answer_ms)
 
     def move(self, now_ms: int, rate: int | None) -> None:
-        """Credit the bytes sent since the last call."""
+        """Estimate the bytes sent since the last call from the uplink rate, and add them to the running uploads."""
         elapsed_ms, self._moved_ms = now_ms - self._moved_ms, now_ms
         self.credit(elapsed_ms * (rate or 0) // 1000)
 
@@ -75,7 +75,7 @@ class InFlightOffers:
             flight.gone_bytes += size_bytes // len(sending)
 
     def on_receipt(self, transfer: int, size_bytes: int, now_ms: int) -> None:
-        """Update the average fsync time, and mark earlier uploads that are still running as overtaken."""
+        """Update the average fsync time, and add a finished upload's size to each earlier one's `overtaken_bytes`."""
         done = self.of.get(transfer)
         if done is None:
             return

@@ -33,7 +33,7 @@ class Awaited:
 
 
 class Shutdown:
-    """Runs flushes and the exit sequence. `stop_accepting(stopping, accept_puts)` stops replicas and local puts."""
+    """Runs flushes and the exit sequence. The `stop_accepting` callback turns off replicas and local puts."""
 
     def __init__(
         self,
@@ -135,7 +135,7 @@ class Shutdown:
             self.ctx.emit(Exit(tuple(pending.record for pending in self.backlog.own_open()), farewell))
 
     def report_orphans(self, node: NodeId) -> None:
-        """Log a warning if a node that went down had artifacts at risk according to its last member row."""
+        """Log a warning if a node that went down had last reported artifacts that were not yet durable."""
         member = self.members.row(node)
         if member is not None and member.at_risk_count:
             pending = f"{member.at_risk_count} artifacts ({member.at_risk_bytes} bytes) at risk, by its last report"

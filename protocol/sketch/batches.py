@@ -24,7 +24,7 @@ ROUND_ITEMS_MIN = 32  # a round that peels fewer items costs more than peeling t
 
 
 def put(items: array[int], tags: array[int], key: int, batch: Sequence[int], sign: int) -> None:
-    """Add (`sign` 1) or remove (-1) every item of `batch`, changing `items` and `tags` in place."""
+    """Add (`sign` 1) or remove (-1) a batch of items in a sketch's cell arrays, `items` and `tags`, in place."""
     import numpy as np
 
     item_sums, tag_sums = np.frombuffer(items, np.uint64), np.frombuffer(tags, np.uint64)
@@ -72,7 +72,7 @@ def _shown(np: Any, item_sums: Words, tag_sums: Words, key: int) -> tuple[Words,
 
 
 def _are_in(np: Any, places: Places, seeds: Words, count: int) -> Any:
-    """Return, for each seed, whether its item belongs in the corresponding cell of `places`."""
+    """Return, for each item's hash in `seeds`, whether the item maps to the corresponding cell in `places`."""
     inside = places == 0
     for positions, reached in _walk(np, seeds, count):
         inside[positions] |= reached == places[positions]

@@ -58,7 +58,7 @@ class InvalidCellsError(SporeError, ValueError):
 
 @dataclass(frozen=True, slots=True)
 class Cells:
-    """Consecutive cells, from `first` on, of a set whose checksum is `fold`."""
+    """A slice of a set's sketch, starting at cell `first`. `fold` is the checksum of the whole set."""
 
     first: int
     fold: Fold
@@ -76,7 +76,7 @@ def sketch_key(key: bytes) -> int:
 
 
 def seed_of(item: int, key: int) -> int:
-    """Return the seed of an item's tag and cells. It is nonlinear, so an XOR of items has an unrelated tag."""
+    """Return the keyed hash that determines an item's checksum and cells. It is nonlinear, so XORs do not match."""
     mixed = (item ^ key) & ITEM_MASK
     mixed = ((mixed ^ mixed >> 33) * MIX_FIRST) & ITEM_MASK
     mixed = ((mixed ^ mixed >> 33) * MIX_SECOND) & ITEM_MASK
@@ -84,7 +84,7 @@ def seed_of(item: int, key: int) -> int:
 
 
 def tag_of(seed: int) -> int:
-    """Return an item's checksum above a count of 1."""
+    """Return what an item adds to a cell's sum: a 36-bit checksum in the high bits, and a count of 1 in the low."""
     return seed >> 28 << COUNT_BITS | 1
 
 
@@ -112,9 +112,7 @@ def places_of(seed: int, cells: int) -> list[int]:
 
 
 def _draws(state: int) -> Iterator[tuple[int, int]]:
-    """Return the next pairs of odd draws: for each successive state, its low half XOR its high half, and its high
-    half.
-    """
+    """Return pairs of odd 32-bit pseudorandom numbers, one per generator state: (low XOR high half, high half)."""
     states = state * _FACTORS & _LOW_HALVES
     return _LANE.iter_unpack((states ^ states >> 32 | _ODD).to_bytes(16 * _LANES, "little"))
 
@@ -129,22 +127,22 @@ def pack(cells: Cells) -> bytes:
 def parse(frame: bytes) -> Cells:
     """Decode cells from a peer. Raises `InvalidCellsError`."""
     if len(frame) < _HEADER.size:
-        raise InvalidCellsError(f"{len(frame)} bytes are too few for cells of a sketch: ask again")
+        raise InvalidCellsError(f"the peer's sketch is truncated: {len(frame)} bytes are too few for its header")
     version, first, count, rows, combined = _HEADER.unpack_from(frame)
     if version != _VERSION:
         raise InvalidCellsError(f"the peer's sketch has version {version}, ours {_VERSION}: upgrade the older node")
     if not count or first + count > CELLS_MAX or len(frame) != _HEADER.size + count * CELL_BYTES or rows > ROWS_MAX:
         raise InvalidCellsError(
-            f"{len(frame)} bytes cannot be {count} cells from {first} on of a sketch of {rows} rows: ask again"
+            f"invalid sketch: {len(frame)} bytes cannot be {count} cells from {first} on, for a set of {rows} rows"
         )
     items, tags = unpack_fields(frame[_HEADER.size :], count)
     if first == 0 and (items[0] != combined or (tags[0] - rows) % COUNT_SPAN):
-        raise InvalidCellsError("the first cell of a sketch contradicts its fold: ask again")
+        raise InvalidCellsError("the peer's sketch is invalid: its first cell contradicts its checksum")
     return Cells(first, (rows, combined), items, tags)
 
 
 def continued(head: Cells, tail: Cells) -> Cells:
-    """Concatenate two runs. Raises `InvalidCellsError` unless `tail` follows `head` and has the same checksum."""
+    """Join two consecutive slices of one sketch. Raises `InvalidCellsError` if they do not fit together."""
     if tail.first != head.end or tail.fold != head.fold:
         raise InvalidCellsError(f"cells from {tail.first} on do not continue those before {head.end}: ask from 0 on")
     return Cells(head.first, head.fold, head.items + tail.items, head.tags + tail.tags)
@@ -161,7 +159,7 @@ def pack_fields(items: tuple[int, ...], tags: tuple[int, ...]) -> bytes:
 
 
 def unpack_fields(frame: bytes, count: int) -> tuple[tuple[int, ...], tuple[int, ...]]:
-    """Invert `pack_fields`. `frame` must have exactly `count` times `CELL_BYTES` bytes."""
+    """Decode `count` 8-byte items followed by as many 6-byte tags. `frame` must have exactly that length."""
     wide = bytearray(count * 8)
     narrow = frame[count * 8 :]
     for byte in range(6):

@@ -42,7 +42,7 @@ SINGLE = (1, COUNT_SPAN - 1)  # the counts of a cell that may contain one item: 
 
 @dataclass(frozen=True, slots=True)
 class Decoded:
-    """Items that only our set has, and only theirs, ascending; all of them if `complete`."""
+    """The items only in our set and only in the peer's, ascending. Both lists are partial unless `complete`."""
 
     only_ours: tuple[int, ...]
     only_theirs: tuple[int, ...]
@@ -63,7 +63,7 @@ def decode(own: Sketch, theirs: Cells) -> Decoded:
 def _subtracted(own: Sketch, theirs: Cells) -> tuple[list[int], list[int]]:
     """Return our cells minus theirs, for as many cells as both have."""
     if theirs.first != 0:
-        raise InvalidCellsError(f"a difference is read from cell 0 on, not from {theirs.first}: ask from 0 on")
+        raise InvalidCellsError(f"cannot compare sketches: the peer's starts at cell {theirs.first}, not 0")
     ours = own.cells(0, theirs.end)
     items = [a ^ b for a, b in zip(ours.items, theirs.items, strict=False)]
     tags = [(a - b) & TAG_MASK for a, b in zip(ours.tags, theirs.tags, strict=False)]
@@ -125,7 +125,7 @@ def estimate(own: Sketch, theirs: Cells) -> int:
 
 
 def _spread(cell: int, tag: int, surplus: int) -> int:
-    """Return (count - Δp)² / p(1-p) as an integer. The count is known modulo 4,096, and taken as the nearest to Δp."""
+    """Estimate the size of the set difference from one cell: its count's squared deviation, over p(1-p)."""
     expected = 2 * surplus // (cell + 2)
     count = expected + (tag - expected + COUNT_SPAN // 2) % COUNT_SPAN - COUNT_SPAN // 2
     return (count * (cell + 2) - 2 * surplus) ** 2 // (2 * cell)

@@ -50,7 +50,7 @@ def fingerprint_of_holding(key: bytes, node: str, store: bytes, digest: bytes) -
 
 @lru_cache(maxsize=1024)  # one entry per store, each of which has thousands of holdings
 def _holding_of(key: bytes, node: str, store: bytes) -> blake2b:
-    """Return a hasher that has consumed all of a holding but its digest."""
+    """Return a cached hasher that has already consumed the node and store, so only a digest must be added."""
     hasher = _keyed(key).copy()
     hasher.update(f"h\0{node}\0".encode() + store)
     return hasher
@@ -66,7 +66,7 @@ def prefix_of(fingerprint: int) -> int:
 
 
 def digest_bound(prefix: int) -> bytes:
-    """The least digest with this prefix; above all digests for `PREFIXES`."""
+    """Return the lowest digest with this 24-bit prefix, for range queries. Past the last prefix, an upper bound."""
     return prefix.to_bytes(PREFIX_BYTES, "big") if prefix < PREFIXES else b"\xff" * (len(NO_DIGEST) + 1)
 
 

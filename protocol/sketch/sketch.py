@@ -44,12 +44,12 @@ class SketchDamagedError(SporeError, ValueError):
 
 
 class Sketch:
-    """The first `cells` cells of a set. A shorter sketch uses less memory and decodes smaller differences."""
+    """A fixed-size summary of a set, for finding its difference from another. More cells decode larger ones."""
 
     __slots__ = ("_added", "_items", "_key", "_removed", "_rows", "_tags", "_warm")
 
     def __init__(self, key: bytes, cells: int = CELLS_MAX) -> None:
-        """`key` is the cluster key, as for fingerprints."""
+        """Create an empty sketch whose hashes are keyed with the cluster's `key`."""
         assert 1 <= cells <= CELLS_MAX, "a sketch has from 1 to CELLS_MAX cells"
         self._key = sketch_key(key)
         self._rows = 0

@@ -79,7 +79,7 @@ class PingRequest:
 
 @dataclass(frozen=True, slots=True)
 class Nack:
-    """The helper got no answer from the target either, so the prober is not the one that is cut off."""
+    """A node asked to probe indirectly got no answer either, which shows that the requester is not cut off."""
 
     number: int
 
@@ -93,7 +93,7 @@ class Claims:
 
 @dataclass(frozen=True, slots=True)
 class Questions:
-    """Asks whether these death reports from a returning node are true. At most `PAGE_CLAIMS_MAX`."""
+    """Asks peers to verify death reports from a node that has just returned. At most `PAGE_CLAIMS_MAX`."""
 
     claims: tuple[Claim, ...]
 
@@ -107,14 +107,14 @@ class ViewChecksum:
 
 @dataclass(frozen=True, slots=True)
 class ViewBuckets:
-    """The view's checksum for each of the `BUCKETS` buckets."""
+    """The checksums of the sender's membership view, one per hash bucket of nodes."""
 
     folds: tuple[int, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class ViewPage:
-    """The sender's claims in the buckets that differ. `wanted` lists the buckets that it requests in return."""
+    """The sender's membership updates for the buckets that differ. `wanted` requests buckets in return."""
 
     claims: tuple[Claim, ...]
     wanted: tuple[int, ...] = ()
@@ -161,7 +161,7 @@ class Twin:
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """Answers `on_challenge`: whether the new instance of `peer` is admitted, and if not, why."""
+    """The decision whether a second instance of a connected peer is admitted, and if not, why."""
 
     peer: NodeId
     instance: int
@@ -171,7 +171,7 @@ class Verdict:
 
 @dataclass(frozen=True, slots=True)
 class Wake:
-    """Call `wake` at this time, to send a batch of claims."""
+    """Asks the caller to call `Swim.wake` at this time, to send the next batch of membership updates."""
 
     at_ms: int
 

@@ -62,17 +62,17 @@ class Dissemination:
         self._carried[node] = CARRY_FACTOR * (self.swim_state.view.alive + 1).bit_length()
 
     def question(self, claim: Claim, source: NodeId) -> None:
-        """Queue a question about a death report for the ring neighbours."""
+        """Queue a request to the ring neighbours to verify a report that a node is dead."""
         self._questions[claim.node] = (claim, source)
 
     def tick(self) -> None:
-        """Move the non-urgent claims into the next batch."""
+        """Move the non-urgent membership updates into the next outgoing batch."""
         for node, source in self._later.items():
             self._soon.setdefault(node, source)
         self._later.clear()
 
     def flush(self) -> None:
-        """Send the queued claims and questions now, or request a wake-up if a batch was just sent."""
+        """Send queued membership updates and queries now, or set a timer if a batch was just sent."""
         if not self._soon and not self._questions:
             return
         if self.swim_state.now_ms < self._next_ms:
@@ -90,7 +90,7 @@ class Dissemination:
                 self.swim_state.say(peer, Questions(page))
 
     def tell(self, peer: NodeId, nodes: Iterable[NodeId]) -> None:
-        """Send a peer our claims about these nodes, in messages of bounded size."""
+        """Send a peer our view of these nodes' states, in messages of bounded size."""
         claims = [claim for claim in map(self.swim_state.claim, nodes) if claim is not None]
         for page in _pages(claims):
             self.swim_state.say(peer, Claims(page))
@@ -121,7 +121,7 @@ class ViewComparison:
         self._answered = 0
 
     def tick(self) -> None:
-        """Periodically start a comparison with a random peer, preferably while no flood is in progress."""
+        """Periodically compare membership views with a random peer, preferably while no update is spreading."""
         swim_state, waited_ms = self.swim_state, self.swim_state.now_ms - self._asked_ms
         self._answered = 0
         quiet = swim_state.now_ms - self._dissemination.changed_ms >= QUIET_MS
@@ -146,7 +146,7 @@ class ViewComparison:
             self.swim_state.say(peer, ViewBuckets(folds))
 
     def on_view_buckets(self, peer: NodeId, message: ViewBuckets) -> None:
-        """Send our claims in the differing buckets, and request the peer's."""
+        """Compare a peer's per-bucket membership checksums with ours, and exchange the buckets that differ."""
         ours = self._folds()
         differing = tuple(b for b, fold in enumerate(message.folds[:BUCKETS]) if fold != ours[b])
         if differing and self.swim_state.now_ms - self._exchanged_ms >= EXCHANGE_MS_MIN:
@@ -160,7 +160,7 @@ class ViewComparison:
         self.hear(message.claims, peer)
 
     def _send(self, peer: NodeId, buckets: tuple[int, ...], wanted: tuple[int, ...]) -> None:
-        """Send all claims in these buckets. The last page carries `wanted`."""
+        """Send a peer our membership entries in these buckets. The last page requests the `wanted` buckets."""
         view, own = self.swim_state.view, self.swim_state.own()
         claims = [claim for bucket in buckets for claim in view.bucket(bucket)]
         claims.append(own)

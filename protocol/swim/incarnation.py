@@ -46,7 +46,7 @@ class Incarnation:
             self._raise(claim.incarnation + 1, urgent=True)
 
     def _refute(self, claim: Claim, peer: str) -> None:
-        """Refute a suspicion or death report. It also worsens our health, since we may have been slow."""
+        """Refute a claim that we are suspect or dead, and lengthen our timeouts, since we may have been slow."""
         suspected = claim.standing is Standing.SUSPECT
         self.swim_state.worsen()
         self._raise(claim.incarnation + 1, urgent=not suspected)
@@ -73,7 +73,7 @@ class Incarnation:
             )
 
     def tick(self) -> None:
-        """Outbid a twin whose last claim arrived too soon after our previous bid."""
+        """Raise our incarnation above that of a machine with our identity, if the rate limit had deferred that."""
         claim = self._contested
         if claim is not None and self.swim_state.now_ms - self._contested_ms >= CONTEST_MS:
             self._contest(claim)

@@ -66,7 +66,7 @@ class Challenge:
 
 
 class Swim:
-    """One node's membership. Inputs: `tick` each second, `wake` when asked for, sessions, messages."""
+    """One node's SWIM failure detector. Its inputs are a tick each second, timers, session changes and messages."""
 
     __slots__ = (
         "_challenges",
@@ -110,7 +110,7 @@ class Swim:
 
     @property
     def incarnation(self) -> int:
-        """Our incarnation, which every hello carries together with the instance."""
+        """Our SWIM incarnation number, which we raise to refute suspicions and send in every handshake."""
         return self.swim_state.incarnation
 
     @property
@@ -131,7 +131,7 @@ class Swim:
         return self.swim_state.told()
 
     def beyond(self) -> tuple[NodeId, ...]:
-        """Return the nodes after our neighbours, which miss an update if a neighbour has just died."""
+        """Return the second live node on each ring, which misses an update if the first has just died."""
         return self.swim_state.rings.beyond(self.swim_state.node, self.swim_state.reaches)
 
     # --- inputs ---
@@ -156,7 +156,7 @@ class Swim:
         return self._settle()
 
     def wake(self, now_ms: int) -> list[Output]:
-        """Answers `Wake`."""
+        """Send the batched membership updates when the timer requested by a `Wake` output fires."""
         self.swim_state.advance(now_ms)
         return self._settle()
 
@@ -201,13 +201,13 @@ class Swim:
         return self._settle()
 
     def on_claims(self, claims: Iterable[Claim], now_ms: int) -> list[Output]:
-        """Apply claims that did not arrive in a SWIM message."""
+        """Apply membership updates that did not arrive in a SWIM message, such as a peer's goodbye."""
         self.swim_state.advance(now_ms)
         self._hear_all(tuple(claims), "")
         return self._settle()
 
     def on_challenge(self, peer: NodeId, incarnation: int, instance: int, now_ms: int) -> list[Output]:
-        """Decide on a hello that has not been answered yet. A `Verdict` follows, now or soon.
+        """Decide whether to admit a peer's new connection. The decision is output as a `Verdict`, now or soon.
 
         A new instance of a peer usually means a restart. If the old instance still answers, it is a second machine.
         """
@@ -244,7 +244,7 @@ class Swim:
                 self.view.list_host(node)
 
     def _silent(self) -> bool:
-        """Whether this node has stopped sending, because it left or yielded to a twin."""
+        """Whether this node has stopped sending, because it left or an older machine has the same identity."""
         return self.swim_state.leaving or self._incarnation.yielded
 
     def _settle(self) -> list[Output]:
@@ -280,7 +280,7 @@ class Swim:
                 self._comparison.on_view_page(peer, message)
 
     def _answers_challenge(self, peer: NodeId, number: int) -> bool:
-        """Reject a peer's new instance if this ack shows that its old one is alive. Returns whether it does."""
+        """Reject a peer's new instance if this ack comes from its old, still running one. Returns whether rejected."""
         challenge = self._challenges.get(peer)
         if challenge is None or challenge.number != number:
             return False
@@ -306,7 +306,7 @@ class Swim:
             self._dissemination.tell(peer, stale)
 
     def _asked_about(self, claims: tuple[Claim, ...], peer: NodeId) -> None:
-        """Handle questions about reported deaths: refute, answer or forward each."""
+        """Handle a peer's requests to verify death reports: refute one about us, answer if we know, else forward."""
         for claim in claims:
             if claim.node == self.swim_state.node:
                 self._incarnation.on_claim(claim, peer)
@@ -317,7 +317,7 @@ class Swim:
             self._dissemination.tell(peer, known)
 
     def _knows_better(self, claim: Claim) -> bool:
-        """Whether we can answer a question: we know of the death, or of a later incarnation."""
+        """Whether we can confirm or refute a death report: we know of the death, or of a later incarnation."""
         entry = self.view.get(claim.node)
         return entry is not None and (not entry.lives or entry.incarnation > claim.incarnation)
 
@@ -360,7 +360,7 @@ class Swim:
 
     def _became(self, node: NodeId, old: Belief | None, new: Belief, peer: NodeId) -> None:
         """Report and disseminate a change in a node's state."""
-        why = f"{peer} told it" if peer not in ("", node) else "it said so" if peer else "no answer in time"
+        why = f"reported by {peer}" if peer not in ("", node) else "self-reported" if peer else "no answer in time"
         self.swim_state.note(node, old, new, why)
         self._dissemination.on_change(node, peer, urgent=old is None or old.lives != new.lives)
         self._suspicions.on_belief_changed(node, old, new)

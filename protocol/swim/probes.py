@@ -38,7 +38,7 @@ class Probe:
 
 @dataclass(slots=True)
 class Relay:
-    """A probe on behalf of another."""
+    """An indirect probe that this node performs for another node."""
 
     target: NodeId
     asker: NodeId
@@ -100,7 +100,7 @@ class Probes:
                 del self._relays[number]
 
     def turn(self) -> None:
-        """Probe the next of our targets; less often while our own health is bad."""
+        """Probe the next ring successor in turn, less often while this node itself appears slow."""
         targets = self.swim_state.targets()
         self._rest = max(0, self._rest - 1)
         if targets and not self._rest:
@@ -122,20 +122,20 @@ class Probes:
         return self.swim_state.lived_ms + timeout_ms * (1 + self.swim_state.health)
 
     def _ping(self, target: NodeId, number: int, about: tuple[Claim, ...]) -> None:
-        """Send a ping with the claims about its target and the piggybacked ones."""
+        """Ping a node, attaching any suspicion about that node and recent membership updates."""
         if target in self.swim_state.sessions:
             self.swim_state.say(target, Ping(number, about + self._dissemination.carry()))
 
     def _ask_others(self, probe: Probe) -> None:
         probe.indirect = True
         probe.due_ms = self._due(INDIRECT_MS)
-        self.swim_state.need(probe.target, "it is probed")
+        self.swim_state.need(probe.target, "needed for a liveness probe")
         for helper in self._choose(probe.target):
             probe.helpers[helper] = None
             self.swim_state.say(helper, PingRequest(probe.number, probe.target, self.swim_state.about(probe.target)))
 
     def _choose(self, target: NodeId) -> list[NodeId]:
-        """Choose helpers, preferring those that have a session with the target."""
+        """Choose peers for an indirect probe, preferring those that have a session with the target."""
         swim_state = self.swim_state
         able = [peer for peer in sorted(swim_state.sessions) if peer != target and swim_state.lives(peer)]
         near = {*swim_state.rings.session_peers(target, swim_state.lives)}
@@ -165,7 +165,7 @@ class Probes:
             probe.nacks += 1
 
     def on_ping(self, peer: NodeId, message: Ping) -> None:
-        """Send an ack, with our own claim if the ping has one about us."""
+        """Answer a ping with an ack, adding our current state if the ping carried a claim about us."""
         mentioned = any(claim.node == self.swim_state.node for claim in message.claims)
         own = (self.swim_state.own(),) if mentioned else ()
         self.swim_state.say(peer, Ack(message.number, own + self._dissemination.carry()))

@@ -37,9 +37,7 @@ class Ring:
     at: dict[NodeId, int]
 
     def walk(self, node: NodeId, count: int, is_alive: IsAlive, step: int = 1) -> list[NodeId]:
-        """Return the next `count` live nodes after `node` (before it if `step` is -1); none if it is not on the
-        ring.
-        """
+        """Return up to `count` live nodes that follow `node` on the ring, or precede it if `step` is -1."""
         start, length = self.at.get(node), len(self.order)
         found: list[NodeId] = []
         if start is None:
@@ -73,7 +71,7 @@ class Rings:
         return node in self.a.at
 
     def neighbours(self, node: NodeId, is_alive: IsAlive) -> tuple[NodeId, ...]:
-        """Return the next live node on A and the next different one on B. Fewer only if fewer are alive."""
+        """Return a node's gossip targets: the next live node on ring A, and the next different one on ring B."""
         first = self.a.walk(node, 1, is_alive)
         second = [other for other in self.b.walk(node, 2, is_alive) if other not in first]
         return (*first, *second[:1])
@@ -106,7 +104,7 @@ def dials(own: NodeId, peer: NodeId) -> bool:
 
 
 def reach_of(members: int) -> int:
-    """Neighbours in each direction of each ring, so that all four together are about 2 log2 n."""
+    """Return how many sessions a node keeps per direction on each of the two rings: about 2 log2 n in total."""
     return max(REACH_MIN, members.bit_length() // 2)
 
 
@@ -149,7 +147,7 @@ def _interleave(order: Sequence[NodeId], domains: dict[NodeId, str]) -> list[Nod
 
 
 def _into_gaps(laid: list[NodeId], waiting: list[NodeId], domains: dict[NodeId, str]) -> list[NodeId]:
-    """Insert the waiting nodes, all of one domain, between other domains, then evenly beside their own."""
+    """Insert nodes of one failure domain into the ring between nodes of other domains; spread the rest evenly."""
     if not waiting:
         return laid
     domain, left = domains[waiting[0]], deque(reversed(waiting))

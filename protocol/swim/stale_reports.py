@@ -29,7 +29,7 @@ class Question:
 
 
 class StaleReports:
-    """Open questions: at most one for each node known."""
+    """Tracks the death reports that are being verified, at most one per node."""
 
     __slots__ = ("_dissemination", "_open", "hear", "swim_state")
 
@@ -49,7 +49,7 @@ class StaleReports:
         return not entry.lives or 0 < entry.since_ms > self.swim_state.now_ms - RETURNED_MS
 
     def ask(self, claim: Claim, peer: NodeId) -> None:
-        """Forward a question from `peer`, at most once."""
+        """Start verifying a death report by forwarding it to our ring neighbours, once per incarnation."""
         entry = self.swim_state.view.get(claim.node)
         if entry is None or claim.incarnation < entry.incarnation or not entry.lives:
             return
@@ -59,7 +59,7 @@ class StaleReports:
             self._dissemination.question(claim, peer)
 
     def expire(self) -> None:
-        """Close the answered questions, and believe the reports whose questions have timed out."""
+        """Drop the death reports that were confirmed or refuted, and accept those that nobody answered in time."""
         for node, question in list(self._open.items()):
             entry = self.swim_state.view.get(node)
             if entry is None or not entry.lives or entry.incarnation > question.claim.incarnation:

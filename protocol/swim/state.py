@@ -30,7 +30,7 @@ NO_WALK: Walk = (-1, -1, ())
 
 @dataclass(slots=True)
 class SwimState:
-    """Shared state. Only `Swim` changes the time and the sessions."""
+    """The state that all parts of the failure detector share. Only `Swim` changes the time and the sessions."""
 
     node: NodeId
     instance: int

@@ -83,7 +83,7 @@ class Suspicions:
         return suspicion
 
     def on_belief_changed(self, node: NodeId, old: Belief | None, new: Belief) -> None:
-        """End a suspicion that is refuted or confirmed. A refutation goes to the node's probers before the flood."""
+        """End a suspicion once the node refutes it or dies. Its probers are sent a refutation first."""
         suspicion = self._suspicions.get(node)
         if suspicion is not None and (new.incarnation > suspicion.incarnation or not new.lives):
             del self._suspicions[node]
@@ -105,7 +105,7 @@ class Suspicions:
                 self.hear(Claim(node, Standing.DEAD, suspicion.incarnation, entry.instance), "")
 
     def _timeout_ms(self, node: NodeId, suspicion: Suspicion) -> int:
-        """Return the timeout of our suspicion: one to two times the minimum by confirmations, scaled by health."""
+        """Return how long a suspect has to refute: longer if we are slow, and down to half as others confirm."""
         least_ms = SUSPICION_MS_BASE + SUSPICION_MS_STEP * (self.swim_state.view.alive + 1).bit_length()
         possible = min(CONFIRMATIONS, len(self.swim_state.rings.probers(node, self.swim_state.lives)) - 1)
         confirmed = len([accuser for accuser in suspicion.accusers if accuser != self.swim_state.node])

@@ -86,7 +86,7 @@ class View:
         self._leave_out(viewer)
 
     def _leave_out(self, viewer: NodeId) -> None:
-        """Remove the viewer from its own view, since a shared base includes it."""
+        """Remove this node from its own membership view, since the shared initial state includes it."""
         entry = self._base.entries.get(viewer)
         if entry is not None:
             self.alive -= entry.lives
@@ -107,7 +107,7 @@ class View:
         return entry is not None and entry.standing <= Standing.SUSPECT
 
     def says(self, claim: Claim) -> bool:
-        """Whether a claim equals our belief, as most do. A suspicion never does, since it also names an accuser."""
+        """Whether a membership update matches our view already. A suspicion never does: it may add an accuser."""
         entry = self.get(claim.node)
         return (
             entry is not None
@@ -138,9 +138,9 @@ class View:
         return Claim(node, standing, entry.incarnation, entry.instance)
 
     def merge(self, claim: Claim, now_ms: int) -> tuple[Belief | None, Belief] | None:
-        """Apply a claim if it outranks our belief, and return (before, after), or else None.
+        """Apply a membership update if it overrides our entry, and return (before, after), or else None.
 
-        Only an alive claim adds an unknown node, so that reaped nodes do not return as dead entries.
+        Only an "alive" update adds an unknown node, so that forgotten nodes do not return as dead entries.
         """
         old = self.get(claim.node)
         if old is not None and old.order >= (claim.incarnation, claim.standing, claim.instance):
@@ -158,7 +158,7 @@ class View:
             self._set(node, None, UNHEARD)
 
     def forget(self, node: NodeId) -> None:
-        """Reap a node that is not alive."""
+        """Remove a dead node from the view."""
         self._entries.pop(node, None)
         self._absent.pop(node, None)
         if node in self._base.entries:
@@ -188,7 +188,7 @@ class View:
             self._absent[node] = None
 
     def folds(self, own: Claim) -> tuple[int, ...]:
-        """Return the checksum of each bucket, including the viewer's own claim."""
+        """Return the membership checksum of each hash bucket, including this node's own entry."""
         folds = list(self._folds)
         if own.standing is Standing.ALIVE:
             folds[bucket_of(own.node)] ^= _mark(own.node, own.incarnation)

@@ -37,7 +37,7 @@ class Availability(StrEnum):
 
 
 class Judgement(NamedTuple):
-    """The result of `judge`: the `record` under which an artifact is kept, or `why` it is not adopted."""
+    """Whether to adopt an artifact: its availability, the record that keeps its data, and why it is rejected."""
 
     standing: Availability
     record: Record
@@ -71,9 +71,9 @@ class Adoption:
             self.ctx.emit(Answer(event.request, verdict.why))
 
     def judge(self, record: Record, left_ms: int = 0) -> Judgement:
-        """Decide whether the fleet needs a record's data.
+        """Decide whether the fleet lacks an artifact's data and should adopt it.
 
-        If the source only had the record from gossip, `left_ms` is when it last received tombstones.
+        For a record that the offline node only replicated, `left_ms` is when that node last received deletions.
         """
         if refusal := self._refusal(record):
             return Judgement(Availability.REFUSED, record, refusal)
@@ -91,7 +91,7 @@ class Adoption:
     def _refusal(self, record: Record) -> Reason:
         kind = self.ctx.kind(record.name)
         if record.state is not State.LIVE or kind is None:
-            why = f"{record.name} is of a kind that the hosts file of this node does not have; add it there"
+            why = f"cannot adopt {record.name}: its kind is not in this node's hosts file; add the kind there"
             return Reason(Code.UNKNOWN_KIND, why)
         if not publishable(record.name, record.origin, kind.namespace == "node"):
             why = f"the name {record.name} does not belong to {record.origin}; `spore put` its file under another name"
@@ -110,13 +110,13 @@ class Adoption:
         return lacking(self.ctx, sorted(versions.values(), key=lambda version: version.order, reverse=True))
 
     def _outlived(self, version: Record) -> Reason:
-        """Return why retention no longer keeps a version, or `NO_REASON`."""
+        """Return why a version is no longer kept (unknown kind, deleted, expired, superseded), or `NO_REASON`."""
         kind = self.ctx.kind(version.name)
         newer = [v for v in self.ctx.versions(version.name) if v.order > version.order]
         if kind is None or version.kind == RESERVED_KIND:
             return Reason(Code.UNKNOWN_KIND, f"the hosts file of this node has no kind {version.kind}")
         if any(v.state is State.DELETED for v in newer) or is_void(self.ctx, version):
-            return Reason(Code.DELETED, f"{version.name} was deleted since")
+            return Reason(Code.DELETED, f"{version.name} was deleted since this version was written")
         if self.acceptance.series.expired(version):
             return Reason(Code.DELETED, f"{version.name} is older than expire_after of its kind")
         if len(newer) >= kind.versions and self._is_there(newer[0]):
@@ -134,11 +134,11 @@ class Adoption:
         return self.ctx.store in stores or len(stores) >= self.ctx.min_copies(record)
 
     def _is_forgotten(self, record: Record, left_ms: int) -> bool:
-        """Whether it may have been deleted so long ago that the tombstone is gone, too."""
+        """Whether an unknown name may have been deleted: its node has been offline longer than tombstones are kept."""
         return self.ctx.now_ms - left_ms > TOMBSTONE_MS and not self.ctx.versions(record.name)
 
     def _take_over(self, event: Adopt, record: Record) -> None:
-        """Log and commit an adopted artifact. `record` is the event's, or another record that keeps the same data."""
+        """Write an adopted artifact to the WAL and manifest under `record`, then start replicating it."""
         source = event.source
         places = () if isinstance(source, Inline) else (source.place,)
         holdings = (self.ctx.holding(record.digest, True),) if places and not self.ctx.excluded else ()

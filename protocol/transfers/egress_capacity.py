@@ -11,7 +11,7 @@ from protocol.values import NodeId
 
 
 class EgressCapacity:
-    """Rates are bytes per second. `rate` arguments are the node's own limit, or None if it has none."""
+    """Upload rates to peers, in bytes per second. Each `rate` argument is this node's own limit, or None."""
 
     def __init__(self, ctx: Context, members: Membership) -> None:
         self._ctx = ctx
@@ -22,12 +22,12 @@ class EgressCapacity:
         self._together = UNLIMITED
 
     def together(self, rate: int | None) -> int | None:
-        """Return the total rate to all candidates."""
+        """Return the combined upload rate that the limits allow to all peers that can take replicas."""
         self._refresh()
         return _least(rate, self._together)
 
     def widest(self, rate: int | None) -> int | None:
-        """Return the rate to the least limited candidate. In the final flush, a first copy goes whole to one peer."""
+        """Return the highest upload rate allowed to any one peer. At shutdown, a first copy is sent to one peer."""
         self._refresh()
         return _least(rate, max(self._each.values(), default=UNLIMITED))
 

@@ -9,7 +9,7 @@ from protocol.values import Digest, NodeId
 
 
 def holders(ctx: Context, members: Membership, digest: Digest, offered_by: NodeId = "") -> list[NodeId]:
-    """Return the live holders and their shared-root peers, in an order that differs by node to spread the load."""
+    """Return the live nodes that can send this content. Each node orders them differently, to spread the load."""
     holdings = ctx.catalog.holdings(digest)
     nodes = {offered_by, *(holding.node for holding in holdings)} & members.alive.keys()
     nodes |= members.root_peers_of(dict.fromkeys(holding.store for holding in holdings))

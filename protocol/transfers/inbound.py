@@ -64,7 +64,7 @@ class Inbound:
     # --- offers ---
 
     def on_offer(self, peer: NodeId, offer: m.Offer) -> None:
-        """Handle an offer. Records whose data we hold are committed first, because `have` counts as a receipt."""
+        """Handle a peer's offer of artifacts. For data already stored here, commit the record before acknowledging."""
         records = [item.record for item in offer.parcels]
         self.ctx.catalog.expect([record.name for record in records], [record.digest for record in records])
         named = [record for record in records if self._only_lacks_record(record)]
@@ -123,7 +123,7 @@ class Inbound:
         return SMALL_BYTES < record.size <= PULLED_BYTES_MAX
 
     def _offered_pull(self, peer: NodeId, transfer: int, record: Record) -> None:
-        """Answer the offer of one large artifact by downloading it from this peer and from other downloaders."""
+        """Answer the offer of one large artifact by downloading it from the sender and from other downloaders."""
         running = self.incoming.get(self.arriving.get(record.digest, ("", 0)))
         if running is not None and running.peer == self.ctx.node and running.offered[0].key == record.key:
             running.offers[peer] = transfer
@@ -139,7 +139,7 @@ class Inbound:
         self.ctx.send(peer, m.Take(transfer, (verdict,), ((),)))
 
     def _supersede(self, offer: Incoming) -> None:
-        """Close a peer's earlier offers of the same versions: it repeats an offer only after the first has failed.
+        """Close a peer's earlier offers of the same versions: a peer repeats an offer only after it has failed.
 
         Versions are compared instead of digests, because the same data may be in flight under two names.
         """
@@ -157,7 +157,7 @@ class Inbound:
         return m.BUSY
 
     def _verdicts(self, records: list[Record]) -> list[str]:
-        """Return a verdict for each record of an offer. A digest that appears twice is transferred once."""
+        """Return "" (accept) or a refusal for each offered record. Duplicate content is transferred only once."""
         verdicts = []
         coming: set[Digest] = set()
         for record in records:
@@ -187,13 +187,13 @@ class Inbound:
         return ""
 
     def _restate(self, peer: NodeId, have: list[Digest]) -> None:
-        """Send our committed holdings of these digests to a peer that evidently lacks them."""
+        """Tell a peer that our store already has these digests, since its offer shows that it does not know."""
         holdings = [h for digest in have for h in self.ctx.catalog.holdings(digest) if h.store == self.ctx.store]
         if holdings:
             self.ctx.send(peer, m.RowsMessage(Rows(holdings=tuple(holdings))))
 
     def on_reserved(self, event: Reserved) -> None:
-        """Continue after the reservation: tell the sender what to send, or start our own fetch."""
+        """Once disk space is reserved, tell the sender which chunks to upload, or start our own download."""
         incoming = self.incoming.get((event.peer, event.transfer))
         if incoming is None:
             self.ctx.emit(Unreserve(event.peer, event.transfer))
@@ -222,10 +222,10 @@ class Inbound:
     # --- fetches ---
 
     def on_records(self, records: list[Record], backlog: bool) -> None:
-        """Consider new records for fetching.
+        """Queue downloads for newly learned records that policy always stores on this node.
 
-        Those that policy wants here permanently are queued now. Whether we are among the first K is checked later,
-        since the origin may push them meanwhile. Records of a backlog are never pushed, and are left to the next sweep.
+        The others are checked against placement later, since their origin may push them meanwhile. Records from a bulk
+        catch-up (`backlog`) are never pushed, and are left to the next periodic scan.
         """
         wanted = {record.key: record for record in records if self.policy.wants(record)}
         if not backlog:
@@ -251,7 +251,7 @@ class Inbound:
             self.wanted.setdefault(record.digest, Wanted(record, self.ctx.now_ms + wait))
 
     def fetch_again(self, record: Record, damaged: bool = False) -> None:
-        """Queue a fetch of data that we lost, because the disk damaged it or the other copies are too few."""
+        """Queue a download of an artifact that we lost, because our copy was corrupt or too few others exist."""
         if self.policy.receives(record.kind) and not self.policy.drops(record) and len(self.wanted) < WANTED_MAX:
             self.wanted.setdefault(record.digest, Wanted(record, self.ctx.now_ms))
             if damaged:
@@ -270,7 +270,7 @@ class Inbound:
         self._begin_fetch(record, request, direct=direct)
 
     def pump(self) -> None:
-        """Start the fetches that are due: small ones in batches from one holder, large ones by ranges."""
+        """Start the queued downloads that are due: small artifacts in batches from one peer, large ones by ranges."""
         now = self.ctx.now_ms
         asks: dict[NodeId, list[Digest]] = {}
         running = sum(1 for peer, _ in self.incoming if peer == self.ctx.node)
@@ -324,9 +324,7 @@ class Inbound:
         return {incoming.peer for incoming in self.incoming.values() if incoming.brings_small_ones()}
 
     def _by_upload(self, record: Record, source: NodeId) -> bool:
-        """Whether to request an upload instead of fetching: for small artifacts, and if the source cannot be
-        dialled.
-        """
+        """Whether to ask `source` to upload instead of downloading: the artifact is small, or we cannot dial it."""
         if not self.members.own.address:
             return False
         return record.size <= SMALL_BYTES or not self.members.peers[source].address
@@ -361,7 +359,7 @@ class Inbound:
         self._close(incoming)
 
     def _pulled_all(self, transfer: int, record: Record, error: str) -> None:
-        """Handle the end of a swarm download. After a failure, fall back to a fetch, which can use other transports."""
+        """Finish a multi-source download. If it failed, retry as a plain fetch, which can use other transports."""
         incoming = self.incoming.get((self.ctx.node, transfer))
         if incoming is None:
             return
@@ -390,7 +388,7 @@ class Inbound:
     # --- arrival ---
 
     def on_arrived(self, event: Arrived) -> None:
-        """Publish the data that arrived in staging, and handle the failures."""
+        """Move the completely received artifacts from staging to their final paths, and handle the failed ones."""
         incoming = self.incoming.get((event.peer, event.transfer))
         if incoming is None:
             return
@@ -464,19 +462,17 @@ class Inbound:
     # --- maintenance ---
 
     def stop_barred(self) -> None:
-        """Abort the transfers of kinds that this node may no longer hold, and notify their senders. A `get`
-        continues.
-        """
+        """Abort incoming transfers of kinds that this node may no longer store, except for a user's `get`."""
         for digest in [d for d, wanted in self.wanted.items() if not self.policy.receives(wanted.record.kind)]:
             del self.wanted[digest]
         for incoming in [x for x in self.incoming.values() if not x.request and not self.publications.is_under_way(x)]:
             refusals = [(record.digest, self.policy.refusal(record)) for record in incoming.accepted()]
             if any(why for _, why in refusals):
-                incoming.failed += [(digest, why or "part of its offer was refused") for digest, why in refusals]
+                incoming.failed += [(digest, why or "its batch was cancelled") for digest, why in refusals]
                 self._finish(incoming)
 
     def session_down(self, peer: NodeId) -> None:
-        """Cancel a peer's offers, as the peer does too before it offers again. Verified chunks stay in staging."""
+        """Cancel a disconnected peer's offers; it will offer them again. Verified chunks are kept for resuming."""
         self.requested_uploads.session_down(peer)
         for incoming in [x for x in self.incoming.values() if x.peer == peer and not self.publications.is_under_way(x)]:
             self._close(incoming)

@@ -51,7 +51,7 @@ class Incoming:
 
 @dataclass(slots=True)
 class Wanted:
-    """A queued fetch: when it is due, and the node that offered it, which may have no holding yet."""
+    """A queued download: when it is due, and the node that offered it, which may not be a listed holder yet."""
 
     record: Record
     due_ms: int
@@ -60,12 +60,12 @@ class Wanted:
     unconnected_ms: int = 0  # when a holder first had no session; 0: never
 
     def alone(self, now_ms: int) -> bool:
-        """Whether no holder can be asked for an upload, so that the driver must fetch it by any transport."""
+        """Whether connecting to a holder has failed for so long that the download should try other transports."""
         return bool(self.unconnected_ms) and now_ms - self.unconnected_ms >= ALONE_MS
 
 
 class Expected:
-    """Records that their origins may still push here, each with the time at which we consider fetching it."""
+    """Records whose data the origin may still push to us, each with the time when we may download it instead."""
 
     def __init__(self) -> None:
         self._records: OrderedDict[RecordKey, tuple[int, Record]] = OrderedDict()
@@ -97,9 +97,7 @@ class Expected:
 
 
 class Failures:
-    """Deduplicates warnings about failed fetches: a fetch is retried every few seconds, and a disk can be full for
-    days.
-    """
+    """Deduplicates warnings about failed downloads, which are retried every few seconds, possibly for days."""
 
     def __init__(self) -> None:
         self._told_ms: OrderedDict[tuple[Digest, str], int] = OrderedDict()

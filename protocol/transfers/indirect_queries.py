@@ -23,7 +23,7 @@ INTERMEDIARIES = 2  # nodes that forward one query
 
 
 class IndirectQueries:
-    """Sends queries for `ReplicationBacklog.unreached`, and answers or forwards those of other nodes."""
+    """Asks unreachable nodes, through a third node, whether they store an artifact. Also answers and forwards."""
 
     def __init__(
         self, ctx: Context, members: Membership, backlog: ReplicationBacklog, answered: Callable[[NodeId, Record], None]

@@ -53,7 +53,7 @@ REFUSED_MS = 10_000  # any other refusal or failure
 DOUBT_MS = 600_000  # minimum interval between rehashes of a digest, since the receiver's memory may be at fault
 DOUBTED_MAX = 1_000
 GIVEN_UP_MAX = 256  # closed offers remembered for late receipts
-NO_SESSION = Reason(Code.PEER_UNREACHABLE, "there is no session with it")
+NO_SESSION = Reason(Code.PEER_UNREACHABLE, "this node is not connected to the peer")
 REPLANS_MAX = 1_000  # pending replications replanned per event: 30 ms of work
 UPLOAD_BYTES_PER_SECOND_MIN = 16_384  # slower than this is a stalled peer; the driver's watchdog is stricter
 
@@ -87,7 +87,7 @@ class PeerQueue:
 
 
 class Outbound:
-    """Turns pending replications into offers and uploads."""
+    """Offers and uploads under-replicated artifacts to the peers that should store them."""
 
     def __init__(self, ctx: Context, members: Membership, backlog: ReplicationBacklog) -> None:
         self.ctx = ctx
@@ -113,7 +113,7 @@ class Outbound:
     # --- planning ---
 
     def plan(self, pending: PendingReplication) -> None:
-        """Queue the artifact for every store that is still needed and not asked yet."""
+        """Choose peers for the copies that an artifact still lacks, and queue an offer to each."""
         if self.held:
             return
         self._ask_holders(pending)
@@ -134,7 +134,7 @@ class Outbound:
             self._unplanned[pending.record.key] = None
 
     def _ask_holders(self, pending: PendingReplication) -> None:
-        """Offer a record first to the nodes listed as holders of its digest, which acknowledge or accept it."""
+        """Queue offers to the nodes that already store the same content, which need only acknowledge the record."""
         for node in pending.stated:
             waits = node in pending.asked or pending.refused.get(node, (0, ""))[0] > self.ctx.now_ms
             if node in self.members.alive and not waits and not self._bars(node, [pending.record]):
@@ -146,7 +146,7 @@ class Outbound:
         (lane.small if pending.record.size <= SMALL_BYTES else lane.large).append(pending.record.key)
 
     def replan(self) -> None:
-        """Replan a batch of the pending replications that have no target. A node may have come up or be due a retry."""
+        """Retry choosing peers for a batch of artifacts that have none: a node may be back, or a backoff over."""
         if self.held or not self._unplanned or not self.members.candidates(self.ctx.store):
             return
         keys = list(islice(self._unplanned, REPLANS_MAX))
@@ -158,14 +158,14 @@ class Outbound:
         self._replan_succeeded = any(key not in self._unplanned for key in keys)
 
     def replan_all(self) -> None:
-        """Schedule all pending replications for replanning, and replan the first batch at once."""
+        """Choose target peers again for all under-replicated artifacts: one batch now, the rest later."""
         self._unplanned |= dict.fromkeys(self.backlog.open)
         self.replan()
 
     # --- used by shutdown/evacuation.py and user requests ---
 
     def hold(self) -> None:
-        """Clear and suspend the queues, and stop serving upload requests, to free the uplink for an evacuation."""
+        """Suspend normal uploads and clear their queues, to free the uplink for an evacuation before shutdown."""
         self.held = True
         for peer in sorted(self.lanes):
             lane = self.lanes[peer]
@@ -175,7 +175,7 @@ class Outbound:
             lane.small.clear()
             lane.large.clear()
             for transfer in [t for t, offer in lane.offers.items() if offer.asked]:
-                self.abandon(peer, transfer, Reason(Code.AGENT_STOPPING, "this node leaves"))
+                self.abandon(peer, transfer, Reason(Code.AGENT_STOPPING, "this node is shutting down"))
 
     def release(self) -> None:
         self.held = False
@@ -191,7 +191,7 @@ class Outbound:
         return self._transfer
 
     def offer_to(self, peer: NodeId, records: list[Record]) -> list[Record]:
-        """Offer records that need not be pending, up to the peer's limit of open offers. Returns those offered."""
+        """Offer artifacts to a peer, durable or not, within its limit of open offers. Returns those offered."""
         lane, offered = self.lanes.setdefault(peer, PeerQueue()), list[Record]()
         small = [record for record in records if record.size <= SMALL_BYTES]
         fitting = sum(size <= BATCH_BYTES for size in accumulate(record.size for record in small[:BATCH_COUNT]))
@@ -207,7 +207,7 @@ class Outbound:
         return lane is not None and any(record in offer.records for offer in lane.offers.values())
 
     def open_offers(self) -> set[tuple[NodeId, Digest]]:
-        """The contents of all open offers, each with its receiver."""
+        """Return (receiver, digest) for every artifact in an unfinished offer."""
         offers = (offer for lane in self.lanes.values() for offer in lane.offers.values())
         return {(offer.peer, record.digest) for offer in offers for record in offer.records}
 
@@ -216,14 +216,14 @@ class Outbound:
         self._refusal_listeners.append(then)
 
     def abandon(self, peer: NodeId, transfer: int, why: Reason) -> None:
-        """Cancel an offer and its upload. With a reason, the peer is not offered these records again for a moment."""
+        """Cancel an offer and its upload. If `why` is given, briefly back off from offering them to that peer."""
         offer = self._close(peer, transfer)
         if offer is None:
             return
         if self.held:
             self._abandoned.append((peer, transfer))
         if offer.uploading:
-            self.ctx.emit(Abandon(transfer, why or "it is being rescheduled"))
+            self.ctx.emit(Abandon(transfer, why or "the upload is being rescheduled"))
         for record in () if offer.asked else offer.records:
             pending = self.backlog.open.get(record.key)
             if pending is not None:
@@ -232,15 +232,15 @@ class Outbound:
                     pending.refused[peer] = (self.ctx.now_ms + BUSY_MS, why)
 
     def stop_barred(self) -> None:
-        """Cancel the offers to peers that may no longer hold their kinds.
+        """Cancel the offers to peers that are now excluded, or no longer accept that kind of artifact.
 
-        Uploads that a peer requested continue, because an excluded node may still `get`.
+        Uploads that a peer requested continue, because an excluded node may still run `spore get`.
         """
         for peer in sorted(self.lanes):
             lane = self.lanes[peer]
             barred = [t for t, offer in lane.offers.items() if not offer.asked and self._bars(peer, offer.records)]
             for transfer in barred:
-                self.abandon(peer, transfer, Reason(Code.EXCLUDED, f"{peer} may not hold this any more"))
+                self.abandon(peer, transfer, Reason(Code.EXCLUDED, f"{peer} may no longer store this artifact"))
             for queue in (lane.small, lane.large):
                 queued = [pending for key in queue if (pending := self.backlog.open.get(key)) is not None]
                 for pending in queued:
@@ -254,9 +254,7 @@ class Outbound:
         return excluded or not all(self.ctx.fleet.receives(peer, record.kind) for record in records)
 
     def _urgent(self) -> bool:
-        """Whether this node is ephemeral and its backlog nears what a notice could save, so that pushes get
-        priority.
-        """
+        """Whether this ephemeral node's unreplicated data nears what it could upload after a preemption notice."""
         notice, rate = self.ctx.notice_seconds, self.uplink_rate()
         if not self.members.own.ephemeral or not is_urgent(self.backlog.bytes, notice, rate):
             return False  # the total is cheap, so `own_bytes` is computed only if it can matter
@@ -267,7 +265,7 @@ class Outbound:
         return self.egress_capacity.together(self.uplink.rate(self.ctx.egress_bytes_per_second, self.ctx.now_ms))
 
     def survival(self, is_outside: Callable[[Record], bool] = lambda record: False) -> Exposure:
-        """Return the data that would be lost if this node died now, and how much of it a notice could save."""
+        """Count the data that would be lost if this node died now, and how much fits in a preemption notice period."""
         own = [pending for pending in self.backlog.own_open() if not is_outside(pending.record)]
         notice, rate = self.ctx.notice_seconds, self.uplink_rate()
         placeable = [p for p in own if (notice or not p.record.size) and len(self.backlog.candidates_of(p.record))]
@@ -281,7 +279,7 @@ class Outbound:
     # --- offering ---
 
     def pump(self) -> None:
-        """Send the queued offers within each peer's limit. Once the queues are empty, replan those without a target."""
+        """Send queued offers within each peer's limit. When idle, retry the artifacts that have no target peer."""
         if self._replan_succeeded and not any(lane.small or lane.large for lane in self.lanes.values()):
             self.replan()
         for node in sorted([node for node, lane in self.lanes.items() if lane.small or lane.large], key=self._rank):
@@ -387,14 +385,14 @@ class Outbound:
                 offer.deadline_ms = self.ctx.now_ms + (RECEIPT_MS_MAX if whole else PULL_MS_MAX)
 
     def on_holding(self, holding: Holding) -> None:
-        """A peer has committed a copy, so its receipt is due. It may have fetched the copy outside our offer."""
+        """Shorten the wait for a peer's receipt once gossip shows that it has stored the artifact, from any source."""
         lane = self.lanes.get(holding.node) if holding.present else None
         for offer in lane.offers.values() if lane else ():
             if offer.fetching and offer.records[0].digest == holding.digest:
                 offer.deadline_ms = min(offer.deadline_ms, self.ctx.now_ms + RECEIPT_DUE_MS)
 
     def on_uploaded(self, transfer: int, error: str, unreachable: bool = False) -> None:
-        """Handle the end of an upload. After an error, only receipts tell what arrived."""
+        """Handle the end of an upload: wait for the peer's receipt or, after an error, schedule a retry."""
         for peer in sorted(self.lanes):
             offer = self.lanes[peer].offers.get(transfer)
             if offer is not None and error:
@@ -422,19 +420,17 @@ class Outbound:
             if record.digest in got:
                 self._answered(peer, record)
             else:
-                why = reasons.get(record.digest, "the transfer ended without it")
+                why = reasons.get(record.digest, "the peer's receipt did not list this artifact")
                 self._doubt(record.digest, why)
                 self._refused(peer, record, why)
 
     def _answered(self, peer: NodeId, record: Record) -> None:
-        """Count a peer's acknowledgement of a record, and replan if that is not enough."""
+        """Count a peer's acknowledgement of a copy, and choose more peers if the artifact needs more copies."""
         for pending in self.backlog.on_have(peer, record):
             self.plan(pending)
 
     def _doubt(self, digest: Digest, why: str) -> None:
-        """Rehash our files if a receiver got wrong bytes: one may be corrupt while another with the digest is
-        intact.
-        """
+        """Rehash our files with this digest if a receiver reported wrong bytes, since one of them may be corrupt."""
         if WRONG_BYTES in why and self.ctx.now_ms >= self._doubted.get(digest, 0) + DOUBT_MS:
             if len(self._doubted) >= DOUBTED_MAX:
                 del self._doubted[next(iter(self._doubted))]
@@ -442,7 +438,7 @@ class Outbound:
             self.ctx.emit(ReadAgain(digest))
 
     def on_return(self, peer: NodeId) -> None:
-        """Clear the refusals that were caused by a missing session with a peer that is back."""
+        """Let a reconnected peer be offered artifacts at once, by clearing the backoffs from its lost session."""
         for pending in self.backlog.open.values():
             if pending.refused.get(peer, (0, ""))[1] == NO_SESSION:
                 del pending.refused[peer]
@@ -484,7 +480,7 @@ class Outbound:
         self.replan()
 
     def _retract_abandoned(self) -> None:
-        """After a cancelled notice, tell the peers that the uploads abandoned during it will not come.
+        """After a preemption notice is cancelled, tell peers not to wait for the uploads aborted during it.
 
         A peer that still expects an upload refuses the same bytes from every node until its deadline.
         """

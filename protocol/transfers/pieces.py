@@ -50,10 +50,10 @@ class Layout:
 
 @dataclass(frozen=True, slots=True)
 class PieceOwners:
-    """Assigns each piece to the downloader that brings it into its domain (`owned`) and from a seed (`first`).
+    """Assigns each piece to one downloader per failure domain (`owned`), and to one that fetches it `first`.
 
-    Only dialable downloaders are owners. If a seed's domain has any, every piece goes there first, and other domains
-    download from them, which spares the source's uplink.
+    Only dialable downloaders get pieces. Those in the domain of a seed (a node with the whole artifact) fetch first,
+    and other domains download from them, which spares the seed's uplink.
     """
 
     owned: dict[NodeId, int]
@@ -61,7 +61,7 @@ class PieceOwners:
 
     @classmethod
     def of(cls, domains: dict[NodeId, str], seeded: Iterable[str], pieces: int) -> PieceOwners:
-        """`domains` has every owner with its domain; `seeded` are the domains of seeds."""
+        """Divide the pieces among the downloaders in `domains`. `seeded` lists the domains with a complete copy."""
         by_domain: dict[str, list[NodeId]] = {}
         for node in sorted(domains):
             by_domain.setdefault(domains[node], []).append(node)
@@ -79,7 +79,7 @@ class PieceOwners:
 
 @dataclass(slots=True)
 class PieceCounts:
-    """The availability of pieces, recomputed for each round of requests. "Near" means in our domain."""
+    """Which pieces other downloaders have or have requested. "Near" means in our failure domain."""
 
     near: int = 0  # pieces that a near downloader has
     near_once: int = 0  # pieces that exactly one near downloader has
@@ -112,7 +112,7 @@ class PieceCounts:
         return planes
 
     def once(self) -> int:
-        """Pieces that exactly one other fetcher has."""
+        """Return the bit set of the pieces that exactly one other downloader has."""
         several = 0
         for plane in self.planes[1:]:
             several |= plane

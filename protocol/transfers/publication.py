@@ -1,7 +1,7 @@
-"""Publishes verified data at its final path, and commits the result. Every incoming transfer ends here.
+"""Moves verified data to its final path ("publishes" it) and records that. Every incoming transfer ends here.
 
-The steps are: publish (fsync, rename, fsync the directory), commit the places and holdings, announce. Files that were
-moved aside, displaced or left unreferenced are recorded in the same commit or right after it.
+The steps are: fsync, rename, fsync the directory, commit the file's location to the manifest, and announce the copy to
+peers. Files that were moved aside, overwritten or left unreferenced are recorded in the same commit or right after it.
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ REPAIRS_MAX = 50_000  # damaged files that are remembered; the copies of earlier
 
 
 class Publications:
-    """Publishes and commits artifacts, and reports the result to the transfer that brought them."""
+    """Moves artifacts to their final paths, records them in the manifest, and notifies their transfers."""
 
     def __init__(
         self, ctx: Context, policy: Policy, deletions: Deletions, tell: Callable[[Rows, Collection[NodeId]], None]
     ) -> None:
-        """`tell` announces committed rows, except to the listed nodes, which get them in a receipt."""
+        """`tell(rows, nodes)` gossips committed rows, skipping `nodes`, which get those rows in a receipt."""
         self.ctx = ctx
         self.policy = policy
         self.deletions = deletions
@@ -74,9 +74,9 @@ class Publications:
         self._record_first(op, records, may_wait=True)
 
     def _record_first(self, op: int, records: list[Record], may_wait: bool) -> None:
-        """Commit the records that the manifest lacks, then publish.
+        """Commit the records that the manifest lacks, then move their files into place.
 
-        A small artifact often arrives while its record is being committed. An empty batch waits for that at no cost.
+        A small artifact often arrives while its record is being committed. Committing an empty batch waits for that.
         """
         rows = Rows(tuple(record for record in records if self.ctx.catalog.record(record.key) is None))
         if not rows:
@@ -98,9 +98,9 @@ class Publications:
         self.ctx.commit(Batch(rows), done, lambda error: self.on_published(Published(op, (), tuple(failed))))
 
     def name_held(self, record: Record) -> None:
-        """Publish a record from our own copy of the same data under another name.
+        """Create a record's file from identical content that this node already stores under another name.
 
-        If only a shared-root peer has a place for the data, that peer publishes it.
+        If only another node on the same shared root tracks that content, that node creates the file.
         """
         if self.ctx.excluded or (record.origin == self.ctx.node and not self.policy.replaces_file(record)):
             return  # an excluded node publishes no replicas, even if a shared-root peer holds them
@@ -139,7 +139,7 @@ class Publications:
         for record, path, why in [*ended, *((record, "", why) for record, why in event.failed)]:
             request, wished = self._followed.pop(record.key, (0, ""))
             if request:
-                in_the_way = Reason(Code.CONFLICT, f"a file that was written to {wished} just now is in its way")
+                in_the_way = Reason(Code.CONFLICT, f"cannot replace {wished}: another program has just written it")
                 error = Reason(code_in(why, Code.IO_ERROR), why) or in_the_way
                 self.ctx.emit(Answer(request, NO_REASON if path == wished else error, record))
 
@@ -152,9 +152,9 @@ class Publications:
         self.ctx.emit(Publish(op, items))
 
     def _allowed_paths(self, record: Record, received: bool) -> list[str]:
-        """Return the paths of a version, without a path from which a user may have deleted it.
+        """Return the paths where a version may be written, omitting its own path if a user may have deleted it there.
 
-        That applies in the store where the version was written, if a peer sends it back or its put came from that path.
+        That applies in the store where the version was written, if a peer sends it back or it was put from that path.
         The exceptions are a damaged file, a version that replaces a removed one or a replica, and `spore get --here`.
         """
         paths = self.policy.paths(record)
@@ -168,7 +168,7 @@ class Publications:
         return [path for path in paths if path != self.policy.wished_path(record)]
 
     def _replaces_replica(self, record: Record) -> bool:
-        """Whether our replica of another node's older version has the path: then no user deleted this one from it."""
+        """Whether a version's path holds a replica of another node's older version, so no user deleted it there."""
         path = self.policy.wished_path(record)
         there = self.ctx.place(path) if path is not None else None
         if there is None or not there.published:
@@ -177,9 +177,9 @@ class Publications:
         return any(version.digest == there.digest for version in older)
 
     def lacks_name(self, record: Record, places: tuple[Place, ...]) -> bool:
-        """Whether data that is stored at `places` must still be published at a path of this record.
+        """Whether content that is stored in the files `places` still needs a file at one of this record's paths.
 
-        That includes data below `peers/` if the file at the preferred path has turned out to be a replica.
+        That includes content below `peers/` if the file at the preferred path has turned out to be a replica.
         """
         paths = self.policy.paths(record)
         taken = [path for path in paths if any(place.path == path for place in places)]
@@ -191,7 +191,7 @@ class Publications:
         return path is not None and (not taken or (path not in taken and self.ctx.catalog.place(path) is not None))
 
     def publish_later(self, record: Record) -> None:
-        """Queue a local artifact for publication together with the others of this event."""
+        """Queue a local artifact to be moved to its final path, in one batch at the end of the current event."""
         self._settled.append(record)
 
     def is_due(self, record: Record) -> bool:
@@ -204,7 +204,7 @@ class Publications:
             self.publish(batch)
 
     def on_published(self, event: Published) -> None:
-        """Commit the holdings of published files, and announce them only afterwards."""
+        """Record in the manifest the files that have reached their final paths, and only then tell peers."""
         if event.op == FOUND:
             self._record_found(event.done)
             return
@@ -212,7 +212,7 @@ class Publications:
         if incoming is not None:
             incoming.failed += [(record.digest, why) for record, why in event.failed]
         for record, why in event.failed:
-            self.ctx.report("warning", "not_published", f"{record.name} was not published: {why}")
+            self.ctx.report("warning", "not_published", f"could not move {record.name} to its final path: {why}")
         self._record(event, incoming)
 
     def _record_found(self, found: tuple[tuple[Record, Place], ...]) -> None:
@@ -261,7 +261,7 @@ class Publications:
         return before is None or before.published
 
     def _left_over(self, event: Published) -> tuple[Place, ...]:
-        """Return the files that were moved aside and that no version references.
+        """Return the files that were moved aside to free a path and that no version references.
 
         On a shared root none is returned: an unknown file may be a peer's newer version, and that peer tracks it.
         """
@@ -270,7 +270,7 @@ class Publications:
         return tuple(place for _, place in event.moved if not self.ctx.catalog.sharers(place.digest))
 
     def is_moving(self, digest: Digest) -> bool:
-        """Whether a running publication may move this digest's file aside. Its private copy must then be kept."""
+        """Whether a running rename may displace the file with this digest, so that its spooled copy must be kept."""
         places = self.ctx.catalog.places(digest) if self._taking else ()
         return any(place.path in self._paths_of(op) for op in self._taking for place in places)
 
@@ -280,7 +280,7 @@ class Publications:
         return self._paths[op]
 
     def _adopted(self, event: Published) -> list[Digest]:
-        """Return the digests moved aside that only a shared-root peer had a holding for. We now hold them too."""
+        """Return the digests of displaced files that only another node on our shared root had announced as stored."""
         digests = [place.digest for _, place in event.moved if self.ctx.catalog.sharers(place.digest)]
         return [digest for digest in digests if not self.ctx.has_stated(digest)]
 
@@ -297,16 +297,15 @@ class Publications:
         return [digest for digest in dict.fromkeys(lost) if self.ctx.holds(digest)]
 
     def announce_holding(self, digest: Digest) -> None:
-        """Commit and announce a holding for stored data that has none.
+        """Record and announce that this node stores a digest whose file is on disk but is not announced.
 
-        The file was moved aside before its record arrived, or a shared-root peer retracted it after its own file
-        changed.
+        The file was moved aside before its record arrived, or a node on our shared root retracted the copy.
         """
         rows = Rows(holdings=(self.ctx.holding(digest, True),))
         self.ctx.commit(Batch(rows), lambda: self.tell(rows))
 
     def _drop_left_over(self, places: tuple[Place, ...]) -> None:
-        """Retract and delete files that were moved aside and that no version references. Nothing else would."""
+        """Delete displaced files that no version references, and tell peers. No other cleanup would find them."""
         if not places:
             return
         digests = dict.fromkeys(place.digest for place in places)
@@ -319,7 +318,7 @@ class Publications:
         self.ctx.commit(Batch(rows, forget_places=tuple(place.path for place in places)), done)
 
     def _clear_beside(self, items: tuple[Publication, ...], event: Published) -> None:
-        """Delete the copies below `peers/` of versions that now have their preferred path."""
+        """Delete the fallback copies below `peers/` of versions that are now stored at their preferred path."""
         named = {(record.key, place.path) for record, place in event.done}
         paths = [(item, item.beside) for item in items if item.beside and (item.record.key, item.path) in named]
         found = [(self.ctx.place(beside), item.record.digest) for item, beside in paths]
@@ -328,9 +327,9 @@ class Publications:
             self.forget(twice, lambda: self.deletions.unlink_spare(twice))
 
     def forget(self, places: tuple[Place, ...], then: Callable[[], None]) -> None:
-        """Remove places from the manifest, and retract the holding of any digest that has no other place.
+        """Remove files from the manifest. If one was the last with its digest, tell peers that the copy is gone.
 
-        The file that was expected to remain may be deleted concurrently, by a step that relied on these places.
+        The file that was expected to remain may be deleted concurrently, by a step that relied on these files.
         """
         paths = dict.fromkeys(place.path for place in places)
         stated = [digest for digest in dict.fromkeys(place.digest for place in places) if self.ctx.states(digest)]
@@ -353,8 +352,8 @@ class Publications:
             self._own_published(record)
 
     def _uncommitted(self, event: Published, incoming: Incoming | None, error: str) -> None:
-        """Report a failed commit to the sender. The files are published anyway, so the commit is retried later."""
-        self.ctx.report("error", "commit_failed", f"published artifacts are not recorded yet: {error}")
+        """Report a failed manifest commit to the sender. The files are already in place, so the commit is retried."""
+        self.ctx.report("error", "commit_failed", f"could not record stored files in the manifest: {error}; retrying")
         self._unrecorded.append(event)
         if incoming is not None:
             self._finish(incoming)
@@ -367,6 +366,6 @@ class Publications:
 
 
 def _left(moved: tuple[tuple[str, Place], ...], places: list[Place]) -> tuple[str, ...]:
-    """Return the paths that files were moved away from and that no new place occupies."""
+    """Return the paths that files were moved away from and that no new file occupies."""
     taken = {place.path for place in places}
     return tuple(path for path, _ in moved if path not in taken)

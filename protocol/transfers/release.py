@@ -1,4 +1,4 @@
-"""Cleans up after a local artifact becomes durable: publishes it, and releases its WAL entry and private copies."""
+"""Cleans up once a local artifact is durable: writes it to its final path, frees its WAL entry and spooled copy."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ CHECK_MS = 1_000  # between checks of private copies that a pending replication 
 
 
 class Releases:
-    """Releases WAL entries and private copies, in an order that cannot lose data."""
+    """Frees the WAL entries and spooled copies of replicated artifacts, in an order that cannot lose data."""
 
     def __init__(
         self, ctx: Context, backlog: ReplicationBacklog, publications: Publications, deletions: Deletions
@@ -66,7 +66,7 @@ class Releases:
             self.publications.name_held(newest)  # the user's file blocked its path until it was durable
 
     def release(self) -> None:
-        """Release this event's WAL entries in one effect, and recheck kept copies. Called after each event."""
+        """After each event, release the WAL entries of durable artifacts and retry deferred deletions of copies."""
         if self._released:
             released, self._released = self._released, []
             self.ctx.emit(Release(tuple(entry for record in released for entry in self.backlog.released_with(record))))
@@ -76,15 +76,15 @@ class Releases:
             self._resume_postponed()
 
     def on_spare(self, digest: Digest) -> None:
-        """Schedule the deletion of a private copy of already durable data, which no replication will clean up."""
+        """Schedule the deletion of a spooled copy of data that is already durable, which nothing else cleans up."""
         self._protected[digest] = None
 
     def _needed_privately(self, record: Record) -> bool:
-        """Whether the private copy must stay, because a snapshot has no other file."""
+        """Whether the spooled copy must be kept because it is the only file of a database snapshot."""
         return is_snapshot(self.ctx.kind(record.name), record)
 
     def _forget_unprotected(self) -> None:
-        """Delete the private copies whose last pending replication was settled or dropped."""
+        """Delete the spooled copies that no pending replication needs any more."""
         for digest in [digest for digest in self._protected if not self.backlog.of(digest)]:
             sharers = self.ctx.catalog.sharers(digest)
             if any(map(self.ctx.is_naming, sharers)):
@@ -123,11 +123,11 @@ class Releases:
         return path is not None and all(place.path != path for place in places) and self.ctx.place(path) is None
 
     def _is_replica(self, digest: Digest) -> bool:
-        """Return whether another node's version has the same bytes, so that our private file may be its copy."""
+        """Whether another node's version has this digest, so that our spooled file may be a replica of that version."""
         return any(record.origin != self.ctx.node for record in self.ctx.catalog.sharers(digest))
 
     def _delete_removed(self, record: Record, removed: Place | None, held: tuple[Place, ...]) -> None:
-        """Delete our private copies of a file that its user deleted, unless its replicas are on audited nodes."""
+        """Delete our spooled copies of a file that its user deleted. Defer that if its holders may be destroyed."""
         audited = any(self.backlog.members.was_audited(c.node) for c in self.backlog.receipts(record).values())
         if audited and not self._stays_durable(record):
             self.deletions.postponed[record] = removed
@@ -138,7 +138,7 @@ class Releases:
         return self.backlog.stays_durable(record, self.publications.policy.series.copies_needed(record))
 
     def _resume_postponed(self) -> None:
-        """Delete the copies that were kept for audited holders, once their versions are durable without those."""
+        """Run the deletions that were deferred because holders might be destroyed, once enough other copies exist."""
         for record, removed in list(self.deletions.postponed.items()):
             if not (self.ctx.knows_record(record) and self.ctx.places(record.digest)):
                 del self.deletions.postponed[record]
@@ -151,13 +151,11 @@ class Releases:
         self.deletions.unlink_spare(place for place in places if not self.publications.is_moving(place.digest))
 
     def _protects(self, private: Place) -> bool:
-        """Whether a private copy is needed by a pending replication, or because its public file is being moved
-        aside.
-        """
+        """Whether a spooled copy must be kept: it is still being replicated, or the visible file is being moved."""
         return bool(self.backlog.of(private.digest)) or self.publications.is_moving(private.digest)
 
     def on_published(self, record: Record) -> None:
-        """Release a local artifact's WAL entry and private copy once its publication has succeeded or failed."""
+        """Free a local artifact's WAL entry and spooled copy after the attempt to write it to its final path."""
         if self.ctx.accepted_here(record) and record.key not in self.backlog.open:
             self._release(record)
             places = self.ctx.catalog.places(record.digest)
@@ -167,5 +165,5 @@ class Releases:
 
 
 def _spooled(places: tuple[Place, ...]) -> tuple[Place, ...]:
-    """Return the private places that protect our own artifacts. A rescued replica is held for another node."""
+    """Return the files below `.spore/` that protect our own artifacts, without replicas kept for other nodes."""
     return tuple(place for place in places if place.private and not is_rescued(place.path))

@@ -46,7 +46,7 @@ SEEDS_MAX = 8  # in our domain, and as many elsewhere; more would only share the
 
 @dataclass(slots=True)
 class Source:
-    """A node that has pieces: a seed, or a fetcher whose reports we receive."""
+    """A node to download pieces from: one with the whole artifact (a seed), or another downloader."""
 
     node: NodeId
     domain: str
@@ -68,7 +68,7 @@ class Source:
 
 @dataclass(slots=True)
 class PieceRequest:
-    """A request for one piece or, from a lone fetcher, for several consecutive ones."""
+    """A request for one piece, or for several consecutive ones if no other node is downloading the artifact."""
 
     number: int
     piece: int  # the first
@@ -81,7 +81,7 @@ class PieceRequest:
         return (1 << self.count) - 1 << self.piece
 
     def is_slow(self, now_ms: int, usual_ms: int) -> bool:
-        """`usual_ms` is the usual time per piece."""
+        """Whether this request has taken three times as long as expected at `usual_ms` per piece."""
         return now_ms - self.since_ms >= max(SLOW_MS_MIN, 3 * usual_ms * self.count)
 
 
@@ -99,9 +99,9 @@ class Swarm:
         numbers: Iterator[int],
         now_ms: int,
     ) -> None:
-        """`serves` means that others can dial us. An empty `missing` means everything, as in `Reserved`.
+        """Start a download of the `missing` chunk ranges (empty: all). `serves` means that peers can dial us.
 
-        `numbers` yields request numbers, and is shared by all swarms of a node.
+        `numbers` yields request numbers, and is shared by all downloads of a node.
         """
         self.own = own
         self.domain = domain
@@ -147,7 +147,7 @@ class Swarm:
             self._shares = None
 
     def fetcher(self, node: NodeId, domain: str, serves: bool) -> bool:
-        """Add another fetcher. Returns whether it is new."""
+        """Register another node that is downloading this artifact. Returns whether it was unknown."""
         if node == self.own or node in self.fetchers or (node in self.sources and self.sources[node].seed):
             return False
         self.fetchers[node] = (domain, serves)
@@ -155,7 +155,7 @@ class Swarm:
         return True
 
     def on_pieces(self, node: NodeId, have: int, asked: int, now_ms: int) -> bool:
-        """Apply a fetcher's report. Returns whether it has new pieces that we lack."""
+        """Record which pieces another downloader has and has requested. Returns whether it gained any that we lack."""
         if node not in self.fetchers:
             return False
         domain, serves = self.fetchers[node]
@@ -173,9 +173,7 @@ class Swarm:
             self._shares = None
 
     def neighbours(self) -> list[NodeId]:
-        """Return the fetchers that get our reports: all or, if there are many, a symmetric selection of near and
-        far.
-        """
+        """Return the downloaders that get our progress reports: all, or a symmetric subset if there are many."""
         if len(self.fetchers) <= NEIGHBOURS_MAX:
             return sorted(self.fetchers)
         near = [node for node, (domain, _) in self.fetchers.items() if domain == self.domain]
@@ -185,7 +183,7 @@ class Swarm:
         return min(ANNOUNCE_MS_MAX, max(ANNOUNCE_MS_MIN, (now_ms - self._since_ms) // ANNOUNCE_SHARE))
 
     def _lately_ms(self, now_ms: int) -> int:
-        """Return the time since which a fetcher must have reported to be relied on."""
+        """Return the cutoff time: a downloader whose last progress report is older counts as unresponsive."""
         return now_ms - 3 * self.announce_ms(now_ms) - SILENT_MS_MIN
 
     # --- results of requests ---
@@ -255,7 +253,7 @@ class Swarm:
         return asks
 
     def _forget_silent_neighbours(self) -> None:
-        """Remove neighbours that never reported. They may have finished, and then nobody would fetch their share."""
+        """Drop downloaders that never reported progress. They may have finished, leaving their pieces unfetched."""
         for node in self.neighbours():
             if node not in self.sources:
                 self.on_gone(node)
@@ -272,7 +270,7 @@ class Swarm:
         return ask
 
     def _count(self, source: Source, piece: int) -> int:
-        """Return how many consecutive pieces to request: one if other fetchers are waiting for each."""
+        """Return how many consecutive pieces to request at once: only one if other nodes are downloading too."""
         if self.fetchers or not self.listed:
             return 1
         most = min(source.reach, PIECE_CHUNKS_MAX // self.layout.piece_chunks)
@@ -288,7 +286,7 @@ class Swarm:
         return not self.asks and not any(source.have & ~self.have for source in sources)
 
     def _in_order(self, usable: list[Source]) -> list[Source]:
-        """Sort sources: near fetchers, far fetchers, then seeds, but seeds first while we need the chunk list.
+        """Sort sources: downloaders before complete copies (reversed until we have the chunk list), our domain first.
 
         Ties are broken at random, so that nodes do not all begin with the same source.
         """
@@ -328,7 +326,7 @@ class Swarm:
         return (new & own, new & others)
 
     def _parts(self, shares: dict[NodeId, int], spread: PieceCounts, now_ms: int) -> tuple[int, int]:
-        """Return our share, and the shares that we may take over: those of stuck owners, or all once ours is done."""
+        """Return our assigned pieces, and those we may take over: from stalled nodes, or any once ours are done."""
         own = shares.get(self.own, 0)
         done = bool(own) and not own & ~self.have & ~self.asked & ~(spread.near | spread.near_asked)
         others = 0
@@ -337,7 +335,7 @@ class Swarm:
         return own, others
 
     def _stuck(self, spread: PieceCounts, now_ms: int) -> list[NodeId]:
-        """Return the owners whose share may never arrive: they are banned, silent, or too slow to forward it."""
+        """Return the downloaders whose assigned pieces may never arrive: they are banned, silent or too slow."""
         if spread.stuck is None:
             once = (spread.near_once if self._counts_near_only(spread) else spread.once()) & ~self.have
             alone_max, lately_ms = self._alone_max(), self._lately_ms(now_ms)
@@ -349,7 +347,7 @@ class Swarm:
         return spread.stuck
 
     def _is_full(self, spread: PieceCounts, now_ms: int) -> bool:
-        """Whether we have reached the limit of pieces that only we have, because we forward them too slowly."""
+        """Whether to stop fetching new pieces, because other downloaders have yet to copy too many of ours."""
         if spread.full is None:
             spread.full = self._counts_full(spread, now_ms)
         return spread.full
@@ -363,7 +361,7 @@ class Swarm:
         return (self._brought & ~beside_us).bit_count() + coming >= self._alone_max()
 
     def _beside_us(self, spread: PieceCounts) -> int:
-        """Return the pieces of near fetchers, or of all fetchers if there is no near one or there is a near seed."""
+        """Return the pieces that other downloaders have: only those in our domain if it has any and no full copy."""
         return spread.near_got if self._counts_near_only(spread) else spread.near_got | spread.far_got
 
     def _counts_near_only(self, spread: PieceCounts) -> bool:
@@ -390,7 +388,7 @@ class Swarm:
         return min((s.piece_ms for s in self.sources.values() if s.piece_ms), default=0)
 
     def _once_more(self, source: Source, now_ms: int) -> int | None:
-        """Choose a piece of a slow request to request again at the end of the download. The first response wins."""
+        """Near the end of a download, choose a slow piece to request from a second source. The first response wins."""
         usual_ms, once, several = self._usual_ms(), 0, 0
         for ask in self.asks.values():
             once, several = once | ask.pieces, several | (once & ask.pieces)
@@ -403,7 +401,7 @@ class Swarm:
     def _pick(self, pieces: int) -> int:
         """Choose the first of these pieces at or after a random offset.
 
-        A lone fetcher keeps its offset, because sequential writes are faster.
+        If no other node is downloading, the offset stays fixed, because sequential writes are faster.
         """
         if self.fetchers or not self._start:
             self._start = self.random.randrange(self.layout.pieces)

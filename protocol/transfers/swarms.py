@@ -33,7 +33,7 @@ SILENT_MS = 40_000  # fetchers report at least every ten seconds; one that is si
 
 @dataclass(slots=True)
 class UnderWay:
-    """One artifact being fetched here."""
+    """The state of one artifact that this node is downloading in pieces."""
 
     transfer: int
     record: Record
@@ -58,7 +58,7 @@ class Swarms:
     def __init__(
         self, ctx: Context, members: Membership, random: Random, ended: Callable[[int, Record, str], None]
     ) -> None:
-        """`ended(transfer, record, error)` is called once for each `begin` that is not stopped."""
+        """`ended(transfer, record, error)` is called once when a download finishes or fails, unless it is cancelled."""
         self.ctx = ctx
         self.members = members
         self.random = random
@@ -153,7 +153,7 @@ class Swarms:
         return digest in self.under_way or digest in self.downloaders
 
     def on_holding(self, holding: Holding) -> None:
-        """Add or remove a seed according to a committed holding."""
+        """Add or remove a download source when a node announces that it has, or no longer has, the whole artifact."""
         downloading = self.downloaders.get(holding.digest, {})
         downloading.pop(holding.node, None)
         under_way = self.under_way.get(holding.digest)
@@ -192,7 +192,7 @@ class Swarms:
     # --- reports ---
 
     def _announce(self, under_way: UnderWay, to_all: bool = True) -> None:
-        """Report our progress to neighbours and holders. Without `to_all`, skip fetchers that have the last report."""
+        """Send our progress to other downloaders and to holders. Without `to_all`, only new downloaders get it."""
         swarm, now = under_way.swarm, self.ctx.now_ms
         message = Pieces(under_way.record.digest, swarm.have, swarm.asked)
         if to_all:
@@ -245,7 +245,7 @@ class Swarms:
     # --- time ---
 
     def wake(self) -> None:
-        """Send the reports that are due, and repeat slow requests."""
+        """On a timer, send the progress reports that are due and reissue slow piece requests."""
         self._timed = False
         for under_way in list(self.under_way.values()):
             swarm, silent_ms = under_way.swarm, self.ctx.now_ms - under_way.announced_ms
@@ -263,7 +263,7 @@ class Swarms:
             if not under_way.swarm.hopeless(now):
                 under_way.hopeless_since_ms = now
             elif now - under_way.hopeless_since_ms >= (HOPELESS_MS if under_way.swarm.fetchers else HOPELESS_ALONE_MS):
-                self._end(under_way, under_way.swarm.why or "no reachable node has all of it")
+                self._end(under_way, under_way.swarm.why or "no reachable node has the missing pieces")
         for digest, downloading in list(self.downloaders.items()):
             for node in [node for node, seen in downloading.items() if now - seen.heard_ms >= SILENT_MS]:
                 del downloading[node]
@@ -276,7 +276,7 @@ class Swarms:
         self.ctx.emit(SetTimer(TIMER, now + min(x.swarm.announce_ms(now) for x in self.under_way.values())))
 
     def bytes_of(self, digest: Digest, node: NodeId, size: int) -> int:
-        """Return how many bytes of an artifact a fetcher has reported, or 0 without a report."""
+        """Return how many bytes of an artifact a node has reported as downloaded, or 0 without a report."""
         seen = self.downloaders.get(digest, {}).get(node)
         layout = Layout(size)
         return size * min(seen.have.bit_count(), layout.pieces) // layout.pieces if seen else 0

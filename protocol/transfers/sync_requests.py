@@ -25,13 +25,13 @@ ITEMS_MAX = 1_000  # per request; the driver submits the next batch when these h
 HOPELESS_MS = 30_000  # an item without a receiver or source fails after this: longer than a dial, backoff and tick
 RETRY_MS = 5_000  # a failed push is offered again after this
 BEING_FETCHED = Reason(Code.IN_PROGRESS, "it is being fetched")
-NO_HOLDER = Reason(Code.UNAVAILABLE, "waiting for a holder")
+NO_HOLDER = Reason(Code.UNAVAILABLE, "waiting for a node that can send the artifact")
 PASSING = frozenset((BUSY, HAVE, LEAVING, FETCHING))  # refusals that are not final
 
 
 @dataclass(slots=True)
 class Item:
-    """One artifact of a request. `ended` with an empty `why` is done."""
+    """The progress of one artifact in `spore sync`. It has succeeded if `ended` is set and `why` is empty."""
 
     record: Record
     ended: bool = False
@@ -54,7 +54,7 @@ class SyncRequest:
 
 
 class SyncRequests:
-    """The running requests by number. The driver reads their progress."""
+    """Tracks the running `spore sync` requests by number, so that the agent can report their progress."""
 
     def __init__(
         self, ctx: Context, members: Membership, backlog: ReplicationBacklog, outbound: Outbound, inbound: Inbound
@@ -68,7 +68,7 @@ class SyncRequests:
         outbound.when_refused(self._refused)
 
     def begin(self, request: int, records: Iterable[Record], to: NodeId) -> None:
-        """Start a request for at most `ITEMS_MAX` records."""
+        """Start syncing up to `ITEMS_MAX` artifacts: to the node `to`, or by placement policy if `to` is empty."""
         sync = self.requests[request] = SyncRequest(request, to)
         for record in records:
             item = sync.items[record.key] = Item(record)
@@ -119,7 +119,7 @@ class SyncRequests:
         elif held or not sync.to:
             self._end(item, NO_REASON)
         else:
-            self._end(item, self.inbound.policy.refusal(record) or Reason(Code.EXCLUDED, "it cannot be held here"))
+            self._end(item, self.inbound.policy.refusal(record) or Reason(Code.EXCLUDED, "this node may not store it"))
 
     def _update_remote_status(self, sync: SyncRequest, item: Item, held: bool) -> None:
         row = self.members.row(sync.to)
@@ -133,7 +133,7 @@ class SyncRequests:
             self._end(item, Reason(Code.FILE_MISSING, f"its bytes are not here; run this on a holder: {names}"))
 
     def _is_in_wal(self, record: Record) -> bool:
-        """Whether our WAL has the data. A small put has no holding until it is durable and published."""
+        """Whether our WAL has an artifact's data. A small put is not listed as stored here until it is durable."""
         pending = self.backlog.open.get(record.key)
         return (pending is not None and pending.own) or self.inbound.publications.is_due(record)
 

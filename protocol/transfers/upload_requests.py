@@ -33,7 +33,7 @@ class RequestedUpload:
 
 
 def not_fetched(record: Record, why: str) -> Reason:
-    """Return the error of a fetch that a user waits for. Released clients match its wording."""
+    """Return the error for a user's failed download. Do not reword it: released clients match the text."""
     return Reason(Code.UNAVAILABLE, f"{record.name} could not be fetched: {why}")
 
 
@@ -59,20 +59,20 @@ class RequestedUploads:
         return True
 
     def _source(self, digest: Digest, any_holder: bool) -> NodeId | None:
-        """Choose a holder, preferring the holding's author: a cloned disk has a store's UUID without its files."""
+        """Choose a holder, preferably one that announced the copy itself: a cloned disk has the UUID but no files."""
         stating = {holding.node for holding in self.ctx.catalog.holdings(digest)}
         connected = (node for node in holders(self.ctx, self.members, digest) if node in self.members.sessions)
         able = (node for node in connected if any_holder or not self.members.peers[node].address)
         return min(able, key=lambda node: node not in stating, default=None)
 
     def on_transfer_ended(self, complete: list[Record], incoming: Incoming) -> list[Record]:
-        """Answer the requests that a finished transfer serves. Returns the records to publish."""
+        """Answer the requests waiting for a finished transfer. Returns the received records to keep as replicas."""
         for digest, why in incoming.failed if incoming.peer != self.ctx.node else ():
             self.failed(digest, why)
         return [record for record in complete if not self._came(record) or self.policy.wants(record)]
 
     def on_judged(self, incoming: Incoming) -> None:
-        """Fail the requests whose upload this node has refused itself: the holder does not offer it again."""
+        """Fail the requests whose upload this node itself refused, because the holder will not offer it again."""
         for record, verdict in zip(incoming.offered, incoming.verdicts, strict=True):
             upload = self.open.get(record.digest)
             if upload is not None and upload.source == incoming.peer and verdict not in ("", BUSY, HAVE):

@@ -37,7 +37,7 @@ def _number(value: object) -> int:
 def _unpack_buckets(f: Packed) -> c.ViewBuckets:
     folds = tuple(as_int(fold, FOLD_MAX, "fold") for fold in as_list(f[0], c.BUCKETS, "folds"))
     if len(folds) != c.BUCKETS:
-        raise WireError(f"a view has {c.BUCKETS} buckets, not {len(folds)}")
+        raise WireError(f"a received membership view must have {c.BUCKETS} buckets, not {len(folds)}")
     return c.ViewBuckets(folds)
 
 

@@ -144,7 +144,7 @@ def _unpack_hello(f: Packed) -> m.Hello:
 def _unpack_prints(f: Packed) -> m.Prints:
     first, end = as_int(f[0], PREFIXES, "first prefix"), as_int(f[1], PREFIXES + 1, "last prefix")
     if first >= end or (first < PREFIXES < end):
-        raise WireError(f"a page of fingerprints cannot go from {first} to {end}")
+        raise WireError(f"the prefix range of a page of row fingerprints cannot go from {first} to {end}")
     return m.Prints(first, end, _fingerprints(f[2]))
 
 
@@ -158,7 +158,7 @@ def _unpack_take(f: Packed) -> m.Take:
     refused = tuple(as_text(r, REASON_CHARS_MAX, "reason") for r in as_list(f[1], OFFER_ITEMS_MAX, "refusals"))
     missing = tuple(_unpack_stripes(s) for s in as_list(f[2], OFFER_ITEMS_MAX, "missing"))
     if len(refused) != len(missing):
-        raise WireError("a take must answer each offer item with a refusal and a list of stripes")
+        raise WireError("invalid reply to an offer: its lists of refusals and missing chunks differ in length")
     return m.Take(as_int(f[0], SEQ_MAX, "transfer"), refused, missing)
 
 
@@ -366,7 +366,7 @@ def unpack_value(frame: bytes, bytes_max: int = MESSAGE_BYTES_MAX) -> object:
 
 
 def record_of(row: m.TableRow) -> Record:
-    """Build a record from manifest columns, in which the meta is packed."""
+    """Build a record from a manifest row, decoding its msgpack `meta` column."""
     name, hlc, origin, digest, blake3, size, mode, state, scope, meta = row
     return Record(name, hlc, origin, digest, blake3, size, mode, STATES[state], scope, _meta(meta) if meta else ())
 
@@ -399,11 +399,11 @@ def _fingerprints(value: object) -> tuple[int, ...]:
 
 def _cells(value: object) -> cells.Cells:
     if type(value) is not bytes:
-        raise WireError("cells must be bytes")
+        raise WireError("invalid sketch message: its cells must be bytes")
     try:
         parsed = cells.parse(value)
     except cells.InvalidCellsError as refusal:
         raise WireError(str(refusal)) from refusal
     if parsed.first:
-        raise WireError(f"cells must begin with the first, not with number {parsed.first}")
+        raise WireError(f"a received sketch must begin with the first cell, not with cell {parsed.first}")
     return parsed

@@ -121,5 +121,5 @@ def as_meta(value: object) -> tuple[tuple[str, str | int], ...]:
         bytes_used += len(key.encode()) + len(str(content).encode())
         items.append((key, content))
     if bytes_used > META_BYTES_MAX:
-        raise WireError(f"meta of {bytes_used} bytes is over the bound of {META_BYTES_MAX}")
+        raise WireError(f"a record's metadata of {bytes_used} bytes is over the bound of {META_BYTES_MAX}")
     return tuple(items)

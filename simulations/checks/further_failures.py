@@ -28,7 +28,7 @@ class FurtherFailure:
 
 @dataclass(frozen=True, slots=True)
 class Copies:
-    """A histogram of copy counts over the replicated artifacts, on the remaining machines."""
+    """How many replicated artifacts have each number of copies, on the machines that survived."""
 
     machines: int
     artifacts: tuple[tuple[int, int], ...]  # (copies, artifacts), fewest copies first

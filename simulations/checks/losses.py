@@ -1,4 +1,4 @@
-"""Lists the accepted artifacts that a what-if run or a storm lost, each with the reason."""
+"""Lists the accepted artifacts that were lost to scripted faults or mass preemption, each with the reason."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from simulations.checks.oracle import Oracle
 
 @dataclass(frozen=True, slots=True)
 class Loss:
-    """An accepted artifact that no disk has. `receipts` does not count the origin's store."""
+    """An accepted artifact that no disk has any more. `receipts` counts the remote copies that it once had."""
 
     name: str
     size: int
@@ -23,7 +23,7 @@ class Loss:
 
 
 def losses(oracle: Oracle) -> tuple[Loss, ...]:
-    """Return the losses in the order of their acceptance."""
+    """Return the accepted artifacts that no disk has any more, oldest first."""
     found = [_loss(oracle, record) for record in _lost(oracle)]
     return tuple(sorted(found, key=lambda loss: (loss.accepted_seconds, loss.name)))
 
@@ -63,7 +63,7 @@ def _why(oracle: Oracle, record: Record, receipts: int, needed: int, accepted_ms
         text = f"{record.origin} was gone {after:.1f} s after accepting it, with {receipts} of {needed} receipts"
         return Reason(Code.UNDER_REPLICATED, text)
     if receipts < needed:
-        return Reason(Code.UNDER_REPLICATED, f"it had {receipts} of {needed} receipts")
+        return Reason(Code.UNDER_REPLICATED, f"it had only {receipts} of {needed} required remote copies")
     code, only = (Code.EPHEMERAL_ONLY, ", all ephemeral") if _all_ephemeral(oracle, holders) else (Code.LOST, "")
     return Reason(code, f"it was durable, and all {len(holders)} holders are gone{only}: {', '.join(holders)}")
 

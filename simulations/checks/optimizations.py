@@ -28,12 +28,12 @@ class OptimizationRules:
                 self.oracle.violation(f"{node} publishes {record.name} with wrong bytes, and sends a receipt")
 
     def short_of_space(self, node: NodeId) -> None:
-        """Called when a node rejects data for lack of space, stops accepting replicas, or evicts."""
+        """Check that a node that is short of disk space keeps no speculative uploads or cached delta bases."""
         if spare_bytes := self.oracle.stores[node].spare_bytes():
             self.oracle.violation(f"{node} is short of space, and keeps {spare_bytes} bytes of optional data")
 
     def sending(self, node: NodeId, busy: bool) -> None:
-        """Called when a node starts sending a speculative chunk."""
+        """Check that a node sends chunks of a still-growing file only while it has no regular transfer to send."""
         if busy:
             self.oracle.violation(f"{node} sends a speculative chunk while regular transfers wait for its uplink")
 

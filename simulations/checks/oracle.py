@@ -44,7 +44,7 @@ VIOLATIONS_MAX = 50  # more add no information about a seed
 
 @dataclass(slots=True)
 class Promise:
-    """Content that was accepted under a name. Each guarantor must preserve it for as long as its disk exists."""
+    """Content that was accepted under a name. Each accepting node (guarantor) must keep it while its disk exists."""
 
     record: Record
     guarantors: dict[NodeId, Record] = field(default_factory=dict)  # each with the version that it accepted
@@ -121,11 +121,11 @@ class Oracle(retention.History):
         return self._request
 
     def logging(self, node: NodeId, record: Record) -> None:
-        """A new version must rank above every version that its node knows, regardless of clocks."""
+        """Check that a new version sorts after every version of its name that the node knows, regardless of clocks."""
         versions = self.disks[node].catalog.versions(record.name)
         adopted = (record.hlc, record.origin) in self._salvaged  # it keeps its stamp
         if not adopted and record.hlc >= SCANNED_MAX and versions and versions[0].order > record.order:
-            self.violation(f"{node} stamped a new version of {record.name} below the one it replaces")
+            self.violation(f"{node} gave a new version of {record.name} an older timestamp than the previous one")
 
     def published_file_found(self, node: NodeId, name: str, digest: Digest) -> None:
         """A node must not ingest an old replica that it published itself as a user's new version."""
@@ -134,7 +134,7 @@ class Oracle(retention.History):
             self.violation(f"{node} ingests its own replica of {name} as a new version")
 
     def logged(self, node: NodeId, entry: Entry) -> None:
-        """A WAL entry is durable and the core knows it. From now on the node guarantees the content."""
+        """Record that a node has synced a version to its write-ahead log, and must not lose the content from now on."""
         self._know(entry.record)
         self.accepted_at_ms.setdefault(entry.record.key, self.schedule.now_ms)
         self._hop.setdefault(entry.record.key, {})[node] = 0
@@ -155,7 +155,7 @@ class Oracle(retention.History):
             self._hop.setdefault(entry.record.key, {})[node] = 0
 
     def committed(self, node: NodeId, batch: Batch) -> None:
-        """A batch was committed to this node's manifest."""
+        """Record the rows that a node has committed to its manifest, and check them for consistency."""
         self.on_commit(node, batch)
         for record in batch.rows.records:
             self._know(record)
@@ -180,10 +180,10 @@ class Oracle(retention.History):
         if record.conflict_of:
             self.conflict_copies[RecordKey(record.conflict_of, record.hlc, record.origin)] = record
         if known.digest != record.digest:
-            self.violation(f"the stamp {record.hlc} of {record.origin} is used for two digests of {record.name}")
+            self.violation(f"{record.origin} used the timestamp {record.hlc} for two contents of {record.name}")
 
     def _making_space(self, tombstone: Record) -> None:
-        """A node deletes a checkpoint by itself only if its trainer did so, and enough newer ones are durable."""
+        """Check that a checkpoint dropped for space was deleted by its trainer and has enough durable successors."""
         for record in [r for r in self.by_name[tombstone.name].values() if tombstone.deletes(r.digest)][-1:]:
             store = self.stores[record.origin]
             if not retention.is_outgrown(self, record):
@@ -214,7 +214,7 @@ class Oracle(retention.History):
                 self.violation(f"{node} offered artifacts to {peer}, which is excluded from sync")
 
     def _check_rows(self, node: NodeId, peer: NodeId, rows: Rows) -> None:
-        """Check the holdings once per broadcast, but count each record's hops for every peer."""
+        """Check that the rows that a node sends are committed and true, and count each record's gossip hops."""
         for record in rows.records:
             self._check_record(node, peer, record)
         said = self._checked
@@ -232,9 +232,9 @@ class Oracle(retention.History):
 
     def _check_holding(self, node: NodeId, holding: Holding) -> None:
         if (holding.key, holding.seq) not in self._authored:
-            self.violation(f"{node} sent a holding of {holding.node} that {holding.node} never committed")
+            self.violation(f"{node} sent a replica announcement that its author {holding.node} never committed")
         if self.fleet.host(holding.node).excluded and holding.present:
-            self.violation(f"{holding.node} is excluded from sync and states that it holds something")
+            self.violation(f"{holding.node} is excluded from sync and announces that it holds a replica")
         store = self.stores[node]
         current = holding.node == node and holding.store == store.store and not store.gone
         if current and holding.present and self._is_newest(node, holding):
@@ -271,7 +271,7 @@ class Oracle(retention.History):
 
     def _put_answered(self, node: NodeId, request: Request, record: Record) -> None:
         if request.digest is not None and record.digest != request.digest:
-            self.violation(f"{node} accepted {request.name} and answered with other bytes")
+            self.violation(f"{node} answered a put of {request.name} with the digest of different content")
         disk, store = self.disks[node], self.stores[node]
         safe = record.key in disk.wal or store.holds(record.digest) or self.copies(record) >= self.needed(record)
         lost_ms = [at_ms for at_ms, where in self._destroyed.get(record.digest, ()) if where is store]
@@ -285,7 +285,7 @@ class Oracle(retention.History):
         have = self.copies(record)
         if have < request.copies:
             self.violation(
-                f"{node} answered that {request.name} has {request.copies} receipts, and {have} other stores have it"
+                f"{node} answered that {request.name} has {request.copies} remote copies, but only {have} exist"
             )
 
     def in_bucket(self, digest: Digest) -> bool:
@@ -297,7 +297,7 @@ class Oracle(retention.History):
         return len(self.stores) == 1 and (self.in_bucket(digest) or just_lost)
 
     def lose_backup(self, key: RecordKey) -> Record:
-        """Delete a version from the bucket. If no disk has it, the promise is void."""
+        """Delete a version from the bucket. If no disk has the content either, its loss is not a violation."""
         record = self.bucket.pop(key)
         self.lost_backups[record.digest] = self.schedule.now_ms
         self._excuse_lost_backup(record.digest)
@@ -326,7 +326,7 @@ class Oracle(retention.History):
         return self.destroyed_since(digest, 0, ())
 
     def destroyed_since(self, digest: Digest, since_ms: int, but: Sequence[StoreDisk]) -> bool:
-        """Whether a user has destroyed any copy since then, or a fault has destroyed one outside these stores."""
+        """Whether, since `since_ms`, a user destroyed any copy or a fault destroyed one outside the stores `but`."""
         if any(store.by_user.get(digest, -1) >= since_ms for store in self._distinct):
             return True
         faults = [at_ms for at_ms, store in self._destroyed.get(digest, ()) if store not in but]
@@ -343,14 +343,14 @@ class Oracle(retention.History):
     # --- actions ---
 
     def released(self, node: NodeId, record: Record) -> None:
-        """A WAL entry may be released only if its artifact is replicated, superseded, or destroyed by its user."""
+        """Check that a node drops a WAL entry only once the version is replicated, superseded or user-deleted."""
         if record.key not in self.disks[node].wal or record.key in self.disks[node].released:
             return
         if self.rests_in_bucket(record.digest):
             return
         broken = record.digest in self.stores[node].by_user or self.lost_with_root(node, record.digest)
         if self.kept(record) < self.needed(record) and not self.superseded(record) and not broken:
-            have = f"{self.kept(record)} receipts of {self.needed(record)}"
+            have = f"{self.kept(record)} of {self.needed(record)} required remote copies"
             self.violation(f"{node} released {record.name} from its WAL with {have}")
 
     def lost_with_root(self, node: NodeId, digest: Digest) -> bool:
@@ -359,7 +359,7 @@ class Oracle(retention.History):
         return lost and not self.stores[node].holds(digest) and not self.has_inline(self.disks[node], digest)
 
     def kept(self, record: Record) -> int:
-        """Like `copies`, but only stores that also know the record count: others delete it with its other names."""
+        """Count remote stores that got both a version's content and its record; content alone may be deleted."""
         own, have, know = self.stores[record.origin].store, set[StoreId](), set[StoreId]()
         keys = {record.key, self.conflict_copies.get(record.key, record).key}  # either name retains the content
         for node in self.stores:
@@ -375,7 +375,7 @@ class Oracle(retention.History):
         return retention.superseded(self, record, but)
 
     def replacing(self, node: NodeId, path: str, there: SimFile, record: Record) -> None:
-        """A publication is about to replace a file."""
+        """Check that writing a replica does not overwrite a file that a user wrote and that must be kept."""
         if not retention.may_replace(self, node, there, record):
             self.violation(f"{node} replaced its user's own file {path} with {record.name} of {record.origin}")
 
@@ -385,7 +385,7 @@ class Oracle(retention.History):
             if not store.is_same(place):
                 continue
             if store.files[place.path].users and not self._was_known(place.digest):
-                self.violation(f"{node} removed a user's file whose content was unknown when its name was deleted")
+                self.violation(f"{node} removed a user's file although no delete of the artifact covered its content")
             here = any(path != place.path for path in store.paths_of(place.digest))
             if not here:
                 self._excuse_forgotten(place.digest, store)
@@ -435,7 +435,7 @@ class Oracle(retention.History):
         return max(same, key=lambda record: record.order, default=promise.record)
 
     def elsewhere(self, digest: Digest, but: StoreDisk | None = None) -> bool:
-        """Whether the bucket or an existing disk has this content, where its node can find it."""
+        """Whether the bucket, a WAL or a surviving store other than `but` has this content at a known location."""
         if self.in_bucket(digest):
             return True
         if any(self._has(node, digest) for node, store in sorted(self.stores.items()) if store is not but):
@@ -467,7 +467,7 @@ class Oracle(retention.History):
             self.violation(f"{node} is excluded from sync and publishes {effect.items[0].record.name}")
 
     def left(self, node: NodeId, unsafe: tuple[Record, ...]) -> None:
-        """A node that shuts down must list every under-replicated version, a conflict copy under its new name."""
+        """Check that an exiting node reports every under-replicated version, under its own or conflict name."""
         named = {record.key: None for record in unsafe}
         for key, entry in self.disks[node].wal.items():
             record, apart = entry.record, self.conflict_copies.get(key, entry.record)
@@ -476,7 +476,7 @@ class Oracle(retention.History):
                 self.violation(f"{node} shut down without listing {record.name}, which is not durable")
 
     def vanished(self, node: NodeId) -> None:
-        """A machine is destroyed. Versions that other nodes hold now must survive, and the rest are excused."""
+        """Record that a machine was destroyed. Only its versions that other nodes hold now are required to survive."""
         self.gone[node] = self.schedule.now_ms
         self._outlive()
         disk, store = self.disks[node], self.stores[node]
@@ -487,7 +487,7 @@ class Oracle(retention.History):
         self._salvaged |= dict.fromkeys((record.hlc, record.origin) for record in self.salvage[-1])
 
     def lost_root(self, node: NodeId) -> None:
-        """A node loses its root and keeps its WAL. From now on it guarantees only inline content."""
+        """Record that a node lost its file storage. From now on it must preserve only content stored inside its WAL."""
         store, disk = self.stores[node], self.disks[node]
         self._note_destroyed(store, store.held())
         store.gone = True
@@ -497,12 +497,12 @@ class Oracle(retention.History):
         self._outlive()
 
     def renewed(self, node: NodeId, store: StoreDisk, disk: LocalDisk) -> None:
-        """A node has a new, empty store."""
+        """Record that a node has a new, empty store."""
         self.former.setdefault(node, []).append(self.stores[node])
         self.join(node, store, disk)
 
     def replaced(self, node: NodeId, store: StoreDisk, disk: LocalDisk) -> None:
-        """A new machine takes the name of a destroyed one, but none of its promises."""
+        """Record that a new machine took a destroyed one's name. It is not responsible for the old machine's data."""
         self.renewed(node, store, disk)
         self._committed[node] = {}
         del self.gone[node]
@@ -522,7 +522,7 @@ class Oracle(retention.History):
                 )
 
     def set_back(self, node: NodeId, held: Iterable[Digest]) -> None:
-        """A machine that stored `held` was restored from an old image. It guarantees only what the image contains."""
+        """Record that a machine was restored from an old image, and need preserve only what the image contains."""
         store, disk = self.stores[node], self.disks[node]
         self.were_set_back[node] = None
         self._committed[node] = dict.fromkeys(disk.catalog.tables.records)
@@ -558,10 +558,9 @@ class Oracle(retention.History):
             }
 
     def _excuse_forgotten(self, digest: Digest, but: StoreDisk | None = None) -> None:
-        """Excuse a loss if all acknowledging nodes were restored to images without the content before any could report
-        it.
+        """Allow the loss of content if all its holders were restored to older images before any could report it.
 
-        No other node could have noticed and repaired that, or had to keep the content for a name without a guarantor.
+        No other node could have noticed or repaired such a loss.
         """
         forgetful = {self.stores[node].store for node, digests in self.forgotten.items() if digest in digests}
         if forgetful and but is None:
@@ -581,12 +580,12 @@ class Oracle(retention.History):
         return {store.store for store in vanished if store.gone and store.paths_of(digest)}
 
     def excuse(self, promise: Promise) -> None:
-        """Release the guarantors whose own version is superseded; a later put of the content may be lost."""
+        """Stop requiring a node to preserve this content if newer content supersedes the version that it accepted."""
         accepted = list(promise.guarantors.items())
         promise.guarantors = {n: record for n, record in accepted if not self.superseded(record, but=record.digest)}
 
     def forgot_cluster(self, node: NodeId) -> None:
-        """A node rejoins. Records that only it knew are lost; its WAL entries and unrecorded files are new to all."""
+        """Record that a node rejoined with cleared metadata. Its WAL entries and unrecorded files count as new."""
         disk, files = self.disks[node], self.stores[node].files
         self._committed[node] = dict.fromkeys(disk.catalog.tables.records)
         self.brought |= dict.fromkeys((entry.record.origin, entry.record.digest) for entry in disk.wal.values())
@@ -597,7 +596,7 @@ class Oracle(retention.History):
         self._outlive()
 
     def down(self, node: NodeId) -> None:
-        """A node stopped. Its clients are disconnected, and their unanswered requests promise nothing."""
+        """Record that a node stopped, and forget its clients' unanswered requests."""
         self.closed.pop(node, None)
         for number in [number for number, request in self.requests.items() if request.node == node]:
             del self.requests[number]

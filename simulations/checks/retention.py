@@ -22,7 +22,7 @@ from simulations.engine.schedule import Schedule
 
 
 class History:
-    """The versions and stores of a run, as far as the rules need them. `Oracle` extends and updates it."""
+    """All versions and stores of a run, as the retention rules need them. `Oracle` extends and updates this class."""
 
     def __init__(self, schedule: Schedule, fleet: Fleet) -> None:
         self.schedule = schedule
@@ -61,9 +61,10 @@ class History:
 
 
 def superseded(history: History, record: Record, but: Digest) -> bool:
-    """Whether a version may be dropped. Newer versions with the digest `but` do not count.
+    """Whether retention may drop a version. Newer versions with the digest `but` do not count.
 
-    A conflict copy follows the rules of its new name, unless its writer had already continued under the old name.
+    A version that was renamed after a write conflict follows the rules of its new name, unless its writer had already
+    saved newer versions under the old name.
     """
     known = history.by_name.get(record.name, {}).values()
     if has_expired(history, record) or any(r.order > record.order and r.deletes(record.digest) for r in known):
@@ -94,7 +95,7 @@ def _succeeds(history: History, newer: Record, record: Record) -> bool:
 
 
 def _is_same_writer(history: History, newer: Record, record: Record) -> bool:
-    """A machine that took over a node's name is the same writer only once it has had one of that writer's versions."""
+    """Whether two versions share a store, or a node name whose new machine had received the old one's data."""
     store, before = history.written_on(newer), history.written_on(record)
     if store.store == before.store:
         return True
@@ -128,7 +129,10 @@ def copies_kept(history: History, record: Record) -> int:
 
 
 def is_outgrown(history: History, record: Record) -> bool:
-    """Whether `keep` newer checkpoints were replicated, even if deleted since: an evicting node may not know."""
+    """Whether a checkpoint has enough replicated successors (its kind's `keep`) to need only one remote copy.
+
+    Deleted successors count too, because a node that evicts a copy may not know of the deletion yet.
+    """
     kind, series = history.kind(record.name), series_of(record.name)
     if kind is None or series is None or not kind.newest_kept or record.copies_asked:
         return False
@@ -142,7 +146,7 @@ def _outgrows(history: History, newer: Record, record: Record) -> bool:
 
 
 def _follows(history: History, newer: Record, record: Record) -> bool:
-    """Whether this is a later, complete checkpoint of the same node or NFS group."""
+    """Whether `newer` is a later, complete checkpoint than `record`, from the same node or NFS group."""
     if newer.state is not State.LIVE or newer.size * WHOLE_SHARE < record.size:
         return False
     same_store = history.written_on(newer).store == history.written_on(record).store  # either may be replaced since
@@ -154,7 +158,7 @@ def _follows(history: History, newer: Record, record: Record) -> bool:
 
 
 def _rank(record: Record) -> tuple[int, int, int, int]:
-    """By save time, then by number. Older releases state no save time for files that a first scan found."""
+    """Order checkpoints by save time, then by step number. Old releases record no save time for pre-existing files."""
     _, number = series_of(record.name) or ("", 0)
     saved = saved_stamp(record)
     times = (saved, modified_ns(record)) if saved >= SCANNED_MAX else (0, 0)
@@ -162,7 +166,7 @@ def _rank(record: Record) -> tuple[int, int, int, int]:
 
 
 def just_taken(history: History, digest: Digest) -> bool:
-    """Whether a user deleted a copy so recently that its holder may already have confirmed it for an eviction."""
+    """Whether a user deleted a copy so recently that another node may still count on it when evicting its own."""
     since_ms = history.schedule.now_ms - ASK_MS
     return any(store.by_user.get(digest, -1) >= since_ms for store in history.distinct_stores())
 
@@ -176,7 +180,7 @@ def may_replace(history: History, node: NodeId, there: SimFile, record: Record) 
 
 
 def deleted(history: History, version: Record, known: Iterable[Record]) -> bool:
-    """Whether a tombstone in `known` deletes a version. The content must have been known under the name by then."""
+    """Whether a tombstone in `known` deletes a version. A file found at startup must have been recorded before it."""
     named = history.by_name[version.name].values()
     known_ms = min(history.first_ms.get(r.key, history.schedule.now_ms) for r in named if r.digest == version.digest)
     return any(

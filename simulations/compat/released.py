@@ -1,7 +1,7 @@
-"""Simulated nodes that run the released version, for clusters in the middle of an upgrade.
+"""Simulated nodes that run the previous release, for clusters in the middle of an upgrade.
 
-The core is the real one, loaded by `history`. `value_mapping` converts its values and messages. This module reproduces
-how the released agent handled files that block a publication.
+Their protocol core is the real one, loaded from git history, and `value_mapping` converts its values and messages. This
+module reproduces how that release handled a user's file at a replica's path.
 """
 
 from __future__ import annotations
@@ -74,7 +74,7 @@ class ReleasedCore:
         self._core = there.core(node, store, there.out(fleet), there.catalog(catalog), random, boot, there.out(base))
 
     def handle(self, event: Event, now_ms: int) -> Effects:
-        """Like `NodeCore.handle`. Events and message types that the release does not know are ignored."""
+        """Pass an event to the old release's core and return its effects. Unknown events and messages are ignored."""
         if type(event).__name__ not in self._released.events:
             return []
         try:
@@ -91,7 +91,7 @@ class ReleasedCore:
 
 
 class ReleasedBlobStore(SimBlobStore):
-    """The released agent replaces only files that it or a shared-root peer recorded, and does not preserve mtimes."""
+    """The old release's storage: it overwrites only files that it or an NFS peer recorded, and drops mtimes."""
 
     def mtime_ns(self, record: Record) -> None:
         return None
@@ -115,10 +115,10 @@ class ReleasedBlobStore(SimBlobStore):
 
 
 class ReleasedWatcher(SimWatcher):
-    """The released agent ingests a blocking file at the lowest rank, and has no directory artifacts."""
+    """The old release's watcher: it ingests a file at a replica's path as the oldest version, and no directories."""
 
     def begin_with_folders(self) -> None:
-        """Each file is a separate artifact."""
+        """Do nothing, because the old release does not support directory artifacts."""
 
     def in_the_way(self, path: str, kind: Kind | None) -> None:
         file = self.node.store.files.get(path)
@@ -127,6 +127,6 @@ class ReleasedWatcher(SimWatcher):
 
 
 def released_version() -> Version:
-    """Return the components of a released node. Raises `NoHistoryError`."""
+    """Return the core, blob store and watcher of the old release. Raises `NoHistoryError` without git history."""
     released()
     return Version(ReleasedCore, ReleasedBlobStore, ReleasedWatcher)

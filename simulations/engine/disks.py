@@ -47,7 +47,7 @@ class SimFile:
 
 @dataclass(slots=True, eq=False)
 class Staged:
-    """A partial, with bitmaps of the written chunks and of those in the durable chunk map."""
+    """A partly received artifact, with bitmaps of the chunks that are written and of those that are synced."""
 
     record: Record
     written: int = 0
@@ -73,7 +73,7 @@ class Staged:
         return (1 << self.chunks) - 1
 
     def take(self, made: dict[int, bytes]) -> None:
-        """Add chunks as written but not marked."""
+        """Add chunks as written but not yet synced."""
         for index, chunk in made.items():
             self.made[index] = chunk
             self.written |= 1 << index
@@ -100,7 +100,7 @@ class SpeculativeUpload:
 
 @dataclass(slots=True, eq=False)
 class StoreDisk:
-    """One root, with its files, each node's staging directory, and its capacity."""
+    """A simulated storage directory (root), with its files, each node's partial downloads, and its capacity."""
 
     store: StoreId
     shared: bool
@@ -126,7 +126,7 @@ class StoreDisk:
     def write(
         self, path: str, digest: Digest, size: int, now_ms: int, synced_by: NodeId = "", mtime_ns: int | None = None
     ) -> SimFile:
-        """Write a file, by default with the current mtime. With `synced_by` it is not durable until `sync`."""
+        """Write a file, by default with the current mtime. If `synced_by` is set, it is not durable until `sync`."""
         self._inode += 1
         modified_ns = (EPOCH_MS + now_ms) * 1_000_000 if mtime_ns is None else mtime_ns
         file = SimFile(digest, size, self._inode, modified_ns, synced_by)
@@ -175,14 +175,14 @@ class StoreDisk:
         return Place(path, file.digest, DEVICE, file.inode, file.size, file.mtime_ns, private)
 
     def is_intact(self, place: Place) -> bool:
-        """Whether the file at this location has the recorded content, regardless of its stat."""
+        """Whether a file still has the content that the manifest recorded, even if its inode or mtime changed."""
         file = self.files.get(place.path)
         if file is not None and place.digest == NO_DIGEST:  # an ignored file has only a stat
             return (file.mtime_ns, file.size) == (place.mtime_ns, place.size)
         return file is not None and (file.digest, file.size) == (place.digest, place.size)
 
     def is_same(self, place: Place) -> bool:
-        """Whether the file has both the recorded content and the recorded stat."""
+        """Whether the file at a recorded location still has the recorded content, inode and mtime."""
         file = self.files.get(place.path)
         return (
             file is not None and (file.inode, file.mtime_ns) == (place.inode, place.mtime_ns) and self.is_intact(place)
@@ -199,7 +199,7 @@ class StoreDisk:
         return paths is not None and not self.gone and any(not self.files[path].synced_by for path in paths)
 
     def holds_for(self, node: NodeId, digest: Digest) -> bool:
-        """Whether a node can rely on this content. A shared-root peer's private copy may be deleted at any time."""
+        """Whether a node can rely on this content. Another NFS client's internal copy may be deleted at any time."""
         private = f"{OWN_FOLDER}/" if self.shared else "/"
         ours = (not path.startswith(private) or path.endswith(f".{node}") for path in self.paths_of(digest))
         return self.holds(digest) and any(ours)
@@ -237,7 +237,7 @@ class StoreDisk:
     # --- machine images ---
 
     def image(self) -> dict[str, SimFile]:
-        """Return a snapshot of the files, for `set_back`."""
+        """Return a snapshot of the files, which `set_back` can restore."""
         return {path: replace(file, synced_by="", before=None, open=None) for path, file in self.files.items()}
 
     def set_back(self, image: dict[str, SimFile]) -> None:
@@ -292,7 +292,7 @@ class LocalDisk:
         self.released.clear()
 
     def forget_cluster(self) -> None:
-        """Clear the replicated rows as rejoining does, keeping the locations, the last stamp and the WAL."""
+        """Clear the replicated metadata as a rejoin does, keeping file locations, the last timestamp and the WAL."""
         tables = self.catalog.tables
         self.catalog.restore(Tables(places=tables.places, paths=tables.paths, last_hlc=tables.last_hlc))
         self.known = False
@@ -305,7 +305,7 @@ class LocalDisk:
         return any(entry.record.digest == digest for entry in self.pending())
 
     def inline(self, digest: Digest) -> bool:
-        """Whether a live WAL entry has this digest's content inline."""
+        """Whether a pending write-ahead log entry contains this content itself, not a reference to a file."""
         return any(
             entry.record.digest == digest and isinstance(entry.source, Inline) and key not in self.released
             for key, entry in self.wal.items()
@@ -317,7 +317,7 @@ class LocalDisk:
         self.released.clear()
 
     def crash(self, unsynced: list[Entry], power: bool, random: Random) -> int:
-        """Keep a prefix of the unsynced entries and some releases. Return the number of lost entries."""
+        """Simulate a crash: a power loss drops a random tail of the unsynced WAL entries. Return how many were lost."""
         survivors = random.randint(0, len(unsynced)) if power else len(unsynced)
         for entry in unsynced[:survivors]:
             self.wal[entry.record.key] = entry

@@ -24,7 +24,7 @@ Row = Record | Holding | Member
 
 
 class Frames:
-    """The codec of one world. `bites` counts the faults that took effect."""
+    """Encodes and decodes the messages of one simulation. `bites` counts how often each fault occurred."""
 
     def __init__(self, bites: dict[str, int]) -> None:
         self.bites = bites
@@ -41,13 +41,13 @@ class Frames:
         if self._last is not content or self._decoded is None:
             self._frame = wire.encode(message)
             if len(self._frame) > wire.MESSAGE_BYTES_MAX:
-                raise AssertionError(f"a {type(message).__name__} of {len(self._frame)} bytes is over the bound")
+                raise AssertionError(f"a {type(message).__name__} of {len(self._frame)} bytes exceeds the size limit")
             self._decoded = self._decode(message)
             self._last = content
         return self._frame, self._decoded
 
     def _from_later(self, message: Message) -> tuple[bytes, Message]:
-        """Append an unknown field to the message and to each row, and try an unknown message type."""
+        """Encode and decode a message with unknown fields, as from a future release; also try an unknown type."""
         version, number, *fields = cast("list[object]", wire.unpack_value(wire.encode(message)))
         by_column = isinstance(message, TablePage)  # its lists are columns, so a new field is a new column
         said = [version, number, *(fields if by_column else map(_with_more, fields)), LATER_FIELD]
@@ -86,5 +86,5 @@ def _with_more(field: object) -> object:
 
 
 def _is_row(row: object) -> bool:
-    """Distinguish a row from a long list of chunk ranges, which contains only lists."""
+    """Whether a decoded list is a manifest row, and not a list of chunk ranges, which contains only lists."""
     return isinstance(row, list) and len(row) >= ROW_FIELDS_MIN and not all(isinstance(part, list) for part in row)

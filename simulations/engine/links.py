@@ -20,7 +20,7 @@ BYTES_PER_MS = 12_500  # 100 Mbit/s for control messages
 
 @dataclass(frozen=True, slots=True)
 class Cut:
-    """Drops packets from `here` to `there` and, with `both`, in the other direction too."""
+    """A network fault that drops packets from the nodes `here` to the nodes `there`, and back too if `both` is set."""
 
     here: dict[NodeId, None]
     there: dict[NodeId, None]

@@ -1,4 +1,4 @@
-"""An in-memory manifest with the lookups and rules of `storage.manifest`. One contract suite tests both.
+"""An in-memory version of the node's SQLite metadata database, `storage.manifest`. One test suite covers both.
 
 All iteration is in sorted or insertion order, so a seed gives the same trace everywhere. `snapshot` and `restore`
 simulate machine images.
@@ -49,7 +49,7 @@ Value = TypeVar("Value")
 
 
 class SharedSketch(Sketch):
-    """A sketch that caches each item's cell positions for all nodes."""
+    """A set-reconciliation sketch whose hash positions are cached across all simulated nodes, for speed."""
 
     __slots__ = ()
 
@@ -84,7 +84,7 @@ class Tables:
 
 
 class MemoryCatalog:
-    """A `Catalog` that stores its rows in dictionaries and applies batches like the manifest."""
+    """A node's metadata tables in dictionaries, with the same lookups and write rules as the SQLite manifest."""
 
     def __init__(self, cluster: str, node: NodeId, cells: int = CELLS) -> None:
         self._fingerprints = Fingerprints.of_cluster(cluster)
@@ -101,7 +101,7 @@ class MemoryCatalog:
 
     @property
     def tables(self) -> Tables:
-        """The committed state without a copy. Read it before the next batch."""
+        """The committed tables themselves, not a copy: the next write changes them."""
         return self._tables
 
     def restore(self, tables: Tables) -> None:
@@ -322,7 +322,7 @@ class MemoryCatalog:
             yield Prints(first, end, tuple(fingerprint for _, fingerprint in printed[within]))
 
     def compare(self, page: Prints) -> tuple[Rows, tuple[int, ...]]:
-        """Return the local rows that the page lacks, and the page's fingerprints that are missing here."""
+        """Compare with a peer's page of row hashes. Return the rows that it lacks, and the hashes missing here."""
         theirs = dict.fromkeys(page.fingerprints)
         ours = self._tables.prints
         if self._buckets is None:
@@ -341,7 +341,7 @@ def _bucket_of(row: Row) -> int:
 
 
 def _page_of(row: Row) -> int:
-    """Return a row's digest prefix. Rows without live content come after all prefixes."""
+    """Return the digest prefix by which a row is paged. Rows without live content sort after all prefixes."""
     gone = isinstance(row, Record) and row.state is not State.LIVE
     if isinstance(row, Member) or gone or row.digest == NO_DIGEST:
         return PREFIXES

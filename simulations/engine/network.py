@@ -1,7 +1,7 @@
 """The simulated control network: TCP-like sessions with latency, loss and partitions.
 
 A session delivers in order or not at all. A lost message breaks it, and each end notices after a delay. Each end has
-its own view of the current session, as real processes do. Messages pass through `frames` and `links`.
+its own view of the current session, as real processes do. Messages pass through the real codec.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ class Endpoint(Protocol):
 
 @dataclass(slots=True, eq=False)
 class Session:
-    """One session; `busy_until_ms` is when the last message towards each end arrives."""
+    """A connection between two nodes. `busy_until_ms` is when the last message towards each end arrives."""
 
     dialler: NodeId
     acceptor: NodeId
@@ -93,7 +93,7 @@ class Network:
         self._silence("partition_cut")
 
     def cut(self, cut: Cut) -> None:
-        """Drop the packets that a cut covers, until `mend`."""
+        """Drop packets between two sets of nodes until `mend` is called."""
         self.fault_state.cuts.append(cut)
         self._silence("partition_cut" if cut.both else "one_way_cut")
 
@@ -102,7 +102,7 @@ class Network:
             self.fault_state.cuts.remove(cut)
 
     def _silence(self, point: str) -> None:
-        """Mute the sessions that cross a cut. Both ends notice through the missing heartbeat."""
+        """Stop delivery on the sessions that cross a partition. Both ends notice through the missing heartbeat."""
         for session in self._sessions():
             ends = (session.dialler, session.acceptor)
             mute = [b for a, b in (ends, ends[::-1]) if not self.fault_state.passes(a, b) and b not in session.mute]
@@ -172,7 +172,7 @@ class Network:
             self.nodes[peer].handle(Challenged(node, hello.incarnation, hello.instance))
 
     def admit(self, peer: NodeId, node: NodeId, instance: int, refusal: str) -> None:
-        """Apply the acceptor's decision on a hello from a new instance."""
+        """Accept or refuse a connection from a new process of a node that already has a session, as `peer` decided."""
         hello = self._challenged[peer].pop((node, instance), None)
         if hello is None or not self.nodes[node].up:
             return

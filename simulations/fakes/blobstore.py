@@ -1,8 +1,8 @@
 """A simulated blob store, with the storage guarantees that the core relies on.
 
-Chunks are verified on arrival and marked after a sync, and only complete artifacts are renamed into place. A file that
-does not match the manifest belongs to a user and is never overwritten. Space is reserved up to the cap before the first
-byte. Speculative uploads and cached delta bases are dropped before any space decision that they could affect.
+Chunks are verified on arrival and recorded after a sync, and only complete artifacts are renamed into place. A file
+that does not match the manifest belongs to a user and is never overwritten. Space is reserved up to the cap before the
+first byte. Speculative uploads and cached delta bases are dropped before any space decision that they could affect.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ class Renamed:
 
 @dataclass(slots=True)
 class Publishing:
-    """A publication between its renames and its syncs."""
+    """A batch of received files that are renamed into place but not synced yet."""
 
     renamed: list[Renamed]
     failed: list[tuple[Record, str]]
@@ -83,7 +83,7 @@ class SimBlobStore:
         return self.accepting
 
     def excess_bytes(self) -> int:
-        """Return the bytes to free to end an emergency, as `DiskSpace` does."""
+        """Return how many bytes must be evicted because the disk is critically full, or 0 if it is not."""
         percent = max(self.routing.emergency_disk_percent, self.routing.disk_cap_percent + HYSTERESIS_PERCENT)
         used, capacity = self.store.used_bytes(), self.store.capacity_bytes
         stop = self.routing.min_free_bytes
@@ -94,7 +94,7 @@ class SimBlobStore:
         return excess if self.emergency else 0
 
     def is_ample(self, coming_bytes: int) -> bool:
-        """Whether the disk stays within all resume thresholds after adding these bytes."""
+        """Whether the disk would stay well within its usage cap and free-space minimum after adding these bytes."""
         used, capacity = self.store.used_bytes() + coming_bytes, self.store.capacity_bytes
         below_cap = used * 100 < capacity * (self.routing.disk_cap_percent - HYSTERESIS_PERCENT)
         return below_cap and capacity - used >= self.routing.min_free_bytes * 9 // 8
@@ -172,7 +172,7 @@ class SimBlobStore:
         self.waste.clear()
 
     def place_at(self, path: str) -> Place | None:
-        """Return the location of a path, committed or from this run, if the file still matches it."""
+        """Return the recorded metadata of the file at a path, committed or not, if the file still matches it."""
         for place in (self._remembered.get(path), self.disk.catalog.place(path)):
             if place is not None and self.store.is_intact(place):
                 return place
@@ -192,7 +192,7 @@ class SimBlobStore:
     # --- reading ---
 
     def readable(self, digest: Digest, withdrawn: Callable[[Place], None]) -> bool:
-        """Whether the content can be served. Stale locations are passed to `withdrawn`."""
+        """Whether this node can read the content. Calls `withdrawn` for recorded files that changed or are missing."""
         for place in self.disk.catalog.places(digest):
             if self.store.is_intact(place):
                 return True
@@ -202,7 +202,7 @@ class SimBlobStore:
         return any(self.store.is_intact(place) for place in recent) or self.disk.inline(digest)
 
     def has_run(self, digest: Digest, run: ChunkRange) -> bool:
-        """Whether this range of an artifact that is being fetched is written."""
+        """Whether these chunks of an artifact that is still being downloaded have arrived."""
         staged = self.staged.get(digest)
         wanted = (1 << run.count) - 1 << run.first
         return staged is not None and staged.reserved and staged.written & wanted == wanted
@@ -210,7 +210,7 @@ class SimBlobStore:
     # --- publication ---
 
     def rename(self, items: tuple[Publication, ...], now_ms: int) -> Publishing:
-        """Verify and rename. The results are visible but not durable."""
+        """Rename received artifacts into place. The files are visible at once, but not durable until `sync`."""
         work = Publishing([], [], [], [])
         for item in items:
             if self._has_trouble("publish_failed"):
@@ -220,7 +220,7 @@ class SimBlobStore:
         return work
 
     def _rename_one(self, item: Publication, work: Publishing, now_ms: int) -> None:
-        """Publish at the first path that no user's file blocks, or else as a private copy."""
+        """Put a replica at its path or an alternative one, or in spore's own directory if users' files occupy both."""
         record = item.record
         for path in [path for path in (item.path, item.beside) if path]:
             there = self.store.files.get(path)
@@ -232,7 +232,7 @@ class SimBlobStore:
         self._put_at(record, path, True, self.store.files.get(path), work, now_ms)
 
     def _may_replace(self, path: str, there: SimFile, item: Publication) -> bool:
-        """Whether the existing file is replaceable according to the core, or was published by spore."""
+        """Whether a replica may overwrite this file: spore wrote it, or it has the content expected there."""
         if path.startswith(PEERS_FOLDER + "/") or (self.recorded(path, there.inode) and not there.users):
             return True
         recent, known = self._remembered.get(path), self.place_at(path)
@@ -252,7 +252,7 @@ class SimBlobStore:
     def _replace(
         self, record: Record, path: str, private: bool, there: SimFile | None, work: Publishing, now_ms: int
     ) -> None:
-        """Keep the displaced version as a durable private copy, then rename the new one into place."""
+        """Save the existing file durably in spore's own directory, then rename the new version into place."""
         if there is not None and there.digest != record.digest:
             self.on_replace(path, there, record)
             aside = self.version_path(there.digest)
@@ -290,12 +290,12 @@ class SimBlobStore:
         return done, failed
 
     def version_path(self, digest: Digest) -> str:
-        """Return the path of a private copy. In a shared root it carries the node's name."""
+        """Return the path of spore's internal copy of some content. On NFS the path includes the node's name."""
         suffix = f".{self.node}" if self.store.shared else ""
         return f".spore/versions/{digest.hex()}{suffix}"
 
     def unrecorded(self) -> tuple[Place, ...]:
-        """Like `BlobStore.unrecorded`."""
+        """Return internal copies missing from the manifest, for content whose listed files are all lost or changed."""
         found = []
         for path, file in self.store.files.items():
             if path == self.version_path(file.digest) and self.disk.catalog.place(path) is None:
@@ -305,7 +305,7 @@ class SimBlobStore:
         return tuple(found)
 
     def followed(self, entries: list[Entry]) -> list[Entry]:
-        """Like `BlobStore.followed`."""
+        """Return the WAL entries, redirecting those whose file was replaced to the saved copy of the old content."""
         return [self._follow(entry) for entry in entries]
 
     def _follow(self, entry: Entry) -> Entry:
@@ -316,7 +316,7 @@ class SimBlobStore:
         return entry
 
     def aside(self, digest: Digest) -> Place | None:
-        """Return the private copy of a displaced version, hard-linking a shared-root peer's copy if necessary."""
+        """Return spore's internal copy of a replaced version, hard-linking another NFS client's copy if necessary."""
         path = self.version_path(digest)
         moved = [p for p in self.store.paths_of(digest) if p.startswith(".spore/versions/")]
         if moved and path not in moved:

@@ -23,7 +23,7 @@ FAILURE_CHANCE = 0.2  # per attempt; a failed upload is retried
 
 
 def with_bucket(fleet: Fleet) -> Fleet:
-    """Return the fleet with one live bucket for all kinds as its external storage."""
+    """Return the cluster config with a bucket that continuously backs up all artifacts."""
     return replace(fleet, routing=replace(fleet.routing, allowed_external_storage=(ExternalStorage(BUCKET, "", LIVE),)))
 
 
@@ -35,7 +35,7 @@ class Uploader:
         self.verified: dict[RecordKey, None] = {}
 
     def boot(self, pending: list[Record]) -> tuple[BackupVerified, ...]:
-        """Resume the uploads of pending versions. Return the verified ones, for `Boot`."""
+        """Resume the bucket uploads of unreplicated versions after a restart, and return those already verified."""
         for record in pending:
             self.accepted(record)
         verified = tuple(record.key for record in pending if record.key in self.verified)

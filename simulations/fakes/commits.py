@@ -35,7 +35,7 @@ class Owner(Protocol):
 
 
 class SimCommitter:
-    """Writes the WAL and the manifest for one run of a node."""
+    """Writes a simulated node's WAL and manifest in group commits. Each restart creates a new one."""
 
     def __init__(self, owner: Owner, disk: LocalDisk, random: Random, oracle: Oracle) -> None:
         self.owner = owner
@@ -67,7 +67,7 @@ class SimCommitter:
         self.owner.later(between(self.random, *SYNC_MS), self._synced, group)
 
     def _synced(self, group: list[Log | Commit]) -> None:
-        """Make the group's WAL entries durable, then write the releases."""
+        """Sync the group's new WAL entries, then remove the entries that are no longer needed."""
         self.owner.crash_point("crash_in_commit")
         if self.owner.io_fails and group:
             self.unsynced = []
@@ -84,7 +84,7 @@ class SimCommitter:
         self.owner.later(between(self.random, 0, 3), self._apply, group, keys)
 
     def _apply(self, group: list[Log | Commit], keys: list[RecordKey]) -> None:
-        """Commit to the manifest. If that fails, release the group's WAL entries."""
+        """Commit the group to the manifest. If that fails, discard the group's WAL entries."""
         self.owner.crash_point("crash_in_commit")
         if self.owner.io_fails and group:
             for key in keys:

@@ -20,7 +20,7 @@ if TYPE_CHECKING:  # streams and nodes refer to each other
 
 @dataclass(slots=True, eq=False)
 class Environment:
-    """`bites` counts how often each fault or rare code path occurred."""
+    """The objects that all simulated nodes share. `bites` counts how often each fault or rare code path occurred."""
 
     fleet: Fleet
     schedule: Schedule

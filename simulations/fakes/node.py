@@ -129,7 +129,7 @@ class SimNode:
     # --- starting and stopping ---
 
     def start(self, base: Base = NOTHING) -> None:
-        """Start a process on the surviving state. `base` is the initial membership of a pre-converged cluster."""
+        """Start the agent from the state on its disks. `base` is the initial membership of a pre-converged cluster."""
         if self.up or self.gone or self.away:
             return
         self.up = True
@@ -194,7 +194,7 @@ class SimNode:
         self.count_hit("vanished")
 
     def replace_machine(self) -> None:
-        """A new machine with an empty root and an empty manifest takes over the name of one that is gone."""
+        """Start a new machine with empty disks under the name of this destroyed one."""
         self.disk = LocalDisk(MemoryCatalog(self.env.fleet.cluster, self.name))
         self._mount_empty_root()
         self.uploader = Uploader(self)
@@ -204,7 +204,7 @@ class SimNode:
         self.start()
 
     def lose_root(self) -> None:
-        """The root is removed while the agent runs. The manifest and the WAL are on another disk and survive."""
+        """Delete the node's file storage while the agent runs. The manifest and the WAL survive."""
         self.env.oracle.lost_root(self.name)
         self.store.set_back({})
         self.store.gone = True
@@ -212,7 +212,7 @@ class SimNode:
         self._report_space()
 
     def renew_root(self) -> None:
-        """The agent is restarted on an empty root, which gets a new UUID."""
+        """Restart the agent on an empty storage directory with a new UUID, after the old one was lost."""
         if self.gone or not self.store.gone:
             return
         self.crash(power=False)
@@ -273,12 +273,12 @@ class SimNode:
         return self.up and self.life == life
 
     def later(self, delay_ms: int, act: Act, *args: Any) -> None:
-        """Schedule an action that runs only if the current process still does."""
+        """Schedule an action that is skipped if this node's process has stopped or restarted by then."""
         if self.up:
             self.env.schedule.after(delay_ms, self._in_life, self.life, act, args)
 
     def _in_life(self, life: int, act: Act, args: tuple[Any, ...]) -> None:
-        """Run an action, during which the process may crash."""
+        """Run a scheduled action unless the process has restarted since; queue it while the process is stalled."""
         if self.up and self.life == life:
             if self.stalled:
                 self._waiting.append((life, act, args))
@@ -538,7 +538,7 @@ class SimNode:
         return PrivateCopy(self.blobstore.keep(digest, size, self.env.schedule.now_ms))
 
     def reads(self, digest: Digest) -> bool:
-        """Whether this node can serve a digest now. Stale locations are withdrawn."""
+        """Whether this node can read the content now. Reports changed or missing files to the core."""
 
         def withdrawn(place: Place) -> None:
             self.later(0, self.handle, self.withdrawal(place, "the file was changed or removed"))
@@ -546,6 +546,6 @@ class SimNode:
         return self.blobstore.readable(digest, withdrawn)
 
     def withdrawal(self, place: Place, why: str) -> Withdrawn:
-        """Build a `Withdrawn` event. Like the agent, look for a pending version among peers' private copies."""
+        """Build the event for a lost file. On NFS, it names a peer's saved copy if the version is unreplicated."""
         unreplicated = self.store.shared and self.disk.protects(place.digest)
         return Withdrawn(place, why, aside=self.blobstore.aside(place.digest) if unreplicated else None)

@@ -1,4 +1,4 @@
-"""Serves and commits table pages for a simulated node, as `node.agent.snapshot_sync` does for an agent."""
+"""Copies metadata tables page by page to a simulated node that is far behind, as `node.agent.snapshot_sync` does."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ class SimTables:
         self._waiting.append(effect.rows)
 
     def _commit(self) -> None:
-        """Commit the waiting pages in one transaction. If it fails, one event answers all of them."""
+        """Commit the received pages in one transaction. If it fails, report one error to the core for all of them."""
         node, group, self._waiting = self.node, self._waiting, []
         node.crash_point("crash_in_commit")
         if node.io_fails:

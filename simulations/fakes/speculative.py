@@ -32,7 +32,7 @@ FAILURES_MAX = 3  # consecutive
 
 @dataclass(slots=True, eq=False)
 class Unfinished:
-    """A file that is being uploaded speculatively. `chunks` is the writer's own growing list."""
+    """A file that is uploaded while a program still writes it. `chunks` is the writer's own growing list."""
 
     number: int
     path: str
@@ -50,7 +50,7 @@ class Unfinished:
 
 @dataclass(slots=True, eq=False)
 class UploadQueue:
-    """The uploads to one receiver. `ahead` has each upload's next chunk, or -1 before it starts."""
+    """The speculative uploads to one peer. `ahead` has each upload's next chunk, or -1 before it starts."""
 
     peer: SimNode
     ahead: dict[int, int] = field(default_factory=dict)
@@ -62,7 +62,7 @@ class UploadQueue:
 
 
 class SimSpeculativeUploader:
-    """The sending side, for one run of a node."""
+    """Uploads chunks of files that are still being written. Each restart of the node creates a new one."""
 
     def __init__(self, node: SimNode) -> None:
         self.node = node
@@ -92,7 +92,7 @@ class SimSpeculativeUploader:
         return are_alike(before, sample)
 
     def finished(self, name: str, digest: Digest) -> tuple[tuple[str, str], ...]:
-        """A file is being put. Return the placement metadata for its record, if it was uploaded or barred."""
+        """Match a finished file to its early upload. Return metadata that places replicas on the same receivers."""
         final, ranked_by = self.node.env.chunks.get(digest, ()), ""
         for file in self.files.values() if final else ():
             used = sum(chunk in final for chunk in file.sent)
@@ -183,7 +183,7 @@ class SimSpeculativeUploader:
 
 
 class SimSpeculativeReceiver:
-    """The receiving side, for one run of a node. A restart discards its uploads."""
+    """Stores chunks of files that other nodes are still writing. A restart discards them."""
 
     def __init__(self, node: SimNode) -> None:
         self.node = node
@@ -205,7 +205,7 @@ class SimSpeculativeReceiver:
                 self.node.blobstore.drop_upload(key)
 
     def keep(self, origin: NodeId, numbers: list[int]) -> list[int]:
-        """Renew an origin's listed uploads and drop its others. Return the listed ones that exist here."""
+        """Renew the leases of a sender's uploads in `numbers` and drop its others. Return the ones that exist here."""
         for key in [key for key in self._kept if key[0] == origin]:
             self._kept[key].heard_seconds = self.node.blobstore.seconds()
             if key[1] not in numbers:
@@ -214,7 +214,7 @@ class SimSpeculativeReceiver:
         return [number for number in numbers if (origin, number) in self._kept]
 
     def fill(self, record: Record, chunks: Chunks) -> None:
-        """Move a matching upload into staging, once the artifact's chunk list has arrived."""
+        """Reuse the chunks that were uploaded early for an artifact, once its chunk hashes arrive and confirm them."""
         alike = [
             key for key, upload in self._kept.items() if key[0] == record.origin and is_like(upload.chunks, chunks)
         ]

@@ -29,7 +29,7 @@ STEPS_MAX = 4  # per large artifact: enough to fail in the middle
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """The chunks that are in staging once `size_bytes` more bytes have arrived."""
+    """One step of a simulated upload: the chunk ranges that the receiver has once `size_bytes` more bytes arrive."""
 
     size_bytes: int
     parts: tuple[tuple[Record, ChunkRange], ...]
@@ -44,7 +44,7 @@ class FaultState:
 
 @dataclass(slots=True)
 class Run:
-    """One upload, tied to the current runs of both processes."""
+    """One upload in progress. It fails if the sender's or the receiver's process restarts."""
 
     transfer: int
     sender: SimNode
@@ -60,7 +60,7 @@ class Run:
 
 
 class Streams:
-    """Executes `Upload`, `Fetch` and `Pull` for all nodes."""
+    """Simulates the uploads and downloads of artifact data between all nodes."""
 
     def __init__(self, network: Network, random: Random, nodes: dict[NodeId, SimNode]) -> None:
         self.network = network
@@ -139,7 +139,7 @@ class Streams:
         node.later(2 * self.network.latency_ms(node.name, effect.peer), self._begin, node, effect)
 
     def abandon(self, node: SimNode, effect: Abandon) -> None:
-        """Close the sender's connection, so that the receiver accepts no further steps."""
+        """Abort an upload, so that the receiver accepts no more of its data."""
         for name in sorted(self.nodes):
             self.nodes[name].expected.pop((node.name, effect.transfer), None)
             self.nodes[name].receiving_now.pop((node.name, effect.transfer), None)

@@ -1,7 +1,7 @@
-"""The watched root of a simulated node: users' file operations, and how the node detects them.
+"""The watched directory of a simulated node: users' file operations, and how the node detects them.
 
-A change is noticed after a delay or by a rescan, never immediately. A file that changes during ingestion is retried. In
-a shared root, a claim decides which node ingests a file.
+A change is noticed after a delay or by a rescan, never immediately. A file that changes during ingestion is retried. On
+NFS, the first node to claim a file ingests it.
 """
 
 from __future__ import annotations
@@ -105,7 +105,7 @@ class SimWatcher:
         self.node.later(int(interval * 1000), self._rescan)
 
     def _check_root_known(self) -> None:
-        """Send `RootKnown` once all pre-existing files are ingested, as the agent does after a scan."""
+        """Notify the core once all files that existed at startup are ingested, as the agent does after a scan."""
         if not self.root_known and not any(self._waits(path, inode) for path, inode in self.old):
             self.root_known = True
             self.node.handle(RootKnown())
@@ -122,7 +122,7 @@ class SimWatcher:
         self.node.later(FLEET_MS, self.follow_fleet)
 
     def _goes_with_folder(self, path: str) -> bool:
-        """Whether a file belongs to a directory artifact. It does not if any file there was ingested separately."""
+        """Whether a file is ingested as part of its directory, which requires that no file there was ingested alone."""
         if not self.together or not path.startswith(FOLDERS) or is_folder_path(path):
             return False
         files = self.node.store.below(path.rpartition("/")[0] + "/")
@@ -159,7 +159,7 @@ class SimWatcher:
             self.node.handle(self.node.withdrawal(place, "the file was removed or changed"))
 
     def _recognise(self, path: str, place: Place) -> None:
-        """Update a location whose file has a new stat but the same content."""
+        """Update the manifest entry of a file that has a new inode or mtime but the same content."""
         if place.digest != NO_DIGEST and not self.node.store.is_same(place):
             self.node.count_hit("recognised")
             now = replace(self.node.store.place(path, place.private), published=place.published)
@@ -185,7 +185,7 @@ class SimWatcher:
             self.node.handle(self.node.withdrawal(place, "another member of the group has changed the file"))
 
     def in_the_way(self, path: str, kind: Kind | None) -> None:
-        """Ingest an unknown file that blocks a publication, at the lowest rank: it may be an uncommitted replica."""
+        """Ingest an unknown file at a replica's path as the oldest version, because it may be an unrecorded replica."""
         file = self.node.store.files.get(path)
         if file is not None and kind is not None and self._claim(path, file, kind):
             self._accept(path, file, kind, live=False)
@@ -197,10 +197,10 @@ class SimWatcher:
             self.node.later(delay, self._accepted, path, file, kind, live)
 
     def _is_new(self, name: str, path: str, file: SimFile) -> bool:
-        """Whether a file that was not seen being written is a user's new version, by the agent's rule.
+        """Whether a file found at startup counts as a user's new version.
 
-        An uncommitted replica from an earlier run has a known version's content or an unwatched path, and must not
-        outrank other versions.
+        A replica that a crash left unrecorded has a known version's content or an unwatched path, and must not become
+        the newest version.
         """
         kind = self.node.env.fleet.kind_of_path(path)
         if kind is None or kind_in(name) != kind.name or not self.node.disk.known:
@@ -264,7 +264,7 @@ class SimWatcher:
         return True
 
     def published(self, path: str) -> None:
-        """Claim a replica as it is published, so that shared-root peers do not ingest it."""
+        """Claim a new replica, so that other nodes on the same NFS directory do not ingest it as a user's file."""
         if self.node.store.shared:
             inode = self.node.store.files[path].inode
             self.claims.taken.setdefault((path, inode), (self.node.name, 0))

@@ -19,7 +19,7 @@ from simulations.fakes.node import SimNode
 
 @dataclass(frozen=True, slots=True)
 class Asked:
-    """The plan for one range request. `packed` has the chunks that are sent as deltas against `older`."""
+    """How a chunk range will be sent. `packed` lists the chunks sent as deltas against the version `older`."""
 
     size_bytes: int
     missing: tuple[ChunkRange, ...] | None = None  # the chunks still missing afterwards; set with the chunk list
@@ -53,7 +53,7 @@ class DeltaTransfers:
         return Asked(len(lacking) * CHUNK_BYTES - saved_bytes, missing, older, packed)
 
     def take(self, node: SimNode, source: SimNode, record: Record, asked: Asked) -> bool:
-        """Apply the deltas. Return False if some gave wrong chunks, which are then fetched whole without a penalty."""
+        """Apply received deltas. Return False if any gave a wrong chunk; the caller then refetches it whole."""
         staged = node.blobstore.staged.get(record.digest)
         if not asked.packed or staged is None or not staged.reserved:
             return True
@@ -70,7 +70,7 @@ class DeltaTransfers:
         return right == made
 
     def delta_base(self, node: SimNode, name: str, but: Digest = b"") -> Digest:
-        """Return the best base that a node stores: a version of this name, else the latest of its series; or b""."""
+        """Return a stored digest to diff against: a version of this name, else its run's latest step; or b""."""
         catalog, series = node.disk.catalog, series_of(name)
         numbered = [(series_of(other), other) for other in catalog.tables.names] if series else []
         steps = [(found[1], other) for found, other in numbered if found and series and found[0] == series[0]]
@@ -82,7 +82,7 @@ class DeltaTransfers:
 
 
 def _read(node: SimNode, digest: Digest, index: int) -> bytes:
-    """Read a chunk of a base as it is on the node's disk; zeros past its end or if it was deleted."""
+    """Read a chunk of a delta's base version from the node's disk; zeros past its end or if it was deleted."""
     chunks, store = node.env.chunks[digest], node.store
     kept = store.holds(digest) or any(file.digest == digest for file in store.last_saves.values())
     return store.rotten.get(digest, {}).get(index, chunks[index]) if kept and index < len(chunks) else ZEROS

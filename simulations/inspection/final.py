@@ -38,14 +38,14 @@ class Verdict:
         return problems or (self._few_copies() + self._undeleted(living[0]) if living else [])
 
     def _undeleted(self, node: SimNode) -> list[str]:
-        """After a restart, only the next sweep finds the deletes that a crash interrupted."""
+        """Describe deleted versions that a node still lists. If a crash interrupts a delete, the next sweep ends it."""
         catalog = node.disk.catalog
         named = [list(catalog.versions(name)) for name, keys in catalog.tables.names.items() if len(keys) > 1]
         risen = [version for versions in named for version in versions if self._is_resurrected(version, versions)]
         return [f"on {node.name} a deleted version of {version.name} is still listed" for version in risen]
 
     def may_differ(self) -> bool:
-        """Whether the manifests of this fleet can end with the differences that `is_left_over` describes."""
+        """Whether final manifests may differ between nodes: the cluster has old-release nodes or expiring artifacts."""
         return bool(self.oracle.old_nodes) or any(kind.expire_after_seconds for kind in self.oracle.fleet.kinds)
 
     def offers_in_vain(self) -> bool:
@@ -54,7 +54,7 @@ class Verdict:
         return bool(self._futile_digests()) or any(has_expired(self.oracle, record) for record in pending)
 
     def _agree(self, living: list[SimNode]) -> bool:
-        """Whether the manifests differ only in left-over rows. A row that every node has is not a difference."""
+        """Whether all manifests are equal, apart from rows that may legitimately exist on only some nodes."""
         common = frozenset.intersection(*(frozenset(node.disk.catalog.tables.prints) for node in living))
         return len({self._prints(node) | common for node in living}) == 1
 
@@ -63,10 +63,10 @@ class Verdict:
         return frozenset(key for key, row in rows if not (isinstance(row, Record) and self.is_left_over(node, row)))
 
     def is_left_over(self, node: SimNode, record: Record) -> bool:
-        """Whether a row may legitimately exist on only some nodes.
+        """Whether a record may legitimately exist on only some nodes at the end of the run.
 
-        The released core lists a void conflict copy until its node is upgraded. A version that expires before it is
-        replicated stays on its origin alone, because the peers reject it.
+        An old-release node lists the conflict copy of deleted content until the node is upgraded. A version that
+        expires before it is replicated stays on its origin alone, because the peers reject it.
         """
         if node.disk.protects(record.digest) and has_expired(self.oracle, record):
             return True
@@ -90,14 +90,14 @@ class Verdict:
             ("commits in progress", len(core.ctx._started)),
             ("rows shown before they are durable", len(core.ctx._records) + len(core.ctx._holdings)),
             ("entries in its WAL", len([e for e in node.disk.pending() if not self._is_unreplicable(e.record)])),
-            ("holdings of a former store", self._former_holdings(node)),
+            ("replicas advertised on a lost store", self._former_holdings(node)),
             ("requests waiting", core.backlog.waiting()),
         )
         problems = [f"{node.name} still has {count} {what}" for what, count in counts if count]
         return problems + self._abandoned_uploads(node)
 
     def _abandoned_uploads(self, node: SimNode) -> list[str]:
-        """Describe the speculative uploads of unfinished files. A finished file's upload may await replication."""
+        """Describe leftover chunks on this node that were uploaded from files whose writer never finished them."""
         left = []
         for (origin, number), upload in node.store.uploads.items():
             file = self.nodes[origin].speculative_uploader.files.get(number) if self.nodes[origin].up else None
@@ -108,7 +108,7 @@ class Verdict:
         return left
 
     def _futile_digests(self) -> set[Digest]:
-        """The pending digests that were lost with a root, which their origin offers in case the root returns."""
+        """Return unreplicated digests whose storage was lost. Their origin offers them in case the disk returns."""
         pending = (
             (name, entry.record.digest) for name in self.oracle.former for entry in self.nodes[name].disk.pending()
         )
@@ -127,7 +127,7 @@ class Verdict:
         return {record.digest for record in full if self._is_unreplicable(record)}
 
     def _former_holdings(self, node: SimNode) -> int:
-        """Count the holdings of a lost store that the node still announces for existing versions."""
+        """Count the existing versions that a node still advertises as held on a store that it has lost."""
         former = [store.store for store in self.oracle.former.get(node.name, ()) if self._is_unused(store.store)]
         tables = node.disk.catalog.tables
         stated = (h for h in tables.holdings.values() if h.node == node.name and h.present) if former else ()
@@ -137,7 +137,7 @@ class Verdict:
         return all(node.store.store != store for node in self.living())
 
     def _is_unreplicable(self, record: Record) -> bool:
-        """Whether too few stores or domains have space for a version, or it expired or was lost with a root."""
+        """Whether a version cannot be replicated: too few stores or domains have space, or it expired or was lost."""
         if self.oracle.lost_with_root(record.origin, record.digest) or has_expired(self.oracle, record):
             return True
         taking, eligible, needed = self._taking(record), self._eligible(record), self._needed(record)
@@ -146,7 +146,7 @@ class Verdict:
         return len(eligible) < needed or len({domains[store] for store in eligible}) < domains_needed
 
     def _needed(self, record: Record) -> int:
-        """The copies that the latest hosts file requires. Guarantees follow the first file, which requires no more."""
+        """Return the remote copies that a version needs under the current config, which a run may have raised."""
         kind, fleet = self.oracle.kind(record.name), self.env.fleet
         stated = fleet.min_copies(kind, record.origin) if kind and fleet.min_copies_stated else 0
         return max(self.oracle.needed(record), stated)
@@ -155,7 +155,7 @@ class Verdict:
         return [store for store, space in self._taking(record).items() if space]
 
     def _taking(self, record: Record) -> dict[StoreId, bool]:
-        """Map each accepting store to whether the record fits. Ephemeral ones count only if others are too few."""
+        """Map each store that accepts replicas to whether the version fits. Ephemeral stores are only a fallback."""
         own = self.oracle.stores[record.origin].store
         persistent: dict[StoreId, bool] = {}  # whether the record fits
         ephemeral: dict[StoreId, bool] = {}
@@ -183,7 +183,7 @@ class Verdict:
         return problems
 
     def _can_be_found(self, digest: Digest) -> bool:
-        """Whether a running node has a location for this digest. A file whose commit failed has none."""
+        """Whether a running node can read this content, from its WAL or from an intact file that its manifest lists."""
         return any(
             any(node.store.is_intact(place) for place in node.disk.catalog.places(digest)) or node.disk.inline(digest)
             for node in self.living()
@@ -232,14 +232,14 @@ class Verdict:
             self.oracle.violation(f"{name} ({record.digest.hex()[:12]}) was accepted by {who} and is lost")
 
     def _handed_on(self, node: NodeId, record: Record) -> bool:
-        """Whether a node may drop a replicated version: it is excluded, or the version is rotated and superseded."""
+        """Whether a node may drop a replicated version: it stores no replicas, or newer checkpoints rotated it out."""
         rotated = ROTATED_MARK in record.meta and is_outgrown(self.oracle, record)
         return (rotated or self.env.fleet.host(node).excluded) and self.oracle.copies(record) >= self.oracle.needed(
             record
         )
 
     def _taken_away(self, node: NodeId, record: Record) -> bool:
-        """Whether a user deleted the file after its WAL entry was released, and so relies on the other copies."""
+        """Whether a user deleted or changed the file on this node, and its WAL no longer protects the version."""
         disk = self.oracle.disks[node]
         answers = record.key in disk.wal and record.key not in disk.released
         return not answers and record.digest in self.oracle.stores[node].by_user
@@ -263,7 +263,7 @@ class Verdict:
             if expected and (not versions or versions[0] != expected[-1]):
                 found = f"{versions[0].hlc} of {versions[0].origin}" if versions else "none"
                 newest = f"{expected[-1].hlc} of {expected[-1].origin}"
-                self.oracle.violation(f"{node.name} has {found} as newest {name}, not {newest}")
+                self.oracle.violation(f"{node.name} has {found} as the newest version of {name}, not {newest}")
 
     def _is_resurrected(self, version: Record, known: list[Record]) -> bool:
         """Whether a deleted version is live again, unless a node that rejoined after months brought it back."""
@@ -271,13 +271,13 @@ class Verdict:
         return version.state is State.LIVE and not brought and self.oracle.deleted(version, known)
 
     def _is_void(self, version: Record) -> bool:
-        """Whether a conflict copy was created while a user deleted its content, and no node has the content."""
+        """Whether a version is the conflict copy of content that a user deleted concurrently and that no node holds."""
         named = self.oracle.by_name.get(version.conflict_of, {}).values()
         stated = any(node.disk.catalog.holdings(version.digest) for node in self.living())
         return not stated and any(tombstone.deletes(version.digest) for tombstone in named)
 
     def _outlived(self, node: SimNode, record: Record) -> bool:
-        """Whether a version is, or was deleted by, a tombstone that may have expired."""
+        """Whether a version is a tombstone, or was deleted by one, that is old enough for this node to purge."""
         tombstones = [r for r in self.oracle.by_name[record.name].values() if r.state is State.DELETED]
         return any(r.order >= record.order and node.clock_ms() - stamp_ms(r.hlc) > TOMBSTONE_MS for r in tombstones)
 
@@ -298,12 +298,12 @@ class Verdict:
             self.oracle.violation(f"{node.name} is excluded from sync and holds {len(held)} artifacts")
         for digest in (holding.digest for holding in held if node.is_recent and not node.store.shared):
             if not catalog.places(digest):
-                self.oracle.violation(f"{node.name} still announces {digest.hex()[:12]}, but has no location for it")
+                self.oracle.violation(f"{node.name} advertises a copy of {digest.hex()[:12]}, but lists no file for it")
 
     def _judge_path(self, node: SimNode, path: str) -> None:
-        """A published path must show the newest version that its store has. A user's own file is exempt.
+        """Check that a replica's path shows the newest version that its store has.
 
-        So are shared roots, whose nodes take turns at a path, and content that several names or versions have shared.
+        Exempt are users' own files, NFS roots with several writers, and content that several names or versions share.
         """
         catalog = node.disk.catalog
         place = catalog.place(path)
@@ -330,7 +330,7 @@ class Verdict:
         return any(node.store.is_intact(place) for place in node.disk.catalog.places(record.digest))
 
     def _names_of(self, path: str, node: NodeId) -> list[str]:
-        """The names that are published at this path. Two kinds may share a path, and the first name keeps it."""
+        """Return the artifact names whose replicas a node would write to this path. Two kinds may share a path."""
         return [
             name
             for name, records in sorted(self.oracle.by_name.items())

@@ -1,7 +1,7 @@
 """Invariants of the nodes' internal state, checked for a few nodes at a time during the run.
 
-A sketch matches the committed rows, queues stay within their bounds, incarnations never decrease, stamps are unique,
-and reconciliation requests only rows that are really missing. At the end, membership is accurate and the traffic is
+The set-reconciliation sketch matches the committed rows, queues stay bounded, SWIM incarnations never decrease,
+timestamps are unique, and nodes request only rows that they lack. At the end, membership is accurate and the traffic is
 that of an idle cluster.
 """
 
@@ -84,7 +84,7 @@ class Inspection:
     # --- one node ---
 
     def _check_sketch(self, node: SimNode) -> None:
-        """Compare a node's sketch with its rows. The previous node's sketch is reused, because few rows differ."""
+        """Check a node's set-reconciliation sketch against its rows, reusing the sketch built for the previous node."""
         tables = node.disk.catalog.tables
         committed = {self._fingerprints.of(record) for record in tables.records.values()}
         committed |= {self._fingerprints.of(holding) for holding in tables.holdings.values() if holding.present}
@@ -102,7 +102,7 @@ class Inspection:
                 self._violation(f"{node.name} has {count(node.core)} {what}, and {most} is the bound")
 
     def _check_incarnations(self, node: SimNode) -> None:
-        """A node's incarnation never decreases within a run, and no peer sees a higher one than the node announced."""
+        """Check that a running node's SWIM incarnation never decreases, and that no peer knows a higher one."""
         ours = node.core.members.swim.incarnation
         life, before = self._highest.get(node.name, (node.life, 0))
         has_forgotten = self.env.oracle.has_forgotten  # peers may then remember more than the node itself
@@ -135,12 +135,12 @@ class Inspection:
                 self._stamped(node, member.seq, member.node)
 
     def _stamped_version(self, node: NodeId, record: Record) -> None:
-        """Skip a stamp that only outranks a version from a fast clock: the node's own clock may reach it later."""
+        """Check that a timestamp is unique, unless it is ahead of the node's clock, which may reach it later."""
         if record.hlc <= self.nodes[node].core.ctx.clock.last:
             self._stamped(node, record.hlc, record.key)
 
     def _stamped(self, node: NodeId, stamp: int, row: object) -> None:
-        """Compare keys, because an expired record keeps its stamp. A restored node may reuse stamps."""
+        """Check that a node uses each timestamp for only one row key. A restored or replaced node may reuse them."""
         if self._stamped_rows.setdefault((node, stamp), row) != row and not self.env.oracle.has_forgotten(node):
             self._violation(f"{node} used its stamp {stamp} for two different rows")
 

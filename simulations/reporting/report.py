@@ -80,7 +80,7 @@ def report(world: World, scenario: str, command: str) -> Report:
 
 
 def _coverage(world: World) -> float:
-    """Compute `Report.coverage` with key sets, which takes a second for a million pairs. It is 1 if all was deleted."""
+    """Return the share of (running node, live record) pairs where the node has the record; 1 if all were deleted."""
     living, may_differ = world.verdict.living(), world.verdict.may_differ()
     tables = [node.disk.catalog.tables.records for node in living]
     live = {

@@ -15,7 +15,7 @@ COMMIT_MS = 7  # the mean time of the group commit that precedes gossip at each 
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """The state at one time. The copy counts cover all accepted artifacts that retention keeps."""
+    """One measurement of the simulated cluster. Copy counts cover all accepted artifacts that retention keeps."""
 
     seconds: float
     up: int
@@ -32,7 +32,7 @@ class Samples:
     rows: list[Sample] = field(default_factory=list)
 
     def start(self) -> None:
-        """Start sampling, at an interval that suits the safety phase. The healing phase may be much longer."""
+        """Start sampling, at an interval that scales with the workload's duration. Convergence may take much longer."""
         self.every_ms = max(100, self.world.options.busy_ms // (SAMPLES_MAX // 2))
         self._take()
 
@@ -53,7 +53,7 @@ class Samples:
         )
 
     def _copies(self, record: Record) -> int:
-        """Count the stores that hold a record, including the origin if it has the content only in its WAL."""
+        """Count the stores that hold a version's content, and its origin if that has it only in its write-ahead log."""
         oracle, origin = self.world.oracle, record.origin
         held = sum(store.holds(record.digest) for store in oracle.distinct_stores())
         logged = origin not in oracle.gone and oracle.has_inline(oracle.disks[origin], record.digest)

@@ -70,7 +70,7 @@ class Broadcast:
         return [name for store, name in stores.items() if store != self.nodes[self.source].store.store]
 
     def bound(self) -> Bound:
-        """Return the minimum time, given that the data enters each domain only once."""
+        """Return a lower bound on the broadcast's duration, given that the data enters each failure domain once."""
         receivers = self.receivers()
         least = bound(self.size, self._uplinks([self.source, *receivers]), self.source, len(receivers))
         return max([least, *self._bounds_within(receivers)], key=lambda known: known.seconds)

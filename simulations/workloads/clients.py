@@ -1,7 +1,7 @@
 """Simulated users, who put, modify, delete and wait for artifacts at random.
 
-They never destroy the last copies of an accepted artifact, because the oracle would report a loss. The exception is an
-artifact that was ingested by reference, where such a loss is documented behaviour.
+They never destroy the last copies of an accepted artifact, because the oracle would report a loss. The exception is a
+file that was too large for spore to copy locally, where such a loss is documented behaviour.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ OWN_PATHS = ("{}/{}", "common/{1}", ".{}/{}")  # unwatched paths of users' files
 
 
 class Clients:
-    """Runs random operations through running nodes, and on the disks of stopped ones."""
+    """Runs random user operations: requests to running agents, and file changes even while an agent is down."""
 
     def __init__(self, env: Environment, nodes: dict[NodeId, SimNode], options: Options, seed: int) -> None:
         self.env = env
@@ -138,7 +138,7 @@ class Clients:
         self._put_bytes(node, name, digest, min(size, COPY_BYTES_MAX), apart)
 
     def _keep_own(self) -> None:
-        """Write a user's file at an unwatched path that a put may also be published at."""
+        """Write a user's file at an unwatched path, where it may collide with a replica of another node's artifact."""
         node, kind = self._machine(), self.random.choice(self._kinds)
         path = self.random.choice(OWN_PATHS).format(kind, self.random.randrange(NAMES))
         there = node.store.files.get(path)
@@ -207,7 +207,7 @@ class Clients:
             node.watcher.user_removes(old)
 
     def may_rotate(self, node: SimNode, path: str) -> bool:
-        """Whether a trainer may delete this checkpoint. A superseded one needs only one other copy."""
+        """Whether a trainer may delete this checkpoint safely. One with enough newer ones needs only one other copy."""
         oracle, digest = self.env.oracle, node.store.files[path].digest
         outgrown = all(is_outgrown(oracle, promise.record) for promise in oracle.promised(digest))
         return self.may_destroy(node, path) or (outgrown and oracle.elsewhere(digest, node.store))

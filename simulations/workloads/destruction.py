@@ -54,7 +54,7 @@ class Destruction:
         self._destroyed: list[Question] = []
 
     def ask(self, node: SimNode) -> None:
-        """Audit a node, and sometimes others with it. A shared root outlives its machines, so those are not asked."""
+        """Run `spore safe` on a node, sometimes with others. Nodes on NFS are skipped, as their files outlive them."""
         able = [each for _, each in sorted(self.nodes.items()) if each.is_ready() and not each.store.shared]
         if node not in able:
             return
@@ -95,7 +95,7 @@ class Destruction:
         self.env.schedule.after(min(delay_ms, self.busy_ms - now_ms), self._destroy, question)
 
     def _decide(self, question: Question, node: SimNode, group: dict[NodeId, MemberVerdict]) -> Verdict:
-        """Files that the watcher has not recorded yet are outside the scope: the agent finds those, not the core."""
+        """Decide from the replica audit whether a node can be destroyed. The scan for new files is not simulated."""
         trouble = Reason(Code.STORE_UNAVAILABLE, "the root is gone") if node.store.gone else NO_REASON
         copies = question.reports[node.name]
         return decide(Evidence(copies, FileReport(complete=True), trouble, frozenset(self.oracle.bucket), group=group))
@@ -127,7 +127,7 @@ class Destruction:
         return [record for record in kept if not oracle.destroyed_since(record.digest, since_ms, question.stores)]
 
     def _check(self, question: Question, when: str) -> None:
-        """Every version has a copy outside the group, and a persistent one if the fleet has persistent storage."""
+        """Check that each version has a copy outside the machines to destroy, on persistent storage if there is any."""
         oracle, uuids = self.oracle, [store.store for store in question.stores]
         outside = [store for store in oracle.distinct_stores() if not any(store is its for its in question.stores)]
         lasting = self.env.has_bucket or any(

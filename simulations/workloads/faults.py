@@ -132,7 +132,7 @@ class Faults:
             self._later(AWAY_MS, node.replace_machine)
 
     def _wipe(self, node: SimNode) -> None:
-        """Remove the root of a running agent, and restart the agent later, sometimes after its store stops counting."""
+        """Delete a running agent's file storage and restart it later, sometimes after peers give up its copies."""
         if node.is_ready() and not (node.store.shared or node.store.gone):
             node.lose_root()
             self._later(WIPED_MS, node.renew_root)
@@ -161,7 +161,7 @@ class Faults:
             self._later(AWAY_MS, node.start)
 
     def _go_away(self) -> None:
-        """Switch one node off. Once the others have converged after the workload, months pass."""
+        """Switch one node off. After the workload, once the others have converged, advance all clocks by months."""
         node = self.random.choice(self._nodes())
         node.crash(power=False)
         node.away = True

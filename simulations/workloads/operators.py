@@ -95,7 +95,7 @@ class Operators:
             node.later(0, self._follow, node, record)
 
     def _follow(self, node: SimNode, record: Record) -> None:
-        """Request a name at its path, unless a user's file is there, which the agent would have to rename first."""
+        """Ask a node to keep an artifact at its usual path, as `get --here` does, unless a user's file is there."""
         path = node.core.policy.wished_path(record)
         there = node.store.files.get(path) if path is not None else None
         if path is not None and (there is None or not there.users):
@@ -132,12 +132,12 @@ class Operators:
                     self.oracle.violation(f"{node.name} reports {item.record.name} on {sync.to}, which never had it")
         node.handle(Cancel(request))
         if node.up and request in node.core.sync_requests.requests:
-            self.oracle.violation(f"{node.name} keeps a sync that was cancelled")
+            self.oracle.violation(f"{node.name} still tracks a sync request that was cancelled")
 
     # --- cancel ---
 
     def _give_up_waiting(self, node: SimNode) -> None:
-        """Wait for more copies than there are nodes, and disconnect. The oracle rejects any answer after that."""
+        """Start a wait that cannot succeed and cancel it, to check that the node does not answer afterwards."""
         for record in self._listed(node, 1):
             request = self._ask(node, "await", record, lambda answer: None)
             node.handle(Await(request, record.name, len(self.nodes), 0, node.clock_ms() + 5_000))
@@ -165,13 +165,13 @@ class Operators:
         )
 
     def _adopted(self, node: SimNode, record: Record, source: Source, answer: Answer) -> None:
-        """Remove a private copy that the core did not need. After a yes, the bytes must be on some disk."""
+        """After `spore adopt`, delete the staged copy if it is unused. On success, check that a disk has the data."""
         if isinstance(source, PrivateCopy) and node.core.ctx.place(source.place.path) is None:
             node.blobstore.unlink((source.place,))
         if answer.error or answer.record is None:
             return
         if answer.record.digest != record.digest:
-            self.oracle.violation(f"{node.name} adopted {record.name} and answered with other bytes")
+            self.oracle.violation(f"{node.name} adopted {record.name} but reported a different digest")
         elif not self.oracle.elsewhere(record.digest) and not self.oracle.was_destroyed(record.digest):
             self.oracle.violation(f"{node.name} answered that the fleet has {record.name}, and no disk does")
 

@@ -160,7 +160,7 @@ def spot_storm(random: Random, nodes: int | None) -> Options:
 
 
 def nfs_fleet(random: Random, nodes: int | None) -> Options:
-    """Groups of machines that share a root, with concurrent writers and stale claims."""
+    """Groups of machines share one NFS directory, and crash or stall while they compete to ingest its files."""
     return Options(
         nodes=nodes or random.randint(6, 12),
         operations=70,
@@ -171,7 +171,7 @@ def nfs_fleet(random: Random, nodes: int | None) -> Options:
 
 
 def deletes(random: Random, nodes: int | None) -> Options:
-    """Deletes during a partition, with crashes and old images. In half the runs a node outlasts the tombstones."""
+    """Deletes during a partition, with crashes and restores. Sometimes a node returns after tombstones expire."""
     first_ms = random.randint(2_000, 5_000)
     end_ms = first_ms + random.randint(6_000, 15_000)
     return Options(
@@ -250,12 +250,12 @@ def half_upgraded(random: Random, nodes: int | None) -> Options:
 
 
 def checkpoints(random: Random, nodes: int | None) -> Options:
-    """Like `swarm`, while trainers save checkpoint directories and hooks put rotated checkpoints."""
+    """A random cluster and random faults, while trainers save checkpoint directories or `put` their checkpoints."""
     return replace(swarm(random, nodes), trainers=3, hooks=2)
 
 
 def safety(random: Random, nodes: int | None) -> Options:
-    """Like `swarm`, with all operator commands, replaced machines, tiny clusters and sometimes a bucket."""
+    """Random faults plus all operator commands, replaced machines, tiny clusters and sometimes a bucket."""
     options = swarm(random, nodes or random.choice((1, 2, None, None, None, None, None, None)))
     bucket = options.nodes == 1 or random.random() < 0.3
     faults = [kind for kind in STORE_FAULTS if random.random() < 0.5]

@@ -30,7 +30,7 @@ SCRUBBED_MS = (1_000, 5_000)  # from a corruption until it is detected
 
 @dataclass(slots=True, eq=False)
 class Saver:
-    """One program. `open` is the path that it is writing, and `written` has the chunks so far."""
+    """A simulated program that saves weights. `open` is the path being written, and `written` has the chunks so far."""
 
     node: SimNode
     number: int
@@ -47,7 +47,7 @@ class Saver:
 
 
 class Savers:
-    """Runs the programs, which continue while their machine's agent is down."""
+    """Runs the programs that save weights. They continue while their machine's agent is down."""
 
     def __init__(self, clients: Clients) -> None:
         self.clients = clients
@@ -137,7 +137,7 @@ class Savers:
     # --- delta bases ---
 
     def _damage_base(self, receiver: SimNode, source: SimNode, older: Digest) -> None:
-        """Sometimes delete or corrupt the base of a transfer, if it has enough copies and no pending WAL entry."""
+        """Sometimes delete or corrupt the older version that a delta transfer uses, if it has enough other copies."""
         if self._is_over() or self.random.random() >= OLDER_MISHAP:
             return
         node, stores = self.random.choice((receiver, source)), self.env.oracle.distinct_stores()

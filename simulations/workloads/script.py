@@ -24,7 +24,7 @@ class InvalidCaseError(SporeError, ValueError):
 
 @dataclass(frozen=True, slots=True)
 class Action:
-    """One fault: `kill` (with the disk), `part`, `halve` or `fill`. `there` is a partition's other side."""
+    """A scripted fault on the nodes `here`: destroy them, fill their disks, or partition them from `there`."""
 
     what: str
     at_ms: int
@@ -41,12 +41,12 @@ class Request:
     text: str
 
     def actions(self, fleet: Fleet) -> list[Action]:
-        """Resolve the request for a cluster. Raises InvalidCaseError if it is invalid."""
+        """Parse this fault and match its host globs against a cluster. Raises InvalidCaseError if it is invalid."""
         return [{"kill": _kill, "partition": _partition, "fill": _fill}[self.option](self.text, fleet)]
 
 
 def actions_of(requests: tuple[Request, ...], fleet: Fleet) -> list[Action]:
-    """Resolve all requests. Raises InvalidCaseError if one is invalid or if they kill every host."""
+    """Parse the command line's faults. Raises InvalidCaseError if one is invalid or if they kill every host."""
     actions = [action for request in requests for action in request.actions(fleet)]
     killed = {name for action in actions if action.what == "kill" for name in action.here}
     if killed == set(fleet.hosts):
@@ -67,7 +67,7 @@ def _partition(text: str, fleet: Fleet) -> Action:
     sides, colon, times = text.partition(":")
     left, bar, right = sides.partition("|")
     if not bar:
-        raise InvalidCaseError(f"{what}: write 'A|B' or 'A|B:FROM-TO', two globs and from when to when in seconds")
+        raise InvalidCaseError(f"{what}: write 'A|B' or 'A|B:FROM-TO', with two host globs and times in seconds")
     start, dash, end = (times if colon else PARTITION_SECONDS).partition("-")
     if not dash:
         raise InvalidCaseError(f"{what}: write the time as FROM-TO in seconds, such as :10-40")
@@ -99,7 +99,7 @@ def _ms(seconds: str, what: str) -> int:
 
 
 class Script:
-    """Executes actions. An action with an end time ends then, even if the run was healed earlier."""
+    """Injects scripted faults. A partition lasts until its end time, even after the other faults are healed."""
 
     def __init__(self, env: Environment, nodes: dict[NodeId, SimNode], actions: tuple[Action, ...]) -> None:
         self.env = env

@@ -37,7 +37,7 @@ def start_settled(nodes: dict[NodeId, SimNode]) -> None:
 
 
 def _entry(node: SimNode) -> Belief:
-    """Draw the seed of a node's first run in advance, and return the SWIM state that the node will have."""
+    """Draw the random seed of a node's first process in advance, and return the SWIM state that it will have."""
     node.seed = node.random.getrandbits(32) | 1
     return Belief(Standing.ALIVE, first_incarnation(1), draw_instance(Random(node.seed)))
 

@@ -58,7 +58,7 @@ class Shutdowns:
     # --- preemption notices ---
 
     def notice(self, node: SimNode) -> None:
-        """Announce the end of a machine. At the deadline the provider destroys it or withdraws the notice."""
+        """Give a node a preemption notice. At the deadline the machine is destroyed or the notice withdrawn."""
         reasons = self.oracle.closed.setdefault(node.name, {})
         if "has a preemption notice" in reasons:
             return

@@ -1,8 +1,8 @@
 """Simulated trainers, which save checkpoint directories file by file and keep only the last one.
 
 Once ingested, a directory is modelled as one file whose path ends in "/", as are its replicas. Only a directory that a
-trainer completed may become an artifact. Other trainers save outside the root, and a hook puts each checkpoint, usually
-with rotation, which also deletes the origin's copy.
+trainer completed may become an artifact. Other trainers save outside the watched directory and `put` each checkpoint,
+usually as `rotated`, so that the origin also deletes its copy once newer ones are durable.
 """
 
 from __future__ import annotations
@@ -44,9 +44,9 @@ class Trainers:
             self.env.schedule.after(self.hooks.randint(*STEP_MS), self._hook, None, f"hook{number}", 0)
 
     def _hook(self, node: SimNode | None, run: str, step: int) -> None:
-        """Put the next checkpoint, on another machine if this one is down.
+        """Put the next checkpoint as a training callback would, on another machine if this one is down.
 
-        Sometimes the same content is already at the name's path, as when a container mounts the root elsewhere.
+        Sometimes the watched directory already has the same file, as when a container mounts it at another path.
         """
         up = [each for _, each in sorted(self.clients.nodes.items()) if each.up]
         if self.env.schedule.now_ms > self.clients.options.busy_ms:
@@ -63,7 +63,7 @@ class Trainers:
         self.env.schedule.after(self.hooks.randint(*STEP_MS), self._hook, node, run, step)
 
     def _begin(self, node: SimNode, run: str, size: int) -> None:
-        """Start a trainer, after its node has learned whether older members lack support for directory artifacts."""
+        """Start a trainer once its node has noticed any old peers that do not support directory artifacts."""
         older = [name for name in self.env.oracle.old_nodes if not self.env.fleet.host(name).excluded]
         if older and node.watcher.together:
             self.env.schedule.after(FLEET_MS, self._begin, node, run, size)
@@ -116,7 +116,7 @@ class Trainers:
         for node in self.clients.nodes.values():
             for path, file in node.store.below(FOLDERS).items():
                 if is_folder_path(path) != (file.digest in self.complete):
-                    oracle.violation(f"{node.name} has a folder as a file, or the reverse: {path}")
+                    oracle.violation(f"{node.name} stores a directory artifact as a file, or the reverse: {path}")
                 waits = not node.up or node.store.shared  # a shared-root peer may have claimed it
                 if is_folder_path(path) and file.digest not in known and not waits:
                     oracle.violation(f"{node.name} has not ingested {path}")

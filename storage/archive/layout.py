@@ -39,7 +39,7 @@ class Listing:
     """Everything that determines a directory's archive, except the contents of its files."""
 
     entries: tuple[Entry, ...]  # sorted by the bytes of their paths
-    mode: int = 0o755  # of the folder itself
+    mode: int = 0o755  # of the directory itself
 
     def encode(self) -> bytes:
         return tar_format.encode_listing(self.entries, self.mode)
@@ -85,7 +85,6 @@ class Layout:
         return [(self.contents[index], entry.size) for index, entry in entries if entry.size >= ALIGNED_BYTES]
 
     def index_of(self, path: str) -> int | None:
-        """Return the index of the entry with this path."""
         if self._indexes is None:
             self._indexes = {entry.path: index for index, entry in enumerate(self.listing.entries)}
         return self._indexes.get(path)
@@ -99,7 +98,7 @@ def find_listing(size: int, read: Read) -> tuple[int, int]:
     """Return the offset and length of the listing in an archive of this size. Raises InvalidListingError."""
     found = _FOOTER.search(read(FOOTER_BYTES, max(0, size - FOOTER_BYTES)))
     if found is None:
-        raise InvalidListingError("these are not the bytes of a folder")
+        raise InvalidListingError("the archive has no footer, so these are not the bytes of a folder")
     begin, length = map(int, found.groups())
     if not 0 <= begin <= size - FOOTER_BYTES or length > LISTING_BYTES_MAX:
         raise InvalidListingError("the archive's footer has an invalid offset or length for the listing")
@@ -116,7 +115,7 @@ def read_listing(size: int, read: Read) -> Listing:
 
 
 def _text_of(comments: bytes) -> bytes:
-    """Return the text that `headers.comment` encoded."""
+    """Extract the text from a sequence of pax comment headers."""
     pieces, at = [], 0
     while at < len(comments):
         body = at + BLOCK

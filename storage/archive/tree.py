@@ -45,7 +45,7 @@ class Source(Protocol):
         ...
 
     def part(self, size: int, offset: int) -> Path | None:
-        """Return a file that starts with this range, if the caller may truncate it and move it into the directory."""
+        """Return a file that starts with this archive range and that the caller may truncate and move, or None."""
         ...
 
 
@@ -79,7 +79,7 @@ class Tree:
 
     @cached_property
     def mark(self) -> int:
-        """A change token over all names and stat signatures. It has 63 bits, so it can be stored as an inode number."""
+        """A hash of all names, inodes, sizes and mtimes, to detect changes. Its 63 bits fit an inode field."""
         hasher = blake3(self.inodes.tobytes())
         hasher.update(self.mtimes_ns.tobytes())
         hasher.update(
@@ -99,9 +99,9 @@ def read_tree(folder: str | Path) -> Tree:
 
 
 def with_link_targets(folder: str | Path, tree: Tree) -> Tree:
-    """Return the tree with each link out of the folder replaced by the file that it leads to.
+    """Return the tree with each symlink out of the directory replaced by its target file.
 
-    `left_out` then names the links that cannot be followed, and dangling links to weights within the folder.
+    The result's `left_out` lists the symlinks that cannot be followed, including dangling ones to model weights.
     """
     left_out = dict(tree.left_out)
     linked = resolve_links(os.fspath(folder).rstrip("/"), tree.listing.entries, left_out)
@@ -120,7 +120,7 @@ def _tree(
 
 
 def make_tree(files: FileLayer, source: Source, layout: Layout, folder: Path, mtime_ns: int) -> Tree:
-    """Create a directory from its archive; see `TreeMaker.finish`."""
+    """Extract an archive into a new directory, without syncing it, and return the directory's listing and stats."""
     return TreeMaker(files, layout, folder, mtime_ns).finish(source)
 
 
@@ -275,7 +275,7 @@ def _require(matches: bool, entry: Entry) -> None:
 
 
 def make_parents(files: FileLayer, folder: Path, path: str, made: set[str]) -> None:
-    """Create the parent directories of a path that are not yet in `made`."""
+    """Create the parent directories of `path`, skipping those in `made`, the set of directories already created."""
     parent = path.rpartition("/")[0]
     if parent not in made:
         make_parents(files, folder, parent, made)

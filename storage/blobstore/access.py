@@ -27,7 +27,7 @@ _CLASSES = ((stat.S_IXGRP, stat.S_IRWXG), (stat.S_IXOTH, stat.S_IRWXO))  # a sea
 
 
 def umask_meta(root: Path, original: Path, listing: Listing | None = None) -> tuple[tuple[str, str], ...]:
-    """Return the meta field for a file or directory; empty if its parent directories are open to all.
+    """Return record metadata with the permission bits that the original's parent directories deny, if any.
 
     For a directory artifact, pass its `listing`. An archive has no modes for directories that contain files, so a
     private subdirectory makes the whole replica private.
@@ -44,12 +44,12 @@ def umask_meta(root: Path, original: Path, listing: Listing | None = None) -> tu
 
 @cache
 def real_root(root: Path) -> Path:
-    """Resolve a root once, so that a put from elsewhere does not wait for a root that hangs."""
+    """Resolve the root's symlinks and cache the result, so that a hung mount cannot block puts from other paths."""
     return Path(os.path.realpath(root))
 
 
 def umask_of(record: Record) -> int:
-    """Return the permission bits to clear on a replica. An unreadable field clears all but the owner's."""
+    """Return the permission bits to clear on a replica: all group and other bits if the metadata is invalid."""
     try:
         return int(text_in(record.meta, UMASK) or "0", 8) & 0o077
     except ValueError:

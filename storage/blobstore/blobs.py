@@ -61,7 +61,7 @@ class InlineBlob:
         return len(piece)
 
     def check(self) -> None:
-        """Bytes in memory cannot change."""
+        """Do nothing: content in memory cannot change."""
 
     def fileno(self) -> int:
         return -1
@@ -71,7 +71,7 @@ class InlineBlob:
 
 
 class FileBlob:
-    """An open file. `stamp` is the stat that the file had when it was matched to `place`."""
+    """Reads content from an open file. `stamp` is its stat when it was matched to the recorded location `place`."""
 
     def __init__(self, files: FileLayer, fd: int, place: Place, stamp: StatSignature, withdraw: Withdraw) -> None:
         self.place = place
@@ -145,7 +145,7 @@ class PartialBlob:
             raise failure(error, f"read {self._partial.record.name} in staging") from error
 
     def check(self) -> None:
-        """Verified chunks do not change."""
+        """Do nothing: verified chunks are never rewritten."""
 
     def fileno(self) -> int:
         return -1

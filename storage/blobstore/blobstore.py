@@ -110,7 +110,7 @@ class BlobStore:
     # Reading
 
     def open_blob(self, digest: Digest) -> Blob | None:
-        """Open a digest from its pending WAL entry if it is inline, else from the first unchanged file."""
+        """Open content for reading: from the WAL if it is stored inline there, else from an unmodified file."""
         trouble: StorageFailedError | None = None
         try:
             content = self._lookups.inline_of(digest)
@@ -148,18 +148,18 @@ class BlobStore:
         return tuple(held)
 
     def _has_file(self, digest: Digest) -> bool:
-        """Whether any known path of a digest exists. Unlike `held_among`, this withdraws nothing."""
+        """Return whether a file exists at any recorded path of a digest. Missing files stay in the manifest."""
         return not all(map(self._is_gone, self._places.of(digest)))
 
     def open_trashed(self, digest: Digest) -> Blob | None:
-        """Open a dropped version, from a live artifact with the same content or from the trash. Not verified."""
+        """Open a removed version, unverified, from a live artifact with the same content or else from the trash."""
         with suppress(StoreError):
             if self._has_file(digest) and (blob := self.open_blob(digest)) is not None:
                 return blob
         return self.trash.open(digest)
 
     def trash_logged(self, dropped: Dropped) -> None:
-        """Copy a version that exists only in the WAL to the trash, before the core drops it: it has no file to move."""
+        """Copy a version that is about to be deleted to the trash, if its content is stored inline in the WAL."""
         with suppress(StoreError):
             content = self._lookups.inline_of(dropped.record.digest)
             if content is not None and self.space.can_spare(len(content)):
@@ -214,7 +214,7 @@ class BlobStore:
             self._publisher.forget_staged(record)
 
     def leaves(self, digest: Digest) -> tuple[Digest, ...] | None:
-        """Return the chunk list of a digest, computing and saving it if necessary; None if it is not stored."""
+        """Return a digest's per-chunk hashes, computing and saving them if needed; None if it is not stored."""
         known = self._lookups.load_leaves(digest)
         if known is not None:
             return known
@@ -270,15 +270,15 @@ class BlobStore:
         return gone
 
     def followed(self, entries: Sequence[Entry]) -> tuple[Entry, ...]:
-        """Point WAL entries to the private copy, own or a peer's, of a file that was displaced just before a crash."""
+        """Return the WAL entries, redirecting each whose file was replaced before a crash to spore's own copy."""
         return tuple(self._follow(entry) for entry in entries)
 
     def unrecorded(self) -> tuple[Place, ...]:
-        """Return versions that were displaced just before a crash, whose new locations the manifest lacks."""
+        """Return older versions that were moved into `.spore/` before a crash and that the manifest lacks there."""
         return self._private.unrecorded() + self.trees.unrecorded()
 
     def of_root_peers(self, digest: Digest) -> Place | None:
-        """Hard-link a private copy of a shared-root peer under this node's name, and return its location."""
+        """Hard-link the internal copy of another node on the same root as our own; return the link's location."""
         return self._private.of_root_peers(digest)
 
     def held(self) -> tuple[str, ...]:
@@ -287,7 +287,7 @@ class BlobStore:
             return self._private.held() + self.trees.held()
 
     def sole_links(self) -> tuple[str, ...]:
-        """Return the held files that have no other hard link. Unlinking a file that its user moved frees no space."""
+        """Return spore's hard links to unreplicated files that have no other link left; only these use space."""
         found: list[str] = []
         with suppress(StoreError):
             for path in self.held():
@@ -297,7 +297,7 @@ class BlobStore:
         return tuple(found)
 
     def unlink_held(self, path: str) -> None:
-        """Durably remove one such hard link. The user's own links to the file remain."""
+        """Durably remove a hard link that kept a file until it was replicated. The user's own path remains."""
         with storage_errors(f"remove {path}"):
             self._places.note_removal(path)
             self._places.drop(path)
@@ -308,7 +308,7 @@ class BlobStore:
             self._private.sync()
 
     def _end(self, place: Place, why: str) -> None:
-        """Withdraw a location. If it is a held hard link, remove the link: its content has changed."""
+        """Report a location as no longer valid, and delete it if it is spore's hard link to a user's file."""
         if is_held(place.path):
             with suppress(StoreError):
                 self.unlink_held(place.path)
@@ -326,7 +326,7 @@ class BlobStore:
         return entry
 
     def verify(self, place: Place, pace: Pace | None = None) -> str:
-        """Hash a file from disk. Return "" if it is intact; else withdraw its location and return the problem."""
+        """Hash a file from disk. Return "" if intact; else stop counting it as a copy and return the problem."""
         return self.revalidator.verify(place, pace)
 
     # Receiving
@@ -356,7 +356,7 @@ class BlobStore:
         self.space.release(transfer)
 
     def partial(self, record: Record) -> Partial:
-        """Open the partial of a record for which space is reserved. The caller closes it."""
+        """Open the staging object that receives a record's chunks. Reserve space first, and close it afterwards."""
         return self._staging.partial(record)
 
     def unpack(self, partial: Partial) -> None:
@@ -376,7 +376,7 @@ class BlobStore:
         return failed
 
     def publish(self, items: Sequence[Publication]) -> Outcome:
-        """Durably move verified content to its final paths. publication.py has the rules."""
+        """Durably move verified content to its final paths, never replacing a user's file. Return the results."""
         outcome = self._publisher.publish([item for item in items if not is_folder(item.record.name)])
         for item in items:
             if is_folder(item.record.name):
@@ -394,12 +394,12 @@ class BlobStore:
         take_over: bool = False,
         copy_max_bytes: int | None = None,
     ) -> Accepted:
-        """Ingest a file below the root. `expected` is the stat that a scan saw; `take_over` breaks a stale claim."""
+        """Ingest a file below the root, if its stat is still `expected`. `take_over` overrides a peer's claim."""
         accepted = self._spool.accept_file(relpath, expected, take_over, copy_max_bytes)
         return self._remember_leaves(self.delta_bases.saves.note(accepted))
 
     def accept_folder(self, relpath: str, found: Tree | None = None, *, take_over: bool = False) -> Accepted:
-        """Ingest a directory below the root as one artifact. `found` is the tree that was judged complete."""
+        """Ingest a directory below the root as one artifact. `found` is the scanner's listing of it, if any."""
         return self._remember_leaves(self._folder_spool.accept(relpath, found, take_over))
 
     def accept_archive(self, blocks: Iterable[bytes]) -> Accepted:
@@ -411,11 +411,11 @@ class BlobStore:
         return self._remember_leaves(self._spool.accept_bytes(content, mode))
 
     def accept_stream(self, blocks: Iterable[bytes], mode: int = 0o644) -> Accepted:
-        """Like `accept_bytes`, for any number of blocks. Only one block is in memory at a time."""
+        """Ingest a stream: into the WAL up to 64 KiB, else into a file. Only one block is in memory at a time."""
         return self._remember_leaves(self._spool.accept_stream(blocks, mode))
 
     def temp_file(self, size_bytes: int = 0) -> Path:
-        """Return a fresh path, for example for a snapshot, to pass to `accept_temp_file`. Raises NoSpaceError."""
+        """Return an unused temp path in staging. Raises NoSpaceError if `size_bytes` would not fit on the disk."""
         self.space.require_local(size_bytes)
         return self._staging.temp_file()
 
@@ -426,26 +426,26 @@ class BlobStore:
     # Deleting
 
     def unpin(self, place: Place) -> None:
-        """Allow a private copy to be removed again. Call this once, after its put was committed or rejected.
+        """Let `unlink` delete spore's copy of a file again. Call this once, after its put was committed or rejected.
 
-        Until then `unlink` skips the file, for at most PIN_SECONDS_MAX.
+        The protection also expires after PIN_SECONDS_MAX.
         """
         self._private.unpin(place.path)
 
     def recorded(self, place: Place) -> None:
-        """Note in the file's claim that its put is committed, so that shared-root peers can trust the digest."""
+        """Add a committed put's digest to the file's claim, so that other nodes on this root need not hash it."""
         with storage_errors(f"mark {place.path} as recorded"):
             Claims(self.store, self._files).record(place.path, place.size, place.mtime_ns, place.digest)
 
     def unlink(self, places: Sequence[Place], dropped: Sequence[Dropped] = ()) -> tuple[str, ...]:
-        """Durably remove unmodified files, trashing one copy per `dropped` version. Return a message per kept file."""
+        """Durably remove unmodified files, moving `dropped` versions to the trash. Return why any file was kept."""
         return self._removal.unlink(places, dropped)
 
     def sweep(self, starting: bool = True, keep: Collection[str] | None = None) -> int:
-        """Trim staging and delete old claims; at startup, also the previous run's leftovers. Return the bytes freed.
+        """Delete stale staging files and claims and, at startup, crash leftovers. Return the bytes freed.
 
-        `keep` has the paths that pending WAL entries refer to. While it is None, no private copy is treated as an
-        orphan.
+        `keep` has the paths that pending WAL entries refer to. While it is None, no copy that the manifest lacks is
+        deleted.
         """
         now_seconds = time.time()
         self.trash.reload()
@@ -453,13 +453,13 @@ class BlobStore:
         excess_bytes = self._staging.staged_bytes - self._staging_bytes_max
         if excess_bytes > 0:
             freed_bytes += self._staging.make_space(excess_bytes, now_seconds)
-        with storage_errors("sweep old claims"):
+        with storage_errors("delete old lock files in .spore/claims"):
             Claims(self.store, self._files).sweep(now_seconds)
         if starting and keep is not None:
-            with storage_errors("sweep the private copies"):
+            with storage_errors("delete orphaned files in .spore/versions"):
                 freed_bytes += self._private.sweep(now_seconds, keep)
         if starting:
-            with storage_errors("sweep the folders"):
+            with storage_errors("delete leftover directories in .spore/folders"):
                 self.trees.sweep(keep)
         self.trees.forget_opened()
         return freed_bytes + self._removal.unlink_again()
@@ -491,7 +491,7 @@ class BlobStore:
             self.speculative_uploads.drop_all()
         if excess_bytes > 0 and self._staging.make_space(excess_bytes, time.time()) < excess_bytes:
             limit = f"its limit of {self._staging_bytes_max} bytes"
-            raise NoSpaceError(f"staging holds {limit}; retry after other transfers finish")
+            raise NoSpaceError(f"cannot receive {record.name}: staging holds {limit}; retry after other transfers")
 
     def _missing(self, item: OfferItem) -> tuple[ChunkRange, ...]:
         record = item.record

@@ -1,4 +1,4 @@
-"""The chunk map, which records the chunks of a partial that are verified and durable.
+"""The chunk map, a file that records which chunks of a partly received artifact are verified and durable.
 
 The map is replaced atomically, and only after the chunks are synced. After a crash it may therefore omit chunks, but it
 never lists a missing one. A map with a wrong checksum is ignored.
@@ -69,7 +69,7 @@ def map_bytes(total: int) -> int:
 
 
 def encode_map(digest: Digest, size: int, marks: ChunkSet) -> bytes:
-    """Magic, version (u16), size (u64), digest, bitmap (chunk 0 is the lowest bit), CRC-32; little endian."""
+    """Encode a chunk map: magic, version (u16), size (u64), digest, bitmap (LSB first), CRC-32; little endian."""
     body = MAGIC + VERSION.to_bytes(2, "little") + size.to_bytes(8, "little") + digest + marks.bits
     return body + zlib.crc32(body).to_bytes(CRC_BYTES, "little")
 

@@ -34,15 +34,15 @@ PUBLISHED = b" published" + RECORDED  # the file is a replica, not a user's file
 
 @dataclass(frozen=True, slots=True)
 class Claims:
-    """The claims of one store. If the store is not shared, every claim succeeds without disk access."""
+    """Lock files that decide which node ingests a file in a shared root. If it is unshared, all claims succeed."""
 
     store: Store
     files: FileLayer
 
     def claim(self, relpath: str, size: int, mtime_ns: int, take_over: bool = False) -> None:
-        """Claim one state of a file. Raises ClaimedElsewhereError, unless `take_over` breaks the existing claim.
+        """Reserve a file for ingestion by this node. Raises ClaimedElsewhereError if another node has done so.
 
-        A recorded claim is never broken: ingesting that file again would let it supersede newer versions.
+        `take_over` breaks that claim unless its put was committed: a second ingestion could supersede newer versions.
         """
         if not self.store.shared:
             return
@@ -60,7 +60,7 @@ class Claims:
         raise ClaimedElsewhereError(*self._read(path))
 
     def release(self, relpath: str, size: int, mtime_ns: int) -> None:
-        """Break a recorded claim whose record has not arrived in time. Claims of replicas are kept."""
+        """Delete a claim whose put was committed but whose record never arrived, so the file can be ingested."""
         path = self._path(relpath, size, mtime_ns)
         content = self._content(path)
         recorded = content.endswith(RECORDED) and not content.endswith(PUBLISHED)
@@ -68,7 +68,7 @@ class Claims:
             self._set_aside(path)
 
     def note(self, relpath: str, size: int, mtime_ns: int, digest: Digest) -> None:
-        """Create the claim for a replica that is being published.
+        """Mark a file as a replica that spore published, so that other nodes on this root do not ingest it.
 
         A replica has its original's mtime, so a user's identical file may have left a claim with the same name. That
         claim is replaced, because a replica must remain replaceable.
@@ -90,7 +90,7 @@ class Claims:
             self.files.write(fd, b" " + _mark(digest) + word)
 
     def proves(self, relpath: str, size: int, mtime_ns: int, digest: Digest) -> bool:
-        """Return whether a recorded claim states that this state of the file has this digest."""
+        """Return whether a committed claim gives this digest for the file with this path, size and mtime."""
         words = self._content(self._path(relpath, size, mtime_ns)).split()
         return words[-1:] == RECORDED.split() and _mark(digest) in words[1:]
 
@@ -157,5 +157,4 @@ class Claims:
 
 
 def _mark(digest: Digest) -> bytes:
-    """Return a digest prefix that is long enough to distinguish the versions of one name."""
     return digest.hex()[:MARK_CHARACTERS].encode()

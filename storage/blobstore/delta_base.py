@@ -31,7 +31,7 @@ _NUMBER = re.compile(r"[0-9]+")
 
 @dataclass(frozen=True, slots=True)
 class DeltaBase:
-    """An open base. `by_path` means a directory artifact whose files are rearranged by the newer listing."""
+    """An open older version to compute deltas against. `by_path`: its files are at the newer archive's offsets."""
 
     digest: Digest
     blob: Blob
@@ -39,7 +39,7 @@ class DeltaBase:
 
 
 class DeltaBases:
-    """Finds and opens delta bases. Thread-safe. The caller closes the blobs."""
+    """Finds and opens older versions to compute deltas against. Thread-safe. The caller closes the blobs."""
 
     def __init__(self, lookups: BlobStoreLookups, open_blob: OpenBlob, saves: DeltaBaseCache) -> None:
         self._lookups = lookups
@@ -47,12 +47,12 @@ class DeltaBases:
         self.saves = saves
 
     def of(self, partial: Partial) -> DeltaBase | None:
-        """For the receiver: open the best base that is stored here."""
+        """Open the stored version that is the best delta base for an incoming artifact; None if there is none."""
         digests = self.digests(partial.record.name, series=partial.record.size >= SERIES_BYTES_MIN)
         return open_base(self._open_blob, partial, islice(digests, TRIED_MAX))
 
     def beside(self, newer: Blob, digest: Digest, by_path: bool) -> Blob | None:
-        """For the sender: open the base that the receiver chose, in the receiver's layout."""
+        """Open the delta base that the receiver chose. `by_path` aligns its files with the archive `newer`."""
         if not by_path:
             return self.saves.open(digest) or try_open(self._open_blob, digest)
         layout = newer.layout if isinstance(newer, FolderBlob | PartialBlob) else None
@@ -73,7 +73,7 @@ class DeltaBases:
                     yield from self._lookups.versions_of(other)
 
     def _like(self, parts: list[str], level: int) -> list[str]:
-        """Return names that differ only in this component's numbers: fewest differences, earlier, nearest first."""
+        """Return names that differ only in the numbers of path component `level`, the best delta base first."""
         folder, ending = "/".join(parts[:level]) + "/", "".join(f"/{part}" for part in parts[level + 1 :])
         words, ours = _NUMBER.split(parts[level]), _numbers(parts[level])
         found = []
@@ -87,7 +87,7 @@ class DeltaBases:
 
 
 def open_base(open_blob: OpenBlob, partial: Partial, digests: Iterable[Digest]) -> DeltaBase | None:
-    """Open the first of these digests that is stored here and can serve as a base for an incoming artifact."""
+    """Open the first of these digests that is stored here and usable as a delta base for an incoming artifact."""
     for digest in digests:
         blob = try_open(open_blob, digest) if digest != partial.record.digest else None
         if isinstance(blob, FolderBlob) and partial.layout is not None:
@@ -100,7 +100,7 @@ def open_base(open_blob: OpenBlob, partial: Partial, digests: Iterable[Digest]) 
 
 
 def try_open(open_blob: OpenBlob, digest: Digest) -> Blob | None:
-    """Open a digest, ignoring errors: a missing base only makes a transfer larger."""
+    """Open a delta base; None on any error, because a missing base only makes a transfer larger."""
     with suppress(StoreError, OSError):
         return open_blob(digest)
     return None

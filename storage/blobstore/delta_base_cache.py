@@ -37,7 +37,7 @@ SAVING_SECONDS = 600.0  # from the first byte of the next save until it is inges
 
 @dataclass(slots=True)
 class _Save:
-    """`fd` is the user's file, or a copy that is kept while the version `instead_of` exists."""
+    """One version of a weights file, held open: the user's file, or a copy kept while version `instead_of` is."""
 
     place: Place  # the user's file
     fd: int
@@ -47,7 +47,7 @@ class _Save:
 
 
 class DeltaBaseCache:
-    """Thread-safe. False when empty."""
+    """Keeps previous versions of weights files open as delta bases. Thread-safe. Falsy when empty."""
 
     def __init__(self, store: Store, is_recorded: Callable[[Digest], bool]) -> None:
         self._store = store
@@ -61,7 +61,7 @@ class DeltaBaseCache:
         return bool(self._newest)
 
     def note(self, accepted: Accepted) -> Accepted:
-        """Cache an ingested file. Skipped in a shared root, where NFS leaves `.nfs…` files for deleted open files."""
+        """Keep an ingested weights file open as a delta base, except in a shared root: NFS leaves `.nfs…` files."""
         place = accepted.place
         if place is None or self._store.shared or place.size <= CHUNK_BYTES or not place.path.lower().endswith(WEIGHTS):
             return accepted
@@ -81,7 +81,7 @@ class DeltaBaseCache:
         return accepted
 
     def open(self, digest: Digest) -> Blob | None:
-        """Open a replaced save; None if it is not cached or was modified."""
+        """Open the previous version of a weights file by digest; None if it is not cached or was modified."""
         with self._lock, suppress(OSError):
             for save in self._replaced.values():
                 if save.place.digest == digest and signature_of(os.fstat(save.fd)) == save.stamp:
@@ -95,7 +95,7 @@ class DeltaBaseCache:
         _close(gone)
 
     def tidy(self) -> None:
-        """Close the saves that are no longer needed. Call this every few seconds."""
+        """Close the cached file versions that no transfer will need as a delta base. Call this every few seconds."""
         with self._lock:
             newest, replaced = dict(self._newest), dict(self._replaced)
         ended = [path for path, save in newest.items() if not self._is_awaited(save)]
@@ -121,7 +121,7 @@ class DeltaBaseCache:
         return None
 
     def _is_awaited(self, save: _Save) -> bool:
-        """Return whether the file is unchanged or its next save is in progress."""
+        """Return whether to keep a version open: its file is unchanged, or the next version is being written."""
         try:
             if same_file(save.place, signature_of(os.lstat(self._store.root / save.place.path))):
                 save.until_seconds = self.clock() + SAVING_SECONDS
@@ -137,7 +137,7 @@ class DeltaBaseCache:
 
 
 def _close(saves: list[_Save | None]) -> None:
-    """Call this outside the lock: closing a deleted file blocks until its blocks are freed."""
+    """Close cached files. Call this outside the lock: closing a deleted file blocks until its blocks are freed."""
     for save in filter(None, saves):
         with suppress(OSError):
             os.close(save.fd)

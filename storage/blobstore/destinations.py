@@ -43,7 +43,7 @@ class _Parent:
 
 
 class Destinations:
-    """Checks the paths of one publication round. Each directory is opened once, and listed up to `names_max`."""
+    """Checks target paths for one batch. Each directory is opened once, and listed if it has few entries."""
 
     def __init__(self, store: Store, files: FileLayer, places: Places, claims: Claims, names_max: int) -> None:
         self._store = store
@@ -54,7 +54,7 @@ class Destinations:
         self._folders: dict[str, _Parent | None] = {}
 
     def check(self, relpath: str, item: Publication) -> Destination | None:
-        """Return None if a user's entry blocks the path or it is not writable. Raises InvalidPathError."""
+        """Check a target path; None if a user's file blocks it or it is not writable. Raises InvalidPathError."""
         parts = checked_parts(relpath)
         refuse_own(relpath)
         try:

@@ -29,7 +29,7 @@ def chunk_buffer() -> memoryview:
 
 
 def _is_spare(fd: int) -> bool:
-    """Return whether few descriptors are in use. A new descriptor is the lowest free one."""
+    """Return whether few descriptors are in use, judging by a new one: the kernel assigns the lowest free number."""
     return fd < DESCRIPTORS_SHARE * resource.getrlimit(resource.RLIMIT_NOFILE)[0]
 
 

@@ -57,7 +57,7 @@ class DiskLimits:
 
     @property
     def emergency_percent(self) -> float:
-        """The emergency threshold, at least the hysteresis above the cap: reaching the cap evicts nothing."""
+        """The disk usage at which replicas are evicted: at least 2 points above the cap, which only rejects them."""
         return max(self.emergency_disk_percent, self.cap_percent + RESUME_POINTS)
 
     @classmethod
@@ -158,11 +158,11 @@ class DiskSpace:
         self.trash: Evictable | None = None
 
     def register_caches(self, speculative_bytes: Callable[[], int], *spares: Cache) -> None:
-        """Register the size of speculative uploads and the droppable caches. Both are called under the lock."""
+        """Register the caches to drop when space is short, and a getter for the size of speculative uploads."""
         self._speculative_bytes, self._caches = speculative_bytes, spares
 
     def can_spare(self, size_bytes: int) -> bool:
-        """Return whether optional data may use this much more space."""
+        """Return whether caches or the trash may grow by this many bytes without nearing a disk limit."""
         with self._lock:
             return not self._trouble and self._is_ample(self._usage(), size_bytes)
 
@@ -194,7 +194,7 @@ class DiskSpace:
         return self.reserve_many(transfer, [(digest, size_bytes)])[0]
 
     def reserve_many(self, transfer: int, sizes: Iterable[tuple[Digest, int]]) -> list[str]:
-        """Like `reserve` for several replicas, with one measurement of the disk."""
+        """Reserve space for several replicas, measuring the disk once. Return "" or a rejection reason for each."""
         asked = list(sizes)
         with self._lock:
             wanted = [size_bytes + BLOCK_BYTES for _, size_bytes in asked]
@@ -229,7 +229,7 @@ class DiskSpace:
             self._release(transfer, digest)
 
     def release_at_once(self, transfer: int) -> bool:
-        """Like `release`, without blocking. Return False and do nothing if the lock is held."""
+        """Release a transfer's reservations without blocking. Return False and do nothing if the lock is held."""
         if not self._lock.acquire(blocking=False):
             return False
         try:
@@ -249,7 +249,7 @@ class DiskSpace:
                     self._reserved_bytes -= known.size_bytes
 
     def published(self, sizes: Mapping[Digest, int]) -> None:
-        """Count published replicas as stored until `held_bytes` includes them."""
+        """Count just-stored replicas against `max_bytes` until the manifest's total includes them."""
         with self._counts_lock:
             for digest, size_bytes in sizes.items():
                 self._uncounted_bytes += size_bytes - self._uncounted.get(digest, 0)
@@ -260,7 +260,7 @@ class DiskSpace:
             return frozenset(self._uncounted)
 
     def counted(self, digests: Iterable[Digest]) -> None:
-        """Note that `held_bytes` now includes these digests."""
+        """Stop counting these replicas separately, because the manifest's total now includes them."""
         with self._counts_lock:
             self._uncounted_bytes -= sum(self._uncounted.pop(digest, 0) for digest in digests)
 
@@ -280,11 +280,11 @@ class DiskSpace:
                 missing = max(1, self._limits.min_free_bytes - left_bytes)
                 raise NoSpaceError(
                     f"the disk has {usage.available_bytes} bytes free and min_free_bytes is "
-                    f"{self._limits.min_free_bytes}: {missing} are missing; free some space or lower min_free_bytes"
+                    f"{self._limits.min_free_bytes}: {missing} bytes are lacking; free space or lower min_free_bytes"
                 )
 
     def trim_trash(self) -> None:
-        """Evict from the trash what no longer fits. Call this after adding to the trash."""
+        """Delete trash entries until the disk is within its limits. Call this after adding to the trash."""
         with self._lock:
             self._usage_after_eviction((), 0)
 
@@ -306,7 +306,7 @@ class DiskSpace:
         return usage
 
     def _feasible(self, usage: DiskUsage, size: TrashSize, coming: Sequence[int], own_bytes: int) -> tuple[int, int]:
-        """The requested bytes that could fit with an empty trash. A hopeless request must not empty it."""
+        """Return the replica and local bytes that could fit with an empty trash; others must cause no eviction."""
         limits = self._limits
         used_bytes = usage.used_bytes + self._pending_bytes - size.total_bytes - FEASIBLE_SLACK_BYTES
         local_max = usage.total_bytes - used_bytes - limits.min_free_bytes
@@ -341,7 +341,7 @@ class DiskSpace:
         return usage
 
     def _is_ample(self, usage: DiskUsage | None, coming_bytes: int, own_bytes: int = 0) -> bool:
-        """Return whether the disk stays within all resume thresholds after adding these bytes."""
+        """Return whether the disk stays clear of every limit, hysteresis included, after adding these bytes."""
         if usage is None:
             return False
         limits, used_bytes = self._limits, usage.used_bytes + self._pending_bytes + coming_bytes
@@ -374,7 +374,7 @@ class DiskSpace:
         return ""
 
     def _decide(self, usage: DiskUsage | None) -> None:
-        """Update both acceptance flags. Between its stop and resume thresholds a flag keeps its value."""
+        """Update whether replicas and local files are accepted, with hysteresis between stopping and resuming."""
         if usage is None:
             self._accepting = self._local = False
             return
@@ -389,7 +389,7 @@ class DiskSpace:
         self._accepting = self._accepting and self._local and not self._trouble and not self._over_max_bytes()
 
     def _excess_bytes(self, usage: DiskUsage | None) -> int:
-        """Return the bytes to free to end an emergency, including the hysteresis. Unknown usage is no emergency."""
+        """Return the bytes to free if the disk is critically full, including the hysteresis; else, or if unknown, 0."""
         if usage is None:
             self._emergency = False
             return 0

@@ -34,7 +34,7 @@ class ArchiveBlob(ABC):
         return done
 
     def check(self) -> None:  # noqa: B027
-        """Each file is checked right after it is read."""
+        """Do nothing: each file is already checked for changes right after it is read."""
 
     def fileno(self) -> int:
         return -1
@@ -66,7 +66,7 @@ class ArchiveBlob(ABC):
 
 
 class FolderBlob(ArchiveBlob):
-    """Serves a directory on disk. Each file is opened on demand and checked against `tree` after the read."""
+    """Reads a directory as a tar archive. Each file is opened on demand, and checked for changes after the read."""
 
     def __init__(
         self,
@@ -115,7 +115,7 @@ class FolderBlob(ArchiveBlob):
 
 
 class RearrangedBlob(ArchiveBlob):
-    """Predicts a directory's next version: the old files at the new listing's offsets, padded with zeros."""
+    """A delta base: an older directory version's files at the newer archive's offsets, padded with zeros."""
 
     def __init__(self, older: FolderBlob, layout: Layout) -> None:
         self.layout = layout

@@ -61,7 +61,7 @@ class Pins:
         return True
 
     def tree(self) -> Tree:
-        """Return the snapshot's tree with the original modes. Raises BlobChangedError if it differs from `listed`."""
+        """Scan the snapshot and apply the original modes. Raises BlobChangedError if a file changed meanwhile."""
         made, listed = read_tree(self.temp_file), self.listed
         same = made.mtimes_ns == listed.mtimes_ns and (
             not self.linked or self._copied_bytes or made.inodes == listed.inodes
@@ -71,7 +71,7 @@ class Pins:
         return replace(made, listing=listed.listing)
 
     def _pin(self, source: str, target: str, size: int) -> bool:
-        """Add one file to the snapshot; False if impossible. `tree` checks all files afterwards."""
+        """Reflink, hard-link or copy one file into the snapshot; False if none of these is possible."""
         try:
             return (
                 (self._shares and self._share(source, target))
@@ -108,7 +108,7 @@ class Pins:
 
     @contextmanager
     def _new(self, source: str, target: str) -> Iterator[tuple[int, int]]:
-        """Open the source and a new target for the body to fill, then copy the mtime, which `tree` compares."""
+        """Yield descriptors of the source and a new target file, then give the target the source's mtime."""
         source_fd = os.open(source, FILE_FLAGS)
         try:
             with opened(self.files, Path(target), TEMP_FILE_FLAGS) as fd:
@@ -129,7 +129,7 @@ class FolderSpool:
     copy_max_bytes: int
 
     def accept(self, relpath: str, found: Tree | None = None, take_over: bool = False) -> Accepted:
-        """Ingest a directory, whose path ends in "/", as `found` by the scan. Raises like `Spool.accept_file`."""
+        """Snapshot and hash a directory (path ends in "/"). `found` is the scanner's listing. Raises StoreError."""
         refuse_own(relpath)
         trees, folder = self.trees, self.trees.store.root / relpath
         with storage_errors(f"accept {relpath}"):
@@ -198,7 +198,7 @@ class FolderSpool:
             self.trees.discard(temp_file)
 
     def _keep(self, temp_file: Path, hashed: Hashed, tree: Tree) -> PrivateCopy:
-        """Rename a snapshot to its private path, and pin it until the put is committed or rejected."""
+        """Move a snapshot into `.spore/folders/`, and protect it from deletion until its put is decided."""
         relpath = self.trees.private_path(hashed.digest)
         self.private.pin(relpath)
         try:

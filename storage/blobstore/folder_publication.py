@@ -47,7 +47,7 @@ class _TempFile(NamedTuple):
 
 
 class _Named(NamedTuple):
-    """The published location, and the versions that it displaced."""
+    """The location of a published directory, and the older versions that were moved aside for it."""
 
     place: Place
     moved: tuple[tuple[str, Place], ...] = ()
@@ -241,7 +241,7 @@ class FolderPublisher:
             self.trees.files.rename(temp_file, target)  # on NFS; at worst this replaces an empty directory
 
     def _take(self, temp_file: _TempFile, relpath: str, record: Record, older: Place | None) -> _Named:
-        """Publish at a path, displacing `older`. Raises FileExistsError after a race or if exchange is unsupported."""
+        """Publish at a path, moving `older` aside. Raises FileExistsError after a race or without atomic swap."""
         if older is None:
             return _Named(self._move_into_place(temp_file, relpath, record))
         trees, kept = self.trees, self.trees.private_path(older.digest)

@@ -19,7 +19,7 @@ Read = Callable[[int], bytes | bytearray | memoryview]  # reads the chunk at an 
 
 
 def hashed_in_turns(read: Read) -> Hasher:
-    """Hash up to the first short chunk. `read` is called from several threads, also past EOF; its errors propagate."""
+    """Hash a file in several threads. `read(offset)` must be thread-safe and may be called past EOF; it may raise."""
     turns = _Turns(read)
     turns.take(0, 1, ALONE_CHUNKS)
     count = 1 if turns.ended else min(THREADS_MAX, _cores())

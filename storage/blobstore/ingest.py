@@ -56,7 +56,7 @@ SPACE_CHECK_BYTES = 64 << 20  # a stream of unknown length checks the free space
 
 @dataclass(frozen=True, slots=True)
 class Accepted:
-    """Durable content, from which the agent builds a `Put`. `place` is the user's file, if there is one."""
+    """The hashes and storage location of content that is now durable. `place` is the user's file, if any."""
 
     digest: Digest
     blake3: Digest
@@ -88,7 +88,7 @@ class Spool:
     def accept_file(
         self, relpath: str, expected: StatSignature | None, take_over: bool = False, copy_max_bytes: int | None = None
     ) -> Accepted:
-        """Raises FileChangingError, FileGoneError, InvalidPathError, ClaimedElsewhereError or StorageFailedError."""
+        """Hash a file below the root and make its content durable. Raises a subclass of StoreError."""
         refuse_own(relpath)
         fd, status = open_below(self._files, self._store.root, relpath)
         try:
@@ -111,13 +111,13 @@ class Spool:
         return replace(accepted, mode=status.st_mode & MODE_MASK, meta=meta)
 
     def _end_replica(self, relpath: str, accepted: Accepted) -> None:
-        """Withdraw a replica that a user's file has replaced. This rescues its bytes, unless they were overwritten."""
+        """Unregister a replica that a user's file has replaced, keeping its content if its hard link is intact."""
         before = self._places.at(relpath) if self._links.has_link(relpath) else None
         if before is not None and before.digest != accepted.digest:
             self._withdraw(before, f"{relpath} was replaced")
 
     def _end_rewritten(self, relpath: str, accepted: Accepted) -> None:
-        """Withdraw the hard links to a file that was overwritten in place: its previous content is gone."""
+        """Unregister spore's hard links to a file that was overwritten in place: the previous content is gone."""
         before, now = self._places.at(relpath), accepted.place
         if before is None or now is None or before.digest == accepted.digest:
             return
@@ -176,7 +176,7 @@ class Spool:
         return self._refer(fd, relpath, stamp)
 
     def _refer(self, fd: int, relpath: str, stamp: StatSignature) -> Accepted:
-        """Ingest by reference. The hard link is made first, because a trainer may delete the file during hashing."""
+        """Ingest a file without copying it. It is hard-linked first, because a trainer may delete it meanwhile."""
         temp_file = self._private.link_to_temp(self._store.root / relpath, stamp)
         try:
             hashed = hash_file(self._files, fd)

@@ -58,7 +58,7 @@ class Records(Protocol):
 
 @dataclass(slots=True)
 class Inventory:
-    """Scans one store. Only one scan may run at a time. `pace` is called for each read and may raise to stop it."""
+    """Scans a store for copies that the manifest lacks, one scan at a time. `pace` throttles reads, and may raise."""
 
     trees: Trees
     links: ReplicaLinks
@@ -72,10 +72,10 @@ class Inventory:
     _digests: dict[StatSignature, Digest] = field(default_factory=dict)
 
     def scan(self, kinds: Mapping[str, bool], keep_unrecorded: bool) -> Iterator[Copy]:
-        """Yield each copy that has no place, with a record of it. Blocks.
+        """Yield (record, location) for each copy on disk that the manifest lacks. Blocks.
 
-        `kinds` maps each kind to whether its names contain the node. A file whose name was deleted is yielded with
-        the tombstone and a place without a digest.
+        `kinds` maps each artifact kind to whether its names include the node's name. A file of a deleted artifact is
+        yielded with the tombstone and a location without a digest.
         """
         self.unknown = self.unknown_private = 0
         self._unattached = {entry.name for entry in _entries(self.links.folder)}
@@ -94,7 +94,7 @@ class Inventory:
                 yield from self._orphaned_link(self.links.folder / self._unattached.pop(), keep_unrecorded)
 
     def _walk(self, top: str, prefixes: list[str]) -> Iterator[Copy]:
-        """Walk a tree. A file's name is one of `prefixes` plus its path below `top`."""
+        """Yield unindexed copies below `top`. A file's artifact name is one of `prefixes` plus its relative path."""
         waiting = [(top, prefixes)]
         while waiting:
             folder, prefixes = waiting.pop()
@@ -113,7 +113,7 @@ class Inventory:
                             waiting.append((f"{path}/", used))
 
     def _has_records_below(self, name: str) -> bool:
-        """Directories without records are skipped, so a large dataset in the root costs nothing."""
+        """Return whether any artifact is named below this directory. If not, the scan skips the directory."""
         return bool(self.records.below(name, 1) or self.records.below(folder_name(name), 1))
 
     def _named(self, path: str, names: list[str], entry: os.DirEntry[str]) -> Iterator[Copy]:
@@ -182,7 +182,7 @@ class Inventory:
             yield record, place
 
     def _orphaned_link(self, link: Path, keep_unrecorded: bool) -> Iterator[Copy]:
-        """Rescue a link whose replica was deleted while the manifest had no place for it."""
+        """Recover a replica from its protective hard link, if a user deleted it while the manifest lacked it."""
         parsed = _LINK_NAME.fullmatch(link.name)
         if parsed is None or (parsed[3] or "") != self.links.suffix:
             return

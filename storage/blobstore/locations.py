@@ -48,7 +48,7 @@ class BlobStoreLookups:
 
 
 class Places:
-    """Committed and uncommitted locations. Thread-safe."""
+    """The local paths of stored content: those in the manifest and those not yet committed. Thread-safe."""
 
     def __init__(self, lookups: BlobStoreLookups) -> None:
         self._lookups = lookups
@@ -88,7 +88,7 @@ class Places:
         return self._lookups.is_recorded(digest)
 
     def matching(self, path: str, stamp: StatSignature) -> Place | None:
-        """Return the location that matches the file at a path. A file with only a similar stat is hashed."""
+        """Return a path's recorded location if the file is unchanged. It is hashed if only size and mtime match."""
         place = self.at(path)
         if place is None or same_file(place, stamp):
             return place

@@ -62,7 +62,7 @@ class Partial(Protocol):
         ...
 
     def spare_cache(self) -> None:
-        """Bypass the page cache where that is faster, until the content is read."""
+        """Write chunks with direct I/O where that is faster, until the content is first read."""
         ...
 
     def leaves(self) -> tuple[Digest, ...] | None: ...
@@ -70,7 +70,7 @@ class Partial(Protocol):
     def missing(self) -> tuple[ChunkRange, ...]: ...
 
     def lacking(self, run: ChunkRange) -> tuple[ChunkRange, ...]:
-        """Like `missing`, within one range."""
+        """Return the ranges of chunks within `run` that have not been received."""
         ...
 
     def ask_first(self) -> tuple[ChunkRange, ...]:
@@ -85,7 +85,7 @@ class Partial(Protocol):
 
 
 class ChunkedPartial:
-    """A multi-chunk artifact, whose chunk map, chunk list and hints are stored beside the data file."""
+    """Receives a multi-chunk artifact. Its chunk hashes and progress are stored beside the data file."""
 
     def __init__(
         self,
@@ -96,7 +96,7 @@ class ChunkedPartial:
         closed: Callable[[ChunkedPartial], None],
         reuse: Callable[[ChunkedPartial], int],
     ) -> None:
-        """`staged` has the preallocated data file `path` open. Every `close` calls `closed`; `fill` calls `reuse`."""
+        """`staged` is the open data file at `path`. `close` calls `closed`; `fill` calls `reuse` to copy chunks."""
         self.record = record
         self.users = 1  # reference count, guarded by the lock of `Staging`
         self.unpacking: Unpacking | None = None  # set for a directory artifact that will be published
@@ -158,7 +158,7 @@ class ChunkedPartial:
             return self._reuse(self)
 
     def spare_cache(self) -> None:
-        """Skip data that is read back soon: a directory's small files, and database snapshots, which are checked."""
+        """Use direct I/O, except for data that is read back soon: small files of directories, database snapshots."""
         is_read = (is_folder(self.record.name) and not self.staged.parts) or SNAPSHOT_MARK in self.record.meta
         if not is_read:
             self.staged.write_directly(self._path, DIRECT_BYTES_MIN)
@@ -192,8 +192,8 @@ class ChunkedPartial:
     def take_file(self, temp_file: Path, fd: int, first: int, right: Sequence[int]) -> bool:
         """Replace the staging file that starts at chunk `first` with a temp file. On failure, change nothing.
 
-        The chunks `right` in the temp file match the chunk list and count as written. Chunks that were already written
-        are copied into it and synced first, so the chunk map is valid for either file.
+        `right` lists the temp file's verified chunks, which then count as written. Chunks that were already written are
+        copied into it and synced first, so the chunk map is valid for either file.
         """
         with self._marking, self._changed:
             self._changed.wait_for(lambda: not self._in_flight)
@@ -217,7 +217,7 @@ class ChunkedPartial:
             return True
 
     def mark(self, chunks_min: int = 0) -> None:
-        """Sync the written chunks and add them to the chunk map, unless fewer than `chunks_min` are unmarked.
+        """Sync newly written chunks, if there are at least `chunks_min`, and record them in the chunk map.
 
         Raises StorageFailedError. After a failed sync those chunks count as missing.
         """
@@ -237,7 +237,7 @@ class ChunkedPartial:
             self._drop_hints(pending)
 
     def sync(self, pending: frozenset[int] | None = None, data_only: bool = True) -> None:
-        """Sync the data. On failure, unmarked chunks count as missing: the kernel may have dropped their pages."""
+        """Sync the data. On failure, unsynced chunks count as missing: the kernel may have dropped their pages."""
         try:
             self.staged.sync(data_only, pending)
         except OSError:
@@ -342,7 +342,7 @@ class ChunkedPartial:
         return marks or ChunkSet(self._total)
 
     def _recover_hints(self) -> None:
-        """Recover the chunks that the previous run wrote but did not mark, by hashing them again."""
+        """Recover the chunks that the previous run wrote but did not sync, by hashing them again."""
         hints = read_file(self._files, sidecar(self._path, "hints"), self._total * HINT_BYTES * 2)
         if not hints or self._leaves is None:
             return
@@ -387,7 +387,7 @@ class SmallPartial:
         return 0  # content that is stored under another name is published from there, without a transfer
 
     def spare_cache(self) -> None:
-        """One chunk is too small for direct I/O to help."""
+        """Do nothing: one chunk is too small for direct I/O to help."""
 
     def missing(self) -> tuple[ChunkRange, ...]:
         return () if self.complete else (ChunkRange(0, chunk_count(self.record.size)),)
@@ -400,7 +400,7 @@ class SmallPartial:
 
     def write_chunk(self, index: int, chunk: Chunk) -> None:
         if index:
-            raise WrongBytesError(f"{self.record.name} has one chunk, and chunk {index} came")
+            raise WrongBytesError(f"{self.record.name} has only one chunk, so the received chunk {index} was rejected")
         self._arrive(self.record, chunk)
 
     def close(self) -> None:

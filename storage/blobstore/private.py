@@ -55,7 +55,7 @@ class PrivateFiles:
         self._pins: dict[str, list[float]] = {}  # the expiry times of each path's pins, oldest first
 
     def adopt_temp_file(self, temp_file: Path, digest: Digest, stamp: StatSignature, *, pin: bool = False) -> Place:
-        """Turn a synced temp file into a private copy, or reuse an existing one, and `pin` it. Raises OSError."""
+        """Move a synced temp file to `versions/`, or reuse a copy there. `pin` blocks deletion. Raises OSError."""
         with self._lock:
             relpath = self._store.private_path(digest)
             existing = self._existing(relpath, digest)
@@ -85,7 +85,7 @@ class PrivateFiles:
         return None
 
     def hold(self, temp_file: Path, digest: Digest, stamp: StatSignature) -> Place:
-        """Move such a link to the path that the WAL entry will refer to."""
+        """Move a temp hard link to a user's file into `versions/`, where the WAL entry will refer to it."""
         relpath = held_path(digest, self._store.node, time.time_ns())
         self._move_into_place(temp_file, self._store.root / relpath)
         held = place_of(relpath, digest, stamp)
@@ -93,7 +93,7 @@ class PrivateFiles:
         return held
 
     def held(self) -> tuple[str, ...]:
-        """Return the paths of all links that this node made with `hold`."""
+        """Return the paths of this node's hard links that keep users' files until they are replicated."""
         names = (name for name in self._files.listdir(self._store.versions) if f"+{self._store.node}+" in name)
         return tuple(f"{OWN_FOLDER}/versions/{name}" for name in names)
 
@@ -107,7 +107,7 @@ class PrivateFiles:
             self._pins.setdefault(path, []).append(time.monotonic() + PIN_SECONDS_MAX)
 
     def unpin(self, path: str) -> None:
-        """Remove one pin, after its put was committed or rejected."""
+        """Undo one `pin`, which protected the path from deletion until its put was committed or rejected."""
         with self._pins_lock:
             ends = self._pins.get(path, [])
             del ends[:1]
@@ -115,7 +115,7 @@ class PrivateFiles:
                 self._pins.pop(path, None)
 
     def unrecorded(self) -> tuple[Place, ...]:
-        """Return versions that were displaced just before a crash, and are still recorded at their old paths."""
+        """Return versions that were moved to `versions/` before a crash, but are recorded at their old paths."""
         found = []
         for path in self._orphans(self._ours()):
             digest = bytes.fromhex(path.rpartition("/")[2][:64])
@@ -167,7 +167,7 @@ class PrivateFiles:
 
     @contextmanager
     def removing(self, path: str) -> Iterator[bool]:
-        """Yield whether the file is unpinned. No pin can be added inside the block."""
+        """Yield whether the file may be deleted, because no put depends on it. That holds throughout the block."""
         with self._lock:
             yield not self._is_pinned(path)
 
@@ -194,7 +194,7 @@ class PrivateFiles:
             return self._existing(self._store.private_path(digest), digest)
 
     def of_root_peers(self, digest: Digest) -> Place | None:
-        """Hard-link a shared-root peer's private copy under this node's name, which the peer never removes."""
+        """Hard-link the copy of another node on the same root under our own name, which that node never deletes."""
         relpath = self._store.private_path(digest)
         with self._lock, suppress(OSError):
             for name in self._files.listdir(self._store.versions) if self._store.shared else ():

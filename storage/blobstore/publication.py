@@ -60,7 +60,7 @@ QuickCheck = Callable[[Path], str | None]
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """The result of a publication, with the fields of `protocol.events.Published`."""
+    """The artifacts that were published, those that failed, and the older versions that were moved aside."""
 
     done: tuple[tuple[Record, Place], ...] = ()
     failed: tuple[tuple[Record, str], ...] = ()
@@ -72,7 +72,7 @@ class Outcome:
 
 @dataclass(slots=True)
 class _Job:
-    """The state of one item. `error` ends the job; `place` is set once the content has its final path."""
+    """The state of publishing one artifact. `error` ends the job; `place` is set once it has its final path."""
 
     item: Publication
     relpath: str | None  # None: publish as a private copy
@@ -116,7 +116,7 @@ class Publisher:
         self._busy: set[Digest | str] = set()
 
     def publish(self, items: Sequence[Publication]) -> Outcome:
-        """Publish in order; items that share a digest or path go in separate rounds. Failures are in the outcome."""
+        """Move artifacts to their final paths, in order if they share a digest or path. Failures are returned."""
         outcome = Outcome()
         rest = [_Job(item, item.path, (item.beside, None) if item.path else ()) for item in items]
         while rest:
@@ -242,7 +242,7 @@ class Publisher:
     # Committing
 
     def _make_durable(self, jobs: list[_Job]) -> None:
-        """Sync the data, with one syncfs for a large batch. After a failure, unmarked chunks count as missing."""
+        """Sync the data, with one syncfs for a large batch. After a failure, unsynced chunks count as missing."""
         if len(jobs) > SYNC_EACH_MAX and self._sync_all(jobs):
             return
         for job in _unfailed(jobs):
@@ -271,7 +271,7 @@ class Publisher:
             self._staging.distrust(job.record.digest)
 
     def _make_space(self, jobs: list[_Job]) -> None:
-        """Keep each displaced version as a private copy, durably, before its path is overwritten."""
+        """Durably keep each older version in `.spore/versions/` before a newer one overwrites its path."""
         older = [job for job in jobs if job.older]
         for job in older:
             self._guarded(job, self._keep_older)
@@ -376,7 +376,7 @@ class Publisher:
             by_folder.setdefault(_required(job.place).path.rpartition("/")[0], []).append(job)
         for parent, sharers in sorted(by_folder.items()):
             try:
-                with storage_errors(f"sync the folder {parent or '.'}"):
+                with storage_errors(f"sync the directory {parent or '.'}"):
                     self._sync_folder(parent, sharers)
             except StoreError as error:
                 for job in sharers:
@@ -386,7 +386,7 @@ class Publisher:
         self._files.fsync_dir(self._store.root / parent)
         reached = walk(self._files, self._store.root, parent.split("/") if parent else [])
         if any(job.folder and job.folder.identity != reached.identity for job in sharers):
-            raise InvalidPathError(f"the folder {parent} was replaced during publication, which will be retried")
+            raise InvalidPathError(f"the directory {parent} was replaced while a file was stored in it; will retry")
 
     def _clear(self, job: _Job) -> None:
         """Remove the job's temp file and, if the job succeeded, its staging files."""

@@ -1,6 +1,6 @@
-"""Durably removes a file or directory of the store, but only if it still matches its recorded place.
+"""Durably removes a file or directory of the store, but only if it is unmodified since it was recorded.
 
-The bytes of a dropped version are moved to the trash instead of being deleted.
+The content of a deleted, expired or superseded version is moved to the trash instead.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from storage.files import FileLayer
 
 @dataclass(eq=False)
 class Removal:
-    """Thread-safe. A file that a put has pinned is kept; the next sweep removes it if the put was rejected."""
+    """Deletes stored files. Thread-safe. A file that a put in progress needs is left to the next sweep."""
 
     store: Store
     _files: FileLayer
@@ -50,7 +50,7 @@ class Removal:
         self._unlink_later: dict[str, Place] = {}  # pinned private copies, retried by the next sweep
 
     def unlink(self, places: Sequence[Place], dropped: Sequence[Dropped] = ()) -> tuple[str, ...]:
-        """Remove the files, keeping one copy of each dropped version in the trash. Return a message per kept file."""
+        """Remove the files, moving one copy of each `dropped` version to the trash. Return why any file was kept."""
         ranked = sorted(dropped, key=lambda each: (list(TrashReason).index(each.reason), each.record.order))
         wanted = {each.record.digest: each for each in ranked}  # the entry that is evicted last gets the bytes
         stayed: list[str] = []
@@ -66,7 +66,7 @@ class Removal:
             try:
                 self._files.fsync_dir(self.store.root / folder)
             except OSError as error:
-                stayed.append(reason_of(failure(error, f"sync the folder {folder or '.'}")))
+                stayed.append(reason_of(failure(error, f"sync the directory {folder or '.'}")))
         for each in reversed(ranked):
             self._trash.refer(each)
         if dropped:
@@ -74,7 +74,7 @@ class Removal:
         return tuple(stayed)
 
     def _unlink_or_copy(self, place: Place, wanted: dict[Digest, Dropped]) -> bool:
-        """Remove one place. A file on another file system is copied to the trash first, if there is space."""
+        """Remove one file. If it cannot be renamed into the trash, it is copied there first, space permitting."""
         try:
             return self._unlink_if_ours(place, wanted)
         except OtherFileSystemError:
@@ -87,7 +87,7 @@ class Removal:
     def _move_to_trash(
         self, place: Place, wanted: dict[Digest, Dropped], path: Path, listing: Path | None = None
     ) -> bool:
-        """Move the first copy of a wanted digest to the trash; returns whether this copy was moved."""
+        """Move a file to the trash if it is the first copy of a digest in `wanted`. Return whether it was moved."""
         moved = place.digest in wanted and self._trash.move_in(wanted[place.digest], path, listing)
         if moved:
             del wanted[place.digest]
@@ -109,11 +109,11 @@ class Removal:
                 return self._unlink_one(place, wanted)
         self._unlink_later[place.path] = place
         raise StoreError(
-            f"{place.path} is pinned by a put in progress; if that put is rejected, a later sweep removes it"
+            f"{place.path} was not deleted: it is pinned by a put in progress; if that put fails, it is deleted later"
         )
 
     def unlink_again(self) -> int:
-        """Retry the removals that a pin blocked, unless a committed location now refers to the file."""
+        """Retry the removals that a put in progress blocked, unless the manifest now lists the file."""
         freed_bytes = 0
         for path, place in list(self._unlink_later.items()):
             with suppress(StoreError), self._private.removing(path) as free:

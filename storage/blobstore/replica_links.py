@@ -38,7 +38,7 @@ _rescuing = threading.Lock()  # the watcher and a reader may notice one deletion
 
 @dataclass(frozen=True, slots=True)
 class ReplicaLinks:
-    """Creates and removes the links and markers of one store. Thread-safe."""
+    """Manages the hard links that keep replicas if users delete them, and the deletion markers. Thread-safe."""
 
     store: Store
     files: FileLayer
@@ -50,36 +50,35 @@ class ReplicaLinks:
 
     @property
     def suffix(self) -> str:
-        """In a shared root each node has its own links."""
+        """The suffix of link names: the node's name in a shared root, where each node has its own links."""
         return f".{self.store.node}" if self.store.shared else ""
 
     def link_of(self, path: str) -> Path:
-        """Return the link for a path. For a directory artifact it holds one tree of links, named after the digest."""
+        """Return the path of a replica's protective hard link; for a directory artifact, of its tree of links."""
         return self.folder / f"{path_key(path)}{self.suffix}"
 
     def has_link(self, path: str) -> bool:
         return os.path.lexists(self.link_of(path))
 
     def wait_for_record(self, path: str, mtime_ns: int) -> None:
-        """Raise FileChangingError, so that the watcher retries, for a replica that has no place shortly after the
-        start.
+        """Raise FileChangingError, so that the watcher retries, for an unindexed replica shortly after startup.
 
         The inventory recognizes the replica when its record arrives. If it were ingested first, it would become this
         node's own version, and later a conflict copy.
         """
         starting = 0 <= time.time_ns() - self.opened_ns < RECORDS_SECONDS * 1e9
         if starting and mtime_ns < self.opened_ns and self.has_link(path):
-            raise FileChangingError(f"{path} is a replica whose record has not arrived yet")
+            raise FileChangingError(f"{path} is a replica whose metadata has not arrived from peers yet; will retry")
 
     def published(self, record: Record, place: Place, replaced: bool) -> None:
-        """Link a file or directory that was just published. `replaced`: the older version got a private name."""
+        """Hard-link a new replica to protect it from deletion. `replaced` first removes the older version's link."""
         if replaced:
             self.release(place.path)
         if record.origin != self.store.node or ROTATED_MARK in record.meta:  # else its user may delete it to free space
             self.protect(place)
 
     def protect(self, place: Place) -> None:
-        """Link a published replica, unless it has a current link. A failure leaves the replica unprotected.
+        """Hard-link a replica into `.spore/links/`, so that it survives deletion by a user. Errors are ignored.
 
         The link is not synced. If a power failure loses it, the inventory creates it again at the next start.
         """
@@ -90,7 +89,7 @@ class ReplicaLinks:
                 self._link_file(place)
 
     def release(self, path: str) -> None:
-        """Remove the link of a replica that spore itself removes or replaces."""
+        """Remove the protective hard link of a replica that spore itself deletes or replaces."""
         if not path.startswith(f"{OWN_FOLDER}/"):
             self.discard(self.link_of(path))
 
@@ -111,7 +110,7 @@ class ReplicaLinks:
         self.discard(Path(self._marker(path, digest)))
 
     def rescue(self, place: Place, trees: Trees) -> Place | None:
-        """Make the link of a replica its new place, durably. Return None if no intact link exists.
+        """Durably recover a deleted or replaced replica from its hard link. Return its new location, or None.
 
         Call this when the file at `place` is missing or has other bytes. After an I/O error the link stays, and the
         inventory retries.
@@ -214,18 +213,18 @@ class ReplicaLinks:
                 os.link(f"{replica}/{entry.path}", f"{copy}/{entry.path}", follow_symlinks=False)
 
     def _orphan(self, link: Path) -> None:
-        """Leave the link of an earlier file at this path to the inventory: it may be the last copy of its version."""
+        """Rename the link of an earlier file at this path instead of deleting it: it may be the last copy."""
         key = link.name.partition(".")[0]
         self.files.rename(link, link.with_name(f"{key}-{time.time_ns():x}{self.suffix}"))
 
 
 def saved_layout(trees: Trees, digest: Digest, tree: Tree) -> Layout:
-    """Return the layout of a directory, with the modes that were saved for `digest`."""
+    """Return a directory's archive layout, using the file modes that were saved for `digest`."""
     return layout_of(trees.folder / f"{digest.hex()}.json", tree)
 
 
 def verified(trees: Trees, path: Path, expected: Place, pace: Pace | None = None) -> Place | None:
-    """Return `expected` with the stat of the file or directory at `path` if that has its bytes, else None.
+    """Check that `path` has the content of the location `expected`; return that with the current stat, or None.
 
     The bytes are hashed unless the stat is unchanged. Raises OSError and StoreError.
     """

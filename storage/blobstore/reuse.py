@@ -29,7 +29,7 @@ Places = dict[Digest, list[int]]  # the indexes at which each chunk digest is ne
 
 
 class Reuse:
-    """Finds and copies local chunks. Thread-safe."""
+    """Fills incoming artifacts with identical chunks that are already stored here. Thread-safe."""
 
     def __init__(self, lookups: BlobStoreLookups, open_blob: OpenBlob) -> None:
         self._lookups = lookups

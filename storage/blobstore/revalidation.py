@@ -116,7 +116,7 @@ class Revalidator:
         return True
 
     def open(self, place: Place, least: Confidence = Confidence.LIKELY) -> FileBlob | FolderBlob | None:
-        """Open a location if the confidence in its content is at least `least`. Different content withdraws it."""
+        """Open a stored file if it is at least `least` certain to be intact. A modified file is unregistered."""
         return self.trees.open(place) if is_folder_path(place.path) else self._open_file(place, least)
 
     def _open_file(self, place: Place, least: Confidence) -> FileBlob | None:
@@ -144,10 +144,10 @@ class Revalidator:
         return None
 
     def revalidate_folder(self, place: Place | None, tree: Tree, watched: bool) -> Place | None:
-        """Return the place of a directory whose current state is `tree`, after hashing it if its stat has changed.
+        """Return the location of a directory whose current state is `tree`, after hashing it if its stat changed.
 
-        A restored directory keeps its place. A modified replica is rescued. A user's own directory that a kind
-        `watched` is not read here, because the watcher ingests it again.
+        A restored directory keeps its location. A modified replica is recovered from its hard links. A user's own
+        directory that is `watched` is not read here, because the watcher ingests it again.
         """
         if place is None or place.inode == tree.mark or place.digest == NO_DIGEST or (watched and not place.published):
             return place
@@ -159,7 +159,7 @@ class Revalidator:
     # Hashing
 
     def verify(self, place: Place, pace: Pace | None = None) -> str:
-        """Hash a file from disk. Return "" if it is intact; else withdraw its location and return the problem."""
+        """Hash a file from disk. Return "" if intact; else stop counting it as a copy and return the problem."""
         if place.digest == NO_DIGEST:
             return ""  # an ignored file of a user, which does not count as a copy
         try:
@@ -194,7 +194,7 @@ class Revalidator:
             raise StoreError(self.found_damaged(place)) from None
 
     def sample_pending(self, count: int) -> int:
-        """Sample up to `count` files of which only the stat was checked. Return their number."""
+        """Compare a few chunks of up to `count` queued files whose stat changed. Return the number of files."""
         with self._lock:
             unseen = [self._unsampled.popitem(last=False)[1] for _ in range(min(count, len(self._unsampled)))]
         for place in unseen:
@@ -205,12 +205,12 @@ class Revalidator:
         return len(unseen)
 
     def next_sampled(self) -> Place | None:
-        """Pop a sampled file that still needs a full hash."""
+        """Dequeue a file whose stat changed and whose sampled chunks matched, so that it can be fully hashed."""
         with self._lock:
             return self._sampled.popitem(last=False)[1].place if self._sampled else None
 
     def _compare(self, fd: int, place: Place, stamp: StatSignature) -> Confidence:
-        """Compare the content of a file whose stat differs from its location. Raises StorageFailedError."""
+        """Estimate from a few chunks whether a file with a changed stat is intact. Raises StorageFailedError."""
         with self._lock:
             found = self._sampled.get(place.path)
         if found is not None and (found.place, found.stamp) == (place, stamp):
@@ -257,12 +257,12 @@ class Revalidator:
             blob.close()
 
     def withdraw_if_present(self, place: Place, why: str) -> None:
-        """Withdraw a location, unless the store is unmounted: its files return with the mount."""
+        """Stop counting a file as a copy, unless the disk is unmounted: its files return with the mount."""
         if self.store.present(self.files):
             self._withdraw(place, why)
 
     def _withdraw(self, place: Place, why: str) -> None:
-        """Withdraw a location, unless the path has a newer one: the code that replaced it has handled both versions."""
+        """Stop counting a file as a copy, unless a newer version has its path: publication has handled that."""
         newest = self.places.at(place.path)
         if newest == place:
             self.places.drop(place.path)
@@ -272,7 +272,7 @@ class Revalidator:
         self.on_withdrawn(place, why)
 
     def rescue(self, place: Place) -> None:
-        """Keep the bytes of a replica that a user deleted or replaced. Call this before the place is withdrawn."""
+        """Recover a replica that a user deleted or replaced from its hard link. Call before unregistering it."""
         rescued = self.links.rescue(place, self.trees)
         if rescued is not None:
             if self.places.at(place.path) == place:

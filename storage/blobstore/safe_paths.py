@@ -27,7 +27,7 @@ FOLDER_MODE = 0o755  # users must be able to list the directories of published f
 
 
 class StatSignature(NamedTuple):
-    """The stat signature of a file."""
+    """The stat fields that show whether a file was modified or replaced."""
 
     device: int
     inode: int
@@ -54,7 +54,7 @@ def same_file(place: Place, stamp: StatSignature) -> bool:
 
 
 def is_truncated(place: Place, stamp: StatSignature) -> bool:
-    """Return whether a replica has lost its end through damage. A program's write would have changed its mtime."""
+    """Return whether a replica shrank without a new mtime, which means disk damage and not a user's write."""
     return (
         place.published and (place.inode, place.mtime_ns) == (stamp.inode, stamp.mtime_ns) and stamp.size < place.size
     )
@@ -125,7 +125,7 @@ def _enter(fd: int, part: str, whole: str, make_at: tuple[FileLayer, Path] | Non
 def _refusal(error: OSError, part: str, whole: str) -> Exception:
     if error.errno in (errno.ELOOP, errno.ENOTDIR):
         return InvalidPathError(
-            f"{part!r} in {whole!r} is a link or a file, not a folder; spore follows no links below the root"
+            f"{part!r} in {whole!r} is a link or a file, not a directory; spore follows no links below the root"
         )
     return error
 
@@ -147,7 +147,7 @@ def open_below(files: FileLayer, root: Path, relpath: str) -> tuple[int, os.stat
         if not stat.S_ISREG(status.st_mode):
             raise InvalidPathError(f"{relpath} is not a regular file; only plain files are artifacts")
         if walk(files, root, parts[:-1]).identity != folder.identity:
-            raise InvalidPathError(f"the folder of {relpath} was replaced while it was opened; try again")
+            raise InvalidPathError(f"the directory of {relpath} was replaced while the file was opened; try again")
     except OSError as error:
         files.close(fd)
         raise failure(error, f"open {relpath}") from error

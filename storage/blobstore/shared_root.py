@@ -39,7 +39,7 @@ MARK_SECONDS_MAX = 30 * 86_400  # a node that has not started for this long no l
 
 @dataclass(frozen=True, slots=True)
 class SharedRoot:
-    """All methods block, may be called from any thread, and raise StoreError."""
+    """Detects nodes that share this root and indexes their files. Thread-safe; blocks; raises StoreError."""
 
     store: Store
     files: FileLayer
@@ -67,7 +67,7 @@ class SharedRoot:
                 return False
 
     def share(self) -> None:
-        """Mark the root as shared. From now on, files are claimed before they are ingested."""
+        """Mark the root as shared. From now on, a lock file decides which node ingests each file."""
         self.store.shared = True
 
     def index(self, record: Record, relpath: str) -> Place | None:

@@ -44,7 +44,7 @@ class _Upload:
 
 
 class SpeculativeStaging:
-    """Thread-safe. The lock order is `Staging`, `DiskSpace`, this object, `ChunkedPartial`."""
+    """Stores chunks of unfinished files. Lock order: `Staging`, `DiskSpace`, this object, `ChunkedPartial`."""
 
     def __init__(self, staging: Staging, files: FileLayer, space: DiskSpace, staging_bytes_max: int) -> None:
         self._staging, self._files, self._space = staging, files, space
@@ -99,7 +99,7 @@ class SpeculativeStaging:
         return bool(self._kept)
 
     def are_overdue(self) -> bool:
-        """Return whether `expire` would drop an upload. Never blocks."""
+        """Return whether the origin of any upload has failed to renew it in time. Never blocks."""
         return any(self.clock() - upload.heard_seconds > LEASE_SECONDS for upload in list(self._kept.values()))
 
     def expire(self) -> None:
@@ -115,7 +115,7 @@ class SpeculativeStaging:
                 self._drop(upload)
 
     def fill(self, partial: ChunkedPartial) -> int:
-        """Turn matching uploads into an artifact's staging files. Return the bytes that need no transfer."""
+        """Reuse chunks that were uploaded while the artifact was still being written. Return the bytes reused."""
         leaves, taken = partial.leaves(), 0
         if not self._kept or leaves is None:
             return 0
@@ -126,7 +126,7 @@ class SpeculativeStaging:
         return taken
 
     def _has_space(self) -> bool:
-        """Return whether one more chunk fits, counting twice: an artifact reserves space before it is matched."""
+        """Return whether one more chunk fits. Uploads count twice: the finished artifact reserves space again."""
         size_bytes = self.size_bytes + CHUNK_BYTES
         fits = self._staging.staged_bytes + 2 * size_bytes <= self._staging_bytes_max
         return fits and self._space.can_spare(size_bytes + CHUNK_BYTES)

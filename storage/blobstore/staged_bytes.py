@@ -30,7 +30,7 @@ CANNOT = frozenset({errno.EOPNOTSUPP, errno.EINVAL, errno.ENOSYS})  # errors tha
 
 
 class Part(NamedTuple):
-    """A file in the archive that starts at a chunk boundary."""
+    """A large file of a directory artifact that is staged separately. It starts at a chunk boundary."""
 
     begin: int
     size: int
@@ -38,7 +38,7 @@ class Part(NamedTuple):
 
 
 def parts_meta(files: Iterable[tuple[int, int]]) -> tuple[tuple[str, str], ...]:
-    """Build the `parts` field from (offset, size) pairs, keeping the largest files that fit."""
+    """Encode the (offset, size) of an archive's largest files as record metadata, for staging them separately."""
     pairs: list[tuple[int, int]] = []
     length = 0
     for begin, size in sorted(files, key=lambda file: file[1], reverse=True):
@@ -50,7 +50,7 @@ def parts_meta(files: Iterable[tuple[int, int]]) -> tuple[tuple[str, str], ...]:
 
 
 def parts_of(record: Record) -> tuple[Part, ...]:
-    """Parse a record's `parts` field; empty if it is invalid."""
+    """Return the archive ranges that a record lists for staging as separate files; empty if they are invalid."""
     pairs = text_in(record.meta, PARTS)
     parts: list[Part] = []
     try:
@@ -70,7 +70,7 @@ class StagedBytes:
     """Reads and writes the data files from any thread. Callers must not read a range that is being written."""
 
     def __init__(self, files: FileLayer, path: Path, record: Record) -> None:
-        """Raises OSError; FileNotFoundError if a part is missing."""
+        """Open the artifact's staging files. Raises OSError; FileNotFoundError if one is missing."""
         self._files = files
         self.parts = parts_of(record)
         self._begins = [part.begin for part in self.parts]
@@ -91,7 +91,7 @@ class StagedBytes:
         self._fds = []
 
     def write_directly(self, path: Path, size_bytes_min: int) -> None:
-        """Use direct I/O for each sufficiently large file that holds a single user file, until it is read."""
+        """Use direct I/O for staging files of at least `size_bytes_min`, until they are first read."""
         paths = zip(self._fds[1:], _paths(path, self.parts), strict=True) if self.parts else [(self._fds[0], path)]
         for fd, each in paths:
             if self._files.fstat(fd).st_size >= size_bytes_min:
@@ -121,7 +121,7 @@ class StagedBytes:
         return bytes(content[: self.read_into(memoryview(content), offset)])
 
     def read_into(self, view: memoryview, offset: int) -> int:
-        """A short count means EOF."""
+        """Fill `view` from this offset of the artifact, and return the byte count. A short count means EOF."""
         done = 0
         while done < len(view):
             fd, at, left = self.locate(offset + done)
@@ -144,12 +144,12 @@ class StagedBytes:
             offset, size = offset + left, size - left
 
     def part(self, path: Path, size: int, offset: int) -> Path | None:
-        """Return the part for exactly this range of the artifact that is staged at `path`."""
+        """Return the separate staging file that holds exactly this range of the archive, or None."""
         paths = zip(_paths(path, self.parts), self.parts, strict=True)
         return next((each for each, part in paths if (part.begin, part.size) == (offset, size)), None)
 
     def files_by_chunks(self, total: int) -> list[tuple[int, int]]:
-        """Return (first chunk, chunk count) for each part, or for the whole artifact if it has no parts."""
+        """Return (first chunk, chunk count) per separately staged file, or for the whole artifact if it has none."""
         runs = [(part.begin // CHUNK_BYTES, chunk_count(part.end - part.begin)) for part in self.parts]
         return runs or [(0, total)]
 
@@ -165,7 +165,7 @@ class StagedBytes:
         os.dup2(fd, old, inheritable=False)  # concurrent readers never see a closed descriptor
 
     def locate(self, offset: int) -> tuple[int, int, int]:
-        """For reading: return the descriptor for an offset, the position in that file, and the bytes that follow."""
+        """End direct I/O and return (descriptor, file position, contiguous bytes) for reading at this offset."""
         fd, at, left = self._locate(offset)
         self._direct[fd].end()
         return fd, at, left
@@ -216,7 +216,7 @@ def _allocate(files: FileLayer, fd: int, size: int, ranges: list[tuple[int, int]
 
 
 def are_there(files: FileLayer, path: Path, record: Record) -> bool:
-    """Return whether every part has its full size and no other hard link."""
+    """Return whether each separately staged file of a directory has its full size and no other hard link."""
     for each, part in zip(_paths(path, parts := parts_of(record)), parts, strict=True):
         status = entry_status(files, each)
         if status is None or status.st_nlink != 1 or status.st_size != part.end - part.begin:
@@ -225,7 +225,7 @@ def are_there(files: FileLayer, path: Path, record: Record) -> bool:
 
 
 def remove_parts(files: FileLayer, path: Path, count: int = 0) -> None:
-    """Delete all parts. Among the first `count`, some may be missing because they were moved into a directory."""
+    """Delete a directory's separately staged files. Of the first `count`, some may already have been moved away."""
     number = 0
     while remove_if_there(files, path.with_name(f"{path.name}.part{number}")) or number < count:
         number += 1

@@ -107,7 +107,7 @@ class Staging:
                 self._create(record)
 
     def partial(self, record: Record) -> Partial:
-        """Open the partial of a reserved record. Raises NotReservedError, WrongBytesError or StorageFailedError."""
+        """Open a record's staging files to receive chunks. Space must be reserved first. Raises StoreError."""
         if chunk_count(record.size) <= 1:
             return SmallPartial(
                 record, self.here, lambda small, chunk: self.arrive_small([(small, chunk)], strict=True)
@@ -116,7 +116,7 @@ class Staging:
             shared = self._open.get(record.digest)
             if shared:
                 if shared.record.size != record.size:
-                    raise WrongBytesError(f"two records disagree about the size of {record.name}; one of them is wrong")
+                    raise WrongBytesError(f"cannot receive {record.name}: two records disagree about the size")
                 shared.users += 1
                 self._complete.pop(record.digest, None)
                 return shared
@@ -134,7 +134,7 @@ class Staging:
             return partial
 
     def reading(self, digest: Digest) -> ChunkedPartial | None:
-        """Return the partial of an artifact that is being received, for reading. The caller closes it."""
+        """Open an artifact that is being received, for reading; None if there is none. The caller closes it."""
         with self._lock:
             partial = self._open.get(digest)
             if partial is not None:
@@ -144,7 +144,7 @@ class Staging:
 
     @contextmanager
     def keeping(self, partial: ChunkedPartial) -> Iterator[bool]:
-        """Yield whether this partial still owns its digest's files. That cannot change inside the block."""
+        """Yield whether an incoming artifact's staging files are still current. That holds throughout the block."""
         with self._lock:
             yield self._open.get(partial.record.digest) is partial
 
@@ -227,7 +227,7 @@ class Staging:
             return partial.leaves()
 
     def distrust(self, digest: Digest) -> None:
-        """After a failed sync, count the unmarked chunks, or the whole small artifact, as missing."""
+        """After a failed sync, count the unsynced chunks, or the whole small artifact, as missing."""
         with self._lock:
             partial = self._open.get(digest)
             if partial:
@@ -246,7 +246,7 @@ class Staging:
         return self._staged_bytes
 
     def sweep(self, now_seconds: float, starting: bool = True) -> int:
-        """Delete partials that were idle for a week and, when `starting`, old temp files. Return the bytes freed."""
+        """Delete downloads that were idle for a week and, at startup, old temp files. Return the bytes freed."""
         with self._lock, storage_errors("sweep staging"):
             if starting:
                 self._remove_temp_files()
@@ -254,13 +254,13 @@ class Staging:
             return self._remove(stale, need_bytes=None)
 
     def make_space(self, need_bytes: int, now_seconds: float) -> int:
-        """Delete the oldest unused partials until `need_bytes` are freed. Return the bytes freed."""
+        """Delete the oldest idle downloads until `need_bytes` are freed. Return the bytes freed."""
         with self._lock, storage_errors("free space in staging"):
             quiet = [g for g in self._groups() if now_seconds - g.newest_seconds > QUIET_SECONDS]
             return self._remove(quiet, need_bytes)
 
     def close(self) -> None:
-        """Persist the chunk maps and close the unused partials, at shutdown."""
+        """Save the progress of all incoming artifacts and close those that are not in use, at shutdown."""
         with self._lock:
             for digest, partial in list(self._open.items()):
                 with suppress(StoreError):
@@ -311,7 +311,7 @@ class Staging:
 
     def _arrive_one(self, record: Record, content: Chunk) -> None:
         if record.size > CHUNK_BYTES or len(content) != record.size or not _is_of(record, content):
-            raise WrongBytesError(f"wrong bytes came for {record.name}, not those of its digest; they were dropped")
+            raise WrongBytesError(f"received wrong bytes for {record.name}, not those of its digest; discarded them")
         if record.digest in self._small:
             return
         path = self.path(record.digest)

@@ -25,7 +25,7 @@ STORE_FILE_BYTES_MAX = 64  # a UUID is 36 characters and a newline
 
 @dataclass(frozen=True, slots=True)
 class Health:
-    """`trouble` is empty if the store works. `lost` means removed or replaced, which waiting does not repair."""
+    """`trouble` is why the store is unusable, if it is. `lost`: it was removed or replaced, so it cannot recover."""
 
     trouble: Reason = NO_REASON
     lost: bool = False

@@ -67,14 +67,14 @@ class TrashReason(StrEnum):
 
 
 class Dropped(NamedTuple):
-    """A version that the core has dropped, and why."""
+    """A version that was deleted, expired or superseded, and which of these applies."""
 
     record: Record
     reason: TrashReason
 
     @classmethod
     def of(cls, record: Record, remaining: Sequence[Record]) -> Dropped:
-        """Derive the reason from the records that remain under the same name."""
+        """Classify a removed version as deleted, superseded or expired, from the name's remaining records."""
         newer = [version for version in remaining if version.order > record.order]
         by_users = (version for version in newer if SPACE_MARK not in version.meta)
         if any(version.state is State.DELETED or version.deletes(record.digest) for version in by_users):
@@ -134,7 +134,7 @@ class OtherFileSystemError(SporeError):
 
 
 class Trash:
-    """The trash of one store. Thread-safe; every method blocks. `is_held` says whether the store has a digest."""
+    """Keeps removed versions for a day. Thread-safe; blocks. `is_held` says whether the store has a digest."""
 
     def __init__(self, store: Store, files: FileLayer, is_held: Callable[[Digest], bool]) -> None:
         self._store = store
@@ -182,7 +182,7 @@ class Trash:
             self._write(target, lambda fd: write_blob(blob, fd), synced=True)
 
     def refer(self, dropped: Dropped) -> None:
-        """Record a version whose bytes are in another entry, or still stored under another name."""
+        """Add a trash entry without data, for a version whose content is in another entry or a live artifact."""
         entry = self._entry(dropped, 0)
         with self._lock:
             twins = [other for other in self._by_digest.get(entry.digest) if other.group == entry.group]
@@ -271,7 +271,7 @@ class Trash:
             return bool(chosen)
 
     def evict_first(self, digests: Iterable[Digest]) -> None:
-        """These bytes are being stored again. Evict their entries before those that nobody has restored yet."""
+        """Mark the entries of these digests for eviction before all others: their content is being stored again."""
         with self._lock:
             self._redundant.update(dict.fromkeys(entry for digest in digests for entry in self._by_digest.get(digest)))
 
@@ -371,7 +371,7 @@ class Trash:
 
     @contextmanager
     def protected(self, digest: Digest) -> Iterator[None]:
-        """Keep the entries of a digest while a restore reads them: the restore itself needs disk space."""
+        """Prevent eviction of a digest's entries during a restore, whose own space request could trigger it."""
         with self._lock:
             self._readers[digest] += 1
         try:

@@ -91,7 +91,7 @@ class Trees:
     # Reading
 
     def open(self, place: Place) -> FolderBlob | None:
-        """Open a directory as an archive. If its stat changed, hash it, and withdraw it if its content differs."""
+        """Open a directory as an archive. If its stat changed, hash it, and unregister it if its content differs."""
         opened = self._cached(place)
         if opened is None:
             with self._opening[hash(place.path) % OPENED_MAX]:
@@ -207,7 +207,7 @@ class Trees:
     # Listings
 
     def save_listing(self, digest: Digest, listing: Listing) -> None:
-        """Save a listing. It is durable after the next sync of `folder`."""
+        """Save a directory's listing as `<digest>.json`. It is durable after the next sync of `.spore/folders/`."""
         path, temp_file = self.folder / f"{digest.hex()}.json", self.folder / f"draft-{self.store.node}-listing"
         with self._lock:
             remove_if_there(self.files, temp_file)
@@ -254,12 +254,12 @@ class Trees:
         self.discard(temp_file)
 
     def held(self) -> tuple[str, ...]:
-        """Return the paths of this node's directories of hard links."""
+        """Return the paths of this node's hard-link snapshots, which keep users' directories until replicated."""
         names = self._names()
         return tuple(f"{OWN_FOLDER}/folders/{name}/" for name in names if f"+{self.store.node}+" in name)
 
     def unrecorded(self) -> tuple[Place, ...]:
-        """Return directories that were displaced just before a crash, and are still recorded at their old paths."""
+        """Return directories moved into `.spore/` before a crash, which are still recorded at their old paths."""
         found = []
         for name in self._names():
             digest = bytes.fromhex(name[:64]) if _DIGEST.match(name) and not name.endswith(".json") else b""
@@ -295,11 +295,11 @@ class Trees:
                     self._clear(name)
 
     def _needs_listing(self, digest: Digest) -> bool:
-        """Keep the listing of every known version, because `is_rest_of` needs it even without a local copy."""
+        """Return whether a version is stored or known. Its listing is used to recognize partly deleted copies."""
         return bool(self.places.of(digest)) or self.places.is_recorded(digest)
 
     def _is_ours(self, name: str) -> bool:
-        """In a shared store, other nodes' directories have other suffixes."""
+        """Return whether this node created a directory in `.spore/folders/`, judging by the name's suffix."""
         digest = bytes.fromhex(name[:64])
         return self.private_path(digest).endswith(f"/{name}/") or f"+{self.store.node}+" in name
 
@@ -328,7 +328,7 @@ def _require_ours(place: Place, folder: Path) -> None:
 
 
 def layout_of(kept: Path, tree: Tree) -> Layout:
-    """Return the layout from a saved listing if it has the same files as `tree`, else from the tree itself."""
+    """Return the archive layout from the listing file `kept` if it has the same files as `tree`, else from `tree`."""
     with suppress(OSError, InvalidListingError):
         listing = Listing.decode(kept.read_bytes())
         if without_modes(listing) == without_modes(tree.listing):

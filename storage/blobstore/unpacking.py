@@ -25,7 +25,7 @@ Lacking = Callable[[ChunkRange], tuple[ChunkRange, ...]]
 
 
 class Unpacking:
-    """One per partial; `on_chunk` may be called from several threads."""
+    """Extracts the small files of one incoming directory artifact. `on_chunk` is thread-safe."""
 
     def __init__(self, trees: Trees, space: DiskSpace, record: Record, staged: StagedBytes, lacking: Lacking) -> None:
         self._trees, self._space, self._record = trees, space, record
@@ -86,7 +86,7 @@ class Unpacking:
             self._throw_away(maker)
 
     def _throw_away(self, maker: TreeMaker) -> None:
-        """Delete in a background thread, because there may be thousands of files."""
+        """Delete the partly extracted directory in a background thread, because it may have thousands of files."""
         threading.Thread(target=self._trees.discard, args=(maker.folder,), name="discard", daemon=True).start()
 
     def _find(self) -> tuple[ChunkRange, ...]:

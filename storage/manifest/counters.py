@@ -1,4 +1,4 @@
-"""Tracks what a transaction changes: added and removed fingerprints, totals per kind, and this node's highest stamp.
+"""Tracks a transaction's changes: row fingerprints, totals per artifact kind, and this node's highest timestamp.
 
 Temporary triggers on the writing connection log each changed row in a temporary table. Only rows that pass the
 replacement rules are logged, and a rollback, also to a savepoint, undoes the log. It is read as one value before the
@@ -76,12 +76,12 @@ class ChangeCounter:
         self.new_holdings: list[Row] = []
 
     def begin(self, last_hlc: int) -> None:
-        """Start a transaction. `last_hlc` is the highest committed stamp."""
+        """Reset the counts for a new transaction. `last_hlc` is this node's highest committed timestamp."""
         self.counts = Counts(last_hlc)
         self.new_records, self.new_holdings = [], []
 
     def mark(self) -> tuple[int, int]:
-        """Return the position of a savepoint, for `back_to`."""
+        """Return the number of new records and holdings so far, so that `back_to` can undo later ones."""
         return len(self.new_records), len(self.new_holdings)
 
     def back_to(self, mark: tuple[int, int]) -> None:
@@ -89,7 +89,7 @@ class ChangeCounter:
         del self.new_records[mark[0] :], self.new_holdings[mark[1] :]
 
     def stamp(self, batches: Sequence[Batch]) -> None:
-        """Track this node's highest stamp in these batches, including rows that a later batch drops."""
+        """Track this node's highest timestamp in these batches, including rows that a later batch deletes."""
         for batch in batches:
             rows = batch.rows
             own = [record.hlc for record in rows.records if record.origin == self._node]
@@ -98,7 +98,7 @@ class ChangeCounter:
             self.counts.last_hlc = max(self.counts.last_hlc, *own) if own else self.counts.last_hlc
 
     def add(self, notes: str) -> None:
-        """Count the transaction's changes. `notes` is the result of `READ_NOTES`."""
+        """Count the transaction's changes: the inserted rows, and `notes`, the triggers' change log as JSON."""
         self.add_new(TableRows(self.new_records, self.new_holdings))
         self.new_records, self.new_holdings = [], []
         for what, sign, name, stamp, node, digest, store, state, size in json.loads(notes):

@@ -1,7 +1,7 @@
 """Creates, migrates, checks and rebuilds the manifest file.
 
 These functions block, and run before the agent serves requests or while it is stopped. A corrupt manifest is renamed,
-never deleted. Its replacement lacks the `scanned` fact, which makes the agent fill it again.
+never deleted. Its replacement lacks the `scanned` flag, which makes the agent fill it again.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ def prepare(path: Path, cluster: str, node: str) -> int:
     if kind is not None:
         raise ManifestRejectedError(
             f"the manifest {path} would be on a network file system ({kind}), where SQLite loses data: "
-            "give the agent a folder on a local disk"
+            "put the agent's data directory on a local disk"
         )
     try:
         _keep_private(path)
@@ -103,12 +103,12 @@ def _claim(connection: sqlite3.Connection, path: Path, cluster: str, node: str) 
             connection.execute(SET_FACT, (key, ours))
         elif theirs != ours:
             raise ManifestRejectedError(
-                f"the manifest {path} belongs to {key} {theirs!r}, not {ours!r}: use that name, or another folder"
+                f"the manifest {path} belongs to {key} {theirs!r}, not {ours!r}: use that name or another --dir"
             )
 
 
 def _count_boot(connection: sqlite3.Connection) -> int:
-    """Increment the boot number and clear the `clean` fact, in one transaction."""
+    """Increment the count of starts and clear the clean-shutdown flag, in one transaction."""
     boot = int(_fact(connection, "boot") or 0) + 1
     connection.execute("BEGIN IMMEDIATE")
     connection.executemany(SET_FACT, [("boot", str(boot)), ("clean", "0")])
@@ -140,7 +140,7 @@ def rebuild(path: Path, files: FileLayer | None = None) -> Path | None:
 
 
 def _salvage(path: Path) -> dict[str, str]:
-    """Read `SALVAGED_FACTS` from a corrupt file, as far as possible."""
+    """Read the count of starts and the last timestamp from a corrupt manifest, as far as possible."""
     try:
         # Read-only: a writing connection would checkpoint the log into the corrupt file when it closes.
         with closing(connect_reader(path)) as connection:

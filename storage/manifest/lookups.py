@@ -117,7 +117,7 @@ def _holders(listed: str | None) -> Holders:
 
 
 class ManifestReader:
-    """A `Catalog` for one thread. A disk failure raises `sqlite3.Error`."""
+    """Looks up manifest rows by key, for one thread. A disk failure raises `sqlite3.Error`."""
 
     def __init__(self, connection: sqlite3.Connection) -> None:
         self._connection = connection
@@ -177,11 +177,11 @@ class ManifestReader:
         return sorted({row[0] for row in self._many(_HELD_IN.format(store.hex()), digests)})
 
     def stats_of(self, digests: Collection[Digest]) -> list[tuple[Digest, str, int, int, int]]:
-        """Digest, path, inode, size and mtime of their places. Cheaper than `places_among`, and possibly incomplete."""
+        """Return (digest, path, inode, size, mtime) for the local files of these digests, up to a row limit."""
         return list(self._many(_STATS_OF, digests))
 
     def stats_at(self, paths: Collection[str]) -> set[tuple[str, int, int, int]]:
-        """Path, inode, size and mtime of the places at these paths. An inode above 2**63 is negative here."""
+        """Return (path, inode, size, mtime) as recorded for these paths. An inode above 2**63 is negative here."""
         return set(self._many(_STATS_AT, paths))
 
     def _any_between(self, statement: str, keys: Collection[Key]) -> bool:
@@ -235,7 +235,7 @@ class ManifestReader:
         return place_of(rows[0]) if rows else None
 
     def fact(self, key: str) -> str | None:
-        """Return a value from the `facts` table, or None if it is not set."""
+        """Return a value from the node-local key-value table `facts`, or None if it is not set."""
         rows = self._rows(_FACT, key)
         return str(rows[0][0]) if rows else None
 
@@ -245,7 +245,7 @@ class ManifestReader:
         return bytes(rows[0][0]) if rows else None
 
     def chunk_lists(self) -> Iterator[tuple[Digest, bytes]]:
-        """Yield every committed chunk list in the format of `stored_leaves`."""
+        """Yield (digest, concatenated 32-byte chunk hashes) for every committed chunk list."""
         after = b""
         while rows := self._rows(_LEAVES_PAGE, after):
             for digest, leaves in rows:
@@ -287,9 +287,9 @@ class ThreadLookups(ManifestReader):
         return tuple(record.digest for record in self.versions(name) if record.state is State.LIVE)
 
     def numbered_near(self, name: str, beginning: str, ending: str) -> set[str]:
-        """Return other names that have this prefix, then a digit, and this suffix.
+        """Return other artifact names that consist of `beginning`, a digit, any text, and `ending`.
 
-        The search covers the names just before `name` and the last names of all, because 900 sorts after 1000.
+        The search covers the names just before `name` and also the last ones, because 900 sorts after 1000.
         """
         ends = (name, f"{beginning}:")  # the colon sorts right after the digits
         return {str(row[0]) for end in ends for row in self._rows(_NAMES_BELOW, f"{beginning}0", end, ending)} - {name}

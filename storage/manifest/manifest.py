@@ -74,7 +74,7 @@ _MEMBER_PAGE = f"SELECT {MEMBER_COLUMNS} FROM members WHERE node > ? ORDER BY no
 
 
 class Manifest(ManifestReader):
-    """Create it with `Manifest.open`. Use it only in the event loop's thread, except for `thread_catalog`."""
+    """A node's SQLite index. Create it with `open`. Only `thread_catalog` may be used outside the event loop."""
 
     def __init__(
         self,
@@ -148,21 +148,21 @@ class Manifest(ManifestReader):
         await self._writer.apply(())
 
     async def forget_withdrawn(self, before: Hlc) -> bool:
-        """Delete a batch of the holdings that were withdrawn before a stamp. Return whether more may remain.
+        """Delete a batch of "no longer held" rows older than `before`. Return whether more may remain.
 
-        They are in no sketch, and only override older holdings of the same node. As with tombstones, no peer has such
-        holdings after 120 days.
+        They only override older holdings of the same node. As with tombstones, no peer has such holdings after 120
+        days.
         """
         return await self._writer.forget_withdrawn(before)
 
     def sketch(self) -> Sketch:
-        """Return the sketch of all committed rows. Do not modify it, and use it only in the event loop's thread."""
+        """Return the set-reconciliation summary of all committed rows. Read-only, and for the event loop only."""
         return self._sketch_store.sketch
 
     # Facts
 
     def last_hlc(self) -> int:
-        """Return the highest stamp or sequence number of any row that this node wrote, or 0."""
+        """Return the highest hybrid logical clock value of any row that this node wrote, or 0."""
         return int(self.fact("last_hlc") or 0)
 
     def scanned(self) -> bool:
@@ -173,21 +173,21 @@ class Manifest(ManifestReader):
         await self.set_fact("scanned", "1")
 
     async def set_fact(self, key: str, value: str | None) -> None:
-        """Set a local fact, or clear it with None. Raises `ManifestFailedError` as `apply` does."""
+        """Durably set a node-local key-value entry, or delete it with None. Raises `ManifestFailedError`."""
         await self._writer.set_fact(key, value)
 
     # Chunk lists and locations, for worker threads
 
     def save_leaves(self, digest: Digest, leaves: Sequence[Digest]) -> None:
-        """Thread-safe. See `ThreadLookups.save_leaves`."""
+        """Queue a digest's chunk hashes for the next commit. Thread-safe."""
         self.thread_catalog.save_leaves(digest, leaves)
 
     def load_leaves(self, digest: Digest) -> tuple[Digest, ...] | None:
-        """Thread-safe."""
+        """Return a digest's chunk hashes, committed or queued; None if there are none. Thread-safe."""
         return self.thread_catalog.load_leaves(digest)
 
     def places_of(self, digest: Digest) -> tuple[Place, ...]:
-        """The thread-safe form of `places`."""
+        """Return the committed local locations of a digest. Thread-safe."""
         return self.thread_catalog.places(digest)
 
     # Pages

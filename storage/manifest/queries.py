@@ -197,10 +197,9 @@ class Queries:
     async def held_by_few(
         self, after: int, nodes: Collection[NodeId], few: int, asked: int
     ) -> tuple[tuple[Listed, ...], int | None]:
-        """Return the live versions in the next slice that at most `few` stores of these nodes hold, and the next
-        cursor.
+        """Return a page of the live versions that at most `few` stores of `nodes` hold, and the next cursor.
 
-        The limit is `asked` for versions with a requested copy count. Begin with 0; the cursor is None at the end.
+        For versions put with a copy count, the limit is `asked`. Begin with `after=0`; the cursor is None at the end.
         """
         last = int((await self._rows("SELECT coalesce(max(rowid), 0) FROM records"))[0][0])
         until = after + SLICE_ROWS
@@ -209,7 +208,7 @@ class Queries:
         return found, until if until < last else None
 
     async def written_by(self, nodes: Collection[NodeId]) -> AsyncIterator[list[tuple[Record, bool]]]:
-        """Yield pages of (live version, whether any copy exists) for these origins and for users' files here."""
+        """Yield pages of (live version, whether a copy exists), if `nodes` wrote it or a local user's file has it."""
         last = int((await self._rows("SELECT coalesce(max(rowid), 0) FROM records"))[0][0])
         for after in range(0, last, SLICE_ROWS):
             rows = await self._rows(_WRITTEN, (after, after + SLICE_ROWS, json.dumps(sorted(nodes))))
@@ -225,7 +224,7 @@ class Queries:
         return Whereabouts(record, int(found[0][RECORD_WIDTH]), tuple(map(_holder, rows)))
 
     async def newest_below(self) -> tuple[tuple[str, Record], ...]:
-        """Return (prefix, newest live version) per kind and first directory or origin, for files and directories."""
+        """Return (prefix, newest live version) for each name prefix of two components, such as `<kind>/<node>`."""
         folders = folder_name("")
         rows = [row for row in await self._rows(_NEWEST_BELOW, (PREFIXES_MAX + 1,)) if not is_folder(str(row[0]))]
         rows += await self._rows(_NEWEST_FOLDERS, (folders, folders + _LAST, PREFIXES_MAX + 1))
@@ -262,7 +261,7 @@ class Queries:
         return tuple(record_of(row[:RECORD_WIDTH]) for row in rows)
 
     async def deleted_not_dropped(self) -> tuple[Record, ...]:
-        """Live versions below a tombstone: they were deleted just now, and retention has yet to drop them."""
+        """Return the versions that have a newer tombstone, but whose records retention has not yet removed."""
         statement = (
             f"SELECT DISTINCT {_RECORD} FROM records AS t CROSS JOIN records AS r "
             "WHERE t.state <> 0 AND r.name = t.name AND r.hlc < t.hlc AND r.state = 0"
@@ -270,7 +269,7 @@ class Queries:
         return tuple(map(record_of, await self._rows(statement)))
 
     async def held_for_others(self, node: NodeId) -> int:
-        """Return the size of the stored digests that no live record of `node` has."""
+        """Return the bytes stored here for other nodes: content of which `node` is not the origin."""
         total = 0
         for first, end in _slices(SLICES):
             total += int((await self._rows(_HELD_FOR_OTHERS, (first, end, node)))[0][0])
@@ -281,7 +280,7 @@ class Queries:
         return [place_of(row) for row in rows]
 
     async def unrecorded_places(self) -> list[Place]:
-        """The users' own files whose bytes belong to no live version."""
+        """Return the locations of users' own files whose content matches no live version."""
         return [place_of(row) for row in await self._rows(_UNRECORDED)]
 
     async def recorded(self, digests: Collection[Digest]) -> frozenset[Digest]:

@@ -35,7 +35,7 @@ sqlite3.register_adapter(bytes, bytes)
 
 
 class RowWriter:
-    """The writer's lock ensures that only one task uses this at a time."""
+    """The manifest's writing connection. The caller's lock must ensure that only one task uses it at a time."""
 
     def __init__(self, path: Path, timeout_seconds: float) -> None:
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="manifest")
@@ -89,7 +89,7 @@ class RowWriter:
         return await self._in_thread(lambda: work(self._database))
 
     async def put_beside(self, puts: Iterable[tuple[str, Sequence[Row]]], meanwhile: Callable[[], None]) -> None:
-        """Write rows in the connection's thread while `meanwhile` runs in the caller's."""
+        """Insert rows in the connection's thread while the callback `meanwhile` runs in the calling thread."""
         await self._in_thread(lambda: [self._write(*put, ROWS_PER_TURN) for put in puts], meanwhile)
 
     def _write(self, statement: str, rows: Sequence[Row], together: int = ROWS_PER_STATEMENT) -> int:

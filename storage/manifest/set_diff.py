@@ -56,7 +56,7 @@ _MEMBERS = f"SELECT {MEMBER_COLUMNS} FROM members"
 
 
 class SetDiff:
-    """`read` runs a statement on the manifest's reading connection."""
+    """Compares the manifest's rows with a peer's by their 64-bit hashes. `read` runs an SQL statement."""
 
     def __init__(self, read: Read, key: bytes, count_rows: Callable[[], int]) -> None:
         self._read = read
@@ -90,7 +90,7 @@ class SetDiff:
         yield Prints(PREFIXES, PREFIXES + 1, tuple(sorted(await self._bare())))
 
     async def compare(self, page: Prints) -> tuple[Rows, tuple[int, ...]]:
-        """Return the local rows that the page lacks, and the page's fingerprints that are missing here."""
+        """Compare a peer's page of row hashes with ours. Return the rows it lacks, and the hashes that we lack."""
         bare = page.first >= PREFIXES
         ours = await self._bare() if bare else await self._spanned([(page.first, page.end)])
         theirs = dict.fromkeys(page.fingerprints)
@@ -98,7 +98,7 @@ class SetDiff:
         return joined(row for fingerprint, row in ours.items() if fingerprint not in theirs), lacking
 
     async def _spanned(self, spans: list[tuple[int, int]]) -> RowsByFingerprint:
-        """Return the rows with content whose prefixes are in these ranges."""
+        """Return the records and holdings, by fingerprint, whose digest prefixes are in these ranges."""
         bounds = [digest_bound(prefix) for span in spans for prefix in span]
         marks = ", ".join(["(?, ?)"] * len(spans))
         printed: RowsByFingerprint = {}

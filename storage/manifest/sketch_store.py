@@ -1,6 +1,6 @@
-"""Maintains the sketch of the committed rows and persists it across crashes.
+"""Maintains and persists the sketch: a compact summary of all row hashes, from which two nodes find differing rows.
 
-Each transaction appends its added and removed fingerprints to the table `unsketched`, 8 bytes each. Periodically and at
+Each transaction appends its added and removed hashes to the table `unsketched`, 8 bytes each. Periodically and at
 shutdown, a transaction saves the whole sketch and empties that table. Startup loads the sketch and replays the table.
 All rows are read only if there is no usable sketch.
 """
@@ -36,7 +36,7 @@ NOTE = "INSERT INTO unsketched (id, added, removed) VALUES (?, ?, ?)"
 
 
 class SketchStore:
-    """The sketch in memory and its persistence state. The writer reports each transaction to it."""
+    """Holds the set-reconciliation summary of the manifest's rows, and tracks the changes since it was saved."""
 
     def __init__(self, sketch: Sketch, tail: int, noted: int) -> None:
         self.sketch = sketch
@@ -45,7 +45,7 @@ class SketchStore:
 
     @classmethod
     def load(cls, path: Path, cluster: str, cells: int = CELLS_MAX) -> SketchStore:
-        """Load the sketch of a manifest's committed rows. Raises `sqlite3.Error`."""
+        """Load the set-reconciliation summary of a manifest, or rebuild it from the rows. Raises `sqlite3.Error`."""
         key = cluster_key(cluster)
         with closing(connect_reader(path)) as reader:
             saved = reader.execute(READ_SAVED).fetchone()
@@ -67,17 +67,17 @@ class SketchStore:
         return self._tail > 0 if leaving else self._tail >= TAIL_MAX
 
     def note(self, counts: Counts) -> tuple[int, bytes, bytes]:
-        """Return the transaction's row for `unsketched`. Its id later shows whether the transaction committed."""
+        """Return the change-log row with a transaction's added and removed hashes. Its id identifies the commit."""
         self._noted += 1
         counts.note = self._noted
         return counts.note, _packed(counts.added), _packed(counts.removed)
 
     def saved(self) -> None:
-        """Note that a transaction that saved the sketch has committed."""
+        """Reset the count of unsaved changes, after the whole sketch was committed to the manifest."""
         self._tail = 0
 
     def committed(self, counts: Counts) -> None:
-        """Apply the changes of a committed transaction."""
+        """Apply a committed transaction's added and removed row hashes to the sketch in memory."""
         self.sketch.apply(counts.added, counts.removed)
         self._tail += len(counts.added) + len(counts.removed)
 

@@ -96,7 +96,7 @@ class Applied:
     @property
     def quarantined(self) -> tuple[str, ...]:
         return tuple(
-            f"a row cannot be stored and is quarantined ({found.reason}): {ascii(found.row)[:MESSAGE_ROW_MAX]}"
+            f"a manifest row cannot be stored and is quarantined ({found.reason}): {ascii(found.row)[:MESSAGE_ROW_MAX]}"
             for found in self.refused
         )
 
@@ -130,7 +130,7 @@ class Writer:
             await self._connection.execute(statement)
 
     async def apply(self, batches: Sequence[Batch]) -> Applied:
-        """Commit a group in one transaction; see `Manifest.apply`."""
+        """Commit batches in one transaction. Rows that SQLite rejects are quarantined and reported."""
         async with self._writing:
             self._check_open()
             try:
@@ -140,7 +140,7 @@ class Writer:
                 return Applied(tuple(await self._transaction(lambda: self._write_separately(batches))))
 
     async def take(self, pages: Sequence[TableRows], more: bool) -> list[tuple[TableRows, TableRows]]:
-        """Commit a peer's new rows in one transaction; see `Manifest.take`."""
+        """Commit the new rows of a peer's pages in one transaction. Return (inserted, remaining) rows per page."""
         async with self._writing:
             self._check_open()
             await self._connection.execute(f"PRAGMA cache_size=-{TABLES_CACHE_KIB}")
@@ -207,7 +207,7 @@ class Writer:
         return result
 
     async def _sync_sketch(self, saving: bool) -> None:
-        """Update the sketch if an interrupted transaction was committed after all."""
+        """Update the in-memory summary of row hashes if an interrupted transaction was committed after all."""
         counts = self._counter.counts
         try:
             last_note = (await self._connection.execute_fetchall(LAST_NOTE))[0][0]
@@ -245,7 +245,7 @@ class Writer:
             await self._connection.executemany(statement, rows, counted.get(statement))
 
     async def _take(self, pages: Sequence[TableRows]) -> list[tuple[TableRows, TableRows]]:
-        """Insert the rows in SQLite's thread while this thread counts them."""
+        """Insert a peer's new rows in SQLite's thread while this thread computes their hashes and totals."""
         sifted = []
         for page in pages:
             new, known = await self._connection.in_thread(partial(sift, page=page))

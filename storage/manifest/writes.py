@@ -101,7 +101,7 @@ def _of_holdings(batches: Sequence[Batch]) -> Iterator[Statement]:
 
 
 def _net_places(batches: Sequence[Batch]) -> tuple[list[str], list[Place]]:
-    """Like `_net_records` for locations: the last change of each path wins."""
+    """Return the paths to delete and the locations to write. The last change of each path wins."""
     last_change: dict[str, Place | None] = {}
     for batch in batches:
         for path in batch.forget_places:

@@ -103,7 +103,7 @@ def _block(name: bytes, mode: int, size: int, flag: bytes, target: bytes = b"") 
 
 
 def _plain(name: bytes, mode: int, size: int) -> bytes:
-    """A fast path of `_block` for regular files with short names, three times as fast."""
+    """Build the tar header of a regular file with a short name, three times as fast as the general `_block`."""
     start = b"%b%b%07o\0%b%011o\0%b" % (name, ZEROS[: NAME_BYTES - len(name)], mode, 2 * _OWNER, size, _FILE_TIME)
     return b"%b%06o\0 %b" % (start, sum(start) + _FILE_REST_SUM, _FILE_REST)
 

@@ -24,7 +24,7 @@ _HANDLE = getattr(os, "O_PATH", 0o10000000) | os.O_NOFOLLOW  # opens a link itse
 
 
 class LinkError(Exception):
-    """A link cannot be followed. The text follows the link's name in a message."""
+    """A symlink cannot be followed. The text is a predicate that callers append to the link's name."""
 
 
 class LinkTarget(NamedTuple):
@@ -36,7 +36,7 @@ class LinkTarget(NamedTuple):
     linked_ns: int  # when the link was made
 
     def open(self) -> int:
-        """Return a descriptor of the file that was checked. Raises FileNotFoundError if another has its path now."""
+        """Open the link's target for reading. Raises FileNotFoundError if it was replaced since it was checked."""
         descriptor = os.open(self.path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
         if not os.path.samestat(os.fstat(descriptor), self.status):
             os.close(descriptor)
@@ -106,7 +106,7 @@ def _walk(link: str) -> tuple[list[_Step], set[int], int]:
 
 
 def _may(user: int, step: _Step) -> bool:
-    """Return whether a user has a permission by the mode bits. An ACL may deny it, so with one only the owner has."""
+    """Return whether the mode bits let a user read or search a path. With an ACL, only its owner is allowed."""
     status = step.status
     if status.st_uid == user:
         return bool(status.st_mode >> 6 & step.needs)

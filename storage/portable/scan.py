@@ -62,9 +62,9 @@ def _scan_one(top: str, above: str, found: list[Scanned], waiting: list[str], le
 
 
 def resolve_links(top: str, entries: Iterable[Entry], left_out: dict[str, str]) -> dict[str, LinkTarget]:
-    """Return the targets of the symlinks that lead out of the directory, and update `left_out`.
+    """Return the targets of the symlinks that lead out of the directory, and remove them from `left_out`.
 
-    Afterwards `left_out` has only the symlinks that cannot be followed, including dangling ones to weights.
+    `left_out` maps unarchivable paths to reasons. Dangling symlinks to model weights are added to it.
     """
     linked = {}
     for path in [path for path, why in left_out.items() if why == LINK_OUT and len(left_out) < LEFT_OUT_MAX]:

@@ -40,7 +40,7 @@ def signature(status: os.stat_result) -> tuple[int, int, int]:
 def file_blocks(
     descriptor: int, expected: tuple[int, int, int], source: object, is_valid: Callable[[], bool] = lambda: True
 ) -> Iterator[bytes]:
-    """Yield a file's content. Raises DamagedError unless it still has the `expected` signature and `is_valid()`."""
+    """Yield a file's content. Raises DamagedError if its inode, size or mtime changed, or `is_valid()` is false."""
     offset, size = 0, expected[1]
     while offset < size:
         block = os.pread(descriptor, min(READ_BYTES, size - offset), offset)

@@ -53,7 +53,7 @@ class BadRange:
 
 @dataclass(frozen=True, slots=True)
 class Begin:
-    """The payload of a segment's first frame, which describes earlier segments. Zero means none."""
+    """A segment's first frame: the oldest segment kept, the previous one, and that one's length. Zero means none."""
 
     oldest: int
     previous: int

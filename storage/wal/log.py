@@ -91,17 +91,16 @@ class WalWriteFailedError(SporeError, OSError):
         reason = error.strerror or str(error)
         message = (
             f"The write-ahead log cannot be written in {path} ({reason}): {len(lost_ids)} entries that were not "
-            "synced are lost; free space or check the disk, then accept them again"
+            "synced are lost; free space or check the disk, then put those artifacts again"
         )
         super().__init__(error.errno, message)
         self.lost_ids = lost_ids
 
 
 class Wal:
-    """A log in one directory. The agent's lock, not this class, keeps other processes out."""
+    """A write-ahead log in one directory. The agent's lock, not this class, keeps other processes out."""
 
     def __init__(self, directory: Path, files: FileLayer, bounds: Bounds, state: Recovered) -> None:
-        """Use `Wal.open`."""
         self.recovered: Recovery = state.summary()
         self._directory = directory
         self._files = files
@@ -170,7 +169,7 @@ class Wal:
             self._unsynced_releases.clear()
 
     def release(self, ids: Iterable[int]) -> None:
-        """Release entries, ignoring ids that are not live. No sync is needed: a lost release only repeats a delivery.
+        """Mark live entries as delivered. No sync is needed: losing the mark in a crash only repeats a delivery.
 
         The entries are released even if `WalWriteFailedError` is raised. The next write or `sync` then writes the
         release frame.
@@ -215,7 +214,7 @@ class Wal:
             return self._payload(entry_id, place)
 
     def read_run(self, entry_id: int, size_bytes: int) -> list[bytes]:
-        """Read an entry and those that follow it within `size_bytes`, live or not. Only the first can raise."""
+        """Read an entry and the following ones within `size_bytes`, even released ones. Raises only for the first."""
         with self._reading(entry_id) as place:
             sequence, end = place.segment.sequence, place.offset + max(size_bytes, place.frame_bytes)
             window = fmt.Window(self._files, place.segment.fd, size_bytes)
@@ -363,7 +362,7 @@ class Wal:
         return fmt.Begin(oldest.sequence, newest.sequence, newest.size_bytes)
 
     def _write_releases(self) -> None:
-        """Write the pending release frames. After a failure they remain pending."""
+        """Write the queued frames that mark entries as delivered. After a failure they remain queued."""
         if not self._unwritten:
             return
         payloads = fmt.release_payloads(self._unwritten)

@@ -235,5 +235,5 @@ def _report_missing(state: Recovered, begins: dict[int, fmt.Begin | None]) -> No
         state.missing_segments += 1
         state.reports.append(
             f"WAL segment {begin.previous:016x}.wal is missing, with all its entries; put it back and start "
-            "again if you have it, or compare the watched folders with `spore ls`."
+            "again if you have it, or compare the watched directories with `spore ls`."
         )

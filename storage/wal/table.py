@@ -18,7 +18,7 @@ from storage.wal import format as fmt
 
 @dataclass(slots=True, eq=False)
 class Segment:
-    """An open segment file. The writer changes the two sizes, and `EntryTable` the last three fields."""
+    """An open WAL segment file. The writer updates the two sizes, and `EntryTable` the last three fields."""
 
     sequence: int
     path: Path
@@ -59,7 +59,7 @@ class Bounds:
 
 
 class EntryTable:
-    """Segments by sequence, live entries by id, both ascending."""
+    """The WAL's in-memory index: segments by sequence number and live entries by id, both ascending."""
 
     def __init__(
         self, files: FileLayer, bounds: Bounds, segments: dict[int, Segment], places: dict[int, EntryPlace]

@@ -84,7 +84,7 @@ class SporeFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
 
 
 def _known(agent: Connection, path: str) -> dict[str, JsonObject]:
-    """Return the entries at and below a path by name, including the contents of a directory artifact that has it."""
+    """Return the fsspec entries at and below a path, including the files of a directory artifact that contains it."""
     rows = [*listed(agent, escape(path)), *listed(agent, f"{escape(path)}/*")] if path else listed(agent, None)
     found = {row["name"]: _folder(row["name"]) if row.get("folder") else _file(row["name"], row) for row in rows}
     around = path if any(row["name"] == path and row.get("folder") for row in rows) else ""

@@ -44,7 +44,7 @@ class Ranks:
         self._group = _group_beside(self._dist.group.WORLD) if self.count > 1 else None
 
     def later(self, work: Callable[[], Result]) -> Future[Result]:
-        """Queue `work` on the only thread that uses the group, so that all ranks run collectives in the same order."""
+        """Queue `work` on one background thread, so that all ranks run their collectives in the same order."""
         return _thread(os.getpid()).submit(work)
 
     def now(self, work: Callable[[], Result]) -> Result:

@@ -30,13 +30,14 @@ LOGGER = logging.getLogger("spore")
 
 
 class Run:
-    """Stores checkpoints as `checkpoint/checkpoints/<run>/<file name>`. In a distributed job, every rank must call.
+    """Stores checkpoints as `checkpoint/checkpoints/<run>/<file name>`. Every rank must make the same calls.
 
     With `wait`, training resumes once that many other stores have the checkpoint, or after `timeout` seconds. A failure
     is logged and training continues. With `required`, a failure is raised on every rank, and the wait also covers nodes
     that are down or full.
 
-    After each save, `saved` is the artifact (None if it was not accepted), and `fits_bytes` is as in `spore.status()`.
+    After each save, `saved` is the artifact (None if it was not accepted), and `fits_bytes` is how many more bytes this
+    node could upload within a preemption notice.
     """
 
     pattern = "*"  # matches the names of checkpoints
@@ -113,7 +114,7 @@ class Run:
                     return attempt()
                 except api.OutOfReach as error:
                     if not (failures or ranks.rank):
-                        LOGGER.warning("spore: waiting until its holder is back, or known to be down: %s", error)
+                        LOGGER.warning("spore: retrying the checkpoint download, as no holder is reachable: %s", error)
                 pause(SETTLE_SECONDS)
             return attempt()
 
@@ -135,7 +136,7 @@ class Run:
         return self.saved
 
     def _put(self, path: Path) -> api.Saved:
-        """Put without `wait=`, which would make the agents keep all its copies after newer checkpoints replace it."""
+        """Store a checkpoint. Passing `wait=` here would make the agents keep all its copies after newer ones exist."""
         name = f"checkpoints/{self.run}/{path.name}"
         saved = api.put(path, kind=self.kind, name=name, rotated=True, directory=self.directory)
         if saved.name != f"{self.kind}/{name}":
@@ -189,12 +190,12 @@ class Run:
             if each.folder == newest.folder and "~" not in each.name.rpartition("/")[2]
             if (each.modified_at or 0) > (newest.modified_at or math.inf)
         ]
-        return f"{later[-1].name} is later; see `spore where`" if later else ""
+        return f"{later[-1].name} is later, but its holders are lost or down; see `spore where`" if later else ""
 
     def _catch_up(self) -> bool:
-        """Wait until the agent has caught up with the cluster, and return whether it has.
+        """Wait until the agent has received the cluster's list of artifacts, and return whether it has.
 
-        A new node knows no checkpoints at first. A run that restarted from step 0 would soon have the newest one.
+        A new node knows no checkpoints at first, so training would restart from step 0 and supersede the real ones.
         """
         until, known = time.monotonic() + CONTACT_SECONDS, None
         while True:

@@ -68,7 +68,7 @@ def _prefix() -> str:
 
 
 def _put(folder: Path, name: str) -> None:
-    """Reject an existing name: every run counts from 1, so an engine could mistake the previous run's version."""
+    """Store a weights directory. Reject an existing name: runs count from 1, so an engine could load an old run's."""
     if api.ls(escape(name)):
         raise api.Refused(f"{name} already exists from an earlier run; give each run its own ${VARIABLE}")
     kind, _, below = name.partition("/")
@@ -81,7 +81,7 @@ def _is_here(folder: Path, prefix: str) -> bool:
 
 
 def _fetch(name: str, folder: Path) -> None:
-    """Download a version, and only then replace the directory, which is from another run or from the trainer."""
+    """Wait for a version and download it. Only then replace `folder`, which may hold another run's files."""
     temp_file, until = folder.with_name(MARKERS) / "coming", time.monotonic() + APPEAR_SECONDS
     shutil.rmtree(temp_file, ignore_errors=True)
     while not api.ls(escape(name)):
@@ -94,14 +94,14 @@ def _fetch(name: str, folder: Path) -> None:
 
 
 def _is_delta(folder: Path) -> bool:
-    """Detect a delta in the same way as the engine's `pull`, which calls `pre_read`."""
+    """Whether a weights directory holds a delta, by the same test that the inference engine uses."""
     with suppress(FileNotFoundError):
         return "delta_encoding" in json.loads((folder / "model.safetensors.index.json").read_text()).get("metadata", {})
     return False
 
 
 def _remove_before(whole: Path) -> None:
-    """Delete the versions before a full one, except the last, which an engine may still be loading."""
+    """Delete the versions older than a full (non-delta) one, except the last, which an engine may still be loading."""
     older = sorted(marker for marker in whole.with_name(MARKERS).glob("weight_v*") if marker.name < whole.name)
     for marker in older[:-1]:
         marker.unlink()

@@ -22,7 +22,7 @@ AGAIN_SECONDS_MIN = 0.5  # for that check, when uploads have used up the time
 async def verify(
     buckets: Buckets, wanted: Mapping[Uploads, Sequence[Record]], until: float, *, patient: bool
 ) -> tuple[list[UploadResult], list[UploadResult]]:
-    """Upload what the buckets lack, and check again what they had, until a monotonic time.
+    """Upload the `wanted` versions that each bucket lacks, and recheck earlier uploads, by monotonic time `until`.
 
     Returns the versions that are missing, and those that were verified earlier in a bucket that does not answer now.
     Unless `patient`, an unreachable bucket is not waited for.
@@ -45,9 +45,9 @@ async def verify(
 async def back_up(
     buckets: Buckets, shortfalls: Sequence[Shortfall], until: float
 ) -> tuple[set[RecordKey], dict[RecordKey, Reason]]:
-    """Return the versions that a bucket has confirmed during this call, and why the others were not confirmed.
+    """Upload under-replicated versions to buckets. Return those that a bucket confirmed, and why the others failed.
 
-    A bucket with a schedule receives only the versions that have no other persistent copy.
+    A bucket with a backup schedule receives only the versions that have no other persistent copy.
     """
     wanted = {
         each: [s.record for s in shortfalls if _applies(buckets, each, s)] for each in tuple(buckets.each.values())
@@ -63,7 +63,7 @@ async def back_up(
             if why is None and url in buckets.having(record):
                 confirmed.add(record.key)
             else:
-                why = why or Reason(Code.SUPERSEDED, "it was replaced meanwhile; ask again")
+                why = why or Reason(Code.SUPERSEDED, "a newer version was written during the check; retry")
                 troubles[record.key] = Reason(code_in(why), f"{url} does not confirm it: {why}")
     return confirmed, troubles
 

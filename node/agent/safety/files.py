@@ -1,7 +1,7 @@
-"""Matches the files below the root and in the workspace to recorded versions.
+"""Finds local files that are not recorded as artifact versions, and would be lost with this machine.
 
-The watcher's scan finds every file. Each is then either known to the manifest, or is reported here: as pending if its
-ingestion has not finished or has failed, as unprotected if it cannot become an artifact as things are.
+It covers the storage root and the mirror workspace. A file is reported as pending if its ingestion has not finished or
+has failed, and as unprotected if it cannot become an artifact under the current configuration.
 """
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ if TYPE_CHECKING:
 
 SHARED_ROOT_SECONDS = 0.2  # between checks for files that a shared-root peer is ingesting
 NOT_COMMITTED = Reason(
-    Code.IO_ERROR, "the disk has not recorded it; free some space or repair the disk, then ask again"
+    Code.IO_ERROR, "this file's record could not be written to disk; free space or repair the disk, then retry"
 )
 UNRECORDED = Reason(Code.NOT_FOUND, "has no recorded version; `spore put` it, or delete it")
 
 
 class FileCheck:
-    """One check. Call `ingest`, then `survey`; read `pending`, `groups` and `complete` afterwards."""
+    """Finds local files that are not recorded as artifacts. Call `ingest`, then `survey`, then read the attributes."""
 
     def __init__(self, agent: Agent) -> None:
         self._agent = agent
@@ -44,12 +44,12 @@ class FileCheck:
         self._failed: dict[str, Reason] = {}
 
     def recount(self, until: float) -> None:
-        """Make scans bypass their directory cache until a monotonic time."""
+        """Make file scans reread every directory instead of using their cache, until monotonic time `until`."""
         if (watcher := self._agent.ingestor.watcher) is not None:
             watcher.unprotected.recount(until)
 
     async def ingest(self, until: float, *, unfinished: bool) -> None:
-        """Ingest everything that was written before this check began, and wait for its commit, until a loop time."""
+        """Hash and record all files written before this check began, and await the commit, by loop time `until`."""
         agent, ingestor = self._agent, self._agent.ingestor
         self.directories = [str(agent.store.root)]
         while True:
@@ -72,7 +72,7 @@ class FileCheck:
         ]
 
     async def _copied(self) -> list[Digest]:
-        """Return this node's latest digests of the open logs and linked checkpoints, which are ingested as copies."""
+        """Return the digests of this node's latest snapshots of open log files and of checkpoints with symlinks."""
         places = await self._agent.manifest.queries.places_of(NO_DIGEST)
         node, found = self._agent.node, []
         for place in places:
@@ -81,7 +81,7 @@ class FileCheck:
         return found
 
     async def survey(self, seconds: float, *, everywhere: bool = True) -> None:
-        """List the files that are not artifacts. Unless `everywhere`, only those that a kind matches."""
+        """Find the files that are not artifacts. Unless `everywhere`, report only refused or unreadable ones."""
         agent, until = self._agent, time.monotonic() + seconds
         watcher = agent.ingestor.watcher
         if watcher is None:
@@ -97,7 +97,7 @@ class FileCheck:
         self.complete = fresh and in_workspace is not None and (watcher.unprotected.complete or not everywhere)
 
     def _in_workspace(self, until: float) -> list[Group] | None:
-        """Runs in a thread. Returns None if the time runs out."""
+        """List the mirror workspace's unreplicated output files, or None on timeout. Runs in a thread."""
         from node.mirror.outputs import outputs
         from node.mirror.permissions import workspace_of
 
@@ -119,13 +119,13 @@ class FileCheck:
         return [_alone(place.path, UNRECORDED, place.size) for place in places if place not in missing]
 
     def _was_forgotten(self, place: Place) -> bool:
-        """False if a rule explains why there is no version: the name was deleted or replaced, or its kind expires."""
+        """Whether a file's version record is missing although no deletion, replacement or expiry rule explains it."""
         path = place.path.removesuffix("/")
         matching = self._agent.fleet.kind_of_path(path, f"{path}/file")
         return not self._versions_at(place) and (matching is None or matching.expire_after_seconds is None)
 
     def _versions_at(self, place: Place) -> list[Record]:
-        """Return the versions of the name that belongs to a path, newest first."""
+        """Return the versions of the artifact that is stored at this path, newest first."""
         agent, path = self._agent, place.path.removesuffix("/")
         for kind in agent.fleet.kinds:
             with suppress(InvalidNameError):

@@ -1,7 +1,7 @@
-"""`POST /v1/safe`, at both ends: `spore safe --with` asks the other nodes of a group to inspect themselves.
+"""Client and server of `POST /v1/safe`: `spore safe --with` asks other nodes whether they can be destroyed too.
 
-The request is JSON: `seconds`, `ending` (patterns of node names) and `ignore`. The response has `safe`, `why` and
-`ephemeral_only`. An agent of an older release answers 404, which is a no.
+The request is JSON: `seconds`, `ending` (name patterns of the nodes to destroy) and `ignore`. The response has `safe`,
+`why` and `ephemeral_only`. An older agent answers 404, which counts as unsafe.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ ASK_EACH = "run `spore safe --with … --local` on each node of the group instea
 
 
 def members_of(agent: Agent, patterns: Sequence[str]) -> list[NodeId]:
-    """List the other matching nodes, except those that never joined, were removed, or left with nothing at risk."""
+    """List the other nodes that match the patterns, except never-joined, removed and cleanly departed ones."""
     members = agent.core.members
     rows = (members.row(node) for node in sorted(members.peers) if matches_any(tuple(patterns), node))
     present = (row for row in rows if row is not None and row.node not in members.removed)
@@ -38,7 +38,7 @@ def members_of(agent: Agent, patterns: Sequence[str]) -> list[NodeId]:
 async def ask_members(
     agent: Agent, ending: Sequence[str], ignore: Sequence[str], until: float
 ) -> dict[NodeId, MemberVerdict]:
-    """Collect the verdict of each other node of the group, until a monotonic time."""
+    """Ask each other node that matches `ending` whether it can be destroyed safely, by monotonic time `until`."""
     seconds = min(SECONDS_MAX, max(0.0, until - time.monotonic()))
     body = json.dumps({"seconds": seconds, "ending": [*ending, agent.node], "ignore": list(ignore)}).encode()
     nodes = members_of(agent, ending)
@@ -66,7 +66,7 @@ async def _ask(agent: Agent, node: NodeId, body: bytes, seconds: float) -> Membe
     match fields:
         case {"safe": bool(safe), "why": str(why), "ephemeral_only": int(ephemeral_only)}:
             return MemberVerdict(safe, Reason(Code.UNSPECIFIED, why), ephemeral_only)
-    return _no(Code.PEER_TOO_OLD, "its answer was not understood; upgrade its agent")
+    return _no(Code.PEER_TOO_OLD, "its response to the safety check is invalid; upgrade its agent")
 
 
 def _no(code: Code, why: str) -> MemberVerdict:
@@ -74,7 +74,7 @@ def _no(code: Code, why: str) -> MemberVerdict:
 
 
 async def answer(agent: Agent, body: bytes) -> dict[str, object]:
-    """Inspect this node for another member of the group. Raises ValueError for a malformed request."""
+    """Answer a peer that asks whether this node can be destroyed safely. Raises ValueError for a bad request."""
     match json.loads(body):
         case {"seconds": int() | float() as seconds, "ending": list(ending), "ignore": list(ignore)} if (
             0 <= seconds <= SECONDS_MAX and all(isinstance(each, str) for each in (*ending, *ignore))
@@ -83,4 +83,4 @@ async def answer(agent: Agent, body: bytes) -> dict[str, object]:
             await inspection.run(time.monotonic() + seconds)
             verdict = inspection.verdict()
             return MemberVerdict(verdict.safe, verdict.why, verdict.ephemeral_only)._asdict()
-    raise ValueError("it needs seconds, ending and ignore")
+    raise ValueError("a safety check request needs valid `seconds`, `ending` and `ignore` fields")

@@ -1,4 +1,4 @@
-"""Performs `CheckHeld`: verifies this node's copies before another node relies on them."""
+"""Verifies on request that this node's replicas are intact, before another node relies on them."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ PROBE_SECONDS = 3.0  # a store that takes longer to answer confirms nothing
 
 
 async def check_held(context: AgentContext, effect: CheckHeld) -> None:
-    """Answer with the files that are intact. Nothing is confirmed if the store fails or hangs."""
+    """Tell the core which of the replicas that a peer asked about are intact; none if the store fails or hangs."""
     held: tuple[Digest, ...] = ()
     with suppress(OSError, sqlite3.Error):
         if effect.stays and not await context.probe_store(PROBE_SECONDS):

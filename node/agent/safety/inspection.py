@@ -1,4 +1,4 @@
-"""One complete check of whether this node can be lost: its store, its files, their copies, and its buckets."""
+"""Checks whether this node can be destroyed without data loss: its disk, files, remote copies and backups."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ OVERTIME_SECONDS = 2.0  # after the deadline, a check that is still running is a
 
 
 class Inspection:
-    """Collects `evidence`, which amounts to a no until every step has succeeded. Times are monotonic."""
+    """Checks whether this node can be destroyed; it is unsafe until every step has passed. Times are monotonic."""
 
     def __init__(
         self, agent: Agent, ignore: Sequence[str] = (), ending: Sequence[str] = (), brief: bool = False
@@ -35,7 +35,7 @@ class Inspection:
         self.evidence = Evidence(ignore=tuple(ignore))
 
     def verdict(self, **more: Any) -> Verdict:
-        """Decide on the evidence so far, and on `more` fields of it. Never blocks."""
+        """Decide from the results so far whether this node can be destroyed. `more` overrides fields. Never blocks."""
         files = self.files
         groups = [FileGroup(group.folder, group.example, group.files, group.why.code) for group in files.groups]
         trouble = self._agent.store_trouble() or self.evidence.store_trouble
@@ -43,7 +43,7 @@ class Inspection:
         return decide(replace(self.evidence, files=report, store_trouble=trouble, **more))
 
     async def run(self, until: float) -> None:
-        """Check everything, for a machine that will be destroyed. Returns in time even if the root hangs."""
+        """Run all checks for a machine that will be destroyed. Returns in time even if the storage mount hangs."""
         await within(self._agent, until + OVERTIME_SECONDS, lambda: self._run(until))
 
     async def _run(self, until: float) -> None:
@@ -52,7 +52,7 @@ class Inspection:
             await asyncio.gather(self.files.survey(_left(until)), self.audit(time.monotonic() + _left(until)))
 
     async def ingest(self, until: float, *, unfinished: bool = True) -> bool:
-        """Probe the store and ingest what was written. Returns whether the store is healthy."""
+        """Check the disk, then hash and record newly written files. Returns whether the disk is healthy."""
         trouble = await self._agent.probe_store(min(PROBE_SECONDS_MAX, max(2 * STEP_SECONDS_MIN, _left(until))))
         if not trouble:
             await self.files.ingest(until, unfinished=unfinished)
@@ -60,7 +60,7 @@ class Inspection:
         return not trouble
 
     async def audit(self, until: float) -> None:
-        """Have the copies confirmed by other nodes or by buckets, whichever responds first."""
+        """Ask other nodes and backup buckets to confirm their copies of this node's data; either is enough."""
         buckets = self._agent.external.buckets
         report = await self.ask_fleet(min(until, time.monotonic() + FLEET_FIRST_SECONDS) if buckets.each else until)
         if not buckets.each or (report.complete and not report.shortfalls):
@@ -86,7 +86,7 @@ class Inspection:
     async def _ask_buckets(
         self, report: CopyReport, until: float, unless: asyncio.Task[CopyReport] | None = None
     ) -> None:
-        """Ask the buckets to confirm the report's shortfalls. Stops early if `unless` finishes first."""
+        """Have backup buckets confirm the report's under-replicated versions. Stops if the task `unless` ends first."""
         lacking = [each for each in report.shortfalls if each.record.key not in self.evidence.backed_up]
         asking = asyncio.create_task(back_up(self._agent.external.buckets, lacking, until))
         try:
@@ -100,7 +100,7 @@ class Inspection:
 
 
 async def within(agent: Agent, until: float, work: Callable[[], Awaitable[object]]) -> None:
-    """Run a step of a check. It is abandoned at a monotonic time, or as soon as the root is found to hang."""
+    """Run `work`, but abandon it at monotonic time `until`, or as soon as the storage mount is found to hang."""
     with suppress(TimeoutError):
         async with asyncio.timeout(until - time.monotonic()):
             await agent.store_monitor.unless_hanging(work, None)

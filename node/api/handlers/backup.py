@@ -19,14 +19,14 @@ from protocol.values import OPEN_MARK, Record
 MISSING_MAX = 10_000  # rows in a response; `missing_count` includes the rest
 FOUND_LATE = Reason(
     Code.CONFLICT,
-    "another run's object keeps that name, because this file predates the agent's first start; "
+    "the bucket has another run's object under this name, and this file predates the agent's first start; "
     "this version is stored below .spore/versions/: rename it, or choose another prefix",
 )
 HINT = "name one in `allowed_external_storage` of the hosts file, as {url: s3://BUCKET/PREFIX, schedule: live}"
 
 
 async def back_up_version(agent: Agent, record: Record, timeout_seconds: float) -> r.BackedUp:
-    """Verify a version in every bucket that takes it, even if it was verified there earlier. Raises ApiError."""
+    """Upload or recheck a version in every backup bucket that is configured for it. Raises ApiError."""
     buckets = agent.external.buckets
     if not (taking := buckets.taking(record)):
         raise ApiError(f"no bucket of this node takes {called(record.name)}; {HINT}", EXIT_USAGE)
@@ -45,12 +45,12 @@ def require_bucket(agent: Agent) -> None:
 
 
 async def back_up_all(agent: Agent, until: float) -> r.Backups:
-    """Upload and verify all that was written on this node, until a monotonic time. Returns what is still missing."""
+    """Back up everything written on this node to its buckets by monotonic time `until`. Report what is missing."""
     buckets, written = agent.external.buckets, await _written(agent)
     taken = {each: [record for record in written if _is_due(agent, each, record)] for each in buckets.each.values()}
     missing, unconfirmed = await verify(buckets, taken, until, patient=True)
     missing += [
-        fate._replace(why=Reason(code_in(fate.why), f"it was verified earlier, but now: {fate.why}"))
+        fate._replace(why=Reason(code_in(fate.why), f"verified earlier, but the recheck failed: {fate.why}"))
         for fate in unconfirmed
     ]
     links = await buckets.broken_links()
@@ -69,7 +69,7 @@ async def back_up_all(agent: Agent, until: float) -> r.Backups:
 
 
 def _is_due(agent: Agent, uploads: Uploads, record: Record) -> bool:
-    """Whether a bucket must have this version. A scheduled bucket gets an older version only while it is at risk."""
+    """Whether a bucket must have this version. A scheduled bucket needs an older one only if it is under-replicated."""
     if uploads.path_of(record) is None:
         return False
     older_too = OPEN_MARK not in record.meta and (uploads.live or record.key in agent.core.backlog.open)
@@ -77,7 +77,7 @@ def _is_due(agent: Agent, uploads: Uploads, record: Record) -> bool:
 
 
 async def _written(agent: Agent) -> list[Record]:
-    """List the versions that this node or a shared-root peer accepted, or that are a user's file here, unless lost."""
+    """List the surviving versions that this node, or a node sharing its storage, wrote, or that are user files here."""
     ctx = agent.core.ctx
     writers = {agent.node, *(node for node in agent.fleet.hosts if ctx.writer(node) == ctx.writer(agent.node))}
     writers |= {node for node, root_peer in agent.core.root_peers.root_peers.items() if root_peer.seen}

@@ -21,7 +21,7 @@ from protocol.values import Holding, NodeId, Record
 
 @dataclass(frozen=True)
 class BroadcastHandler:
-    """Handles `broadcast` and `delivery`."""
+    """Handles the requests that copy an artifact to all nodes (`broadcast`) and report the progress (`delivery`)."""
 
     agent: Agent
     policy: PolicyHandler
@@ -88,7 +88,7 @@ class BroadcastHandler:
         fetching = node in swarms.downloaders.get(record.digest, {})
         state = "fetching" if fetching else "waiting"
         why = (
-            NO_REASON if fetching else Reason(Code.QUEUED, "it has not started, or reports its progress to other nodes")
+            NO_REASON if fetching else Reason(Code.QUEUED, "its download has not started, or is not visible from here")
         )
         return {"node": node, "state": state, "bytes_done": done, "seconds": None, "why": why}
 

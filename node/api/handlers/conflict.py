@@ -30,7 +30,7 @@ CHECKED_MAX = 1_000  # files checked below `peers/` for each kind; each costs a 
 
 @dataclass(frozen=True)
 class ConflictHandler:
-    """Handles `here`."""
+    """Handles `spore get --here`, which replaces a user's outdated file with the newest version."""
 
     agent: Agent
 
@@ -44,7 +44,7 @@ class ConflictHandler:
         }
 
     async def _behind(self) -> list[str]:
-        """List the paths that a user's own file occupies, so that the newest version is stored below `peers/`."""
+        """List the paths where a user's file differs from the newest version, which is then stored under `peers/`."""
         kinds = [kind.name for kind in self.agent.fleet.kinds if kind.namespace == "cluster"]
         behind: list[str] = []
         for kind in kinds:
@@ -57,7 +57,7 @@ class ConflictHandler:
         return behind
 
     def _taken(self, folder: str, places: list[Place]) -> list[str]:
-        """Return the normal paths of these places that another file occupies. Runs in a thread."""
+        """For files stored under `peers/`, return their normal paths that another file occupies. Runs in a thread."""
         paths = [place.path.removeprefix(folder) for place in places if self._is_newest(place)]
         return [path for path in paths if not is_hidden(path) and os.path.lexists(self.agent.store.root / path)]
 
@@ -69,13 +69,11 @@ class ConflictHandler:
         return newest is not None and newest.digest == place.digest != (shown.digest if shown else b"")
 
     async def here(self, name: str) -> r.Here:
-        """Publish the newest version at the path of its name. A user's file there first becomes a conflict copy."""
+        """Write an artifact's newest version to its normal path. A user's file there is kept under another name."""
         record = newest_version(self.agent, name)
         path = self.agent.core.policy.wished_path(record)
         if path is None or self.agent.core.ctx.excluded:
-            raise ApiError(
-                f"{name} has no path in the root of this node; `spore get -o` writes it anywhere", EXIT_USAGE
-            )
+            raise ApiError(f"{name} has no path in the root of this node; use `spore get -o PATH` instead", EXIT_USAGE)
         aside = await self._set_aside(record, path)
         if not self.agent.core.ctx.holds(record.digest):
             await ask_core(self.agent, lambda number: e.Want(number, record))
@@ -84,7 +82,7 @@ class ConflictHandler:
         return {**version_of(record), "path": str(self.agent.store.root / path), "set_aside": aside}
 
     async def _set_aside(self, record: Record, path: str) -> str:
-        """Keep the file at `path` as a conflict copy. Returns its name, or "" if no copy is needed."""
+        """Save the user's file at `path` as a separate artifact. Returns its name, or "" if no copy is needed."""
         place = self.agent.manifest.place(path)
         status = await asyncio.to_thread(_status, self.agent.store.root / path)
         if status is None or (place is not None and place.digest == record.digest):

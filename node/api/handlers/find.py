@@ -57,7 +57,7 @@ class _Sums:
 
 @dataclass(frozen=True)
 class FindHandler:
-    """Handles `find` and `counts`."""
+    """Handles the requests that search replicated SQLite databases for a key (`find`) and count rows (`counts`)."""
 
     agent: Agent
 
@@ -74,7 +74,7 @@ class FindHandler:
         sums.leave_out(new)
         if sums.skipped_count and not (sums.searched or sums.unsearched_count):
             where = "check --rows" if rows else "check `rows` of its kind in the hosts file"
-            raise ApiError(f"no database has such rows ({sums.skipped_why}); {where}", EXIT_USAGE)
+            raise ApiError(f"no database has this table and column ({sums.skipped_why}); {where}", EXIT_USAGE)
         return {
             "key": key,
             "found": [_facts(search, database) for database in sums.found],
@@ -130,7 +130,7 @@ class FindHandler:
         ]
 
     async def _may_read(self, database: Database, user: int) -> bool:
-        """Whether the database is a single file that the user may `get`. Otherwise sets `database.why`."""
+        """Whether the database is a single file that the user may read. If not, stores the reason in `database.why`."""
         try:
             if is_folder(database.record.name):
                 database.why = Reason(Code.UNSUPPORTED_FILE, "it is a directory, and only single files are searched")

@@ -33,7 +33,7 @@ from storage.portable.headers import Entry
 
 @dataclass(frozen=True)
 class GetHandler:
-    """Handles `get` and `contents`."""
+    """Handles the requests that download an artifact (`get`) and list a directory artifact (`contents`)."""
 
     agent: Agent
 

@@ -21,7 +21,7 @@ LIST_PAGE = 1_000
 
 @dataclass(frozen=True)
 class ListingHandler:
-    """Handles `ls`, `browse`, `latest`, `versions` and `where`."""
+    """Handles the requests that list artifacts, their versions and the nodes that store them."""
 
     agent: Agent
     transport: TransportHandler
@@ -91,7 +91,7 @@ async def listed_after(queries: Queries, glob: str | None, after: str, limit: in
 
 
 async def _files(queries: Queries, pattern: str, after: str, limit: int) -> list[Listed]:
-    """List files only. The many directory and control records that may sort between them are skipped by kind."""
+    """List file artifacts only, skipping the ranges of directory and internal records that sort between them."""
     files: list[Listed] = []
     while len(files) < limit:
         page = await queries.list_artifacts(pattern, limit=limit, after=after)

@@ -22,7 +22,7 @@ from protocol.names import check_node
 
 @dataclass(frozen=True)
 class NodeHandler:
-    """Handles `token`, `revoke`, `renew` and `remove`."""
+    """Handles the requests that issue join tokens, renew the certificate, and revoke or remove nodes."""
 
     agent: Agent
 

@@ -34,7 +34,7 @@ RECOMMENDED_REPAIRS = 20  # the most urgent ones; `status` has the total
 
 @dataclass(frozen=True)
 class PolicyHandler:
-    """Handles `plan`, `age`, `recommend` and `pin`, and computes placement for other handlers."""
+    """Handles the requests that explain or change which nodes store an artifact."""
 
     agent: Agent
 
@@ -49,7 +49,7 @@ class PolicyHandler:
         return {**plan_facts(name, kind, self.plan_of(record, kind)), "pinned": pinned}
 
     def plan_of(self, record: Record, kind: Kind) -> Plan:
-        """Compute a version's placement from this node's current view of the cluster."""
+        """Compute which nodes should store a version, from this node's current view of the cluster."""
         core = self.agent.core
         origin = self._member(record.origin)
         return plan(
@@ -62,9 +62,9 @@ class PolicyHandler:
         )
 
     def copies_beyond_policy(self, kind: Kind, request: PutRequest) -> tuple[int, str]:
-        """Return the copy count to record for a put that asks for more than `min_copies`, otherwise 0.
+        """Return the copy count to record for a put that asks for more than `min_copies` (otherwise 0), and an error.
 
-        The text says why the request cannot be met even if all nodes were up and had space. It is "" if it can be met.
+        The error says why the request cannot be met even if all nodes were up and had space. It is "" if it can be met.
         """
         asked = max(request.wait_copies, request.domains) if request.wait_copies else 0
         if not asked or asked <= self.agent.fleet.min_copies(kind, self.agent.node):
@@ -76,7 +76,7 @@ class PolicyHandler:
         return possible, f"{asked} remote copies are impossible: only {possible} other stores may hold it, and all will"
 
     def expected_copies(self, record: Record) -> int:
-        """Count the receipts that a version will have once all nodes are up, from policy, pins and existing copies."""
+        """Count the remote copies a version will have once all nodes are up, from policy, pins and current copies."""
         kind = self.agent.fleet.kind_of(record.name)
         if kind is None:
             return 0
@@ -87,7 +87,7 @@ class PolicyHandler:
         return len(stores - {store})
 
     def _optimistic_candidates(self, record: Record | None, kind: Kind) -> list[NodeView]:
-        """Return the candidates as if all nodes that have not left were up and had space."""
+        """List the nodes that could store a replica, assuming that all that have not left are up and have space."""
         there = [candidate for candidate in self.candidates(record, kind) if not candidate.left]
         return [replace(c, alive=True, member=replace(c.member, accepting=True)) for c in there]
 
@@ -123,7 +123,7 @@ class PolicyHandler:
         )
 
     async def age(self, glob: str | None) -> list[r.AgeRow]:
-        """Report the age and the missing copies of the newest version of each kind, and of each prefix below a kind."""
+        """Report the age and the missing copies of the newest version, per artifact kind and per name prefix."""
         rows: dict[str, r.AgeRow] = {}
         for newest in await self._newest():
             row = self._age_facts(newest)

@@ -23,7 +23,7 @@ Received = dict[Digest, dict[NodeId, int]]  # by content and receiver: the bytes
 
 @dataclass(frozen=True)
 class ProgressHandler:
-    """Handles `progress`."""
+    """Handles the `progress` request, which reports how many bytes have been replicated."""
 
     agent: Agent
 
@@ -62,7 +62,7 @@ class ProgressHandler:
         }
 
     def _copies(self, record: Record, copies: int) -> tuple[set[NodeId], int]:
-        """Return the nodes with a receipt that counts, and the number of receipts to wait for."""
+        """Return the nodes whose confirmed copies count toward durability, and the number of copies to wait for."""
         core = self.agent.core
         stored = {candidate.node for candidate in core.backlog.receipts(record).values()}
         # Enough receipts may still not be durable, for example if all are in one failure domain.
@@ -70,7 +70,7 @@ class ProgressHandler:
         return stored, copies or max(core.ctx.min_copies(record), one_more)
 
     def _received(self, uploads: Sequence[Progress]) -> Received:
-        """Collect the progress of all open offers. A receiver that pulls pieces reports its own progress."""
+        """Return the bytes that each receiver has of each unfinished transfer. Receivers that pull report their own."""
         core = self.agent.core
         unsent = {(each.peer, each.transfer): each.bytes_total - each.bytes_done for each in uploads}
         received: Received = defaultdict(dict)
@@ -84,7 +84,7 @@ class ProgressHandler:
         return received
 
     def _why(self, pending: PendingReplication) -> Reason:
-        """Return the core's explanation, with the disk caps or the rate limit that cause the wait."""
+        """Explain why an artifact is not replicated yet, naming the disk cap or rate limit that delays it."""
         backlog = self.agent.core.backlog
         why = backlog.why(pending, backlog.pool_of(pending.record))
         if why.code is Code.PEER_NOT_ACCEPTING and (caps := self._disk_caps()):

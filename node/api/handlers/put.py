@@ -1,4 +1,4 @@
-"""Accepts new artifacts from the socket, and adopts artifacts that another node accepted."""
+"""Stores new artifacts that clients send, and imports artifacts that were first stored on another node."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ PRESSURE_POLL_SECONDS = 0.05
 
 
 class PutHandler:
-    """Handles `put` and `missing`."""
+    """Handles the requests that store an artifact (`put`) and ask which records need importing (`missing`)."""
 
     def __init__(self, agent: Agent, policy: PolicyHandler) -> None:
         self.agent, self.policy = agent, policy
@@ -117,7 +117,7 @@ class PutHandler:
         return {**response, "replaced": replaced} if replaced else response
 
     async def _location_meta(self, request: PutRequest, name: str, per_node: bool) -> Meta:
-        """Return the meta fields that depend on where the source of a put is."""
+        """Return the metadata derived from a put's source path: its umask, and whether it is in the storage root."""
         if request.origin or not request.meta:
             return ()
         stated_meta(request)  # raises ApiError for a malformed field
@@ -128,7 +128,9 @@ class PutHandler:
         return await asyncio.get_running_loop().run_in_executor(self._sources, put_meta, *arguments)
 
     async def _replaced(self, request: PutRequest, name: str, digest: Digest, source: Path | None) -> r.Replaced | None:
-        """If this put replaces a version from another source, save that version to the trash and return a notice."""
+        """If a put overwrites a version from another source path, copy the old one to the trash and return a
+        warning.
+        """
         previous = self.agent.core.ctx.current(name)
         if previous is None or not replaces_other_source(previous, digest, source):
             return None
@@ -139,7 +141,7 @@ class PutHandler:
         return notice(previous)
 
     def _with_notice(self, problem: ApiError, name: str, digest: Digest, replaced: r.Replaced | None) -> ApiError:
-        """Add the notice to the error of a put that was accepted but did not get its copies."""
+        """Add the overwrite warning to the error of a put that was stored locally but did not get its remote copies."""
         current = self.agent.core.ctx.current(name)
         if not replaced or current is None or current.digest != digest:
             return problem
@@ -190,7 +192,7 @@ class PutHandler:
         return _response(record, answer.copies or int(not self.agent.core.ctx.excluded))
 
     async def _discard_unused(self, place: Place) -> None:
-        """Unpin a private copy, and delete it unless the core has recorded it."""
+        """Release the agent's own copy of uploaded content, and delete it unless it was recorded as an artifact."""
         self.agent.blobstore.unpin(place)
         if self.agent.core.ctx.place(place.path) is None:
             await asyncio.to_thread(self.agent.blobstore.unlink, (place,))
@@ -235,7 +237,7 @@ def _adopted(request: PutRequest, accepted: Accepted) -> Record:
 
 
 def _described(row: list[Any]) -> Record:
-    """Build a record without content from a row of `missing`. Raises WireError, ValueError or TypeError."""
+    """Parse a `[name, hlc, origin, digest, meta]` row into a record. Raises WireError, ValueError or TypeError."""
     name, hlc, origin, digest, meta = row
     key = as_name(name), as_int(hlc, HLC_MAX, "hlc"), as_node(origin)
     return Record(*key, bytes.fromhex(digest), NO_DIGEST, 0, meta=as_meta(meta))

@@ -30,7 +30,7 @@ REMOVALS_AT_ONCE = 200  # these share one commit
 
 @dataclass(frozen=True)
 class RemovalHandler:
-    """Handles `rm`, `expire`, `rm_listed` and `matching`."""
+    """Handles the requests that delete artifacts and preview what a deletion would match."""
 
     agent: Agent
 
@@ -64,7 +64,7 @@ class RemovalHandler:
         }
 
     async def expire(self, glob: str, older_seconds: float) -> r.RemovedMany:
-        """Delete every matching name whose newest version is older than this, unless it is rewritten meanwhile."""
+        """Delete the matching artifacts not written for `older_seconds`, unless they are rewritten meanwhile."""
         before_ms = self.agent.now_ms() - int(older_seconds * 1000)
         rows = [row async for row in self.matching(glob, older_seconds)]
         facts = await self._remove_all([(row["name"], "") for row in rows if row["match"] == "glob"], before_ms)
@@ -101,7 +101,7 @@ class RemovalHandler:
                 yield _row(record, "glob")
 
     async def _listed(self, glob: str) -> AsyncIterator[Record]:
-        """Yield the newest version of each name that matches as users see it: `s*` must not match `spore-folder/…`."""
+        """Yield the newest version of each artifact whose name, without its internal prefix, matches the glob."""
         async for page in self.agent.manifest.queries.all_artifacts(glob):
             for each in page:
                 if each.record.kind != RESERVED_KIND and glob_matches(glob or "*", each.record.name):

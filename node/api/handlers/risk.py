@@ -24,12 +24,12 @@ RISK_ROWS_MAX = 10_000  # queued repairs that are listed; `status` has the total
 
 @dataclass(frozen=True)
 class RiskHandler:
-    """Handles `risk`."""
+    """Handles the `risk` request, which lists under-replicated artifacts."""
 
     agent: Agent
 
     async def risk(self, cluster: bool, limit: int | None = None) -> list[r.RiskRow]:
-        """List the artifacts at risk. `limit` bounds the rows of this node's own artifacts."""
+        """List this node's under-replicated artifacts, up to `limit`, or with `cluster` those of all nodes."""
         if cluster:
             return self._with_backups(await self.cluster_risk(), cluster)
         backlog = self.agent.core.backlog
@@ -61,7 +61,7 @@ class RiskHandler:
         return [{"name": n, "digest": "", "size": 0, "copies": 0, "needed": needed, "why": w} for n, w in why]
 
     def _kept(self, pending: PendingReplication) -> str:
-        """Return what protects unreplicated bytes: a private "copy", a hard "link", or only the user's "file"."""
+        """Say how unreplicated data is kept locally: the agent's "copy", a hard "link", or only the user's "file"."""
         if pending.kept:
             return "copy"
         places = self.agent.core.ctx.places(pending.record.digest)
@@ -79,7 +79,7 @@ class RiskHandler:
             if urls and not cluster:
                 row["why"] = Reason(Code.BACKED_UP, f"it is verified in {', '.join(urls)}; in the fleet, {why}")
             elif urls and row["lost"]:
-                row["why"] = Reason(code_in(why), f"{why}; `spore adopt {urls[0]}` brings it back")
+                row["why"] = Reason(code_in(why), f"{why}; `spore adopt {urls[0]}` restores it")
         return rows
 
     async def cluster_risk(self) -> list[r.RiskRow]:
@@ -103,7 +103,7 @@ class RiskHandler:
         return sorted(rows, key=_by_danger)[:CLUSTER_RISKS_MAX]
 
     def _most_needed(self) -> int:
-        """Return the largest number of receipts that the policy requires for any artifact."""
+        """Return the largest number of remote copies that the policy requires for any artifact."""
         fleet = self.agent.fleet
         nodes = (*fleet.hosts, self.agent.node)
         return max(fleet.min_copies(kind, node) for kind in fleet.kinds for node in nodes)
@@ -132,11 +132,11 @@ class RiskHandler:
         return {**row, "origin": record.origin, "lost": not there and not at_origin}
 
     def _is_stored_here(self, record: Record) -> bool:
-        """Whether this node has the bytes, even if they are only in the WAL and no holding is recorded yet."""
+        """Whether this node has the version's bytes, even if only in its write-ahead log."""
         return self.agent.pending.protects(record.digest) or bool(self.agent.core.ctx.places(record.digest))
 
     def _may_be_on_its_way(self, record: Record) -> bool:
-        """Whether the live origin may have the version in its WAL: the version is new, or the origin has a backlog."""
+        """Whether a version's writer may still upload it: that node is up, and has a backlog or wrote it recently."""
         members = self.agent.core.members
         said = members.row(record.origin)
         if record.origin == self.agent.node or said is None or not members.is_alive(record.origin):
@@ -155,9 +155,9 @@ def _by_danger(row: r.RiskRow) -> tuple[bool, int, str]:
 
 
 def _why(record: Record, away: list[str], *, there: bool, at_origin: bool) -> Reason:
-    """Explain a row. A version without holders may still be in the WAL of its origin, which survives a crash."""
+    """Explain why a version is under-replicated or lost. One without replicas may still be in its writer's WAL."""
     if there:
-        had = f"; {', '.join(away)} had it and are down" if away else ""
+        had = f"; nodes that store it are down: {', '.join(away)}" if away else ""
         return Reason(Code.UNDER_REPLICATED, f"it has fewer copies than it needs and is being repaired{had}")
     if at_origin:
         return Reason(Code.IN_PROGRESS, f"only {record.origin} can have it: it was accepted there and is not durable")

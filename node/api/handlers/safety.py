@@ -41,7 +41,7 @@ PATTERNS_MAX = 1_000  # each is matched against every node or group of files
 
 @dataclass(frozen=True)
 class SafetyHandler:
-    """Handles `wait`, `outside`, `flush`, `drain` and `safe`."""
+    """Handles the requests that wait for replication or backup, drain this node, or check if it can be destroyed."""
 
     agent: Agent
     policy: PolicyHandler
@@ -71,7 +71,7 @@ class SafetyHandler:
         return await back_up_version(self.agent, own or record, left_seconds)
 
     async def _just_written(self, name: str, seconds: float) -> tuple[Record, dict[str, Reason]]:
-        """Ingest a name's file. Returns its newest version, and why a newer one is pending. Raises ApiError."""
+        """Ingest an artifact's file. Return its newest version, and why a later write is pending. Raises ApiError."""
         late = await self._ingest_name(name, seconds)
         try:
             # Resolve the name again: it may have been ingested just now.
@@ -96,8 +96,8 @@ class SafetyHandler:
     async def drain(self, copies: int, deadline_seconds: float, undo: bool) -> r.Drain:
         """Stop accepting replicas, and wait until no artifact depends on this node.
 
-        The disk survives a drain, so files that no kind matches do not prevent it. Nor do refused files prevent a short
-        stop, for which `copies` is given.
+        The disk survives a drain, so files that match no artifact kind do not block it. If `copies` is given, as for a
+        short stop, files that could not be ingested do not block it either.
         """
         agent, inspection = self.agent, Inspection(self.agent, ignore=[EVERYTHING] if copies else [])
         until = time.monotonic() + deadline_seconds
@@ -128,10 +128,11 @@ class SafetyHandler:
         local: bool = False,
         brief: bool = False,
     ) -> r.Safe:
-        """Decide whether this machine and the nodes that match `ending` can be destroyed. For `brief`, see `Audit`.
+        """Decide whether this machine and the nodes that match the patterns in `ending` can be destroyed without loss.
 
-        Released clients derive their answer from `lost`, `unprotected`, `complete` and `outside`, so every reason for a
-        no appears in one of them.
+        Released clients derive their answer from the response fields `lost`, `unprotected`, `complete` and `outside`,
+        so every reason for a refusal must appear there. `brief` marks an automatic check, which does not suspend
+        evictions.
         """
         agent, began = self.agent, time.monotonic()
         until, patterns, group = began + deadline_seconds, _patterns("ignore", ignore), self._group_patterns(ending)
@@ -164,7 +165,7 @@ class SafetyHandler:
         return {**response, "outside": backups} if backups else response
 
     def _group_patterns(self, ending: list[Any] | None) -> list[str]:
-        """Validate `ending`. A pattern that matches no node is probably a typo, and would make a yes too weak."""
+        """Validate the patterns of nodes to destroy. Reject one that matches no node: a typo would skip a check."""
         patterns, nodes = _patterns("ending", ending), (self.agent.node, *self.agent.core.members.peers)
         for pattern in patterns:
             if not any(matches_any((pattern,), node) for node in nodes):
@@ -174,7 +175,7 @@ class SafetyHandler:
         return patterns
 
     async def _outside_until(self, until: float) -> r.Backups:
-        """Like `back_up_all`, but it also returns while the root hangs."""
+        """Back up this node's data to its buckets, but fail instead of blocking if the storage mount hangs."""
         found = await self.agent.store_monitor.unless_hanging(lambda: back_up_all(self.agent, until), None)
         urls = [storage.url for storage in self.agent.external.buckets.each]
         why = Reason(Code.STORE_UNAVAILABLE, "the root does not respond")
@@ -196,7 +197,7 @@ class SafetyHandler:
         return late
 
     async def _ingest_name(self, name: str, seconds: float) -> dict[str, Reason]:
-        """Like `_look`, but only for the file of this name, which may just have been written."""
+        """Ingest only this artifact's file, which may just have been written. Returns why it is still pending."""
         fleet, watcher = self.agent.fleet, self.agent.ingestor.watcher
         kind, path = fleet.kind_of(name), called(name).partition("/")[2]
         if kind is not None and kind.namespace == "node":

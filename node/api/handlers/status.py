@@ -32,7 +32,7 @@ VERIFY_PAGE = 200
 
 @dataclass(frozen=True)
 class StatusHandler:
-    """Handles `status`, `peers`, `events` and `verify`."""
+    """Handles the requests that report node state, peers and log events, and that verify local copies."""
 
     agent: Agent
     policy: PolicyHandler
@@ -115,7 +115,7 @@ class StatusHandler:
         return facts
 
     def _survival(self) -> JsonObject:
-        """Report what would be lost if this node died now, and how much a preemption notice would save."""
+        """Report what would be lost if this node died now, and how much could be uploaded after a preemption notice."""
         buckets = self.agent.external.buckets
         meter = self.agent.core.outbound.survival(lambda record: bool(buckets.having(record)))
         return {**asdict(meter), "lost_kinds": list(meter.lost_kinds)}
@@ -141,7 +141,7 @@ class StatusHandler:
         }
 
     def _store_facts(self) -> JsonObject:
-        """Report the store, its shared-root peers, and where the hosts file disagrees with them."""
+        """Report this node's storage, the nodes that share it, and where the hosts file contradicts that."""
         root_peers, store = self.agent.core.root_peers, self.agent.blobstore.store
         return {
             "uuid": store.uuid.hex(),

@@ -24,7 +24,7 @@ LEFT_MAX = 1_000  # unfinished artifacts that are listed; `left_count` includes 
 
 @dataclass(frozen=True)
 class SyncHandler:
-    """Handles `sync`."""
+    """Handles the `sync` request, which starts pending uploads and downloads now."""
 
     agent: Agent
 

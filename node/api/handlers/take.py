@@ -1,4 +1,4 @@
-"""Names a path for the Python client, which cannot read the hosts file. A watched path is ingested in place."""
+"""Resolves a path to an artifact name for the Python client, and ingests the path without a copy if it is watched."""
 
 from __future__ import annotations
 
@@ -27,15 +27,14 @@ COMMIT_POLLS = 500  # polls for the commit; after that, the client falls back to
 
 @dataclass(frozen=True)
 class TakeHandler:
-    """Handles `take`."""
+    """Handles the `take` request, which names a client's file and, if possible, ingests it without a copy."""
 
     agent: Agent
 
     async def take(
         self, path: str, inode: int, inside: list[Any] | None, kind: str, name: str, timeout_seconds: float
     ) -> r.Take:
-        """Return the kind and name that a put of this path would use, and ingest it in place if it is watched under
-        them.
+        """Return the artifact kind and name for a path. If the agent watches it under that name, ingest it in place.
 
         A checkpoint then needs neither a second copy on the disk nor a transfer through the socket.
         """
@@ -110,7 +109,7 @@ class TakeHandler:
         return None
 
     async def _is_stored_at(self, record: Record, below: str) -> bool:
-        """Whether the file or directory at a path currently is this version."""
+        """Whether the file or directory at the root-relative path `below` is unchanged since it became this version."""
         is_dir, path = is_folder(record.name), self.agent.ingestor.root / below
         place = self.agent.core.ctx.place(below + "/" * is_dir)
         if place is None or place.digest != record.digest:

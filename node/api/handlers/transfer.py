@@ -167,7 +167,7 @@ class RpcConnection:
     # --- jobs ---
 
     async def _order(self, order: Head) -> Head:
-        """Submit a job and return its slot. If an identical job is running, return that job's slot."""
+        """Submit a transfer job and return its slot id, `node/number`. An identical running job is reused."""
         async with _ordering:
             return await self._place(TransferJob.read(order))
 
@@ -186,7 +186,7 @@ class RpcConnection:
         ]
         if not free:
             raise ApiError(
-                f"{job_records.JOB_SLOTS} transfers that were started here still run; wait for one of them",
+                f"{job_records.JOB_SLOTS} transfer jobs from this node are running; wait for one to finish",
                 code=Code.LIMIT_EXCEEDED,
             )
         place = min(free, key=lambda place: each.order.at if (each := standings.get(place)) else 0)
@@ -208,7 +208,7 @@ class RpcConnection:
         if standing is not None and earlier is not None and standing.order.run == earlier.order.run:
             standing = replace(standing, states={**earlier.states, **standing.states})
         if (standing := standing or earlier) is None:
-            raise ApiError("this transfer is no longer known", code=Code.NOT_FOUND)
+            raise ApiError("the record of this transfer job no longer exists", code=Code.NOT_FOUND)
         self._seen = {place: standing}
         states = {node: state.plain() for node, state in standing.states.items()}
         return {"order": standing.order.plain(), "states": states, "alive": sorted(standing.alive)}

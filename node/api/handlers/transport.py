@@ -20,7 +20,7 @@ from protocol.values import Digest
 
 @dataclass(frozen=True)
 class TransportHandler:
-    """Handles `limit`, `lend`, `tunnel`, `transfer` and `targets`."""
+    """Handles the requests for bandwidth limits, rsync exports, mirror tunnels, transfer jobs and delivery targets."""
 
     agent: Agent
 
@@ -80,7 +80,7 @@ class TransportHandler:
                 "transport": P2P_HTTP,
                 "direction": "out",
                 "peers": [peer],
-                "why": Reason(Code.SELECTED, "the peer accepted the offer, so it is uploaded to the peer's port"),
+                "why": Reason(Code.SELECTED, "the peer accepted our offer, so this node uploads the artifact to it"),
                 "at": None,
                 "outcome": "under way",
             }

@@ -38,7 +38,7 @@ NODES_NAMED_MAX = 3  # in an error message
 
 @dataclass(frozen=True)
 class TrashHandler:
-    """Handles `trash` and `undelete`."""
+    """Handles the requests that list deleted versions (`trash`) and restore them (`undelete`)."""
 
     agent: Agent
     puts: PutHandler
@@ -66,7 +66,7 @@ class TrashHandler:
         yield _result(not_asked)
 
     def _choose(self, found: list[Found], pattern: str, version: str, replace: bool) -> list[Found]:
-        """The version to restore for each selected name, the oldest first, which is the order of eviction."""
+        """Choose one version to restore per name, oldest deletion first, because the trash evicts in that order."""
         ctx = self.agent.core.ctx
         by_name: defaultdict[str, list[Found]] = defaultdict(list)
         for each in [*found, *self._still_kept(pattern, version)]:
@@ -84,8 +84,9 @@ class TrashHandler:
         return sorted(chosen, key=lambda each: each.trashed.at_ns)
 
     def _still_kept(self, name: str, version: str) -> list[Found]:
-        """The versions that retention has not dropped yet. `--version` restores these too, so that the command that
-        `spore put` prints works both before and after the replaced version has moved to the trash."""
+        """List a name's versions that are not in the trash yet. `--version` restores these too, so that the undo
+        command that `spore put` prints works at any time.
+        """
         manifest, now_ns = self.agent.manifest, self.agent.now_ms() * 1_000_000
         names = record_names(manifest, name) if version else []
         return [

@@ -1,4 +1,4 @@
-"""Lists the unprotected files in the root, and suggests the hosts file entries that would protect them."""
+"""Lists the files in the storage root that are not replicated, and suggests configuration that would cover them."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ WAL_FULL = Reason(Code.WAL_FULL, "waits for space in the write-ahead log")
 
 @dataclass(frozen=True)
 class UnprotectedHandler:
-    """Handles `unprotected`."""
+    """Handles the `unprotected` request, which lists the files in the storage root that are not replicated."""
 
     agent: Agent
 
@@ -34,7 +34,7 @@ class UnprotectedHandler:
         return [self._group(*each) for each in zip(groups, lines, strict=True)]
 
     async def unprotected_sum(self) -> r.Unprotected:
-        """Return the totals of the last scan, for `status`."""
+        """Return the count and bytes of unreplicated files that the last scan found, for `spore status`."""
         return (await self._survey(scan=False))[0]
 
     async def _survey(self, *, scan: bool) -> tuple[r.Unprotected, list[Group]]:
@@ -60,7 +60,7 @@ class UnprotectedHandler:
 
 
 def kind_lines(groups: Sequence[Group], known: Sequence[str]) -> list[str]:
-    """Suggest for each group an entry for `kinds` that matches its files, or "" if no entry is missing."""
+    """Suggest for each group of unreplicated files a `kinds:` config line that covers it, or "" if none is missing."""
     names, lines = {*known, RESERVED_KIND}, []
     for group in groups:
         name = _kind_name(group.folder, names) if group.paths else ""

@@ -80,7 +80,7 @@ def _script(ctx: click.Context, shell: str) -> str:
 
 
 def _script_path(shell: str) -> Path:
-    """Return the script's path. A file avoids starting Python in each new shell, and fish loads it automatically."""
+    """Return where the completion script is saved, so that new shells need not start Python. fish autoloads it."""
     config = Path(os.path.expanduser(os.environ.get("XDG_CONFIG_HOME") or "~/.config"))
     return config / ("fish/completions/spore.fish" if shell == "fish" else f"spore/completion.{shell}")
 
@@ -143,7 +143,7 @@ class AgentNames(click.types.StringParamType):
 
 
 class PathText(click.types.StringParamType):
-    """A string parameter that is usually a path. With spore's script, shells complete file names only on request."""
+    """A string parameter that is usually a path. It asks the shell to complete file names, which is off by default."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         """Expand `~` in an option, because shells leave it in `--option=~/x`."""

@@ -51,6 +51,6 @@ def drain(copies: int | None, deadline: float, undo: bool, directory: Path, as_j
 
 
 def _describe_drained(risk: dict[str, int]) -> str:
-    """`risk` counts the artifacts ingested since the drain finished, which the agent's final flush replicates."""
+    """Describe a finished drain. `risk` counts the artifacts ingested since, which the agent uploads when it stops."""
     flush = f"; its final flush will replicate the newest files ({amount(risk)})"
     return "no data depends on this node; it may be stopped" + (flush if risk["artifacts"] else UNDO_HINT)

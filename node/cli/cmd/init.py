@@ -60,7 +60,7 @@ def start_agent(place: Path, peers_seconds: float) -> int:
 
 
 def host_name() -> str:
-    """Return the default node name. Callers validate it later, with a message that states the rule."""
+    """Return the short hostname, which is the default node name. Callers validate it."""
     return socket.gethostname().partition(".")[0].lower()
 
 
@@ -79,7 +79,7 @@ def _print_joins(place: Path, node: str, process: int) -> None:
 
 
 def _second_issuer(place: Path, node: str) -> str:
-    """Return a hint on adding a second issuer, naming the node that the hosts file marks as one, if any."""
+    """Return a hint on giving a second node the CA key. It names the node marked `issuer: true`, if there is one."""
     from node.config import load_fleet
 
     marked = [name for name, host in load_fleet(place / HOSTS_FILE).hosts.items() if host.issuer and name != node]

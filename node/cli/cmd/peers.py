@@ -34,7 +34,7 @@ def print_peers(rows: list[dict[str, Any]]) -> None:
 
 
 def _pending(peer: dict[str, Any]) -> str | None:
-    """Return the amount of data that a peer reports as at risk."""
+    """Format the size of a peer's data that is not fully replicated yet."""
     return in_bytes(peer["at_risk_bytes"]) if peer.get("at_risk_bytes") else None
 
 

@@ -96,7 +96,7 @@ class _Display:
         self._line.show(self._position(tally))
 
     def ask(self, client: Client) -> Position:
-        """Ask what the oldest unanswered put waits for. Runs in the polling thread, on its own connection."""
+        """Ask the agent why the oldest pending put has not finished. Runs in the polling thread."""
         if source := self.tally.oldest:
             self._waiting = self._ask_progress(client, source)
         return self._position(self.tally)

@@ -52,7 +52,7 @@ def _print_risk(rows: list[dict[str, Any]], survival: dict[str, Any]) -> None:
 
 
 def _print_unkept(rows: list[dict[str, Any]]) -> None:
-    """Warn about artifacts that changing the user's file would destroy. An older agent does not report `kept`."""
+    """Warn about unreplicated artifacts whose only copy is the user's own file. Older agents omit the field `kept`."""
     linked = [row for row in rows if row.get("kept") == "link"]
     if linked:
         total = {"artifacts": len(linked), "bytes": sum(row["size"] for row in linked)}

@@ -27,7 +27,7 @@ class _Options:
 
     @property
     def asks(self) -> bool:
-        """Whether to ask first. A script that captures stderr would hide the prompt, so both must be terminals."""
+        """Whether to prompt before deleting. stdin and stderr must be terminals: a captured stderr hides the prompt."""
         return not self.yes and all(stream is not None and stream.isatty() for stream in (sys.stdin, sys.stderr))
 
 

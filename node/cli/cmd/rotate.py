@@ -33,7 +33,7 @@ def rotate(step: str | None, directory: Path, as_json: bool) -> None:
             file=sys.stderr,
         )
     if late:
-        then = "rejected nodes must rejoin" if step else "run it there before the next step, or they must rejoin"
+        then = "rejected nodes must rejoin" if step else "run it on them before the next step, or they must rejoin"
         print(f"{plain(', '.join(late))} did not run `spore renew` after the last step: {then}", file=sys.stderr)
     print(f"signing CA: {identity.ca_pin[:16]}…; trusted CAs: {len(identity.authorities)}")
     if step:

@@ -1,4 +1,4 @@
-"""`spore safe`: print the agent's verdict on whether this machine can be destroyed."""
+"""`spore safe`: ask the agent whether this machine can be destroyed without data loss, and print the answer."""
 
 from pathlib import Path
 from typing import Any
@@ -68,7 +68,7 @@ def safe(
 
 
 def _describe_safe(facts: dict[str, Any]) -> list[str]:
-    """Describe a positive verdict. An older agent reports none of the optional details."""
+    """Return the lines that say this machine is safe to destroy. An older agent omits the optional details."""
     where = "on other nodes" + " or in a bucket" * ("buckets" in facts)
     directories = " and ".join(facts.get("directories", ["its root"]))
     lines = [f"safe to destroy this machine: every file in {directories} has a copy {where}, or is ignored"]
@@ -98,7 +98,7 @@ def _in_buckets(there: dict[str, Any]) -> str:
 
 
 def _failure(facts: dict[str, Any]) -> Reason:
-    """Return the main reason for a negative verdict."""
+    """Return the main reason why this machine is not safe to destroy."""
     if missing := facts.get("outside", {}).get("missing"):
         files, buckets = counted(facts["outside"]["missing_count"], "file"), ", ".join(facts["outside"]["buckets"])
         named = f"{missing[0]['name']}{', …' * (len(missing) > 1)}"

@@ -142,7 +142,7 @@ def _run(case: Case, plot: Path | None) -> Report:
 
 
 class _Reruns:
-    """Reruns a failed case within a time limit, to shrink a violation and to find settings that lose less data."""
+    """Reruns a failed simulation within a time limit, to minimize the case and find settings that lose less data."""
 
     def __init__(self, case: Case, report: Report, seconds: float, line: ProgressLine) -> None:
         self.case = replace(case, watch=self._watch)
@@ -155,7 +155,7 @@ class _Reruns:
         if time.monotonic() >= self.until:
             self.over = True
             raise _OutOfTimeError
-        self.line.show(Position(at_seconds, unit=SIMULATED, why="the same run with another setting"))
+        self.line.show(Position(at_seconds, unit=SIMULATED, why="rerunning with another setting"))
 
     def remedies(self) -> list[dict[str, Any]]:
         from simulations.remedies import tried
@@ -188,7 +188,7 @@ class _OutOfTimeError(Exception):
 
 
 def _facts(report: Report) -> dict[str, Any]:
-    """Return the JSON fields that need no reruns."""
+    """Return the fields of the `--json` output that are known after the first simulation run."""
     facts = asdict(report) | {"violations": list(report.violations), "passed": report.passed}
     facts["figures"] = dict(report.figures)
     facts["losses"] = [asdict(loss) for loss in report.losses]
@@ -278,6 +278,6 @@ def _print_remedies(facts: dict[str, Any]) -> None:
         rows = [(remedy["setting"], remedy["lost"]) for remedy in facts["remedies"]]
         print_table(["the same run with", "would lose"], rows, right=["would lose"])
     else:
-        print("No setting that was tried would have saved any of them.")
+        print("No setting that was tried would have saved any of the lost artifacts.")
     if early := sum(loss["receipts"] < loss["needed"] for loss in facts["losses"]):
         print(f"{early} of {facts['lost']} were not durable yet: `spore put --wait K` waits until an artifact is.")

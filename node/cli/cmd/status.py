@@ -70,7 +70,7 @@ def _print_status(facts: dict[str, Any]) -> None:
 
 
 def _print_risk(facts: dict[str, Any]) -> None:
-    """Print the data at risk and any preemption notices."""
+    """Print how much data is not fully replicated, and any spot preemption notices."""
     risk = facts["at_risk"]
     print(f"at risk  {amount(risk)}{'  (see `spore risk`)' if risk['artifacts'] else ''}")
     if facts.get("survival", {}).get("lost_artifacts"):
@@ -107,7 +107,7 @@ def _print_root(store: dict[str, Any]) -> None:
 
 
 def _print_conflicts(facts: dict[str, Any]) -> None:
-    """Print conflict copies, and local files that block a newer version."""
+    """Print the versions kept after write conflicts, and the user's files that a newer version may not overwrite."""
     apart, behind = facts.get("set_apart", {}), facts.get("behind", {})
     if apart.get("artifacts"):
         print(f"conflict {amount(apart)} kept as conflict copies: `spore ls '*~*'`; `spore rm NAME` deletes one")

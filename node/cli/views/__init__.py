@@ -7,7 +7,7 @@ from protocol.errors import code_of
 
 
 def write_plot(path: Path, svg: str) -> None:
-    """Write the file that `--plot` names."""
+    """Write an SVG chart to the path given with `--plot`. Raises CommandError."""
     try:
         path.write_text(svg, encoding="utf-8")
     except OSError as error:

@@ -10,7 +10,7 @@ from node.render.text import LISTED_MAX, amount, counted, in_bytes, plain, print
 
 
 def print_unprotected(facts: dict[str, Any]) -> None:
-    """Print the groups of files, largest first, and the hosts file entries that would protect them."""
+    """Print the files that spore does not replicate, largest group first, and the settings that would cover them."""
     groups = facts["groups"]
     if not groups:
         if not facts["complete"]:
@@ -43,16 +43,16 @@ def _why(group: dict[str, Any]) -> str:
 
 
 def print_conflict_copies(siblings: Sequence[dict[str, Any]]) -> None:
-    """Print the conflict copies of an artifact."""
+    """Print the versions of an artifact that were kept under their own names after a write conflict."""
     for sibling in siblings:
         size, origin, name = in_bytes(sibling["size"]), plain(sibling["origin"]), plain(sibling["name"])
         print(f"the version from {origin} is kept as the conflict copy {name}, {size}; `spore rm '{name}'` deletes it")
 
 
 def loss(total: dict[str, int], survival: dict[str, Any]) -> str:
-    """Describe the data with no remote copy, and how much of it a final flush could save after a preemption notice.
+    """Describe the data with no remote copy, and how much of it could be uploaded within a preemption notice.
 
-    An older agent sends no `survival`, so the result is `total`, the data that is not durable.
+    These figures come from `survival`. An older agent omits it; then describe `total`, all under-replicated data.
     """
     if not survival:
         return amount(total)
@@ -64,7 +64,7 @@ def loss(total: dict[str, int], survival: dict[str, Any]) -> str:
 
 
 def print_reasons(heading: str, rows: list[dict[str, Any]], where: str = "--json") -> None:
-    """Print the name, size and `why` of the first few rows, and `where` to find the rest."""
+    """Print a table of the first rows' names, sizes and reasons. `where` is the command or option that lists all."""
     if rows:
         listed = [(row["name"], in_bytes(row["size"]), row["why"]) for row in rows[:LISTED_MAX]]
         print_table([heading, "size", "why"], listed, right=["size"])

@@ -8,7 +8,7 @@ from protocol.errors import Code
 
 
 def finish(rows: list[Fields], dry: bool, as_json: bool) -> None:
-    """Print the result. Raises CommandError unless every destination is in sync, or could be in a dry run."""
+    """Print each destination's result. Raises CommandError if one is not in sync (in a dry run: cannot be synced)."""
     failed = [row for row in rows if row["state"] != "equal"]
     if dry:
         rows = [row | {"state": "behind"} if row["changes"] else row for row in rows]
@@ -18,9 +18,9 @@ def finish(rows: list[Fields], dry: bool, as_json: bool) -> None:
         if len(rows) > 1 or row["state"] in ("equal", "behind"):
             _print_result(row, dry)
     if failed:
-        others = f" (and {counted(len(failed) - 1, 'other place')})" * (len(failed) > 1)
+        others = f" (and {counted(len(failed) - 1, 'other destination')})" * (len(failed) > 1)
         exit_code = EXIT_USAGE if all(row["state"] == "refused" for row in rows) else EXIT_NOT_ACHIEVED
-        message = plain(f"{place_of(failed[0])}{others} is not equal: {failed[0]['why']}")
+        message = plain(f"{place_of(failed[0])}{others} is not in sync: {failed[0]['why']}")
         raise CommandError(message, exit_code, code=row_code(failed[0], Code.TRANSFER_FAILED))
 
 

@@ -13,13 +13,13 @@ from simulations.reporting.samples import Samples, hop_ms, theory
 
 
 def draw(samples: Samples, command: str, verdict: str) -> str:
-    """Return the SVG document."""
+    """Return an SVG of a simulation run, with its result as the title and its command line as the subtitle."""
     marks = _marks(samples)
     return picture(verdict, command, (_coverage(samples), _copies(samples, marks), _traffic(samples, marks)))
 
 
 def _marks(samples: Samples) -> tuple[tuple[float, str], ...]:
-    """Return the time and label of each scripted failure. `fill` applies from the start, so it has no line."""
+    """Return the time and label of each scripted kill and partition. Disks are filled at the start and get no mark."""
     script = samples.world.options.script
     killed: Counter[int] = Counter()
     for action in script:

@@ -16,7 +16,7 @@ NAMED_MAX = 3  # node names in one line
 
 
 def health_lines(directory: Path) -> list[str]:
-    """Return the lines of the summary. A missing or hung agent produces a line too, not an exception."""
+    """Return the agent's health summary. A missing or hung agent is reported in a line, not by an exception."""
     try:
         with Client(directory, ANSWER_SECONDS) as client:
             facts = client.ask("status")
@@ -64,7 +64,7 @@ def _data_at_risk(facts: Fields) -> Iterator[str]:
 
 
 def _unreachable(facts: Fields, peers: Sequence[Fields]) -> Iterator[str]:
-    """Report unreachable nodes, except ephemeral ones: only the copies lost with those are a problem."""
+    """Report unreachable nodes. Spot nodes are expected to vanish, so they are omitted."""
     if away := [p["node"] for p in peers if p["state"] not in ("alive", "removed") and not p.get("ephemeral")]:
         who = ", ".join(away) if len(away) <= NAMED_MAX else counted(len(away), "node")
         yield f"no answer from {who}; see `spore peers`"
@@ -90,7 +90,7 @@ def _faults(facts: Fields) -> Iterator[str]:
     if facts.get("not_running"):
         yield f"stopped unexpectedly: {', '.join(facts['not_running'])}; restart the agent"
     if facts.get("store", {}).get("contradictions"):
-        yield "the hosts file is wrong about this root; see `spore status`"
+        yield "the hosts file does not match how this node's storage is shared; see `spore status`"
     if blind := facts.get("notices", {}).get("blind"):
         yield f"preemption notices from {', '.join(blind)} cannot be read; see `spore status`"
 

@@ -22,18 +22,20 @@ RECENT_SECONDS = 60.0  # older files are not checked for writers
 
 
 def _is_log(path: str) -> bool:
-    """Return whether a file is a log. In a directory, `.jsonl` may be data, which must be complete."""
+    """Return whether a file is a log. A checkpoint's `.jsonl` files are not: they may be data that must be complete."""
     return stays_open(path) and not path.endswith(".jsonl")
 
 
 def mark_without_logs(tree: Tree, settle_seconds: float) -> int:
-    """Return a change token of all files except logs, or 0 if one of them has not settled yet."""
+    """Hash the inode, size and mtime of all files but logs. Return 0 if one changed in the last `settle_seconds`."""
     stamps = tuple(tree.stamp(index) for index, entry in enumerate(tree.listing.entries) if not _is_log(entry.path))
     return hash(stamps) if all(mtime_ns / 1e9 <= time.time() - settle_seconds for *_, mtime_ns in stamps) else 0
 
 
 def saved_before(tree: Tree, versions: Sequence[Record]) -> tuple[tuple[str, int], ...]:
-    """Return a meta field that keeps the earlier save time if only small files, such as eval results, were added."""
+    """Return metadata that keeps the previous version's save time, unless weights or the largest file were
+    rewritten.
+    """
     if not versions or versions[0].state is not State.LIVE:
         return ()
     entries, since_ns = tree.listing.entries, modified_ns(versions[0])
@@ -58,7 +60,7 @@ def save_time_ns(tree: Tree) -> int:
 
 
 def broken_link(tree: Tree, is_checkpoint: bool) -> str:
-    """Describe the first symlink that makes a directory incomplete: any in a checkpoint, otherwise one to weights."""
+    """Describe the first unusable symlink, or return "". Outside checkpoints, only links to weights count."""
     for path, why in tree.left_out.items():
         if why != NO_FILE and (is_checkpoint or path.endswith(WEIGHTS)):
             return f"{path[:80]!r} {why}; copy its target into the folder, or remove it"
@@ -73,7 +75,9 @@ def left_out_of(left_out: dict[str, str]) -> str:
 
 
 def open_file(folder: Path, tree: Tree, logs: bool) -> str:
-    """Describe the first file that is open for writing, among the logs or among the other files."""
+    """Return a message naming a file that is open for writing, or "". Checks only logs if `logs`, else only
+    non-logs.
+    """
     recent_ns = time.time_ns() - int(RECENT_SECONDS * 1e9)
     for index, entry in enumerate(tree.listing.entries):
         recent = entry.type == "file" and tree.mtimes_ns[index] >= recent_ns
@@ -94,7 +98,7 @@ def _is_open(path: Path) -> bool:
 
 
 def database_in(paths: list[str]) -> str:
-    """Describe the first database that has a sidecar, which means that it is in use or its program was killed."""
+    """Return a message naming a SQLite database with a WAL or journal (in use, or its program was killed), or ""."""
     names = set(paths)
     logs = (path for path in paths if path.endswith(SQLITE_SIDECARS))
     base = next((path for path in logs if path.rpartition("-")[0] in names), None)

@@ -63,7 +63,7 @@ def read_whole(path: Path, bytes_max: int = PARSED_BYTES_MAX) -> bytes:
 
 
 def damage_of(path: Path, size: int, suffix: str = "") -> str:
-    """Return the problem of a file listed with this size, or "" if it is intact or its format is unknown."""
+    """Return why a file is invalid or no longer `size` bytes long, or "" if it is intact or its format is unknown."""
     check = _CHECKS.get(suffix or path.suffix)
     if check is None:
         return ""
@@ -143,7 +143,7 @@ def read_ranks(path: Path) -> tuple[int, int]:
 
 
 def _read_pickle(path: Path) -> dict[str, Any]:
-    """Run `pickles` on a file in a subprocess. Raises DamagedError."""
+    """Parse an untrusted pickle file in a resource-limited subprocess (`pickles.py`). Raises DamagedError."""
     with opened(path) as file:
         if not os.fstat(file.fileno()).st_size:
             raise DamagedError("is empty")

@@ -55,7 +55,7 @@ def is_temp_file(name: str) -> bool:
 
 @dataclass(frozen=True)
 class Checkpoint:
-    """A directory listing, with the queries that the rules need."""
+    """The listing of a checkpoint directory, with helpers for checking whether the checkpoint is complete."""
 
     path: Path  # absolute
     tree: Tree
@@ -135,7 +135,7 @@ def named(path: str) -> Iterator[None]:
 
 # Rules for all checkpoints
 
-Rule = Callable[[Checkpoint], None]  # raises Incomplete
+Rule = Callable[[Checkpoint], None]  # raises IncompleteError
 Files = dict[str, int]  # the file names in one directory, and their indexes in the listing
 
 SHARDS_READ_MAX = 32 << 20  # about 250,000 tensor chunks; shard sizes are not checked against a larger `.metadata`
@@ -268,10 +268,10 @@ def numbered(template: str) -> Rule:
 
 
 def tracked(tracker: str) -> Rule:
-    """Return a rule that a tracker file in the parent directory names this checkpoint or a later one.
+    """Return a check that the file `tracker` in the parent directory names this checkpoint's step or a later one.
 
-    It is written last (deepspeed/runtime/engine.py, megatron/training/checkpointing.py: save_checkpoint). A crash or
-    DeepSpeed's `save_latest=False` can omit it, so the rule does not apply to a directory at rest.
+    Trainers write that file last (deepspeed/runtime/engine.py, megatron/training/checkpointing.py: save_checkpoint). A
+    crash or `save_latest=False` can omit it, so a directory that is unchanged for `PAUSE_SECONDS` passes.
     """
 
     def rule(checkpoint: Checkpoint) -> None:
@@ -293,7 +293,7 @@ def _number(name: str) -> int:
 
 
 def run_ended(checkpoint: Checkpoint) -> None:
-    """wandb: the run's log has an exit record, or has been silent for long because the run was killed."""
+    """Raise IncompleteError unless a wandb run logged its exit, or wrote nothing for `SILENT_SECONDS` (was killed)."""
     _, run = re.split(r"_\d{6}-", checkpoint.path.name, maxsplit=1)
     log = f"run-{run}.wandb"
     size = checkpoint.size_of(log)
@@ -304,9 +304,9 @@ def run_ended(checkpoint: Checkpoint) -> None:
 
 
 def committed(checkpoint: Checkpoint) -> None:
-    """Orbax: the commit time is written after all data. Then the directory is renamed or `commit_success.txt` is
-    written (orbax/checkpoint/_src/path/atomicity.py, finalize). Releases before 0.12.3 wrote that file only where
-    renames are impossible, and the oldest wrote no metadata, so the name decides.
+    """Raise IncompleteError if an Orbax checkpoint has metadata but no commit time and no `commit_success.txt`.
+    Orbax writes both after all data (orbax/checkpoint/_src/path/atomicity.py, finalize), but before 0.12.3 wrote that
+    file only if it could not rename. The oldest releases wrote no metadata, so only a temporary name marks those.
     """
     metadata = "_CHECKPOINT_METADATA"
     if checkpoint.has("commit_success.txt") or not checkpoint.has(metadata):
@@ -355,14 +355,14 @@ def random_states(checkpoint: Checkpoint) -> None:
 
 
 def lightning_metadata(checkpoint: Checkpoint) -> None:
-    """Lightning FSDP: `meta.pt` follows the shards (lightning/fabric/strategies/fsdp.py). DeepSpeed saves have none."""
+    """Require `meta.pt`, which Lightning FSDP writes last (lightning/fabric/strategies/fsdp.py), but not DeepSpeed."""
     if checkpoint.has(".metadata"):
         checkpoint.size_of("meta.pt")
 
 
 def megatron(checkpoint: Checkpoint) -> None:
-    """Megatron-LM: `metadata.json` is written last (megatron/core/dist_checkpointing/serialization.py, save). The
-    legacy format has one directory per rank and no such file. The other formats are those of torch.
+    """Require what Megatron-LM writes last: `metadata.json` (megatron/core/dist_checkpointing/serialization.py, save),
+    or the tracker file for the legacy format with one directory per rank. The torch rules cover its other formats.
     """
     if any(name.startswith("mp_rank_") for name in checkpoint.names):
         tracked("latest_checkpointed_iteration.txt")(checkpoint)
@@ -380,7 +380,7 @@ def needs(*paths: str) -> Rule:
 
 @dataclass(frozen=True)
 class Framework:
-    """A program whose output directories are useful only as a whole."""
+    """A training framework: how to recognize its output directories and check that they are complete."""
 
     name: str
     rules: tuple[Rule, ...]
@@ -395,7 +395,7 @@ class Framework:
         return bool(self.holds) and all(any(re.fullmatch(held, each) for each in names) for held in self.holds)
 
     def has_ended(self, checkpoint: Checkpoint) -> bool:
-        """Return whether the completion marker exists. One with an old mtime was copied here, so it proves nothing."""
+        """Return whether the framework's completion marker file exists. A copied one (old mtime) does not count."""
         framework = framework_of(checkpoint.path.name, checkpoint.names) or self
         try:
             last = [(checkpoint.path / name).lstat() for name in checkpoint.names if re.fullmatch(framework.last, name)]

@@ -68,7 +68,7 @@ class PendingFolder:
     looked_at: float = 0.0
     why: Reason = NO_REASON  # why it is not ingested yet
     copied: float = 0.0  # when it was last copied while still being written
-    taken: tuple[int, float] = (0, 0.0)  # `Inspection.without_logs` of the last copy, and when its logs are due again
+    taken: tuple[int, float] = (0, 0.0)  # the non-log files' change token at the last copy, and when logs are due
     had_writer: bool = False  # at the last inspection
     asked: bool = False  # a caller is waiting for the next inspection
     claimed: bool = False  # by another node on the shared root
@@ -88,7 +88,7 @@ class Inspection:
     still_running: bool = False  # its program is still running, and the partial content is useful
     without_logs: int = 0  # for a complete directory with an open log, a change token of the other files
     grouping: bool = False  # it contains checkpoints, which are separate artifacts, so it is not one itself
-    rest_of: Digest | None = None  # the version that it was before it lost files
+    rest_of: Digest | None = None  # the digest of the version of which it is a partly deleted or damaged copy
 
 
 class CheckpointIngestor:
@@ -100,7 +100,7 @@ class CheckpointIngestor:
         self._reading = threading.Lock()  # concurrent listings of thousands of files are several times slower
         self._waiting: dict[str, PendingFolder] = {}
         self._busy: set[str] = set()
-        self.remainders: dict[str, Digest] = {}  # directories that lost some files, and the version that they were
+        self.remainders: dict[str, Digest] = {}  # partly deleted directories, and their version's digest
         self._settled: dict[str, float] = {}  # known directories, and when they were last inspected
         self._asked = 0.0  # the time of the latest safety check
         self._apart: set[str] = set()  # directory artifacts that too few members support
@@ -120,12 +120,12 @@ class CheckpointIngestor:
         return matcher
 
     def _mark_of(self, path: str) -> int | None:
-        """Return the change token of a directory artifact, or None if the path is not one."""
+        """Return the hash of file stats recorded for a directory artifact, or None if the path is not one."""
         place = self._ingestor.blobstore.place_at(path) if path not in self._apart else None
         return place.inode if place is not None and place.inode != self._split.get(path) else None
 
     def _follow_fleet(self) -> None:
-        """While a member lacks directory support, ingest file by file, also in under-replicated directories."""
+        """While any node lacks directory artifacts, ingest checkpoints file by file, even under-replicated ones."""
         watcher, together = self._ingestor.watcher, not self._ingestor.without_folders()
         if watcher is None or watcher.matcher.together == together:
             return
@@ -180,7 +180,9 @@ class CheckpointIngestor:
         yield from (each.found.path for each in waiting if each.copied <= self._asked)
 
     def being_written(self) -> Iterator[tuple[str, str]]:
-        """Yield the path and kind of each directory not yet ingested, except those that are copied periodically."""
+        """Yield the path and kind of each directory awaiting ingestion, except running jobs' periodically copied
+        ones.
+        """
         kinds = self._ingestor.watcher.matcher.found if self._ingestor.watcher is not None else {}
         for path in dict.fromkeys([*self._busy, *self._waiting]):
             if kinds.get(path) and not (path in self._waiting and self._waiting[path].copied):
@@ -223,7 +225,7 @@ class CheckpointIngestor:
             ):
                 self._known(path)
             elif inspection.grouping:
-                self._split_up(path, f"checkpoints were saved into {path}")
+                self._split_up(path, f"{path} now contains separate checkpoints, so it is not one artifact")
             elif (due := self._decide(path, waiting, inspection, began)) is not None:
                 self._again(path, replace(waiting, due=due))
             else:
@@ -287,7 +289,9 @@ class CheckpointIngestor:
             self._ingestor.spawn(self._ingestor.watcher.rescan())
 
     def _is_kept_as_half(self, found: FolderFound) -> bool:
-        """Return whether a directory is kept only as incomplete. A file next to it may complete it later."""
+        """Return whether a directory was stored only as incomplete. A tracker file in its parent may yet complete
+        it.
+        """
         manifest = self._ingestor.manifest
         place = manifest.place(f"{found.path}/")
         if place is None or place.published:
@@ -302,7 +306,9 @@ class CheckpointIngestor:
         return place is not None and place.inode == inspection.tree.mark
 
     def _is_safe_rest(self, path: str, inspection: Inspection) -> bool:
-        """Return whether a directory is the remainder of a durable version. Retracts the local copy of that version."""
+        """Return whether a directory is a partly deleted copy of a durable version. Unregisters any such partial
+        copy.
+        """
         if inspection.rest_of is None:
             return False
         self.remainders[path] = inspection.rest_of
@@ -312,7 +318,7 @@ class CheckpointIngestor:
         return self._ingestor.is_durable(inspection.rest_of)
 
     def _inspect(self, path: str, half: bool, versions: Sequence[Record]) -> Inspection | None:
-        """Inspect a directory, in a thread. Return None if it is gone. `half` means that it is kept as incomplete."""
+        """Check in a thread whether a directory is complete; None if deleted. `half`: it was stored as incomplete."""
         folder = self._ingestor.root / path
         try:
             with self._reading:
@@ -363,7 +369,7 @@ class CheckpointIngestor:
         return self._ingestor.fleet().routing_for(self._ingestor.node).settle_seconds
 
     def _rest_of(self, tree: Tree, versions: Sequence[Record]) -> Digest | None:
-        """Return the version that a directory was before it lost files, if nothing in it was written since."""
+        """Return the digest of the version of which this directory is a partly deleted, otherwise unchanged copy."""
         since = (each.digest for each in versions if each.state is State.LIVE and tree.mtime_ns <= modified_ns(each))
         return next((digest for digest in since if self._ingestor.blobstore.trees.is_rest_of(digest, tree)), None)
 
@@ -482,9 +488,9 @@ def _incomplete(lacks: str, code: Code = Code.CHECKPOINT_INCOMPLETE) -> Reason:
 
 
 def _read(folder: Path) -> tuple[Tree, str]:
-    """Return a directory's tree with its symlink targets, and the symlink that makes it incomplete, if any.
+    """List a directory, following symlinks. Also return a message about a symlink that makes it incomplete, or "".
 
-    A run's symlinks are not followed: wandb links checkpoints into it, which would be copied with each new log line.
+    Symlinks in a wandb run are not followed: they point to checkpoints, which each new log line would copy again.
     """
     tree, by_name = read_tree(folder), framework_of(folder.name, ())
     if by_name is not None and by_name.still_running:
@@ -497,10 +503,9 @@ def _read(folder: Path) -> tuple[Tree, str]:
 
 
 def _damaged_copy_of(tree: Tree, versions: Sequence[Record]) -> Digest | None:
-    """The version of another node that an incomplete directory was a replica of.
+    """Return the digest of the version of which an incomplete directory is a damaged replica, or None.
 
-    A replica has the modification time of its original. If that time is unchanged, no program has written to it: it was
-    damaged, and holds nothing that the version lacks.
+    A replica has its original's mtime. If the two still match, no program wrote to it, so it contains no new data.
     """
     same_time = (each for each in versions if each.state is State.LIVE and modified_ns(each) == tree.mtime_ns)
     return next((each.digest for each in same_time), None)

@@ -17,7 +17,9 @@ NAMES_MAX = 1_000  # entries read per directory; a framework's own files are amo
 
 
 class CheckpointMatcher:
-    """Matches the directories of one root. `at` and `find` do I/O and run in threads; `around` does no I/O."""
+    """Finds the directories to ingest as one artifact. `at` and `find` do I/O and run in threads; `around` does
+    none.
+    """
 
     def __init__(
         self,
@@ -26,7 +28,7 @@ class CheckpointMatcher:
         usual: Mapping[str, Sequence[str]] = NO_GLOBS,
         mark_of: Callable[[str], int | None] = lambda path: None,
     ) -> None:
-        """`mark_of` returns the change token of an existing directory artifact, or None."""
+        """`mark_of` returns the hash of file stats recorded for a directory artifact, or None for any other path."""
         self._root = root
         self._stated, self._usual = KindPatterns(stated), KindPatterns(NO_GLOBS, usual)
         self._mark_of = mark_of
@@ -34,11 +36,11 @@ class CheckpointMatcher:
         self.found: dict[str, str] = {}  # the kind of each directory that has matched so far
 
     def may_hold(self, folder: str) -> bool:
-        """Return whether this directory or one below it could match."""
+        """Return whether this directory, or one below it, could be a checkpoint according to the configured globs."""
         return any(known.may_hold(folder) or known.kind_of(folder) for known in (self._stated, self._usual))
 
     def around(self, path: str) -> str | None:
-        """Return the already matched directory that contains or equals a path."""
+        """Return the known checkpoint directory that contains or equals a path, or None."""
         if not self.found:
             return None
         parts = path.split("/")
@@ -46,7 +48,7 @@ class CheckpointMatcher:
         return next((folder for folder in above if folder in self.found), None)
 
     def at(self, folder: str) -> bool:
-        """Return whether a directory matches, and remember it if so."""
+        """Return whether a directory is to be ingested as one artifact, and cache a positive result."""
         if folder in self.found:
             return True
         kind = None if reserved(folder) else self._kind_at(folder)
@@ -56,7 +58,7 @@ class CheckpointMatcher:
         return True
 
     def find(self, path: str) -> str | None:
-        """Return the outermost matching directory that contains a file."""
+        """Return the outermost directory above a file that is ingested as one artifact, or None."""
         parts = path.split("/")
         above = ("/".join(parts[:count]) for count in range(1, len(parts)))
         return next((folder for folder in above if self.at(folder)), None)

@@ -95,7 +95,9 @@ def ranks(content: bytes) -> Extracted:
 
 
 def extract(file: BinaryIO) -> Extracted:
-    """Return `shards` of a `.metadata`, or `ranks` of a `torch.save` file. Bad input can raise any exception."""
+    """Read shard sizes from a `.metadata`, or partition counts from a `torch.save` file. Bad input may raise
+    anything.
+    """
     if not zipfile.is_zipfile(file):
         file.seek(0)
         return {"shards": shards(file.read())}
@@ -106,7 +108,7 @@ def extract(file: BinaryIO) -> Extracted:
 
 
 def answer(file: BinaryIO) -> str:
-    """Return the result of `extract` as JSON, or null for bad input. Raises MemoryError."""
+    """Return a checkpoint pickle's shard sizes or partition counts as JSON, or null if invalid. Raises MemoryError."""
     try:
         text = json.dumps(extract(file))
     except MemoryError:

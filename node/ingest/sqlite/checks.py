@@ -27,9 +27,9 @@ _TABLES = "SELECT name FROM sqlite_master WHERE type = 'table' AND rootpage > 0"
 
 
 def load_schema(connection: sqlite3.Connection) -> list[str]:
-    """Make the tables readable with placeholders, and return the names of the custom collations.
+    """Register stubs for a schema's custom collations so that its tables can be read, and return their names.
 
-    A placeholder does not compare as the real collation does: scan the tables, and do not search them by such a key.
+    A stub does not compare as the real collation does: scan the tables, and do not search them by such a key.
     """
     execute(connection, "SELECT 1 FROM sqlite_master LIMIT 1").fetchall()
     names = [_text(name) for _, name in connection.execute("PRAGMA collation_list").fetchall()]
@@ -66,7 +66,7 @@ def _structural_findings(connection: sqlite3.Connection) -> Iterator[str]:
 
 
 def _trustworthy(cursor: sqlite3.Cursor, generated: set[str]) -> Iterator[str]:
-    """Yield the findings that no placeholder can have caused."""
+    """Yield the integrity check's errors, except those that our stub collations and functions may have caused."""
     for (row,) in cursor:
         finding = _text(row)
         value = _VALUE.fullmatch(finding)
@@ -75,7 +75,7 @@ def _trustworthy(cursor: sqlite3.Cursor, generated: set[str]) -> Iterator[str]:
 
 
 def execute(connection: sqlite3.Connection, statement: str) -> sqlite3.Cursor:
-    """Execute a statement, and define a placeholder for each collation and function that SQLite misses."""
+    """Execute a statement, registering a stub for each custom collation or function that SQLite reports missing."""
     tried: set[str] = set()
     while True:
         try:
@@ -87,7 +87,7 @@ def execute(connection: sqlite3.Connection, statement: str) -> sqlite3.Cursor:
 
 
 def _define(connection: sqlite3.Connection, message: str) -> bool:
-    """Supply what an error message of SQLite asks for. Return False if the message is about something else."""
+    """Register a stub for the collation or function that an SQLite error names. Return False for unrelated errors."""
     if collation := _COLLATION.search(message):
         connection.create_collation(collation[1], _compare)
     elif function := _FUNCTION.search(message):
@@ -102,7 +102,7 @@ def _define(connection: sqlite3.Connection, message: str) -> bool:
 
 @contextmanager
 def _unless_definition_is_missing() -> Iterator[None]:
-    """Suppress the errors that mean a missing definition, and no others."""
+    """Suppress only the SQLite errors caused by a missing custom collation, function or module."""
     try:
         yield
     except sqlite3.DatabaseError as error:
@@ -120,7 +120,7 @@ def _generated_columns(connection: sqlite3.Connection) -> set[str]:
 
 
 def _for_each_table(connection: sqlite3.Connection, pragma: str) -> list[str]:
-    """Return one statement for each table that is not virtual. That of `sqlite_master` also checks the free list."""
+    """Return the PRAGMA statement for each non-virtual table, and for `sqlite_master`, which covers the free list."""
     names = ["sqlite_master", *_tables(connection)]
     return ["PRAGMA {}('{}')".format(pragma, name.replace("'", "''")) for name in names]
 

@@ -46,7 +46,7 @@ def copy_in_use(
     busy_seconds: float = BUSY_SECONDS,
     stop: Callable[[], bool] = lambda: False,
 ) -> SnapshotFacts:
-    """Call `snapshot_database`. If a program holds a lock for too long, fall back to `copy_quiet`."""
+    """Snapshot a database through SQLite. If it stays locked but is not being modified, copy its files directly."""
     try:
         return snapshot_database(source, destination, busy_seconds=busy_seconds, stop=stop)
     except SourceBusyError as locked:

@@ -28,7 +28,7 @@ Apart = tuple[tuple[Record, str], ...]
 
 @dataclass(frozen=True, slots=True)
 class ResetCheck:
-    """The result of a check: meta fields for the new record, versions to keep separately, and a log message."""
+    """The result of checking if a database was recreated: new metadata, old versions to preserve, and a log message."""
 
     note: tuple[tuple[str, str], ...] = ()
     apart: Apart = ()
@@ -37,7 +37,7 @@ class ResetCheck:
 
 @dataclass(slots=True)
 class ResetDetector:
-    """Checks one database. `judge` runs in a thread, one call at a time."""
+    """Detects that one database was deleted and recreated. `judge` runs in a thread, one call at a time."""
 
     private: Callable[[Digest], Path]  # returns the path that a version's private copy would have
     clock: Callable[[], float] = time.monotonic
@@ -45,7 +45,7 @@ class ResetDetector:
     _rewritten: bool = False
 
     def judge(self, copy: Path, versions: Sequence[Record], stop: Callable[[], bool] = lambda: False) -> ResetCheck:
-        """Compare a snapshot with this writer's earlier versions, which are given newest first."""
+        """Check whether the database was recreated, by comparing a snapshot's rows with `versions` (newest first)."""
         live = [version for version in versions if version.state is State.LIVE]
         left = self._discontinued(copy, live, not self._rewritten, stop)
         note = _note(_sampled(copy, stop), live)
@@ -65,7 +65,9 @@ class ResetDetector:
     def _discontinued(
         self, copy: Path, versions: Sequence[Record], scan: bool, stop: Callable[[], bool]
     ) -> list[Record]:
-        """Return the versions that share no row with the copy, except those that a later version was compared with."""
+        """Return the versions with no sampled row in the snapshot, skipping those already checked by a later
+        version.
+        """
         left: list[Record] = []
         looked_at: set[str] = set()
         for version in versions:
@@ -100,7 +102,7 @@ def _note(rows: Sample | None, versions: Sequence[Record]) -> tuple[tuple[str, s
 
 
 def _read(version: Record) -> tuple[Sample | None, list[str]]:
-    """Return a record's row sample and compared versions. Older releases and empty databases have no sample."""
+    """Return a record's row sample (None for old releases or no rows) and the versions it was checked against."""
     note = next((value for key, value in version.meta if key == NOTE and isinstance(value, str)), "")
     return Sample.read(note.partition("/")[0]), compared_with(version)
 
@@ -114,6 +116,6 @@ def _short(version: Record) -> str:
 
 
 def _label(version: Record) -> str:
-    """Return the time for the name of a kept version. For a pre-existing file this is its mtime."""
+    """Return the timestamp suffix for a version preserved after a reset. A pre-existing file uses its mtime."""
     seconds = version.hlc if version.hlc < SCANNED_MAX else stamp_ms(version.hlc) / 1000
     return time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(seconds))

@@ -64,7 +64,7 @@ class Sample:
 
 @dataclass(frozen=True, slots=True)
 class _Table:
-    """A table, with quoted names. `rowid` is "" if there is none. `keyed` rowids are a column, so VACUUM keeps them."""
+    """A table, with quoted names. `rowid` is its rowid alias or "". `keyed`: it has an INTEGER PRIMARY KEY."""
 
     connection: sqlite3.Connection
     name: str
@@ -142,7 +142,9 @@ def sample(database: Path, stop: Callable[[], bool] = lambda: False) -> Sample |
 
 
 def continues(database: Path, earlier: Sample, *, scan: bool = True, stop: Callable[[], bool] = lambda: False) -> bool:
-    """Return whether a copy has a sampled row, at its old rowid or, with `scan`, anywhere. Raises sqlite3.Error."""
+    """Return whether a snapshot contains a row of `earlier`, at its old rowid or, with `scan`, anywhere.
+    Raises sqlite3.Error.
+    """
     with closing(_opened(database, stop)) as connection:
         named = (table for table in _tables(connection) if _short(table.name) == earlier.table)
         table = next(named, None) or _largest(connection)

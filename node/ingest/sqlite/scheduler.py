@@ -101,8 +101,8 @@ class SnapshotScheduler:
         return path in self._known
 
     def takes(self, found: Found) -> bool:
-        """Return whether a database is ingested as snapshots. One at rest is ingested as a plain file, unless its kind
-        requires snapshots or its last version was one, in which case the file would be sent again with other bytes.
+        """Return whether to snapshot a database. A closed one is ingested as a plain file, unless its kind requires
+        snapshots or its last version was a snapshot: the file's bytes differ from it, and would be uploaded again.
         """
         kind = self._ingestor.fleet().kind(found.kind)
         if not found.at_rest or found.path in self._known or (kind is not None and kind.snapshot is not None):
@@ -120,14 +120,14 @@ class SnapshotScheduler:
         self._known.pop(path, None)
 
     def ask(self, path: str = "") -> float:
-        """Request an immediate attempt for all databases, or the one at `path`. Return the time of the request."""
+        """Request an immediate snapshot of all databases, or the one at `path`. Return the time of the request."""
         now = asyncio.get_running_loop().time()
         for database in self._at(path):
             database.asked_seconds = now
         return now
 
     def unanswered(self, asked_seconds: float, path: str = "") -> list[str]:
-        """Return the databases with no finished attempt since the request. A failed attempt counts as finished."""
+        """Return the databases with no snapshot attempt, successful or not, begun and ended since `asked_seconds`."""
         return [database.path for database in self._at(path) if database.looked_seconds < asked_seconds]
 
     async def unsaved(self) -> dict[str, Reason]:
@@ -239,7 +239,9 @@ class SnapshotScheduler:
         return name_of(kind, path, node or self._ingestor.node, known is not None and known.namespace == "node")
 
     def _is_preexisting(self, path: str) -> bool:
-        """Return whether a database is pre-existing. The WAL is checked too, because commits go there first."""
+        """Return whether a database is unchanged since before watching began. Checks the WAL too, which gets
+        commits.
+        """
         late, now_ns = self._ingestor.preexisting, time.time_ns()
         with contextlib.suppress(OSError):
             log = log_identity(str(self._ingestor.root / path))
@@ -315,7 +317,7 @@ class SnapshotScheduler:
         return self._ingestor.stopping
 
     def _may_open(self, source: Path) -> bool:
-        """Return whether SQLite may open the database here: the root is local, or this host runs or is assigned it."""
+        """Return whether SQLite may open the database: the root is local, or this is `snapshot_host` or the writer."""
         fleet, node = self._ingestor.fleet(), self._ingestor.node
         if not (self._ingestor.blobstore.store.shared or fleet.nfs_members(node) or network_file_system(source)):
             return True

@@ -182,7 +182,7 @@ def quick_check(path: Path, *, stop: Callable[[], bool] = lambda: False) -> str 
 
 @dataclass(slots=True)
 class _Copy:
-    """One running copy. `blocked_since_seconds` is the time of the last progress, `waited_seconds` the total wait."""
+    """One database copy in progress, with the time of its last progress and its total wait for locks."""
 
     source: Path
     destination: Path
@@ -321,7 +321,7 @@ class _Copy:
 
 @contextmanager
 def untouched(status: os.stat_result) -> Iterator[bool]:
-    """Yield whether a file may be opened, which is False during a copy. No copy of it starts inside the block."""
+    """Yield False if a file is being snapshotted and must not be opened. Otherwise block snapshots of it until exit."""
     identity = (status.st_dev, status.st_ino)
     with _sources_lock:
         free = identity not in _sources
@@ -336,7 +336,7 @@ def untouched(status: os.stat_result) -> Iterator[bool]:
 
 
 def close_between_copies(fd: int, status: os.stat_result) -> None:
-    """Close a file opened without `untouched`, after any copy of it ends: a close drops the copy's locks (fcntl(2))."""
+    """Close a descriptor once no snapshot of its file is running, since any close drops SQLite's POSIX locks."""
     while True:
         with _sources_lock:
             if (status.st_dev, status.st_ino) not in _sources:

@@ -1,4 +1,4 @@
-"""The paths that an endpoint may read and write. An agent sets them; otherwise the login's permissions apply."""
+"""The paths that a remote sync process may read and write. Over SSH, only the login's file permissions limit it."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def is_within(path: str, folder: str) -> bool:
 
 
 class Access(NamedTuple):
-    """Permissions by real path. The longest entry of `rights` that contains a path applies."""
+    """Read and write permissions by real path. `rights` maps directories to levels; the longest prefix applies."""
 
     home: str  # the expansion of `~` and the base of relative paths
     rights: dict[str, int]
@@ -50,7 +50,7 @@ class Access(NamedTuple):
         return os.path.join(self.home, path[1:].lstrip("/") if is_within(path, "~") else path)
 
     def resolve(self, path: str, right: int) -> str:
-        """Return the real path, with all symlinks resolved. Raises EndpointError unless it has this permission."""
+        """Return the path with symlinks resolved. Raises EndpointError unless the access level `right` is granted."""
         real = os.path.realpath(self.expand(path))
         if self.right(real) == READ < right:
             raise EndpointError(f"{real} may only be read: it is not `writable` in `allowed_paths`, or holds artifacts")
@@ -65,7 +65,7 @@ class Access(NamedTuple):
         return real
 
     def folders_to(self, path: str) -> list[str]:
-        """Return the path and its ancestors, up to but excluding the entry of `rights` that contains it."""
+        """Return the path and its ancestors, up to but excluding the configured directory that grants access to it."""
         top, found = self.opened_by(path), []
         while len(path) > max(len(top), 1):
             found.append(path)

@@ -25,7 +25,7 @@ class ChannelBrokenError(Exception):
 
 
 class EndpointError(Exception):
-    """The request cannot succeed until somebody changes what the message names."""
+    """A sync request failed, and retrying will not help until the user fixes the problem in the message."""
 
 
 def reason(problem: Exception) -> str:
@@ -33,7 +33,7 @@ def reason(problem: Exception) -> str:
 
 
 class Channel:
-    """A connection for one thread. `pace(n)` blocks until it may send, and returns how many of n bytes."""
+    """A message connection for one thread. The rate limiter `pace(n)` blocks, then returns the bytes it allows."""
 
     def __init__(self, incoming: int, outgoing: int, pace: Callable[[int], int] = int) -> None:
         self._incoming, self._outgoing, self._pace = incoming, outgoing, pace
@@ -59,7 +59,7 @@ class Channel:
             raise ChannelBrokenError("the connection has ended") from None
 
     def receive(self) -> tuple[Head, bytes]:
-        """Return the next message. Raises EndpointError or ChannelBrokenError if the message is an error."""
+        """Return the next header and body. Raises EndpointError or ChannelBrokenError if the peer sent an error."""
         head_bytes, body_bytes = _LENGTHS.unpack(self._read(_LENGTHS.size))
         if head_bytes > HEAD_BYTES_MAX or body_bytes > BODY_BYTES_MAX:
             raise ChannelBrokenError("the other end sent a message that is too long")
@@ -97,7 +97,7 @@ class Channel:
         parts = []
         while count:
             if self.timeout_seconds and not self._poll.poll(self.timeout_seconds * 1000):
-                raise ChannelBrokenError(f"the other end was silent for {self.timeout_seconds:g} s")
+                raise ChannelBrokenError(f"the remote side sent nothing for {self.timeout_seconds:g} s")
             try:
                 part = os.read(self._incoming, min(count, 1 << 20))
             except OSError:

@@ -26,7 +26,7 @@ DATABASE_IN_USE = "the database of this name is in use at the destination"
 
 
 class Commit:
-    """Renames staged files into `folder`, and collects in `rows` the updates for the sync index."""
+    """Renames received files into the destination, and collects in `rows` the updates to the index of synced files."""
 
     def __init__(
         self, place: Destination, folder: Folder, staging: Staging, rows: dict[str, Row | None], outcome: Outcome
@@ -73,7 +73,7 @@ class Commit:
         self._outcome.changes[path] = change, entry.size
 
     def _has_leftover_log(self, path: str, staged: str) -> bool:
-        """Return whether a staged file is a database to which SQLite would apply a leftover log at its path."""
+        """Return whether an incoming file is an SQLite database onto which a stale WAL or journal would be replayed."""
         above, name = self._folder.at(path)
         for ending in SQLITE_LOGS:
             with suppress(OSError):
@@ -105,7 +105,7 @@ class Commit:
         return CONFLICT
 
     def _is_expendable(self, path: str, status: os.stat_result, digest: str) -> bool:
-        """Return whether the file is still what this source sent, and no program has it open for writing."""
+        """Return whether a file may be replaced: it is unchanged since it was synced, and not open for writing."""
         ours = self._place.is_replaceable(path, digest)
         if not (ours and stat.S_ISREG(status.st_mode)):
             return ours
@@ -116,7 +116,7 @@ class Commit:
             return not has_writer(file.fileno()) and file_entry(os.fstat(file.fileno())) == file_entry(status)
 
     def _save(self, path: str, status: os.stat_result) -> None:
-        """Save a file that may be the only copy of its content: a pre-existing file, or an earlier result."""
+        """Back up a file that may be the only copy: it predates the sync, or an earlier send or fetch wrote it."""
         place, row = self._place, self._place.index.rows[path]
         if not stat.S_ISREG(status.st_mode) or is_git_metadata(path) or (place.options.mirror and not row.found):
             return
@@ -175,7 +175,7 @@ class Commit:
 
 
 def _free_path(top: Folder, path: str) -> None:
-    """Free a path: delete the file there, and rename a directory there or a file in place of a parent directory."""
+    """Make `path` available: delete a file there, and rename away a directory there or a file that blocks a parent."""
     for each in accumulate(path.split("/"), joined):
         status = top.status(each)
         if status is None:

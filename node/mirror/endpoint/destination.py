@@ -1,4 +1,4 @@
-"""The destination of a receiver: its directory, state directory, owner and current contents."""
+"""The directory that a sync writes to: its lock, its bookkeeping files, the mirror that owns it, and its contents."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def beside(path: str) -> str:
 
 
 def owner_of(path: str) -> str:
-    """Return the owner of the mirror at `path`, or "" if there is none."""
+    """Return the user and source path whose mirror writes to `path`, or "" if there is none."""
     return _owner_in(f"{path}/{STATE}") or _owner_in(beside(path))
 
 
@@ -49,7 +49,7 @@ def _owner_in(state: str) -> str:
 
 
 class Destination:
-    """The destination of a `receive` request. `folder` and `state` are open from `enter` until its stack closes."""
+    """The directory that a sync writes to. `enter` opens it (`folder`) and its bookkeeping directory (`state`)."""
 
     folder: Folder
     state: int
@@ -69,7 +69,7 @@ class Destination:
         self.whole = self.options.whole and not single
         self._narrows = not single and access.narrows_below(self.path, WRITE)
         if (self.whole or single) and (self._narrows or access.right(os.path.dirname(self.path)) < WRITE):
-            raise EndpointError(f"{self.path} cannot be replaced as a whole; choose a destination inside it")
+            raise EndpointError(f"{self.path} may not be replaced as a whole; choose a destination inside it")
         apart = single or self.whole or os.path.isdir(beside(self.path))
         self.state_path = beside(self.path) if apart else f"{self.path}/{STATE}"
         self.who = access.who or str(request["who"])
@@ -170,7 +170,7 @@ class Destination:
         return row if row and row.writer == self.writer else None
 
     def stamp(self, status: os.stat_result) -> str:
-        """Return a stat signature that changes with the content. `--whole` omits the ctime, which each swap changes."""
+        """Return a stat signature that changes with the content. `--whole` omits ctime, which linking changes."""
         if stat.S_ISDIR(status.st_mode):
             return A_FOLDER
         return f"{status.st_size:x}.{status.st_mtime_ns:x}.{status.st_ino if self.whole else status.st_ctime_ns:x}"
@@ -190,7 +190,7 @@ class Destination:
         return ""
 
     def is_replaceable(self, path: str, digest: str) -> bool:
-        """Return whether this source sent the content. Git's index always qualifies: `git status` rewrites it."""
+        """Return whether the file is as this sender wrote it, or is .git/index, which `git status` rewrites."""
         row = self.own_row(path)
         return row is not None and (row.digest == digest or f"/{path}".endswith("/.git/index"))
 

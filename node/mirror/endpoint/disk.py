@@ -1,4 +1,4 @@
-"""File system calls for both endpoints. Some repeat `storage.files`, which cannot be sent over SSH."""
+"""File system calls for sender and receiver. Some duplicate `storage.files`, which SSH hosts do not have."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def hints_of(piece: bytes) -> bytes:
 
 
 def is_settled(status: os.stat_result) -> bool:
-    """Return whether another write would change this stat. A write within the same clock tick might not."""
+    """Return whether the file's ctime is over one clock tick old, so that any further write would change its stat."""
     return abs(time.time_ns() - status.st_ctime_ns) > (TICK_NS if status.st_ctime_ns % 10**9 else COARSE_TICK_NS)
 
 

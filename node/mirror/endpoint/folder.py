@@ -53,7 +53,7 @@ def link_or_rename(above: int, name: str, into: int, other: str, linked: bool) -
 
 
 class Folder:
-    """Owns a directory descriptor, for one thread. With `only`, every path refers to the file of that name."""
+    """Opens paths under a directory descriptor, for one thread. If `only` names a file, all paths refer to it."""
 
     def __init__(self, descriptor: int, only: str = "") -> None:
         self.descriptor, self._only = descriptor, only

@@ -1,7 +1,7 @@
-"""`--whole`: commits a batch to a hard-linked clone of the directory, then swaps the two atomically.
+"""`spore mirror --whole`: applies changes to a hard-linked clone of the directory, then swaps the two atomically.
 
-A job whose working directory is the destination stays in the earlier generation. Pruning a generation deletes only
-unmodified files that the mirror sent and files that have another hard link, so the job's output is kept.
+A job whose working directory is the destination stays in the swapped-out directory (a generation). Pruning one deletes
+only unmodified files that the mirror sent and files that have another hard link, so the job's output is kept.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ def _link_all(folder: Folder, found: list[tuple[str, os.stat_result]], made: Fol
 
 
 def _carry_over(old: Folder, before: dict[str, os.stat_result], made: Folder) -> None:
-    """Link files that a job created or replaced during the cloning. On failure they stay in the old generation."""
+    """Hard-link files that a job wrote during the cloning into the clone. On failure they stay in the old directory."""
     for path, status in _walk(old):
         known = before.get(path)
         if known is None or known.st_ino != status.st_ino:
@@ -100,7 +100,7 @@ def _prune(state: int) -> None:
 
 
 def _remove_known(state: int, name: str, known: set[str]) -> None:
-    """Prune a generation. Link counts are read just before each unlink, because both links may be in it."""
+    """Delete an old clone's `known` or multiply linked files. Re-stat before each unlink: both links may be in it."""
     with Folder(descend(state, name)) as folder:
         for path, status in reversed(list(_walk(folder))):
             with suppress(OSError):

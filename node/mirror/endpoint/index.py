@@ -18,7 +18,7 @@ _WRITING = os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW
 
 
 class Row(NamedTuple):
-    """A verified path: its sender, its stat at the source (see `Entry`), and its stat signature here (`stamp`)."""
+    """The index entry of a synced path: its sender, digest, stat at the source, and stat signature here (`stamp`)."""
 
     writer: str
     digest: str
@@ -34,7 +34,7 @@ class Row(NamedTuple):
 
 
 class SyncIndex:
-    """A JSON-lines file in the state directory. Writers must hold the destination's lock."""
+    """The index of files that a receiver wrote, stored as JSON lines. Writers must hold the destination's lock."""
 
     def __init__(self) -> None:
         self.rows: dict[str, Row] = {}
@@ -62,14 +62,14 @@ class SyncIndex:
             self._append(state, {"coming": coming})
 
     def note(self, state: int, rows: Mapping[str, Row | None]) -> None:
-        """Append rows, and clear the renames in progress. A row of None removes its path."""
+        """Append index entries, and clear the list of renames in progress. An entry of None removes its path."""
         if rows or self.coming:
             self._append(state, {"rows": rows})
         if self._written_rows > 2 * len(self.rows) + SPARE_ROWS:
             self._compact(state)
 
     def follow_disks(self, state: int, disks: dict[str, int]) -> None:
-        """Mark the files of an unmounted disk or a replaced source as `found`: they may be the only copies."""
+        """If a source disk was unmounted or replaced, flag its files for backup: they may be the only copies."""
         if disks != self.disks:
             away = tuple(joined(folder, "") for folder, inode in self.disks.items() if disks.get(folder) != inode)
             rows = {path: row._replace(found=True) for path, row in self.rows.items() if path.startswith(away)}

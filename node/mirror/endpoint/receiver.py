@@ -1,4 +1,4 @@
-"""The receiving endpoint: answers offers, stages the incoming files, and commits them."""
+"""The receiving side of a directory sync: requests the files that differ, stages them, and renames them into place."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ from node.mirror.endpoint.tree import ENTRIES_MAX, FILE, FOLDER, Entry
 
 SILENT_SECONDS_MAX = 120.0  # read timeout during a batch: a suspended laptop must not keep the destination locked
 CHANGED_THERE = "it was changed at the destination only; save it again at the source to replace it"
-MOVING = "it is kept until it has arrived under its new name"
+MOVING = "the file was renamed at the source; the old path is kept until the new one has arrived"
 
 
 class Receiver:
-    """Serves one sender, and calls `published` after every commit."""
+    """Receives files from one sender, and calls `published` with the changes after each commit to the destination."""
 
     def __init__(
         self, channel: Channel, place: Destination, published: Callable[[Outcome], None] = lambda _: None
@@ -83,7 +83,7 @@ class Receiver:
 
 
 class Batch:
-    """The receiver's state from the first offer to the last commit, while the destination is locked."""
+    """The receiver's state for one round of syncing, from the first file list to the last commit, under the lock."""
 
     def __init__(self, place: Destination, stack: ExitStack) -> None:
         self._place, self._dry = place, place.options.dry
@@ -305,5 +305,5 @@ class Batch:
 
 
 def _digest_substitute(entry: Entry) -> str:
-    """Return the digest substitute of a directory or a symlink."""
+    """Return the string that the index stores instead of a digest for a directory or a symlink."""
     return A_FOLDER if entry.kind == FOLDER else A_LINK + entry.mark

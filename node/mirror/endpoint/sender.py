@@ -1,4 +1,4 @@
-"""The sending endpoint: offers files, sends those that the receiver requests, and reports deletions."""
+"""The sending side of a directory sync: lists files, sends those that the receiver requests, and reports deletions."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ HELD_BACK = "--whole is waiting for another file that cannot be sent; close or -
 
 
 class Want(NamedTuple):
-    """The receiver's request for an offered entry."""
+    """The receiver's request for one file, with what it already has for a delta transfer."""
 
     change: str  # NEW, CHANGED or CONFLICT, if the content differs
     digest: str = ""  # identifies the receiver's file of the same size, at this path or the path before a move
@@ -32,7 +32,7 @@ class Want(NamedTuple):
 
 
 class Outcome(NamedTuple):
-    """The result of a batch or a dry run, by path."""
+    """The result of a sync or a dry run: the changed, conflicting and skipped paths."""
 
     changes: dict[str, tuple[str, int]]  # kind of change, and size
     kept: dict[str, str]  # where the destination's version of a conflicting file is kept
@@ -50,7 +50,7 @@ class SyncOptions(NamedTuple):
 
 
 class Sender:
-    """Sends over an open channel. It is unusable after it raises ChannelBrokenError or EndpointError."""
+    """Sends a directory tree to a receiver. It is unusable after it raises ChannelBrokenError or EndpointError."""
 
     def __init__(self, channel: Channel, tree: Tree, options: SyncOptions) -> None:
         self.channel, self._tree, self._options = channel, tree, options
@@ -98,7 +98,7 @@ class Sender:
         return wants
 
     def _gone(self, folder: Folder, missing: list[str], outcome: Outcome) -> list[str]:
-        """Return the paths that really do not exist now. Newly ignored and unreadable paths are not deleted."""
+        """Return the `missing` paths that are really gone from disk. Ignored or unreadable ones are not deleted."""
         if not self._tree.entries:
             why = "the source is empty, as if its disk were unmounted, so nothing is deleted"
             outcome.left.update(dict.fromkeys(missing, why))
@@ -208,7 +208,7 @@ def _is_live_git_metadata(path: str, known: dict[str, Entry]) -> bool:
 
 
 def _parts(entries: dict[str, Entry], wants: dict[str, Want], bytes_max: float) -> Iterator[dict[str, Want]]:
-    """Split the requests into commits, small files first. Yields at least one, which may be empty."""
+    """Split the requested files into groups of about `bytes_max`, small files first. Always yields at least one."""
     part: dict[str, Want] = {}
     size = 0
     for path in sorted(wants, key=lambda path: max(entries[path].size, SMALL_BYTES)):

@@ -1,6 +1,6 @@
-"""The remote endpoint's program: reads one request from standard input, then receives or sends.
+"""The remote process of a directory sync: reads one request from standard input, then receives or sends files.
 
-An agent passes `Access` as an argument and reads log events from standard error.
+An agent passes the permitted paths (`Access`) as an argument and reads log events from standard error.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from node.mirror.endpoint.sender import Outcome, Sender
 from node.mirror.endpoint.tree import Tree
 
 NAMED_MAX = 3  # paths listed in one event
-PRIVATE = "it is private; only root and the agent's user may fetch it"
+PRIVATE = "the path is private to its owner; only root and the agent's user may fetch it"
 
 
 def main() -> None:
@@ -49,7 +49,7 @@ def serve(channel: Channel, access: Access) -> None:
             channel.send({"error": str(error), "passing": isinstance(error, ChannelBrokenError)})
     except (KeyError, TypeError, ValueError, AttributeError, OverflowError) as error:
         with suppress(ChannelBrokenError):
-            channel.send({"error": f"a message was not understood ({error!r})"})
+            channel.send({"error": f"the remote side could not parse a sync message ({error!r})"})
 
 
 def describe_source(tree: Tree, typed: str) -> Head:

@@ -19,7 +19,7 @@ SNAPSHOT_SECONDS_MAX = 60  # half of the receiver's timeout for a silent sender
 
 
 class SourceFile:
-    """An open source file. With `growing`, a file that has a writer is sent up to its current size. Raises OSError."""
+    """A file opened for sending. One that is being written raises OSError or, with `growing`, is sent as it is now."""
 
     def __init__(self, folder: Folder, path: str, growing: bool) -> None:
         self.descriptor = folder.open(path)
@@ -56,7 +56,7 @@ class SourceFile:
             raise OSError(BEING_WRITTEN)
 
     def _take_snapshot(self, folder: Folder, path: str) -> None:
-        """Replace the descriptor with that of a recovered copy of the database and its log.
+        """Switch to reading a temporary copy of the SQLite database, with its WAL or journal applied.
 
         SQLite must not open the database itself: on a shared file system, that can crash its writer on another host.
         """

@@ -1,4 +1,4 @@
-"""Incoming files are written to the state directory and verified there before they are renamed into place."""
+"""Incoming files are written to a staging directory and verified there before they are renamed into place."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ class SpaceBudget:
 
 
 class Staging:
-    """The staging directory of one batch. Only partial large files are kept afterwards."""
+    """Holds the incoming files of one sync. Afterwards only partial large files are kept, so that they can resume."""
 
     def __init__(self, place: Destination, stack: ExitStack) -> None:
         with suppress(FileExistsError):
@@ -103,7 +103,7 @@ class Staging:
 
 
 class Assembly:
-    """Assembles a large file in order. Blocks that are not sent come from a partial file, or else from `basis`."""
+    """Rebuilds a large file from a delta. Unsent blocks come from an interrupted copy, or the old file (`basis`)."""
 
     def __init__(self, staging: Staging, path: str, basis: int | None) -> None:
         self.path, self._staging, self._basis = path, staging, basis

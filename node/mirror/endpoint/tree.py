@@ -20,7 +20,7 @@ Skips = Callable[[str, os.stat_result], bool]  # may raise OSError to skip the p
 
 
 class Entry(NamedTuple):
-    """One path of a source. It is unchanged while size, mtime and a non-empty change token (`mark`) are."""
+    """The stat of one source path. It is unchanged if size, mtime and a non-empty `mark` (ctime, inode) match."""
 
     kind: str
     mode: int
@@ -55,7 +55,7 @@ class RecentChanges:
 
 
 class Tree:
-    """A directory or a single file, by real path. One thread scans; others may read `entries` and `left`."""
+    """The scan result of a source directory or file. One thread scans; others may read the found and skipped paths."""
 
     def __init__(self, path: str, skips: Skips = lambda path, status: False, names: Iterable[str] = ()) -> None:
         self.path = path

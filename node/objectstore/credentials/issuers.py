@@ -36,7 +36,7 @@ def ask(
     body: str | None = None,
     seconds: float = ISSUER_SECONDS,
 ) -> str:
-    """Return the response body. Redirects are not followed, and plain HTTP bypasses the proxy.
+    """Send an HTTP request for credentials and return the body. Follows no redirects; plain HTTP uses no proxy.
 
     Raises BucketUnusableError for a rejection, else BucketUnavailableError.
     """

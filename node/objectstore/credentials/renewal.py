@@ -48,7 +48,7 @@ class Credentials:
             return self._current
 
     def renew(self) -> bool:
-        """After a rejection, return whether a credential is available that differs from the one this thread used."""
+        """Reload the credential after a rejection. Return whether it differs from the one this thread last used."""
         with self._lock:
             used = getattr(self._used, "credential", None)
             if self._current == used and _may_search(self._refused_at):

@@ -1,4 +1,4 @@
-"""Adopts the newest version of each artifact in a backup bucket, unless it was deleted or the cluster has it.
+"""Restores the newest version of each artifact in a backup bucket, unless it was deleted or the cluster has it.
 
 The command reads the bucket itself, with the user's credentials.
 """
@@ -31,7 +31,7 @@ LOGGED_SECONDS = 30.0  # between progress lines when stderr is not a terminal
 
 
 def restore(delivery: Delivery, url: str, directory: Path) -> list[str]:
-    """Adopt from the bucket, and return a message for the first invalid object, if any. Raises CommandError."""
+    """Import the bucket's missing artifacts. Return a message for the first invalid object. Raises CommandError."""
     line = ProgressLine("adopt", logged_seconds=LOGGED_SECONDS)
     try:
         location, control = location_of(url, directory), RequestControl(patience_seconds=TIMEOUT_SECONDS)

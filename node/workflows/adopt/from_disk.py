@@ -1,4 +1,4 @@
-"""Adopts artifacts from the data directory of a stopped node, without writing to its disk."""
+"""Imports artifacts from the data directory of a stopped node into the cluster, without writing to that disk."""
 
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path
@@ -38,4 +38,4 @@ def _check_cluster(directory: Path, cluster: str) -> None:
     except ConfigError as error:
         raise CommandError(f"cannot read the hosts file of {directory} to check its cluster", EXIT_USAGE) from error
     if found != cluster:
-        raise CommandError(f"{directory} is of cluster {found}, not {cluster}; run this in {found}", EXIT_USAGE)
+        raise CommandError(f"{directory} is from cluster {found}, not {cluster}; adopt it in {found}", EXIT_USAGE)

@@ -1,4 +1,4 @@
-"""Adopts the artifacts in an SSH backup whose newest version no live node has."""
+"""Restores from a backup directory on an SSH host each artifact whose newest version no live node has."""
 
 from __future__ import annotations
 

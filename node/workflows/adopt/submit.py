@@ -20,7 +20,7 @@ from protocol.values import Record
 from storage.blobstore.folder_blob import FolderBlob
 from storage.errors import StoreError
 
-NO_CONTENT = Reason(Code.FILE_MISSING, "its content is not in the source")
+NO_CONTENT = Reason(Code.FILE_MISSING, "the disk or backup does not contain this artifact's content")
 BLOCK_BYTES = 1 << 20
 PAGE_BYTES = 48 << 10  # for the records in one request, which is limited to 64 KiB
 
@@ -52,7 +52,7 @@ class Attempt:
 
 @dataclass(slots=True)
 class Delivery:
-    """Submits artifacts to the agent. Records a row for each missing artifact, and counts the skipped ones."""
+    """Submits recovered artifacts to the agent. Keeps a result for each one the cluster lacks, and counts the rest."""
 
     client: Client
     rows: list[Row] = field(default_factory=list)
@@ -207,7 +207,7 @@ def _archive(folder: FolderBlob) -> Iterator[bytes]:
 
 
 def _blocks(file: BinaryIO, size: int) -> Iterator[bytes]:
-    """Yield exactly `size` bytes. UnreadableSourceError parts become zeros, which the agent rejects by their digest."""
+    """Yield exactly `size` bytes. Unreadable parts become zeros, so that the agent's digest check rejects the file."""
     while size:
         wanted = min(BLOCK_BYTES, size)
         try:

@@ -54,9 +54,9 @@ def fetch(request: dict[str, Any], output: str | None, directory: Path) -> tuple
 
 
 def fetch_newest(request: dict[str, Any], output: str | None, directory: Path) -> tuple[dict[str, Any], Path]:
-    """Download the newest match of a glob, and retry while no holder delivers it.
+    """Download the newest match of a glob, and retry while no node that stores it responds.
 
-    A node that has just died counts as a holder for a few more seconds. After that, the agent picks an older match.
+    A node that has just died is considered alive for a few more seconds. After that, the agent picks an older match.
     """
     until, warned = time.monotonic() + FAILOVER_SECONDS, False
     while True:

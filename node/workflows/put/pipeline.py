@@ -23,7 +23,7 @@ BATCH_BYTES = 128 << 10  # a UNIX socket's buffer holds about 200 KiB
 
 @dataclass(frozen=True, slots=True)
 class Terms:
-    """The wait options that apply to every put of a command."""
+    """How many remote copies and failure domains each put waits for, and for how long."""
 
     wait_copies: int = 0
     domains: int = 0
@@ -47,7 +47,7 @@ class Tally:
 
 
 class Pipeline:
-    """Puts sources in order. `outcomes[i]` is the response or the error for source i."""
+    """Uploads files to the agent in order. `outcomes[i]` is the response or the error for `sources[i]`."""
 
     def __init__(
         self, directory: Path, terms: Terms, sources: list[Source], on_progress: Callable[[Tally], None]

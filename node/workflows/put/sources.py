@@ -29,7 +29,7 @@ PIPED_MODE = 0o644
 
 @dataclass(frozen=True, slots=True)
 class Source:
-    """One thing to put. A `path` of None is standard input, which is a tar archive if `folder` is set."""
+    """One input of `spore put`. A `path` of None is standard input, which is a tar archive if `folder` is set."""
 
     path: Path | None
     kind: str
@@ -38,7 +38,7 @@ class Source:
 
     @property
     def encoded_path(self) -> str:
-        """The value of the metadata field `source`, or "" for standard input."""
+        """The input's absolute path, encoded for the artifact's metadata, or "" for standard input."""
         if self.path is None:
             return ""
         path = self.path.absolute()
@@ -54,12 +54,12 @@ def _real_directory(directory: Path) -> Path:
 
 
 class SourceError(CommandError):
-    """One source cannot be put. The command continues with the others."""
+    """One input of `spore put` cannot be read or stored. The command continues with the others."""
 
 
 @dataclass(frozen=True, slots=True)
 class Opened:
-    """An open source. A small one is already read into `inline`. `blocks` raises SourceError."""
+    """An opened input of `spore put`. A small one is already read into `inline`. `blocks` raises SourceError."""
 
     size: int
     mode: int
