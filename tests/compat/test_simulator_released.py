@@ -185,4 +185,4 @@ def test_without_git_history_the_scenario_fails_with_a_one_line_error(tmp_path: 
     )
     assert (ended.returncode, ended.stdout) == (2, "")
     (message,) = ended.stderr.splitlines()
-    assert "this needs a checkout of the repository with its whole history: version 77f4cbb comes out of it" in message
+    assert "this needs a checkout of the repository with its whole history, to load version 77f4cbb" in message

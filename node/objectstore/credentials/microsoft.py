@@ -29,23 +29,23 @@ class Settings:
     def __init__(self, env: Env, account: str = "") -> None:
         self._env = env
         pairs = (pair.partition("=") for pair in env.get("AZURE_STORAGE_CONNECTION_STRING", "").split(";"))
-        self._error_text = {name.strip().lower(): value.strip() for name, _, value in pairs}
+        self._settings = {name.strip().lower(): value.strip() for name, _, value in pairs}
         for name, variables in (
             ("accountname", ("AZURE_STORAGE_ACCOUNT", "AZURE_STORAGE_ACCOUNT_NAME")),
             ("accountkey", ("AZURE_STORAGE_KEY", "AZURE_STORAGE_ACCOUNT_KEY")),
             ("sharedaccesssignature", ("AZURE_STORAGE_SAS_TOKEN",)),
             ("blobendpoint", ("AZURE_STORAGE_SERVICE_ENDPOINT",)),
         ):
-            self._error_text.setdefault(name, next((env[each].strip() for each in variables if env.get(each)), ""))
-        if account and self._error_text["accountname"] not in ("", account):
-            self._error_text = {}
-        self._account = account or self._error_text["accountname"]
+            self._settings.setdefault(name, next((env[each].strip() for each in variables if env.get(each)), ""))
+        if account and self._settings["accountname"] not in ("", account):
+            self._settings = {}
+        self._account = account or self._settings["accountname"]
 
     @property
     def endpoint(self) -> str:
-        if named := self._error_text.get("blobendpoint"):
+        if named := self._settings.get("blobendpoint"):
             return named
-        return f"https://{self._named_account()}.blob.{self._error_text.get('endpointsuffix', 'core.windows.net')}"
+        return f"https://{self._named_account()}.blob.{self._settings.get('endpointsuffix', 'core.windows.net')}"
 
     def _named_account(self) -> str:
         if not self._account.isalnum():
@@ -54,13 +54,13 @@ class Settings:
 
     def credential(self) -> Credential:
         env = self._env
-        if key := self._error_text.get("accountkey"):
+        if key := self._settings.get("accountkey"):
             try:
                 base64.b64decode(key, validate=True)
             except ValueError:
                 raise BucketUnusableError("the storage account key is not base64; copy all of it") from None
             return Credential(self._named_account(), key)
-        if signature := self._error_text.get("sharedaccesssignature"):
+        if signature := self._settings.get("sharedaccesssignature"):
             return Credential(query=word(signature).lstrip("?"))
         if env.get("AZURE_TENANT_ID") and (env.get("AZURE_CLIENT_SECRET") or env.get("AZURE_FEDERATED_TOKEN_FILE")):
             return self._of_principal()
