@@ -173,7 +173,7 @@ class Stream:
             while not (count := self._tls.read_into(view)):
                 self._take(due_bytes)
         except TimeoutError:
-            raise StreamBrokenError(f"{self.peer} stopped sending: closed; the received data is kept") from None
+            raise StreamBrokenError(f"{self.peer} timed out while sending; the received data is kept") from None
         except EOFError:
             raise StreamBrokenError(f"{self.peer} closed the connection") from None
         except (OSError, ValueError) as error:
@@ -196,7 +196,7 @@ class Stream:
             self._waited_seconds, self._window_bytes = 0.0, 0
         elif self._waited_seconds > self.timeouts.stall_seconds:
             rate = f"{self._window_bytes} bytes in {self._waited_seconds:.0f} s"
-            raise StreamBrokenError(f"{self.peer} is too slow ({rate}): closed; the received data is kept")
+            raise StreamBrokenError(f"{self.peer} is too slow ({rate}) and was disconnected; the received data is kept")
 
     def send(self, payload: bytes | memoryview, pace: Callable[[int], int] | None = None) -> None:
         """Send the payload in pieces. `pace(n)` blocks before each piece and returns how many bytes may be sent."""

@@ -202,7 +202,9 @@ class Rotation:
         for sharer in self.ctx.catalog.sharers(record.digest):
             why = f"the trainer had deleted it, and {self.series.kept(sharer)} newer checkpoints are durable"
             self.ctx.report(
-                "warning", "made_room", f"the fleet is full: deleted {called(sharer.name)} {purpose}; {why}"
+                "warning",
+                "made_room",
+                f"all disks are full, so the cluster deleted {called(sharer.name)} {purpose}; {why}",
             )
             self.acceptance.delete(0, sharer, SPACE_MARK)
 

@@ -370,7 +370,8 @@ class DiskSpace:
             return Reason(Code.DISK_FULL, f"less than min_free_bytes ({self._limits.min_free_bytes}) would stay free")
         max_bytes = self._limits.max_bytes
         if max_bytes is not None and self._held_and_reserved_bytes() + size_bytes > max_bytes:
-            return Reason(Code.DISK_FULL, f"this node holds its limit of {max_bytes} bytes for others")
+            why = f"this node holds its limit of {max_bytes} bytes for others, or this artifact would exceed it"
+            return Reason(Code.DISK_FULL, why)
         return ""
 
     def _decide(self, usage: DiskUsage | None) -> None:

@@ -184,7 +184,7 @@ def test_a_stalled_peer_is_disconnected_and_its_data_is_kept(world: World) -> No
     pusher.flush()
     arrived = b.heard.arrival()
     assert arrived.complete == (whole,)
-    assert fails(arrived) == {record.digest: "a stopped sending: closed; the received data is kept"}
+    assert fails(arrived) == {record.digest: "a timed out while sending; the received data is kept"}
     assert b.blobs.missing(record) == (ChunkRange(5, 3),)
     pusher.close()
 
