@@ -126,7 +126,7 @@ class Inventory:
                 self._unattached.discard(link.name)
             return
         self.unknown += 1
-        linked, watched = link.name in self._unattached, self.is_watched(path)  # a link proves that spore made the file
+        linked, watched = link.name in self._unattached, self.is_watched(path)
         if watched:
             self._unattached.discard(link.name)  # the watcher ingests it, and the next scan decides on the link
             if not linked:
@@ -136,8 +136,14 @@ class Inventory:
         if found is not None:
             record, place = found
             self._unattached.discard(link.name)
-            is_replica = record.state is State.LIVE and (linked or path.startswith(f"{PEERS_FOLDER}/"))
-            yield record, replace(place, published=is_replica)
+            ours = path.startswith(f"{PEERS_FOLDER}/") or (linked and self._proves_replica(link, record, place))
+            yield record, replace(place, published=ours and record.state is State.LIVE)
+
+    def _proves_replica(self, link: Path, record: Record, place: Place) -> bool:
+        """Whether a link shows that spore wrote this file. It may be left from a replica that a user overwrote."""
+        if record.origin == self.trees.store.node:
+            return False
+        return _is_link_of(link, place) or (link.is_file() and self._hash_link(link).digest == place.digest)
 
     def _match(self, path: str, record: Record, entry: os.DirEntry[str]) -> Copy | None:
         if record.state is State.LIVE:

@@ -329,3 +329,15 @@ def test_removing_a_replica_that_a_user_already_deleted_removes_its_link(tmp_pat
     shutil.rmtree(bench.root / "models")
     assert bench.blobstore.unlink([bench.manifest.places[PATH]]) == ()
     assert bench.links() == []
+
+
+@pytest.mark.parametrize("in_place", [True, False], ids=["in place", "by a rename"])
+def test_a_users_file_over_a_replica_is_still_the_users_after_a_rebuild(tmp_path, in_place):
+    bench = Holder(tmp_path)
+    bench.replica()
+    if not in_place:
+        (bench.root / PATH).unlink()
+    (bench.root / PATH).write_bytes(NEW)
+    saved = record_of(NEW, f"model/{PATH}")
+    saved = replace(saved, origin=bench.store.node) if in_place else saved
+    assert not scan(Holder(tmp_path), saved, watched=True)[PATH].published
