@@ -132,7 +132,7 @@ class FinalFlush:
 
     def _has_takers(self) -> bool:
         buckets = self._agent.external.buckets.each.values()
-        return bool(self._agent.core.members.sessions) or any(not uploads.refuses for uploads in buckets)
+        return self._agent.core.members.has_contact() or any(not uploads.refuses for uploads in buckets)
 
     def _backlog_seconds(self) -> float:
         """Estimate how many seconds it takes to upload the under-replicated data."""

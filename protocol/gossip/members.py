@@ -26,6 +26,7 @@ from protocol.values import FAILED_STORE, Batch, Member, NodeId, Presence, Rows,
 
 DIAL_MS_MIN = 500  # the first retry: a neighbour that restarts is back in about a second
 DIAL_MS_MAX = 15_000  # bounds how long a returning node waits for a peer that it cannot dial itself
+FIRST_DIALS_MS = 5_000  # the first tick after a start dials peers; this allows for a busy machine
 DIALLING_MS_MAX = 30_000  # timeout for a dial whose result is never reported
 RESTATE_MS_MIN = 2_000  # a change that does not affect placement is advertised after it has lasted this long
 USED_SHARE = 0.01  # smaller changes in disk usage, as a share of capacity, are not advertised
@@ -84,11 +85,13 @@ class Membership:
         self._root_peers: tuple[NodeId, ...] | None = None  # live nodes that have our store
         self._agreed: bool | None = None  # whether all live nodes have the same config hash
         self._audited_until_ms: dict[NodeId, int] = {}  # at most one entry per known node
+        self._first_dials_by_ms = 0
         self._trouble_since_ms = 0  # since when our store has been failing; 0 while it works
 
     # --- our own row ---
 
     def boot(self) -> None:
+        self._first_dials_by_ms = self.ctx.now_ms + FIRST_DIALS_MS
         for member in self.ctx.catalog.members():
             self._know(member.node, member.address)
             self._take(member, enrol=False)  # the rings are built once, below
@@ -373,6 +376,13 @@ class Membership:
         if peer is not None and reachable and self.ctx.now_ms >= peer.dialling_until_ms:
             peer.dialling_until_ms = self.ctx.now_ms + DIALLING_MS_MAX
             self.ctx.emit(Dial(node, peer.address))
+
+    def has_contact(self) -> bool:
+        """Whether a session is open, or this node has just started and its first dial of a peer has no result yet."""
+        if self.sessions:
+            return True
+        untried = (peer for peer in self.peers.values() if peer.address and not (peer.failed_dials or peer.parted_ms))
+        return any(self.ctx.now_ms < max(peer.dialling_until_ms, self._first_dials_by_ms) for peer in untried)
 
     def can_be_reached(self, node: NodeId) -> bool:
         """Whether a session with a node is open or could be dialled."""

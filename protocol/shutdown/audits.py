@@ -70,7 +70,7 @@ class Audits:
                 run.list_page()
             else:
                 run.review()
-            alone = run.listed and not (self.members.sessions or self.members.alive)
+            alone = run.listed and not (self.members.alive or self.members.has_contact())
             if (alone or self.ctx.now_ms >= run.event.deadline_ms) and not run.is_finished():
                 self._answer(request, finished=False)
 

@@ -93,7 +93,7 @@ class Shutdown:
         """Answer a flush if it is complete or cannot complete. Artifacts accepted after the request do not delay it."""
         while flush.unreplicated and not self._is_unreplicated(next(iter(flush.unreplicated))):
             del flush.unreplicated[next(iter(flush.unreplicated))]
-        if flush.unreplicated and self.members.sessions and self.ctx.now_ms < flush.event.deadline_ms:
+        if flush.unreplicated and self.members.has_contact() and self.ctx.now_ms < flush.event.deadline_ms:
             return
         del self._flushes[flush.event.request]
         count = sum(self._is_unreplicated(digest) for digest in flush.unreplicated)
@@ -105,7 +105,7 @@ class Shutdown:
 
     def leave_if_done(self) -> None:
         own = self.backlog.own_open()
-        hopeless = not self.members.sessions
+        hopeless = not self.members.has_contact()
         if self._last is None or self._exited:
             return
         working = self.ctx.has_unlogged_puts or (own and not hopeless)

@@ -246,6 +246,22 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         DELETION,
+        "takes a user's file for a replica because the replica that it replaced has left a link",
+        "storage/blobstore/inventory.py",
+        "(linked and self._proves_replica(link, record, place))",
+        "linked",
+        "-x tests/storage/test_replica_links.py -k still_the_users",
+    ),
+    Mutant(
+        DELETION,
+        "gives up the final flush before its first dials have a result",
+        "protocol/shutdown/sequence.py",
+        "hopeless = not self.members.has_contact()",
+        "hopeless = not self.members.sessions",
+        "-x tests/protocol/core/test_waiting.py -k first_dials",
+    ),
+    Mutant(
+        DELETION,
         "treats a truncated replica as a user's file",
         "storage/blobstore/safe_paths.py",
         "stamp.size < place.size",

@@ -1,5 +1,6 @@
 """Each wait is answered once. A leaving node flushes its backlog, reports what is not durable, and exits in time."""
 
+from functools import partial
 from typing import Any
 
 import pytest
@@ -8,6 +9,7 @@ from protocol import effects as f
 from protocol import events as e
 from protocol import messages as m
 from protocol.fleet import Host
+from protocol.shutdown.audits import AUDIT
 from protocol.values import COPIES_ASKED, Presence, Record
 from tests.support.cores import NOW, Bench, fleet, holding, member, only, place, record, sent
 
@@ -140,7 +142,7 @@ def test_waits_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     for request in range(1, 11):
         assert answers(alpha.handle(e.Await(request, NAME, 2, 0, 0))) == []
     ((_, error, _, _),) = answers(alpha.handle(e.Await(11, NAME, 2, 0, 0)))
-    assert "ask again later" in error
+    assert "retry later" in error
     alpha.handle(e.Cancel(1))
     assert answers(alpha.handle(e.Await(12, NAME, 2, 0, 0))) == []
 
@@ -206,8 +208,14 @@ def test_a_flush_that_times_out_reports_how_many_are_left() -> None:
     assert "1 artifacts are still at risk" in error
 
 
+def dials_failed(alpha):
+    for node in list(alpha.core.members.peers):
+        alpha.done(e.DialFailed(node, "nothing listens there"))
+    return alpha
+
+
 def test_a_flush_without_peers_is_answered_at_once() -> None:
-    alpha = Bench().boot()
+    alpha = dials_failed(Bench().boot())
     alpha.accepted(NAME, 5)
     ((request, error, left, _),) = answers(alpha.handle(e.Flush(3, NOW + BUDGET_MS, leave=False)))
     assert (request, left) == (3, 1)
@@ -235,8 +243,19 @@ def test_a_node_with_nothing_at_risk_says_goodbye_and_exits_at_once() -> None:
     ]
 
 
-def test_a_node_without_peers_exits_at_once_and_reports_its_backlog() -> None:
+@pytest.mark.parametrize("request_of", [e.Audit, partial(e.Flush, leave=False), partial(e.Flush, leave=True)])
+def test_a_node_that_has_just_started_waits_for_its_first_dials(request_of):
     alpha = Bench().boot()
+    alpha.accepted(NAME, 5)
+    out = alpha.done(request_of(9, NOW + BUDGET_MS)) + alpha.done(e.Timer(AUDIT)) + alpha.done(e.Timer(AUDIT))
+    assert (exits(out), only(out, f.Answer)) == ([], [])
+    dials_failed(alpha).done(e.Timer(AUDIT))
+    alpha.tick(50)
+    assert len(exits(alpha.effects)) + sum(answer.request == 9 for answer in only(alpha.effects, f.Answer)) == 1
+
+
+def test_a_node_without_peers_exits_at_once_and_reports_its_backlog() -> None:
+    alpha = dials_failed(Bench().boot())
     made = alpha.accepted(NAME, 5)
     assert exits(leave(alpha)) == [(made,)]
 
@@ -272,7 +291,7 @@ def test_the_timer_of_a_leaving_node_never_passes_its_deadline() -> None:
 
 
 def test_a_node_exits_when_its_last_peer_does() -> None:
-    alpha = ready("beta")
+    alpha = dials_failed(Bench().boot()).connect("beta")
     made = alpha.accepted(NAME, 5)
     leave(alpha)
     assert exits(alpha.done(e.SessionDown("beta", "it was killed")) + alpha.tick(50)) == [(made,)]
