@@ -100,7 +100,7 @@ def test_a_node_without_replicas_finds_a_game_and_reports_unreachable_databases(
         lost = find(fleet, "game-8")
         assert (lost["found"], lost["complete"]) == ([], False)
         assert lost["unsearched"] == [{"name": "game/a/other.db", "why": "a: it is down", "why_code": "unavailable"}]
-        assert lost["not_asked"] == [{"node": "a", "why": "it is down"}]
+        assert lost["not_asked"] == [{"node": "a", "why": "it is down", "why_code": "peer_unreachable"}]
         said = fleet.spore("desk", "find", "game-8", check=False).stdout
         assert "but it may be there" in said
         assert "not searched (a: it is down):\n  game/a/other.db\n" in said

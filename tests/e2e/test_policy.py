@@ -51,7 +51,7 @@ def test_the_holders_match_the_plan_and_every_skipped_node_has_a_reason(fleet: L
         facts = fleet.ask(node, "plan", name="model/best.pth")
         assert [holder["node"] for holder in facts["holders"] if holder["holds"]] != []
         assert {holder["node"] for holder in facts["holders"]} == {"a", "b", "c"}
-        assert facts["others"] == [{"node": "d", "why": "it does not receive the kind model"}]
+        assert facts["others"] == [{"node": "d", "why": "it does not receive the kind model", "why_code": "excluded"}]
 
 
 def test_a_pin_fetches_an_artifact_that_is_replicated_only_on_request(fleet: LocalFleet) -> None:

@@ -192,7 +192,7 @@ def test_an_aws_instance_that_resumes_still_has_a_running_agent(tmp_path_factory
     service = AwsService()
     hosts = {"b": {"provider": "two"}, "c": {"provider": "three"}, "a": {"provider": "aws"}}
     with serving(service) as url, running(hosts, env={"SPORE_METADATA_URL": url}) as fleet:
-        for action, word in (("hibernate", "hibernates"), ("terminate", "will terminate")):
+        for action, word in (("hibernate", "will hibernate"), ("terminate", "will terminate")):
             old = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(time.time() - 3_600))
             service.put("/latest/meta-data/spot/instance-action", json.dumps({"action": action, "time": old}))
             logged(fleet, "a", "notice", f"AWS {word}")

@@ -167,7 +167,7 @@ def test_node_local_directories_are_transferred_completely_and_do_not_overwrite_
         *("gpu-1/gpu-1.log", "gpu-1/model.pt", "gpu-2/gpu-2.log", "gpu-2/model.pt")
     ]
     (failure,) = world.transfer("gpu-*:out", f"{world.url}-one", "--json").report(1)["failures"]
-    assert (failure["name"], "write {node}" in failure["error"]) == ("model.pt", True)
+    assert (failure["name"], "put {node} into" in failure["error"]) == ("model.pt", True)
     (failure,) = world.transfer("*:out", f"{world.url}/{{node}}", "--json").report(1)["failures"]
     assert (failure["node"], "there is no " in failure["error"]) == ("desk", True)
     world.transfer(f"{world.url}/gpu-1", "gpu-*:in", "--json").report()

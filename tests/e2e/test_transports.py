@@ -82,4 +82,4 @@ def test_two_outbound_only_nodes_exchange_an_artifact_through_a_relay() -> None:
             assert facts is not None
             assert {holder["node"] for holder in facts["holders"]} <= {"a", "b"}
         made.until(lambda: not made.ask("a", "status")["at_risk"]["artifacts"], "a knows of the copy", GENEROUS_SECONDS)
-        logged(made, "c", "relayed:", "was carried to b")
+        logged(made, "c", "relayed:", "was relayed to b")

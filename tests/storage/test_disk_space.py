@@ -99,7 +99,7 @@ def test_local_acceptance_stops_at_min_free_bytes_and_resumes_above_it() -> None
     disk = Disk(used=91)
     space = _space(disk, min_free_bytes=8 * K)
     space.require_local(K)
-    with pytest.raises(NoSpaceError, match="free some space or lower min_free_bytes"):
+    with pytest.raises(NoSpaceError, match="free space or lower min_free_bytes"):
         space.require_local(2 * K)
     disk.used = 92.5
     with pytest.raises(NoSpaceError):

@@ -33,7 +33,7 @@ def test_an_upload_to_a_newly_excluded_host_moves_to_another() -> None:
     alpha = ready("beta", "gamma", "delta")
     peer, transfer = pushing(alpha)
     out = alpha.done(e.FleetChanged(without(peer)))
-    assert [(stop.transfer, "may not hold" in stop.why) for stop in only(out, f.Abandon)] == [(transfer, True)]
+    assert [(stop.transfer, "may no longer store" in stop.why) for stop in only(out, f.Abandon)] == [(transfer, True)]
     (pending,) = alpha.core.backlog.own_open()
     assert peer not in pending.asked
     assert len(pending.asked) == 2

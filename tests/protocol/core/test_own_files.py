@@ -153,7 +153,7 @@ def test_a_failed_follow_reports_why_the_path_was_unavailable() -> None:
     (publish,) = only(alpha.done(e.Follow(7, NAME)), f.Publish)
     beside = Place(BESIDE, newer.digest, 1, 9, newer.size, 1)
     (answer,) = only(alpha.done(e.Published(publish.op, ((newer, beside),))), f.Answer)
-    assert "written to training/a.npz just now" in answer.error
+    assert "training/a.npz: another program has just written it" in answer.error
     (refused,) = only(alpha.done(e.Follow(8, "npz/nothing")), f.Answer)
     assert "has no path" in refused.error
 

@@ -280,7 +280,7 @@ def test_a_name_with_the_maximum_timestamp_is_refused_and_the_clock_still_works(
     alpha.told("beta", replace(record(NAME, 9), hlc=HLC_MAX))
     for event in (alpha.put(NAME, 5, request=3), e.Remove(3, NAME)):
         (answer,) = only(alpha.done(event), f.Answer)
-        assert answer.error.startswith(NAME)
+        assert NAME in answer.error.partition(": ")[0]
         assert "rank above" in answer.error
     assert alpha.accepted("checkpoint/checkpoints/other", 6).hlc < HLC_MAX
 
