@@ -122,6 +122,7 @@ def test_the_limits_of_the_local_socket_are_documented() -> None:
 # --- a real agent ---
 
 
+@pytest.mark.system
 def test_the_example_runs_and_responses_have_the_documented_fields(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

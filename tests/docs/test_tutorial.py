@@ -11,6 +11,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import psutil
+import pytest
 
 from tests.docs.pages import read
 
@@ -36,6 +37,7 @@ def kill_agents(directory: Path) -> None:
                 agent.send_signal(signal.SIGKILL)
 
 
+@pytest.mark.system
 def test_the_tutorial_restores_a_checkpoint_on_another_node_and_cleans_up() -> None:
     script = with_free_ports("".join(re.findall(r"^```sh\n(.*?)^```$", read("tutorial.md"), re.MULTILINE | re.DOTALL)))
     with TemporaryDirectory() as name:  # shorter than tmp_path: a socket address has at most 107 bytes

@@ -147,6 +147,7 @@ def layer(path: str) -> set[str]:
     return BELOW["node/cli"] if path.startswith("node/cli/") else BELOW[path.partition("/")[0]]
 
 
+@pytest.mark.system
 def test_packages_import_only_from_lower_layers() -> None:
     upwards = [
         f"{path}:{line} imports {name}"

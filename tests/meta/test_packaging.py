@@ -68,6 +68,7 @@ def test_the_command_is_installed_and_can_be_called() -> None:
     assert callable(command.load())
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("shadow", ["node.py", "protocol.py", "storage/__init__.py", "simulations/__init__.py"])
 def test_a_module_on_pythonpath_does_not_hide_the_agents_packages(tmp_path, shadow):
     (tmp_path / shadow).parent.mkdir(exist_ok=True)
@@ -108,6 +109,7 @@ def imported() -> dict[str, str]:
     return {name: by for name, by in found.items() if name not in sys.stdlib_module_names and name not in PACKAGES}
 
 
+@pytest.mark.system
 def test_every_library_that_is_imported_is_declared() -> None:
     known = declared(PROJECT["project"]["dependencies"]) | BROUGHT_ALONG
     assert {name: by for name, by in imported().items() if name not in known} == {}

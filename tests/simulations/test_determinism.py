@@ -6,6 +6,8 @@ import os
 import subprocess
 import sys
 
+import pytest
+
 from simulations import run
 
 # Fast seeds of several scenarios. Each has about a dozen fault types, except the what-if run.
@@ -22,6 +24,7 @@ for scenario, seeds in {SEEDS}.items():
 """
 
 
+@pytest.mark.system
 def test_no_trace_depends_on_the_hash_seed() -> None:
     started = [
         subprocess.Popen(
@@ -35,6 +38,7 @@ def test_no_trace_depends_on_the_hash_seed() -> None:
     assert said == other
 
 
+@pytest.mark.system
 def test_equal_seeds_give_equal_reports_and_others_do_not() -> None:
     assert run("crash", seed=5) == run("crash", seed=5)
     assert run("crash", seed=5).trace_hash != run("crash", seed=6).trace_hash

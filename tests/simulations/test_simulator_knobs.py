@@ -41,6 +41,7 @@ def finished(options: Options, seed: int = 1) -> World:
 # --- random faults ---
 
 
+@pytest.mark.system
 @pytest.mark.parametrize(
     ("fault", "point"),
     [

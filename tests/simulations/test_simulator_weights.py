@@ -27,6 +27,7 @@ WEIGHTS = tuple(Random(index).randbytes(MINIATURE_BYTES) for index in range(CHUN
 TRAINED = tuple(changed(chunk, 1, Random(chunk)) for chunk in WEIGHTS)
 
 
+@pytest.mark.system
 @pytest.mark.parametrize(("scenario", "wanted"), [("weights", MISHAPS), ("swarm", {"guess_used", "difference_used"})])
 def test_no_promise_is_broken_and_every_failure_mode_occurs(scenario: str, wanted: set[str]) -> None:
     missing = set(wanted)

@@ -45,6 +45,7 @@ def simulate(*words: str) -> Result:
 # --- the scenarios ---
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("first", range(1, SWARM_SEEDS + 1, CHUNK))
 def test_a_swarm_of_seeds_breaks_no_promise(first: int) -> None:
     for seed in range(first, first + CHUNK):
@@ -58,6 +59,7 @@ def test_a_leaving_node_may_list_a_conflict_copy_under_its_new_name() -> None:
     assert run("swarm", seed=700186).violations == ()
 
 
+@pytest.mark.system
 @pytest.mark.parametrize(
     "scenario", ["partition", "spot-storm", "nfs-fleet", "deletes", "rolling-restart", "flaky-wan"]
 )
@@ -286,6 +288,7 @@ def test_rules_are_violations_without_times_names_and_numbers() -> None:
 # --- the command line ---
 
 
+@pytest.mark.system
 def test_the_text_output_lists_losses_and_remedies() -> None:
     result = simulate("--hosts", str(HOSTS), "--kill", "[hv]*:20", "--kill", "nebius*:21", "--operations", "3")
     assert result.exit_code == 1

@@ -2,6 +2,7 @@
 
 import asyncio
 
+import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
@@ -21,6 +22,7 @@ from tests.support.catalogs import (
 )
 
 
+@pytest.mark.system
 @given(groups)
 @settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 def test_both_catalogs_agree_after_any_history(history: list[list[Batch]]) -> None:

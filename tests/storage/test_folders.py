@@ -46,6 +46,7 @@ def test_a_folder_arrives_whole_under_its_name(origin: Bench, receiver: Bench) -
     assert receiver.staged() == []
 
 
+@pytest.mark.system
 def test_a_directory_is_served_as_a_tar_with_the_plain_hash_of_the_record(origin: Bench, tmp_path: Path) -> None:
     write_folder(origin.root / PATH)
     accepted = origin.blobstore.accept_folder(PATH)

@@ -202,6 +202,7 @@ def test_a_version_dropped_for_lack_of_space_is_reported_by_name() -> None:
 # --- agents ---
 
 
+@pytest.mark.system
 def test_every_rotated_checkpoint_is_replicated_over_a_slow_link() -> None:
     hosts = {**HOSTS, "a": {"provider": "one", "bandwidth_limit": "2 MB/s"}}
     with running(hosts, copy_max="1 MiB") as fleet:
@@ -224,6 +225,7 @@ def test_every_rotated_checkpoint_is_replicated_over_a_slow_link() -> None:
         assert [line for line in lines(fleet, "a") if " lost: " in line or "not_removed" in line] == []
 
 
+@pytest.mark.system
 def test_hard_links_left_by_a_crash_are_removed_after_replication() -> None:
     with running() as fleet:
         path = written(fleet, "a", "checkpoints/step-0", LARGE)

@@ -52,6 +52,7 @@ class Recorder:
         self.wal.release(ids)
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("times", [1, 3])
 @pytest.mark.parametrize("code", [errno.ENOSPC, errno.EIO])
 @pytest.mark.parametrize("verb", ["writev", "fdatasync", "fsync", "fsync_dir", "open", "ftruncate", "unlink"])

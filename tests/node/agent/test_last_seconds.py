@@ -95,6 +95,7 @@ def test_a_forced_exit_succeeds_while_the_core_changes_concurrently(process: Any
     assert ended.value.args == (daemon.EXIT_UNSAFE,)
 
 
+@pytest.mark.system
 @pytest.mark.skipif(not sys.platform.startswith("linux") or os.geteuid() != 0, reason="needs the right to do so")
 def test_shutdown_raises_the_priority_of_every_thread() -> None:
     done = subprocess.run([sys.executable, "-c", THREADS], capture_output=True, text=True, check=True)

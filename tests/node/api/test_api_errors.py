@@ -95,6 +95,7 @@ VALUES = st.recursive(
 )
 
 
+@pytest.mark.system
 @given(
     st.sampled_from(sorted(COMMANDS)),
     st.dictionaries(st.sampled_from(["id", "name", "kind", "size", "mode", "copies", "deadline_seconds"]), VALUES),

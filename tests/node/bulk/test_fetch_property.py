@@ -16,6 +16,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
@@ -241,6 +242,7 @@ class Life:
         return Fetcher(RECORD, tuple(sources), self.bench.blobstore, connections, meter, Job(), told).run()  # type: ignore[arg-type]
 
 
+@pytest.mark.system
 @given(lives, st.booleans())
 @settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 def test_published_bytes_are_correct_after_any_source_disk_and_restart_faults(

@@ -22,6 +22,7 @@ CHANGES = {
 }
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("change", CHANGES)
 def test_files_that_only_moved_in_the_archive_are_not_sent(tmp_path: Path, change: str) -> None:
     with world_in(tmp_path) as world:

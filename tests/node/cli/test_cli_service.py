@@ -69,6 +69,7 @@ def test_the_unit_matches_the_ansible_role_except_for_the_sandbox(node: Path) ->
     }
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("whose", ["--system", "--user"])
 def test_the_unit_passes_systemd_analyze(node: Path, tmp_path: Path, whose: str) -> None:
     text = spore("service", "show", whose).stdout

@@ -255,6 +255,7 @@ def test_the_config_hash_depends_on_values_and_not_on_formatting() -> None:
     assert first.hash != third.hash
 
 
+@pytest.mark.system
 def test_the_hash_is_the_same_in_every_process() -> None:
     code = f"from node.config import load_fleet; print(load_fleet({str(ROOT)!r}).hash)"
     seeds = ("0", "1", "12345")
@@ -384,6 +385,7 @@ KEYS = st.sampled_from(
 TREES = st.recursive(LEAVES, lambda inner: st.lists(inner, max_size=3) | st.dictionaries(KEYS, inner, max_size=4))
 
 
+@pytest.mark.system
 @settings(max_examples=300, deadline=None)
 @given(st.dictionaries(st.sampled_from(["cluster", "hosts", "kinds", "sync_routing"]), TREES))
 def test_any_tree_of_settings_raises_nothing_but_a_configuration_error(tree: dict[str, object]) -> None:

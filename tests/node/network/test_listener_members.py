@@ -208,6 +208,7 @@ def tool(name: str) -> str:
     return found
 
 
+@pytest.mark.system
 def test_curl_fetches_a_blob_by_range_with_a_nodes_certificate_and_nothing_without(
     a: Identity, b: Identity, tmp_path: Path
 ) -> None:
@@ -238,6 +239,7 @@ def test_curl_fetches_a_blob_by_range_with_a_nodes_certificate_and_nothing_witho
     run(story)
 
 
+@pytest.mark.system
 def test_aria2c_fetches_a_blob_over_several_connections(a: Identity, b: Identity, tmp_path: Path) -> None:
     aria2c = tool("aria2c")
 

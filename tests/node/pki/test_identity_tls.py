@@ -355,6 +355,7 @@ def test_asyncio_on_both_ends_exchanges_bytes(a: Node, b: Node) -> None:
     assert asyncio.run(asyncio.wait_for(exchange(), GENEROUS_SECONDS)) == b"echo"
 
 
+@pytest.mark.system
 def test_curl_with_a_nodes_certificate_verifies_the_listeners_name(a: Node, b: Node) -> None:
     curl = shutil.which("curl")
     if curl is None:

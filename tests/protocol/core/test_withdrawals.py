@@ -70,6 +70,7 @@ def test_the_number_of_rows_does_not_grow_with_the_number_of_saves(monkeypatch: 
     assert max(rows) <= (3 + 10 + 2) * len(world.nodes)
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("scenario", ["swarm", "nfs-fleet", "deletes", "half-upgraded"])
 def test_no_retracted_holding_returns_even_if_retractions_are_deleted_at_once(
     scenario: str, monkeypatch: pytest.MonkeyPatch
