@@ -11,7 +11,7 @@ creates its own. The answer is thus known right after a restart. That matters be
 may never become durable.
 
 A missing record proves little: a new node may be paused before its record has spread. A member without one counts as
-older only if we knew it before this start, or if another member is known to be older.
+older only if we knew it before our own upgrade, or if another member is known to be older.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ class Capabilities:
         self.ctx = ctx
         self.members = members
         self._since_ms: dict[NodeId, int] | None = None  # when each member was first seen without a record
-        self._inherited: frozenset[NodeId] = frozenset()  # the members that were silent when this process started
+        self._inherited: frozenset[NodeId] = frozenset()  # the members that were silent when this node was upgraded
 
     def declaration(self) -> str:
         """Return the name of the record that declares our support for directory artifacts, or "" if it exists."""
@@ -63,7 +63,7 @@ class Capabilities:
         if self._since_ms is None:  # a member known from an earlier run has had time since its last row
             knew = self.ctx.current(folders_name(self.ctx.node)) is None  # otherwise that run may have ended too early
             self._since_ms = {node: min(now, stamp_ms(rows[node].seq)) for node in silent} if knew else {}
-            self._inherited = frozenset(silent)
+            self._inherited = frozenset(self._since_ms)
         self._since_ms = {node: self._silent_since(self._since_ms.get(node, now), node) for node in silent}
         late = [node for node, since_ms in self._since_ms.items() if now - since_ms >= PATIENCE_MS]
         older = [node for node, word in words.items() if word is False]

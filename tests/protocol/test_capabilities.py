@@ -72,11 +72,14 @@ def test_a_restart_in_a_brand_new_fleet_counts_no_member_as_older() -> None:
     assert without_folders(alpha) == ["beta"]
 
 
-def test_a_node_that_died_before_the_records_arrived_waits_for_them_again() -> None:
+def test_a_restart_before_the_records_arrived_counts_no_member_as_older_without_evidence() -> None:
+    """Both nodes may have been killed right after the cluster was created."""
     alpha = Bench().has(long_there("beta"), record(folders_name("alpha"), 0, "alpha")).boot()
     assert without_folders(alpha) == []
     alpha.tick(PATIENCE_MS)
-    assert without_folders(alpha) == ["beta"]
+    assert without_folders(alpha) == []
+    alpha.connect("gamma", folders=False)
+    assert without_folders(alpha) == ["beta", "gamma"]
 
 
 def restarted(alpha: Bench) -> Bench:
