@@ -30,6 +30,7 @@ SYSTEM_FILES = (
     "client/test_client_trainers.py",
     "node/backup/*",
     "node/cli/test_cli_completion.py",
+    "node/cli/test_cli_service.py",
     "node/dashboard/test_browser.py",
     "node/mirror/test_mirror_sending.py",
     "node/objectstore/*",

@@ -64,7 +64,7 @@ def test_a_missing_copy_of_the_newest_version_comes_from_a_holder() -> None:
 def test_too_few_stores_are_reported() -> None:
     found = advised([candidate("alpha", holds=True), candidate("beta", "y", holds=True)])
     assert [advice.action for advice in found] == ["grow"]
-    assert "only 1 of the 2 stores" in found[0].why
+    assert "needs 2 stores, but only 1" in found[0].why
 
 
 def test_a_fleet_in_a_single_failure_domain_is_reported() -> None:

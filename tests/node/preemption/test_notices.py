@@ -84,7 +84,7 @@ def test_an_on_demand_aws_instance_is_not_reported_as_spot(aws: tuple[AwsService
 def test_an_unreadable_aws_response_is_an_error_and_not_a_notice(aws: tuple[AwsService, Aws], text: str) -> None:
     service, source = aws
     service.put(ACTION, text)
-    with pytest.raises(SourceError, match="cannot be read"):
+    with pytest.raises(SourceError, match="returned no JSON object"):
         source.poll()
 
 
