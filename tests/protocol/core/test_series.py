@@ -107,6 +107,14 @@ def test_a_copy_is_evicted_once_two_newer_ones_are_durable_and_all_nodes_agree()
     assert alpha.catalog.record(step(1).key) is not None  # the record stays
 
 
+def test_the_last_copy_elsewhere_stays_if_only_the_origin_confirms_its_file():
+    alpha = holder(step(1), step(2), step(3))
+    swept(alpha)
+    one = (digest(1),)
+    out = alpha.hears("gamma", m.Confirmed(one, (), one)) + alpha.hears("beta", m.Confirmed(one, one, one))
+    assert only(out + alpha.settle(), f.Unlink) == []
+
+
 def test_the_last_copy_elsewhere_stays_though_the_origin_has_its_file() -> None:
     alpha = holder(step(1), step(2), step(3), holders=("alpha",))
     alpha.has(*(holding("gamma", number) for number in (2, 3)))
