@@ -259,6 +259,11 @@ class Membership:
         row = self.own if node == self.ctx.node else self._rows.get(node)
         return self.is_around(node) and (row is None or (row.store == store and not row.failed))
 
+    def is_replaced(self, node: NodeId, store: StoreId) -> bool:
+        """Whether `node` now has another store, and no live node has this one."""
+        row = self.own if node == self.ctx.node else self._rows.get(node)
+        return row is not None and row.store != store and store not in self._live_stores()
+
     def mark_audited(self, nodes: Iterable[NodeId], brief: bool = False) -> None:
         """Note that `spore safe` is checking these nodes, so they may be destroyed without further notice."""
         until_ms = self.ctx.now_ms + (AUDITED_BRIEF_MS if brief else AUDITED_MS)

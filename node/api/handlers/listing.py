@@ -64,6 +64,7 @@ class ListingHandler:
                 "verified_at": holder.holding.seq >> 16,
             }
             for holder in found.holders
+            if not self.agent.core.members.is_replaced(holder.holding.node, holder.holding.store)
         ]
         record = found.record
         return {

@@ -299,3 +299,10 @@ def test_a_peer_that_holds_a_copy_without_sending_its_receipt_is_offered_it_agai
     for _ in range(20):
         alpha.tick()
     assert len(sent(alpha.effects, m.Offer)) == 2
+
+
+def test_a_store_is_replaced_only_if_its_node_has_another_and_no_live_node_has_it():
+    members = Bench().boot().connect("beta", "gamma").core.members
+    stores = [store_of("beta"), store_of("gamma"), store_of("old")]
+    assert [members.is_replaced("beta", store) for store in stores] == [False, False, True]
+    assert [members.is_replaced(node, store_of("old")) for node in ("alpha", "unknown")] == [True, False]
