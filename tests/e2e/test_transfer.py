@@ -93,7 +93,7 @@ def test_nodes_share_the_work_on_files_and_one_large_object_in_both_directions(w
     for report in (up, down):
         assert (report["moved_files"], report["moved_bytes"], report["source_files"]) == (41, size, 41)
         assert [24 * MIB < moved < 41 * MIB for _, moved in sorted(by_node(report).items())] == [True, True]
-    logged(world.fleet, "gpu-1", "@desk transfers", world.url)
+    logged(world.fleet, "gpu-1", "@desk", "transfer_started", world.url)
 
 
 def test_other_nodes_take_over_from_a_dead_node_although_the_command_died_with_it(world: World) -> None:

@@ -215,7 +215,7 @@ def test_a_failed_transport_is_reported_with_its_reason(only_ssh: tuple[Fetcher,
     events = [report.event for report in fetcher.node.heard.reports]
     assert events == ["transport", "transport_failed", "transport"]  # the second transport succeeded
     (chosen,) = [r.message for r in fetcher.node.heard.reports if " by rsync: " in r.message]
-    assert chosen.startswith(f"{record.name} from a by rsync: a is reachable by SSH")
+    assert chosen.startswith(f"fetching {record.name} from a by rsync: a is reachable by SSH")
 
 
 def test_scratch_files_of_the_previous_run_are_deleted(tmp_path: Path) -> None:
