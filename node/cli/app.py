@@ -113,9 +113,9 @@ def _explain(error: CommandError, directory: Path | None) -> str:
     if isinstance(error, AgentResponseError) and error.code is Code.UNSUPPORTED_REQUEST:
         return f"the running agent is too old for this ({error.message.partition(';')[0]}); upgrade it, and restart it"
     if error.code is Code.NO_AGENT and directory and (directory / "identity").is_dir():
-        from node.pki.load_node import shut_out
+        from node.pki.load_node import why_cannot_start
 
-        if why := shut_out(directory):
+        if why := why_cannot_start(directory):
             return f"no agent runs at {directory}, and none can start: {why}"
     return error.message
 

@@ -19,7 +19,7 @@ UNREAD_FOLDERS_MAX = 10_000  # beyond this, the scan does not count as complete
 
 @dataclass(frozen=True, slots=True)
 class Baseline:
-    """What the last complete scan covered: the root's inode, the mounted devices and the unreadable directories."""
+    """The scope of the last complete scan: the root's inode, the mounted devices and the unreadable directories."""
 
     root: tuple[int, int]
     devices: frozenset[int]

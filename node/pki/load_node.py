@@ -25,7 +25,7 @@ def load_node(directory: Path) -> tuple[Identity, Fleet]:
     return identity, fleet
 
 
-def shut_out(directory: Path) -> str:
+def why_cannot_start(directory: Path) -> str:
     """Return why a former member cannot start (an expired certificate, or removal from the hosts file), or ""."""
     try:
         load_node(directory)

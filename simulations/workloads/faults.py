@@ -132,7 +132,7 @@ class Faults:
             self._later(AWAY_MS, node.replace_machine)
 
     def _wipe(self, node: SimNode) -> None:
-        """Delete a running agent's file storage and restart it later, sometimes after peers give up its copies."""
+        """Delete a running agent's root and restart it later, sometimes after peers stop counting its copies."""
         if node.is_ready() and not (node.store.shared or node.store.gone):
             node.lose_root()
             self._later(WIPED_MS, node.renew_root)

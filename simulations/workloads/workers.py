@@ -1,4 +1,4 @@
-"""The workload for rehearsing given faults: every node adds artifacts, and none are modified or deleted.
+"""The workload of a what-if simulation: every node adds artifacts, and none are modified or deleted.
 
 Any loss is therefore caused by the specified faults. The artifacts depend only on the seed and the hosts, so runs with
 other settings are comparable.

@@ -225,7 +225,7 @@ def are_there(files: FileLayer, path: Path, record: Record) -> bool:
 
 
 def remove_parts(files: FileLayer, path: Path, count: int = 0) -> None:
-    """Delete a directory's separately staged files. Of the first `count`, some may already have been moved away."""
+    """Delete a directory's separately staged files. The first `count` parts may already have been moved."""
     number = 0
     while remove_if_there(files, path.with_name(f"{path.name}.part{number}")) or number < count:
         number += 1
