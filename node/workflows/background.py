@@ -1,20 +1,96 @@
-"""Starts an agent in the background: for `--start`, and on laptops, which run no service."""
+"""Finds the agent of a data directory, or starts it in the background."""
 
 from __future__ import annotations
 
+import fcntl
 import os
+import socket
+import struct
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 from pathlib import Path
 
+from node.host.atomic_files import open_lock
 from node.ipc.address import LAPTOP_MARK
 from node.ipc.client import Client
-from node.ipc.errors import AgentStartingError, NoAgentError
+from node.ipc.errors import AgentStartingError, CommandError, NoAgentError
+from node.workflows.errors import usage_errors
+from protocol.errors import Code
 
-START_SECONDS = 60.0
+START_SECONDS = 900.0  # replaying a long WAL takes minutes; the systemd unit allows as long
+ANSWER_SECONDS = 60.0  # an agent that listens and does not answer for this long is hung
 PEERS_SECONDS = 5.0  # to wait for the first peer; without a network the command continues anyway
-POLL_SECONDS = 0.1
+POLL_SECONDS = 0.05
 LOG, PROCESS = "agent.log", "agent.pid"
-ERROR_PREFIX = "spore agent: "  # prefix of the error line of an agent that fails to start
+LOG_BYTES_MAX = 16 << 20  # a larger log becomes agent.log.1 at the next start
+ERROR_BYTES = 4096  # enough for the last line of the log
+# The agent needs no token, and must not report to the service manager of the command that starts it.
+NOT_INHERITED = ("SPORE_TOKEN", "NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID")
+
+
+@dataclass(frozen=True, slots=True)
+class RunningAgent:
+    """An agent that answers on its socket."""
+
+    process: int  # 0 if it runs in another PID namespace, such as a sidecar's
+    started: bool  # by this call
+    child: bool  # of this process; false if it was running already, or if systemd started it
+
+
+def ensure_agent(directory: Path, peers_seconds: float = 0.0) -> RunningAgent:
+    """Find the agent of a data directory or start it in the background, and wait until it answers.
+
+    If a systemd unit is installed for the directory, systemd starts the agent. Otherwise the agent runs in a session of
+    its own, inherits the environment, logs to `agent.log` and outlives the caller. Concurrent callers start one agent.
+    After a start, this waits up to `peers_seconds` for the first peer.
+
+    Raises NoAgentError if the directory holds no node or the agent refuses to start, else CommandError.
+    """
+    with suppress(AgentStartingError):
+        if (process := agent_process(directory)) is not None:
+            return RunningAgent(process, started=False, child=False)
+    if not (directory / "identity").is_dir():
+        raise NoAgentError(
+            f"there is no node at {directory}; pass its data directory, or create one with `spore init` or `spore join`"
+        )
+    with usage_errors(writing=directory), _one_starter(directory):
+        found = _start(directory)
+    if found.started:
+        _await_peer(directory, peers_seconds)
+    return found
+
+
+def agent_process(directory: Path) -> int | None:
+    """Return the PID of the agent that answers, 0 if it is in another PID namespace, or None if no agent listens.
+
+    Raises AgentStartingError, or CommandError if the agent is hung.
+    """
+    try:
+        with Client(directory, ANSWER_SECONDS) as client:
+            client.ask("limit")  # the cheapest request
+            credentials = client.sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("3i"))
+    except AgentStartingError:
+        raise
+    except TimeoutError:
+        message = f"the agent at {directory} does not answer; see `spore logs`, and run `spore restart`"
+        raise CommandError(message, code=Code.AGENT_BUSY) from None
+    except CommandError as error:
+        if error.code in (Code.NO_AGENT, Code.AGENT_STOPPING):
+            return None
+        raise
+    return int(struct.unpack("3i", credentials)[0])
+
+
+def is_locked(directory: Path) -> bool:
+    """Return whether a process holds the agent's lock. An agent holds it until it has exited. Raises OSError."""
+    with open_lock(directory / "lock") as lock:
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return True
+    return False
 
 
 def is_laptop(directory: Path) -> bool:
@@ -22,28 +98,60 @@ def is_laptop(directory: Path) -> bool:
 
 
 def agent_at(directory: Path) -> None:
-    """Wait until the agent responds. On a node that joined with `--laptop`, start it if needed. Raises NoAgentError."""
-    try:
+    """Check that the agent listens. On a node that joined with `--laptop`, start it if needed. Raises NoAgentError."""
+    if is_laptop(directory):
+        ensure_agent(directory, PEERS_SECONDS)
+    else:
         Client(directory).close()
-    except NoAgentError as error:
-        if not is_laptop(directory):
-            raise
-        _await(directory, None if isinstance(error, AgentStartingError) else _spawn(directory), PEERS_SECONDS)
 
 
 def start(directory: Path, peers_seconds: float) -> int:
     """Start an agent, wait up to `peers_seconds` for it to reach a peer, and return its PID. Raises NoAgentError."""
-    process = _spawn(directory)
-    _await(directory, process, peers_seconds)
-    return process
+    return ensure_agent(directory, peers_seconds).process
 
 
 def started_here(directory: Path, process: int) -> bool:
-    """Return whether `process` is an agent that this module started."""
+    """Return whether `process` is an agent that this module started, or the child of that agent's supervisor."""
     try:
-        return (directory / PROCESS).read_bytes().strip() == b"%d" % process
+        parent = Path(f"/proc/{process}/stat").read_bytes().rpartition(b")")[2].split()[1]
+        recorded = (directory / PROCESS).read_bytes().strip()
     except OSError:
         return False
+    return recorded == b"%d" % process or (recorded == parent and recorded != b"1")
+
+
+@contextmanager
+def _one_starter(directory: Path) -> Iterator[None]:
+    """Lock the directory itself, so that concurrent commands do not start two agents."""
+    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX)
+        yield
+    finally:
+        os.close(descriptor)
+
+
+def _start(directory: Path) -> RunningAgent:
+    """Start the agent as soon as no other one is starting or exiting, and wait until it answers."""
+    from node.workflows import systemctl
+
+    unit, started, child = systemctl.installed_unit(directory), False, 0
+    until = time.monotonic() + START_SECONDS
+    while time.monotonic() < until:
+        with suppress(AgentStartingError):
+            if (process := agent_process(directory)) is not None:
+                return RunningAgent(child or process, started, bool(child))
+            if child and _has_exited(child):
+                raise NoAgentError(_startup_error(directory))
+            if unit and started and not systemctl.main_process(unit):
+                raise NoAgentError(f"the agent exited after it had started; see `{systemctl.journal(unit)}`")
+            if unit and not started:
+                systemctl.control(unit, "start")
+                started = True
+            elif not (started or is_locked(directory)):
+                started, child = True, _spawn(directory)
+        time.sleep(POLL_SECONDS)
+    raise AgentStartingError(f"the agent at {directory} is still starting; `spore status` shows its progress")
 
 
 def _spawn(directory: Path) -> int:
@@ -51,31 +159,41 @@ def _spawn(directory: Path) -> int:
 
     from node.host.interpreter import python_running
 
+    path = directory / LOG
+    with suppress(FileNotFoundError):
+        if path.stat().st_size > LOG_BYTES_MAX:
+            path.replace(directory / f"{LOG}.1")
     command = [*python_running("node.cli"), "agent", str(directory.absolute())]
-    with open(os.open(directory / LOG, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as log:
-        process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True)
-    process.returncode = 0  # `_await` reaps it; `Popen` must neither do so nor warn that it still runs
+    environment = {name: value for name, value in os.environ.items() if name not in NOT_INHERITED}
+    with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600), "wb") as log:
+        process = subprocess.Popen(
+            command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=environment, start_new_session=True
+        )
+    process.returncode = 0  # `_has_exited` reaps it; `Popen` must neither do so nor warn that it still runs
     (directory / PROCESS).write_text(f"{process.pid}\n")
     return process.pid
 
 
-def _await(directory: Path, process: int | None, peers_seconds: float) -> None:
-    until = time.monotonic() + START_SECONDS
-    while True:
-        try:
-            with Client(directory, START_SECONDS) as client:
-                until = min(until, time.monotonic() + peers_seconds)
-                if any(peer["state"] == "alive" for peer in client.ask("peers")) or time.monotonic() >= until:
-                    return
-        except (NoAgentError, TimeoutError):
-            if time.monotonic() > until or (process and os.waitpid(process, os.WNOHANG)[0]):
-                raise NoAgentError(_startup_error(directory)) from None
-        time.sleep(POLL_SECONDS)
+def _has_exited(child: int) -> bool:
+    try:
+        return bool(os.waitpid(child, os.WNOHANG)[0])
+    except ChildProcessError:  # the caller reaps all children, as PID 1 does
+        return True
+
+
+def _await_peer(directory: Path, seconds: float) -> None:
+    until = time.monotonic() + seconds
+    with suppress(TimeoutError), Client(directory, ANSWER_SECONDS) as client:
+        while time.monotonic() < until and not any(peer["state"] == "alive" for peer in client.ask("peers")):
+            time.sleep(POLL_SECONDS)
 
 
 def _startup_error(directory: Path) -> str:
-    log = directory / LOG
-    last = log.read_text(errors="replace").strip().rpartition("\n")[2] if log.exists() else ""
+    from node.workflows.systemctl import ERROR_PREFIX
+
+    with (directory / LOG).open("rb") as log:
+        log.seek(max(0, log.seek(0, os.SEEK_END) - ERROR_BYTES))
+        last = log.read().decode(errors="replace").strip().rpartition("\n")[2]
     if last.startswith(ERROR_PREFIX):
-        return f"the agent does not start: {last.removeprefix(ERROR_PREFIX)}; then run `spore agent {directory}`"
-    return f"the agent does not start; {log} says why"
+        return f"the agent does not start: {last.removeprefix(ERROR_PREFIX)}; then run `spore start`"
+    return f"the agent does not start; {directory / LOG} says why"

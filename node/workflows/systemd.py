@@ -6,7 +6,6 @@ import os
 import signal
 import socket
 import struct
-import subprocess
 import sys
 import time
 from contextlib import suppress
@@ -18,12 +17,11 @@ from node.ipc.address import FOLDER_VARIABLE, user_name
 from node.ipc.client import Client
 from node.ipc.errors import EXIT_USAGE, AgentStartingError, CommandError, NoAgentError
 from node.workflows.background import POLL_SECONDS, started_here
+from node.workflows.systemctl import is_booted, journal, main_process, run, startup_error, systemctl
 from node.workflows.systemd_unit import Unit
 from protocol.errors import Code
 
-BOOTED = Path("/run/systemd/system")  # exists if the machine was booted with systemd: sd_booted(3)
 LAST_FLUSH_SECONDS = 600.0  # for a replaced agent to exit; far above `flush_seconds`
-LOG_LINES = 5
 AGENT_VARIABLES = ("SPORE_", "AWS_", "AZURE_", "GOOGLE_", "CLOUDSDK_")  # prefixes of the variables that an agent reads
 
 
@@ -51,16 +49,16 @@ def install(unit: Unit, directory: Path) -> None:
     running = _running_outside(unit, directory)
     unit.path.parent.mkdir(parents=True, exist_ok=True)
     replace_file(unit.path, text.encode(), mode=0o644)
-    _systemctl(unit, "daemon-reload")
-    _systemctl(unit, "enable", unit.path.name)
+    systemctl(unit, "daemon-reload")
+    systemctl(unit, "enable", unit.path.name)
     if running:
         _stop_process(running)
-    if _run("systemctl", *unit.scope, "restart", unit.path.name).returncode:
-        why = _startup_error(unit)
+    if run("systemctl", *unit.scope, "restart", unit.path.name).returncode:
+        why = f"{error}; then install it again" if (error := startup_error(unit)) else f"`{journal(unit)}` says why"
         raise CommandError(f"{unit.path} is written, but the agent does not start: {why}", code=Code.STARTUP_FAILED)
     print(f"the agent of {directory} runs as {unit.path}")
     print(_enable_linger(unit))
-    print(f"to see its log: `{_journal(unit)}`; to remove it: `{_removal(unit)}`")
+    print(f"to see its log: `{journal(unit)}`; to remove it: `{_removal(unit)}`")
     if stated := sorted(name for name in os.environ if name.startswith(AGENT_VARIABLES) and name != FOLDER_VARIABLE):
         print(f"the unit does not inherit {', '.join(stated)} from this shell: set them in {unit.environment}")
 
@@ -72,18 +70,18 @@ def remove(unit: Unit) -> None:
         print(f"there is no {unit.path}{there}")
         return
     _require_manager(unit)
-    _systemctl(unit, "disable", "--now", unit.path.name)
-    unsafe = _systemctl(unit, "show", "--property=Result", "--value", unit.path.name) != "success"
+    systemctl(unit, "disable", "--now", unit.path.name)
+    unsafe = systemctl(unit, "show", "--property=Result", "--value", unit.path.name) != "success"
     unit.path.unlink()
-    _systemctl(unit, "daemon-reload")
-    _run("systemctl", *unit.scope, "reset-failed", unit.path.name)  # fails harmlessly if the unit has no failed state
+    systemctl(unit, "daemon-reload")
+    run("systemctl", *unit.scope, "reset-failed", unit.path.name)  # fails harmlessly if the unit has no failed state
     print(f"the agent is stopped and {unit.path} removed; {directory} is unchanged")
     if unsafe:
-        print(f"the agent did not exit cleanly, so some data may not be replicated: see `{_journal(unit)}`")
+        print(f"the agent did not exit cleanly, so some data may not be replicated: see `{journal(unit)}`")
 
 
 def _require_manager(unit: Unit) -> None:
-    if not BOOTED.is_dir():
+    if not is_booted():
         raise CommandError(
             "systemd is not running, as in most containers; run `spore agent` from the entry point, or use "
             "deploy/spot/spore-spot.sh",
@@ -91,7 +89,7 @@ def _require_manager(unit: Unit) -> None:
         )
     if unit.system and os.geteuid():
         raise CommandError("a system unit needs root; use sudo and --dir, or --user", EXIT_USAGE)
-    if not unit.system and _run("systemctl", "--user", "show-environment").returncode:
+    if not unit.system and run("systemctl", "--user", "show-environment").returncode:
         raise CommandError(
             "this session has no systemd user manager, as after su or sudo; log in as this user, or use sudo "
             "with --system and --dir",
@@ -111,7 +109,7 @@ def _running_outside(unit: Unit, directory: Path) -> int:
         raise
     except NoAgentError:
         return 0
-    if _systemctl(unit, "show", "--property=MainPID", "--value", unit.path.name) == str(process):
+    if main_process(unit) == process:
         return 0
     if not started_here(directory, process):
         raise CommandError(f"an agent runs at {directory} already, as process {process}; stop it first", EXIT_USAGE)
@@ -137,36 +135,11 @@ def _enable_linger(unit: Unit) -> str:
     user = user_name(os.geteuid())
     if unit.system or Path("/var/lib/systemd/linger", user).exists():
         return "it starts at every boot, and restarts if it exits"
-    if not _run("loginctl", "--no-ask-password", "enable-linger", user).returncode:
+    if not run("loginctl", "--no-ask-password", "enable-linger", user).returncode:
         return "it starts at every boot, and restarts if it exits: `loginctl enable-linger` is now on for you"
     return f"IT STOPS WHEN YOU LOG OUT, until you run `sudo loginctl enable-linger {user}`"
-
-
-def _startup_error(unit: Unit) -> str:
-    lines = _run("journalctl", *unit.scope, "-u", unit.path.name, "-o", "cat", "-n", "20").stdout.splitlines()
-    said = [line.removeprefix("spore agent: ") for line in lines[-LOG_LINES:] if line.startswith("spore agent: ")]
-    return f"{said[-1]}; then install it again" if said else f"`{_journal(unit)}` says why"
-
-
-def _journal(unit: Unit) -> str:
-    return " ".join(["journalctl", *unit.scope, "-u", unit.name])
 
 
 def _removal(unit: Unit) -> str:
     whose = "" if unit.system == (os.geteuid() == 0) else " --system" if unit.system else " --user"
     return f"spore service remove{whose}{f' --name {unit.name}' * (unit.name != 'spore')}"
-
-
-def _systemctl(unit: Unit, *words: str) -> str:
-    done = _run("systemctl", *unit.scope, *words)
-    if done.returncode:
-        message = f"`systemctl {' '.join([*unit.scope, *words])}` failed: {done.stderr}"
-        raise CommandError(message, code=Code.PROGRAM_FAILED)
-    return done.stdout.strip()
-
-
-def _run(*command: str) -> subprocess.CompletedProcess[str]:
-    try:
-        return subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
-    except FileNotFoundError:
-        return subprocess.CompletedProcess(command, 127, "", f"there is no {command[0]}")

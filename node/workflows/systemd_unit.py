@@ -10,6 +10,8 @@ from __future__ import annotations
 import math
 import os
 import re
+from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -19,6 +21,7 @@ from node.workflows.errors import usage_errors
 
 MARK = "# Written by `spore service install` for "
 STOP_MARGIN_SECONDS = 30  # added to the final flush, like `spore_agent_stop_margin_seconds` in the Ansible role
+ROLE_COMMAND = r"^ExecStart=\S*/spore agent (\S+)$"
 SYSTEM_FOLDER = Path("/etc/systemd/system")
 SYSTEM_ENVIRONMENT = Path("/etc/spore/environment")
 
@@ -111,6 +114,17 @@ class Unit:
             f"WantedBy={'multi-user' if self.system else 'default'}.target",
         ]
         return "\n".join(lines) + "\n"
+
+
+def units_of(directory: Path) -> Iterator[Unit]:
+    """Yield the units that run the agent of a data directory, whether `spore service` or Ansible wrote them."""
+    for system in (False, True):
+        for path in sorted(Unit("spore", system).path.parent.glob("*.service")):
+            with suppress(OSError):  # an unreadable unit, a masked one, or one whose data directory is gone
+                text = path.read_text(errors="replace") if path.is_file() else ""
+                match = re.match(f"{re.escape(MARK)}(.*)", text) or re.search(ROLE_COMMAND, text, re.MULTILINE)
+                if match and directory.samefile(match[1]):
+                    yield Unit(path.stem, system)
 
 
 def _config() -> Path:

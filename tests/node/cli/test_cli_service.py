@@ -15,7 +15,7 @@ import pytest
 import yaml
 
 from node.demo.local_fleet import ROUTING, free_ports
-from node.workflows import systemd, systemd_unit
+from node.workflows import systemctl, systemd, systemd_unit
 from tests.support import agents
 from tests.support.command_line import spore, until
 from tests.support.paths import ROOT
@@ -43,7 +43,7 @@ def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.setenv("FAILS", "nothing")
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
     monkeypatch.setenv("SPORE_DIR", str(folder))
-    monkeypatch.setattr(systemd, "BOOTED", tmp_path)
+    monkeypatch.setattr(systemctl, "BOOTED", tmp_path)
     monkeypatch.setattr(systemd_unit, "SYSTEM_FOLDER", tmp_path / "system")
     return folder
 
@@ -120,7 +120,7 @@ def test_a_rejected_install_changes_nothing(node: Path, tmp_path: Path, monkeypa
     (tmp_path / "a\nb").rename(node)
     monkeypatch.setenv("FAILS", "show-environment")
     assert "no systemd user manager" in refused("install")
-    monkeypatch.setattr(systemd, "BOOTED", tmp_path / "none")
+    monkeypatch.setattr(systemctl, "BOOTED", tmp_path / "none")
     assert "systemd is not running" in refused("install")
     assert list(unit.parent.iterdir()) == []
 
