@@ -16,10 +16,10 @@ from protocol.catalog import VERSIONS_MAX
 from protocol.catalog_cache import CatalogCache
 from protocol.clock import HybridClock, age_ms
 from protocol.effects import Commit, Effect, Entry, Log, Report, Send
-from protocol.fleet import Fleet, Host, Kind, Routing
+from protocol.fleet import BUILT_IN_KINDS, Fleet, Host, Kind, Routing
 from protocol.frameworks import Writers
 from protocol.messages import Message
-from protocol.names import kind_in
+from protocol.names import is_composite, kind_in
 from protocol.values import Batch, Digest, Holding, HoldingKey, NodeId, Place, Record, RecordKey, State, StoreId, newer
 
 COPIES_MAX = 100_000  # cached `min_copies` results: ten kinds from each of 10,000 members
@@ -47,6 +47,7 @@ class Context:
     clock: HybridClock = field(default_factory=HybridClock)
     now_ms: int = 0
     out: list[Effect] = field(default_factory=list)
+    last_durable: int = 0  # the sequence number up to which commits have completed
     _seq: int = 0
     _kinds: dict[str, Kind] = field(default_factory=dict)
     _routing: Routing | None = None
@@ -76,7 +77,7 @@ class Context:
 
     def change_fleet(self, fleet: Fleet) -> None:
         self.fleet = fleet
-        self._kinds = {kind.name: kind for kind in fleet.kinds}
+        self._kinds = {**BUILT_IN_KINDS, **{kind.name: kind for kind in fleet.kinds}}
         self._routing = None
         self._egress = fleet.egress_bytes_per_second(self.node)
         self.notice_seconds = fleet.notice_seconds(self.node)
@@ -132,8 +133,8 @@ class Context:
     def expired(self, record: Record) -> bool:
         """Whether a version is older than `expire_after` by our clock. Certificate validity bounds the clock error."""
         kind = self.kind(record.name)
-        if kind is None or kind.expire_after_seconds is None:
-            return False
+        if kind is None or kind.expire_after_seconds is None or is_composite(record.name):
+            return False  # a stream's newest snapshot needs old parts
         return age_ms(record.hlc, self.now_ms) > kind.expire_after_seconds * 1000
 
     def accepted_here(self, record: Record) -> bool:
@@ -191,6 +192,7 @@ class Context:
         """
         if refused:
             self.catalog.forget()
+        self.last_durable = upto
         self._prefetch(upto)
         while self._started and self._started[0].seq <= upto:
             started = self._started.popleft()

@@ -7,6 +7,7 @@ through the references that are wired here.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
+from dataclasses import replace
 from random import Random
 from typing import Any, get_args
 
@@ -19,7 +20,7 @@ from protocol.context import Context
 from protocol.effects import Effects, Entry, Hangup, Inline, Referenced, SetTimer
 from protocol.fleet import Fleet
 from protocol.gossip.anti_entropy import AntiEntropy
-from protocol.gossip.capabilities import Capabilities
+from protocol.gossip.capabilities import FEATURES, Capabilities
 from protocol.gossip.members import WAKE, Membership
 from protocol.gossip.removed_nodes import RemovedNodes
 from protocol.gossip.rumors import Rumors
@@ -41,6 +42,7 @@ from protocol.shutdown.audits import AUDIT, Audits
 from protocol.shutdown.drain import NodeDrain
 from protocol.shutdown.evacuation import PLAN, Evacuation
 from protocol.shutdown.sequence import Shutdown
+from protocol.streams.view import StreamView
 from protocol.swim.claims import Message as SwimMessage
 from protocol.swim.view import NOTHING, Base
 from protocol.transfers.adoption import Adoption
@@ -86,6 +88,7 @@ class NodeCore:
         self.anti_entropy = AntiEntropy(ctx, self.members, random, many_rows)
         self.declarations = ControlRecords(ctx)
         self.policy = Policy(ctx, self.members, self.backlog, self.declarations)
+        self.streams = StreamView(self.policy)
         self.publications = Publications(ctx, self.policy, self.deletions, self._tell)
         self.inbound = Inbound(ctx, self.members, self.policy, self.publications, random)
         self.swarms = self.inbound.swarms
@@ -125,6 +128,7 @@ class NodeCore:
         return {
             e.Boot: self._on_boot,
             e.Put: self.acceptance.put,
+            e.Inherit: self.acceptance.inherit,
             e.Adopt: self.adoption.adopt,
             e.Remove: self.acceptance.remove,
             e.Follow: self.publications.follow,
@@ -207,7 +211,7 @@ class NodeCore:
 
     def hello(self) -> m.Hello:
         """Return the first message of a new session."""
-        return self.members.hello(self.boot)
+        return replace(self.members.hello(self.boot), features=" ".join(FEATURES))
 
     # --- startup and timers ---
 
@@ -400,6 +404,8 @@ class NodeCore:
         if self.removed_nodes.on_record(record):
             self.sweep.hurry(self.ctx.now_ms)  # a removed node's copies stop counting, so repair begins
             self._replan()
+        if correction := self.capabilities.on_record(record):
+            self.acceptance.declare(correction)
         name = self.declarations.on_record(record)
         if name and (wanted := self.ctx.current(name)) is not None:
             self.inbound.consider(wanted)
@@ -472,6 +478,8 @@ class NodeCore:
         self.rumors.session_up(event.peer, event.hello)
         if name := self.capabilities.met(event.peer, event.hello.folders):
             self.acceptance.declare(e.Declare(0, name))
+        if correction := self.capabilities.downgraded(event.peer, event.hello.features):
+            self.acceptance.declare(correction)
         self.outbound.on_return(event.peer)
         if lived:  # its row may have changed; `_apply_liveness_changes` handles a peer that was down
             self._replan()

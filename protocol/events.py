@@ -49,6 +49,7 @@ class Put:
       just before a crash.
     - `apart` lists earlier versions that this one does not continue, such as those of a recreated database, each with
       the label under which it is kept: `NAME~<label>`.
+    - `above` is a timestamp that the new version must exceed: that of the snapshot which an index continues.
     """
 
     request: int
@@ -67,6 +68,17 @@ class Put:
     live: bool = True
     apart: tuple[tuple[Record, str], ...] = ()
     watched: bool = False
+    above: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Inherit:
+    """Record the content of `source` as the part `name`, and have its holders acknowledge that. No bytes are needed."""
+
+    request: int
+    name: str
+    source: Record
+    meta: tuple[tuple[str, str | int], ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -419,6 +431,7 @@ class Audit:
 Event = (
     Boot
     | Put
+    | Inherit
     | Adopt
     | Remove
     | Follow

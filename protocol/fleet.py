@@ -25,6 +25,8 @@ EPHEMERAL_SYNC_INTERVAL_SECONDS = 5.0
 RESERVED_FOLDERS = (".spore", "peers")
 RESERVED_KIND = "spore"  # the kind of control records, such as revocations and hosts files
 OUTPUT_KIND = "output"  # the kind of files in a bucket's `folder` that match no other kind
+WATCH_KIND = "watch"  # the kind of watched directories
+FILE_KIND = "file"  # the kind of a put that names no kind and matches none
 LIVE = "live"  # the schedule of a bucket that receives every version at once
 BANDWIDTH_VARIABLE = "SPORE_SYNC_BANDWIDTH_MBPS"
 
@@ -221,6 +223,9 @@ DEFAULT_KINDS: tuple[Kind, ...] = (
     ),
 )
 
+# Every fleet has these kinds, unless its hosts file defines one of the same name. They are not part of the config hash.
+BUILT_IN_KINDS: Mapping[str, Kind] = {name: Kind(name) for name in (WATCH_KIND, FILE_KIND)}
+
 
 @dataclass(frozen=True, slots=True)
 class Ssh:
@@ -383,7 +388,7 @@ class Fleet:
         for kind in self.kinds:
             if kind.name == name:
                 return kind
-        return None
+        return BUILT_IN_KINDS.get(name)
 
     def kind_of(self, artifact_name: str) -> Kind | None:
         """Return the kind of an artifact by its name (`<kind>/…`), or None if the kind is unknown."""

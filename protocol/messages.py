@@ -72,6 +72,7 @@ class Hello:
     folders: bool = False
     tables: bool = False
     release: str = ""  # the sender's version, for display only; releases before 0.2.0 omit it
+    features: str = ""  # separated by spaces (see gossip/capabilities.py); releases before 0.3.0 omit them
 
 
 @dataclass(frozen=True, slots=True)

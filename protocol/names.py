@@ -27,6 +27,8 @@ SQLITE_SIDECARS = ("-wal", "-shm", "-journal")  # SQLite replays such a file int
 RESERVED_KIND = "spore"  # the kind of control records, such as revocations
 INCOMPLETE = "incomplete"  # the label of a directory that its writer never finished: `NAME~incomplete`
 FOLDER_KIND = "spore-folder"  # prefixes the name of a directory artifact, so older releases see an unknown kind
+PART_KIND, INDEX_KIND = "spore-part", "spore-index"  # likewise, for the records of a stream (see composites.py)
+COMPOSITE_NAME = re.compile(rf"(?:{PART_KIND}|{INDEX_KIND})/([^/]+/.+)/[0-9a-f]{{16}}/[0-9a-f]{{8}}")
 # A fast path: a name that matches, and has at most `PART_BYTES_MAX` characters, breaks no rule below.
 _PLAIN = re.compile(r"[a-z][a-z0-9_-]{0,31}(?:/[A-Za-z0-9_][A-Za-z0-9_.+=-]*)+")
 
@@ -46,9 +48,17 @@ def is_folder_path(path: str) -> bool:
     return path.endswith("/")
 
 
+def is_composite(name: str) -> bool:
+    """Whether this is the record name of a part or an index of a stream."""
+    return name.startswith("spore-") and COMPOSITE_NAME.fullmatch(name) is not None
+
+
 def called(name: str) -> str:
-    """Return the name that users see, `<kind>/<path>`, for a file or a directory."""
-    return name.removeprefix(f"{FOLDER_KIND}/")
+    """Return the name that users see, `<kind>/<path>`, for a file, a directory, or a part or an index of a stream."""
+    if not name.startswith("spore-"):
+        return name
+    composite = COMPOSITE_NAME.fullmatch(name)
+    return composite[1] if composite else name.removeprefix(f"{FOLDER_KIND}/")
 
 
 def is_incomplete(name: str) -> bool:

@@ -45,6 +45,7 @@ from node.runtime.context import AgentContext, ReportSink, Stage
 from node.runtime.group_commit import GroupCommitter
 from node.runtime.store_monitor import HANG_SECONDS, StoreMonitor
 from node.runtime.wal_index import PendingEntries
+from node.streams.registry import Streams
 from node.transfer.job_watcher import JobWatcher
 from protocol import effects as f
 from protocol import events as e
@@ -92,6 +93,7 @@ class Agent(AgentContext):
         self.perform = self.executor.perform
         self.limits = Limits(self)
         self.external = BackupScheduler(self)
+        self.streams = Streams(self)
         self.tunnels = Tunnels(self)
         self.deliveries = Deliveries(self)
         self.speculative_uploader = SpeculativeUploader(self)
@@ -120,8 +122,9 @@ class Agent(AgentContext):
         self.external.buckets.follow_fleet()
         self.speculative_uploader.start()
         await self.ingestor.start()
-        if name := self.core.capabilities.declaration():
-            self.spawn(self.ask(lambda number: e.Declare(number, name)))
+        self.spawn(self.persist(self.streams.collect_abandoned), permanent="periodic: collect_abandoned")
+        if declaration := self.core.capabilities.declaration():
+            self.post(declaration)
 
     def start_mirrors(self) -> None:
         """Start directory mirroring and transfer jobs. Both need the local socket to be listening already."""

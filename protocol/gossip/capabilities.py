@@ -1,7 +1,10 @@
-"""Tracks which members support directory artifacts.
+"""Tracks which members support directory artifacts and later features.
 
-An older release rejects them. While the fleet has such a node that may need to hold a checkpoint, checkpoints are
-replicated file by file.
+A node lists its later features in its `Hello` and in the metadata of `spore/folders/NODE`. Unknown means unsupported. A
+peer whose `Hello` has fewer features than its record was downgraded, and the node that meets it corrects the record.
+
+An older release rejects directory artifacts. While the fleet has such a node that may need to hold a checkpoint,
+checkpoints are replicated file by file.
 
 A node's `Hello` is authoritative for that run. For members without a session to it, the node creates the control record
 `spore/folders/NODE` once. The record counts until a `Hello` contradicts it, since downgrades are rare.
@@ -18,10 +21,13 @@ from __future__ import annotations
 
 from protocol.clock import stamp_ms
 from protocol.context import Context
+from protocol.events import Declare
 from protocol.fleet import RESERVED_KIND
 from protocol.gossip.members import Membership
-from protocol.values import NodeId
+from protocol.values import NodeId, Record, text_in
 
+STREAMS = "streams"  # it stores the parts of composite artifacts
+FEATURES = (STREAMS,)  # of this release
 PATIENCE_MS = 10_000  # the record of a member that has just started arrives within seconds
 
 
@@ -35,6 +41,10 @@ def older_name(node: NodeId) -> str:
     return f"{RESERVED_KIND}/older/{node}"
 
 
+def _declared(node: NodeId, features: tuple[str, ...]) -> Declare:
+    return Declare(0, folders_name(node), (("features", " ".join(features)),))
+
+
 class Capabilities:
     """Tracks which members support directory artifacts, to decide if a directory can be ingested as one."""
 
@@ -44,10 +54,30 @@ class Capabilities:
         self._since_ms: dict[NodeId, int] | None = None  # when each member was first seen without a record
         self._inherited: frozenset[NodeId] = frozenset()  # the members that were silent when this node was upgraded
 
-    def declaration(self) -> str:
-        """Return the name of the record that declares our support for directory artifacts, or "" if it exists."""
-        name = folders_name(self.ctx.node)
-        return name if self.ctx.current(name) is None else ""
+    def declaration(self) -> Declare | None:
+        """Return the event that declares what this node supports, or None if its record already says that."""
+        known = self.ctx.current(folders_name(self.ctx.node)) is not None
+        return None if known and self.features_of(self.ctx.node) == FEATURES else _declared(self.ctx.node, FEATURES)
+
+    def on_record(self, record: Record) -> Declare | None:
+        """Return the event that corrects a peer's outdated statement about this node's features, if this is one."""
+        by_peer = record.origin != self.ctx.node and record.name == folders_name(self.ctx.node)
+        return self.declaration() if by_peer else None
+
+    def downgraded(self, node: NodeId, features: str) -> Declare | None:
+        """Return the event that corrects a peer's record if its `Hello` lacks some of the recorded features."""
+        stated = tuple(features.split())
+        return _declared(node, stated) if any(feature not in stated for feature in self.features_of(node)) else None
+
+    def features_of(self, node: NodeId) -> tuple[str, ...]:
+        record = self.ctx.current(folders_name(node))
+        return tuple(text_in(record.meta, "features").split()) if record else ()
+
+    def lacking(self, feature: str) -> list[NodeId]:
+        """Return the other members that are not known to have a feature: listed hosts, and nodes that are around."""
+        members, listed = self.members, self.ctx.fleet.hosts
+        nodes = {*listed, *filter(members.is_around, members.peers)} - {self.ctx.node, *members.removed}
+        return sorted(node for node in nodes if feature not in self.features_of(node))
 
     def met(self, node: NodeId, folders: bool) -> str:
         """Return the name of a record to create if a peer lacks directory support and is not recorded yet, else ""."""

@@ -128,7 +128,7 @@ def _by_kind(records: Iterable[m.TableRow]) -> list[list[m.TableRow]]:
     beginning = "/"  # no name begins with this
     for row in records:
         if not row[0].startswith(beginning):
-            beginning = f"{row[0].removesuffix(called(row[0]))}{kind_in(row[0])}/"
+            beginning = "/".join(row[0].split("/")[: 1 if called(row[0]) == row[0] else 2]) + "/"
             runs.append([])
         runs[-1].append(row)
     return runs

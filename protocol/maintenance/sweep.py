@@ -134,6 +134,8 @@ class Sweep:
         lost = not holdings and bool(record.conflict_of)
         if record.name == self._before or record.state is not State.LIVE or self.ctx.expired(record) or lost:
             self.retention.committed(record)  # the name may have a version to drop
+        elif self.retention.retirements.covers(record):
+            self.retention.committed(record)
         self._before = record.name
         if record.state is State.LIVE and record.kind != RESERVED_KIND:
             self.series.read(record, holdings)

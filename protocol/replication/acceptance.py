@@ -7,18 +7,20 @@ newer version: a file of unknown history becomes a version *below* all known one
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from dataclasses import replace
 
 from protocol.clock import COUNTER_BITS, HLC_MAX, age_ms, scanned, stamp_ms
 from protocol.context import Context
 from protocol.effects import Answer, Entry, Inline, Referenced, Release
 from protocol.errors import NO_REASON, Code, Reason, code_in, reason_of
-from protocol.events import Await, Declare, Put, Remove, Withdrawn
+from protocol.events import Await, Declare, Inherit, Put, Remove, Withdrawn
 from protocol.fleet import RESERVED_KIND
 from protocol.names import (
     InvalidNameError,
     called,
     check_name,
     check_publishable,
+    is_composite,
     name_apart,
     publication_path,
     publishable,
@@ -94,7 +96,29 @@ class Acceptance:
         elif not put.known:
             self._put_scanned(put, versions)
         else:
-            self._put_version(put, self.ctx.clock.stamp(self.ctx.now_ms, above=current.hlc if current else 0), versions)
+            above = min(max(put.above, current.hlc if current else 0), HLC_MAX - 1)
+            self._put_version(put, self.ctx.clock.stamp(self.ctx.now_ms, above=above), versions)
+
+    def inherit(self, event: Inherit) -> None:
+        """Record a part whose bytes the fleet already has. It needs no WAL entry: the record it shares them with stays
+        until a snapshot with this part is durable.
+        """
+        if refusal := self.refuses():
+            self._refuse(event.request, refusal)
+            return
+        source, hlc, meta = event.source, self.ctx.clock.stamp(self.ctx.now_ms), tuple(sorted(event.meta))
+        record = replace(source, name=event.name, hlc=hlc, origin=self.ctx.node, meta=meta)
+        rows = Rows((record,))
+
+        def done() -> None:
+            self.tell(rows)
+            self.enqueue(record, True)
+            self.ctx.emit(Answer(event.request, NO_REASON, record))
+
+        def failed(error: str) -> None:
+            self._refuse(event.request, write_failure(f"{called(event.name)} was not accepted", error))
+
+        self.ctx.commit(Batch(rows), done, failed)
 
     def _refusal(self, put: Put) -> Reason:
         kind = self.ctx.kind(put.name)
@@ -215,7 +239,8 @@ class Acceptance:
         modified = ((MODIFIED, put.place.mtime_ns), IN_ROOT_MARK) if put.place else ()
         meta = tuple(sorted((*put.meta, *self._waited_for(put), *modified)))
         record = Record(put.name, hlc, self.ctx.node, put.digest, put.blake3, put.size, put.mode, meta=meta)
-        record = self._lineages.marked(with_save_time(self.ctx, record), versions)
+        if not is_composite(put.name):  # these have one version, and their stream orders them
+            record = self._lineages.marked(with_save_time(self.ctx, record), versions)
         places = _places(put)
         replaced = self._replaced(put)
         held = () if self.ctx.states(put.digest) else self._holdings(put)

@@ -23,7 +23,16 @@ from protocol.clock import SCANNED_MAX, stamp_ms
 from protocol.context import Context, Continuation, Failure
 from protocol.effects import Release, Unlink
 from protocol.events import DiskChanged
-from protocol.names import PEERS_FOLDER, called, folder_name, is_folder_path, is_held, publication_path, publishable
+from protocol.names import (
+    PEERS_FOLDER,
+    called,
+    folder_name,
+    is_composite,
+    is_folder_path,
+    is_held,
+    publication_path,
+    publishable,
+)
 from protocol.replication.pending import ReplicationBacklog
 from protocol.replication.removals import removed_of
 from protocol.replication.series import Series
@@ -79,7 +88,8 @@ class Deletions:
                 self.backlog.backups.forget(key)
             self.tell(rows)
             kept = {*(r.digest for r in live if r.origin == self.ctx.node), *(place.digest for place in stayed)}
-            unlinked = self.unlink_unreferenced(removable, live, [d for d in digests if d not in kept])
+            trash = tuple(record for record in live if not is_composite(record.name))
+            unlinked = self.unlink_unreferenced(removable, trash, [d for d in digests if d not in kept])
             for record in live:
                 self._report(record, versions, [place for place in unlinked if place.digest == record.digest])
 

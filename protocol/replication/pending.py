@@ -13,6 +13,7 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from itertools import islice
 
+from protocol.composites import INHERITED_MARK
 from protocol.context import Context
 from protocol.effects import Answer
 from protocol.errors import NO_REASON, Code, Reason, code_in
@@ -241,6 +242,11 @@ class ReplicationBacklog:
         """Whether this digest was accepted here and is at risk, under any name."""
         withheld = any(pending.record.digest == digest for pending in self._withheld.values())
         return withheld or any(pending.own for pending in self.of(digest))
+
+    def has_bytes(self, digest: Digest) -> bool:
+        """Whether this node has a digest's content, in a file or in the WAL."""
+        logged = (pending.own and INHERITED_MARK not in pending.record.meta for pending in self.of(digest))
+        return any(logged) or bool(self.ctx.places(digest))
 
     def own_open(self) -> list[PendingReplication]:
         """Return the pending replications of artifacts accepted here, including those only in the WAL so far."""

@@ -10,12 +10,13 @@ from protocol.effects import Publication
 from protocol.errors import NO_REASON, Code, Reason
 from protocol.fleet import RESERVED_KIND, Kind
 from protocol.gossip.members import Membership
-from protocol.names import PEERS_FOLDER, beside_path, is_hidden, publication_path, publishable
+from protocol.names import PEERS_FOLDER, beside_path, called, is_composite, is_hidden, publication_path, publishable
 from protocol.placement.ranking import is_target, wanted_by_role
 from protocol.replication.conflicts import continues
 from protocol.replication.control_records import ControlRecords
 from protocol.replication.pending import ReplicationBacklog
 from protocol.replication.removals import names_removed
+from protocol.replication.retirements import Retirements
 from protocol.replication.series import Series
 from protocol.values import LINK_MARK, NO_DIGEST, OPEN_MARK, SNAPSHOT_MARK, Digest, Place, Record, State
 
@@ -31,6 +32,7 @@ class Policy:
         self.backlog = backlog
         self.declarations = declarations
         self.series = Series(ctx, backlog, declarations)
+        self.retirements = Retirements(ctx)
 
     def boot(self) -> None:
         """Load the pins and broadcasts. Also called after a failed commit, which may have invalidated them."""
@@ -63,7 +65,7 @@ class Policy:
             return Reason(Code.UNKNOWN_KIND, f"kind {record.kind} is not in the hosts file of {node}")
         if not self.receives(record.kind):
             return Reason(Code.EXCLUDED, f"{node} does not receive the kind {record.kind}")
-        if record.state is not State.LIVE or self.ctx.deleted(record):
+        if record.state is not State.LIVE or self.ctx.deleted(record) or self.retirements.covers(record):
             return Reason(Code.DELETED, "it was deleted")
         if not publishable(record.name, record.origin, kind.namespace == "node"):
             return Reason(Code.INVALID_NAME, f"the name {record.name} does not belong to {record.origin}")
@@ -80,7 +82,8 @@ class Policy:
         if kind is None or not self.receives(record.kind):
             return False
         role = self.ctx.host.role
-        if self.declarations.is_pinned(self.ctx.node, record.name) or self.replaces_file(record):
+        name = called(record.name) if is_composite(record.name) else record.name
+        if self.declarations.is_pinned(self.ctx.node, name) or self.replaces_file(record):
             return True
         if not (wanted_by_role(kind, role) or self.declarations.is_broadcast(record, kind, role)):
             return False
@@ -135,7 +138,7 @@ class Policy:
 
     def wished_path(self, record: Record) -> str | None:
         """Return the path in the root that a version's name maps to, or None if it must not be written there."""
-        if record.conflict_of:
+        if record.conflict_of or is_composite(record.name):
             return None
         kind = self.ctx.kind(record.name)
         newest = next((v for v in self.ctx.versions(record.name) if v.state is State.LIVE), None)
@@ -198,6 +201,8 @@ class Policy:
         return not self.enough(record) and self.is_target(record)
 
     def _beyond_retention(self, kind: Kind, record: Record) -> bool:
+        if self.retirements.covers(record):
+            return True
         kept = 0
         for version in self.ctx.versions(record.name):  # newest first
             if version.state is State.DELETED:

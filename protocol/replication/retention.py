@@ -1,11 +1,12 @@
 """Decides which versions of a name are dropped. `deletion` removes their rows and data.
 
-A version is dropped without a tombstone in three cases:
+A version is dropped without a tombstone in four cases:
 
 - At least `versions` newer ones exist, the newest is durable, and the version has a successor by its own writer or a
   conflict copy (see conflicts.py).
 - It is older than `expire_after` and is not the newest checkpoint of its series.
 - A user removed it (see removals.py).
+- It is a retired part or index of a stream (see retirements.py).
 
 A tombstone drops every version below it, and is itself dropped after 120 days. By then a node that has not seen it has
 an expired certificate, and rejoins without its rows. Each node applies these rules to its committed rows, so all
@@ -25,10 +26,12 @@ from protocol.context import Context
 from protocol.effects import Release
 from protocol.fleet import RESERVED_KIND
 from protocol.gossip.members import REPAIR_GRACE_MS, Membership
+from protocol.names import is_composite
 from protocol.replication.conflicts import ConflictCopies, are_kept, conflict_of, continues, is_void, outranked
 from protocol.replication.deletion import Deletions
 from protocol.replication.pending import ReplicationBacklog
 from protocol.replication.removals import removed_of
+from protocol.replication.retirements import Retirements
 from protocol.replication.series import Series
 from protocol.replication.withdrawals import Withdrawals
 from protocol.values import Record, Rows, State
@@ -62,6 +65,7 @@ class Retention:
         self._name_held = name_held
         self.conflict_copies = ConflictCopies(ctx, members, tell)
         self.withdrawals = Withdrawals(ctx)
+        self.retirements = Retirements(ctx)
         self._names: dict[str, None] = {}
         self._dropping = deletions.dropping
         self._from_ms = 0  # nothing is dropped before this time
@@ -77,6 +81,7 @@ class Retention:
         if record.conflict_of:
             self._replicate_conflict_copy(record)
         self.committed(record)
+        self._names |= {retired.name: None for retired in self.retirements.affected_by(record)}
 
     def restored(self, record: Record) -> None:
         """Resume replicating the conflict copy of a version that was found in the WAL at startup."""
@@ -100,12 +105,14 @@ class Retention:
     def committed(self, record: Record) -> None:
         """Queue a name for a retention check. A sole live version is skipped: a new node receives a million."""
         alone = len(self.ctx.versions(record.name)) == 1 and not record.conflict_of
-        if record.state is not State.LIVE or self.ctx.expired(record) or not alone:
+        if record.state is not State.LIVE or self.ctx.expired(record) or not alone or self.retirements.covers(record):
             self._names[record.name] = None
 
     def beyond(self, record: Record, versions: list[Record] | None = None, by_age: bool = True) -> bool:
         """Whether retention has dropped or would drop this record, so that receiving it again changes nothing."""
         if by_age and self._is_dropped_regardless(record):
+            return True
+        if not by_age and self.retirements.covers(record):
             return True
         if versions is None:
             versions = self.ctx.versions(record.name)
@@ -161,7 +168,7 @@ class Retention:
         return left > (kind.versions if kind else 1)
 
     def _is_dropped_regardless(self, version: Record) -> bool:
-        return self._is_aged(version) or is_void(self.ctx, version)
+        return self._is_aged(version) or is_void(self.ctx, version) or self.retirements.covers(version)
 
     def _is_aged(self, version: Record) -> bool:
         """Whether an expired version may be dropped: not while hosts files differ or we still have to send it."""
@@ -250,7 +257,8 @@ class Retention:
             pending = self.backlog.open.get(record.key)
             here = pending is not None or self.ctx.holds(record.digest)  # a restored machine may lack the data
             unsent = pending is not None and not self.backlog.is_backed_up(record)
-            if self.release_version(record, pending is not None and pending.kept, here) and unsent:
+            released = self.release_version(record, pending is not None and pending.kept, here)
+            if released and unsent and not is_composite(record.name):
                 self.ctx.report("info", "superseded", f"{record.name}: an older version is dropped before it was sent")
         self.deletions.drop_versions(drops, versions, failed)
 

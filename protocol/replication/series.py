@@ -26,7 +26,7 @@ from typing import NamedTuple
 from protocol.clock import SCANNED_MAX, modified_ns, saved_stamp, stamp_ms
 from protocol.context import Context
 from protocol.fleet import Kind
-from protocol.names import RESERVED_KIND, is_folder, kind_in
+from protocol.names import RESERVED_KIND, is_composite, is_folder, kind_in
 from protocol.replication.control_records import ControlRecords
 from protocol.replication.pending import ReplicationBacklog
 from protocol.values import OPEN_MARK, Holding, NodeId, Record, RecordKey, State
@@ -65,11 +65,11 @@ class SeriesEntry(NamedTuple):
 def series_of(name: str) -> tuple[str, int] | None:
     """Split a name such as `checkpoint-500` into the key of its series and its step number.
 
-    Returns None for a name without a step number, a conflict copy (`NAME~label`) or a control record.
+    Returns None for a name without a step number, a conflict copy (`NAME~label`), a control record or a part.
     """
     folder, _, last = name.rpartition("/")
     found = _LAST_NUMBER.fullmatch(last)
-    if found is None or "~" in last or kind_in(name) == RESERVED_KIND:
+    if found is None or "~" in last or kind_in(name) == RESERVED_KIND or is_composite(name):
         return None
     before, number, after = found.groups()
     if after == _PARTS_ENDING or _SIDE_BY_SIDE.search(before):

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from itertools import accumulate, islice
 
+from protocol.composites import INHERITED_MARK
 from protocol.context import Context
 from protocol.effects import Abandon, ReadAgain, Upload
 from protocol.errors import Code, Reason
@@ -123,7 +124,8 @@ class Outbound:
         needed = unranked(candidates, copies)
         receipts = counted(self.backlog.counting(pending.receipts), needed, candidates)
         have = receipts + [c for c in counting_candidates(candidates, copies) if c.node in pending.asked]
-        if lacking(copies, needed.domains, have):  # otherwise enough stores are asked, so skip the ranking
+        can_send = INHERITED_MARK not in pending.record.meta or self.backlog.has_bytes(pending.record.digest)
+        if can_send and lacking(copies, needed.domains, have):  # if enough stores are asked, skip the ranking
             busy = {node for node, (until, _) in pending.refused.items() if until > now}
             kind = self.ctx.kind(pending.record.name)
             around = pool(pending.record.ranked_by, candidates, copies, needed.domains, kind)

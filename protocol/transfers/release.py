@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
+from protocol.composites import INHERITED_MARK
 from protocol.context import Context
 from protocol.effects import Release
-from protocol.names import is_held, is_rescued
+from protocol.names import is_composite, is_held, is_rescued
 from protocol.replication.deletion import Deletions
 from protocol.replication.pending import ReplicationBacklog
 from protocol.replication.policy import is_snapshot
 from protocol.replication.removals import names_removed
 from protocol.replication.user_files import IN_ROOT_MARK
 from protocol.transfers.publication import Publications
-from protocol.values import Digest, Place, Record
+from protocol.values import ROTATED_MARK, Digest, Place, Record
 
 CHECK_MS = 1_000  # between checks of private copies that a pending replication protected
 
@@ -39,6 +40,9 @@ class Releases:
         """
         places = self.ctx.catalog.places(record.digest)
         private = _spooled(places)
+        if is_composite(record.name):
+            self._settle_part(record, places)
+            return
         if places and private == tuple(places) and self._is_removed(record, removed, private):
             self._release(record)
             self._delete_removed(record, removed, private)
@@ -57,6 +61,18 @@ class Releases:
         self._release(record)
         if self.ctx.excluded or (len(private) < len(places) and not self._needed_privately(record)):
             self._forget(private)
+
+    def _settle_part(self, record: Record, places: tuple[Place, ...]) -> None:
+        """Keep a durable part of a stream as a private file, unless its writer can read it again from its source."""
+        disposable = ROTATED_MARK in record.meta or self.ctx.excluded
+        if not (places or disposable or INHERITED_MARK in record.meta):
+            self.publications.publish_later(record)  # its only bytes are in the WAL
+            return
+        self._release(record)
+        sharers = self.ctx.catalog.sharers(record.digest)
+        ours = all(r.origin == self.ctx.node and is_composite(r.name) and ROTATED_MARK in r.meta for r in sharers)
+        if (private := _spooled(places)) and (ours or self.ctx.excluded):
+            self._delete_removed(record, None, private)
 
     def _release(self, record: Record) -> None:
         self.ctx.adopted.pop(record.key, None)

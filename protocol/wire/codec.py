@@ -122,8 +122,8 @@ RELEASE_CHARACTERS_MAX = 64  # a version and a build hash
 
 def _pack_hello(x: m.Hello) -> Packed:
     fields = [x.cluster, pack_member(x.member), x.boot, _pack_fold(x.fold), x.incarnation, x.instance]
-    if x.release:
-        return [*fields, x.folders, x.tables, x.release]
+    if x.release or x.features:
+        return [*fields, x.folders, x.tables, x.release, *([x.features] if x.features else [])]
     return [*fields, *([x.folders, True] if x.tables else [True] if x.folders else [])]
 
 
@@ -138,6 +138,7 @@ def _unpack_hello(f: Packed) -> m.Hello:
         folders=len(f) > 6 and f[6] is True,  # older releases omit it
         tables=len(f) > 7 and f[7] is True,
         release=f[8][:RELEASE_CHARACTERS_MAX] if len(f) > 8 and isinstance(f[8], str) else "",
+        features=as_text(f[9], 1_000, "features") if len(f) > 9 and isinstance(f[9], str) else "",
     )
 
 

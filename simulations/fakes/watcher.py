@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from protocol.chunks import CHUNK_BYTES
 from protocol.effects import Inline, PrivateCopy, Referenced, Source
-from protocol.events import Declare, Put, RootKnown, Withdrawn
+from protocol.events import Put, RootKnown, Withdrawn
 from protocol.fleet import Kind, is_reserved
 from protocol.names import folder_name, held_path, is_folder_path, kind_in, name_of
 from protocol.values import NO_DIGEST, Digest, Place
@@ -58,8 +58,8 @@ class SimWatcher:
     def begin_with_folders(self) -> None:
         """Declare support for directory artifacts, as the agent does at each start."""
         self.follow_fleet()
-        if name := self.node.core.capabilities.declaration():
-            self.node.handle(Declare(0, name))
+        if declaration := self.node.core.capabilities.declaration():
+            self.node.handle(declaration)
 
     # --- user operations ---
 

@@ -17,7 +17,7 @@ from typing import TypeVar
 
 from protocol.catalog import HOLDERS_MAX, MANY_ROWS_MAX, SHARERS_MAX, VERSIONS_MAX, Holders, StoredPage
 from protocol.chunks import split_leaves
-from protocol.names import FOLDER_KIND
+from protocol.names import FOLDER_KIND, INDEX_KIND, PART_KIND
 from protocol.values import (
     DIGEST_BYTES,
     Digest,
@@ -74,7 +74,8 @@ _MEMBER = f"SELECT {MEMBER_COLUMNS} FROM members WHERE node = ?"
 _MEMBERS = f"SELECT {MEMBER_COLUMNS} FROM members ORDER BY node"
 _PLACES = f"SELECT {PLACE_COLUMNS} FROM places WHERE digest = ? ORDER BY path"
 _PLACE = f"SELECT {PLACE_COLUMNS} FROM places WHERE path = ?"
-_CALLED = f"substr(r.name, CASE WHEN r.name GLOB '{FOLDER_KIND}/*' THEN {len(FOLDER_KIND) + 2} ELSE 1 END)"
+_PREFIXES = " ".join(f"WHEN r.name GLOB '{k}/*' THEN {len(k) + 2}" for k in (FOLDER_KIND, PART_KIND, INDEX_KIND))
+_CALLED = f"substr(r.name, CASE {_PREFIXES} ELSE 1 END)"
 _HELD_IN = "SELECT DISTINCT digest FROM holdings WHERE digest IN (%s) AND present = 1 AND store = X'{}' LIMIT %d"
 _STATS_OF = "SELECT digest, path, inode, size, mtime_ns FROM places WHERE digest IN (%s) LIMIT %d"
 _STATS_AT = "SELECT path, inode, size, mtime_ns FROM places WHERE path IN (%s) LIMIT %d"

@@ -32,14 +32,14 @@ LAYERS = {
         errors
         names multimap config_hash backoff
         values fleet
-        chunks clock frameworks
+        chunks clock frameworks composites
         sketch swim placement links
         catalog messages verdict
         catalog_cache effects wire
         events context
         gossip
         replication
-        transfers
+        transfers streams
         shutdown maintenance
         core
     """,
@@ -70,7 +70,7 @@ LAYERS = {
         network
         transports
         runtime
-        enrollment objectstore dbsearch preemption
+        enrollment objectstore dbsearch preemption streams
         mirror
         transfer
         backup
@@ -86,9 +86,9 @@ LAYERS = {
 
 # The external modules that the core may import. None performs I/O. One module uses numpy, for sketches.
 PURE = {
-    "__future__", "array", "collections", "collections.abc", "dataclasses", "enum", "errno", "fnmatch", "functools",
-    "hashlib", "heapq", "itertools", "json", "math", "random", "re", "struct", "typing", "unicodedata", "zlib",
-    "blake3", "numpy", "numpy.typing",
+    "__future__", "array", "bisect", "collections", "collections.abc", "dataclasses", "enum", "errno", "fnmatch",
+    "functools", "hashlib", "heapq", "itertools", "json", "math", "random", "re", "struct", "typing", "unicodedata",
+    "zlib", "blake3", "numpy", "numpy.typing",
 }  # fmt: skip
 
 # Libraries that only the listed modules may import, so that all other modules use the project's own types.

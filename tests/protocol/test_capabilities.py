@@ -115,8 +115,11 @@ def test_an_older_member_that_is_down_counts_while_the_hosts_file_lists_it(node:
 
 def test_a_node_records_its_support_only_once() -> None:
     said = record(folders_name("alpha"), 0, "alpha")
-    assert Bench().boot().core.capabilities.declaration() == folders_name("alpha")
-    assert Bench().has(said).boot().core.capabilities.declaration() == ""
+    assert Bench().boot().core.capabilities.declaration().name == folders_name("alpha")
+    assert Bench().has(said).boot().core.capabilities.declaration() is not None  # it lists no features
+    alpha = Bench().boot()
+    alpha.done(alpha.core.capabilities.declaration())
+    assert alpha.core.capabilities.declaration() is None
 
 
 def test_a_silent_newcomer_counts_as_older_only_in_a_fleet_that_has_an_older_member() -> None:

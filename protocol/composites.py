@@ -1,0 +1,194 @@
+"""The records of composite artifacts: indexes, parts and retirements. docs/internals/streams.md explains the design.
+
+    spore-part/STREAM/EPOCH/NUMBER    a part: immutable content that is never published at a path
+    spore-index/STREAM/EPOCH/NUMBER   a snapshot; its metadata lists the numbers of the parts that it needs
+    spore/retired/STREAM/EPOCH        a control record: which numbers of the epoch are no longer needed
+
+STREAM is the name that users see. An epoch is one writer's session, and its parts and indexes share one numbering.
+"""
+
+from __future__ import annotations
+
+import re
+from bisect import bisect_right
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from functools import lru_cache
+from typing import NamedTuple
+
+from protocol.names import COMPOSITE_NAME, INDEX_KIND, PART_KIND, RESERVED_KIND
+from protocol.values import NodeId, Record, State, number_in, text_in
+
+Meta = tuple[tuple[str, str | int], ...]
+
+NEEDS = "needs"  # a meta field of an index: the numbers of its parts
+AFTER = "after"  # a meta field of an index or a retirement: the index that the epoch continues, as EPOCH/NUMBER
+INHERITED_MARK = ("inherited", 1)  # in a part's meta: its origin recorded it without having the bytes
+RETIRED = f"{RESERVED_KIND}/retired"
+NEEDS_CHARACTERS_MAX = 1_000  # half of a record's metadata; the index's writer may use the rest
+KEPT_CHARACTERS_MAX = 1_800
+PARTS_MAX = 50_000  # parts of one snapshot: each is a row on every node, and a reader looks up all of them
+EPOCH_RECORDS_MAX = 4 * PARTS_MAX  # per lookup
+_RANGE = re.compile(r"([0-9a-f]{1,8})(?:-([0-9a-f]{1,8}))?")
+_POSITION = re.compile(r"([0-9a-f]{16})/([0-9a-f]{1,8})")
+
+
+class Position(NamedTuple):
+    """The identity of a part or an index within its stream."""
+
+    epoch: str
+    number: int
+
+    def __str__(self) -> str:
+        return f"{self.epoch}/{self.number:08x}"
+
+    @staticmethod
+    def parse(text: str) -> Position | None:
+        found = _POSITION.fullmatch(text)
+        return Position(found[1], int(found[2], 16)) if found else None
+
+
+def part_name(stream: str, position: Position) -> str:
+    return f"{PART_KIND}/{stream}/{position}"
+
+
+def index_name(stream: str, position: Position) -> str:
+    return f"{INDEX_KIND}/{stream}/{position}"
+
+
+def retirement_name(stream: str, epoch: str) -> str:
+    return f"{RETIRED}/{stream}/{epoch}"
+
+
+def is_index(name: str) -> bool:
+    return name.startswith(f"{INDEX_KIND}/") and COMPOSITE_NAME.fullmatch(name) is not None
+
+
+def position_of(name: str) -> Position:
+    """Return the position in the name of a part or an index."""
+    _, epoch, number = name.rsplit("/", 2)
+    return Position(epoch, int(number, 16))
+
+
+def retired_epoch(name: str) -> tuple[str, str] | None:
+    """Return the stream and the epoch in the name of a retirement, or None for any other name."""
+    if not name.startswith(f"{RETIRED}/"):
+        return None
+    stream, _, epoch = name.removeprefix(f"{RETIRED}/").rpartition("/")
+    return stream, epoch
+
+
+@dataclass(frozen=True, slots=True)
+class Numbers:
+    """A set of numbers as sorted, disjoint, inclusive ranges. Its text is hexadecimal: `0-1f 2a 30-33`."""
+
+    ranges: tuple[tuple[int, int], ...] = ()
+
+    @staticmethod
+    def of(numbers: Iterable[int]) -> Numbers:
+        return Numbers.merged((number, number) for number in numbers)
+
+    @staticmethod
+    def merged(ranges: Iterable[tuple[int, int]]) -> Numbers:
+        joined: list[tuple[int, int]] = []
+        for first, last in sorted(ranges):
+            if joined and first <= joined[-1][1] + 1:
+                joined[-1] = (joined[-1][0], max(last, joined[-1][1]))
+            else:
+                joined.append((first, last))
+        return Numbers(tuple(joined))
+
+    @staticmethod
+    def union(sets: Iterable[Numbers]) -> Numbers:
+        return Numbers.merged(each for numbers in sets for each in numbers.ranges)
+
+    def __str__(self) -> str:
+        return " ".join(f"{first:x}" if first == last else f"{first:x}-{last:x}" for first, last in self.ranges)
+
+    def __len__(self) -> int:
+        return sum(last - first + 1 for first, last in self.ranges)
+
+    def __iter__(self) -> Iterator[int]:
+        return (number for first, last in self.ranges for number in range(first, last + 1))
+
+    def __contains__(self, number: int) -> bool:
+        return self._covers(number, number)
+
+    def __le__(self, other: Numbers) -> bool:
+        return all(other._covers(first, last) for first, last in self.ranges)
+
+    def _covers(self, first: int, last: int) -> bool:
+        at = bisect_right(self.ranges, first, key=lambda each: each[0])
+        return at > 0 and self.ranges[at - 1][1] >= last
+
+    def below(self, limit: int) -> Numbers:
+        return Numbers(tuple((first, min(last, limit - 1)) for first, last in self.ranges if first < limit))
+
+    def widened(self, characters_max: int) -> Numbers:
+        """Return a superset whose text fits the limit, by filling the smallest gaps."""
+        numbers = self
+        while len(str(numbers)) > characters_max and len(numbers.ranges) > 1:
+            gaps = [(a[1], b[0]) for a, b in zip(numbers.ranges, numbers.ranges[1:], strict=False)]
+            smallest = sorted(gaps, key=lambda gap: gap[1] - gap[0])[: 1 + len(gaps) // 8]
+            numbers = Numbers.merged([*numbers.ranges, *smallest])
+        return numbers
+
+
+@lru_cache(maxsize=1024)  # a sweep reads an epoch's retirement once for each of its parts
+def parse_numbers(text: str) -> Numbers | None:
+    """Parse the text of `Numbers`. Returns None if it is malformed."""
+    ranges = []
+    for word in text.split():
+        found = _RANGE.fullmatch(word)
+        if found is None or int(found[1], 16) > int(found[2] or found[1], 16):
+            return None
+        ranges.append((int(found[1], 16), int(found[2] or found[1], 16)))
+    return Numbers.merged(ranges)
+
+
+def needs_of(index: Record) -> Numbers | None:
+    """Return the numbers of an index's parts, or None if its metadata is malformed."""
+    needs = parse_numbers(text_in(index.meta, NEEDS))
+    return needs if needs is not None and len(needs) <= PARTS_MAX else None
+
+
+def parent_of(record: Record) -> Position | None:
+    """Return the index that the epoch of an index or a retirement continues."""
+    return Position.parse(text_in(record.meta, AFTER))
+
+
+@dataclass(frozen=True, slots=True)
+class Retirement:
+    """The statement that an epoch's numbers below `below` are no longer needed, except those in `kept`.
+
+    The epoch's writer states this unconditionally. Anyone else sets `through` to the last index that it knew, and the
+    statement is void for a node that knows a later one: the writer was still at work.
+    """
+
+    below: int = 0
+    kept: Numbers = Numbers()
+    through: int | None = None
+    ended: bool = False  # the writer has stopped for good
+    after: Position | None = None  # outlives the epoch's indexes, so that later epochs can trace their ancestors
+    author: NodeId = ""
+
+    def lists(self, number: int) -> bool:
+        return number < self.below and number not in self.kept
+
+    def meta(self) -> Meta:
+        fields: dict[str, str | int] = {"below": self.below, "kept": str(self.kept)}
+        fields |= {} if self.through is None else {"through": self.through}
+        fields |= {"ended": 1} if self.ended else {}
+        fields |= {AFTER: str(self.after)} if self.after else {}
+        return tuple(sorted(fields.items()))
+
+
+def retirement_of(record: Record | None) -> Retirement | None:
+    """Parse a retirement record. A missing or malformed one retires nothing."""
+    if record is None or record.state is not State.LIVE:
+        return None
+    below, kept = number_in(record.meta, "below"), parse_numbers(text_in(record.meta, "kept"))
+    if below is None or kept is None:
+        return None
+    ended = number_in(record.meta, "ended") == 1
+    return Retirement(below, kept, number_in(record.meta, "through"), ended, parent_of(record), record.origin)

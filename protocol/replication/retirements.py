@@ -1,0 +1,54 @@
+"""Decides whether a part or an index of a stream has been retired. `retention` then drops it like an old version."""
+
+from __future__ import annotations
+
+from protocol.clock import stamp_ms
+from protocol.composites import EPOCH_RECORDS_MAX, position_of, retired_epoch, retirement_name, retirement_of
+from protocol.context import Context
+from protocol.names import INDEX_KIND, PART_KIND, called, is_composite
+from protocol.values import Record
+
+KEPT_MS = 120 * 24 * 3600 * 1000  # like a tombstone, the retirement of a whole epoch outlives every certificate
+
+
+class Retirements:
+    def __init__(self, ctx: Context) -> None:
+        self.ctx = ctx
+        self._last: tuple[tuple[str, str, int, int], int] | None = None  # the last result of `_last_index`
+
+    def covers(self, record: Record) -> bool:
+        """Whether this is a retired part or index, or a retirement that is no longer needed."""
+        if not is_composite(record.name):
+            return self._is_outlived(record)
+        stream, (epoch, number) = called(record.name), position_of(record.name)
+        retirement = retirement_of(self.ctx.current(retirement_name(stream, epoch)))
+        if retirement is None or not retirement.lists(number):
+            return False
+        if retirement.through is None:
+            return retirement.author == record.origin
+        return self._last_index(stream, epoch) <= retirement.through
+
+    def affected_by(self, record: Record) -> list[Record]:
+        """Return the parts and indexes that a newly committed record retires."""
+        found = retired_epoch(record.name)
+        retirement = retirement_of(record) if found else None
+        if found is None or retirement is None:
+            return []
+        prefixes = (f"{kind}/{found[0]}/{found[1]}" for kind in (INDEX_KIND, PART_KIND))
+        known = (each for prefix in prefixes for each in self.ctx.catalog.below(prefix, EPOCH_RECORDS_MAX))
+        return [each for each in known if is_composite(each.name) and retirement.lists(position_of(each.name).number)]
+
+    def _is_outlived(self, record: Record) -> bool:
+        if retired_epoch(record.name) is None or self.ctx.now_ms - stamp_ms(record.hlc) <= KEPT_MS:
+            return False
+        retirement = retirement_of(record)
+        return retirement is not None and not retirement.kept and (retirement.ended or retirement.through is not None)
+
+    def _last_index(self, stream: str, epoch: str) -> int:
+        """Return the highest number among an epoch's committed indexes, or -1. Cached for the current event."""
+        key = (stream, epoch, self.ctx.now_ms, self.ctx.last_durable)
+        if self._last is None or self._last[0] != key:
+            indexes = self.ctx.catalog.below(f"{INDEX_KIND}/{stream}/{epoch}", EPOCH_RECORDS_MAX)
+            own = (index for index in indexes if is_composite(index.name) and called(index.name) == stream)
+            self._last = key, max((position_of(index.name).number for index in own), default=-1)
+        return self._last[1]

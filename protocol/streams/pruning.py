@@ -1,0 +1,107 @@
+"""Builds the retirements of a stream's epochs.
+
+A writer retires only its own snapshots and those that it descends from. The snapshots of any other writer stay, except
+those that can never be assembled, which are retired after a grace period together with unreferenced parts.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import replace
+
+from protocol.clock import stamp_ms
+from protocol.composites import KEPT_CHARACTERS_MAX, Numbers, Position, Retirement, needs_of, retirement_name
+from protocol.events import Declare
+from protocol.streams.view import Epoch, StreamView
+from protocol.values import Record, RecordKey
+
+GRACE_MS = 24 * 3600 * 1000  # a stopped machine that returns within a day still finds the parts that it had sent
+
+
+def ancestors(epochs: Mapping[str, Epoch], parent: Position | None) -> dict[str, int]:
+    """Return, for each epoch that a writer descends from, the number of the index that was continued."""
+    continued: dict[str, int] = {}
+    while parent is not None and parent.epoch not in continued:
+        continued[parent.epoch] = parent.number
+        parent = epochs[parent.epoch].after if parent.epoch in epochs else None
+    return continued
+
+
+def complete_indexes(epoch: Epoch) -> dict[int, Record]:
+    """Return the indexes whose parts all have records."""
+    known = Numbers.of(epoch.records)
+    return {n: index for n, index in epoch.indexes.items() if (needs := needs_of(index)) is not None and needs <= known}
+
+
+def needed_by(indexes: Mapping[int, Record], more: Iterable[int] = ()) -> Numbers:
+    """Return the numbers of these indexes and their parts, and the numbers in `more`."""
+    needs = filter(None, map(needs_of, indexes.values()))
+    return Numbers.union([Numbers.of([*indexes, *more]), *needs])
+
+
+def declaration(stream: str, epoch: Epoch, retirement: Retirement) -> list[Declare]:
+    """Return the event that records a retirement, or none if that would change nothing."""
+    kept = retirement.kept.below(retirement.below).widened(KEPT_CHARACTERS_MAX)
+    retirement = replace(retirement, kept=kept, after=retirement.after or epoch.after)
+    has_ended = epoch.retirement is not None and epoch.retirement.ended
+    if any(map(retirement.lists, epoch.records)) or (retirement.ended and not has_ended):
+        return [Declare(0, retirement_name(stream, epoch.name), retirement.meta())]
+    return []
+
+
+def is_active(view: StreamView, epoch: Epoch) -> bool:
+    """Whether another node may still be writing an epoch. Such a writer prunes the epoch itself."""
+    if epoch.origin == view.ctx.node or (epoch.retirement is not None and epoch.retirement.ended):
+        return False
+    return view.members.is_alive(epoch.origin)
+
+
+def retire_foreign(
+    view: StreamView, stream: str, epoch: Epoch, continued: int = -1, kept: Collection[RecordKey] = ()
+) -> list[Declare]:
+    """Prune an epoch of another writer or of an earlier run of this agent.
+
+    The caller descends from its indexes up to the number `continued`, and needs those of them that are in `kept`.
+    """
+    if not epoch.records or is_active(view, epoch):
+        return []
+    indexes = epoch.indexes
+    staying = {n: index for n, index in indexes.items() if n > continued or index.key in kept}
+    below = continued + 1
+    if _idle_ms(view, epoch) > GRACE_MS and not _may_resume(view, epoch, continued):
+        staying = {n: index for n, index in staying.items() if n <= continued or view.is_recoverable(index)}
+        below = max(epoch.records) + 1
+    return _conditional(stream, epoch, below, needed_by(staying))
+
+
+def _may_resume(view: StreamView, epoch: Epoch, continued: int) -> bool:
+    """Whether nobody has continued an epoch, and its writer is a persistent node that may return with unsent parts."""
+    members, origin = view.members, epoch.origin
+    return continued < 0 and not (members.is_alive(origin) or members.is_ephemeral(origin) or origin in members.removed)
+
+
+def _idle_ms(view: StreamView, epoch: Epoch) -> int:
+    return view.ctx.now_ms - max(stamp_ms(record.hlc) for record in epoch.records.values())
+
+
+def _conditional(stream: str, epoch: Epoch, below: int, kept: Numbers) -> list[Declare]:
+    """Retire on the condition that the epoch has no later index. Numbers that were retired before stay retired."""
+    before = epoch.retirement or Retirement()
+    if before.below > below:
+        later = [(max(first, below), last) for first, last in before.kept.ranges if last >= below]
+        later += [(number, number) for number in epoch.records if number >= below]
+        below, kept = before.below, Numbers.merged([*kept.ranges, *later])
+    through = max([-1 if before.through is None else before.through, *epoch.indexes])
+    return declaration(stream, epoch, Retirement(below, kept, through, before.ended))
+
+
+def collect_abandoned(view: StreamView, stream: str, writing: str = "") -> list[Declare]:
+    """Retire the parts whose snapshot never came. `writing` is the epoch of this node's own writer, if any."""
+    epochs = (epoch for epoch in view.epochs(stream).values() if epoch.name != writing)
+    return [event for epoch in epochs for event in retire_foreign(view, stream, epoch)]
+
+
+def delete_stream(view: StreamView, stream: str) -> list[Declare]:
+    """Retire every known snapshot of a stream. A writer that adds a later one keeps that one."""
+    epochs = (epoch for epoch in view.epochs(stream).values() if epoch.records)
+    return [event for epoch in epochs for event in _conditional(stream, epoch, max(epoch.records) + 1, Numbers())]

@@ -1,0 +1,143 @@
+"""Reads streams from the manifest: their snapshots, the parts of each, and whether the whole has copies."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from protocol.composites import (
+    EPOCH_RECORDS_MAX,
+    RETIRED,
+    Position,
+    Retirement,
+    index_name,
+    is_index,
+    needs_of,
+    parent_of,
+    part_name,
+    position_of,
+    retired_epoch,
+    retirement_of,
+)
+from protocol.names import INDEX_KIND, PART_KIND, called, is_composite
+from protocol.replication.policy import Policy
+from protocol.values import Digest, NodeId, Record, State, StoreId
+
+
+@dataclass(slots=True)
+class Epoch:
+    """The records of one writer's session that are not retired."""
+
+    name: str
+    records: dict[int, Record] = field(default_factory=dict)  # parts and indexes, by number
+    retirement: Retirement | None = None
+
+    @property
+    def indexes(self) -> dict[int, Record]:
+        return {number: record for number, record in sorted(self.records.items()) if is_index(record.name)}
+
+    @property
+    def after(self) -> Position | None:
+        """The index that this epoch continues."""
+        stated = (parent_of(record) for record in self.records.values())
+        return next(filter(None, stated), self.retirement.after if self.retirement else None)
+
+    @property
+    def origin(self) -> NodeId:
+        return next((record.origin for record in self.records.values()), "")
+
+    def unreferenced(self) -> list[Record]:
+        """Return the parts that were added after the last index: their snapshot has not come, and may never."""
+        last = max(self.indexes, default=-1)
+        return [record for number, record in sorted(self.records.items()) if number > last]
+
+
+class StreamView:
+    """Answers questions about streams. A snapshot is identified by the record of its index."""
+
+    def __init__(self, policy: Policy) -> None:
+        self.ctx, self.members, self.backlog = policy.ctx, policy.members, policy.backlog
+        self.retirements = policy.retirements
+
+    def _below(self, kind: str, prefix: str) -> list[Record]:
+        known = self.ctx.catalog.below(f"{kind}/{prefix}".rstrip("/"), EPOCH_RECORDS_MAX)
+        live = (record for record in known if record.state is State.LIVE and is_composite(record.name))
+        return [record for record in live if not self.retirements.covers(record)]
+
+    def names(self, prefix: str = "") -> list[str]:
+        """Return the streams that have a snapshot, optionally only those below a prefix such as a kind."""
+        return sorted({called(record.name) for record in self._below(INDEX_KIND, prefix)})
+
+    def snapshots(self, stream: str) -> list[Record]:
+        """Return the indexes of a stream, newest first. Some may lack parts; see `is_available`."""
+        indexes = (record for record in self._below(INDEX_KIND, stream) if called(record.name) == stream)
+        return sorted(indexes, key=lambda record: record.order, reverse=True)
+
+    def epochs(self, stream: str) -> dict[str, Epoch]:
+        """Return all epochs of a stream that have records or a retirement."""
+        epochs: dict[str, Epoch] = {}
+        for record in (*self._below(INDEX_KIND, stream), *self._below(PART_KIND, stream)):
+            if called(record.name) == stream:
+                name, number = position_of(record.name)
+                epochs.setdefault(name, Epoch(name)).records[number] = record
+        for record in self.ctx.catalog.below(f"{RETIRED}/{stream}", EPOCH_RECORDS_MAX):
+            found = retired_epoch(record.name)
+            if found is not None and found[0] == stream:
+                epochs.setdefault(found[1], Epoch(found[1])).retirement = retirement_of(self.ctx.current(record.name))
+        return epochs
+
+    def at(self, stream: str, position: Position) -> Record | None:
+        """Return the part or index at a position, unless it is unknown or retired."""
+        record = self.ctx.current(part_name(stream, position)) or self.ctx.current(index_name(stream, position))
+        return record if record and record.state is State.LIVE and not self.retirements.covers(record) else None
+
+    def whole(self, index: Record) -> list[Record] | None:
+        """Return the records of a snapshot's parts, followed by its index. None if a record is missing or retired."""
+        stream, position, needs = called(index.name), position_of(index.name), needs_of(index)
+        if needs is None:
+            return None
+        records = []
+        for number in (*needs, position.number):
+            record = self.at(stream, Position(position.epoch, number))
+            if record is None:
+                return None
+            records.append(record)
+        return records
+
+    # --- copies ---
+
+    def stores_of(self, digest: Digest) -> set[StoreId]:
+        """Return the stores whose copies count: their node is alive or only briefly down."""
+        return {held.store for held in self.backlog.copies_of(digest) if self.members.counts(held.node, held.store)}
+
+    def is_available(self, index: Record) -> bool:
+        """Whether a snapshot can be assembled now, from this node and the nodes that are alive."""
+        records = self.whole(index)
+        return records is not None and all(self._is_reachable(record.digest) for record in records)
+
+    def _is_reachable(self, digest: Digest) -> bool:
+        holders = (held.node for held in self.backlog.copies_of(digest) if self.members.counts(held.node, held.store))
+        return self.backlog.has_bytes(digest) or any(map(self.members.is_alive, holders))
+
+    def is_recoverable(self, index: Record) -> bool:
+        """Whether a snapshot could be assembled if every persistent node came back."""
+        records = self.whole(index)
+        return records is not None and all(map(self._may_return, records))
+
+    def _may_return(self, record: Record) -> bool:
+        members, holders = self.members, [held.node for held in self.backlog.copies_of(record.digest)]
+        expected = (node for node in holders if node not in members.removed)
+        if self.backlog.has_bytes(record.digest) or self.backlog.is_backed_up(record):
+            return True
+        return any(members.is_around(node) or not members.is_ephemeral(node) for node in expected)
+
+    def is_durable(self, index: Record) -> bool:
+        """Whether the index and every part have their remote copies, or a bucket has them if the node has no peers."""
+        records = self.whole(index) if self._has_copies(index) else None
+        return records is not None and all(map(self._has_copies, reversed(records)))
+
+    def _has_copies(self, record: Record) -> bool:
+        return self.backlog.enough(record, 0, 0) or self.backlog.is_backed_up(record)
+
+    def remote_copies(self, index: Record) -> int:
+        """Return the remote copies of a snapshot: those of the part that has the fewest."""
+        return min((len(self.backlog.receipts(record)) for record in self.whole(index) or ()), default=0)

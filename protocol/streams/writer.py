@@ -1,0 +1,218 @@
+"""Builds the events with which one node adds parts and snapshots to a stream, and prunes it.
+
+An index needs only parts of its own epoch. To reuse a part of another epoch, the writer *inherits* it: it records the
+same digest under a number of its own, and the holders acknowledge that record. No bytes are sent, and afterwards
+nothing that another writer retires can affect this epoch's snapshots.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Sequence
+from dataclasses import replace
+from random import Random
+
+from protocol.composites import (
+    AFTER,
+    INHERITED_MARK,
+    NEEDS,
+    NEEDS_CHARACTERS_MAX,
+    PARTS_MAX,
+    Meta,
+    Numbers,
+    Position,
+    Retirement,
+    index_name,
+    part_name,
+    position_of,
+    retirement_name,
+    retirement_of,
+)
+from protocol.effects import Source
+from protocol.errors import Code, SporeError
+from protocol.events import Declare, Inherit, Put
+from protocol.names import called, is_composite
+from protocol.streams import pruning
+from protocol.streams.view import Epoch, StreamView
+from protocol.values import ROTATED_MARK, STAND_IN, Digest, Record, State
+
+MODE = 0o600  # only the agent reads parts; whoever assembles them checks the user's permissions
+NUMBER_MAX = 1 << 31  # a name has eight hexadecimal digits; the writer starts a new epoch long before they run out
+
+# Receives snapshots, newest first, and returns those to keep.
+KeepPolicy = Callable[[Sequence[Record]], Iterable[Record]]
+
+
+class MissingPartsError(SporeError):
+    """A snapshot needs parts that have too few copies or none. Add them again from their source."""
+
+    code = Code.NOT_FOUND
+
+    def __init__(self, stream: str, digests: Collection[Digest]) -> None:
+        super().__init__(f"{len(digests)} parts of {stream} are no longer stored and must be read again")
+        self.digests = frozenset(digests)
+
+
+class TooManyPartsError(SporeError):
+    code = Code.LIMIT_EXCEEDED
+
+
+class EpochWriter:
+    """One node's writer of one stream. The caller posts each event and waits for its answer."""
+
+    def __init__(self, view: StreamView, stream: str, random: Random, parent: Record | None = None) -> None:
+        """`parent` is the snapshot whose content this writer continues. It and its ancestors may be pruned later."""
+        self.view, self.ctx, self.stream = view, view.ctx, stream
+        self._random = random
+        self.head = parent  # the newest snapshot that this writer has committed or continues
+        self._start_epoch()
+
+    def _start_epoch(self) -> None:
+        self.epoch = f"{self._random.getrandbits(64):016x}"
+        self._after = position_of(self.head.name) if self.head else None
+        self._next = 0
+        self._numbers: dict[Digest, int] = {}
+        self._unindexed: set[int] = set()  # added since the last snapshot, so pruning must leave them alone
+
+    def _allocate(self, digest: Digest) -> Position:
+        self._numbers[digest] = self._next
+        self._unindexed.add(self._next)
+        self._next += 1
+        return Position(self.epoch, self._next - 1)
+
+    def _leave_foreign_retirement(self) -> None:
+        """Start a new epoch if someone else has pruned this one, after a deletion or a takeover."""
+        retirement = retirement_of(self.ctx.current(retirement_name(self.stream, self.epoch)))
+        if retirement is not None and retirement.through is not None:
+            self._start_epoch()
+
+    def _meta(self, meta: Meta, disposable: bool) -> Meta:
+        return (*meta, (STAND_IN, self.stream[-200:]), *([ROTATED_MARK] if disposable else []))
+
+    # --- parts ---
+
+    def _own(self, digest: Digest) -> Record | None:
+        number = self._numbers.get(digest)
+        record = None if number is None else self.view.at(self.stream, Position(self.epoch, number))
+        return None if record is None or self._is_stranded(record) else record
+
+    def _is_stranded(self, record: Record) -> bool:
+        """Whether a part needs copies that no node can be relied on to make, because its bytes are not here."""
+        backlog = self.view.backlog
+        if backlog.has_bytes(record.digest) or self.ctx.logging(record.digest) or backlog.is_backed_up(record):
+            return False
+        needed = self.ctx.min_copies(record) if record.key in backlog.open else 1
+        return len(self.view.stores_of(record.digest)) < needed
+
+    def _inheritable(self, digest: Digest) -> Record | None:
+        """Return a record of this stream with this digest, if its bytes are here or have enough copies elsewhere."""
+        view, sharers = self.view, self.ctx.catalog.sharers(digest)
+        parts = (r for r in sharers if r.state is State.LIVE and is_composite(r.name) and called(r.name) == self.stream)
+        for record in (part for part in parts if not view.retirements.covers(part)):
+            copies = self.ctx.min_copies(replace(record, origin=self.ctx.node))
+            if view.backlog.has_bytes(digest) or view.backlog.is_backed_up(record):
+                return record
+            if len(view.stores_of(digest)) >= copies:
+                return record
+        return None
+
+    def reuse(self, digest: Digest) -> bool:
+        """Whether the next snapshot may need this digest without `add`. An own part is then kept until then."""
+        self._leave_foreign_retirement()
+        if self._own(digest) is None:
+            return self._inheritable(digest) is not None
+        self._unindexed.add(self._numbers[digest])
+        return True
+
+    def add(self, digest: Digest, blake3: Digest, size: int, source: Source, disposable: bool = False) -> Put:
+        """Return the event that adds a part. This node deletes its copy of a `disposable` part once that is durable."""
+        self._leave_foreign_retirement()
+        name = part_name(self.stream, self._allocate(digest))
+        return Put(0, name, digest, blake3, size, MODE, source, meta=self._meta((), disposable))
+
+    def lost(self) -> list[Digest]:
+        """Return the parts of the newest snapshot that must be added again from their source.
+
+        Raises MissingPartsError if the snapshot itself was retired by someone else.
+        """
+        records = self.view.whole(self.head) if self.head else []
+        if records is None:
+            raise MissingPartsError(self.stream, ())
+        return [record.digest for record in records if self._is_stranded(record)]
+
+    # --- snapshots ---
+
+    def prepare(self, needs: Collection[Digest]) -> list[Inherit]:
+        """Return the events that must be answered before `index`. Raises MissingPartsError and TooManyPartsError."""
+        if len(needs) > PARTS_MAX:
+            raise TooManyPartsError(f"{self.stream} has {len(needs)} parts, and the limit is {PARTS_MAX}; split it up")
+        self._leave_foreign_retirement()
+        own = {digest: None for digest in needs if self._own(digest) is not None}
+        numbers = [*(self._numbers[digest] for digest in own), *range(self._next, self._next + len(needs) - len(own))]
+        renumber = len(str(Numbers.of(numbers))) > NEEDS_CHARACTERS_MAX or self._next > NUMBER_MAX
+        sources = {digest: self._inheritable(digest) for digest in needs if renumber or digest not in own}
+        if missing := [digest for digest, source in sources.items() if source is None]:
+            raise MissingPartsError(self.stream, missing)
+        if renumber:
+            self._start_epoch()
+        else:
+            self._unindexed.update(self._numbers[digest] for digest in own)
+        return [self._inherit(source) for source in sources.values() if source is not None]
+
+    def _inherit(self, source: Record) -> Inherit:
+        meta = self._meta((INHERITED_MARK,), ROTATED_MARK in source.meta)
+        return Inherit(0, part_name(self.stream, self._allocate(source.digest)), source, meta)
+
+    def index(
+        self,
+        digest: Digest,
+        blake3: Digest,
+        size: int,
+        source: Source,
+        needs: Collection[Digest],
+        meta: Meta = (),
+        disposable: bool = False,
+    ) -> Put:
+        """Return the event that commits a snapshot. A later snapshot may need this index's digest like a part's."""
+        if missing := [each for each in needs if each not in self._numbers]:
+            raise MissingPartsError(self.stream, missing)
+        fields: Meta = ((NEEDS, str(Numbers.of(self._numbers[each] for each in needs))),)
+        fields += ((AFTER, str(self._after)),) if self._after else ()
+        name = index_name(self.stream, self._allocate(digest))
+        above = self.head.hlc if self.head else 0
+        return Put(0, name, digest, blake3, size, MODE, source, meta=self._meta(meta + fields, disposable), above=above)
+
+    def committed(self, index: Record) -> None:
+        """Note that the event of `index` succeeded. Parts that were added before and are not needed may be pruned."""
+        self.head, (epoch, number) = index, position_of(index.name)
+        if epoch == self.epoch:
+            self._unindexed = {added for added in sorted(self._unindexed) if added > number}
+
+    # --- pruning ---
+
+    def prune(self, policy: KeepPolicy, ended: bool = False) -> list[Declare]:
+        """Return the retirements of the snapshots that a policy does not keep. With `ended`, this writer stops.
+
+        Three snapshots stay regardless: the newest, the newest durable one, and the one after that, whose upload is
+        furthest along. The policy is also applied to the history up to the newest durable snapshot.
+        """
+        self._leave_foreign_retirement()
+        epochs = self.view.epochs(self.stream)
+        own = epochs.get(self.epoch) or Epoch(self.epoch)
+        continued = {e: n for e, n in pruning.ancestors(epochs, self._after).items() if e in epochs}
+        ours = list(reversed(pruning.complete_indexes(own).values()))
+        older = (
+            i for e, last in continued.items() for n, i in pruning.complete_indexes(epochs[e]).items() if n <= last
+        )
+        history = [*ours, *sorted(older, key=lambda index: index.order, reverse=True)]
+        durable = next((at for at, index in enumerate(ours) if self.view.is_durable(index)), len(ours))
+        required = [*ours[:1], *ours[max(0, durable - 1) : durable + 1]]
+        kept = {index.key for index in (*required, *policy(history), *policy(history[durable:]))}
+        needed = pruning.needed_by({n: i for n, i in own.indexes.items() if i.key in kept}, self._unindexed)
+        events = []
+        if own.records:
+            retirement = Retirement(self._next, needed, ended=ended, after=self._after)
+            events = pruning.declaration(self.stream, own, retirement)
+        self._numbers = {digest: number for digest, number in self._numbers.items() if number in needed}
+        for epoch, last in continued.items() if durable < len(ours) else ():
+            events += pruning.retire_foreign(self.view, self.stream, epochs[epoch], last, kept)
+        return events

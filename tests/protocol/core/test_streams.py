@@ -1,0 +1,263 @@
+"""Streams in one core: writing, inheriting, durability of the whole, and retirement."""
+
+from dataclasses import replace
+from random import Random
+
+import pytest
+
+from protocol import effects as f
+from protocol import messages as m
+from protocol.composites import Numbers, Position, Retirement, index_name, part_name, position_of, retirement_name
+from protocol.gossip.capabilities import STREAMS, folders_name
+from protocol.streams import pruning
+from protocol.streams.writer import EpochWriter, MissingPartsError
+from tests.support.cores import NOW, Bench, digest, holding, offered_to, only, private, record, refusal, sent
+
+STREAM = "watch/run7"
+THEIRS = "00000000000000be"
+
+
+def newest(count):
+    return lambda snapshots: snapshots[:count]
+
+
+class Writing:
+    """The node alpha with a writer. Contents are numbers."""
+
+    def __init__(self, bench=None, parent=None):
+        self.bench = bench or Bench().boot().connect("gamma", "delta")
+        self.view = self.bench.core.streams
+        self.writer = EpochWriter(self.view, STREAM, Random(1), parent)
+
+    def post(self, event):
+        self.bench.now_ms += 1
+        (answer,) = only(self.bench.done(replace(event, request=1)), f.Answer)
+        assert not answer.error
+        return answer.record
+
+    def content(self, number):
+        return digest(number), digest(number + 1_000_000), 1_000 + number, f.PrivateCopy(private(number))
+
+    def add(self, number, disposable=False):
+        return self.post(self.writer.add(*self.content(number), disposable))
+
+    def commit(self, number, *parts):
+        needs = [digest(part) for part in parts]
+        for event in self.writer.prepare(needs):
+            self.post(event)
+        index = self.post(self.writer.index(*self.content(number), needs))
+        self.writer.committed(index)
+        return index
+
+    def replicate(self, *records):
+        for each in records:
+            for peer in ("gamma", "delta"):
+                self.bench.receipt(peer, each)
+
+    def save(self, number, *parts):
+        for part in parts:
+            if not self.writer.reuse(digest(part)):
+                self.replicate(self.add(part))
+        index = self.commit(number, *parts)
+        self.replicate(*[each for each in self.view.whole(index) if each.key in self.bench.core.backlog.open])
+        assert self.view.is_durable(index)
+        return index
+
+    def apply(self, events):
+        for event in events:
+            self.post(event)
+        self.bench.tick()
+
+    def contents(self):
+        known = [r for kind in ("spore-part", "spore-index") for r in self.bench.catalog.below(kind, 10_000)]
+        return sorted(each.size - 1_000 for each in known)
+
+
+def their_part(number, content):
+    return record(part_name(STREAM, Position(THEIRS, number)), content)
+
+
+def their_index(number, content, needs):
+    return record(index_name(STREAM, Position(THEIRS, number)), content, at_ms=NOW + number, meta=(("needs", needs),))
+
+
+def retirement(stated, author="beta", at_ms=NOW + 100):
+    return record(retirement_name(STREAM, THEIRS), 0, origin=author, at_ms=at_ms, meta=stated.meta())
+
+
+def after_beta():
+    """Return alpha after beta has written the snapshots 101 (part 1) and 102 (parts 1 and 2), and the last index."""
+    bench = Bench().boot().connect("gamma", "delta")
+    records = [their_part(0, 1), their_index(1, 101, "0"), their_part(2, 2), their_index(3, 102, "0 2")]
+    bench.told("gamma", *records, *(holding(node, n) for node in ("gamma", "delta") for n in (1, 2, 101, 102)))
+    return bench, records[-1]
+
+
+def test_a_snapshot_is_durable_only_with_all_its_parts():
+    alpha = Writing()
+    first, second = alpha.add(1), alpha.add(2)
+    index = alpha.commit(101, 1, 2)
+    alpha.replicate(index, first)
+    assert (alpha.view.is_durable(index), alpha.view.remote_copies(index)) == (False, 0)
+    alpha.replicate(second)
+    assert (alpha.view.is_durable(index), alpha.view.remote_copies(index)) == (True, 2)
+
+
+def test_all_parts_of_a_stream_go_to_the_same_stores():
+    alpha = Writing(Bench().boot().connect("beta", "gamma", "delta", "epsilon", "zeta"))
+    parts = [alpha.add(number) for number in range(1, 17)]
+    assert len({alpha.bench.core.backlog.open[part.key].asked for part in parts}) == 1
+
+
+def test_a_holder_stores_a_part_privately():
+    alpha = Bench().boot().connect("beta")
+    (publish,) = only(alpha.arrives("beta", their_part(0, 1)), f.Publish)
+    assert [item.path for item in publish.items] == [None]
+
+
+def test_the_origin_deletes_a_disposable_part_once_it_is_durable_and_keeps_any_other():
+    alpha = Writing()
+    alpha.replicate(alpha.add(1, disposable=True), alpha.add(2))
+    assert [place for unlink in only(alpha.bench.effects, f.Unlink) for place in unlink.places] == [private(1)]
+
+
+def test_pruning_drops_old_snapshots_and_their_parts_without_the_trash():
+    alpha = Writing()
+    for step in range(1, 30):
+        alpha.save(100 + step, 50, step)
+        alpha.apply(alpha.writer.prune(newest(2)))
+    assert alpha.contents() == [28, 29, 50, 128, 129]
+    assert len(alpha.bench.catalog.below("spore/retired", 100)) <= 2
+    unlinks = only(alpha.bench.effects, f.Unlink)
+    assert private(1) in [place for unlink in unlinks for place in unlink.places]
+    assert not any(unlink.trash for unlink in unlinks if unlink.places)
+
+
+def test_pruning_keeps_the_newest_durable_snapshot_the_next_one_and_parts_without_an_index_yet():
+    alpha = Writing()
+    alpha.save(101, 1)
+    for step in (2, 3, 4):
+        alpha.add(step)
+        alpha.commit(100 + step, step)
+    alpha.add(5)
+    alpha.apply(alpha.writer.prune(newest(0)))
+    assert alpha.contents() == [1, 2, 4, 5, 101, 102, 104]
+
+
+def test_fragmented_numbers_start_a_new_epoch(monkeypatch):
+    monkeypatch.setattr("protocol.streams.writer.NEEDS_CHARACTERS_MAX", 5)
+    alpha = Writing()
+    before = alpha.save(101, *range(1, 9))
+    after = alpha.save(102, 1, 3, 5, 7)
+    assert position_of(after.name).epoch != position_of(before.name).epoch
+    alpha.apply(alpha.writer.prune(newest(1)))
+    assert alpha.contents() == [1, 3, 5, 7, 102]
+    assert alpha.bench.core.ctx.places(digest(3))
+
+
+def test_an_heir_prunes_its_ancestor_only_after_the_holders_acknowledge_the_inherited_parts():
+    bench, parent = after_beta()
+    alpha = Writing(bench, parent)
+    index = alpha.commit(103, 2)
+    inherited = alpha.view.whole(index)[0]
+    assert index.hlc > parent.hlc
+    alpha.replicate(index)
+    assert not alpha.view.is_durable(index)
+    assert alpha.writer.prune(newest(1)) == []
+    assert sorted(offered_to(bench, inherited)) == ["delta", "gamma"]
+    for peer in ("gamma", "delta"):
+        bench.has_already(peer, inherited)
+    alpha.apply(alpha.writer.prune(newest(1)))
+    assert alpha.contents() == [2, 103]
+
+
+def test_an_heir_leaves_later_snapshots_and_the_epoch_of_a_live_writer_alone():
+    bench, _ = after_beta()
+    alpha = Writing(bench, their_index(1, 101, "0"))
+    alpha.save(103, 3)
+    alpha.apply(alpha.writer.prune(newest(1)))
+    assert alpha.contents() == [1, 2, 3, 102, 103]
+
+    bench, parent = after_beta()
+    alpha = Writing(bench.connect("beta"), parent)
+    alpha.save(103, 3)
+    assert alpha.writer.prune(newest(1)) == []
+    bench.told("beta", retirement(Retirement(4, Numbers.of(range(4)), ended=True)))
+    alpha.apply(alpha.writer.prune(newest(1)))
+    assert alpha.contents() == [3, 103]
+
+
+def test_a_part_with_too_few_copies_is_not_inherited():
+    bench, parent = after_beta()
+    bench.told("gamma", holding("delta", 2, seq=(NOW + 1) << 16, present=False))
+    with pytest.raises(MissingPartsError) as raised:
+        Writing(bench, parent).commit(103, 1, 2)
+    assert raised.value.digests == {digest(2)}
+
+
+def test_the_writer_reports_parts_whose_copies_are_all_gone():
+    alpha = Writing()
+    alpha.replicate(alpha.add(1, disposable=True))
+    alpha.save(101, 1)
+    assert alpha.writer.lost() == []
+    alpha.bench.told("gamma", *(holding(n, 1, seq=(NOW + 999) << 16, present=False) for n in ("gamma", "delta")))
+    assert alpha.writer.lost() == [digest(1)]
+    assert not alpha.writer.reuse(digest(1))
+
+
+@pytest.mark.parametrize(
+    ("stated", "author", "left"),
+    [
+        (Retirement(2, Numbers.of([0])), "beta", [1, 2, 102]),
+        (Retirement(2, Numbers.of([0])), "gamma", [1, 2, 101, 102]),
+        (Retirement(4, through=3), "gamma", []),
+        (Retirement(2, through=1), "gamma", [1, 2, 101, 102]),
+    ],
+    ids=["by the writer", "unconditional by another node", "conditional", "the writer went on"],
+)
+def test_which_retirements_apply(stated, author, left):
+    bench, _ = after_beta()
+    bench.told("gamma", retirement(stated, author))
+    bench.tick()
+    assert Writing(bench).contents() == left
+
+
+def test_a_retired_part_is_neither_recorded_again_nor_accepted():
+    bench = Bench().boot().connect("beta")
+    bench.told("beta", retirement(Retirement(1)))
+    bench.told("beta", their_part(0, 1))
+    assert Writing(bench).contents() == []
+    assert refusal(bench.offer("beta", their_part(0, 1))) == "it was deleted"
+
+
+def test_unreferenced_parts_of_a_lost_ephemeral_writer_are_retired_after_the_grace_period():
+    bench = Bench().boot().connect("gamma")
+    records = [their_part(0, 1), their_index(1, 101, "0"), their_index(3, 102, "0 2"), their_part(4, 4)]
+    bench.told("gamma", *(replace(r, origin="spot-1") for r in records), *(holding("gamma", n) for n in (1, 101, 102)))
+    alpha = Writing(bench)
+    assert pruning.collect_abandoned(alpha.view, STREAM) == []
+    bench.tick(pruning.GRACE_MS + 1_000)
+    alpha.apply(pruning.collect_abandoned(alpha.view, STREAM))
+    assert alpha.contents() == [1, 101]
+
+
+def test_after_a_deletion_the_writer_starts_a_new_epoch():
+    alpha = Writing()
+    before = alpha.save(101, 1)
+    alpha.apply(pruning.delete_stream(alpha.view, STREAM))
+    assert alpha.contents() == []
+    after = alpha.save(102, 2)
+    assert position_of(after.name).epoch != position_of(before.name).epoch
+    assert alpha.view.snapshots(STREAM) == [after]
+
+
+def test_a_member_lacks_a_feature_until_it_declares_it_and_again_after_a_downgrade():
+    alpha = Bench().boot()
+    assert "beta" in alpha.core.capabilities.lacking(STREAMS)
+    alpha.connect("gamma").told("gamma", record(folders_name("beta"), 0, meta=(("features", STREAMS),)))
+    assert "beta" not in alpha.core.capabilities.lacking(STREAMS)
+    alpha.connect("beta")  # its hello lists no features
+    assert "beta" in alpha.core.capabilities.lacking(STREAMS)
+    assert any(
+        folders_name("beta") in [r.name for r in told.rows.records] for _, told in sent(alpha.effects, m.RowsMessage)
+    )
