@@ -8,6 +8,9 @@ certificate and ignores those in the request:
 - The URI `spore-joined:<time>` is when the node joined. Renewal preserves it, so a revoked node stays revoked even if
   it renews at an issuer that has not learned of the revocation.
 - The node id is also a DNS name if it is valid as one, for tools such as curl.
+
+A guest's certificate has `spore-guest://<cluster>/<node>` instead, and its scope in the URI `spore-scope:<scope>`.
+Releases that cannot enforce a scope find no `spore://` name and reject it. It is not valid for a server.
 """
 
 from __future__ import annotations
@@ -20,13 +23,14 @@ from functools import lru_cache
 from urllib.parse import quote, unquote
 
 from cryptography import x509
-from cryptography.exceptions import InvalidSignature
+from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, padding, rsa
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from protocol.errors import Code, SporeError
 from protocol.names import InvalidNameError, check_node
+from protocol.scope import GuestScope, parse_scope
 
 DAY_SECONDS = 24 * 3600
 AUTHORITY_SECONDS = 3650 * DAY_SECONDS  # long, because replacing the CA involves every node
@@ -42,7 +46,9 @@ AUTHORITIES_MAX = 2  # the current CA, and its successor or predecessor
 
 _PEM_BLOCK = re.compile(rb"-----BEGIN CERTIFICATE-----.+?-----END CERTIFICATE-----", re.DOTALL)
 _NODE_SCHEME = "spore://"
+_GUEST_SCHEME = "spore-guest://"
 _JOINED_SCHEME = "spore-joined:"
+_SCOPE_SCHEME = "spore-scope:"
 _EPHEMERAL, _PERSISTENT = "ephemeral", "persistent"
 _DNS_LABEL = re.compile(r"[a-z0-9](?:[a-z0-9-]*[a-z0-9])?")
 
@@ -55,7 +61,7 @@ class CertificateError(SporeError, ValueError):
 
 @dataclass(frozen=True, slots=True)
 class CertificateFacts:
-    """The fields of a node's certificate."""
+    """The fields of a node's certificate. Only a guest has a `scope`."""
 
     node: str
     cluster: str
@@ -65,6 +71,7 @@ class CertificateFacts:
     joined_at: int
     ephemeral: bool
     fingerprint_sha256: str
+    scope: GuestScope | None = None
 
     def __str__(self) -> str:
         return (
@@ -113,10 +120,12 @@ def issue(
     ephemeral: bool,
     now: float,
     joined_at: int | None = None,
+    scope: GuestScope | None = None,
 ) -> bytes:
     """Issue a certificate for `node` with the key in a signed request. Raises CertificateError, InvalidNameError.
 
     `joined_at` is the join time to embed: the original one for a renewal, or one after the revocation for a rejoin.
+    With a `scope`, the node is a guest, and ephemeral.
     """
     ca_key, ca = _load_key(ca_key_pem), _load_certificate(ca_pem)
     if ca_key.public_key() != ca.public_key():
@@ -125,7 +134,7 @@ def issue(
     issued, ca_end = int(now), int(ca.not_valid_after_utc.timestamp())
     if issued >= ca_end:
         raise CertificateError(f"the cluster authority expired on {_date(ca_end)}: create a new cluster")
-    kind, life = (_EPHEMERAL, EPHEMERAL_SECONDS) if ephemeral else (_PERSISTENT, PERSISTENT_SECONDS)
+    kind, life = (_EPHEMERAL, EPHEMERAL_SECONDS) if ephemeral or scope else (_PERSISTENT, PERSISTENT_SECONDS)
     subject = x509.Name(
         [
             x509.NameAttribute(NameOID.COMMON_NAME, check_node(node)),
@@ -133,7 +142,7 @@ def issue(
         ]
     )
     builder = _builder(subject, ca.subject, public_key, issued, min(issued + life, ca_end))
-    for extension, critical in _leaf_extensions(ca, node, issued if joined_at is None else joined_at):
+    for extension, critical in _leaf_extensions(ca, node, issued if joined_at is None else joined_at, scope):
         builder = builder.add_extension(extension, critical=critical)
     return _pem(builder.sign(ca_key, hashes.SHA256()))
 
@@ -143,7 +152,7 @@ def describe(certificate: bytes) -> CertificateFacts:
     """Parse a node's PEM or DER certificate, without checking signatures or dates. Raises CertificateError."""
     parsed = _load_certificate(certificate)
     try:
-        node, cluster, joined_at = _names(parsed)
+        node, cluster, joined_at, scope = _names(parsed)
         units = parsed.subject.get_attributes_for_oid(NameOID.ORGANIZATIONAL_UNIT_NAME)
         not_before = int(parsed.not_valid_before_utc.timestamp())
         return CertificateFacts(
@@ -155,6 +164,7 @@ def describe(certificate: bytes) -> CertificateFacts:
             joined_at=not_before + BACKDATED_SECONDS if joined_at is None else joined_at,
             ephemeral=any(unit.value == _EPHEMERAL for unit in units),
             fingerprint_sha256=parsed.fingerprint(hashes.SHA256()).hex(),
+            scope=scope,
         )
     except (ValueError, x509.ExtensionNotFound) as error:
         if isinstance(error, CertificateError):
@@ -228,20 +238,25 @@ def _builder(
     )
 
 
-def _leaf_extensions(ca: x509.Certificate, node: str, joined_at: int) -> list[tuple[x509.ExtensionType, bool]]:
+def _leaf_extensions(
+    ca: x509.Certificate, node: str, joined_at: int, scope: GuestScope | None
+) -> list[tuple[x509.ExtensionType, bool]]:
     ca_key_id = ca.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
+    scheme = _GUEST_SCHEME if scope else _NODE_SCHEME
     names: list[x509.GeneralName] = [
-        x509.UniformResourceIdentifier(f"{_NODE_SCHEME}{quote(_common_name(ca), safe='')}/{node}"),
+        x509.UniformResourceIdentifier(f"{scheme}{quote(_common_name(ca), safe='')}/{node}"),
         x509.UniformResourceIdentifier(f"{_JOINED_SCHEME}{joined_at}"),
     ]
+    if scope:
+        names.append(x509.UniformResourceIdentifier(f"{_SCOPE_SCHEME}{quote(scope.encode(), safe='')}"))
     # A node id may contain '_' or '..', which host names cannot. Such a node has no DNS name for tools to check.
     if all(_DNS_LABEL.fullmatch(label) for label in node.split(".")):
         names.append(x509.DNSName(node))
-    both_ends = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.CLIENT_AUTH, ExtendedKeyUsageOID.SERVER_AUTH])
+    serving = [] if scope else [ExtendedKeyUsageOID.SERVER_AUTH]
     return [
         (x509.BasicConstraints(ca=False, path_length=None), True),
         (_key_usage(authority=False), True),
-        (both_ends, False),
+        (x509.ExtendedKeyUsage([ExtendedKeyUsageOID.CLIENT_AUTH, *serving]), False),
         (x509.SubjectAlternativeName(names), False),
         (x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(ca_key_id), False),
     ]
@@ -261,13 +276,16 @@ def _key_usage(*, authority: bool) -> x509.KeyUsage:
     )
 
 
-def _names(certificate: x509.Certificate) -> tuple[str, str, int | None]:
-    """Return the node, cluster and join time. The certificate must have exactly one node URI, matching its CN."""
+def _names(certificate: x509.Certificate) -> tuple[str, str, int | None, GuestScope | None]:
+    """Return the node, cluster, join time and scope. There must be exactly one node URI, matching the CN."""
     names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     uris = names.get_values_for_type(x509.UniformResourceIdentifier)
-    nodes = [uri.removeprefix(_NODE_SCHEME) for uri in uris if uri.startswith(_NODE_SCHEME)]
-    joins = [uri.removeprefix(_JOINED_SCHEME) for uri in uris if uri.startswith(_JOINED_SCHEME)]
-    if len(nodes) != 1 or len(joins) > 1:
+    members, guests, joins, scopes = (
+        [uri.removeprefix(scheme) for uri in uris if uri.startswith(scheme)]
+        for scheme in (_NODE_SCHEME, _GUEST_SCHEME, _JOINED_SCHEME, _SCOPE_SCHEME)
+    )
+    nodes = members + guests
+    if len(nodes) != 1 or len(joins) > 1 or len(scopes) != len(guests):
         raise CertificateError("the certificate is not a node certificate: it must hold one spore:// name")
     cluster, _, node = nodes[0].partition("/")
     try:
@@ -278,7 +296,7 @@ def _names(certificate: x509.Certificate) -> tuple[str, str, int | None]:
         raise CertificateError(
             "the certificate is not a node certificate: its common name and its spore:// name differ"
         )
-    return node, unquote(cluster), int(joins[0]) if joins else None
+    return node, unquote(cluster), int(joins[0]) if joins else None, parse_scope(unquote(scopes[0])) if scopes else None
 
 
 def _common_name(certificate: x509.Certificate) -> str:
@@ -323,6 +341,23 @@ def _load_key(key_pem: bytes) -> ec.EllipticCurvePrivateKey:
     if not isinstance(key, ec.EllipticCurvePrivateKey) or not isinstance(key.curve, ec.SECP256R1):
         raise CertificateError("the private key must be an ECDSA P-256 key")
     return key
+
+
+def sign(key_pem: bytes, content: bytes) -> bytes:
+    """Sign with a node's or the CA's key. Raises CertificateError if the key is unreadable."""
+    return _load_key(key_pem).sign(content, ec.ECDSA(hashes.SHA256()))
+
+
+def is_signed_by(certificate: bytes, content: bytes, signature: bytes) -> bool:
+    """Return whether `signature` was made over `content` with the key of a PEM or DER certificate."""
+    try:
+        key = _load_certificate(certificate).public_key()
+        if not isinstance(key, ec.EllipticCurvePublicKey):
+            return False
+        key.verify(signature, content, ec.ECDSA(hashes.SHA256()))
+    except (ValueError, InvalidSignature, UnsupportedAlgorithm):
+        return False
+    return True
 
 
 def sign_rs256(key_pem: bytes, content: bytes) -> bytes:

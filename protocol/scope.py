@@ -1,0 +1,212 @@
+"""The scope of a guest: which names it may read and write, and how many bytes its token may store.
+
+A pattern is `KIND/PATH`. Each half is a glob, and `*` in the path also matches slashes. `DIRECTORY/*` includes the
+artifact that is the directory itself. A guest may read what it may write. In a per-node kind, it writes only its
+own names.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import dataclass
+from fnmatch import fnmatchcase
+from hashlib import blake2b
+
+from protocol.errors import NO_REASON, Code, Reason, SporeError
+from protocol.fleet import BUILT_IN_KINDS, WATCH_KIND, Fleet, Kind
+from protocol.names import FOLDER_KIND, INDEX_KIND, PART_KIND, RESERVED_KIND, called
+from protocol.values import NO_DIGEST, STORE_BYTES, Member, NodeId, Record, StoreId
+
+QUOTA_BYTES_DEFAULT = 100 * 10**9  # a few checkpoints of a model that one rented machine trains
+QUOTA_BYTES_MAX = 1 << 60
+SCOPE_CHARACTERS_MAX = 2_000  # every handshake carries the scope
+GUEST_ROLE = "guest:"  # followed by the token's id, in a guest's member row
+ANY_KIND = "*"
+_WILDCARD = re.compile(r"[*?\[]")
+_TOKEN_ID = re.compile(r"[0-9a-z]{0,32}")
+
+# The prefixes under which a visible name has records.
+_DATA = ("", f"{FOLDER_KIND}/", f"{PART_KIND}/", f"{INDEX_KIND}/")
+# A guest sees no control record that is not listed here. These describe the fleet, and every guest may read them.
+_PUBLIC = tuple(f"{RESERVED_KIND}/{word}/" for word in ("config", "folders", "older", "removed", "revoked"))
+_RETIRED, _BROADCAST, _PIN, _RENEWED = (f"{RESERVED_KIND}/{w}/" for w in ("retired", "broadcast", "pin", "renewed"))
+_RUNS = tuple(f"{RESERVED_KIND}/{word}/" for word in ("runs", "run-claims"))
+
+
+class ScopeError(SporeError, ValueError):
+    """A scope is invalid."""
+
+    code = Code.INVALID_REQUEST
+
+
+@dataclass(frozen=True, slots=True)
+class GuestScope:
+    """The rights in a guest's certificate. All guests with one `token_id` share the quota."""
+
+    read: tuple[str, ...] = ()
+    write: tuple[str, ...] = ()
+    quota_bytes: int = QUOTA_BYTES_DEFAULT
+    token_id: str = ""
+
+    def encode(self) -> str:
+        return json.dumps([self.read, self.write, self.quota_bytes, self.token_id], separators=(",", ":"))
+
+    def facts(self) -> dict[str, object]:
+        return {"read": list(self.read), "write": list(self.write), "quota_bytes": self.quota_bytes}
+
+    def __str__(self) -> str:
+        rights = [f"read {', '.join(self.read)}"] if self.read else []
+        rights += [f"write {', '.join(self.write)} up to {self.quota_bytes / 1e9:g} GB"] if self.write else []
+        return "; ".join(rights) or "no rights"
+
+
+def guest_scope(
+    read: Sequence[str], write: Sequence[str], quota_bytes: int | None, kinds: Collection[str]
+) -> GuestScope:
+    """Build a scope from a user's globs. One that does not begin with a kind is a path. Raises ScopeError."""
+    if not (read or write):
+        raise ScopeError("a guest needs a scope: add --read GLOB or --write GLOB")
+    quota_bytes = QUOTA_BYTES_DEFAULT if quota_bytes is None else quota_bytes
+    if not 0 < quota_bytes <= QUOTA_BYTES_MAX:
+        raise ScopeError(f"a quota of {quota_bytes} bytes is not usable: write a size such as 500GB")
+    known = {*kinds, *BUILT_IN_KINDS, ANY_KIND}
+    reads, writes = (tuple(dict.fromkeys(_pattern(glob, known) for glob in globs)) for globs in (read, write))
+    scope = GuestScope(reads, writes, quota_bytes)
+    if len(scope.encode()) > SCOPE_CHARACTERS_MAX - 32:  # the token's id is added later
+        raise ScopeError(f"the scope has more than {SCOPE_CHARACTERS_MAX} characters: use fewer or shorter globs")
+    return scope
+
+
+def _pattern(glob: str, kinds: Collection[str]) -> str:
+    text = f"{glob}*" if glob.endswith("/") else glob
+    first, _, rest = text.partition("/")
+    if not text.isprintable() or {"", ".", ".."} & set(text.split("/")):
+        raise ScopeError(f"the glob {glob[:80]!r} is not usable: write a name or a relative path, such as 'run7/*'")
+    return f"{first}/{rest or '*'}" if first in kinds else f"{ANY_KIND}/{text}"
+
+
+def parse_scope(text: str) -> GuestScope:
+    """Parse the result of `GuestScope.encode`. Raises ScopeError, also for a later release's additions."""
+    try:
+        read, write, quota_bytes, token_id = json.loads(text[:SCOPE_CHARACTERS_MAX])
+    except (ValueError, TypeError, RecursionError) as error:
+        raise ScopeError("the scope cannot be read: use the same version of spore as the issuer") from error
+    lists = type(read) is list and type(write) is list
+    if not (lists and all(type(pattern) is str and "/" in pattern for pattern in (*read, *write))):
+        raise ScopeError("the scope has an invalid pattern: make a new token")
+    if type(quota_bytes) is not int or type(token_id) is not str or not _TOKEN_ID.fullmatch(token_id):
+        raise ScopeError("the scope has an invalid quota or token id: make a new token")
+    return GuestScope(tuple(read), tuple(write), quota_bytes, token_id)
+
+
+def is_guest(member: Member) -> bool:
+    return member.role.startswith(GUEST_ROLE)
+
+
+def token_of(guest: Member) -> str:
+    """Return the id of the token that a guest joined with."""
+    return guest.role.removeprefix(GUEST_ROLE)
+
+
+def guest_store(node: NodeId) -> StoreId:
+    """Return the store id in a guest's member row. A guest that chose its own could pose as another node's disk."""
+    return blake2b(node.encode(), digest_size=STORE_BYTES, person=b"spore.guest").digest()
+
+
+@dataclass(frozen=True, slots=True)
+class Access:
+    """Applies one guest's scope to record names, hidden and control records included."""
+
+    node: NodeId
+    scope: GuestScope
+    fleet: Fleet
+
+    def may_read(self, name: str) -> bool:
+        if not name.startswith(f"{RESERVED_KIND}/"):
+            return self._reads(called(name))
+        if name.startswith(_PUBLIC) or name.startswith(f"{_PIN}{self.node}/") or self.may_write(name):
+            return True
+        return self._reads(called(name.removeprefix(_BROADCAST)) if name.startswith(_BROADCAST) else _stream_of(name))
+
+    def may_write(self, name: str) -> bool:
+        if name.startswith(f"{RESERVED_KIND}/"):
+            return name == f"{_RENEWED}{self.node}" or self._writes(_stream_of(name))
+        visible = called(name)
+        kind, path = self._split(visible)
+        if kind is None or not self._writes(visible):
+            return False
+        if kind.namespace == "node" or name not in (visible, f"{FOLDER_KIND}/{visible}"):
+            return True  # holders keep it below `peers/`, or at no path
+        owner = self.fleet.kind_of_path(path)  # `checkpoint/models/best.pth` would be written to a model's path
+        return owner is None or owner.name == kind.name or self._writes(f"{owner.name}/{path}")
+
+    def may_read_content(self, sharers: Iterable[Record]) -> bool:
+        """Whether the guest may read the content that these live records share."""
+        return any(record.digest != NO_DIGEST and self.may_read(record.name) for record in sharers)
+
+    def write_refusal(self, name: str) -> Reason:
+        if self.may_write(name):
+            return NO_REASON
+        why = f"{self.node} is a guest and may not write {called(name)} (its scope: {self.scope})"
+        return Reason(Code.PERMISSION_DENIED, f"{why}; use another name, or join with a wider token")
+
+    def prefixes(self, write_only: bool = False) -> list[tuple[str, str]]:
+        """Return sorted, disjoint name prefixes that cover all accessible records, each after its directory."""
+        patterns = self.scope.write if write_only else (*self.scope.read, *self.scope.write)
+        controls = (_RETIRED, *_RUNS) if write_only else (_RETIRED, *_RUNS, _BROADCAST, f"{_PIN}{self.node}/", *_PUBLIC)
+        found = {prefix: prefix.removesuffix("/") for prefix in controls}
+        for name in {*BUILT_IN_KINDS, *(kind.name for kind in self.fleet.kinds)}:
+            kind = self.fleet.kind(name)
+            for path in _paths(patterns, name):
+                literal = "" if kind and kind.namespace == "node" else _WILDCARD.split(path)[0].removesuffix("/")
+                found |= {f"{wrapper}{name}/{literal}": f"{wrapper}{name}" for wrapper in _DATA}
+        ranges: list[tuple[str, str]] = []
+        for prefix in sorted(found):
+            if not (ranges and prefix.startswith(ranges[-1][1])):
+                ranges.append((found[prefix], prefix))
+        return ranges
+
+    def _split(self, visible: str) -> tuple[Kind | None, str]:
+        kind, _, path = visible.partition("/")
+        return self.fleet.kind(kind), path
+
+    def _reads(self, visible: str) -> bool:
+        kind, path = self._split(visible)
+        if kind is None:
+            return False
+        globs = _paths(self.scope.read, kind.name)
+        below_node = kind.namespace == "node" and _matches(globs, path.partition("/")[2])
+        return below_node or _matches(globs, path) or self._writes(visible)
+
+    def _writes(self, visible: str) -> bool:
+        kind, path = self._split(visible)
+        if kind is None:
+            return False
+        writer, _, own_path = path.partition("/") if kind.namespace == "node" else (self.node, "", path)
+        unnamed = not _reaches_readers(kind) or self.fleet.kind_of_path(own_path) == kind
+        globs = _paths(self.scope.write, kind.name, unnamed)
+        return writer == self.node and (_matches(globs, own_path) or _matches(globs, path))
+
+
+def _reaches_readers(kind: Kind) -> bool:
+    """Whether other machines receive a kind unasked. A pattern must name such a kind, or one of its usual paths."""
+    return kind.strategy == "broadcast" or bool(kind.roles or kind.send_to)
+
+
+def _paths(patterns: Iterable[str], kind: str, unnamed: bool = True) -> list[str]:
+    """Return the path globs of the patterns for a kind. `unnamed` includes those for any kind."""
+    halves = (pattern.partition("/") for pattern in patterns)
+    return [path for first, _, path in halves if first == kind or (first == ANY_KIND and (unnamed or path == "*"))]
+
+
+def _matches(globs: Iterable[str], path: str) -> bool:
+    return any(fnmatchcase(path, glob) or (glob.endswith("/*") and fnmatchcase(path, glob[:-2])) for glob in globs)
+
+
+def _stream_of(name: str) -> str:
+    """Return the visible name that a retirement or a run's lease is about, or "" for another control record."""
+    if name.startswith(_RETIRED):
+        return name.removeprefix(_RETIRED).rpartition("/")[0]
+    return next((f"{WATCH_KIND}/{name.removeprefix(prefix)}" for prefix in _RUNS if name.startswith(prefix)), "")
