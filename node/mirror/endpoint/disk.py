@@ -20,6 +20,7 @@ HINTED_BYTES = 64 * PIECE_BYTES  # the span of one request for block checksums, 
 SYNCFS_FILE_SYSTEMS = frozenset({0xEF53, 0x58465342, 0x9123683E, 0xF2F52010, 0x01021994})  # see storage/files.py
 NETWORK_FILE_SYSTEMS = frozenset({0x6969, 0x517B, 0xFF534D42, 0xFE534D42})  # see storage/blobstore/leases.py
 TICK_NS, COARSE_TICK_NS = 20_000_000, 2_000_000_000  # timestamp granularity: at least two jiffies; FAT and old NFS
+ZERO_BLOCK = bytes(BLOCK_BYTES)
 RENAME_EXCHANGE = 2  # linux/fs.h
 LINUX = sys.platform == "linux"
 _LIBC = ctypes.CDLL(None, use_errno=True)
@@ -38,6 +39,18 @@ def write_at(descriptor: int, content: bytes | bytearray | memoryview, at: int) 
     done = 0
     while done < len(content):
         done += os.pwrite(descriptor, content[done:], at + done)
+
+
+def data_runs(piece: bytes | bytearray) -> list[tuple[int, int]]:
+    """Return the start and end of each run of blocks that are not all zeros. The rest of the piece can be a hole."""
+    runs: list[tuple[int, int]] = []
+    start = 0
+    for at in range(0, len(piece), BLOCK_BYTES):
+        if piece.startswith(ZERO_BLOCK, at):
+            if start < at:
+                runs.append((start, at))
+            start = at + BLOCK_BYTES
+    return [*runs, (start, len(piece))] if start < len(piece) else runs
 
 
 def digest_of(descriptor: int, size: int) -> str:

@@ -9,7 +9,16 @@ from hashlib import sha256
 from typing import Any, Iterable, Iterator, NamedTuple
 
 from node.mirror.endpoint.channel import Channel, reason
-from node.mirror.endpoint.disk import BLOCK_BYTES, HINT_BYTES, HINTED_BYTES, PIECE_BYTES, SMALL_BYTES, hints_of, pieces
+from node.mirror.endpoint.disk import (
+    BLOCK_BYTES,
+    HINT_BYTES,
+    HINTED_BYTES,
+    PIECE_BYTES,
+    SMALL_BYTES,
+    data_runs,
+    hints_of,
+    pieces,
+)
 from node.mirror.endpoint.folder import ABSENT, Folder, is_git_metadata
 from node.mirror.endpoint.source_file import BEING_WRITTEN, SourceFile
 from node.mirror.endpoint.tree import FILE, FOLDER, Entry, Tree
@@ -191,7 +200,10 @@ class Sender:
             if at % HINTED_BYTES == 0 and at < basis_bytes:
                 self.channel.send({"do": "hints", "path": path, "at": at})
                 theirs = self.channel.receive()[1]
-            runs = list(_differing(piece, theirs)) if theirs else [(0, len(piece))]
+            if at >= basis_bytes:  # the receiver has nothing here, and takes unsent blocks for zeros
+                runs = data_runs(piece)
+            else:
+                runs = list(_differing(piece, theirs)) if theirs else [(0, len(piece))]
             head = {"do": "piece", "path": path, "at": at, "size": len(piece), "runs": runs}
             self.channel.send(head, b"".join(piece[start:end] for start, end in runs))
             digest.update(piece)

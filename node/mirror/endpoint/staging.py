@@ -10,7 +10,16 @@ from hashlib import sha256
 from typing import NamedTuple
 
 from node.mirror.endpoint.destination import Destination
-from node.mirror.endpoint.disk import BLOCK_BYTES, HINTED_BYTES, PIECE_BYTES, SMALL_BYTES, hints_of, sync_all, write_at
+from node.mirror.endpoint.disk import (
+    BLOCK_BYTES,
+    HINTED_BYTES,
+    PIECE_BYTES,
+    SMALL_BYTES,
+    data_runs,
+    hints_of,
+    sync_all,
+    write_at,
+)
 from node.mirror.endpoint.folder import LISTING, READING, descend
 from node.mirror.endpoint.tree import Entry
 
@@ -140,7 +149,10 @@ class Assembly:
             for start, end in runs:
                 piece[start:end] = sent[taken : taken + end - start]
                 taken += end - start
-        if sent or self.size >= self._earlier_bytes:
+        if self.size >= self._earlier_bytes:  # unwritten blocks read as zeros, so a sparse file keeps its holes
+            for start, end in data_runs(piece):
+                write_at(self._descriptor, memoryview(piece)[start:end], self.size + start)
+        elif sent:
             write_at(self._descriptor, piece, self.size)
         self._digest.update(piece)
         self.size += size

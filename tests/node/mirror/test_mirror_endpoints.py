@@ -172,6 +172,18 @@ def test_only_the_delta_of_a_changed_or_moved_file_is_sent(here: Path, there: Pa
     assert read(there) == read(here)
 
 
+def test_the_holes_of_a_sparse_file_are_neither_sent_nor_written(here: Path, there: Path) -> None:
+    (here / "data.mdb").touch()
+    for at in (5 * MIB + 7, 0):  # a new file, then a change to it
+        with (here / "data.mdb").open("r+b") as file:
+            file.seek(at)
+            file.write(b"x" * 10_000)
+            file.truncate(8 * MIB)
+        assert mirrored(here, there).facts()["bytes"] < MIB
+        assert read(there) == read(here)
+        assert (there / "data.mdb").stat().st_blocks * 512 < MIB
+
+
 def test_an_interrupted_transfer_exposes_nothing_and_resumes(here: Path, there: Path) -> None:
     sent = []
 
