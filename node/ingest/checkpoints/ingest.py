@@ -36,7 +36,7 @@ from node.ingest.checkpoints.frameworks import Checkpoint, framework_of, holds_o
 from node.ingest.checkpoints.matcher import CheckpointMatcher
 from node.ingest.context import IngestContext, Ingested
 from node.ingest.found import FolderFound, found_at
-from node.ingest.open_logs import BYTES_PER_SECOND, folder_so_far
+from node.ingest.open_logs import BYTES_PER_SECOND, folder_so_far, stays_open
 from protocol.clock import modified_ns
 from protocol.effects import Report
 from protocol.errors import NO_REASON, Code, Reason, code_of
@@ -115,6 +115,7 @@ class CheckpointIngestor:
             {kind.name: kind.folders for kind in kinds},
             {kind.name: kind.usual_folders for kind in kinds},
             self._mark_of,
+            {kind.name: kind.paths for kind in kinds if not (kind.usual_folders or kind.snapshot)},
         )
         matcher.together = not self._ingestor.without_folders()
         return matcher
@@ -225,7 +226,9 @@ class CheckpointIngestor:
             ):
                 self._known(path)
             elif inspection.grouping:
-                self._split_up(path, f"{path} now contains separate checkpoints, so it is not one artifact")
+                self._split_up(
+                    path, f"{path} now contains separate checkpoints or live files, so it is not one artifact"
+                )
             elif (due := self._decide(path, waiting, inspection, began)) is not None:
                 self._again(path, replace(waiting, due=due))
             else:
@@ -347,6 +350,8 @@ class CheckpointIngestor:
             return Inspection(tree, folders, grouping=True)
         lacks = "its name is temporary" if temp_file else broken
         writing = open_file(folder, tree, logs=False)
+        if self._has_live_files(path, paths, writing):
+            return Inspection(tree, folders, grouping=True)
         lacks = lacks or writing or database_in(paths)
         marker = self._marker(path)
         lacks = lacks or (f"{marker} is missing" if marker and marker not in names else "")
@@ -377,11 +382,25 @@ class CheckpointIngestor:
         watcher = self._ingestor.watcher
         return holds_others(names) and watcher is not None and not watcher.matcher.is_stated(path)
 
+    def _has_live_files(self, path: str, paths: list[str], writing: str) -> bool:
+        """Return whether a directory among a kind's files has a live database, or is a run with an open metrics file.
+
+        Either may stay open for days. Such a directory is ingested file by file from now on, which protects them.
+        """
+        watcher = self._ingestor.watcher
+        if watcher is None or not watcher.matcher.is_among_files(path):
+            return False
+        is_run = framework_of(path.rpartition("/")[2], ()) is None
+        if database_in(paths) or (is_run and stays_open(writing)):
+            watcher.matcher.ingest_by_file(path)
+            return True
+        return False
+
     def _marker(self, path: str) -> str | None:
         """Return the name of the completion marker that the hosts file sets for this directory's kind."""
         matcher = self._ingestor.watcher.matcher if self._ingestor.watcher is not None else None
         kind = self._ingestor.fleet().kind(matcher.found.get(path, "") if matcher is not None else "")
-        return kind.complete if kind is not None else None
+        return kind.complete if kind and matcher and not matcher.is_among_files(path) else None
 
     def _is_kept_by_file(self, path: str, tree: Tree) -> bool:
         """Return whether an older release already ingested every file separately. Such directories stay that way."""

@@ -1,6 +1,7 @@
 """Decides which directories are ingested as one artifact. The files in them are not ingested separately.
 
-A directory qualifies if the hosts file names it, a known framework writes it, or it is already a directory artifact.
+A directory qualifies if the hosts file names it, a known framework writes it where a kind is watched, or it is already
+a directory artifact. A kind whose globs select only some files of a checkpoint (`runs/**/*.pt`) gets those files.
 """
 
 from __future__ import annotations
@@ -11,9 +12,11 @@ from itertools import islice
 
 from node.ingest.checkpoints.frameworks import framework_of, is_temp_file, will_be_renamed
 from node.ingest.patterns import NO_GLOBS, KindPatterns, reserved
+from protocol.names import SQLITE_SIDECARS
 from storage.archive.tree import read_tree
 
 NAMES_MAX = 1_000  # entries read per directory; a framework's own files are among the first thousand
+ANY_FILE = "\x01"  # no glob names this file, so a glob that matches it matches every file of its directory
 
 
 class CheckpointMatcher:
@@ -27,17 +30,23 @@ class CheckpointMatcher:
         stated: Mapping[str, Sequence[str]] = NO_GLOBS,
         usual: Mapping[str, Sequence[str]] = NO_GLOBS,
         mark_of: Callable[[str], int | None] = lambda path: None,
+        files: Mapping[str, Sequence[str]] = NO_GLOBS,
     ) -> None:
-        """`mark_of` returns the hash of file stats recorded for a directory artifact, or None for any other path."""
+        """`mark_of` returns the hash of file stats recorded for a directory artifact, or None for any other path.
+
+        `files` has the file globs of the kinds that users define. Checkpoints are recognized among those files.
+        """
         self._root = root
         self._stated, self._usual = KindPatterns(stated), KindPatterns(NO_GLOBS, usual)
-        self._mark_of = mark_of
+        self._files, self._mark_of = KindPatterns(files), mark_of
+        self._by_file: set[str] = set()  # one entry for each run directory with a live database or an open data file
         self.together = False  # whether all members support directory artifacts; otherwise files go separately
         self.found: dict[str, str] = {}  # the kind of each directory that has matched so far
 
     def may_hold(self, folder: str) -> bool:
         """Return whether this directory, or one below it, could be a checkpoint according to the configured globs."""
-        return any(known.may_hold(folder) or known.kind_of(folder) for known in (self._stated, self._usual))
+        patterns = (self._stated, self._usual, self._files)
+        return any(known.may_hold(folder) or known.kind_of(folder) for known in patterns)
 
     def around(self, path: str) -> str | None:
         """Return the known checkpoint directory that contains or equals a path, or None."""
@@ -67,6 +76,14 @@ class CheckpointMatcher:
         """Return whether the hosts file names this directory explicitly."""
         return self._stated.kind_of(folder) is not None
 
+    def is_among_files(self, folder: str) -> bool:
+        """Return whether only a kind's file globs cover this directory, so its files could be ingested separately."""
+        return not (self._stated.kind_of(folder) or self._usual.kind_of(folder)) and bool(self._kind_of_files(folder))
+
+    def ingest_by_file(self, folder: str) -> None:
+        """Stop recognizing a directory among a kind's files, because waiting for all of it would delay each file."""
+        self._by_file.add(folder)
+
     def is_kept(self, folder: str) -> bool:
         """Return whether a directory is already an artifact in its current state. Raises OSError."""
         mark = self._mark_of(f"{folder}/")
@@ -77,15 +94,25 @@ class CheckpointMatcher:
 
     def _kind_at(self, folder: str) -> str | None:
         stated = self._stated.kind_of(folder)
-        usual = stated or self._usual.kind_of(folder)
+        configured = stated or self._usual.kind_of(folder)
+        usual = configured or self._kind_of_files(folder)
         name = folder.rpartition("/")[2]
         names = self._names(folder) if self.together and usual is not None else None
+        if not configured and (folder in self._by_file or any(each.endswith(SQLITE_SIDECARS) for each in names or ())):
+            names = None
         if names is not None and is_temp_file(name):
             if will_be_renamed(name, names):
                 return usual
         elif names is not None and (stated or framework_of(name, names) is not None):
             return usual
         return (usual or "") if self._mark_of(f"{folder}/") is not None else None
+
+    def _kind_of_files(self, folder: str) -> str | None:
+        """Return the kind whose file globs match a directory, or every file in one that is named like a checkpoint."""
+        kind = self._files.kind_of(folder)
+        if kind is None and (inside := self._files.kind_of(f"{folder}/{ANY_FILE}")):
+            return inside if framework_of(folder.rpartition("/")[2], ()) else None
+        return kind
 
     def _names(self, folder: str) -> list[str] | None:
         try:

@@ -7,6 +7,7 @@ import os
 import shutil
 import sqlite3
 import time
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
@@ -21,7 +22,7 @@ from protocol.values import OPEN_MARK
 from storage.archive.tree import Tree
 from storage.blobstore.blobstore import BlobStore
 from storage.blobstore.ingest import Accepted
-from tests.support.checkpoints import COMPLETE, EXIT, STATE, WEIGHTS, wandb_log
+from tests.support.checkpoints import COMPLETE, EXIT, STATE, WEIGHTS, wandb_log, write_checkpoint
 from tests.support.folders import read_folder, write_folder
 from tests.support.ingestors import FOLDERS, Node
 
@@ -41,6 +42,31 @@ def test_a_complete_folder_is_one_artifact_and_none_of_its_files_is(node: Node) 
     assert list(node.puts) == [NAME]
     assert node.puts[NAME].place is not None
     assert node.puts[NAME].place.path == f"{STEP}/"
+
+
+def test_checkpoints_are_recognized_in_the_kinds_of_users(tmp_path: Path) -> None:
+    kinds = (Kind("out", paths=("out/**",)), Kind("flat", paths=("flat/*",)), Kind("some", paths=("some/**/*.json",)))
+    node = Node(tmp_path, fleet=replace(FOLDERS, kinds=kinds))
+    made = [write_checkpoint(node.root / f"out/{number}", writer) for number, writer in enumerate(COMPLETE)]
+    folders = [f"out/{folder.relative_to(node.root)}" for folder in made]
+    for kind in ("flat", "some"):
+        write_folder(node.root / kind / "checkpoint-500", FILES)
+    wanted = {folder_name(name) for name in (*folders, "flat/flat/checkpoint-500")}
+    node.live(*wanted, "some/some/checkpoint-500/trainer_state.json")
+    assert {name for name in node.puts if name != called(name)} == wanted
+    assert not [name for name in node.puts if name.startswith(tuple(f"{folder}/" for folder in folders))]
+
+
+@pytest.mark.parametrize("live", ["metrics.jsonl", "db/games.db"])
+def test_a_saved_model_does_not_delay_the_live_files_of_its_run(tmp_path: Path, live: str) -> None:
+    node = Node(tmp_path, fleet=replace(FOLDERS, kinds=(Kind("out", paths=("out/**",)),)))
+    run = write_folder(node.root / "out/run", {"config.json": b"{}", "model.safetensors": WEIGHTS, "db/notes": b""})
+    with closing(sqlite3.connect(run / "db/games.db")) as database, (run / "metrics.jsonl").open("w") as log:
+        database.executescript("pragma journal_mode=wal; create table games (id)")
+        print("{}", file=log, flush=True)
+        (database if live == "metrics.jsonl" else log).close()
+        node.live(f"out/out/run/{live}", "out/out/run/model.safetensors")
+    assert all(name == called(name) for name in node.puts)
 
 
 def test_a_new_checkpoint_is_ingested_when_its_last_file_appears(node: Node) -> None:
