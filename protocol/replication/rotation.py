@@ -27,7 +27,7 @@ from protocol.replication.conflicts import are_kept
 from protocol.replication.deletion import is_ours
 from protocol.replication.lineage import LINEAGE
 from protocol.replication.pending import PendingReplication, ReplicationBacklog
-from protocol.replication.series import Series, series_of
+from protocol.replication.series import Series, series_in, series_of
 from protocol.replication.undeletion import UNDELETED_MARK
 from protocol.replication.user_files import IN_ROOT_MARK
 from protocol.values import (
@@ -107,7 +107,7 @@ class Rotation:
         waiting: dict[str, list[PendingReplication]] = {}
         for pending in self.backlog.open.values():
             kind = self.ctx.kind(pending.record.name) if pending.own and (closed or pending.refused) else None
-            if kind is not None and kind.newest_kept and (found := series_of(pending.record.name)):
+            if kind is not None and kind.newest_kept and (found := series_in(pending.record)):
                 waiting.setdefault(found[0], []).append(pending)
         return waiting
 
@@ -148,7 +148,7 @@ class Rotation:
     def _make_space(self, series: str, backlog: Sequence[PendingReplication]) -> None:
         if all(pending.asked for pending in backlog):
             return
-        checkpoints = self.series.members(backlog[0].record.name)
+        checkpoints = self.series.members(backlog[0].record)
         missing_bytes: dict[NodeId, int] = {}
         wanted: list[Record] = []
         for pending in backlog:

@@ -1,9 +1,12 @@
-"""A series is a sequence of saves by one writer in one directory, under names that differ only in their last number.
+"""A series is a sequence of saves by one writer in one directory, under names that differ only in counters and metrics.
 
 `checkpoint-500`, `checkpoint-1000`, … succeed each other like versions of one name. They are ordered by save time (see
 save_times.py), so a run restarted at step 0 is newer than an old one at 10,000. A checkpoint that a first scan found
 may be a fresh copy of an old one, so it supersedes lower numbers only. With `keep: N`, a checkpoint with N durable
 successors needs only one remote copy: `eviction` deletes the others, and repair does not recreate them.
+
+A writer that puts checkpoints as `rotated`, as the hooks do, states that they succeed each other. Every free-standing
+number in their names may then differ, whatever it means. The numbers never decide the order of live saves.
 
 The manifest has no index of series, so each sweep records the newest members of each. They answer two questions:
 
@@ -20,6 +23,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Iterator
+from dataclasses import replace
 from functools import lru_cache
 from typing import NamedTuple
 
@@ -29,7 +33,7 @@ from protocol.fleet import Kind
 from protocol.names import RESERVED_KIND, is_composite, is_folder, kind_in
 from protocol.replication.control_records import ControlRecords
 from protocol.replication.pending import ReplicationBacklog
-from protocol.values import OPEN_MARK, Holding, NodeId, Record, RecordKey, State
+from protocol.values import LINK_MARK, OPEN_MARK, ROTATED_MARK, Holding, NodeId, Record, RecordKey, State
 
 MEMBERS_MAX = 50_000  # entries for all series, about 15 MB; a checkpoint whose series is left out keeps its copies
 SPARE = 2  # remember this many times `keep` members, since the very newest may still be in flight
@@ -44,7 +48,16 @@ _SIDE_BY_SIDE = re.compile(
     r"|exp|experiment|run|trial|try|attempt|job|task|config|variant)[-_.=]*$",
     re.IGNORECASE,
 )
-_EPOCH = re.compile(r"epoch=[0-9]+(?=-step=$)")  # Lightning's default name counts twice: `epoch=3-step=100.ckpt`
+# Lightning's `epoch=3-step=100.ckpt` and Composer's `ep3-ba100.pt` have two counters.
+_COUNTER = re.compile(r"(?<![a-z])(epoch|ep|step|iter|iteration|ba)([-_=]?)([0-9]+)(?![0-9]|\.[0-9])", re.IGNORECASE)
+_DECIMAL = r"-?(?:[0-9]+\.[0-9]+(?:e[-+]?[0-9]+)?|nan|inf)"
+_WORD_AND_DECIMAL = re.compile(rf"(?<![a-z0-9])((?:[a-z][a-z0-9@]*?)?)([-_=]?){_DECIMAL}(?![0-9a-z])", re.IGNORECASE)
+_METRIC = re.compile(
+    r".*(?:loss|acc|accuracy|score|error|reward|elo|f1|auc|iou|dice|map|ppl|bleu|[wc]er)", re.IGNORECASE
+)
+_SETTING = re.compile(r"lr|rate|wd|decay|dropout|temp|temperature|alpha|beta|gamma|eps|ratio|scale|v", re.IGNORECASE)
+_KERAS = re.compile(rf"(.*?)([0-9]+)-{_DECIMAL}((?:\.weights)?\.(?:h5|hdf5|keras))")  # `weights.10-0.35.h5`
+_FREE_NUMBER = re.compile(r"(?<![a-z0-9])(?:[0-9a-f]{7,}|[0-9]+)(?![a-z0-9])", re.IGNORECASE)  # or a hash
 _CHECKPOINT = re.compile(r"checkpoint|ckpt|model|weights|step|epoch|iter|\.(?:pth?|safetensors)$", re.IGNORECASE)
 _OVERWRITTEN = re.compile(r"(?:last|latest|checkpoint|ckpt)[^0-9~]*", re.IGNORECASE)  # a series with a single name
 _PARTS_ENDING = ".distcp"  # torch.distributed.checkpoint: `__0_0.distcp`, `__0_1.distcp`, … are one checkpoint
@@ -62,20 +75,55 @@ class SeriesEntry(NamedTuple):
 
 
 @lru_cache(maxsize=1024)  # a sweep calls this several times per record
-def series_of(name: str) -> tuple[str, int] | None:
+def series_of(name: str, rotated: bool = False) -> tuple[str, int] | None:
     """Split a name such as `checkpoint-500` into the key of its series and its step number.
 
     Returns None for a name without a step number, a conflict copy (`NAME~label`), a control record or a part.
     """
     folder, _, last = name.rpartition("/")
-    found = _LAST_NUMBER.fullmatch(last)
-    if found is None or "~" in last or kind_in(name) == RESERVED_KIND or is_composite(name):
+    found = None if "~" in last or kind_in(name) == RESERVED_KIND or is_composite(name) else _split_at_step(last)
+    if found is None:
         return None
-    before, number, after = found.groups()
+    before, number, after = found
     if after == _PARTS_ENDING or _SIDE_BY_SIDE.search(before):
         return None
-    before = _EPOCH.sub("epoch=", before)
-    return f"{folder}/{before}\0{after}", int(number)
+    template = f"{before}\0{after}"
+    return f"{folder}/{_FREE_NUMBER.sub(_unless_independent, template) if rotated else template}", int(number)
+
+
+def series_in(record: Record) -> tuple[str, int] | None:
+    """Return the series and step number of a version, taking its writer's statement into account."""
+    return series_of(record.name, ROTATED_MARK in record.meta and LINK_MARK not in record.meta)
+
+
+def _split_at_step(last: str) -> tuple[str, str, str] | None:
+    """Return the text before a file name's step number, the number, and the text after it, without varying values."""
+    if keras := _KERAS.fullmatch(last):
+        return keras[1], keras[2], f"-{keras[3]}"
+    bare = _WORD_AND_DECIMAL.sub(_unless_setting, last) if _COUNTER.search(last) else last
+    counters = list(_COUNTER.finditer(bare))
+    if len(counters) > 1 or (counters and bare != last):
+        step = counters[-1]
+        return _COUNTER.sub(r"\1\2", bare[: step.start(3)]), step[3], bare[step.end(3) :]
+    found = _LAST_NUMBER.fullmatch(last)
+    return None if found is None else (found[1], found[2], found[3])
+
+
+def _unless_setting(found: re.Match[str]) -> str:
+    """Remove the value of a metric from a name. Keep that of a hyperparameter or a version: it identifies a run."""
+    word, separator = found.groups()
+    if not word:  # a bare value is a metric only if it follows a counter
+        is_metric = any(
+            counter.end() >= found.start() - 1 for counter in _COUNTER.finditer(found.string, 0, found.start())
+        )
+    else:
+        is_metric = bool(_METRIC.fullmatch(word) or _COUNTER.fullmatch(word))
+        is_metric = is_metric or (separator == "=" and not _SETTING.fullmatch(word))
+    return word + separator if is_metric else found[0]
+
+
+def _unless_independent(found: re.Match[str]) -> str:
+    return found[0] if _SIDE_BY_SIDE.search(found.string, 0, found.start()) else ""
 
 
 class Series:
@@ -165,7 +213,7 @@ class Series:
 
     def _place_of(self, record: Record) -> tuple[SeriesKey, Order] | None:
         """Return a record's series and sort key, or None if it has no series or its kind has no `keep`."""
-        found = series_of(record.name) if self.kept(record) else None
+        found = series_in(record) if self.kept(record) else None
         if found is None:
             return None
         return (found[0], self.ctx.writer(record.origin)), _order(record, found[1])
@@ -181,13 +229,14 @@ class Series:
 
     # --- questions that decide about the last copy ---
 
-    def members(self, name: str) -> list[Record]:
-        """Return the live versions of all writers in the series of a name, newest first.
+    def members(self, record: Record) -> list[Record]:
+        """Return the live versions of all writers in the series of a version, newest first.
 
         The answer comes from the manifest, not from the last sweep. It may be `LISTING_MS` old, and it is incomplete in
         a directory of more than `LISTING_MAX` records.
         """
-        found, folder = series_of(name), name.rpartition("/")[0]
+        name = record.conflict_of or record.name
+        found, folder = series_in(replace(record, name=name)), name.rpartition("/")[0]
         if found is None:
             return []
         if self._listed_at != (folder, self.ctx.now_ms // LISTING_MS):
@@ -197,7 +246,7 @@ class Series:
     def _list(self, folder: str) -> dict[str, list[Record]]:
         found: dict[str, list[tuple[Order, Record]]] = {}
         for record in self.ctx.catalog.below(folder, LISTING_MAX):
-            if record.state is State.LIVE and (member := series_of(record.name)):
+            if record.state is State.LIVE and (member := series_in(record)):
                 found.setdefault(member[0], []).append((_order(record, member[1]), record))
         ranked = {series: sorted(members, key=lambda each: each[0], reverse=True) for series, members in found.items()}
         return {series: [record for _, record in members] for series, members in ranked.items()}
@@ -206,7 +255,7 @@ class Series:
         """Yield the complete, undeleted checkpoints that the same writer saved after this one, newest first."""
         name, kind = record.conflict_of or record.name, self.ctx.kind(record.name)
         order, writer = _order(record, _number(name)), self.ctx.writer(record.origin)
-        for member in self.members(name) if series_of(name) else self.ctx.catalog.versions(name):
+        for member in self.members(record) if series_of(name) else self.ctx.catalog.versions(name):
             entry = SeriesEntry(_order(member, _number(member.name)), member.size, member.key)
             if entry.order <= order:
                 return

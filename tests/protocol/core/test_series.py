@@ -1,9 +1,12 @@
 """Superseded checkpoints are evicted down to one copy, if their successors are durable and all nodes agree."""
 
+import re
 from dataclasses import replace
 from typing import Any
 
 import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
 
 from protocol import effects as f
 from protocol import events as e
@@ -72,6 +75,14 @@ def confirms(alpha: Bench, number: int, **spared: bool) -> list[str]:
         ("checkpoint/run/iter_0001000", "checkpoint/run/iter_\0", 1000),
         ("checkpoint/run-7/checkpoint-500", "checkpoint/run-7/checkpoint-\0", 500),
         ("checkpoint/run/epoch=3-step=100.ckpt", "checkpoint/run/epoch=-step=\0.ckpt", 100),
+        ("checkpoint/run/epoch=3-val_loss=0.120.ckpt", "checkpoint/run/epoch=\0-val_loss=.ckpt", 3),
+        ("checkpoint/run/val_f1=-12.5-epoch=03.ckpt", "checkpoint/run/val_f1=-epoch=\0.ckpt", 3),
+        ("checkpoint/run/epoch=3-val_f1=nan.ckpt", "checkpoint/run/epoch=\0-val_f1=.ckpt", 3),
+        ("checkpoint/run/epoch3_acc0.91.pt", "checkpoint/run/epoch\0_acc.pt", 3),
+        ("checkpoint/run/epoch3-0.91.pt", "checkpoint/run/epoch\0-.pt", 3),
+        ("checkpoint/run/epoch=3-0.91.pt", "checkpoint/run/epoch=\0-.pt", 3),
+        ("checkpoint/run/ep3-ba100.pt", "checkpoint/run/ep-ba\0.pt", 100),
+        ("checkpoint/run/weights.10-0.35.h5", "checkpoint/run/weights.\0-.h5", 10),
         ("checkpoint/run/weights.10.h5", "checkpoint/run/weights.\0.h5", 10),
         (folder_name("checkpoint/run/step-5"), "spore-folder/checkpoint/run/step-\0", 5),
     ],
@@ -97,6 +108,41 @@ def test_the_last_number_in_a_name_is_its_position_in_a_series(name: str, series
 )
 def test_a_name_without_a_step_number_is_in_no_series(name: str) -> None:
     assert series_of(name) is None
+
+
+@pytest.mark.parametrize(
+    ("one", "other", "if_rotated"),
+    [
+        ("lr=0.1-epoch=3-val_loss=0.5.ckpt", "lr=0.2-epoch=4-val_loss=0.4.ckpt", True),
+        ("qwen2.5-epoch=3-loss=0.5.pt", "qwen3.5-epoch=4-loss=0.4.pt", False),
+        ("seed=1-epoch=3-loss=0.5.pt", "seed=2-epoch=4-loss=0.4.pt", False),
+        ("resnet50_step1.pt", "resnet101_step2.pt", False),
+        ("2026-12-26_10-59-00.pt", "2026-12-26_11-00-07.pt", True),
+        ("a1b2c3d4-7.pt", "99ffe0aa-8.pt", True),
+    ],
+)
+def test_other_numbers_separate_series_unless_the_writer_says_that_it_rotates_the_files(
+    one: str, other: str, if_rotated: bool
+) -> None:
+    for rotated, together in ((False, False), (True, if_rotated)):
+        keys = {(series_of(f"checkpoint/run/{name}", rotated) or (name,))[0] for name in (one, other)}
+        assert (len(keys) == 1) == together
+
+
+@given(st.lists(st.sampled_from([*"-_=.0e7", "epoch", "step", "loss", "lr", "nan", ".h5", "12"])), st.booleans())
+@settings(derandomize=True, max_examples=200)
+def test_the_step_of_a_series_is_a_number_of_the_name(pieces: list[str], rotated: bool) -> None:
+    """Rotation takes a checkpoint for deleted if no file beside it has this number."""
+    name = "".join(pieces)
+    found, plain = series_of(f"run/a/{name}", rotated), series_of(f"run/a/{name}")
+    assert (found and found[1]) == (plain and plain[1])
+    assert found is None or found[1] in map(int, re.findall("[0-9]+", name))
+
+
+def test_checkpoints_with_a_metric_in_their_names_are_thinned_by_save_time() -> None:
+    names = ("epoch=9-val_loss=0.300.ckpt", "epoch=0-val_loss=1.250.ckpt", "epoch=1-val_loss=0.900.ckpt")
+    alpha = holder(*(replace(step(number), name=f"run/a/{name}") for number, name in enumerate(names, 1)))
+    assert asked(swept(alpha)) == {"beta": (digest(1),), "gamma": (digest(1),)}
 
 
 def test_a_copy_is_evicted_once_two_newer_ones_are_durable_and_all_nodes_agree() -> None:
