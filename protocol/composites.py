@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import NamedTuple
 
-from protocol.names import COMPOSITE_NAME, INDEX_KIND, PART_KIND, RESERVED_KIND
+from protocol.names import COMPOSITE_NAME, INDEX_KIND, PART_KIND, RESERVED_KIND, called, is_composite
 from protocol.values import NodeId, Record, State, number_in, text_in
 
 Meta = tuple[tuple[str, str | int], ...]
@@ -62,6 +62,16 @@ def retirement_name(stream: str, epoch: str) -> str:
 
 def is_index(name: str) -> bool:
     return name.startswith(f"{INDEX_KIND}/") and COMPOSITE_NAME.fullmatch(name) is not None
+
+
+def artifact_name(name: str) -> str:
+    """Return the stream of a part or an index, and any other record name unchanged."""
+    return called(name) if is_composite(name) else name
+
+
+def count_artifacts(records: Iterable[Record]) -> int:
+    """Count versions as users see them: all parts and indexes of a stream are one artifact."""
+    return len({called(record.name) if is_composite(record.name) else record.key for record in records})
 
 
 def position_of(name: str) -> Position:

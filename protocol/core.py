@@ -16,6 +16,7 @@ from protocol import messages as m
 from protocol.catalog import Catalog
 from protocol.catalog_cache import CatalogCache
 from protocol.clock import stamp_ms
+from protocol.composites import count_artifacts
 from protocol.context import Context
 from protocol.effects import Effects, Entry, Hangup, Inline, Referenced, SetTimer
 from protocol.fleet import Fleet
@@ -327,7 +328,7 @@ class NodeCore:
 
     def _advertise_backlog(self) -> None:
         own = [*(pending.record for pending in self.backlog.own_open()), *self.repair.own_waiting()]
-        self.members.state(at_risk_count=len(own), at_risk_bytes=sum(record.size for record in own))
+        self.members.state(at_risk_count=count_artifacts(own), at_risk_bytes=sum(record.size for record in own))
         batch = self.members.restatement()
         if batch is not None:
             self.ctx.commit(

@@ -12,6 +12,7 @@ from fnmatch import fnmatchcase
 from typing import NamedTuple
 
 from protocol.errors import NO_REASON, Code, Reason, code_in
+from protocol.names import called, is_composite
 from protocol.placement.ranking import PlacementCandidate
 from protocol.values import NodeId, Record, RecordKey
 
@@ -108,11 +109,15 @@ def decide(evidence: Evidence) -> Verdict:
     copies, files = evidence.copies, evidence.files
     obstacles = [Obstacle("", 0, evidence.store_trouble, general=True)] if evidence.store_trouble else []
     obstacles += [Obstacle(name, 0, why) for name, why in files.pending.items()]
+    lacking: dict[str | RecordKey, Obstacle] = {}  # by version, or by stream: its parts make one obstacle
     for record, why, _ in copies.shortfalls:
         if record.key not in evidence.backed_up:
             trouble = evidence.backup_troubles.get(record.key)
             both = Reason(code_in(trouble), f"{why}; {trouble}") if trouble else why
-            obstacles.append(Obstacle(record.name, record.size, both))
+            stream = called(record.name) if is_composite(record.name) else ""
+            first = lacking.get(stream, Obstacle(stream or record.name, 0, both))
+            lacking[stream or record.key] = first._replace(size=first.size + record.size)
+    obstacles += lacking.values()
     if not copies.complete and not evidence.store_trouble:
         obstacles.append(Obstacle("", 0, COPIES_UNCHECKED, general=True))
     obstacles += [Obstacle(node, 0, said.why, general=True) for node, said in evidence.group.items() if not said.safe]

@@ -8,6 +8,8 @@ from typing import TYPE_CHECKING
 import psutil
 from prometheus_client import CollectorRegistry, Gauge, generate_latest
 
+from protocol.composites import count_artifacts
+
 if TYPE_CHECKING:
     from node.runtime.context import AgentContext
 
@@ -61,7 +63,7 @@ class Metrics:
         members, backlog = context.core.members, context.core.backlog.own_open()
         usage = context.wal.usage()
         return {
-            "spore_at_risk_artifacts": len(backlog),
+            "spore_at_risk_artifacts": count_artifacts(pending.record for pending in backlog),
             **_survival(context),
             "spore_at_risk_bytes": sum(pending.record.size for pending in backlog),
             "spore_at_risk_oldest_seconds": max((context.now_ms() - pending.since_ms for pending in backlog), default=0)

@@ -20,6 +20,7 @@ from node.backup.shutdown import FinalUploads
 from node.ingest.barrier import last_written
 from protocol import effects as f
 from protocol import events as e
+from protocol.composites import artifact_name
 from protocol.errors import Code, Reason
 from protocol.values import Record
 from protocol.verdict import CopyReport, Shortfall, Verdict
@@ -64,7 +65,7 @@ class FinalFlush:
 
     def reasons(self, verdict: Verdict, but: Iterable[Record]) -> list[str]:
         """List why exiting is unsafe, for the log. Skips the versions in `but`, which are logged separately."""
-        explained, root = {record.name for record in but}, self._agent.store.root
+        explained, root = {artifact_name(record.name) for record in but}, self._agent.store.root
         found = [f"{each.name or root}: {each.why}" for each in verdict.obstacles if each.name not in explained]
         found += [f"{group.example}: {group.why}" for group in self._inspection.files.groups]
         return found[:REASONS_MAX] or [verdict.why] * bool(verdict.why and not explained)

@@ -9,6 +9,7 @@ from collections.abc import Collection
 from typing import NotRequired, TypedDict
 
 from node.ipc.interface import JsonObject
+from protocol.composites import count_artifacts
 from protocol.errors import Code, Reason
 from protocol.values import Record
 
@@ -29,7 +30,7 @@ class Totals(TypedDict):
 
 
 def totals(records: Collection[Record]) -> Totals:
-    return {"artifacts": len(records), "bytes": sum(record.size for record in records)}
+    return {"artifacts": count_artifacts(records), "bytes": sum(record.size for record in records)}
 
 
 class NameReason(TypedDict):
@@ -104,6 +105,13 @@ class ListRow(VersionRow):
     state: str
     set_apart_from: str
     folder: bool
+    stream: NotRequired[bool]
+
+
+class Resolved(TypedDict):
+    name: str
+    match: str
+    stream: bool
 
 
 class ConflictCopy(TypedDict):
@@ -123,6 +131,8 @@ class Where(Version):
     holders: list[dict[str, str | int]]
     transfers: list[JsonObject]
     set_apart: list[ConflictCopy]
+    stream: NotRequired[bool]
+    partial: NotRequired[list[str]]
 
 
 class DatabaseRow(Version):
@@ -167,6 +177,7 @@ class RemovedMany(TypedDict):
 class MatchRow(Version):
     folder: bool
     match: str
+    stream: NotRequired[bool]
 
 
 class TrashRow(Version):
@@ -200,6 +211,7 @@ class RiskRow(Version):
     kept: NotRequired[str]  # only for this node's own artifacts
     origin: NotRequired[str]  # only for the cluster, as is `lost`
     lost: NotRequired[bool]
+    orphaned: NotRequired[bool]
     outside: NotRequired[list[str]]
 
 
@@ -259,6 +271,7 @@ class UnprotectedGroup(TypedDict):
     since: float | None
     example: str
     add: str
+    watch: NotRequired[str]
 
 
 class Unprotected(TypedDict):

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
+from protocol.composites import count_artifacts
 from protocol.replication.pending import PendingReplication
 
 USABLE = 0.8  # the share of notice times uplink that every measured run saved; the rest is overhead
@@ -33,17 +34,18 @@ def measure(
     backlog: Iterable[PendingReplication], notice_seconds: float, uplink_bytes_per_second: int | None
 ) -> Exposure:
     """Count the artifacts and bytes with no remote copy, and how many can be uploaded within the notice period."""
-    alone = [pending.record for pending in backlog if not pending.receipts]
+    alone = sorted((pending.record for pending in backlog if not pending.receipts), key=lambda record: record.size)
     space = carried_bytes(notice_seconds, uplink_bytes_per_second)
     saved = saved_bytes = 0
-    sizes = sorted([record.size for record in alone])
+    sizes = [record.size for record in alone]
     for size in sizes:
         if space is not None and saved_bytes + size > space:
             break
         saved, saved_bytes = saved + 1, saved_bytes + size
     kinds = tuple(sorted({record.kind for record in alone}))
-    lost_bytes = sum(sizes)
-    return Exposure(len(alone), lost_bytes, kinds, notice_seconds, uplink_bytes_per_second, saved, saved_bytes)
+    lost = count_artifacts(alone)
+    savable = lost - count_artifacts(alone[saved:])  # a stream is saved only with all its parts
+    return Exposure(lost, sum(sizes), kinds, notice_seconds, uplink_bytes_per_second, savable, saved_bytes)
 
 
 def carried_bytes(notice_seconds: float, uplink_bytes_per_second: int | None) -> int | None:

@@ -15,12 +15,14 @@ from collections.abc import Iterable
 from hashlib import blake2b
 from heapq import heapify, heappop, heappush
 
+from protocol.composites import count_artifacts
 from protocol.context import Context
 from protocol.effects import SetTimer
 from protocol.errors import NO_REASON, Code, Reason
 from protocol.fleet import PRIORITIES
 from protocol.gossip.members import Membership
 from protocol.messages import Farewell, Receipt, RowsMessage, Saved, Unsafe
+from protocol.names import called, is_composite
 from protocol.placement.ranking import PlacementCandidate
 from protocol.replication.pending import NOT_RECORDED, PendingReplication, ReplicationBacklog
 from protocol.shutdown.in_flight import InFlightOffer, InFlightOffers
@@ -78,7 +80,7 @@ class Evacuation:
         self.active = True
         self.flights.begin(self.ctx.now_ms)
         own = [pending for pending in self.backlog.own_open() if not pending.withheld]
-        self._began = (len(own), sum(pending.record.size for pending in own))
+        self._began = (count_artifacts(p.record for p in own), sum(pending.record.size for pending in own))
         self._tell_records(own)
         self.outbound.hold()
         self._adopt()
@@ -458,10 +460,11 @@ class Evacuation:
         saved = tuple(Saved(peer, *self._saved[peer]) for peer in sorted(self._saved) if self._saved[peer][0])
         named = tuple(
             Unsafe(p.record.key, p.record.digest, p.record.size, len(p.receipts), self._why(p))
-            for p in own[:UNSAFE_MAX]
+            for p in _one_per_stream(own)[:UNSAFE_MAX]
         )
         unsafe_bytes, lost_bytes = sum(p.record.size for p in own), sum(p.record.size for p in lost)
-        return Farewell(count, size, saved, len(own), unsafe_bytes, len(lost), lost_bytes, named)
+        unsafe_count, lost_count = (count_artifacts(p.record for p in some) for some in (own, lost))
+        return Farewell(count, size, saved, unsafe_count, unsafe_bytes, lost_count, lost_bytes, named)
 
     def _why(self, pending: PendingReplication) -> Reason:
         if pending.withheld:
@@ -481,3 +484,12 @@ class Evacuation:
         if pending.refused:
             return pending.last_refusal()
         return Reason(Code.TIMEOUT, "it was still queued at the deadline")
+
+
+def _one_per_stream(backlog: list[PendingReplication]) -> list[PendingReplication]:
+    """Keep every version, but only the first part of each stream."""
+    first: dict[object, PendingReplication] = {}
+    for pending in backlog:
+        record = pending.record
+        first.setdefault(called(record.name) if is_composite(record.name) else record.key, pending)
+    return list(first.values())

@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from protocol.messages import TableRows
-from protocol.names import kind_in
+from protocol.names import is_composite, kind_in
 from protocol.sketch.fingerprints import (
     cluster_key,
     fingerprint_of_holding,
@@ -128,7 +128,7 @@ class ChangeCounter:
         counts = self.counts
         self._add_fingerprint(sign, fingerprint_of_record(self._key, name, hlc, origin, state, digest))
         if state == _LIVE:
-            kind = kind_in(name)
+            kind = name.partition("/")[0] if is_composite(name) else kind_in(name)  # as older releases count them
             artifacts, size_bytes = counts.kinds.get(kind, (0, 0))
             counts.kinds[kind] = (artifacts + sign, size_bytes + sign * size)
         if sign < 0:

@@ -19,7 +19,7 @@ import aiosqlite
 
 from protocol.catalog import HOLDERS_MAX
 from protocol.errors import Code, SporeError
-from protocol.names import PEERS_FOLDER, folder_name, is_folder
+from protocol.names import INDEX_KIND, PART_KIND, PEERS_FOLDER, folder_name, is_folder
 from protocol.values import CONFLICT_OF, COPIES_ASKED, DIGEST_BYTES, Digest, Holding, Member, NodeId, Place, Record
 from protocol.wire.codec import pack_value
 from storage.manifest.rows import (
@@ -64,6 +64,12 @@ _HOLDERS = (
     f"ORDER BY h.node, h.store LIMIT {HOLDERS_MAX}"
 )
 _KINDS = "SELECT kind, artifacts, bytes FROM totals WHERE artifacts > 0 ORDER BY kind"
+_STREAMS = (  # by kind; the name of an index ends in 26 characters of epoch and number
+    "SELECT substr(path, 1, instr(path, '/') - 1) AS kind, count(DISTINCT stream), sum(size) FROM ("
+    f"SELECT substr(name, instr(name, '/') + 1) AS path, size, CASE WHEN name < '{PART_KIND}/' "
+    "THEN substr(name, 1, length(name) - 26) END AS stream FROM records WHERE state = 0 AND "
+    f"(name GLOB '{INDEX_KIND}/*' OR name GLOB '{PART_KIND}/*')) GROUP BY kind"
+)
 _HELD = "SELECT count(*), coalesce(sum(size), 0) FROM (SELECT max(size) AS size FROM places GROUP BY digest)"
 _HELD_FOR_OTHERS = (
     "SELECT coalesce(sum(size), 0) FROM (SELECT max(p.size) AS size FROM places AS p "
@@ -168,7 +174,7 @@ class Queries:
 
     def __init__(self, connection: aiosqlite.Connection) -> None:
         self._connection = connection
-        self._sums: dict[str, tuple[float, tuple[int, int]]] = {}  # by statement: (expiry time, cached result)
+        self._sums: dict[str, tuple[float, list[Row]]] = {}  # by statement: (expiry time, cached result)
 
     async def list_artifacts(
         self, glob: str | None = None, *, limit: int = LIST_ROWS_MAX, after: str = ""
@@ -231,8 +237,16 @@ class Queries:
         return tuple((str(row[0]), record_of(row[1 : 1 + RECORD_WIDTH])) for row in rows)
 
     async def totals(self) -> Totals:
-        """Return the totals per kind. They are maintained incrementally, so this takes constant time."""
-        kinds = tuple(KindTotal(str(kind), int(count), int(size)) for kind, count, size in await self._rows(_KINDS))
+        """Return the totals per kind. A stream counts once, with the bytes of all its parts.
+
+        Those of plain artifacts are maintained incrementally, and those of streams are cached if there are many.
+        """
+        sums = {str(kind): (int(count), int(size)) for kind, count, size in await self._rows(_KINDS)}
+        if any([sums.pop(INDEX_KIND, None), sums.pop(PART_KIND, None)]):
+            for kind, count, size in await self._cached(_STREAMS):
+                plain = sums.get(str(kind), (0, 0))
+                sums[str(kind)] = (plain[0] + int(count), plain[1] + int(size))
+        kinds = tuple(KindTotal(kind, *sums[kind]) for kind in sorted(sums))
         return Totals(sum(kind.artifacts for kind in kinds), sum(kind.size_bytes for kind in kinds), kinds)
 
     async def held(self) -> tuple[int, int]:
@@ -244,13 +258,16 @@ class Queries:
         return await self._sum(_SIBLINGS)
 
     async def _sum(self, statement: str) -> tuple[int, int]:
-        """Run a (count, size) query over a whole table, caching the result if the query was slow."""
-        until, known = self._sums.get(statement, (0.0, (0, 0)))
+        count, size_bytes = (await self._cached(statement))[0]
+        return int(count), int(size_bytes)
+
+    async def _cached(self, statement: str) -> list[Row]:
+        """Run a query over a whole table, caching the result if the query was slow."""
+        until, known = self._sums.get(statement, (0.0, []))
         began = time.monotonic()
         if began < until:
             return known
-        count, size_bytes = (await self._rows(statement))[0]
-        known, ended = (int(count), int(size_bytes)), time.monotonic()
+        known, ended = await self._rows(statement), time.monotonic()
         until = ended + HELD_SHARE * (ended - began) if ended - began > QUICK_SECONDS else 0.0
         self._sums[statement] = (until, known)
         return known
