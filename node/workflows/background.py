@@ -7,9 +7,10 @@ import os
 import socket
 import struct
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from itertools import pairwise
 from pathlib import Path
 
 from node.host.atomic_files import open_lock
@@ -24,6 +25,7 @@ ANSWER_SECONDS = 60.0  # an agent that listens and does not answer for this long
 PEERS_SECONDS = 5.0  # to wait for the first peer; without a network the command continues anyway
 POLL_SECONDS = 0.05
 LOG, PROCESS = "agent.log", "agent.pid"
+SCRIPT_LOG, SCRIPT_PROCESS = "spot.log", "spot.pid"  # of deploy/spot/spore-spot.sh
 LOG_BYTES_MAX = 16 << 20  # a larger log becomes agent.log.1 at the next start
 ERROR_BYTES = 4096  # enough for the last line of the log
 # The agent needs no token, and must not report to the service manager of the command that starts it.
@@ -39,12 +41,14 @@ class RunningAgent:
     child: bool  # of this process; false if it was running already, or if systemd started it
 
 
-def ensure_agent(directory: Path, peers_seconds: float = 0.0) -> RunningAgent:
+def ensure_agent(
+    directory: Path, peers_seconds: float = 0.0, defaults: Mapping[str, str] | None = None
+) -> RunningAgent:
     """Find the agent of a data directory or start it in the background, and wait until it answers.
 
     If a systemd unit is installed for the directory, systemd starts the agent. Otherwise the agent runs in a session of
-    its own, inherits the environment, logs to `agent.log` and outlives the caller. Concurrent callers start one agent.
-    After a start, this waits up to `peers_seconds` for the first peer.
+    its own, with this process's environment on top of `defaults`; it logs to `agent.log` and outlives the caller.
+    Concurrent callers start one agent. After a start, this waits up to `peers_seconds` for the first peer.
 
     Raises NoAgentError if the directory holds no node or the agent refuses to start, else CommandError.
     """
@@ -56,7 +60,7 @@ def ensure_agent(directory: Path, peers_seconds: float = 0.0) -> RunningAgent:
             f"there is no node at {directory}; pass its data directory, or create one with `spore init` or `spore join`"
         )
     with usage_errors(writing=directory), _one_starter(directory):
-        found = _start(directory)
+        found = _start(directory, {**(defaults or {}), **os.environ})
     if found.started:
         _await_peer(directory, peers_seconds)
     return found
@@ -70,17 +74,32 @@ def agent_process(directory: Path) -> int | None:
     try:
         with Client(directory, ANSWER_SECONDS) as client:
             client.ask("limit")  # the cheapest request
-            credentials = client.sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("3i"))
+            return process_of(client)
     except AgentStartingError:
         raise
     except TimeoutError:
-        message = f"the agent at {directory} does not answer; see `spore logs`, and run `spore restart`"
+        message = f"the agent at {directory} does not answer; see `spore logs`, and run `spore restart --now`"
         raise CommandError(message, code=Code.AGENT_BUSY) from None
     except CommandError as error:
         if error.code in (Code.NO_AGENT, Code.AGENT_STOPPING):
             return None
         raise
+
+
+def process_of(client: Client) -> int:
+    """Return the PID of the agent, even if it is hung, or 0 if it is in another PID namespace (SO_PEERCRED)."""
+    credentials = client.sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("3i"))
     return int(struct.unpack("3i", credentials)[0])
+
+
+def script_process(directory: Path) -> int:
+    """Return the PID of the `spore-spot.sh` that supervises this directory's agent and restarts it, or 0."""
+    with suppress(OSError, ValueError):
+        process = int((directory / SCRIPT_PROCESS).read_text())
+        words = Path(f"/proc/{process}/cmdline").read_bytes().split(b"\0")
+        if any(word.endswith(b"spore-spot.sh") and then == b"run" for word, then in pairwise(words)):
+            return process
+    return 0
 
 
 def is_locked(directory: Path) -> bool:
@@ -131,7 +150,7 @@ def _one_starter(directory: Path) -> Iterator[None]:
         os.close(descriptor)
 
 
-def _start(directory: Path) -> RunningAgent:
+def _start(directory: Path, environment: Mapping[str, str]) -> RunningAgent:
     """Start the agent as soon as no other one is starting or exiting, and wait until it answers."""
     from node.workflows import systemctl
 
@@ -148,13 +167,13 @@ def _start(directory: Path) -> RunningAgent:
             if unit and not started:
                 systemctl.control(unit, "start")
                 started = True
-            elif not (started or is_locked(directory)):
-                started, child = True, _spawn(directory)
+            elif not (started or script_process(directory) or is_locked(directory)):
+                started, child = True, _spawn(directory, environment)
         time.sleep(POLL_SECONDS)
     raise AgentStartingError(f"the agent at {directory} is still starting; `spore status` shows its progress")
 
 
-def _spawn(directory: Path) -> int:
+def _spawn(directory: Path, environment: Mapping[str, str]) -> int:
     import subprocess
 
     from node.host.interpreter import python_running
@@ -164,7 +183,7 @@ def _spawn(directory: Path) -> int:
         if path.stat().st_size > LOG_BYTES_MAX:
             path.replace(directory / f"{LOG}.1")
     command = [*python_running("node.cli"), "agent", str(directory.absolute())]
-    environment = {name: value for name, value in os.environ.items() if name not in NOT_INHERITED}
+    environment = {name: value for name, value in environment.items() if name not in NOT_INHERITED}
     with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600), "wb") as log:
         process = subprocess.Popen(
             command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=environment, start_new_session=True

@@ -24,9 +24,9 @@ def installed_unit(directory: Path) -> Unit | None:
     return next(units_of(directory), None) if is_booted() else None
 
 
-def control(unit: Unit, verb: str) -> None:
-    """Start, stop or reload the unit, and wait until systemd has done so. Raises CommandError."""
-    done = run("systemctl", *unit.scope, "--no-ask-password", verb, unit.path.name)
+def control(unit: Unit, verb: str, *options: str) -> None:
+    """Start, stop, kill or reload the unit. Raises CommandError."""
+    done = run("systemctl", *unit.scope, "--no-ask-password", verb, *options, unit.path.name)
     if not done.returncode:
         return
     if unit.system and os.geteuid():

@@ -3,12 +3,7 @@
 from __future__ import annotations
 
 import os
-import signal
-import socket
-import struct
 import sys
-import time
-from contextlib import suppress
 from pathlib import Path
 
 from node.host.atomic_files import replace_file
@@ -16,13 +11,11 @@ from node.host.interpreter import python_running
 from node.ipc.address import FOLDER_VARIABLE, user_name
 from node.ipc.client import Client
 from node.ipc.errors import EXIT_USAGE, AgentStartingError, CommandError, NoAgentError
-from node.workflows.background import POLL_SECONDS, started_here
+from node.workflows.background import ANSWER_SECONDS, process_of, started_here
+from node.workflows.lifecycle import AGENT_VARIABLES, stop_agent
 from node.workflows.systemctl import is_booted, journal, main_process, run, startup_error, systemctl
 from node.workflows.systemd_unit import Unit
 from protocol.errors import Code
-
-LAST_FLUSH_SECONDS = 600.0  # for a replaced agent to exit; far above `flush_seconds`
-AGENT_VARIABLES = ("SPORE_", "AWS_", "AZURE_", "GOOGLE_", "CLOUDSDK_")  # prefixes of the variables that an agent reads
 
 
 def text_of(unit: Unit, directory: Path) -> str:
@@ -52,7 +45,8 @@ def install(unit: Unit, directory: Path) -> None:
     systemctl(unit, "daemon-reload")
     systemctl(unit, "enable", unit.path.name)
     if running:
-        _stop_process(running)
+        print(f"stopping the running agent, process {running}", flush=True)
+        stop_agent(directory)
     if run("systemctl", *unit.scope, "restart", unit.path.name).returncode:
         why = f"{error}; then install it again" if (error := startup_error(unit)) else f"`{journal(unit)}` says why"
         raise CommandError(f"{unit.path} is written, but the agent does not start: {why}", code=Code.STARTUP_FAILED)
@@ -83,8 +77,7 @@ def remove(unit: Unit) -> None:
 def _require_manager(unit: Unit) -> None:
     if not is_booted():
         raise CommandError(
-            "systemd is not running, as in most containers; run `spore agent` from the entry point, or use "
-            "deploy/spot/spore-spot.sh",
+            "systemd is not running, as in most containers; use `spore start`, or `spore agent` as the entry point",
             EXIT_USAGE,
         )
     if unit.system and os.geteuid():
@@ -103,8 +96,8 @@ def _running_outside(unit: Unit, directory: Path) -> int:
     Raises CommandError for any other agent outside this unit, because its supervisor might restart it.
     """
     try:
-        with Client(directory, LAST_FLUSH_SECONDS) as client:
-            process, _, _ = struct.unpack("3i", client.sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
+        with Client(directory, ANSWER_SECONDS) as client:
+            process = process_of(client)
     except AgentStartingError:
         raise
     except NoAgentError:
@@ -113,21 +106,7 @@ def _running_outside(unit: Unit, directory: Path) -> int:
         return 0
     if not started_here(directory, process):
         raise CommandError(f"an agent runs at {directory} already, as process {process}; stop it first", EXIT_USAGE)
-    return int(process)
-
-
-def _stop_process(process: int) -> None:
-    print(f"stopping the running agent, process {process}", flush=True)
-    until = time.monotonic() + LAST_FLUSH_SECONDS
-    with suppress(ProcessLookupError, FileNotFoundError):
-        os.kill(process, signal.SIGTERM)
-        while time.monotonic() < until and not _is_zombie(process):
-            time.sleep(POLL_SECONDS)
-
-
-def _is_zombie(process: int) -> bool:
-    """Return whether the process is a zombie. Raises FileNotFoundError or ProcessLookupError once it is reaped."""
-    return Path(f"/proc/{process}/stat").read_bytes().rpartition(b")")[2].split()[0] == b"Z"
+    return process
 
 
 def _enable_linger(unit: Unit) -> str:

@@ -7,7 +7,7 @@ import click
 from node.cli.options import SECONDS, command
 from node.ipc.client import Client, patient
 from node.ipc.errors import CommandError
-from node.render.text import amount, in_time, print_json
+from node.render.text import Fields, amount, in_time, print_json
 from node.workflows.errors import row_code
 from node.workflows.progress import LOGGED_SECONDS, Position, ProgressLine, watching
 from protocol.errors import Code
@@ -15,11 +15,13 @@ from protocol.errors import Code
 DRAIN_SECONDS = 3600.0  # a node may have terabytes of data to replicate
 UNDO_HINT = " (`spore drain --undo` reverses the drain)"
 
-
-@command("spore drain --deadline 30m")
-@click.option(
+copies_option = click.option(
     "--copies", metavar="K", type=click.IntRange(min=1), help="Remote copies to require (default: the policy's)."
 )
+
+
+@command("spore drain --deadline 30m")
+@copies_option
 @click.option("--deadline", metavar="S", type=SECONDS, default=DRAIN_SECONDS, help="Give up after S (default: 1h).")
 @click.option("--undo", is_flag=True, help="Accept replicas again.")
 def drain(copies: int | None, deadline: float, undo: bool, directory: Path, as_json: bool) -> None:
@@ -29,14 +31,7 @@ def drain(copies: int | None, deadline: float, undo: bool, directory: Path, as_j
     files are still ingested and replicated. Exits 0 when the node can be stopped. Fails immediately if there are too
     few other nodes.
     """
-
-    def poll(client: Client) -> Position:
-        facts = client.ask("status")
-        return Position(facts["at_risk"]["artifacts"], unit="artifacts at risk", why=facts["drain_why"])
-
-    line = ProgressLine("drain", logged_seconds=0 if as_json else LOGGED_SECONDS)
-    with patient(directory, deadline) as client, watching(directory, line, poll):
-        facts = client.ask("drain", copies=copies or 0, deadline_seconds=deadline, undo=undo)
+    facts = request_drain(directory, copies, deadline, undo=undo, quiet=as_json)
     if as_json:
         print_json(facts)
     if undo or facts["safe"]:
@@ -48,6 +43,20 @@ def drain(copies: int | None, deadline: float, undo: bool, directory: Path, as_j
     else:
         message = f"this node cannot be drained and still accepts replicas: {facts['why']}"
         raise CommandError(message, code=Code.NOT_ENOUGH_NODES)
+
+
+def request_drain(
+    directory: Path, copies: int | None, deadline: float, *, undo: bool = False, quiet: bool = False
+) -> Fields:
+    """Ask the agent to drain the node, show the progress, and return its response."""
+
+    def poll(client: Client) -> Position:
+        facts = client.ask("status")
+        return Position(facts["at_risk"]["artifacts"], unit="artifacts at risk", why=facts["drain_why"])
+
+    line = ProgressLine("drain", logged_seconds=0 if quiet else LOGGED_SECONDS)
+    with patient(directory, deadline) as client, watching(directory, line, poll):
+        return dict(client.ask("drain", copies=copies or 0, deadline_seconds=deadline, undo=undo))
 
 
 def _describe_drained(risk: dict[str, int]) -> str:

@@ -1,0 +1,124 @@
+"""Takes this node out of its cluster for good, for `spore leave`.
+
+The order keeps every step safe to interrupt: move the data, check that nothing depends on this machine, stop the agent,
+have an issuer remove the node, and only then delete its keys. No artifact or user's file is deleted.
+"""
+
+from __future__ import annotations
+
+import shutil
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from http import HTTPStatus
+from pathlib import Path
+
+from node.config import ConfigError
+from node.config.errors import StartupError
+from node.ipc.client import Client
+from node.ipc.errors import EXIT_USAGE, CommandError
+from node.pki.identity import Identity, IdentityError
+from node.pki.issuer_client import IssuerRequestError, post_to_node
+from node.pki.load_node import load_node
+from node.pki.tls import IdentityContexts
+from node.workflows import systemctl, systemd
+from node.workflows.background import PEERS_SECONDS, ensure_agent
+from node.workflows.errors import row_code, usage_errors
+from node.workflows.lifecycle import stop_agent
+from node.workflows.offline import lock_directory
+from node.workflows.safety import request_verdict
+from node.workflows.systemd_unit import Unit
+from protocol.errors import Code
+
+GOODBYE_SECONDS = 30.0  # for an issuer to learn that the agent has stopped
+RETRY_SECONDS = 0.5
+CHECK_SECONDS_MAX = 600.0  # the drain has moved the data, so the check only confirms copies
+
+
+def leave_cluster(directory: Path, drain: Callable[[], object], deadline: float, ignore: list[str]) -> str:
+    """Leave the cluster, and return the node's name. `drain` drains the node or raises. Raises CommandError."""
+    with usage_errors(ConfigError, StartupError, IdentityError):
+        identity, fleet = load_node(directory)
+    unit = _removable_unit(directory)
+    issuers = {name: host.dial_address for name, host in fleet.hosts.items() if host.issuer and host.dial_address}
+    issuers.pop(identity.node, None)
+    # An ephemeral node is not removed: nobody expects it back, and a removal would end the token that others share.
+    removal = not identity.facts.ephemeral
+    ensure_agent(directory, PEERS_SECONDS)
+    if removal:
+        _require_issuer(directory, identity, issuers)
+    _hand_over(directory, drain, min(deadline, CHECK_SECONDS_MAX), ignore)
+    if not (stopped := stop_agent(directory)).safe:
+        why = "; ".join(stopped.reasons[:1])
+        message = f"the agent has stopped, but this node has not left: {why}; run `spore leave` again"
+        raise CommandError(message, code=Code.UNDER_REPLICATED)
+    if unit:
+        systemd.remove(unit)
+    with usage_errors(writing=directory), lock_directory(directory, "something has started it again"):
+        if removal:
+            _have_removed(identity, issuers)
+        shutil.rmtree(identity.folder)
+    return identity.node
+
+
+def _removable_unit(directory: Path) -> Unit | None:
+    unit = systemctl.installed_unit(directory)
+    try:
+        return unit if unit and unit.made_for() else None
+    except CommandError:
+        raise CommandError("Ansible manages this node; remove it with remove.yml", EXIT_USAGE) from None
+
+
+def _require_issuer(directory: Path, identity: Identity, issuers: dict[str, str]) -> None:
+    """Refuse to leave unless another issuer is up. It removes this node, and the cluster needs its CA key."""
+    with Client(directory) as client:
+        if any(peer["node"] in issuers and peer["state"] == "alive" for peer in client.ask("peers")):
+            return
+    if issuers:
+        message = f"leaving needs a running issuer; start {' or '.join(issuers)}"
+    else:
+        message = (
+            f"{identity.node} is the only issuer; run `spore config set hosts.NODE.issuer true` and `spore issuer NODE` "
+            "first. To shut down the whole cluster, use `spore stop`"
+        )
+    raise CommandError(message, code=Code.ISSUER_UNAVAILABLE)
+
+
+def _hand_over(directory: Path, drain: Callable[[], object], seconds: float, ignore: list[str]) -> None:
+    """Drain the node and check that the machine can be destroyed. On any failure, it accepts replicas again."""
+    try:
+        drain()
+        with Client(directory) as client:
+            verdict = request_verdict(client, {"deadline_seconds": seconds, **({"ignore": ignore} if ignore else {})})
+        if not verdict["safe"]:
+            code = row_code(next(iter((*verdict["lost"], *verdict["unprotected"])), {}), Code.UNDER_REPLICATED)
+            message = (
+                f"this node has not left, because some data exists only here: {verdict.get('why', '')}; "
+                "`spore safe` lists it, and --ignore accepts the loss of unprotected files"
+            )
+            raise CommandError(message, code=code)
+    except BaseException:
+        with suppress(CommandError), Client(directory) as client:
+            client.ask("drain", undo=True)
+        raise
+
+
+def _have_removed(identity: Identity, issuers: dict[str, str]) -> None:
+    """Ask the issuers to remove this node. One that still believes the agent is running answers 409."""
+    contexts = IdentityContexts(identity, clock=time.time, revocations={})
+    until, problems = time.monotonic() + GOODBYE_SECONDS, []
+    for issuer, address in issuers.items():
+        try:
+            while (answer := post_to_node(contexts, issuer, address, "/v1/leave", b"")).status == HTTPStatus.CONFLICT:
+                if time.monotonic() > until:
+                    break
+                time.sleep(RETRY_SECONDS)
+            answer.checked_body()
+            return
+        except IssuerRequestError as error:
+            problems.append(f"{issuer}: {error}")
+    message = (
+        f"the agent has stopped and no data depends on this node, but no issuer removed it ({'; '.join(problems)}); "
+        f"run `spore remove {identity.node}` on an issuer. {identity.folder} is kept"
+    )
+    raise CommandError(message, code=Code.ISSUER_UNAVAILABLE)
