@@ -43,11 +43,11 @@ def leave_cluster(directory: Path, drain: Callable[[], object], deadline: float,
     issuers = {name: host.dial_address for name, host in fleet.hosts.items() if host.issuer and host.dial_address}
     issuers.pop(identity.node, None)
     # An ephemeral node is not removed: nobody expects it back, and a removal would end the token that others share.
-    removal = not identity.facts.ephemeral
+    persistent = not identity.facts.ephemeral
     ensure_agent(directory, PEERS_SECONDS)
-    if removal:
+    if persistent:
         _require_issuer(directory, identity, issuers)
-    _hand_over(directory, drain, min(deadline, CHECK_SECONDS_MAX), ignore)
+    _hand_over(directory, drain, min(deadline, CHECK_SECONDS_MAX), ignore, persistent)
     if not (stopped := stop_agent(directory)).safe:
         why = "; ".join(stopped.reasons[:1])
         message = f"the agent has stopped, but this node has not left: {why}; run `spore leave` again"
@@ -55,7 +55,7 @@ def leave_cluster(directory: Path, drain: Callable[[], object], deadline: float,
     if unit:
         systemd.remove(unit)
     with usage_errors(writing=directory), lock_directory(directory, "something has started it again"):
-        if removal:
+        if persistent:
             _have_removed(identity, issuers)
         shutil.rmtree(identity.folder)
     return identity.node
@@ -78,13 +78,15 @@ def _require_issuer(directory: Path, identity: Identity, issuers: dict[str, str]
         message = f"leaving needs a running issuer; start {' or '.join(issuers)}"
     else:
         message = (
-            f"{identity.node} is the only issuer; run `spore config set hosts.NODE.issuer true` and `spore issuer NODE` "
-            "first. To shut down the whole cluster, use `spore stop`"
+            f"{identity.node} is the only issuer; run `spore config set hosts.NODE.issuer true` and "
+            "`spore issuer NODE` first. To shut down the whole cluster, use `spore stop`"
         )
     raise CommandError(message, code=Code.ISSUER_UNAVAILABLE)
 
 
-def _hand_over(directory: Path, drain: Callable[[], object], seconds: float, ignore: list[str]) -> None:
+def _hand_over(
+    directory: Path, drain: Callable[[], object], seconds: float, ignore: list[str], persistent: bool
+) -> None:
     """Drain the node and check that the machine can be destroyed. On any failure, it accepts replicas again."""
     try:
         drain()
@@ -97,6 +99,9 @@ def _hand_over(directory: Path, drain: Callable[[], object], seconds: float, ign
                 "`spore safe` lists it, and --ignore accepts the loss of unprotected files"
             )
             raise CommandError(message, code=code)
+        if persistent and (count := verdict.get("ephemeral_only")):
+            message = f"this node has not left: {count} artifacts would remain on ephemeral nodes only; add a node"
+            raise CommandError(message, code=Code.EPHEMERAL_ONLY)
     except BaseException:
         with suppress(CommandError), Client(directory) as client:
             client.ask("drain", undo=True)

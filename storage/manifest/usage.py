@@ -12,7 +12,8 @@ from storage.manifest.rows import same_digest
 
 _COPIES = (
     "SELECT (SELECT r.name FROM records AS r "
-    f"WHERE {same_digest('r.digest', 'p.digest')} AND r.state = 0 LIMIT 1), max(p.size) FROM places AS p GROUP BY p.digest"
+    f"WHERE {same_digest('r.digest', 'p.digest')} AND r.state = 0 LIMIT 1), max(p.size) "
+    "FROM places AS p GROUP BY p.digest"
 )
 
 

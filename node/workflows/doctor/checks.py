@@ -8,7 +8,7 @@ from typing import Literal
 
 from node.pki.certificates import DAY_SECONDS, describe_ca, renewal_due
 from node.render.text import counted, in_bytes, in_time
-from node.workflows.doctor.examination import Examination, Probe
+from node.workflows.doctor.examination import Examination, Probe, is_missing
 from protocol.clock import FUTURE_MS_MAX
 from protocol.errors import Code
 from protocol.fleet import BANDWIDTH_VARIABLE, OTHER_BANDWIDTH, PROVIDER_BANDWIDTH
@@ -100,9 +100,7 @@ def _ports(found: Examination) -> Iterator[Finding]:
     failed = [probe for probe in found.probes if probe.failure]
     yield from (_unreachable(found, probe) for probe in failed)
     probed = {probe.node for probe in found.probes}
-    if away := [
-        p["node"] for p in found.peers if p["state"] == "down" and not p["ephemeral"] and p["node"] not in probed
-    ]:
+    if away := [p["node"] for p in found.peers if is_missing(p) and p["node"] not in probed]:
         yield Finding("problem", f"no answer from {_named(away)}", "run `spore doctor` there")
     if reached := [probe.node for probe in found.probes if not probe.failure]:
         yield Finding("ok", f"connected to {_named(reached)}")

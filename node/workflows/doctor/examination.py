@@ -110,15 +110,18 @@ def _taken_port(listen_address: str) -> int:
     return 0
 
 
+def is_missing(peer: Row) -> bool:
+    """Whether a persistent node is down or stopped, and has not been removed."""
+    return peer["state"] in ("down", "left") and not peer["ephemeral"]
+
+
 def _addresses(found: Examination) -> list[tuple[str, str]]:
     """Return the nodes to probe: this one if it runs, then the persistent ones, then the ephemeral ones that are up."""
     assert found.identity is not None
     assert found.fleet is not None
     own = found.identity.node
     if found.status:
-        expected = [
-            p for p in found.peers if p["state"] in ("alive", "suspect") or (p["state"] == "down" and not p["ephemeral"])
-        ]
+        expected = [p for p in found.peers if p["state"] in ("alive", "suspect") or is_missing(p)]
         pairs = [(p["node"], p["address"]) for p in sorted(expected, key=lambda peer: peer["ephemeral"])]
         pairs.insert(0, (own, found.fleet.host(own).dial_address or ""))
     else:
