@@ -384,6 +384,7 @@ class Peer(TypedDict):
     at_risk_bytes: int
     used_bytes: int
     capacity_bytes: int
+    expected: bool
     unreachable: str
     authorities: str
     policy: str

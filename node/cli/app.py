@@ -24,9 +24,10 @@ GROUPS = {
     "Artifacts": ("risk", "wait", "flush", "versions", "find", "rm", "undelete"),
     "Copying": ("sync", "broadcast", "transfer", "mirror", "mirrors", "fetch", "send", "limit", "lend"),
     "Placement": ("plan", "pin", "unpin", "age", "recommend"),
-    "Setup": ("init", "token", "join", "agent", "service", "check", "completion", "demo"),
+    "Setup": ("init", "token", "join", "check", "completion", "demo"),
+    "Agent": ("start", "stop", "restart", "reload", "logs", "agent", "service", "leave"),
     "Cluster": ("peers", "drain", "remove", "revoke", "issuer", "renew", "rotate", "simulate"),
-    "Repair": ("events", "verify", "adopt"),
+    "Repair": ("doctor", "du", "events", "verify", "adopt"),
 }
 # Tab completion, by the name of an argument of any command, or by "command --option".
 COMPLETED = {

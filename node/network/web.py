@@ -7,6 +7,7 @@
 | `GET /v1/session` | the WebSocket of `sessions` |
 | `POST /v1/renew` | on issuers, a new certificate for the client's signing request |
 | `POST /v1/authority` | stores the CA key that an issuer sends |
+| `POST /v1/leave` | on issuers, removes the client's own node, for `spore leave` |
 | `POST /v1/rows` | key lookups and row counts in local databases, for `node.dbsearch` |
 | `POST /v1/safe` | this node's verdict, for `spore safe --with` |
 | `POST /v1/trash`, `GET /v1/trash/{digest}` | a page of this node's trash; the bytes of one entry |
@@ -112,6 +113,7 @@ class Web(AppServer):
         self._report = report
         self._refusals = refusals
         self._pace = pace
+        self.remove_node: Callable[[str], Awaitable[object]] | None = None  # set once the agent has started
         self._threads = ThreadPoolExecutor(READ_THREADS, thread_name_prefix="web")
         self._streams = asyncio.Semaphore(STREAMS_MAX)
         app = web.Application(middlewares=[self._admit], client_max_size=REQUEST_BYTES_MAX)
@@ -122,6 +124,7 @@ class Web(AppServer):
         app.router.add_get("/metrics", self._answer_metrics)
         app.router.add_post("/v1/renew", self._answer_renewal)
         app.router.add_post("/v1/authority", self._take_key)
+        app.router.add_post("/v1/leave", self._leave)
         if rows is not None:
             app.router.add_post("/v1/rows", functools.partial(_answer_json, "rows", rows))
         if safe is not None:
@@ -174,6 +177,18 @@ class Web(AppServer):
             self._report(Report("warning", "renewal-refused", f"node {facts.node}: {refusal}"))
             return _text_response(403, str(refusal))
         return web.Response(body=certificate, content_type="application/x-pem-file")
+
+    async def _leave(self, request: web.Request) -> web.Response:
+        facts = self._facts(request)
+        if facts.ephemeral or not self._contexts.identity.issuer:
+            return _text_response(403, "only an issuer removes a node, and only a persistent node may ask for it")
+        if self.remove_node is None:
+            return _text_response(409, "this issuer is starting: ask again")
+        try:
+            await self.remove_node(facts.node)
+        except SporeError as refusal:
+            return _text_response(409 if refusal.code is Code.CONFLICT else 403, str(refusal))
+        return _text_response(200, f"{facts.node} is removed")
 
     async def _take_key(self, request: web.Request) -> web.Response:
         key, facts = await request.read(), self._facts(request)

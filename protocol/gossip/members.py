@@ -421,7 +421,14 @@ class Membership:
 
     def down(self) -> int:
         """Return the number of expected nodes that are not alive."""
-        return sum(node not in self.alive and node not in self.removed for node in self.peers)
+        return sum(node not in self.alive and self.is_expected(node) for node in self.peers)
+
+    def is_expected(self, node: NodeId) -> bool:
+        """Whether a node should be up. An ephemeral one need not be, if it left or last reported nothing at risk."""
+        row = self._rows.get(node)
+        if row is None or node in self.alive or not self.is_ephemeral(node):
+            return node not in self.removed
+        return bool(row.at_risk_count) and not self.has_left(node)
 
     # --- input ---
 

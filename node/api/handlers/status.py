@@ -180,6 +180,7 @@ class StatusHandler:
                     "at_risk_bytes": member.at_risk_bytes if member else 0,
                     "used_bytes": member.used_bytes if member else 0,
                     "capacity_bytes": member.capacity_bytes if member else 0,
+                    "expected": members.is_expected(node),
                     "unreachable": agent.sessions.unreached.why.get(node) or ways.get(node, ""),
                     "authorities": self._authorities_of(node),
                     "release": agent.sessions.releases.get(node, ""),
