@@ -125,6 +125,19 @@ def test_a_real_trainer_resumes_on_a_new_node_after_its_node_dies(client: Path, 
         assert ends == f"ends at {last + 40}"
 
 
+def test_the_callback_keeps_the_sigterm_checkpoint_the_best_one_and_the_final_model(
+    fleet: LocalFleet, client: Path, tmp_path: Path
+) -> None:
+    a, b = fleet.nodes["a"].folder, fleet.nodes["b"].folder
+    with Program(client, tmp_path / "machine", a, "moved_trainer", a, b) as trainer:
+        assert trainer.ended() == ["begins at 0", "ends at 7", "begins at 7", "ends at 12", "has the best weights"]
+    model = spore.get("checkpoint/checkpoints/moved/model").path
+    best = spore.get("checkpoint/checkpoints/moved/best").path
+    assert (model / "model.safetensors").read_bytes() == (best / "model.safetensors").read_bytes()
+    assert not list(model.glob("checkpoint-*"))
+    assert json.loads((best / "trainer_state.json").read_text())["global_step"] == 2
+
+
 def test_lightning_resumes_on_another_node(fleet: LocalFleet, client: Path, tmp_path: Path) -> None:
     a, b = fleet.nodes["a"].folder, fleet.nodes["b"].folder
     with Program(client, tmp_path / "machine", a, "with_lightning", "out", a, b) as trainer:
@@ -312,6 +325,12 @@ def test_an_engine_gets_the_versions_that_it_needs_and_never_those_of_another_ru
     assert read(3) == dict.fromkeys([2, 3], "first")
     assert read(4) == read(4) == dict.fromkeys([2, 3, 4], "first")
     assert read(5) == dict.fromkeys([4, 5], "first")
+    with pytest.raises(spore.Refused, match=r"does not understand this call: .* is not named like weight_v"):
+        slime.post_write(None, str(write_folder(Path("version-6"), {"weights": b"6"})), [])
+    with pytest.raises(spore.Refused, match="does not understand this call: it got a SimpleNamespace"):
+        slime.pre_read(SimpleNamespace(), 6)
+    with pytest.raises(spore.Refused, match="'6' is not a version number"):
+        slime.pre_read("engine", "6")
     with pytest.raises(spore.Refused, match="from an earlier run"):
         slime.post_write(None, version(1, "second", True), [])
     monkeypatch.setenv("SPORE_WEIGHTS", "weights/second")
@@ -338,3 +357,5 @@ def test_vllm_workers_get_a_patch_only_after_it_reaches_their_node(fleet: LocalF
         patch.write_bytes(content)
         assert client.update_weights({"patch_path": str(patch)}) == (content, 0o644)
     assert spore.ls("weights/patches/*") == []
+    with pytest.raises(spore.Refused, match="does not understand this update: it has no patch_path"):
+        client.update_weights({"names": ["w"], "shapes": [[2]]})

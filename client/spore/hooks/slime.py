@@ -23,6 +23,7 @@ from spore.hooks.ranks import Ranks
 from spore.hooks.runs import locked
 
 VARIABLE = "SPORE_WEIGHTS"
+VERSION = r"weight_v\d+"
 APPEAR_SECONDS = 120.0  # timeout for a version to become known; that usually takes under a second
 POLL_SECONDS = 0.1
 MARKERS = ".spore-fetched"  # in the engine's directory: one marker file per version, containing its name prefix
@@ -30,9 +31,11 @@ MARKERS = ".spore-fetched"  # in the engine's directory: one marker file per ver
 
 def post_write(args: Any, version_dir: str, rollout_engines: Any) -> None:
     """Store the version that the ranks have just written as one directory artifact."""
-    folder = Path(os.path.abspath(version_dir))
-    if not re.fullmatch(r"weight_v\d+", folder.name):
-        return  # rank 0 alone also calls this hook after it empties the directory
+    folder = Path(os.path.abspath(_path("post_write", version_dir)))
+    if not re.fullmatch(VERSION, folder.name):
+        if not any(folder.glob("[!.]*")):
+            return  # rank 0 alone also calls this hook after it empties the directory
+        raise _not_understood("post_write", f"{folder} has files, but is not named like weight_v000001")
     name, ranks = f"{_prefix()}/{folder.name}", Ranks()
 
     def work() -> None:
@@ -44,7 +47,9 @@ def post_write(args: Any, version_dir: str, rollout_engines: Any) -> None:
 
 def pre_read(source_dir: str, target_version: int) -> None:
     """Download this version into the engine's directory, with the earlier versions that its delta depends on."""
-    source, prefix = Path(source_dir), _prefix()
+    source, prefix = _path("pre_read", source_dir), _prefix()
+    if type(target_version) is not int or target_version < 0:
+        raise _not_understood("pre_read", f"{target_version!r} is not a version number")
     with locked(source / MARKERS):
         fetched: list[Path] = []
         for number in range(target_version, 0, -1):
@@ -58,6 +63,19 @@ def pre_read(source_dir: str, target_version: int) -> None:
                 break
         for folder in reversed(fetched):  # oldest first: a marker means that all its dependencies are present
             (source / MARKERS / folder.name).write_text(prefix)
+
+
+def _path(hook: str, given: object) -> Path:
+    if not isinstance(given, (str, os.PathLike)):
+        raise _not_understood(hook, f"it got a {type(given).__name__} where it expects a directory")
+    return Path(given)
+
+
+def _not_understood(hook: str, why: str) -> api.Refused:
+    return api.Refused(
+        f"spore.hooks.slime.{hook} does not understand this call: {why}; no weights were delivered, so use a release "
+        "of slime or miles that the Python reference describes"
+    )
 
 
 def _prefix() -> str:

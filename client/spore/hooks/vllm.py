@@ -40,7 +40,7 @@ class SporeClient:
         return getattr(self._client, name)
 
     def update_weights(self, update_info: dict[str, Any]) -> Any:
-        patch = Path(update_info["patch_path"])
+        patch = _patch_of(update_info)
         below = f"patches/{patch.name}"
         # Put bytes, so that replicas get mode 0644 even if the file is private. The workers may run as another user.
         saved = api.put(patch.read_bytes(), kind=self._kind, name=below, directory=self._directory)
@@ -52,3 +52,15 @@ class SporeClient:
         finally:
             with suppress(api.SporeError):  # only the agent's user may delete; otherwise `expire_after` does
                 ask(self._directory, "rm", name=saved.name)
+
+
+def _patch_of(update_info: object) -> Path:
+    """Return the patch file of an update. Raises Refused for the updates of other backends, which name no file."""
+    path = update_info.get("patch_path") if isinstance(update_info, dict) else None
+    if isinstance(path, (str, Path)) and Path(path).is_file():
+        return Path(path)
+    why = "it has no patch_path" if path is None else f"its patch_path {path!r} is not a file"
+    raise api.Refused(
+        f"SporeClient.update_weights does not understand this update: {why}; no weights were delivered, so use vLLM's "
+        "sparse_disk backend, or call its client directly"
+    )
