@@ -41,6 +41,7 @@ RETRY_MS_MIN, RETRY_MS_MAX = 2_000, 600_000  # between repeated exchanges of one
 RETRY_FACTOR = 4  # 2 s, 8, 32, 128, 512: five exchanges in eleven minutes
 POISON_TRIES = 4  # unsuccessful exchanges of a row before a warning is logged
 BACKLOG_GAP_MS = 5_000  # the longest wait for the next page of a backlog from a busy peer
+CATCH_UP_MS = 2_000  # after `catch_up`, differences are exchanged at once, even if rows may be in flight
 TRIED_MAX = 100_000  # fingerprints with a backoff; above this, all backoffs are reset
 
 
@@ -59,6 +60,9 @@ class AntiEntropy:
         self._forget_due_ms = 0
         self._backlog_ms = -BACKLOG_GAP_MS  # when a backlog was requested or last brought new rows
         self.larger_peers: set[NodeId] = set()  # they had 20 times our rows, so no backlog is forwarded to them
+        self._hurry_until_ms = 0
+        self._level_ms: dict[NodeId, int] = {}  # we have all the rows that the peer had at this time
+        self._awaited: dict[NodeId, tuple[int, frozenset[int]]] = {}  # when a peer had these rows, which we lacked
 
     def changed(self) -> None:
         """Delay the next comparison, because rows were just received or committed."""
@@ -77,6 +81,31 @@ class AntiEntropy:
         """Whether a peer is known to have many rows that we lack."""
         receiving = self.is_receiving_backlog() or self.tables.is_reading()
         return receiving or not self.larger_peers.isdisjoint(self.members.alive)
+
+    def catch_up(self) -> None:
+        """Request every connected peer's sketch, so that `level_with` has an answer after one round trip."""
+        self._hurry_until_ms = self.ctx.now_ms + CATCH_UP_MS
+        for peer in self.members.sessions:
+            self.ctx.send(peer, m.CellsWanted(PREFIX_CELLS))
+
+    def level_with(self, since_ms: int) -> set[NodeId]:
+        """Return the connected peers of which we have every row that they had at some time after `since_ms`."""
+        return {peer for peer in self.members.sessions if self._level_ms.get(peer, -1) >= since_ms}
+
+    def _note_lacking(self, peer: NodeId, fingerprints: Iterable[int]) -> None:
+        """Record which of a peer's rows we lack. Its later rows do not count, nor rows that we reject."""
+        now, before = self.ctx.now_ms, self._awaited.pop(peer, None)
+        if now >= self._hurry_until_ms:
+            return
+        lacking = frozenset(each for each in fingerprints if self._tried.get((peer, each), (0, 0))[0] <= POISON_TRIES)
+        if not lacking:
+            self._level_ms[peer] = now
+        elif before is not None and not lacking.isdisjoint(before[1]):
+            self._awaited[peer] = before
+        else:
+            self._awaited[peer] = (now, lacking)
+            if before is not None:
+                self._level_ms[peer] = before[0]
 
     def session_up(self, peer: NodeId, fold: tuple[int, int]) -> None:
         """Compare metadata with a new peer. A nearly empty node requests all rows; otherwise the smaller id begins."""
@@ -126,6 +155,7 @@ class AntiEntropy:
         if found.complete:
             self.larger_peers.clear()
             self.tables.level()
+            self._note_lacking(peer, found.only_theirs)
             if ours := self._fresh(peer, found.only_ours):
                 self.ctx.emit(StreamRows(peer, ours))
             if theirs_alone := self._fresh(peer, found.only_theirs):
@@ -191,6 +221,7 @@ class AntiEntropy:
 
     def _agree(self, peer: NodeId) -> None:
         self._agreed_ms[peer] = self.ctx.now_ms
+        self._note_lacking(peer, ())
         self._sent_cells_to.discard(peer)
         self.tables.level()
         self.larger_peers.clear()
@@ -201,7 +232,7 @@ class AntiEntropy:
         agreed_ms = self._agreed_ms.setdefault(peer, now)  # or when they began to differ
         timeout_ms = GOSSIP_INTERVALS_MAX * int(self.ctx.routing.gossip_interval_seconds * 1000)
         differing_ms = now - max(agreed_ms, self._streamed_ms.get(peer, 0))
-        return now - self._changed_ms < QUIET_MS and differing_ms < timeout_ms
+        return now >= self._hurry_until_ms and now - self._changed_ms < QUIET_MS and differing_ms < timeout_ms
 
     def _send_cells(self, peer: NodeId, count: int) -> None:
         self.ctx.send(peer, m.CellsMessage(self.ctx.catalog.sketch().cells(0, min(count, CELLS_MAX))))

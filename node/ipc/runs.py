@@ -1,0 +1,19 @@
+"""The names and states of runs, which `spore run` and the agent share."""
+
+import re
+
+from node.ipc.errors import EXIT_USAGE, ApiError
+from protocol.errors import Code
+
+RUNNING = "running"
+INTERRUPTED = "interrupted"  # its machine or its `spore run` disappeared
+FINISHED, FAILED, PREEMPTED, STOPPED, UNSAFE = "finished", "failed", "preempted", "stopped", "unsafe"
+END_STATES = (FINISHED, FAILED, PREEMPTED, STOPPED, UNSAFE)
+
+
+def require_run_name(name: str) -> str:
+    """Return a run's name if it is valid. Raises ApiError."""
+    if not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9_.=+-]{0,99}", name):
+        message = f"{name[:120]!r} is not a valid run name; use up to 100 letters, digits and _.=+-, as in run7"
+        raise ApiError(message, EXIT_USAGE, code=Code.INVALID_NAME)
+    return name
