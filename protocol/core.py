@@ -134,6 +134,7 @@ class NodeCore:
             e.Remove: self.acceptance.remove,
             e.Follow: self.publications.follow,
             e.Declare: self.acceptance.declare,
+            e.CatchUp: lambda _: self.anti_entropy.catch_up(),
             e.Await: self.acceptance.await_copies,
             e.Want: lambda event: self.inbound.fetch_for_user(event.request, event.record, event.direct),
             e.Sync: lambda event: self.sync_requests.begin(event.request, event.records, event.to),

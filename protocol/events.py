@@ -124,6 +124,11 @@ class Declare:
 
 
 @dataclass(frozen=True, slots=True)
+class CatchUp:
+    """Compare the manifest with every connected peer now; `AntiEntropy.level_with` reports the result."""
+
+
+@dataclass(frozen=True, slots=True)
 class Await:
     """A user waits until the newest version of `name` has `copies` receipts over `domains` domains (0: default)."""
 
@@ -436,6 +441,7 @@ Event = (
     | Remove
     | Follow
     | Declare
+    | CatchUp
     | Await
     | Want
     | Sync
