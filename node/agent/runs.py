@@ -1,0 +1,171 @@
+"""The leases of `spore run`: one live writer per run, and the state in which each run ended.
+
+    spore/runs/watch/NAME         the lease: `state`, the writer's random `token`, and at the end its `exit` code
+    spore/run-claims/watch/NAME   written by a node that wants the lease; a live writer answers by rewriting the lease
+
+The newest lease record wins on every node. A writer that finds another token in it stops its command, so two writers
+that start at the same time or on both sides of a partition become one as soon as their nodes can talk.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from typing import TYPE_CHECKING
+
+from node.ipc.errors import ApiError
+from node.ipc.runs import INTERRUPTED, RUNNING
+from protocol.errors import Code
+from protocol.events import CatchUp, Declare
+from protocol.fleet import RESERVED_KIND
+from protocol.values import NodeId, Record, text_in
+
+if TYPE_CHECKING:
+    from node.runtime.context import AgentContext
+
+LEASES, CLAIMS = f"{RESERVED_KIND}/runs/watch/", f"{RESERVED_KIND}/run-claims/watch/"
+POLL_SECONDS = 0.05
+SILENT_SECONDS = 10.0  # a writer renews its lease twice a second; one that is silent this long was killed or suspended
+# How long a writer has to answer a claim: on this node, on a live node, and on a node that seems to be down.
+ANSWER_HERE_SECONDS, ANSWER_ALIVE_SECONDS, ANSWER_DOWN_SECONDS = 3.0, 15.0, 1.0
+PROBE_SECONDS_MAX = 1.0  # between requests for the peers' sketches
+STRAGGLERS_SECONDS = 2.0  # for the remaining peers once enough have answered; a destroyed one never does
+
+
+class RunLeases:
+    """Grants, renews and ends the leases of the `spore run` commands on this node."""
+
+    def __init__(self, context: AgentContext) -> None:
+        self._context = context
+        self._expiries: dict[str, asyncio.TimerHandle] = {}  # by the name of each run that is live here
+        self._stopping: set[str] = set()  # the live runs whose command was asked to stop
+        self.preempted = False  # a notice with a deadline is in force, so every run is about to stop
+        self.writers_ended = False  # `spore run` is about to stop this agent, and nothing else writes on this machine
+
+    def delays_exit(self) -> bool:
+        """Whether the agent must stay, because a command is about to save for the last time."""
+        return bool(self._expiries if self.preempted else self._stopping)
+
+    def lease(self, run: str) -> Record | None:
+        return self._context.core.ctx.current(LEASES + run)
+
+    def state(self, lease: Record) -> str:
+        """Return a run's state. A run whose node is down is interrupted, although its lease cannot say so."""
+        context, state = self._context, text_in(lease.meta, "state")
+        here = lease.origin == context.node
+        live = (
+            lease.name.removeprefix(LEASES) in self._expiries if here else context.core.members.is_alive(lease.origin)
+        )
+        return INTERRUPTED if state == RUNNING and not live else state
+
+    async def caught_up(self, seconds: float) -> bool:
+        """Wait until this node has all the records that enough peers had when this call began."""
+        context, began, pause = self._context, time.monotonic(), POLL_SECONDS
+        core, since_ms, probe_at = context.core, context.now_ms(), began
+        while True:
+            if time.monotonic() >= probe_at:
+                context.post(CatchUp())
+                probe_at = time.monotonic() + pause
+                pause = min(PROBE_SECONDS_MAX, pause * 1.5) if core.members.sessions else POLL_SECONDS
+            level, waited = core.anti_entropy.level_with(since_ms), time.monotonic() - began
+            if self._are_enough(level) and (level >= {*core.members.sessions} or waited > STRAGGLERS_SECONDS):
+                return True
+            if waited > seconds:
+                return False
+            await asyncio.sleep(POLL_SECONDS / 2)
+
+    def absent(self) -> list[NodeId]:
+        """Return the persistent nodes that are not alive, and so may know a run that the others do not."""
+        return sorted(node for node in self._keepers() if not self._context.core.members.is_alive(node))
+
+    def _keepers(self) -> set[NodeId]:
+        """Return the other persistent members. Until a peer answers, each such host in the hosts file may be one."""
+        context, members = self._context, self._context.core.members
+        listed = () if members.alive else context.fleet.hosts
+        known = {*listed, *(node for node in members.peers if members.row(node))} - {context.node, *members.removed}
+        return {node for node in known if not members.is_ephemeral(node) and not self._is_excluded(node)} or {
+            node for node in known if not members.is_ephemeral(node) and not members.alive
+        }
+
+    def _is_excluded(self, node: NodeId) -> bool:
+        row = self._context.core.members.row(node)
+        return row.excluded if row is not None else self._context.fleet.host(node).excluded
+
+    def _are_enough(self, level: set[NodeId]) -> bool:
+        """Whether a majority of the persistent nodes is alive, and this node has the records of one of them."""
+        members, keepers = self._context.core.members, self._keepers()
+        if not keepers:
+            return bool(level) or not members.has_contact()
+        absent = len(self.absent())
+        present = len(keepers) - absent + (not members.is_ephemeral(self._context.node))
+        return absent < present and not level.isdisjoint(keepers)
+
+    async def acquire(self, run: str, token: str) -> None:
+        """Take a run's lease, unless its writer proves to be alive. Raises ApiError."""
+        lease = self.lease(run)
+        if lease is not None and text_in(lease.meta, "state") in (RUNNING, INTERRUPTED):
+            await self._claim(run, lease)
+        await self._write(run, token, RUNNING)
+        self._keep_live(run, token)
+
+    async def _claim(self, run: str, lease: Record) -> None:
+        context, members, began = self._context, self._context.core.members, time.monotonic()
+        if text_in(lease.meta, "state") == INTERRUPTED or members.has_left(lease.origin):
+            return
+        await self._declare(CLAIMS + run, (("lease", lease.hlc),))
+        while (newest := self.lease(run)) == lease or newest is None:
+            elsewhere = ANSWER_ALIVE_SECONDS if members.is_alive(lease.origin) else ANSWER_DOWN_SECONDS
+            if time.monotonic() - began > (ANSWER_HERE_SECONDS if lease.origin == context.node else elsewhere):
+                return
+            await asyncio.sleep(POLL_SECONDS)
+        if text_in(newest.meta, "state") != INTERRUPTED:  # a writer that has just ended may have saved again
+            message = f"the run {run} is live on {newest.origin}; stop it there first, or use another --name"
+            raise ApiError(message, code=Code.CONFLICT)
+
+    async def renew(self, run: str, token: str, stopping: bool) -> NodeId:
+        """Keep a lease, and answer a claim on it. Returns the node that has taken it over, or ""."""
+        lease = self.lease(run)
+        if lease is not None and text_in(lease.meta, "token") != token:
+            return lease.origin
+        state = text_in(lease.meta, "state") if lease is not None else INTERRUPTED
+        if state not in (RUNNING, INTERRUPTED):
+            return ""  # this request overlapped with `end`
+        self._keep_live(run, token)
+        if stopping:
+            self._stopping.add(run)
+        claim = self._context.core.ctx.current(CLAIMS + run)
+        if state == INTERRUPTED or (lease and claim and ("lease", lease.hlc) in claim.meta):
+            await self._write(run, token, RUNNING)
+        return ""
+
+    async def end(self, run: str, token: str, state: str, code: int) -> None:
+        """Record how a run ended, unless another writer has taken it over. Raises ApiError."""
+        lease = self.lease(run)
+        ours = lease is not None and text_in(lease.meta, "token") == token
+        try:
+            if ours:
+                await self._write(run, token, state, code)
+        finally:
+            if ours or lease is None or lease.origin != self._context.node:
+                self._forget(run)
+
+    def _keep_live(self, run: str, token: str) -> None:
+        if (expiry := self._expiries.get(run)) is not None:
+            expiry.cancel()
+        context = self._context
+        self._expiries[run] = context.loop.call_later(
+            SILENT_SECONDS, lambda: context.spawn(self.end(run, token, INTERRUPTED, -1))
+        )
+
+    def _forget(self, run: str) -> None:
+        self._stopping.discard(run)
+        if (expiry := self._expiries.pop(run, None)) is not None:
+            expiry.cancel()
+
+    async def _write(self, run: str, token: str, state: str, code: int = -1) -> None:
+        await self._declare(LEASES + run, (("state", state), ("token", token), *[("exit", code)] * (code >= 0)))
+
+    async def _declare(self, name: str, meta: tuple[tuple[str, str | int], ...]) -> None:
+        answer = await self._context.ask(lambda number: Declare(number, name, meta))
+        if answer.error:
+            raise ApiError(answer.error)
