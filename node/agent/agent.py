@@ -18,6 +18,7 @@ from node.agent import periodic, trash
 from node.agent.effects import EffectExecutor
 from node.agent.metrics import Metrics
 from node.agent.rate_limits import Limits
+from node.agent.runs import RunLeases
 from node.agent.scrubber import Scrubber
 from node.agent.speculative_upload import SpeculativeUploader
 from node.agent.transport_setup import TransportSetup
@@ -92,6 +93,7 @@ class Agent(AgentContext):
         self.executor = EffectExecutor(self)
         self.perform = self.executor.perform
         self.limits = Limits(self)
+        self.runs = RunLeases(self)
         self.external = BackupScheduler(self)
         self.streams = Streams(self)
         self.tunnels = Tunnels(self)
