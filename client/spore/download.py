@@ -5,11 +5,12 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator
 from contextlib import suppress
-from pathlib import Path, PurePath
+from pathlib import Path
 from typing import Any
 
 from spore.connection import Connection, Deadline, Location, call
-from spore.errors import NotFound, OldAgent
+from spore.errors import OldAgent
+from spore.names import by_name
 from spore.portable.destination import Block, new_folder, save_file, verified
 from spore.values import Artifact, Fetched, JsonObject, OnProgress, Progress, Saved
 
@@ -28,9 +29,8 @@ def get(
     verified and on disk. A file replaces an existing file; a directory replaces only an empty directory. `version` is a
     prefix of a digest. `name` may be the result of `newest`: None raises NotFound.
     """
-    artifact = name_of(name)
 
-    def work(agent: Connection) -> Fetched:
+    def work(agent: Connection, artifact: str) -> Fetched:
         incoming = Incoming(agent, artifact, version, progress)
         header, folder = incoming.header, bool(incoming.header.get("folder"))
         target = Path(os.path.abspath(to or header["name"].rpartition("/")[2]))
@@ -44,21 +44,15 @@ def get(
             save_file(target, incoming.blocks(), header["mode"], any_sidecar=True)
         return Fetched(header["name"], target, header["digest"], header["size"], folder, incoming.verified)
 
-    return call(directory, work, Deadline(None))
+    return call(directory, by_name(name, work), Deadline(None))
 
 
 def read(
     name: str | Artifact | Saved | None, *, version: str | None = None, directory: Location | None = None
 ) -> bytes:
     """Return the bytes of an artifact, or of one file of a directory artifact. A directory gives its tar archive."""
-    artifact = name_of(name)
-    return call(directory, lambda agent: b"".join(Incoming(agent, artifact, version).blocks()), Deadline(None))
-
-
-def name_of(name: str | Artifact | Saved | None) -> str:
-    if name is None:
-        raise NotFound("there is no artifact to get: spore.newest() returns None when nothing matches")
-    return str(name) if isinstance(name, (str, PurePath)) else name.name  # a path's own `name` is only its last part
+    work = by_name(name, lambda agent, artifact: b"".join(Incoming(agent, artifact, version).blocks()))
+    return call(directory, work, Deadline(None))
 
 
 class Incoming:

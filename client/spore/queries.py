@@ -5,8 +5,8 @@ from __future__ import annotations
 import time
 
 from spore.connection import Connection, Location, ask, call
-from spore.download import name_of
 from spore.errors import NotFound, OldAgent
+from spore.names import by_name
 from spore.values import Artifact, Holder, JsonObject, Recommendation, Saved, Status, Target, Whereabouts, parse
 
 USABLE = 0.8  # the share of (notice period * upload bandwidth) that the agent counts on
@@ -41,7 +41,8 @@ def with_mtimes(agent: Connection, rows: list[JsonObject]) -> list[JsonObject]:
 def newest(glob: str, *, directory: Location | None = None) -> Artifact | None:
     """Return the most recently written, complete artifact that matches `glob` and is not lost, or None.
 
-    Directories take precedence over files, such as the logs beside them. If `glob` ends in `/`, only directories match.
+    Directories take precedence over files, and logs and metrics match only if `glob` ends in their extension. If `glob`
+    ends in `/`, only directories match.
     """
 
     def work(agent: Connection) -> Artifact | None:
@@ -64,13 +65,14 @@ def _is_candidate(row: JsonObject, glob: str) -> bool:
 
 def where(name: str | Artifact | Saved, *, directory: Location | None = None) -> Whereabouts:
     """Return the nodes that hold the newest version of an artifact."""
-    facts = ask(directory, "where", name=name_of(name))
+    facts = call(directory, by_name(name, lambda agent, full: agent.ask("where", name=full), vouches=True))
     return parse(Whereabouts, facts, holders=tuple(parse(Holder, row) for row in facts["holders"]))
 
 
 def plan(name: str | Artifact | Saved, *, directory: Location | None = None) -> list[Target]:
     """Return the nodes that should hold an artifact, in order of preference."""
-    return [parse(Target, row) for row in ask(directory, "plan", name=name_of(name))["holders"]]
+    facts = call(directory, by_name(name, lambda agent, full: agent.ask("plan", name=full)))
+    return [parse(Target, row) for row in facts["holders"]]
 
 
 def recommend(*, directory: Location | None = None) -> list[Recommendation]:

@@ -7,8 +7,8 @@ from contextlib import closing, contextmanager, suppress
 from fnmatch import fnmatchcase
 
 from spore.connection import Connection, Deadline, Location, ask, call
-from spore.download import name_of
 from spore.errors import NotFound, OldAgent, SporeError
+from spore.names import by_name
 from spore.responses import why_code
 from spore.values import Artifact, JsonObject, OnProgress, Progress, Risk, Safety, Saved, Unprotected, parse
 
@@ -32,9 +32,9 @@ def wait(
     `copies=0` means the number that the policy requires. With `outside`, wait until the artifact is verified in every
     bucket that backs it up, and wait for other stores only if `copies` or `domains` is given.
     """
-    limit, asked = Deadline(timeout), name_of(name)
+    limit = Deadline(timeout)
 
-    def work(agent: Connection) -> int:
+    def work(agent: Connection, asked: str) -> int:
         if not outside:
             return wait_for_copies(agent, asked, copies, domains, limit, progress)
         if copies or domains:
@@ -42,7 +42,7 @@ def wait(
         agent.ask("outside", name=asked, timeout_seconds=limit.left())
         return int(agent.ask("progress", name=asked)["copies"])
 
-    return call(directory, work, limit)
+    return call(directory, by_name(name, work, vouches=True), limit)
 
 
 def wait_for_copies(

@@ -24,6 +24,7 @@ from spore.values import JsonObject, OnProgress, Progress, Saved, parse
 
 INSIDE_MAX = 20  # file paths sent to infer a directory's kind; they must fit into one request
 NUMBERS_MAX = 400  # characters; a directory with more checkpoints than this lists is not being rotated
+FILE_KIND = "file"  # built into the agent
 # The directories of the default kinds, for agents that are too old to infer a kind.
 DEFAULT_KINDS = {"games": "game", "models": "model", "training": "npz", "data": "npz", "checkpoints": "checkpoint"}
 
@@ -54,9 +55,10 @@ def put(
 ) -> Saved:
     """Store a file, a directory or bytes durably on this node, and wait until `wait` other stores have a copy.
 
-    `kind` defaults to the kind whose globs in the hosts file match. `name` is the name below the kind, and defaults to
-    the path below the node's root, or else the file name. A database in use is stored as a consistent snapshot. Raises
-    TimedOut if the copies do not exist after `timeout` seconds; the agent keeps the artifact and replicates it later.
+    `kind` defaults to the kind whose globs in the hosts file match, or else to `file`. `name` is the name below the
+    kind, and defaults to the path below the node's root, or else the file name. A database in use is stored as a
+    consistent snapshot. Raises TimedOut if the copies do not exist after `timeout` seconds; the agent keeps the
+    artifact and replicates it later.
 
     Replacing a version that came from a different source path logs a warning and sets `Saved.replaced`.
 
@@ -66,8 +68,9 @@ def put(
     if domains and not wait:
         raise Refused("domains= requires wait=")
     if isinstance(source, (bytes, bytearray, memoryview)):
-        if not (kind and name):
-            raise Refused("put() cannot infer a name for bytes; give kind= and name=")
+        if not name:
+            raise Refused("put() cannot infer a name for bytes; give name=")
+        kind = kind or FILE_KIND
         given: Path | memoryview = memoryview(source).cast("B")
     else:
         given = Path(os.path.abspath(source))

@@ -52,6 +52,7 @@ class Artifact:
     folder: bool = False
     modified_at: float | None = None
     set_apart_from: str = ""  # for a conflict copy, the name that it conflicted with
+    stream: bool = False  # a watched directory, a live database or a log, which is stored in parts
 
 
 @dataclass(frozen=True)

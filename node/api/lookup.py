@@ -9,15 +9,18 @@ from heapq import nlargest
 from typing import TYPE_CHECKING
 
 from node.api import responses as r
+from node.api.resumable import FILE, NEVER, suitability
+from node.api.snapshots import in_one_piece, newest_record, visible_artifacts
 from node.ipc.errors import EXIT_USAGE, ApiError
 from protocol import effects as f
 from protocol import events as e
+from protocol.composites import artifact_name
 from protocol.errors import Code
-from protocol.fleet import RESERVED_KIND
-from protocol.names import is_folder, is_incomplete
+from protocol.fleet import WATCH_KIND
+from protocol.names import called, is_composite, is_folder, is_incomplete
 from protocol.replication.removals import standing
 from protocol.replication.save_times import save_order
-from protocol.values import Record, State
+from protocol.values import Record
 from storage.blobstore.trash import Dropped, TrashReason
 
 if TYPE_CHECKING:
@@ -40,12 +43,33 @@ def deadline_ms(agent: Agent, seconds: float) -> int:
     return agent.now_ms() + int(seconds * 1000) if seconds > 0 else 0
 
 
-def newest_version(agent: Agent, name: str) -> Record:
-    """Return the newest version of a name. Raises ApiError if the name is unknown or deleted."""
-    record = next(iter(agent.manifest.versions(name)), None)
-    if record is None or record.state is not State.LIVE or agent.fleet.kind_of(name) is None:
+def newest_of(agent: Agent, name: str) -> Record:
+    """Return the newest version of a name, or the index of its newest snapshot. Raises ApiError if there is neither."""
+    record = newest_record(agent, name)
+    if record is None or agent.fleet.kind_of(name) is None:
         raise not_found(name)
     return record
+
+
+def newest_version(agent: Agent, name: str) -> Record:
+    """Return the newest version that is stored in one piece. Raises ApiError if a name has only snapshots, or none."""
+    return require_plain(in_one_piece(agent, newest_of(agent, name)))
+
+
+def require_plain(record: Record) -> Record:
+    """Raise ApiError for a snapshot of a stream, on behalf of a request that needs a single piece of content."""
+    if not is_composite(record.name):
+        return record
+    name = called(record.name)
+    is_watched = record.kind == WATCH_KIND
+    what = "a watched directory" if is_watched else "a live database or log"
+    fetch = f"spore restore {name.partition('/')[2]}" if is_watched else f"spore get {name}"
+    raise ApiError(
+        f"{name} is {what}, which is stored in parts, so this does not apply to it; `{fetch}` downloads it, and "
+        "`spore pin` keeps it on a node",
+        EXIT_USAGE,
+        code=Code.UNSUPPORTED_FILE,
+    )
 
 
 def live_versions(agent: Agent, name: str) -> list[Record]:
@@ -53,14 +77,16 @@ def live_versions(agent: Agent, name: str) -> list[Record]:
 
 
 async def kept_versions(agent: Agent, name: str) -> list[Record]:
-    """Return all retained versions of a name, newest first. Raises ApiError if there is none.
+    """Return all retained versions and snapshots of a name, newest first. Raises ApiError if there is none.
 
     A version that was also saved under a conflict name (`NAME~…`) appears once, under that name, which retains it.
     """
     siblings = await agent.manifest.queries.beginning(f"{name}~")
     apart = [v for sibling in siblings for v in live_versions(agent, sibling.name) if v.conflict_of == name]
-    own = live_versions(agent, name) if agent.fleet.kind_of(name) else []
-    kept = {(record.hlc, record.origin): record for record in [*own, *apart, *own[:1]]}
+    is_visible = agent.fleet.kind_of(name) is not None and not is_composite(name)
+    own = live_versions(agent, name) if is_visible else []
+    snapshots = agent.core.streams.snapshots(name) if is_visible and "/" in name else []
+    kept = {(record.hlc, record.origin): record for record in [*snapshots, *own, *apart, *own[:1]]}
     if not kept:
         raise not_found(name)
     return sorted(kept.values(), key=lambda record: record.order, reverse=True)
@@ -95,32 +121,45 @@ async def conflict_copies(agent: Agent, name: str) -> list[r.ConflictCopy]:
 async def newest_matching(agent: Agent, glob: str) -> str:
     """Return the name of the most recently written artifact that matches the glob. Raises ApiError if none does.
 
-    Directories rank above files, and a trailing "/" excludes files. Conflict copies and incomplete checkpoints never
+    `resumable` ranks the matches, and a trailing "/" excludes files. Conflict copies and incomplete checkpoints never
     match. An artifact that no live node has is returned only if no other match is reachable.
     """
     newest: list[Record] = []
-    async for page in agent.manifest.queries.all_artifacts(glob.rstrip("/")):
+    rank = partial(_rank, agent, glob)
+    async for page in visible_artifacts(agent, glob.rstrip("/")):
         fit = (listed.record for listed in page if _is_whole(listed.record))
         among = (record for record in fit if is_folder(record.name) or not glob.endswith("/"))
-        newest = nlargest(NEWEST_TRIED, [*newest, *among], key=_rank)
+        newest = nlargest(NEWEST_TRIED, [*newest, *among], key=rank)
     if not newest:
         raise ApiError(f"no artifact matches {glob}; `spore ls` lists the artifacts", code=Code.NOT_FOUND)
-    return next(filter(partial(_is_within_reach, agent), newest), newest[0]).name
+    best = rank(newest[0])[0]
+    if best == NEVER:
+        raise ApiError(
+            f"only logs and other side files match {glob}, such as {called(newest[0].name)}; to get one of those, end "
+            "the glob in its extension",
+            code=Code.NOT_FOUND,
+        )
+    usable = (
+        record for record in newest if rank(record)[0] >= min(best, FILE)
+    )  # an unreachable checkpoint beats a log
+    return artifact_name(next(filter(partial(_is_within_reach, agent), usable), newest[0]).name)
 
 
 def _is_within_reach(agent: Agent, record: Record) -> bool:
     """Whether a node that is up stores this version or originally wrote it."""
+    if is_composite(record.name):
+        return agent.core.streams.is_available(record)
     holders = (held.node for held in agent.manifest.holdings(record.digest) if held.present)
     return any(map(agent.core.members.is_alive, (record.origin, *holders)))
 
 
-def _rank(record: Record) -> tuple[bool, object, object]:
-    """Rank directories above files, because the logs next to a checkpoint are written after it."""
-    return is_folder(record.name), save_order(record), record.order
+def _rank(agent: Agent, glob: str, record: Record) -> tuple[int, object, object]:
+    kind = agent.fleet.kind_of(record.name)
+    return suitability(record, glob, bool(kind and kind.newest_kept)), save_order(record), record.order
 
 
 def _is_whole(record: Record) -> bool:
-    return not (record.conflict_of or is_incomplete(record.name) or record.kind == RESERVED_KIND)
+    return not (record.conflict_of or is_incomplete(record.name))
 
 
 async def trash_logged(agent: Agent, versions: Iterable[Record], reason: TrashReason) -> None:

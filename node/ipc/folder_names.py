@@ -1,16 +1,18 @@
-"""Converts between a directory's record name, `spore-folder/<kind>/<path>`, and its visible name, `<kind>/<path>`."""
+"""Converts between visible names, `<kind>/<path>`, and the record names of directories and of the parts of streams."""
 
 from __future__ import annotations
 
 import re
 from typing import Any
 
-from protocol.names import FOLDER_KIND, folder_name
+from protocol.fleet import WATCH_KIND
+from protocol.names import FOLDER_KIND, INDEX_KIND, PART_KIND, folder_name
 from protocol.values import Record, State
 from storage.manifest.manifest import Manifest
 
 # Matches only at the start of a name, because a user's directory may be called `spore-folder` too.
 _MARK = re.compile(rf"(?<![\w./~-]){FOLDER_KIND}/(?=[a-z])")
+_PART = re.compile(rf"(?<![\w./~-])(?:{PART_KIND}|{INDEX_KIND})/([a-z].{{0,1024}}?)/[0-9a-f]{{16}}/[0-9a-f]{{8}}\b")
 
 
 def record_name(manifest: Manifest, name: str) -> str:
@@ -22,14 +24,15 @@ def record_names(manifest: Manifest, name: str) -> list[str]:
     """Return the record names of the file and the directory that users call `name`, newest first.
 
     A trailing "/" prefers the directory. Deleted artifacts count only if none is live. An unknown name is returned as
-    is.
+    is, and that of a watched directory without its slash.
     """
     plain = name.rstrip("/")
     folder = _newest(manifest, folder_name(plain))
     file = None if folder is not None and name.endswith("/") else _newest(manifest, plain)
     found = [record for record in (file, folder) if record is not None]
     live = [record for record in found if record.state is State.LIVE]
-    return [record.name for record in sorted(live or found, key=lambda record: record.order, reverse=True)] or [name]
+    names = [record.name for record in sorted(live or found, key=lambda record: record.order, reverse=True)]
+    return names or [plain if name.startswith(f"{WATCH_KIND}/") and name.count("/") > 1 else name]
 
 
 def _newest(manifest: Manifest, name: str) -> Record | None:
@@ -37,10 +40,10 @@ def _newest(manifest: Manifest, name: str) -> Record | None:
 
 
 def shown(answer: Any) -> Any:
-    """Strip the internal `spore-folder/` prefix from every name in a JSON value, including names inside messages."""
+    """Replace every record name in a JSON value by its visible name, including names inside messages."""
     match answer:
         case str():
-            return _MARK.sub("", answer)
+            return _MARK.sub("", _PART.sub(r"\1", answer))
         case dict():
             return {key: shown(value) for key, value in answer.items()}
         case list():
@@ -49,5 +52,5 @@ def shown(answer: Any) -> Any:
 
 
 def names_folder(text: str) -> bool:
-    """Whether a response may contain the internal `spore-folder/` prefix. Most do not, and need no conversion."""
-    return f"{FOLDER_KIND}/" in text
+    """Whether a response may contain a record name that users must not see. Most do not, and need no conversion."""
+    return "spore-" in text and any(f"{kind}/" in text for kind in (FOLDER_KIND, PART_KIND, INDEX_KIND))

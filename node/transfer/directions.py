@@ -20,6 +20,7 @@ from node.transfer.jobs import NODE_MARK, SHARED, TransferError, TransferJob
 from node.transfer.partition import Entry
 from node.transfer.rpc_client import AgentRpc, ArtifactSource
 from protocol.errors import Code, code_of
+from protocol.names import is_composite
 
 ASKED_MAX = 32  # up to this many files are checked one by one, because their prefix may list millions
 
@@ -110,6 +111,10 @@ class FromArtifacts(Direction):
         for name, size, digest, record, holders in self._rpc.artifacts(self.order.source):
             found = True
             problem = f"a file and a directory both map to {name}; the second is skipped" * (name in archives)
+            if is_composite(record):
+                problem = (
+                    f"{name} is stored in parts; `spore get` it and transfer the result, or back it up to a bucket"
+                )
             archives.update([name] * name.endswith(".tar"))
             yield Entry(name, size, problem=problem, digest=digest, record=record, holders=tuple(holders))
         if not found:

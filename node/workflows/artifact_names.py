@@ -27,7 +27,7 @@ def name_sources(files: tuple[str, ...], kind: str | None, name: str | None, dir
     sources = []
     for file in files:
         path = None if file == "-" else Path(file)
-        named = name if name is not None else Path(file).absolute().name
+        named = name if name is not None else Path(os.path.abspath(file)).name
         sources.append(Source(path, kind or _kind_of(path or Path(named), fleet), named))
     _reject_duplicate_names(sources)
     return sources
@@ -47,8 +47,11 @@ def _fleet(directory: Path) -> Fleet:
 def _kind_of(path: Path, fleet: Fleet | None) -> str:
     """Return the first kind whose globs match the path or a suffix of it: `/mnt/run7/models/best.pth` is a model.
 
-    A directory that matches no glob gets the kind of its files, if they all have the same one.
+    A directory that matches no glob gets the kind of its files, if they all have the same one. Anything else gets the
+    built-in kind `file`.
     """
+    from protocol.fleet import FILE_KIND
+
     assert fleet is not None, "without --kind the fleet was loaded"
     kind = _matching(path, fleet)
     if kind is None and path.is_dir():
@@ -57,11 +60,7 @@ def _kind_of(path: Path, fleet: Fleet | None) -> str:
         kind = found.pop() if len(found) == 1 else None
     if kind is not None:
         return kind
-    if not path.exists() and str(path) != "-":
-        raise CommandError(f"{path} does not exist", EXIT_USAGE, code=Code.FILE_MISSING)
-    kinds = ", ".join(kind.name for kind in fleet.kinds)
-    message = f"no kind's globs match {path}; say which with --kind ({kinds})"
-    raise CommandError(message, EXIT_USAGE, code=Code.NO_MATCHING_KIND)
+    return FILE_KIND
 
 
 def _matching(path: Path, fleet: Fleet) -> str | None:

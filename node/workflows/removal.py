@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Iterator
+from glob import escape
 
 from node.ipc.address import LINE_BYTES_MAX
 from node.ipc.client import Client
@@ -14,6 +15,14 @@ def select_matches(client: Client, pattern: str) -> list[Fields]:
     try:
         return [row for row in client.rows("matching", pattern=pattern) if row["match"] != "name"]
     except AgentResponseError:  # an older agent, or an invalid pattern
+        return []
+
+
+def select_named(client: Client, name: str) -> list[Fields]:
+    """Return the artifacts that have exactly this name."""
+    try:
+        return [row for row in client.rows("ls", glob=escape(name.rstrip("/")) or "/") if row["state"] == "live"]
+    except AgentResponseError:  # the name is not a valid pattern
         return []
 
 

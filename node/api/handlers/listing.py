@@ -2,21 +2,32 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 
 from node.agent.agent import Agent
 from node.api import responses as r
 from node.api.handlers.transport import TransportHandler
-from node.api.lookup import conflict_copies, kept_versions, live_versions, newest_matching, newest_version, not_found
-from node.api.responses import version_of
+from node.api.lookup import conflict_copies, kept_versions, live_versions, newest_matching, newest_of, not_found
+from node.api.snapshots import (
+    copies_of,
+    described,
+    holdings_of,
+    listed_streams,
+    newest_record,
+    split_holders,
+    stream_names,
+    visible_artifacts,
+)
 from protocol.clock import modified_ns
-from protocol.fleet import RESERVED_KIND
-from protocol.names import FOLDER_KIND, called, folder_name, is_folder
-from protocol.values import Record, stores_of
+from protocol.fleet import RESERVED_KIND, WATCH_KIND
+from protocol.names import FOLDER_KIND, INDEX_KIND, PART_KIND, called, folder_name, is_composite, is_folder
+from protocol.values import Holding, Record, stores_of
 from storage.manifest.queries import Listed, Queries, check_glob
 
-LIST_PAGE = 1_000
+SNAPSHOTS_MAX = 50  # listed per name: a busy database has hundreds, and the parts of each are looked up
+NO_FILES = (FOLDER_KIND, RESERVED_KIND, INDEX_KIND, PART_KIND)  # the prefixes of all other record names
 
 
 @dataclass(frozen=True)
@@ -27,66 +38,93 @@ class ListingHandler:
     transport: TransportHandler
 
     async def ls(self, glob: str | None) -> AsyncIterator[r.ListRow]:
-        async for page in self.agent.manifest.queries.all_artifacts(glob, LIST_PAGE):
+        async for page in visible_artifacts(self.agent, glob):
             for listed in page:
-                if listed.record.kind != RESERVED_KIND:
-                    yield row_of(listed.record, listed.copies)
+                yield self._row(listed)
 
     async def browse(self, glob: str | None, after: str, limit: int) -> list[r.ListRow]:
         found = await listed_after(self.agent.manifest.queries, glob, after, limit)
-        return [row_of(listed.record, listed.copies) for listed in found]
+        names = await stream_names(self.agent, glob, after, limit) if limit else []
+        found = [each for each in found if each.record.name not in names]
+        found += [each async for each in listed_streams(self.agent, names)]
+        return [self._row(listed) for listed in _first_names(found, limit)]
 
     async def latest(self, glob: str) -> r.ListRow:
-        record = newest_version(self.agent, await newest_matching(self.agent, glob))
-        return row_of(record, len(stores_of(self.agent.manifest.holdings(record.digest))))
+        record = newest_of(self.agent, await newest_matching(self.agent, glob))
+        return self._row(Listed(record, copies_of(self.agent, record)))
 
     async def versions(self, name: str) -> list[r.VersionRow]:
-        return [
-            {
-                **version_of(record),
-                "origin": record.origin,
-                "modified_at": modified_ns(record) / 1e9,
-                "copies": len(stores_of(self.agent.manifest.holdings(record.digest))),
-            }
-            for record in await kept_versions(self.agent, name)
-        ]
+        rows: list[r.VersionRow] = []
+        kept = await kept_versions(self.agent, name)
+        omitted = set([record.key for record in kept if is_composite(record.name)][SNAPSHOTS_MAX:])
+        for record in (each for each in kept if each.key not in omitted):
+            rows.append(self._version_row(record, copies_of(self.agent, record)))
+            if is_composite(record.name):
+                await asyncio.sleep(0)  # a snapshot may have thousands of parts
+        return rows
 
     async def where(self, name: str) -> r.Where:
-        found = await self.agent.manifest.queries.where(name)
-        if found is None:
+        agent, members = self.agent, self.agent.core.members
+        record = newest_record(agent, name)
+        if record is None:
             raise not_found(name)
-        holders: list[dict[str, str | int]] = [
-            {
-                "node": holder.holding.node,
-                "store": holder.holding.store.hex(),
-                "domain": holder.member.domain if holder.member else self.agent.fleet.domain(holder.holding.node),
-                "state": "alive" if self.agent.core.members.is_alive(holder.holding.node) else "down",
-                "verified_at": holder.holding.seq >> 16,
-            }
-            for holder in found.holders
-            if not self.agent.core.members.is_replaced(holder.holding.node, holder.holding.store)
-        ]
-        record = found.record
-        return {
-            **version_of(record),
-            "blake3": record.blake3.hex(),
+        parts = [[h for h in some if not members.is_replaced(h.node, h.store)] for some in holdings_of(agent, record)]
+        holders, partial = split_holders(parts)
+        is_stream, view = is_composite(record.name), agent.core.streams
+        facts: r.Where = {
+            **described(agent, record),
+            "blake3": "" if is_stream else record.blake3.hex(),
             "version": record.hlc,
-            "versions": len(live_versions(self.agent, record.name)),
+            "versions": len(live_versions(agent, name)) + len(view.snapshots(name)),
             "origin": record.origin,
-            "copies": len({holder["store"] for holder in holders}),
-            "durable": self.agent.core.backlog.enough(record, 0, 0),
-            "logged": record.key in self.agent.pending,
-            "holders": holders,
+            "copies": min(len(stores_of(holdings)) for holdings in parts),
+            "durable": view.is_durable(record) if is_stream else agent.core.backlog.enough(record, 0, 0),
+            "logged": record.key in agent.pending,
+            "holders": [self._holder(holding) for holding in holders],
             "transfers": self.transport.choices(record.digest),
-            "set_apart": await conflict_copies(self.agent, record.name),
+            "set_apart": await conflict_copies(agent, name),
         }
+        return {**facts, "stream": True, "partial": partial} if is_stream else facts
+
+    def _holder(self, holding: Holding) -> dict[str, str | int]:
+        member = self.agent.manifest.member(holding.node)
+        return {
+            "node": holding.node,
+            "store": holding.store.hex(),
+            "domain": member.domain if member else self.agent.fleet.domain(holding.node),
+            "state": "alive" if self.agent.core.members.is_alive(holding.node) else "down",
+            "verified_at": holding.seq >> 16,
+        }
+
+    def _version_row(self, record: Record, copies: int) -> r.VersionRow:
+        return {
+            **described(self.agent, record),
+            "origin": record.origin,
+            "modified_at": modified_ns(record) / 1e9,
+            "copies": copies,
+        }
+
+    def _row(self, listed: Listed) -> r.ListRow:
+        record, is_stream = listed.record, is_composite(listed.record.name)
+        row: r.ListRow = {
+            **self._version_row(record, listed.copies),
+            "kind": record.kind,
+            "state": record.state.name.lower(),
+            "set_apart_from": record.conflict_of,
+            "folder": is_folder(record.name) or (is_stream and record.kind == WATCH_KIND),
+        }
+        return {**row, "stream": True} if is_stream else row
 
 
 async def listed_after(queries: Queries, glob: str | None, after: str, limit: int) -> list[Listed]:
     """Return the first `limit` names after `after`. A file and a directory with the same name stay on one page."""
     pattern = check_glob(glob)
     folders = await queries.list_artifacts(folder_name(pattern), limit=limit, after=after and folder_name(after))
-    found = sorted([*await _files(queries, pattern, after, limit), *folders], key=lambda each: called(each.record.name))
+    return _first_names([*await _files(queries, pattern, after, limit), *folders], limit)
+
+
+def _first_names(listed: list[Listed], limit: int) -> list[Listed]:
+    found = sorted(listed, key=lambda each: called(each.record.name))
     names = {called(each.record.name) for each in found[:limit]}
     return [each for each in found if called(each.record.name) in names]
 
@@ -97,22 +135,8 @@ async def _files(queries: Queries, pattern: str, after: str, limit: int) -> list
     while len(files) < limit:
         page = await queries.list_artifacts(pattern, limit=limit, after=after)
         kinds = [each.record.name.partition("/")[0] for each in page]
-        files += [each for each, kind in zip(page, kinds, strict=True) if kind not in (FOLDER_KIND, RESERVED_KIND)]
+        files += [each for each, kind in zip(page, kinds, strict=True) if kind not in NO_FILES]
         if len(page) < limit or not page:
             break
-        after = f"{kinds[-1]}0" if kinds[-1] in (FOLDER_KIND, RESERVED_KIND) else page[-1].record.name  # "/" < "0"
+        after = f"{kinds[-1]}0" if kinds[-1] in NO_FILES else page[-1].record.name  # "/" < "0"
     return files
-
-
-def row_of(record: Record, copies: int) -> r.ListRow:
-    """Build a row of `ls`."""
-    return {
-        **version_of(record),
-        "kind": record.kind,
-        "origin": record.origin,
-        "state": record.state.name.lower(),
-        "copies": copies,
-        "set_apart_from": record.conflict_of,
-        "folder": is_folder(record.name),
-        "modified_at": modified_ns(record) / 1e9,
-    }

@@ -9,17 +9,19 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from node.api import responses as r
-from node.api.lookup import ask_core, newest_version
+from node.api.lookup import ask_core, newest_of
+from node.api.snapshots import copies_of, holdings_of, newest_record, stream_names
 from node.backup.uploaders import price_between
 from node.config import few_issuers
 from node.ipc.errors import EXIT_USAGE, ApiError
 from node.ipc.interface import JsonObject, PutRequest
 from protocol import events as e
 from protocol.clock import age_ms
+from protocol.composites import artifact_name
 from protocol.errors import Code, Reason
 from protocol.fleet import Kind
 from protocol.maintenance.recommendations import Advice, Newest, recommend
-from protocol.names import check_name, check_node, kind_in
+from protocol.names import called, check_name, check_node, is_composite, kind_in
 from protocol.placement.explanation import NodeView, Plan, plan
 from protocol.placement.ranking import eligible
 from protocol.replication.control_records import pin_name
@@ -39,13 +41,13 @@ class PolicyHandler:
     agent: Agent
 
     async def plan(self, name: str) -> r.Plan:
-        record = newest_version(self.agent, name)
+        record = newest_of(self.agent, name)
         kind = self.agent.fleet.kind_of(name)
         if kind is None:
             raise ApiError(
                 f"the hosts file of this node has no kind {record.kind}, so no plan for {name}", code=Code.UNKNOWN_KIND
             )
-        pinned = [node for node in self.nodes() if self.agent.core.declarations.is_pinned(node, record.name)]
+        pinned = [node for node in self.nodes() if self.agent.core.declarations.is_pinned(node, name)]
         return {**plan_facts(name, kind, self.plan_of(record, kind)), "pinned": pinned}
 
     def plan_of(self, record: Record, kind: Kind) -> Plan:
@@ -103,7 +105,7 @@ class PolicyHandler:
 
     def candidates(self, record: Record | None = None, kind: Kind | None = None) -> list[NodeView]:
         """Describe all known nodes as placement candidates, optionally for one version or kind."""
-        held = stores_of(self.agent.manifest.holdings(record.digest)) if record else frozenset()
+        held = frozenset.intersection(*map(stores_of, holdings_of(self.agent, record))) if record else frozenset()
         return [self._candidate(node, record, kind, held) for node in self.nodes()]
 
     def _candidate(self, node: NodeId, record: Record | None, kind: Kind | None, held: frozenset[StoreId]) -> NodeView:
@@ -118,7 +120,7 @@ class PolicyHandler:
             left=members.has_left(node),
             receives=kind is None or agent.fleet.receives(node, kind.name),
             priority=host.sync_priority,
-            pinned=record is not None and agent.core.declarations.is_pinned(node, record.name),
+            pinned=record is not None and agent.core.declarations.is_pinned(node, artifact_name(record.name)),
             holds=member.store in held,
         )
 
@@ -135,7 +137,11 @@ class PolicyHandler:
 
     async def _newest(self) -> list[Newest]:
         found = []
-        for prefix, record in await self.agent.manifest.queries.newest_below():
+        plain = await self.agent.manifest.queries.newest_below()
+        streams = filter(None, (newest_record(self.agent, name) for name in await stream_names(self.agent, None)))
+        named = [(prefix, record) for prefix, record in plain if not is_composite(record.name)]
+        named += [("/".join(called(record.name).split("/")[:-1][:2]), record) for record in streams]
+        for prefix, record in dict(sorted(named, key=lambda each: (each[0], each[1].hlc))).items():
             kind = self.agent.fleet.kind_of(record.name)
             if kind is not None:
                 found.append(Newest(prefix, record, self.plan_of(record, kind)))
@@ -145,15 +151,14 @@ class PolicyHandler:
     def _age_facts(self, newest: Newest) -> r.AgeRow:
         record = newest.record
         age_seconds = max(0, age_ms(record.hlc, self.agent.now_ms())) / 1000
-        held = self.agent.manifest.holdings(record.digest)
         missing = [h.node for h in newest.plan.holders if not h.holds and h.node != record.origin]
         return {
             "prefix": f"{newest.prefix}/",
             "kind": record.kind,
-            "name": record.name,
+            "name": artifact_name(record.name),
             "version_at": round(self.agent.now_ms() / 1000 - age_seconds, 3),
             "age_seconds": round(age_seconds, 3),
-            "copies": len(stores_of(held)),
+            "copies": copies_of(self.agent, record),
             "needed": newest.plan.copies,
             "stale": missing,
         }
@@ -179,7 +184,7 @@ class PolicyHandler:
                 "cost": each.cost,
                 "cheaper": {"node": each.cheaper, "cost": each.cheaper_cost} if each.cheaper else None,
             }
-            for each in (*missing, *advice)
+            for each in dict.fromkeys(replace(each, name=artifact_name(each.name)) for each in (*missing, *advice))
         ]
 
     async def pin(self, name: str, node: str, pinned: bool) -> JsonObject:
@@ -198,7 +203,7 @@ class PolicyHandler:
                 code=Code.EXCLUDED,
             )
         if pinned:
-            newest_version(self.agent, name)
+            newest_of(self.agent, name)
         await ask_core(self.agent, lambda number: e.Declare(number, pin, (("pinned", int(pinned)),)))
         return {"name": name, "node": node, "pinned": pinned}
 

@@ -9,9 +9,11 @@ from heapq import nlargest
 
 from node.agent.agent import Agent
 from node.api import responses as r
-from node.api.lookup import newest_version
+from node.api.lookup import newest_of
+from node.api.snapshots import records_of
 from node.bulk.progress import Progress
 from node.ipc.interface import JsonObject
+from protocol.composites import count_artifacts
 from protocol.errors import NO_REASON, Code, Reason
 from protocol.replication.pending import PendingReplication
 from protocol.values import Digest, NodeId, Record
@@ -34,8 +36,8 @@ class ProgressHandler:
         """
         backlog = self.agent.core.backlog
         if name:
-            records = [newest_version(self.agent, name)]
-            waiting = [pending] if (pending := backlog.open.get(records[0].key)) else []
+            records = records_of(self.agent, newest_of(self.agent, name))
+            waiting = [backlog.open[record.key] for record in records if record.key in backlog.open]
         else:
             waiting = [*backlog.own_open(), *(pending for pending in backlog.open.values() if not pending.own)]
             records = [pending.record for pending in waiting]
@@ -48,11 +50,13 @@ class ProgressHandler:
             have, needed = have + len(stored), needed + self.agent.core.ctx.min_copies(record)
             bytes_done += record.size * min(len(stored), wanted) + sum(nlargest(wanted - len(stored), partial))
             bytes_total += record.size * wanted
+        if name:  # a snapshot has as many copies as its rarest part
+            have, needed = min(len(self._copies(record, copies)[0]) for record in records), needed // len(records)
         moving = [pending for pending in waiting if pending.record.digest in received]
         asked = {node for pending in waiting for node in pending.asked}
         return {
             "name": name,
-            "artifacts": len(waiting),
+            "artifacts": count_artifacts(pending.record for pending in waiting),
             "copies": have,
             "needed": needed,
             "why": self._why((moving or waiting)[0]) if waiting else NO_REASON,

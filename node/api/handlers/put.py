@@ -35,7 +35,7 @@ from protocol import events as e
 from protocol.chunks import digest_of
 from protocol.clock import HLC_MAX
 from protocol.errors import Code, reason_of
-from protocol.fleet import Kind
+from protocol.fleet import FILE_KIND, Kind
 from protocol.names import folder_name, name_of
 from protocol.replication.exposure import is_too_much
 from protocol.values import COPIES_ASKED, NO_DIGEST, SNAPSHOT_MARK, Digest, Place, Record
@@ -160,7 +160,7 @@ class PutHandler:
     def _name(self, request: PutRequest) -> tuple[Kind, str]:
         kind = self.agent.fleet.kind(request.kind)
         if kind is None:
-            kinds = ", ".join(known.name for known in self.agent.fleet.kinds)
+            kinds = ", ".join(dict.fromkeys([*(known.name for known in self.agent.fleet.kinds), FILE_KIND]))
             raise ApiError(f"there is no kind {request.kind!r}; use one of {kinds}", EXIT_USAGE, code=Code.UNKNOWN_KIND)
         if request.origin:
             return kind, request.name

@@ -12,15 +12,17 @@ from typing import Any
 from node.agent.agent import Agent
 from node.agent.trash import glob_matches, is_glob
 from node.api import responses as r
-from node.api.lookup import ask_core, conflict_copies, live_versions, trash_logged, version_by_digest
-from node.api.responses import version_of
+from node.api.lookup import ask_core, conflict_copies, live_versions, not_found, trash_logged, version_by_digest
+from node.api.snapshots import described, is_plain, newest_record, newest_snapshot, visible_artifacts
 from node.ipc.errors import EXIT_USAGE, ApiError
 from node.ipc.folder_names import record_names
+from node.streams.writer import StreamError
 from protocol import events as e
 from protocol.clock import age_ms
 from protocol.errors import NO_REASON, Code, Reason, reason_of
-from protocol.fleet import RESERVED_KIND
-from protocol.names import called, folder_name, is_folder
+from protocol.fleet import WATCH_KIND
+from protocol.names import called, folder_name, is_composite, is_folder, kind_in
+from protocol.streams.pruning import is_active
 from protocol.values import Record, State
 from storage.blobstore.trash import TrashReason
 
@@ -49,6 +51,9 @@ class RemovalHandler:
     async def _rm_version(self, name: str, beginning: str) -> r.Removed:
         """Delete one version. If it was the newest, the previous version becomes the newest."""
         removed = await version_by_digest(self.agent, name, beginning)
+        if is_composite(removed.name):
+            message = f"later snapshots of {name} build on this one, so it cannot be deleted alone"
+            raise ApiError(f"{message}; `spore rm {name}` deletes all", EXIT_USAGE, code=Code.UNSUPPORTED_FILE)
         if removed.name != name:
             raise ApiError(
                 f"this version is the conflict copy {removed.name}: `spore rm '{removed.name}'` removes it", EXIT_USAGE
@@ -84,27 +89,39 @@ class RemovalHandler:
     async def matching(self, pattern: str, older_seconds: float | None) -> AsyncIterator[r.MatchRow]:
         if older_seconds is not None:
             async for record in self._older(pattern, self.agent.now_ms() - int(older_seconds * 1000)):
-                yield _row(record, "newest" if self.agent.core.policy.series.outlives_expiry(record) else "glob")
+                yield self._row(record, "newest" if self._outlives_expiry(record) else "glob")
             return
         manifest = self.agent.manifest
         named = [record for name in record_names(manifest, pattern) for record in manifest.versions(name)[:1]]
-        live = [record for record in named if record.state is State.LIVE and record.kind != RESERVED_KIND]
+        live = [record for record in named if record.state is State.LIVE and is_plain(record)]
         plain = pattern.removesuffix("/")
+        if snapshot := newest_snapshot(self.agent, plain):
+            live = [record for record in live if record.name != plain] + [newest_record(self.agent, plain) or snapshot]
         if live or not plain or (named and is_glob(plain)):  # repeating `rm 'a[1]'` must not delete `a1`
             for record in live:
-                yield _row(record, "name")
+                yield self._row(record, "name")
             return
         async for record in self._listed(plain if is_glob(plain) else f"{escape(plain)}/*"):
             if not is_glob(plain):
-                yield _row(record, "prefix")
+                yield self._row(record, "prefix")
             elif plain == pattern or is_folder(record.name):
-                yield _row(record, "glob")
+                yield self._row(record, "glob")
+
+    def _outlives_expiry(self, record: Record) -> bool:
+        """Whether a run would resume from this version. The newest snapshot of a watched directory always counts."""
+        if is_composite(record.name):
+            return record.kind == WATCH_KIND
+        return self.agent.core.policy.series.outlives_expiry(record)
+
+    def _row(self, record: Record, match: str) -> r.MatchRow:
+        row: r.MatchRow = {**described(self.agent, record), "folder": is_folder(record.name), "match": match}
+        return {**row, "stream": True} if is_composite(record.name) else row
 
     async def _listed(self, glob: str) -> AsyncIterator[Record]:
         """Yield the newest version of each artifact whose name, without its internal prefix, matches the glob."""
-        async for page in self.agent.manifest.queries.all_artifacts(glob):
+        async for page in visible_artifacts(self.agent, glob):
             for each in page:
-                if each.record.kind != RESERVED_KIND and glob_matches(glob or "*", each.record.name):
+                if glob_matches(glob or "*", each.record.name):
                     yield each.record
 
     def _older(self, glob: str, before_ms: int) -> AsyncIterator[Record]:
@@ -120,14 +137,41 @@ class RemovalHandler:
 
     async def _remove(self, name: str, digest: str = "", before_ms: int = 0) -> None:
         """Delete one name. With `digest`, do so only if that is still its newest version. Raises ApiError."""
+        if is_composite(name):
+            raise not_found(name)
         await trash_logged(self.agent, live_versions(self.agent, name), TrashReason.DELETED)
-        current = self.agent.core.ctx.current(name)
-        if digest and current is not None and current.state is State.LIVE and current.digest.hex() != digest:
+        current, stream = self.agent.core.ctx.current(name), name.rstrip("/")
+        plain = [current] if current is not None and current.state is State.LIVE else []
+        snapshots = self.agent.core.streams.snapshots(stream) if "/" in stream else []
+        newest = max([*plain, *snapshots[:1]], key=lambda record: record.order, default=None)
+        is_rewritten = bool(before_ms and snapshots and age_ms(snapshots[0].hlc, before_ms) < 0)
+        if is_rewritten or (digest and newest is not None and newest.digest.hex() != digest):
             raise ApiError(
                 f"{called(name)} has a newer version than the one that was listed; it was not deleted",
                 code=Code.SUPERSEDED,
             )
-        await ask_core(self.agent, partial(e.Remove, name=name, before_ms=before_ms))
+        has_parts = await self._remove_stream(stream)
+        if plain or not has_parts:
+            await ask_core(self.agent, partial(e.Remove, name=name, before_ms=before_ms))
+
+    async def _remove_stream(self, stream: str) -> bool:
+        """Retire all snapshots and parts of a name, and return whether there were any. Raises ApiError."""
+        agent = self.agent
+        epochs = (
+            [epoch for epoch in agent.core.streams.epochs(stream).values() if epoch.records] if "/" in stream else []
+        )
+        if not epochs:
+            return False
+        writers = [epoch.origin for epoch in epochs if is_active(agent.core.streams, epoch)]
+        writers += [agent.node] * (stream in agent.streams.writers)
+        if writers and kind_in(stream) == WATCH_KIND:
+            message = f"{stream} is still watched; run `spore unwatch {stream.partition('/')[2]}` on {writers[0]} first"
+            raise ApiError(message, code=Code.CONFLICT)
+        try:
+            await agent.streams.delete(stream)
+        except StreamError as error:
+            raise ApiError(reason_of(error)) from error
+        return True
 
 
 async def _refusal(removal: Awaitable[None]) -> Reason:
@@ -136,7 +180,3 @@ async def _refusal(removal: Awaitable[None]) -> Reason:
     except ApiError as error:
         return reason_of(error)
     return NO_REASON
-
-
-def _row(record: Record, match: str) -> r.MatchRow:
-    return {**version_of(record), "folder": is_folder(record.name), "match": match}

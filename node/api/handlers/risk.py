@@ -7,14 +7,17 @@ from dataclasses import dataclass
 
 from node.agent.agent import Agent
 from node.api import responses as r
+from node.api.snapshots import newest_snapshot
 from node.ipc.address import CLUSTER_RISKS_MAX
 from protocol.catalog import HOLDERS_MAX
 from protocol.clock import age_ms
+from protocol.composites import INHERITED_MARK
 from protocol.errors import Code, Reason, code_in
 from protocol.fleet import RESERVED_KIND
 from protocol.gossip.members import REPAIR_GRACE_MS
-from protocol.names import folder_name, is_held
+from protocol.names import PART_KIND, called, folder_name, is_composite, is_held
 from protocol.replication.pending import PendingReplication
+from protocol.streams.pruning import is_active
 from protocol.values import Record
 
 ROWS_BETWEEN_TURNS = 100  # records checked before yielding to the event loop
@@ -31,7 +34,7 @@ class RiskHandler:
     async def risk(self, cluster: bool, limit: int | None = None) -> list[r.RiskRow]:
         """List this node's under-replicated artifacts, up to `limit`, or with `cluster` those of all nodes."""
         if cluster:
-            return self._with_backups(await self.cluster_risk(), cluster)
+            return self._by_stream(self._with_backups(await self.cluster_risk(), cluster)) + await self._orphans()
         backlog = self.agent.core.backlog
         rows: list[r.RiskRow] = []
         for pending in backlog.own_open()[:limit]:
@@ -40,7 +43,40 @@ class RiskHandler:
             rows.append({**row, "kept": self._kept(pending)})
         others = [*await self._uncopied_databases(), *self._waiting_for_repair()]
         rows += [{**row, "kept": "file"} for row in others[:limit]]
-        return self._with_backups(rows)
+        return self._by_stream(self._with_backups(rows))
+
+    def _by_stream(self, rows: list[r.RiskRow]) -> list[r.RiskRow]:
+        """Merge the rows of each stream's parts into that of its most endangered part, with the size of all."""
+        parts: dict[str, list[r.RiskRow]] = {}
+        for row in rows:
+            if is_composite(row["name"]):
+                parts.setdefault(called(row["name"]), []).append(row)
+        merged: list[r.RiskRow] = []
+        for row in rows:
+            if not is_composite(row["name"]):
+                merged.append(row)
+            elif some := parts.pop(stream := called(row["name"]), None):
+                worst = min(some, key=lambda each: (bool(each.get("outside")), not each.get("lost"), each["copies"]))
+                digest = index.digest.hex() if (index := newest_snapshot(self.agent, stream)) else worst["digest"]
+                merged.append({**worst, "name": stream, "digest": digest, "size": sum(each["size"] for each in some)})
+        return merged
+
+    async def _orphans(self) -> list[r.RiskRow]:
+        """List the streams with parts that a writer added before it stopped, and that no snapshot refers to."""
+        agent, view, rows = self.agent, self.agent.core.streams, list[r.RiskRow]()
+        streams: dict[str, None] = {}
+        async for page in agent.manifest.queries.all_artifacts(f"{PART_KIND}/*"):
+            streams |= {called(each.record.name): None for each in page if is_composite(each.record.name)}
+        for stream in streams:
+            writing = agent.streams.writers[stream].state.epoch if stream in agent.streams.writers else ""
+            stopped = (e for e in view.epochs(stream).values() if e.name != writing and not is_active(view, e))
+            if parts := [part for epoch in stopped for part in epoch.unreferenced()]:
+                origin, size = parts[-1].origin, sum(part.size for part in parts)
+                why = f"{origin} stopped before it finished a snapshot; the parts are deleted after a day or more"
+                row = _row(parts[-1], 0, 0, Reason(Code.CHECKPOINT_INCOMPLETE, why))
+                rows.append({**row, "name": stream, "size": size, "origin": origin, "lost": False, "orphaned": True})
+            await asyncio.sleep(0)
+        return rows[:CLUSTER_RISKS_MAX]
 
     def _waiting_for_repair(self) -> list[r.RiskRow]:
         """List this node's artifacts that were durable, have lost copies, and are queued for repair."""
@@ -62,7 +98,7 @@ class RiskHandler:
 
     def _kept(self, pending: PendingReplication) -> str:
         """Say how unreplicated data is kept locally: the agent's "copy", a hard "link", or only the user's "file"."""
-        if pending.kept:
+        if pending.kept or INHERITED_MARK in pending.record.meta:  # other nodes have an inherited part
             return "copy"
         places = self.agent.core.ctx.places(pending.record.digest)
         return "link" if any(is_held(place.path) for place in places) else "file"

@@ -6,15 +6,17 @@ import asyncio
 import time
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from node.agent.agent import Agent
 from node.api import responses as r
+from node.api.snapshots import records_of, visible_artifacts
 from node.ipc.errors import EXIT_USAGE, ApiError
 from protocol import events as e
+from protocol.composites import artifact_name
 from protocol.errors import NO_REASON, Code, Reason, code_in
-from protocol.fleet import RESERVED_KIND
 from protocol.links.egress import WEIGHTS
-from protocol.names import check_node
+from protocol.names import check_node, is_composite
 from protocol.transfers.sync_requests import ITEMS_MAX, Item, SyncRequest
 from protocol.values import Record
 
@@ -52,16 +54,20 @@ class SyncHandler:
 
     async def _count(self, glob: str | None) -> tuple[int, int]:
         total = total_bytes = 0
-        async for records in self._pages(glob):
-            total += len(records)
-            total_bytes += sum(record.size for record in records)
+        async for page in visible_artifacts(self.agent, glob):
+            total += len(page)
+            total_bytes += sum(each.size for listed in page for each in records_of(self.agent, listed.record))
         return total, total_bytes
 
     async def _pages(self, glob: str | None) -> AsyncIterator[list[Record]]:
-        """Yield the newest version of each matching name, as of the time at which its page is read."""
-        async for page in self.agent.manifest.queries.all_artifacts(glob, ITEMS_MAX):
-            if records := [listed.record for listed in page if listed.record.kind != RESERVED_KIND]:
-                yield records
+        """Yield the newest version of each matching name, as of the time at which its page is read.
+
+        A snapshot is replaced by its parts, followed by its index.
+        """
+        async for page in visible_artifacts(self.agent, glob, ITEMS_MAX):
+            records = [each for listed in page for each in records_of(self.agent, listed.record)]
+            for first in range(0, len(records), ITEMS_MAX):
+                yield records[first : first + ITEMS_MAX]
 
     async def _page(self, records: list[Record], to: str, tally: _Tally, until: float) -> AsyncIterator[r.Step]:
         number, future = self.agent.request()
@@ -79,6 +85,12 @@ class SyncHandler:
             self.agent.post(e.Cancel(number))
 
 
+class _Outcome(NamedTuple):
+    size: int
+    was_there: bool
+    why: Reason  # why it was not transferred
+
+
 class _Tally:
     """Accumulates the results of one `sync` over all pages."""
 
@@ -87,6 +99,7 @@ class _Tally:
         self.done = self.done_bytes = self.there = self.there_bytes = 0
         self.left: list[r.Obstacle] = []
         self.left_count = 0
+        self._streams: dict[str, _Outcome] = {}  # of the parts so far
 
     def row(self, sync: SyncRequest | None) -> r.Step:
         """Build a progress row that includes the finished items of the current page."""
@@ -94,7 +107,7 @@ class _Tally:
         ended = [item for item in items if item.ended]
         waiting = next((item for item in items if not item.ended), None)
         return {
-            "done": self.done + self.there + len(ended),
+            "done": self.done + self.there + sum(not is_composite(item.record.name) for item in ended),
             "total": self.total,
             "bytes": self.done_bytes + self.there_bytes + sum(item.record.size for item in ended),
             "bytes_total": self.total_bytes,
@@ -106,17 +119,27 @@ class _Tally:
             self._take(item)
 
     def _take(self, item: Item) -> None:
-        size = item.record.size
-        if item.ended and not item.why and item.was_there:
-            self.there, self.there_bytes = self.there + 1, self.there_bytes + size
-        elif item.ended and not item.why:
-            self.done, self.done_bytes = self.done + 1, self.done_bytes + size
+        name = artifact_name(item.record.name)
+        why = item.why if item.ended else Reason(Code.TIMEOUT, f"not done in time: {item.why}")
+        if is_composite(item.record.name):
+            size, was_there, before = self._streams.get(name, _Outcome(0, True, NO_REASON))
+            self._streams[name] = _Outcome(size + item.record.size, was_there and item.was_there, before or why)
         else:
+            self._count(name, _Outcome(item.record.size, item.was_there, why))
+
+    def _count(self, name: str, outcome: _Outcome) -> None:
+        size, was_there, why = outcome
+        if why:
             self.left_count += 1
-            why = item.why if item.ended else Reason(Code.TIMEOUT, f"not done in time: {item.why}")
-            self.left += [{"name": item.record.name, "size": size, "why": why}] if len(self.left) < LEFT_MAX else []
+            self.left += [{"name": name, "size": size, "why": why}] if len(self.left) < LEFT_MAX else []
+        elif was_there:
+            self.there, self.there_bytes = self.there + 1, self.there_bytes + size
+        else:
+            self.done, self.done_bytes = self.done + 1, self.done_bytes + size
 
     def result(self) -> r.SyncResult:
+        while self._streams:
+            self._count(*self._streams.popitem())
         return {
             "result": True,
             "moved": self.done,

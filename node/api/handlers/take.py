@@ -16,7 +16,7 @@ from node.api.responses import version_of
 from node.ingest.barrier import POLL_SECONDS, ingest_barrier
 from node.ingest.patterns import reserved
 from node.ipc.errors import EXIT_USAGE, ApiError
-from protocol.fleet import Kind
+from protocol.fleet import FILE_KIND, Kind
 from protocol.names import InvalidNameError, folder_name, is_folder, name_of
 from protocol.values import OPEN_MARK, Record, State
 from storage.archive.tree import read_tree
@@ -45,7 +45,7 @@ class TakeHandler:
         below, is_dir = await asyncio.to_thread(self._below_root, Path(path), inode)
         watched = await self._watched_as(below, is_dir) if below else None
         found = watched or self._kind_of(path, below, inside[:INSIDE_MAX])
-        kind, name = kind or (found.name if found else ""), name or below or Path(path).name
+        kind, name = kind or (found.name if found else FILE_KIND), name or below or Path(path).name
         taken = None
         if watched is not None and (kind, name) == (watched.name, below):
             with suppress(InvalidNameError):  # the client's put reports the error

@@ -17,6 +17,7 @@ from typing import Any, TypeVar
 from node.agent.agent import Agent
 from node.api.permissions import require_readable
 from node.api.reader import Copy, open_copy
+from node.api.snapshots import in_one_piece, visible_artifacts
 from node.ipc.address import peer_user, user_name
 from node.ipc.errors import EXIT_USAGE, ApiError
 from node.mirror.endpoint.channel import Channel, ChannelBrokenError, EndpointError, Head
@@ -27,7 +28,6 @@ from node.transfer.job_status import ANSWER_SECONDS, JobStatus
 from node.transfer.jobs import State, TransferError, TransferJob
 from node.transfer.state_records import publish_state, states_of
 from protocol.errors import Code, code_of
-from protocol.fleet import RESERVED_KIND
 from protocol.links.egress import UNLIMITED, Flow, budgets_of
 from protocol.names import called, is_folder
 from protocol.placement.prices import price, price_from, site_of
@@ -54,7 +54,7 @@ class RpcConnection:
 
     def __init__(self, agent: Agent, user: int, sock: socket.socket) -> None:
         self._context, self._user, self._sock = agent, user, sock
-        self._pages: AsyncIterator[tuple[Listed, ...]] | None = None
+        self._pages: AsyncIterator[list[Listed]] | None = None
         self._copy: Copy | None = None
         self._flow: Flow | None = None
         self._seen: dict[str, JobStatus] = {}  # by slot; a record's pages may arrive after the record
@@ -144,9 +144,9 @@ class RpcConnection:
     async def _artifacts(self, glob: str) -> Head:
         """Return the next page, which is empty at the end. A directory is listed as its tar archive."""
         manifest, rows = self._context.manifest, list[list[Any]]()
-        self._pages = self._pages or manifest.queries.all_artifacts(glob)
+        self._pages = self._pages or visible_artifacts(self._context, glob)
         while not rows and (page := await anext(self._pages, None)) is not None:
-            for record in (listed.record for listed in page if listed.record.kind != RESERVED_KIND):
+            for record in (in_one_piece(self._context, listed.record) for listed in page):
                 holders = sorted({held.node for held in manifest.holdings(record.digest) if held.present})
                 name = called(record.name) + ".tar" * is_folder(record.name)
                 rows.append([name, record.size, record.digest.hex(), record.name, holders])

@@ -11,7 +11,7 @@ from node.agent.agent import Agent
 from node.api import responses as r
 from node.ingest.unprotected import WAITING, Group
 from protocol.errors import Code, Reason
-from protocol.fleet import RESERVED_KIND
+from protocol.fleet import BUILT_IN_KINDS, RESERVED_KIND
 
 ROWS_MAX = 1_000  # the largest groups; the totals include all
 KIND_CHARACTERS_MAX = 28  # a kind's name has at most 32, and may need a numeric suffix
@@ -46,7 +46,7 @@ class UnprotectedHandler:
         return sums, found.groups[:ROWS_MAX]
 
     def _group(self, group: Group, line: str) -> r.UnprotectedGroup:
-        return {
+        row: r.UnprotectedGroup = {
             "folder": group.folder,
             "whole": group.whole,
             "files": group.files,
@@ -57,11 +57,14 @@ class UnprotectedHandler:
             "example": group.example,
             "add": line,
         }
+        if group.reason == "no kind" and group.folder:  # the root itself also contains other nodes' files
+            row["watch"] = str(self.agent.store.root / group.folder)
+        return row
 
 
 def kind_lines(groups: Sequence[Group], known: Sequence[str]) -> list[str]:
     """Suggest for each group of unreplicated files a `kinds:` config line that covers it, or "" if none is missing."""
-    names, lines = {*known, RESERVED_KIND}, []
+    names, lines = {*known, RESERVED_KIND, *BUILT_IN_KINDS}, []
     for group in groups:
         name = _kind_name(group.folder, names) if group.paths else ""
         names.add(name)

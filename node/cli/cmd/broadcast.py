@@ -11,6 +11,7 @@ from node.ipc.client import Client
 from node.ipc.errors import CommandError
 from node.render.text import in_bytes, in_time, plain, print_json, print_table
 from node.workflows.progress import POLL_SECONDS, Position, ProgressLine
+from node.workflows.resolution import takes_short_names
 from protocol.errors import Code
 
 
@@ -18,6 +19,7 @@ from protocol.errors import Code
 @click.argument("name")
 @click.option("--timeout", metavar="S", type=SECONDS, default=0.0, help="Stop waiting after S (default: never).")
 @click.option("--detach", is_flag=True, help="Start the broadcast and exit without waiting.")
+@takes_short_names()
 def broadcast(name: str, timeout: float, detach: bool, directory: Path, as_json: bool) -> None:
     """Copy the newest version of an artifact to every eligible node.
 

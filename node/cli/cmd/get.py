@@ -8,7 +8,13 @@ from node.cli.options import ask, command
 from node.ipc.client import Client
 from node.ipc.errors import EXIT_USAGE, AgentResponseError, CommandError
 from node.render.text import counted, in_bytes, plain, print_json
+from node.workflows.resolution import takes_short_names
 from protocol.errors import Code
+
+STALE_FILES = (
+    "this includes files that their writer has since deleted; to get a directory back exactly as it was, protect it "
+    "with `spore watch` and use `spore restore`"
+)
 
 
 @command("spore get model/best.pth", "spore get --newest 'checkpoint/run7/*' -o resume")
@@ -19,6 +25,7 @@ from protocol.errors import Code
 )
 @click.option("--newest", is_flag=True, help="Treat NAME as a glob (quote it) and get the newest match.")
 @click.option("--version", metavar="V", default="", help="Get an older version, as listed by `spore versions`.")
+@takes_short_names()
 def get(name: str, output: str | None, here: bool, newest: bool, version: str, directory: Path, as_json: bool) -> None:
     """Download an artifact from any node that stores it.
 
@@ -46,6 +53,7 @@ def get(name: str, output: str | None, here: bool, newest: bool, version: str, d
             message = f"{name} is a directory; `spore get {name}/` downloads its contents"
             raise CommandError(message, code=Code.INVALID_NAME) from None
         facts, target = fetch_below(name, output, directory)
+        click.echo(f"spore: {STALE_FILES}", err=True)
     if output == "-":
         return
     if as_json:

@@ -1,6 +1,7 @@
 """`spore ls`: list artifacts, or the contents of a directory artifact."""
 
 from contextlib import suppress
+from glob import escape
 from pathlib import Path
 
 import click
@@ -8,7 +9,8 @@ import click
 from node.cli.options import command
 from node.ipc.client import Client
 from node.ipc.errors import AgentResponseError
-from node.render.text import in_bytes, print_json_rows, print_table, short
+from node.render.text import in_bytes, plain, print_json_rows, print_table, short
+from node.workflows.resolution import resolve
 
 
 @command("spore ls 'model/*'", wide=True)
@@ -19,12 +21,14 @@ def ls(glob: str | None, directory: Path, as_json: bool) -> None:
     Lists all artifacts, or those whose names match GLOB (quote it), with their conflict copies. If GLOB ends in "/",
     lists the contents of that directory.
     """
+    if glob and not as_json:  # scripts rely on an empty list for a name that does not exist
+        glob = _meant(directory, glob)
     with Client(directory) as client:
         if glob is not None and glob.endswith("/"):
             with suppress(AgentResponseError):  # not a directory artifact: list the names with this prefix
                 _print_contents(client, glob, as_json)
                 return
-            glob += "*"
+            glob = glob.rstrip("/") if _is_stream(client, glob) else f"{glob}*"
         if as_json:
             print_json_rows(client.rows("ls", glob=glob))
             return
@@ -41,6 +45,22 @@ def ls(glob: str | None, directory: Path, as_json: bool) -> None:
         right=["size", "copies"],
         spare=["state", "digest", "origin"],
     )
+
+
+def _meant(directory: Path, glob: str) -> str:
+    """Return the glob if it has a wildcard or matches something, else the full name of a path or a suffix."""
+    with Client(directory) as client:
+        if escape(glob) != glob or next(client.rows("ls", glob=glob + "*" * glob.endswith("/")), None):
+            return glob
+    found = resolve(directory, glob)
+    if found.message:
+        click.echo(plain(f"spore: {found.message}"), err=True)
+    return found.name if found.name.endswith("/") else escape(found.name or glob)
+
+
+def _is_stream(client: Client, name: str) -> bool:
+    rows = list(client.rows("ls", glob=name.rstrip("/") or None))
+    return any(row.get("stream") for row in rows)
 
 
 def _print_contents(client: Client, name: str, as_json: bool) -> None:

@@ -6,11 +6,13 @@ import click
 
 from node.cli.options import ask, command
 from node.render.text import print_result
+from node.workflows.resolution import takes_short_names
 
 
 @command("spore pin model/best.pth --node gpu-2")
 @click.argument("name")
 @click.option("--node", default="", help="The node (default: this one).")
+@takes_short_names()
 def pin(name: str, node: str, directory: Path, as_json: bool) -> None:
     """Keep a copy of an artifact on a node.
 

@@ -8,6 +8,7 @@ import click
 from node.cli.options import UserPath, ask, command
 from node.ipc.errors import EXIT_USAGE, CommandError
 from node.render.text import counted, plain, print_json, print_table, yes
+from node.workflows.resolution import takes_short_names
 
 
 @command("spore plan model/best.pth", wide=True)
@@ -19,6 +20,7 @@ from node.render.text import counted, plain, print_json, print_table, yes
     help="Plan for the cluster in this hosts file, assuming that every node is alive and has free space.",
 )
 @click.option("--origin", help="With --hosts: the node that writes the artifact.")
+@takes_short_names()
 def plan(name: str, hosts_file: Path | None, origin: str | None, directory: Path, as_json: bool) -> None:
     """Show where an artifact should be stored, and why.
 

@@ -23,7 +23,7 @@ if TYPE_CHECKING:  # keeps `spore --help` from importing these
 
 @command("spore put models/best.pth", "spore put checkpoint-500 --kind checkpoint --wait 2", wide=True)
 @click.argument("files", metavar="FILE…", nargs=-1, required=True)
-@click.option("--kind", metavar="K", help="The artifact's kind (default: by the globs in the hosts file).")
+@click.option("--kind", metavar="K", help="The artifact's kind (default: by the hosts file, or file).")
 @click.option("--name", metavar="N", help="The name within the kind (default: the file's name).")
 @click.option("--folder", is_flag=True, help="Read standard input as a tar archive of a directory.")
 @click.option("--wait", "copies", metavar="K", type=click.IntRange(min=0), default=0, help="Wait for K remote copies.")

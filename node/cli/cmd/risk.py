@@ -30,7 +30,8 @@ def risk(cluster: bool, unprotected: bool, directory: Path, as_json: bool) -> No
         if as_json:
             print_json_rows(rows)
         elif cluster:
-            _print_cluster_risk(rows)
+            _print_cluster_risk([row for row in rows if not row.get("orphaned")])
+            _print_orphans([row for row in rows if row.get("orphaned")])
         else:
             _print_risk(rows, client.ask("status").get("survival", {}))
             with suppress(AgentResponseError):  # an older agent lacks this request
@@ -60,6 +61,11 @@ def _print_unkept(rows: list[dict[str, Any]]) -> None:
     for row in rows:
         if row.get("kept") == "file":
             print(f"{plain(row['name'])}: modifying or deleting the file before it is replicated loses that version")
+
+
+def _print_orphans(rows: list[dict[str, Any]]) -> None:
+    if rows:
+        print_table(["unfinished", "size", "why"], [(r["name"], in_bytes(r["size"]), r["why"]) for r in rows], ["size"])
 
 
 def _print_cluster_risk(rows: list[dict[str, Any]]) -> None:

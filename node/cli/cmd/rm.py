@@ -3,6 +3,7 @@
 import shlex
 import sys
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 import click
@@ -13,9 +14,11 @@ from node.ipc.client import Client
 from node.ipc.errors import EXIT_USAGE, AgentResponseError, CommandError
 from node.render.text import LISTED_MAX, Fields, counted, in_bytes, in_time, plain, print_json, print_table, short
 from node.workflows.errors import row_code
-from node.workflows.removal import remove_listed, select_expired, select_matches, select_version
+from node.workflows.removal import remove_listed, select_expired, select_matches, select_named, select_version
+from node.workflows.resolution import MISSING, resolve
 from protocol.errors import Code
 
+WATCHED = "watch/"
 SHOWN_MAX = 10  # names in the confirmation prompt
 
 
@@ -43,18 +46,40 @@ def rm(name: str, expire: float | None, version: str, dry_run: bool, yes: bool, 
     """Delete artifacts on every node.
 
     NAME is a name, a glob (quote it) or a prefix that ends in a slash. With --expire, NAME is a glob, and names with a
-    version newer than AGE are kept. `spore undelete` restores deleted data for 24 hours.
+    version newer than AGE are kept. `spore undelete` restores deleted data for 24 hours, except watched directories.
+    For a local path or the end of a name, the command shows the full name and asks first.
     """
     if version and expire is not None:
         raise CommandError("--expire deletes whole names and cannot be combined with --version", EXIT_USAGE)
     options = _Options(dry_run, yes, as_json)
     with Client(directory) as client:
-        if version:
-            _remove_version(client, name, version, options)
-        elif expire is not None:
+        if expire is not None:
             _expire(client, name, expire, options)
-        else:
-            _remove(client, name, options)
+            return
+        remove = partial(_remove_version, client, version) if version else partial(_remove, client)
+        try:
+            remove(name, options)
+        except CommandError as error:
+            if error.code not in MISSING or not (dry_run or isinstance(error, AgentResponseError)):
+                raise
+            remove(_meant(directory, name, error, options), options)
+
+
+def _meant(directory: Path, text: str, error: CommandError, options: _Options) -> str:
+    """Return the full name for a path or a suffix, once the user has agreed to it. Raises CommandError.
+
+    `--yes` covers a path, which identifies one artifact. It does not cover a suffix, which is only a guess.
+    """
+    found = resolve(directory, text)
+    if found.name in ("", text):
+        raise CommandError(plain(found.message), error.exit_code, code=error.code) if found.message else error
+    click.echo(plain(f"spore: {text} is {found.name}"), err=True)
+    if options.asks and not options.dry_run:
+        _ask(plain(f"Delete {found.name} on every node, including the original files? [y/N] "))
+    elif not (options.dry_run or (options.yes and found.match == "path")):
+        message = f"nothing was deleted; give the full name: `spore rm {shlex.quote(found.name)}`"
+        raise CommandError(plain(message), code=Code.NOT_FOUND)
+    return found.name
 
 
 def _remove(client: Client, name: str, options: _Options) -> None:
@@ -64,6 +89,10 @@ def _remove(client: Client, name: str, options: _Options) -> None:
             raise CommandError(f"no artifact matches {name}; `spore ls` lists the artifacts", code=Code.NOT_FOUND)
         _print_dry_run(selected, options)
         return
+    streams = _watched(select_named(client, name)) if name.startswith(WATCHED) else []
+    _require_consent(streams, options)
+    if streams and options.asks:
+        _confirm(streams, "")
     try:
         facts = client.ask("rm", name=name)
     except AgentResponseError as refusal:
@@ -74,7 +103,20 @@ def _remove(client: Client, name: str, options: _Options) -> None:
     else:
         print(f"{plain(facts['name'])} is deleted; each node removes its copy when it learns of the deletion")
         print_conflict_copies(facts.get("set_apart", ()))
-        _print_undo_hint(name)
+        if not streams:
+            _print_undo_hint(name)
+
+
+def _watched(selected: list[Fields]) -> list[Fields]:
+    return [row for row in selected if row.get("stream") and row["name"].startswith(WATCHED)]
+
+
+def _require_consent(selected: list[Fields], options: _Options) -> None:
+    """Refuse to delete a watched directory's history from a script that lacks --yes: it does not go to the trash."""
+    watched = _watched(selected)
+    if watched and not (options.yes or options.asks):
+        message = f"deleting all snapshots of {plain(watched[0]['name'])} cannot be undone; add --yes"
+        raise CommandError(message, code=Code.INVALID_REQUEST)
 
 
 def _remove_selected(client: Client, pattern: str, refusal: AgentResponseError, options: _Options) -> None:
@@ -91,7 +133,8 @@ def _remove_selected(client: Client, pattern: str, refusal: AgentResponseError, 
         below = f"{counted(len(selected), 'artifact')} below it"
         message = f"there is no artifact {pattern}; to delete the {below}, add a slash or --yes"
         raise CommandError(message, code=Code.NOT_FOUND)
-    if options.asks and (whole_kind or bare_prefix or len(selected) > 1):
+    _require_consent(selected, options)
+    if options.asks and (whole_kind or bare_prefix or len(selected) > 1 or _watched(selected)):
         _confirm(selected, "")
     _report(remove_listed(client, selected), "", pattern, options)
 
@@ -112,7 +155,7 @@ def _expire(client: Client, glob: str, older_seconds: float, options: _Options) 
     _report(remove_listed(client, selected) | ({"kept": kept} if kept else {}), age, glob, options)
 
 
-def _remove_version(client: Client, name: str, version: str, options: _Options) -> None:
+def _remove_version(client: Client, version: str, name: str, options: _Options) -> None:
     if options.dry_run:
         _print_dry_run([select_version(client, name, version)], options)
         return
@@ -135,8 +178,14 @@ def _confirm(selected: list[Fields], age: str) -> None:
     lines = [f"  {_shown(row)}" for row in selected[:SHOWN_MAX]]
     if len(selected) > SHOWN_MAX:
         lines.append(f"  and {len(selected) - SHOWN_MAX:,} more; --dry-run lists them all")
+    if _watched(selected):
+        lines.append("The snapshots of a watched directory do not go to the trash. The directory itself stays.")
     question = f"Delete {_summary(selected)}{age} on every node, including the original files? [y/N] "
-    click.echo("\n".join([*lines, question]), err=True, nl=False)
+    _ask("\n".join([*lines, question]))
+
+
+def _ask(question: str) -> None:
+    click.echo(question, err=True, nl=False)
     if sys.stdin.readline().strip().lower() not in ("y", "yes"):
         raise CommandError("nothing was deleted", code=Code.CANCELLED)
 

@@ -1,5 +1,6 @@
 """`spore sync`: start pending transfers now."""
 
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -7,10 +8,11 @@ import click
 
 from node.cli.options import SECONDS, command
 from node.cli.views.artifacts import print_reasons
-from node.ipc.errors import CommandError
+from node.ipc.errors import AgentResponseError, CommandError
 from node.render.text import counted, in_bytes, print_json
 from node.workflows.errors import row_code
 from node.workflows.progress import stream_result
+from node.workflows.resolution import full_glob
 from protocol.errors import Code
 
 PRIORITY_WORDS = ("low", "normal", "high", "critical")
@@ -30,7 +32,14 @@ def sync(glob: str | None, to: str, priority: str | None, timeout: float, direct
     the reason.
     """
     label = f"sync {glob or 'everything'}" + (f" to {to}" if to else "")
-    result = stream_result(directory, label, "sync", glob=glob, to=to, priority=priority or "", timeout_seconds=timeout)
+    run = partial(stream_result, directory, label, "sync", to=to, priority=priority or "", timeout_seconds=timeout)
+    try:
+        result = run(glob=glob)
+    except AgentResponseError as error:
+        if glob is None:
+            raise
+        full = full_glob(directory, glob, error)
+        result = run(glob=full + "*" * full.endswith("/"))
     if as_json:
         print_json(result)
     else:

@@ -1,13 +1,15 @@
 """`spore undelete`: list the trash of all nodes, and restore versions from it."""
 
+import os
 from collections.abc import Iterable
+from glob import escape
 from pathlib import Path
 
 import click
 
 from node.cli.options import command
 from node.ipc.client import Client
-from node.ipc.errors import EXIT_USAGE, CommandError
+from node.ipc.errors import EXIT_USAGE, AgentResponseError, CommandError
 from node.render.text import LISTED_MAX, Fields, counted, in_bytes, moment, plain, print_json, print_table, short
 from protocol.errors import Code
 
@@ -24,7 +26,10 @@ def undelete(pattern: str, only_list: bool, version: str, replace: bool, directo
     glob (quote it). If the name has a newer version, the restored one is stored beside it as NAME~restored-DIGEST.
     """
     if pattern and not only_list:
-        _restore(directory, pattern, version, replace, as_json)
+        try:
+            _restore(directory, pattern, version, replace, as_json)
+        except AgentResponseError as error:
+            _restore(directory, _meant(directory, pattern, error), version, replace, as_json)
         return
     if version or replace:
         raise CommandError("--version and --replace restore data; give a NAME, and no --list", EXIT_USAGE)
@@ -37,6 +42,22 @@ def undelete(pattern: str, only_list: bool, version: str, replace: bool, directo
     else:
         print(f"nothing in the trash matches {plain(pattern)}" if pattern else "the trash is empty")
     _print_not_asked(result["not_asked"])
+
+
+def _meant(directory: Path, text: str, error: CommandError) -> str:
+    """Return the only name in the trash that ends in a text or is the tail of a path. Else raises CommandError."""
+    if error.code is not Code.NOT_FOUND or escape(text) != text:
+        raise error
+    text, path = text.rstrip("/"), os.path.abspath(text)
+    with Client(directory) as client:
+        *rows, _ = client.rows("trash", pattern=f"*/{os.path.basename(path)}")
+    named = {row["name"] for row in rows}
+    names = sorted(name for name in named if name.endswith(f"/{text}") or path.endswith(name[name.index("/") :]))
+    if len(names) != 1:
+        similar = " or ".join((names or sorted(named))[:LISTED_MAX])
+        raise CommandError(plain(f"{error.message}; did you mean {similar}?"), code=error.code) if similar else error
+    click.echo(plain(f"spore: {text} is {names[0]}"), err=True)
+    return names[0]
 
 
 def _print_trash(rows: list[Fields]) -> None:

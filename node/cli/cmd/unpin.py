@@ -6,6 +6,7 @@ import click
 
 from node.cli.cmd.pin import set_pin
 from node.cli.options import command
+from node.workflows.resolution import resolve
 
 
 @command("spore unpin model/best.pth --node gpu-2")
@@ -13,4 +14,4 @@ from node.cli.options import command
 @click.option("--node", default="", help="The node (default: this one).")
 def unpin(name: str, node: str, directory: Path, as_json: bool) -> None:
     """Remove a pin, so that the placement policy applies again."""
-    set_pin(name, node, directory, as_json, pinned=False)
+    set_pin(resolve(directory, name).name or name, node, directory, as_json, pinned=False)

@@ -6,10 +6,12 @@ import click
 
 from node.cli.options import ask, command
 from node.render.text import in_bytes, moment, print_json_rows, print_table, short
+from node.workflows.resolution import takes_short_names
 
 
 @command("spore versions model/best.pth", wide=True)
 @click.argument("name")
+@takes_short_names()
 def versions(name: str, directory: Path, as_json: bool) -> None:
     """List the stored versions of an artifact.
 

@@ -10,6 +10,7 @@ from node.ipc.client import Client
 from node.ipc.errors import CommandError
 from node.render.text import plain, print_json
 from node.workflows.progress import ProgressLine, ReplicationProgress, uploading, watching
+from node.workflows.resolution import takes_short_names
 from protocol.errors import Code
 
 LAST_SECONDS = 0.5  # for one bucket query, if waiting for copies used up the timeout
@@ -23,6 +24,7 @@ LAST_SECONDS = 0.5  # for one bucket query, if waiting for copies used up the ti
     "--domains", metavar="D", type=click.IntRange(min=0), default=0, help="With --copies: across D failure domains."
 )
 @click.option("--timeout", metavar="S", type=SECONDS, default=0.0, help="Give up after S (default: never).")
+@takes_short_names(vouches=True)
 def wait(
     name: str, copies: int | None, outside: bool, domains: int, timeout: float, directory: Path, as_json: bool
 ) -> None:

@@ -8,11 +8,13 @@ import click
 from node.cli.options import ask, command
 from node.cli.views.artifacts import print_conflict_copies
 from node.render.text import ago, in_bytes, plain, print_json, print_table, short
+from node.workflows.resolution import takes_short_names
 
 
 @command("spore where model/best.pth", wide=True)
 @click.argument("name")
 @click.option("--transfers", is_flag=True, help="Also show its recent transfers, and why each transport was chosen.")
+@takes_short_names(vouches=True)
 def where(name: str, transfers: bool, directory: Path, as_json: bool) -> None:
     """Show which nodes store an artifact, and whether it is durable."""
     facts = ask(directory, "where", name=name)
@@ -28,6 +30,8 @@ def where(name: str, transfers: bool, directory: Path, as_json: bool) -> None:
         for h in facts["holders"]
     ]
     print_table(["node", "store", "domain", "state", "verified"], rows, spare=["store", "verified"])
+    if partial := facts.get("partial"):
+        print(f"some of its parts are also on {plain(', '.join(partial))}")
     print_conflict_copies(facts.get("set_apart", ()))
     if transfers:
         print()

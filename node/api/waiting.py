@@ -1,0 +1,60 @@
+"""Waits for the remote copies or the backups of a version, or of every part of a snapshot."""
+
+from __future__ import annotations
+
+import time
+
+from node.agent.agent import Agent
+from node.api import responses as r
+from node.api.handlers.backup import back_up_version
+from node.api.lookup import ask_core, newest_of
+from node.api.snapshots import records_of
+from node.ipc.errors import ApiError
+from node.streams.writer import StreamError, ask_all
+from protocol import events as e
+from protocol.errors import Code, reason_of
+from protocol.names import called, is_composite
+from protocol.values import Record
+
+LAST_SECONDS = 0.5  # for a part's backup, when earlier parts have used up the time
+
+
+async def wait_for_version(agent: Agent, record: Record, copies: int, domains: int, until_ms: int) -> r.Wait:
+    """Wait until a version or a later one has its remote copies. Raises ApiError at the deadline (0: none)."""
+    while is_composite(record.name):
+        try:
+            return await _wait_for_snapshot(agent, record, copies, domains, until_ms)
+        except StreamError as error:
+            newest = newest_of(agent, called(record.name))  # its writer may have pruned it in favor of a later one
+            if newest.order <= record.order or 0 < until_ms <= agent.now_ms():
+                raise ApiError(reason_of(error)) from error
+            record = newest
+    answer = await ask_core(agent, lambda number: e.Await(number, record.name, copies, domains, until_ms))
+    stored = answer.record or record
+    return {"name": stored.name, "digest": stored.digest.hex(), "copies": answer.copies, "durable": answer.durable}
+
+
+async def _wait_for_snapshot(agent: Agent, index: Record, copies: int, domains: int, until_ms: int) -> r.Wait:
+    view, enough = agent.core.streams, agent.core.backlog.enough
+    lacking = [record for record in _whole(agent, index) if not enough(record, copies, domains)]
+    await ask_all(agent, (e.Await(0, record.name, copies, domains, until_ms) for record in lacking))
+    return {
+        "name": called(index.name),
+        "digest": index.digest.hex(),
+        "copies": view.remote_copies(index),
+        "durable": True,
+    }
+
+
+def _whole(agent: Agent, record: Record) -> list[Record]:
+    if is_composite(record.name) and agent.core.streams.whole(record) is None:
+        raise ApiError(f"some parts of {called(record.name)} are not known here yet; try again", code=Code.UNAVAILABLE)
+    return records_of(agent, record)
+
+
+async def wait_for_backup(agent: Agent, record: Record, timeout_seconds: float) -> r.BackedUp:
+    """Upload or recheck a version in its buckets, and a snapshot's parts before its index. Raises ApiError."""
+    until = time.monotonic() + timeout_seconds
+    for each in _whole(agent, record):
+        result = await back_up_version(agent, each, timeout_seconds and max(LAST_SECONDS, until - time.monotonic()))
+    return result
