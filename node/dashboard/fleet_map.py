@@ -14,7 +14,7 @@ DOMAINS_MAX = 24  # the other domains are in the node list
 ALARMS_MAX = 5
 PAGE_ROWS = 50
 UNREACHABLE = ("silent", "suspect", "down")  # most recent first: a lost machine stays down until it is removed
-STATES = (*UNREACHABLE, "alive", "left", "removed")  # worst first
+STATES = (*UNREACHABLE, "alive", "gone", "left", "removed")  # worst first
 SHOWN = ("node", "state", "role", "ephemeral", "used_bytes", "capacity_bytes", "at_risk_bytes")
 
 
@@ -33,6 +33,8 @@ def nodes(status: JsonObject, peers: list[JsonObject]) -> list[JsonObject]:
         # A failed dial without a session shows up seconds before the cluster declares the node down.
         if peer["state"] == "alive" and peer["unreachable"] and peer["rtt_ms"] is None:
             peer["state"] = "silent"
+        elif peer["state"] == "down" and not peer.get("expected", True):  # a spot node, with nothing at risk
+            peer["state"] = "gone"
     return [own, *peers]
 
 

@@ -94,8 +94,8 @@ class Client:
 
     def gone(self) -> CommandError:
         return CommandError(
-            f"the agent at {self.directory} stopped before it had answered; see its log, and start it again with "
-            f"`spore agent {self.directory}`",
+            f"the agent at {self.directory} stopped before it had answered; see `spore logs`, and start it again with "
+            f"`spore start {self.directory}`",
             code=Code.AGENT_STOPPING,
         )
 
@@ -149,7 +149,7 @@ def _no_agent(directory: Path) -> NoAgentError:
     if doing := starting_at(directory):
         return AgentStartingError(f"the agent at {directory} is starting and does not answer yet: it is {doing}")
     if (directory / "identity").is_dir():
-        return NoAgentError(f"no agent runs at {directory}; start it with `spore agent {directory}`")
+        return NoAgentError(f"no agent runs at {directory}; start it with `spore start {directory}`")
     return NoAgentError(
         f"no agent runs at {directory}, which is not a data directory; pass one with --dir or $SPORE_DIR, or "
         "make one with `spore init` or `spore join`"

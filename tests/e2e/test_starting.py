@@ -177,7 +177,7 @@ def test_a_command_exits_with_3_when_no_agent_is_running(tmp_path: Path, fleet: 
     folder = copied(fleet, "c", tmp_path / "stopped")
     done = spore("status", "--dir", folder)
     assert done.returncode == 3
-    assert f"spore agent {folder}" in one_sentence(done.stderr)
+    assert f"spore start {folder}" in one_sentence(done.stderr)
     assert set(HOSTS) <= set(fleet.nodes)
 
 

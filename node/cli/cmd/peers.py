@@ -29,7 +29,7 @@ def print_peers(rows: list[dict[str, Any]]) -> None:
     if names := ", ".join(p["node"] for p in rows if p.get("policy") == "differs" and p["state"] == "alive"):
         print(f"a different hosts file is in use on {plain(names)}")
     for peer in rows:
-        if peer.get("unreachable"):
+        if peer.get("unreachable") and peer.get("expected", True):
             print(f"{peer['node']} cannot be reached: {plain(peer['unreachable'])}")
 
 
@@ -43,4 +43,4 @@ def _used(peer: dict[str, Any]) -> str | None:
 
 
 def _accepts(peer: dict[str, Any]) -> str | None:
-    return yes(peer["accepting"]) if "accepting" in peer and peer["state"] != "down" else None
+    return yes(peer["accepting"]) if "accepting" in peer and peer["state"] in ("alive", "suspect") else None

@@ -51,4 +51,4 @@ def _rebuild(directory: Path, as_json: bool) -> None:
         return
     if aside is not None:
         print(f"the old manifest was moved to {aside}")
-    print(f"start the agent: it fills the new manifest from WAL, files and peers (`spore agent {directory}`)")
+    print(f"start the agent: it fills the new manifest from WAL, files and peers (`spore start {directory}`)")

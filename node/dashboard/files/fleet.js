@@ -10,6 +10,7 @@ export const STATES = {
   silent: { tone: "warn", word: "no answer", said: "does not answer" },
   suspect: { tone: "warn", word: "suspected", said: "is suspected to be down" },
   down: { tone: "bad", word: "down", said: "is down" },
+  gone: { tone: "plain", word: "gone" },
   left: { tone: "plain", word: "left" },
   removed: { tone: "plain", word: "removed" },
 };

@@ -90,7 +90,7 @@ export function showVerdict() {
 function* away({ away: first, away_count: count }) {
   const named = first.filter((node) => count <= 3 || node.state !== "down" || node.at_risk_bytes).slice(0, 3);
   for (const node of named) {
-    const atRisk = node.at_risk_bytes ? `It last reported ${bytes(node.at_risk_bytes)} at risk. ` : "";
+    const atRisk = node.at_risk_bytes ? `It last reported ${bytes(node.at_risk_bytes)} at risk; \`spore risk --cluster\` lists what has no copy. ` : "";
     yield [STATES[node.state].tone, `${node.node} ${STATES[node.state].said}`, atRisk + node.unreachable];
   }
   const rest = count - named.length;

@@ -131,7 +131,7 @@ def test_a_missing_agent_exits_3_with_advice(directory: Path, words: list[str]) 
     (directory / "identity").mkdir()
     result = spore(*words)
     assert result.exit_code == 3
-    assert result.stderr == f"spore: no agent runs at {directory}; start it with `spore agent {directory}` [no_agent]\n"
+    assert result.stderr == f"spore: no agent runs at {directory}; start it with `spore start {directory}` [no_agent]\n"
 
 
 def test_a_stale_socket_counts_as_no_agent(directory: Path) -> None:

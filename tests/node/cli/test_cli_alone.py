@@ -77,7 +77,7 @@ def test_the_summary_is_printed_above_the_help(agent: Agent) -> None:
 def test_without_an_agent_it_says_what_to_do(directory: Path) -> None:
     assert "`spore init` or `spore join`" in said()
     (directory / "identity").mkdir()
-    assert "start it with `spore agent" in said()
+    assert "start it with `spore start" in said()
 
 
 def test_a_hung_agent_does_not_block_the_help(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:

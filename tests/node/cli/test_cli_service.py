@@ -15,7 +15,7 @@ import pytest
 import yaml
 
 from node.demo.local_fleet import ROUTING, free_ports
-from node.workflows import systemctl, systemd, systemd_unit
+from node.workflows import lifecycle, systemctl, systemd, systemd_unit
 from tests.support import agents
 from tests.support.command_line import spore, until
 from tests.support.paths import ROOT
@@ -94,6 +94,26 @@ def test_a_unit_is_installed_and_removed(node: Path, tmp_path: Path, monkeypatch
     verbs = re.findall(r"^systemctl --user (?!show)(\S+)", (tmp_path / "told").read_text(), re.MULTILINE)
     assert verbs == ["daemon-reload", "enable", "restart", "disable", "daemon-reload", "reset-failed"]
     assert "there is no" in spore("service", "remove", "--user").stdout
+
+
+def test_the_lifecycle_commands_use_the_installed_unit(
+    node: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert spore("service", "install", "--user", "--name", "second").exit_code == 0
+    monkeypatch.setenv("FAILS", "start second")
+    assert "systemd could not start second.service" in spore("start").stderr
+    assert not (node / "agent.pid").exists()
+    assert spore("stop").exit_code == 0
+    assert "--no-ask-password stop second.service" in (tmp_path / "told").read_text()
+    assert lifecycle.log_command(node, 5, follow=False)[:4] == ["journalctl", "--user", "-u", "second"]
+
+    role = tmp_path / "system/spore.service"
+    role.parent.mkdir()
+    role.write_text(f"# Ansible managed\n[Service]\nExecStart=/opt/spore/current/bin/spore agent {tmp_path}/managed\n")
+    assert spore("init", tmp_path / "managed", "--node", "a", "--address", "127.0.0.1").exit_code == 0
+    assert systemctl.installed_unit(tmp_path / "managed") == systemd_unit.Unit("spore", system=True)
+    assert "remove.yml" in spore("leave", tmp_path / "managed").stderr
+    assert systemctl.installed_unit(tmp_path) is None
 
 
 def test_a_rejected_install_changes_nothing(node: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

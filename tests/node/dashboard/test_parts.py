@@ -301,3 +301,9 @@ def test_age_plots_its_rows_and_reports_a_write_error(agent: Agent, tmp_path: Pa
     assert set() < {row["prefix"] for row in json.loads(done.stdout)} <= drawn
     refused = spore("age", "--plot", tmp_path / "no" / "age.svg")
     assert (refused.exit_code, "cannot be written" in refused.stderr) == (1, True)
+
+
+def test_a_spot_node_that_is_not_expected_back_raises_no_alarm() -> None:
+    peers = [row | {"state": "down", "expected": row["node"] == "n-00000"} for row in fleet(2, 1)[1:]]
+    drawn = fleet_map.drawn(fleet_map.nodes(QUIET, peers))
+    assert ([row["node"] for row in drawn["away"]], drawn["states"]["gone"]) == (["n-00000"], 1)

@@ -1,0 +1,119 @@
+"""`spore doctor` and `spore du` without an agent, and doctor's checks on facts that are hard to produce."""
+
+import os
+import socket
+import time
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from node.pki.certificates import DAY_SECONDS
+from node.workflows.doctor.checks import diagnose
+from node.workflows.doctor.examination import Examination, Probe, clock_offset, examine
+from tests.support.command_line import printed, spore
+
+HOSTS = """cluster: fleet
+hosts:
+  a: {{address: "127.0.0.1:{port}", listen: "127.0.0.1:{port}", issuer: true}}
+  b: {{issuer: false}}
+  c: {{}}
+"""
+DISK = {"used_percent": 10, "cap_percent": 70, "accepting": True, "trouble": ""}
+UNLIMITED = {"egress": "all of a", "bytes_per_second": None, "by": "hosts file"}
+
+
+def create(directory: Path, port: int = 7946) -> Path:
+    directory.mkdir(exist_ok=True)
+    (directory / "distributed_hosts.yaml").write_text(HOSTS.format(port=port))
+    assert spore("init", directory, "--node", "a").exit_code == 0
+    return directory
+
+
+def peer(node: str, **facts: Any) -> dict[str, Any]:
+    usual = {"state": "alive", "ephemeral": False, "accepting": True, "policy": "same", "release": "1.0", "rtt_ms": 1}
+    return {"node": node, **usual, **facts}
+
+
+@pytest.fixture(scope="module")
+def healthy(tmp_path_factory: pytest.TempPathFactory) -> Examination:
+    found = examine(create(tmp_path_factory.mktemp("doctor")))
+    return replace(
+        found,
+        hosts_file=replace(found.hosts_file, warnings=()),
+        no_agent=None,
+        starts_at_boot=True,
+        taken_port=0,
+        installed_release="1.0",
+        status={"node": "a", "uptime_seconds": 5, "release": "1.0", "disk": DISK},
+        peers=[peer("b"), peer("c"), peer("spot", state="down", ephemeral=True, release="0.1")],
+        limits=[UNLIMITED],
+        probes=[Probe("b", "10.0.0.2:7946", "", 0.0), Probe("c", "10.0.0.3:7946", "", 0.5)],
+    )
+
+
+def test_a_healthy_node_passes_every_check(healthy: Examination) -> None:
+    findings = diagnose(healthy)
+    assert {finding.level for _, finding in findings} == {"ok"}
+    assert len({check for check, _ in findings}) == 8
+
+
+@pytest.mark.parametrize(
+    ("changes", "check", "level", "says"),
+    [
+        ({"starts_at_boot": False}, "agent", "warning", "spore service install"),
+        ({"peers": [peer("b"), peer("c", policy="differs")]}, "config", "problem", "differs on c"),
+        ({"now": time.time() + 70 * DAY_SECONDS}, "certificates", "warning", "spore renew"),
+        ({"now": time.time() - DAY_SECONDS}, "certificates", "problem", "clock"),
+        ({"probes": [Probe("b", "10.0.0.2:7000", "no answer")]}, "ports", "warning", "open TCP port 7000"),
+        ({"probes": [Probe("d", "10.0.0.4:7000", "no answer")]}, "ports", "problem", "spore remove d"),
+        ({"peers": [peer("b"), peer("c"), peer("d", state="down")]}, "ports", "problem", "no answer from d"),
+        ({"probes": [Probe("b", "", "", 0.0), Probe("c", "", "", 30.0)]}, "clocks", "warning", "service there"),
+        ({"probes": [Probe("b", "", "", -400.0), Probe("c", "", "", -400.0)]}, "clocks", "problem", "on this machine"),
+        ({"status": {"disk": DISK | {"used_percent": 67}}}, "disks", "warning", "spore du"),
+        ({"status": {"disk": DISK | {"accepting": False}}}, "disks", "problem", "max_disk_usage_percent"),
+        ({"peers": [peer("b"), peer("c", accepting=False)]}, "disks", "problem", "`spore doctor` on c"),
+        ({"limits": [UNLIMITED | {"bytes_per_second": 20_000_000}]}, "rate_limits", "warning", "20 MB/s by default"),
+        ({"limits": [UNLIMITED | {"by": "spore limit"}]}, "rate_limits", "warning", "default` ends"),
+        ({"installed_release": "1.1"}, "versions", "warning", "spore restart"),
+        ({"peers": [peer("b"), peer("c", release="")]}, "versions", "warning", "c (before 0.2.0)"),
+    ],
+)
+def test_each_fault_has_one_finding_with_a_remedy(
+    healthy: Examination, changes: dict[str, Any], check: str, level: str, says: str
+) -> None:
+    found = replace(healthy, **changes | {"status": healthy.status | changes.get("status", {})})
+    ((name, finding),) = [(name, finding) for name, finding in diagnose(found) if finding.level != "ok"]
+    assert (name, finding.level, bool(finding.remedy)) == (check, level, True)
+    assert says in f"{finding.message} {finding.remedy}"
+
+
+def test_a_slow_response_is_not_taken_for_a_wrong_clock() -> None:
+    assert [clock_offset(date, 100.5, 108.0) for date in (100, 108, 118, 89)] == [0, 0, 10, -10.5]
+
+
+def test_doctor_says_why_a_stopped_agent_would_not_start(tmp_path: Path) -> None:
+    assert spore("doctor", tmp_path).exit_code == 2
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        port = taken.getsockname()[1]
+        result = spore("doctor", create(tmp_path, port))
+    assert (result.exit_code, f"another program uses the agent's port {port}" in result.stdout) == (1, True)
+    (tmp_path / "distributed_hosts.yaml").write_text("cluster: fleet\nhosts: {a: {adress: x}}\n")
+    assert "line 2 of" in spore("doctor", tmp_path).stdout
+
+
+def test_du_counts_each_block_once_for_its_purpose(tmp_path: Path) -> None:
+    directory, size = create(tmp_path / "my node?"), 1 << 20
+    paths = ("models/a.pt", "peers/b/x", ".spore/trash/1", ".spore/versions/old", ".spore/staging/a/y", "../../outside")
+    for path in paths:
+        (file := Path(os.path.normpath(directory / "files" / path))).parent.mkdir(parents=True, exist_ok=True)
+        file.write_bytes(os.urandom(size))
+    os.link(directory / "files/models/a.pt", directory / "files/.spore/versions/link")
+    os.link(tmp_path / "outside", directory / "files/.spore/versions/watched")
+    (directory / "files/loop").symlink_to(directory)
+    facts = printed("du", directory)
+    megabytes = {row["purpose"]: round(row["bytes"] / size) for row in facts["purposes"]}
+    assert megabytes == {"own": 1, "replicas": 1, "trash": 1, "stored": 1, "incoming": 1, "linked": 1, "metadata": 0}
+    assert "replicas of other nodes" in spore("du", directory).stdout
+    assert spore("du", tmp_path).exit_code == 2
