@@ -16,10 +16,12 @@ from protocol.catalog import VERSIONS_MAX
 from protocol.catalog_cache import CatalogCache
 from protocol.clock import HybridClock, age_ms
 from protocol.effects import Commit, Effect, Entry, Log, Report, Send
+from protocol.errors import NO_REASON, Reason
 from protocol.fleet import BUILT_IN_KINDS, Fleet, Host, Kind, Routing
 from protocol.frameworks import Writers
 from protocol.messages import Message
 from protocol.names import is_composite, kind_in
+from protocol.scope import Access, GuestScope
 from protocol.values import Batch, Digest, Holding, HoldingKey, NodeId, Place, Record, RecordKey, State, StoreId, newer
 
 COPIES_MAX = 100_000  # cached `min_copies` results: ten kinds from each of 10,000 members
@@ -44,6 +46,7 @@ class Context:
     store: StoreId
     fleet: Fleet
     catalog: CatalogCache
+    scope: GuestScope | None = None  # set if this node is a guest
     clock: HybridClock = field(default_factory=HybridClock)
     now_ms: int = 0
     out: list[Effect] = field(default_factory=list)
@@ -125,6 +128,10 @@ class Context:
 
     def kind(self, name: str) -> Kind | None:
         return self._kinds.get(kind_in(name))
+
+    def scope_refusal(self, name: str) -> Reason:
+        """Return why this node may not write a name because it is a guest, or `NO_REASON`."""
+        return NO_REASON if self.scope is None else Access(self.node, self.scope, self.fleet).write_refusal(name)
 
     def writer(self, node: NodeId) -> NodeId:
         """Return the writer name of a node. Nodes that share a store count as one writer."""

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from protocol.effects import Entry, Source
 from protocol.fleet import Fleet
 from protocol.messages import Hello, Message, TableRows
+from protocol.scope import GuestScope
 from protocol.values import ChunkRange, Digest, Holding, NodeId, Place, Record, RecordKey
 
 
@@ -202,6 +203,15 @@ class SessionUp:
 
     peer: NodeId
     hello: Hello
+
+
+@dataclass(frozen=True, slots=True)
+class GuestUp:
+    """Like `SessionUp`, for a peer whose certificate has a scope."""
+
+    peer: NodeId
+    hello: Hello
+    scope: GuestScope
 
 
 @dataclass(frozen=True, slots=True)
@@ -450,6 +460,7 @@ Event = (
     | DurableFailed
     | RowsTaken
     | SessionUp
+    | GuestUp
     | SessionDown
     | Challenged
     | DialFailed

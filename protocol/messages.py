@@ -22,6 +22,7 @@
 | Unreachable | a sender that cannot dial the receiver of its offer | nothing; the receiver fetches |
 | RootPeerHello | a node whose store has the receiver's UUID | the receiver's own RootPeerHello |
 | Goodbye | a node that leaves | the session ends |
+| ScopeWanted | a guest | RowsMessage, then ScopePage |
 
 Membership messages are in `swim.claims`. Encoding and bounds are in `wire.codec`.
 """
@@ -304,6 +305,21 @@ class Goodbye:
     why: str
 
 
+@dataclass(frozen=True, slots=True)
+class ScopeWanted:
+    """A guest requests the `first` or the next page of the rows in its scope. With `follow`, also all later changes."""
+
+    first: bool
+    follow: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class ScopePage:
+    """Follows the rows of one page of a guest's scope, and says whether there are `more`."""
+
+    more: bool
+
+
 AboutRows = RowsMessage | CellsMessage | CellsWanted | Lacking | Prints | TableWanted | TablePage
 AboutBytes = (
     Offer
@@ -318,7 +334,7 @@ AboutBytes = (
     | RootPeerHello
     | IndirectQuery
 )
-Message = Hello | Farewell | Goodbye | AboutRows | AboutBytes | claims.Message
+Message = Hello | Farewell | Goodbye | AboutRows | AboutBytes | ScopeWanted | ScopePage | claims.Message
 
 HAVE = "have"  # a success: the receiver already holds the digest and has committed the offered record
 BUSY = "busy"  # a temporary refusal: the receiver has too many transfers

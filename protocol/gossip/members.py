@@ -226,6 +226,9 @@ class Membership:
     def is_alive(self, node: NodeId) -> bool:
         return node in self.alive or node == self.ctx.node
 
+    def is_connected(self, node: NodeId) -> bool:
+        return node in self.sessions
+
     def neighbours(self) -> Sequence[NodeId]:
         """Return the peers to which we gossip new rows: the next live, connected node on each ring."""
         return self.swim.neighbours()

@@ -8,6 +8,7 @@ gets the reason for each refusal, and then tries another store.
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Collection
 from random import Random
 
 from protocol import messages as m
@@ -63,21 +64,24 @@ class Inbound:
 
     # --- offers ---
 
-    def on_offer(self, peer: NodeId, offer: m.Offer) -> None:
-        """Handle a peer's offer of artifacts. For data already stored here, commit the record before acknowledging."""
+    def on_offer(self, peer: NodeId, offer: m.Offer, unproven: Collection[Digest] = ()) -> None:
+        """Handle a peer's offer of artifacts. For data already stored here, commit the record before acknowledging.
+
+        The digests in `unproven` must be uploaded even if they are stored here, because a guest offers them.
+        """
         records = [item.record for item in offer.parcels]
         self.ctx.catalog.expect([record.name for record in records], [record.digest for record in records])
-        named = [record for record in records if self._only_lacks_record(record)]
+        named = [record for record in records if record.digest not in unproven and self._only_lacks_record(record)]
         if not named:
-            self._judge(peer, offer)
+            self._judge(peer, offer, unproven)
             return
         rows = Rows(tuple(record for record in named if not self.ctx.knows_record(record)))
 
         def judge(error: str = "") -> None:
             if not error:
                 self.publications.tell(rows)
-            if peer in self.members.sessions:
-                self._judge(peer, offer)
+            if self.members.is_connected(peer):
+                self._judge(peer, offer, unproven)
 
         self.ctx.commit(Batch(rows), judge, judge)
 
@@ -86,7 +90,7 @@ class Inbound:
         held = self.policy.holds(record.digest) and not self.policy.refusal(record)
         return held and self.ctx.catalog.record(record.key) is None
 
-    def _judge(self, peer: NodeId, offer: m.Offer) -> None:
+    def _judge(self, peer: NodeId, offer: m.Offer, unproven: Collection[Digest]) -> None:
         if offer.pull and len(offer.parcels) == 1 and self._may_pull(offer.parcels[0].record):
             self._offered_pull(peer, offer.transfer, offer.parcels[0].record)
             return
@@ -96,7 +100,7 @@ class Inbound:
             return  # a duplicate of a transfer in progress, which will be answered
         self._supersede(incoming)
         full = len(self.incoming) >= INCOMING_MAX or len(self.arriving) + len(offer.parcels) > ARRIVING_MAX
-        incoming.verdicts = self._verdicts(incoming.offered) if not full else [m.BUSY] * len(incoming.offered)
+        incoming.verdicts = self._verdicts(records, unproven) if not full else [m.BUSY] * len(records)
         if not self.members.own.address:
             incoming.verdicts = [
                 self._fetch_instead(peer, *pair) for pair in zip(incoming.offered, incoming.verdicts, strict=True)
@@ -156,12 +160,12 @@ class Inbound:
         self.wanted[record.digest] = Wanted(record, self.ctx.now_ms, peer)
         return m.BUSY
 
-    def _verdicts(self, records: list[Record]) -> list[str]:
+    def _verdicts(self, records: list[Record], unproven: Collection[Digest] = ()) -> list[str]:
         """Return "" (accept) or a refusal for each offered record. Duplicate content is transferred only once."""
         verdicts = []
         coming: set[Digest] = set()
         for record in records:
-            verdict = m.BUSY if record.digest in coming else self._verdict(record)
+            verdict = m.BUSY if record.digest in coming else self._verdict(record, record.digest in unproven)
             if not verdict:
                 coming.add(record.digest)
             elif verdict == m.HAVE:
@@ -169,13 +173,13 @@ class Inbound:
             verdicts.append(verdict)
         return verdicts
 
-    def _verdict(self, record: Record) -> str:
+    def _verdict(self, record: Record, unproven: bool) -> str:
         """Return why an offered artifact is refused, or "" to accept it."""
         if self.stopping:
             return m.LEAVING
         if refusal := "" if record.digest in self.requested_uploads.open else self.policy.refusal(record):
             return refusal
-        if self.policy.holds(record.digest):
+        if self.policy.holds(record.digest) and not unproven:
             known = self.ctx.catalog.record(record.key) is not None
             return m.HAVE if known else "its record could not be written"
         if record.digest in self.arriving:
@@ -371,7 +375,7 @@ class Inbound:
         else:
             self.on_arrived(Arrived(self.ctx.node, transfer, (), ((record, error),)))
 
-    def _given_up(self, peer: NodeId, transfer: int) -> list[Record]:
+    def cancel_offer(self, peer: NodeId, transfer: int) -> list[Record]:
         """Close an offer that its sender cannot upload, and return the records that we had accepted."""
         incoming = self.incoming.get((peer, transfer))
         if incoming is None or self.publications.is_under_way(incoming):
@@ -381,7 +385,7 @@ class Inbound:
 
     def on_unreachable(self, peer: NodeId, message: m.Unreachable) -> None:
         """Fetch the accepted artifacts ourselves, by any transport, because their sender cannot dial us."""
-        for record in self._given_up(peer, message.transfer):
+        for record in self.cancel_offer(peer, message.transfer):
             self.wanted[record.digest] = Wanted(record, self.ctx.now_ms, peer, unconnected_ms=1)
         self.pump()
 

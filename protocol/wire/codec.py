@@ -317,6 +317,13 @@ _TABLE: dict[int, tuple[type, int, Pack, Unpack]] = {
     21: (m.Pieces, 3, lambda x: [x.digest, _pack_bits(x.have), _pack_bits(x.asked)], _unpack_pieces),
     22: (m.Fetchers, 2, lambda x: [x.digest, list(x.nodes)], _unpack_fetchers),
     8: (m.Goodbye, 1, lambda x: [_clip(x.why)], lambda f: m.Goodbye(as_text(f[0], REASON_CHARS_MAX, "reason"))),
+    45: (
+        m.ScopeWanted,
+        2,
+        lambda x: [x.first, x.follow],
+        lambda f: m.ScopeWanted(as_bool(f[0], "first"), as_bool(f[1], "follow")),
+    ),
+    46: (m.ScopePage, 1, lambda x: [x.more], lambda f: m.ScopePage(as_bool(f[0], "more"))),
     33: (m.Confirm, 1, _pack_confirm, _unpack_confirm),
     34: (m.Confirmed, 2, _pack_confirmed, _unpack_confirmed),
     35: (

@@ -32,6 +32,7 @@ LAYERS = {
         errors
         names multimap config_hash backoff
         values fleet
+        scope
         chunks clock frameworks composites
         sketch swim placement links
         catalog messages verdict
@@ -40,7 +41,7 @@ LAYERS = {
         gossip
         replication
         transfers streams
-        shutdown maintenance
+        shutdown maintenance guests
         core
     """,
     "storage": """

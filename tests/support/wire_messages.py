@@ -69,6 +69,8 @@ MESSAGES: dict[str, m.Message] = {
     "pieces": m.Pieces(D1, 0b1_0000_0001, 1 << 9),
     "fetchers": m.Fetchers(D1, ("alpha", "beta")),
     "goodbye": m.Goodbye("nothing at risk"),
+    "scope wanted": m.ScopeWanted(first=True, follow=True),
+    "scope page": m.ScopePage(more=True),
 }
 
 
@@ -185,6 +187,8 @@ messages = st.one_of(
         st.builds(lambda r, why: (m.Unsafe(r.key, r.digest, r.size, 0, why),), records, sentences),
     ),
     st.builds(m.Goodbye, sentences),
+    st.builds(m.ScopeWanted, st.booleans(), st.booleans()),
+    st.builds(m.ScopePage, st.booleans()),
 )
 
 
