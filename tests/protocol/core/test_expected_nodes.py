@@ -20,5 +20,5 @@ from tests.support.cores import Bench, member
 def test_an_absent_node_is_expected_unless_it_is_ephemeral_and_lost_nothing(facts: dict, expected: bool) -> None:
     members = Bench().boot().core.members
     before = members.down()
-    members.on_member(replace(member("rented"), **facts))  # as after a restart: only its row is known
-    assert (members.is_expected("rented"), members.down() - before) == (expected, expected)
+    members.on_member(replace(member("gamma"), **facts))  # as after a restart: only its row is known
+    assert (members.is_expected("gamma"), before - members.down()) == (expected, not expected)
