@@ -112,6 +112,8 @@ class Resolved(TypedDict):
     name: str
     match: str
     stream: bool
+    names: list[str]
+    message: str
 
 
 class ConflictCopy(TypedDict):

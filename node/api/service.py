@@ -17,6 +17,7 @@ from node.api.handlers.policy import PolicyHandler
 from node.api.handlers.progress import ProgressHandler
 from node.api.handlers.put import PutHandler
 from node.api.handlers.removal import RemovalHandler
+from node.api.handlers.resolve import ResolveHandler
 from node.api.handlers.risk import RiskHandler
 from node.api.handlers.safety import SafetyHandler
 from node.api.handlers.status import StatusHandler
@@ -54,6 +55,7 @@ class Service(AgentApi):
             "progress": progress,
             "put": self._put,
             "removal": RemovalHandler(agent),
+            "resolve": ResolveHandler(agent),
             "risk": risk,
             "safety": safety,
             "status": status,

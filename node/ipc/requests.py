@@ -82,6 +82,7 @@ ROUTES: Mapping[str, Route] = {
         },
     ),
     "latest": Route("listing", {"glob": _TEXT}),
+    "resolve": Route("resolve", {"text": _TEXT, "path": _WORD, "exists": _FLAG}),
     "here": Route("conflict", {"name": _TEXT}),
     "ls": Route("listing", {"glob": _GLOB}),
     "browse": Route("listing", {"glob": _GLOB, "after": _WORD, "limit": Argument(int, 100, 1_000)}),

@@ -13,7 +13,7 @@ from blake3 import blake3
 
 from node.agent.agent import Agent
 from node.api import responses as r
-from node.api.lookup import newest_matching, newest_version, version_by_digest
+from node.api.lookup import newest_matching, newest_version, require_plain, version_by_digest
 from node.api.permissions import require_readable
 from node.api.reader import Copy, open_copy, other_holders
 from node.api.responses import version_of
@@ -48,6 +48,7 @@ class GetHandler:
             if user:
                 await require_readable(self.agent, around[0], user, around[1])
             return await self._get_from_folder(*around)
+        require_plain(record)
         if user:
             await require_readable(self.agent, record, user)
         copy = await open_copy(self.agent, record)

@@ -16,11 +16,12 @@ from node.agent.agent import Agent
 from node.agent.safety.group import ask_members
 from node.agent.safety.inspection import OVERTIME_SECONDS, Inspection, within
 from node.api import responses as r
-from node.api.handlers.backup import back_up_all, back_up_version, require_bucket
+from node.api.handlers.backup import back_up_all, require_bucket
 from node.api.handlers.policy import PolicyHandler
 from node.api.handlers.unprotected import ROWS_MAX, UnprotectedHandler
-from node.api.lookup import ask_core, deadline_ms, newest_version
+from node.api.lookup import deadline_ms, newest_of
 from node.api.responses import totals
+from node.api.waiting import wait_for_backup, wait_for_version
 from node.ingest.barrier import ingest_barrier
 from node.ipc.errors import EXIT_USAGE, ApiError
 from node.ipc.folder_names import record_name
@@ -57,10 +58,9 @@ class SafetyHandler:
                 code=Code.UNDER_REPLICATED,
             )
         until_ms = deadline_ms(self.agent, timeout_seconds)
-        answer = await ask_core(self.agent, lambda number: e.Await(number, record.name, copies, domains, until_ms))
-        record = answer.record or record
+        answer = await wait_for_version(self.agent, record, copies, domains, until_ms)
         _require_ingested(record, late)
-        return {"name": record.name, "digest": record.digest.hex(), "copies": answer.copies, "durable": answer.durable}
+        return answer
 
     async def outside(self, name: str, timeout_seconds: float) -> r.BackedUp:
         began = time.monotonic()
@@ -68,14 +68,14 @@ class SafetyHandler:
         _require_ingested(record, late)
         own = self.agent.core.acceptance.own_pending(record.name)
         left_seconds = timeout_seconds and max(SURVEY_SECONDS_MIN, began + timeout_seconds - time.monotonic())
-        return await back_up_version(self.agent, own or record, left_seconds)
+        return await wait_for_backup(self.agent, own or record, left_seconds)
 
     async def _just_written(self, name: str, seconds: float) -> tuple[Record, dict[str, Reason]]:
         """Ingest an artifact's file. Return its newest version, and why a later write is pending. Raises ApiError."""
         late = await self._ingest_name(name, seconds)
         try:
             # Resolve the name again: it may have been ingested just now.
-            return newest_version(self.agent, record_name(self.agent.manifest, called(name))), late
+            return newest_of(self.agent, record_name(self.agent.manifest, called(name))), late
         except ApiError:
             if late:
                 raise ApiError(

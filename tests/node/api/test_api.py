@@ -225,7 +225,20 @@ def test_every_command_is_answered(tmp_path: Path) -> None:
         assert [command for command, _ in world.api.calls[1:] if command != "peers"] == [
             command for command in asked if command != "peers"
         ]
-        elsewhere = {"put", "get", "ls", "contents", "events", "verify", "lend", "sync", "tunnel", "find", "counts"}
+        elsewhere = {
+            "resolve",
+            "put",
+            "get",
+            "ls",
+            "contents",
+            "events",
+            "verify",
+            "lend",
+            "sync",
+            "tunnel",
+            "find",
+            "counts",
+        }
         assert set(asked) | elsewhere | {"take", "latest", "transfer", "matching", "trash", "undelete"} == set(COMMANDS)
 
     run(tmp_path, body)
