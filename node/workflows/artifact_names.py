@@ -28,7 +28,7 @@ def name_sources(files: tuple[str, ...], kind: str | None, name: str | None, dir
     for file in files:
         path = None if file == "-" else Path(file)
         named = name if name is not None else Path(os.path.abspath(file)).name
-        sources.append(Source(path, kind or _kind_of(path or Path(named), fleet), named))
+        sources.append(Source(path, kind or _kind_of(path or Path(named), fleet, path is not None), named))
     _reject_duplicate_names(sources)
     return sources
 
@@ -44,7 +44,7 @@ def _fleet(directory: Path) -> Fleet:
         raise CommandError(message, EXIT_USAGE, code=Code.INVALID_CONFIG) from error
 
 
-def _kind_of(path: Path, fleet: Fleet | None) -> str:
+def _kind_of(path: Path, fleet: Fleet | None, is_file: bool) -> str:
     """Return the first kind whose globs match the path or a suffix of it: `/mnt/run7/models/best.pth` is a model.
 
     A directory that matches no glob gets the kind of its files, if they all have the same one. Anything else gets the
@@ -60,6 +60,8 @@ def _kind_of(path: Path, fleet: Fleet | None) -> str:
         kind = found.pop() if len(found) == 1 else None
     if kind is not None:
         return kind
+    if is_file and not os.path.lexists(path):
+        raise CommandError(f"{path} does not exist", EXIT_USAGE, code=Code.FILE_MISSING)
     return FILE_KIND
 
 

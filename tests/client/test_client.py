@@ -134,13 +134,12 @@ def test_invalid_calls_raise_specific_errors(fleet: LocalFleet) -> None:
     write_folder(Path("linked"), {"a": b"a"}).joinpath("out").symlink_to("..")
     write_folder(Path("busy"), {"a.db": b"a", "a.db-wal": b"b"})
     for call, error, words in [
-        (lambda: spore.put("notes.txt"), spore.Refused, r"say which with kind= \(game, model"),
         (lambda: spore.put(bytes(20 << 20), kind="none", name="x"), spore.Refused, "there is no kind 'none'"),
         (lambda: spore.put("notes.txt", kind="npz", name="../x"), spore.Refused, "is not usable"),
         (lambda: spore.put("pipe", kind="npz"), spore.Refused, "not a regular file"),
         (lambda: spore.put("linked", kind="npz"), spore.Refused, "a link out of the folder"),
         (lambda: spore.put("busy", kind="npz"), spore.Refused, "a database in use"),
-        (lambda: spore.put(b"x"), spore.Refused, "give kind= and name="),
+        (lambda: spore.put(b"x"), spore.Refused, "give name="),
         (lambda: spore.put("notes.txt", kind="npz", timeout=0), spore.Refused, "None for no limit"),
         (lambda: spore.put("nowhere.pth"), FileNotFoundError, "nowhere.pth"),
         (lambda: spore.get("model/none"), spore.NotFound, "there is no artifact model/none"),

@@ -4,7 +4,7 @@ import { ask, dueAgain, isLive, state } from "./agent.js";
 import { openDetails, pin, problem, sync } from "./dialogs.js";
 import { button, calm, chip, dated, h, head, name, pager, sentence, show, table } from "./dom.js";
 import { awayState, stateChip } from "./fleet.js";
-import { bytes, clock, counted, number } from "./words.js";
+import { bytes, clock, counted, number, some } from "./words.js";
 
 const PAGE_ROWS = 10;
 const TYPING_MS = 250;
@@ -36,7 +36,7 @@ function listed(found, text) {
     bytes(row.size),
     row.copies > 1 ? number(row.copies) : chip(String(row.copies), "warn"),
   ];
-  const none = text ? "No artifact matches." : sentence("None yet. Write into a watched directory, or `spore put FILE`.");
+  const none = text ? "No artifact matches." : sentence("None yet. Use `spore watch DIR` or `spore put FILE`.");
   return [
     rows.length ? table(["Name", "Written on.roomy", "Size.number", "Copies.number"], rows.map(cells)) : calm(none),
     pager(`Page ${number(starts.length)}`, starts.length > 1 && turn(starts.slice(0, -1)), found.length > rows.length && turn([...starts, rows.at(-1).name])),
@@ -73,7 +73,8 @@ export function openArtifact(called) {
     return [
       h("p.chips", found.durable ? chip("durable", "good") : chip("not durable yet", "warn"), h("span.note", `${bytes(found.size)}, written on ${found.origin}`)),
       h("h3", "Holders"),
-      found.holders.length ? table(["Node", "Domain.roomy", "State", "Pin.number"], found.holders.map(holder)) : calm("No node has reported a copy yet."),
+      found.holders.length ? table(["Node", "Domain.roomy", "State", "Pin.number"], found.holders.map(holder)) : calm(found.partial?.length ? "No node has all its parts." : "No node has reported a copy yet."),
+      found.partial?.length > 0 && h("p.note", `Some of its parts are also on ${some(found.partial)}.`),
       h("h3", "Versions"),
       table(["Digest", "Modified", "Written on.roomy", "Size.number", "Copies.number.roomy"], versions.slice(0, 100).map(version)),
       versions.length > 100 && h("p.note", sentence(`and ${number(versions.length - 100)} more: \`spore versions\` lists them`)),

@@ -7,9 +7,10 @@ import { showDetails } from "./dialogs.js";
 import { chip, h, sentence, show, visible } from "./dom.js";
 import { showFleet } from "./fleet.js";
 import { ANSWERS, showAlarms, showUnprotected, showVerdict, verdictState } from "./safety.js";
+import { showWatches } from "./watches.js";
 import { span } from "./words.js";
 
-const PARTS = [showVerdict, showAlarms, showUnprotected, showTransfers, showFleet, showArtifacts, showAges, showConflicts, showBackups, showEvents, showDetails];
+const PARTS = [showVerdict, showAlarms, showWatches, showUnprotected, showTransfers, showFleet, showArtifacts, showAges, showConflicts, showBackups, showEvents, showDetails];
 const COLOURS = { yes: "#1a9a55", no: "#e08600" };
 const SPOKEN_MS = 3000; // screen readers do not announce a verdict that changes sooner
 let icon, spoken;

@@ -121,8 +121,8 @@ def test_the_kind_of_a_directory_is_inferred_from_its_files(agent: Agent) -> Non
     assert printed("put", "run")["name"] == "model/run"
     Path("run/games").mkdir()
     Path("run/games/a.db").write_bytes(b"x")
-    result = spore("put", "run")
-    assert (result.exit_code, result.stderr.startswith("spore: no kind's globs match run; say which")) == (2, True)
+    spore("put", "run")
+    assert agent.api.puts[-1].kind == "file"
 
 
 def test_a_directory_that_cannot_be_archived_completely_is_rejected(agent: Agent) -> None:
