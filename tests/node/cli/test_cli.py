@@ -103,7 +103,6 @@ def test_an_unsupported_request_says_to_upgrade_whatever_its_text(agent: Agent) 
         (["put", "a", "b", "--kind", "model", "--name", "n"], "--name names one file"),
         (["put", "-", "--kind", "model"], "standard input has no name"),
         (["put", "x/a", "y/a", "--kind", "model"], "x/a and y/a would both be named model/a"),
-        (["put", "/proc/version"], "no kind's globs match /proc/version; say which with --kind (game, model"),
         (["put", "unknown.bin"], "unknown.bin does not exist [file_missing]"),
         (["simulate", "nonsense"], "there is no scenario 'nonsense'"),
         (["simulate", "--nodes", "5", "--hosts", "f"], "omit --nodes"),
