@@ -15,7 +15,7 @@ from fnmatch import fnmatchcase
 from hashlib import blake2b
 
 from protocol.errors import NO_REASON, Code, Reason, SporeError
-from protocol.fleet import BUILT_IN_KINDS, WATCH_KIND, Fleet, Kind
+from protocol.fleet import BUILT_IN_KINDS, Fleet, Kind
 from protocol.names import FOLDER_KIND, INDEX_KIND, PART_KIND, RESERVED_KIND, called
 from protocol.values import NO_DIGEST, STORE_BYTES, Member, NodeId, Record, StoreId
 
@@ -142,6 +142,9 @@ class Access:
         owner = self.fleet.kind_of_path(path)  # `checkpoint/models/best.pth` would be written to a model's path
         return owner is None or owner.name == kind.name or self._writes(f"{owner.name}/{path}")
 
+    def readable(self, records: Iterable[Record]) -> tuple[Record, ...]:
+        return tuple(record for record in records if self.may_read(record.name))
+
     def may_read_content(self, sharers: Iterable[Record]) -> bool:
         """Whether the guest may read the content that these live records share."""
         return any(record.digest != NO_DIGEST and self.may_read(record.name) for record in sharers)
@@ -209,4 +212,4 @@ def _stream_of(name: str) -> str:
     """Return the visible name that a retirement or a run's lease is about, or "" for another control record."""
     if name.startswith(_RETIRED):
         return name.removeprefix(_RETIRED).rpartition("/")[0]
-    return next((f"{WATCH_KIND}/{name.removeprefix(prefix)}" for prefix in _RUNS if name.startswith(prefix)), "")
+    return next((name.removeprefix(prefix) for prefix in _RUNS if name.startswith(prefix)), "")

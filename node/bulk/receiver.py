@@ -10,6 +10,7 @@ import contextlib
 from collections.abc import Callable
 
 from node.bulk.inbox import Expected, Item
+from node.bulk.possession import Possession
 from node.bulk.progress import DISK, NETWORK
 from node.bulk.store import BulkBlobStore
 from node.bulk.stream import StreamBrokenError, sentence_of
@@ -46,8 +47,15 @@ class Receiver:
     """Reads one upload stream. `receive` raises StreamBrokenError. The caller must always call `close`."""
 
     def __init__(
-        self, expected: Expected, blobstore: BulkBlobStore, frames: FrameReader, on_wrong_bytes: WrongBytesHook
+        self,
+        expected: Expected,
+        blobstore: BulkBlobStore,
+        frames: FrameReader,
+        on_wrong_bytes: WrongBytesHook,
+        possession: Possession | None = None,
     ) -> None:
+        """With `possession`, the sender is a guest, and an artifact is complete only if it has sent all of it."""
+        self._possession = possession
         self._expected = expected
         self._blobstore = blobstore
         self._frames = frames
@@ -186,6 +194,8 @@ class Receiver:
         self._require(fits and opened.left_chunks >= 0, f"sent chunk {frame.index}, which was not asked for")
         if self._store(opened, frame.length, lambda partial: partial.write_chunk(frame.index, view)):
             self._expected.meter.moved(frame.length)
+            if self._possession is not None:
+                self._possession.note(self._peer, opened.record, frame.index)
 
     def _store(self, opened: _Open, size: int, act: Callable[[Partial], None]) -> bool:
         """Run a write for the large artifact being received. Return False on failure, keeping the first error."""
@@ -211,7 +221,7 @@ class Receiver:
                 opened.partial.close()
             except (StoreError, OSError) as error:
                 complete, opened.error = False, opened.error or sentence_of(error)
-        if complete:
+        if complete and (self._possession is None or self._possession.is_proven(self._peer, opened.record)):
             self._expected.settle(opened.item)
         elif opened.error or not interrupted:
             self._expected.settle(opened.item, opened.error or "the upload ended with chunks still missing")

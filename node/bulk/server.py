@@ -12,6 +12,8 @@ The listener passes on sockets whose ClientHello asks for ALPN `spore-bulk`, and
 peer's certificate is checked in the handshake and at every request, so an open connection does not outlive a
 revocation. A file is checked between each read and send, so a modified file ends the connection instead of serving
 wrong bytes.
+
+A guest may send only the requests in `_GUEST_REQUESTS`, and must be allowed to read every digest in them.
 """
 
 from __future__ import annotations
@@ -39,6 +41,7 @@ from node.bulk.http1 import (
     response_head,
 )
 from node.bulk.inbox import Expected, Inbox
+from node.bulk.possession import Possession
 from node.bulk.progress import Progress
 from node.bulk.receiver import Receiver, WrongBytesHook
 from node.bulk.speculative_receiver import GUESS_PATH
@@ -48,7 +51,8 @@ from node.bulk.throttle import PRIORITY_HEADER, Throttle
 from node.bulk.tls_socket import TlsSocket
 from node.bulk.upload_frames import FrameReader
 from node.bulk.xor_delta import XorDeltaWriter
-from node.pki.admission import PeerRejectedError, explain_handshake_error
+from node.pki.admission import PeerRejectedError, explain_handshake_error, outside_scope
+from node.pki.certificates import CertificateFacts
 from node.pki.tls import IdentityContexts
 from protocol.chunks import CHUNK_BYTES, LIST_PAGE_CHUNKS, chunk_count
 from protocol.effects import Report
@@ -71,6 +75,8 @@ _DIFFERENCE = re.compile(
 _RELAY = re.compile(r"/v1/relay/([0-9a-f]{64})(/done)?")
 _PUSH = re.compile(r"/v1/push/(\d{1,19})")
 _REQUEST = re.compile(r"(GET|POST) (\S{1,1024}) HTTP/1\.1")
+_DIGEST = re.compile(r"[0-9a-f]{64}")
+_GUEST_REQUESTS = {"GET": (_BLOB, _CHUNKS, _BLOCKS, _DIFFERENCE), "POST": (_BLOCKS, _RELAY, _PUSH)}
 
 
 class RelayHandler(Protocol):
@@ -111,6 +117,8 @@ class BulkServer:
         self.throttle = throttle
         self.hooks = hooks
         self.inbox = Inbox(hooks.on_arrived)
+        self.possession = Possession()
+        self.may_read: Callable[[CertificateFacts, Digest], bool] = lambda guest, digest: False
         self.relay_server: RelayHandler | None = None  # None disables relaying
         # blocks until the tunnel ends, or returns why it is rejected
         self.tunnel: Callable[[Stream, Head], str] | None = None
@@ -201,6 +209,7 @@ class _Connection:
         self._server = server
         self._stream = stream
         self._buffer = memoryview(b"")
+        self._is_guest = True  # until the certificate is checked
         self._xor_delta: XorDeltaWriter | None = None
 
     def run(self) -> None:
@@ -215,11 +224,20 @@ class _Connection:
 
     def _answer(self, head: Head) -> bool:
         """Handle one request. Return whether the connection can be reused."""
-        self._server.contexts.check(self._stream.certificate)
+        facts = self._server.contexts.check(self._stream.certificate)
         request = _REQUEST.fullmatch(head.line)
         if not request:
             raise BadHeadError(f"{head.line[:60]!r} is not a request that this port serves")
-        method, path = request[1], request[2]
+        method, path, self._is_guest = request[1], request[2], facts.scope is not None
+        if self._is_guest and not self._is_in_scope(facts, method, path):
+            return self._refuse(403, outside_scope(facts), keep=False)
+        return self._route(method, path, head)
+
+    def _is_in_scope(self, guest: CertificateFacts, method: str, path: str) -> bool:
+        listed = any(pattern.fullmatch(path) for pattern in _GUEST_REQUESTS[method])
+        return listed and all(self._server.may_read(guest, bytes.fromhex(each)) for each in _DIGEST.findall(path))
+
+    def _route(self, method: str, path: str, head: Head) -> bool:
         keep = not head.closes and self._server.keeps()
         blocks = _BLOCKS.fullmatch(path)
         if method == "POST" and blocks:
@@ -371,7 +389,8 @@ class _Connection:
     def _receive(self, expected: Expected, waits: bool) -> bool:
         """Receive an upload and report its result exactly once. Return whether the request body was complete."""
         frames = FrameReader(ChunkedBody(self._stream), self._stream.peer)
-        receiver = Receiver(expected, self._server.blobstore, frames, self._server.hooks.on_wrong_bytes)
+        possession = self._server.possession if self._is_guest else None
+        receiver = Receiver(expected, self._server.blobstore, frames, self._server.hooks.on_wrong_bytes, possession)
         why = "the upload was interrupted"
         try:
             if waits:

@@ -19,12 +19,17 @@ from protocol.names import OWN_FOLDER
 STATED = "its entry in the hosts file"  # must match `node.config.checks`; detection never overrides it
 
 
-def on_this_machine(fleet: Fleet, node: str, env: Mapping[str, str], machine: Machine, laptop: bool = False) -> Fleet:
+def on_this_machine(
+    fleet: Fleet, node: str, env: Mapping[str, str], machine: Machine, laptop: bool = False, guest: bool = False
+) -> Fleet:
     """Return the cluster config with this node's detected and environment settings applied. Raises ConfigError."""
     host = _detected(fleet, fleet.host(node), machine)
     if laptop:
         host = replace(host, excluded=True, address=None, advertise=None, listen="127.0.0.1:0")
     host = apply_host_environment(host, env)
+    if guest:  # members never dial a guest, and they upload its artifacts to the buckets
+        unbacked = {**host.overrides, "allowed_external_storage": ()}
+        host = replace(host, address=None, advertise=None, listen="127.0.0.1:0", ephemeral=True, overrides=unbacked)
     host = _limited(fleet, host, env)
     overrides = _overrides(fleet, host, env, machine)
     if overrides:

@@ -6,8 +6,8 @@ at either end. If both sides dial at once, the session dialled by the smaller no
 A later dial replaces the session, because the peer has lost it or restarted (a new `instance`). A new instance could
 also be another machine with a copy of the identity, so the core first probes the old one (`Challenged`).
 
-Each peer's events are ordered: `SessionUp`, any number of `Received`, `SessionDown`. They come from this module's tasks
-and never from inside `send`, `dial` or `hangup`, so callers are not re-entered.
+Each peer's events are ordered: `SessionUp` or `GuestUp`, any number of `Received`, `SessionDown`. They come from this
+module's tasks and never from inside `send`, `dial` or `hangup`, so callers are not re-entered.
 """
 
 from __future__ import annotations
@@ -42,12 +42,13 @@ from node.network.session import (
     close_socket,
     ending,
 )
+from node.pki.administration import from_ephemeral
 from node.pki.admission import PeerRejectedError
-from node.pki.certificates import CertificateFacts
+from node.pki.certificates import CertificateFacts, describe
 from node.pki.rejection_log import RefusalLog
 from node.pki.tls import IdentityContexts, shown_certificate
 from protocol.effects import Report
-from protocol.events import Challenged, DialFailed, Event, Received, SessionDown, SessionUp
+from protocol.events import Challenged, DialFailed, Event, GuestUp, Received, SessionDown, SessionUp
 from protocol.messages import Hello, Message
 from protocol.values import NodeId
 from protocol.wire import codec as wire
@@ -368,7 +369,8 @@ class Sessions:
         self.releases[session.peer] = session.hello.release
         session.ping()
         try:
-            self._on_event(SessionUp(session.peer, session.hello))
+            peer, hello, scope = session.peer, session.hello, describe(session.certificate or b"").scope
+            self._on_event(GuestUp(peer, hello, scope) if scope else SessionUp(peer, hello))
         except Exception as error:  # do not leave it without a reader and writer: `_live` closes it and emits the event
             session.end(f"internal error at session start: {type(error).__name__}: {error}")
             self._report(Report("error", "session-failed", f"session with {session.peer}: {session.why}"))
@@ -418,7 +420,17 @@ class Sessions:
             session.faulty = True
             session.end(f"unreadable message: {error}", CODE_REFUSED)
         else:
-            self._on_event(Received(session.peer, message))
+            self._on_event(Received(session.peer, self._permitted(session, message)))
+
+    def _permitted(self, session: Session, message: Message) -> Message:
+        """Drop the revocations and removals that an ephemeral peer may have made up."""
+        if not describe(session.certificate or b"").ephemeral:
+            return message
+        permitted = from_ephemeral(self._contexts, message)
+        if permitted is not message:
+            why = "ignored a revocation or removal that no persistent node has signed"
+            self._refusals.refused("administration", session.peer, why)
+        return permitted
 
     def _strike(self, peer: NodeId, why: str) -> None:
         self._refusals.refused("wire", peer, why)

@@ -15,6 +15,8 @@
 
 The certificate is checked on every request, so revocation affects open connections. If a file changes while it is sent,
 the connection is aborted: the client sees a short body, never wrong bytes. Agents use the faster `node.bulk`.
+
+A guest may use only `GUEST_ROUTES`, and must be allowed to read the digest in the path.
 """
 
 from __future__ import annotations
@@ -34,7 +36,7 @@ from node.bulk.store import read_checked
 from node.bulk.throttle import PRIORITY_HEADER
 from node.network.app_server import AppServer
 from node.network.metrics_port import TEXT
-from node.pki.admission import PeerRejectedError
+from node.pki.admission import PeerRejectedError, outside_scope
 from node.pki.certificates import REQUEST_BYTES_MAX, CertificateFacts
 from node.pki.identity import IdentityError
 from node.pki.rejection_log import RefusalLog
@@ -56,6 +58,7 @@ IDLE_SECONDS = 75.0  # between requests, or within a request's headers
 STOP_SECONDS = 2.0  # for running requests when the agent stops
 
 NOT_STORED = "this node does not hold that digest: ask one that does (`spore where`)"
+GUEST_ROUTES = frozenset(("/v1/blob/{digest}", "/v1/chunks/{digest}", "/v1/healthz", "/v1/session", "/v1/renew"))
 _DIGEST = re.compile(r"[0-9a-f]{64}")
 _COUNT = re.compile(r"[0-9]{1,12}")
 
@@ -114,6 +117,7 @@ class Web(AppServer):
         self._refusals = refusals
         self._pace = pace
         self.remove_node: Callable[[str], Awaitable[object]] | None = None  # set once the agent has started
+        self.may_read: Callable[[CertificateFacts, Digest], bool] = lambda guest, digest: False  # blocks
         self._threads = ThreadPoolExecutor(READ_THREADS, thread_name_prefix="web")
         self._streams = asyncio.Semaphore(STREAMS_MAX)
         app = web.Application(middlewares=[self._admit], client_max_size=REQUEST_BYTES_MAX)
@@ -143,16 +147,24 @@ class Web(AppServer):
         if request.transport is None or request.transport.is_closing():
             return hung_up(request)
         try:
-            self._facts(request)
+            facts = self._facts(request)
         except PeerRejectedError as refusal:
             self._refusals.refused(refusal.reason, request.remote or "unknown", refusal.message)
             response = _text_response(403, refusal.message)
             response.force_close()
             return response
+        if facts.scope is not None and not await self._is_in_scope(facts, request):
+            return _text_response(403, outside_scope(facts))
         try:
             return await handler(request)
         except ConnectionError:
             return hung_up(request)
+
+    async def _is_in_scope(self, guest: CertificateFacts, request: web.Request) -> bool:
+        resource = request.match_info.route.resource
+        if resource is None or resource.canonical not in GUEST_ROUTES:
+            return False
+        return "digest" not in request.match_info or await self._blocking(self.may_read, guest, _digest(request))
 
     def _facts(self, request: web.Request) -> CertificateFacts:
         return self._contexts.check(shown_certificate(request))

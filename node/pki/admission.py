@@ -61,6 +61,11 @@ def check_peer(
     return facts
 
 
+def outside_scope(guest: CertificateFacts) -> str:
+    """Return the message for a request that a guest may not make. It does not reveal whether the content exists."""
+    return f"{guest.node} is a guest, and this request is outside its scope ({guest.scope}): run it on a member"
+
+
 def _refusal(
     facts: CertificateFacts, expected_node: str | None, cluster: str, now: float, revocations: Mapping[str, int]
 ) -> HandshakeFault | None:

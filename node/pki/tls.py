@@ -205,13 +205,15 @@ class IdentityContexts:
         self._contexts: dict[tuple[str, tuple[str, ...]], CheckedContext] = {}  # a handful: one per role and ALPN
         self._changing = threading.Lock()  # one thread may create a context while another reloads them all
 
-    def check(self, certificate: bytes | None, expected_node: str | None = None) -> CertificateFacts:
+    def check(
+        self, certificate: bytes | None, expected_node: str | None = None, at: float | None = None
+    ) -> CertificateFacts:
         """Validate a peer's certificate (cluster, dates, revocation, node id, trusted CA). Raises PeerRejectedError."""
         facts = check_peer(
             certificate,
             expected_node=expected_node,
             cluster=self.identity.cluster,
-            now=self._clock(),
+            now=self._clock() if at is None else at,
             revocations=self._revocations,
         )
         if certificate and not any(issued_by(certificate, authority) for authority in self.identity.authorities):

@@ -3,6 +3,8 @@
 A node counts as alive if SWIM believes so and its member row is known, with or without a session. Sessions are kept
 open to some ring neighbours, opened to other nodes on demand, and closed when idle. A wanted session is dialled with
 backoff forever, so no node is given up permanently.
+
+Guests have member rows, but are not in `peers`, `sessions` or `alive`, so nothing is gossiped to or placed on them.
 """
 
 from __future__ import annotations
@@ -13,10 +15,13 @@ from itertools import chain
 from random import Random
 
 from protocol.backoff import backoff
+from protocol.clock import stamp_ms
 from protocol.context import Context
 from protocol.effects import Admit, Dial, Hangup, SetTimer
+from protocol.gossip.guest_view import GuestView
 from protocol.messages import Hello
 from protocol.placement.ranking import CandidateTable, PlacementCandidates, candidate_of, candidate_table
+from protocol.scope import is_guest
 from protocol.swim.claims import Changed, Claim, NeedSession, Output, Say, Standing, Twin, Verdict, Wake
 from protocol.swim.claims import Message as SwimMessage
 from protocol.swim.machine import Swim
@@ -38,6 +43,8 @@ FOREVER_MS = 1 << 60
 STORE_FAILED_MS = 30_000  # a store that fails for this long stops counting; a remount takes less
 AUDITED_MS = 600_000  # an audited node may be destroyed for this long, so no eviction relies on its copies
 AUDITED_BRIEF_MS = 1_000  # the same for automatic audits, which would otherwise prevent all eviction
+GUEST_HEARTBEAT_MS = 30_000  # a guest advertises its row this often, because SWIM does not probe it
+GUEST_SILENT_MS = 75_000  # one heartbeat may be lost
 CHANGED_STORES_MAX = 16  # above this, the candidate tables are rebuilt: 2 ms for a thousand stores
 
 
@@ -66,12 +73,17 @@ class Membership:
         self.alive: dict[NodeId, Member] = {}
         self.sessions: dict[NodeId, None] = {}
         self.peers: dict[NodeId, Peer] = {}
+        self.guests: dict[NodeId, Member] = {}
+        self._guest_sessions: dict[NodeId, None] = {}
+        self._guest_parted: dict[NodeId, int] = {}  # the sequence number of each guest's row when its session ended
         self.own = Member(ctx.node, 0, store=ctx.store)
         self.removed: dict[NodeId, None] = {}  # permanently removed nodes (removed_nodes.py)
         self.twin: Twin | None = None  # set if another machine runs as this node and this one must stop
         self.instance = draw_instance(random)
         rings = Rings.build(ctx.fleet.places)
-        self.swim = Swim(ctx.node, self.instance, boot, rings, random, base, self.is_ephemeral)
+        self.swim: Swim = (GuestView if ctx.scope else Swim)(
+            ctx.node, self.instance, boot, rings, random, base, self.is_ephemeral
+        )
         self._changes: list[NodeId] = []  # nodes that came up or went down
         self._advertised = self.own
         self._differing_ms = 0  # since when our advertised row has been outdated; 0 if it is current
@@ -93,6 +105,8 @@ class Membership:
     def boot(self) -> None:
         self._first_dials_by_ms = self.ctx.now_ms + FIRST_DIALS_MS
         for member in self.ctx.catalog.members():
+            if self._take_guest(member):
+                continue
             self._know(member.node, member.address)
             self._take(member, enrol=False)  # the rings are built once, below
             self._update_liveness(member.node)
@@ -171,7 +185,10 @@ class Membership:
     def on_contradiction(self, member: Member) -> None:
         """Advertise our row again if a peer has one with a higher sequence number, from an earlier run."""
         if member.seq > self.own.seq:
-            self._advertised = replace(self._advertised, seq=0)
+            self.advertise_again()
+
+    def advertise_again(self) -> None:
+        self._advertised = replace(self._advertised, seq=0)
 
     def hello(self, boot: int) -> Hello:
         """Return our handshake message. Its usage figures are those last advertised under that sequence number."""
@@ -198,7 +215,8 @@ class Membership:
         return self._tables[restricted].without(but)
 
     def _candidate_table(self, rows: Iterable[Member], kind: str) -> CandidateTable:
-        return candidate_table(rows, lambda node: self.ctx.fleet.receives(node, kind))
+        fleet, guest = self.ctx.fleet, self.ctx.node if self.ctx.scope else ""
+        return candidate_table(rows, lambda node: node != guest and fleet.receives(node, kind))
 
     def _refresh_candidates(self) -> None:
         """Update the cached placement candidates for the stores that changed, or clear the cache if many did."""
@@ -224,7 +242,17 @@ class Membership:
         return self._rows.get(node)
 
     def is_alive(self, node: NodeId) -> bool:
-        return node in self.alive or node == self.ctx.node
+        return node in self.alive or node == self.ctx.node or (node in self.guests and self._guest_lives(node))
+
+    def _guest_lives(self, node: NodeId) -> bool:
+        """Whether a guest is connected, or has advertised its row recently and since its session here ended."""
+        row = self.guests[node]
+        recent = self.ctx.now_ms - stamp_ms(row.seq) < GUEST_SILENT_MS and row.seq > self._guest_parted.get(node, 0)
+        return node not in self.removed and (node in self._guest_sessions or (recent and row.presence is Presence.IN))
+
+    def is_connected(self, node: NodeId) -> bool:
+        """Whether a member or a guest has a session with this node."""
+        return node in self.sessions or node in self._guest_sessions
 
     def is_connected(self, node: NodeId) -> bool:
         return node in self.sessions
@@ -322,7 +350,7 @@ class Membership:
         if self.is_alive(node):
             return False
         member = self.row(node)
-        left = node in self.removed or self.standing(node) is Standing.LEFT
+        left = node in self.removed or node in self.guests or self.standing(node) is Standing.LEFT
         return left or (member is not None and member.presence is Presence.LEFT)
 
     def take_changes(self) -> list[NodeId]:
@@ -345,6 +373,25 @@ class Membership:
             self._take(hello.member)
         self._follow(self.swim.session_up(peer, hello.incarnation, hello.instance, self.ctx.now_ms))
         self._update_liveness(peer)
+
+    def guest_up(self, row: Member) -> None:
+        self._guest_sessions[row.node] = None
+        self._take_guest(row)
+
+    def guest_down(self, node: NodeId) -> None:
+        self._guest_sessions.pop(node, None)
+        if node in self.guests:
+            self._guest_parted[node] = self.guests[node].seq
+
+    def _take_guest(self, row: Member) -> bool:
+        """Apply a row if it is a guest's, and return whether it is. A row cannot turn a known member into a guest."""
+        if not is_guest(row):
+            return False
+        taken = row.node == self.ctx.node or row.node in self.ctx.fleet.hosts or row.node in self.peers
+        if not taken and newer(self.guests.get(row.node), row):
+            self.guests[row.node] = self._rows[row.node] = row
+            self.ctx.writers.know(row.node, row.store)
+        return True
 
     def on_challenge(self, peer: NodeId, incarnation: int, instance: int) -> None:
         """Have SWIM decide whether a second instance of a connected peer is a restart or a duplicate machine."""
@@ -410,7 +457,7 @@ class Membership:
     def remove(self, node: NodeId) -> None:
         """Mark a node as permanently removed. No gossip can make it alive again."""
         self.removed[node] = None
-        if node in self.sessions:
+        if self.is_connected(node):
             self.ctx.emit(Hangup(node, "it was removed from the cluster"))
         if self._unlisted.pop(node, None) is not None:
             self._enrol()
@@ -437,7 +484,7 @@ class Membership:
 
     def on_member(self, member: Member) -> bool:
         """Apply a committed member row. Returns whether the eligible stores may have changed."""
-        if member.node == self.ctx.node:
+        if member.node == self.ctx.node or self._take_guest(member):
             return False
         self._know(member.node, member.address)
         before = self.alive.get(member.node)
@@ -528,6 +575,7 @@ class Membership:
 
     def _take(self, member: Member, enrol: bool = True) -> None:
         self._rows[member.node] = member
+        self.guests.pop(member.node, None)
         if member.node != self.ctx.node:  # our own row may be from an earlier run
             self.ctx.writers.know(member.node, member.store)
         if self._place(member) and enrol:

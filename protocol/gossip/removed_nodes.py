@@ -5,6 +5,8 @@
 
 Revocation affects only certificates, and the handshake enforces it. A removed node is not alive, is not dialled, and
 its messages are ignored. Its copies stop counting, so repair begins at once.
+
+Only persistent nodes may create these records (see `node.pki.administration`).
 """
 
 from __future__ import annotations
@@ -17,6 +19,11 @@ from protocol.values import NodeId, Record, State
 
 _REVOKED = f"{RESERVED_KIND}/revoked/"
 _REMOVED = f"{RESERVED_KIND}/removed/"
+SIGNATURE = "signature"  # a meta field
+
+
+def is_administrative(name: str) -> bool:
+    return name.startswith((_REVOKED, _REMOVED))
 
 
 def removed_name(node: NodeId) -> str:
@@ -48,7 +55,7 @@ class RemovedNodes:
 
     def _revoked(self, node: NodeId, record: Record) -> None:
         self.ctx.report("warning", "revoked", f"the certificate of {node} is revoked by {record.origin}")
-        if node in self.members.sessions:
+        if self.members.is_connected(node):
             self.ctx.emit(Hangup(node, "its certificate is revoked"))
 
     def _removed(self, node: NodeId, record: Record) -> bool:

@@ -12,8 +12,9 @@ from protocol import messages as m
 from protocol.context import Context
 from protocol.gossip.anti_entropy import AntiEntropy
 from protocol.gossip.members import Membership
+from protocol.gossip.removed_nodes import SIGNATURE, is_administrative
 from protocol.names import publishable
-from protocol.values import SPACE_MARK, Batch, Holding, Member, NodeId, Record, Rows, State, joined, newer
+from protocol.values import SPACE_MARK, Batch, Holding, Member, NodeId, Record, Rows, State, joined, newer, text_in
 
 PAGE_ROWS = 1_000  # rows in one message: about 200 kB of records
 DIRECT_MAX = 2  # an author reaches this many nodes directly: its two ring neighbours
@@ -70,13 +71,13 @@ class Rumors:
             self._answer_outdated(peer, rows)
 
     def _committed(self, rumors: Rows, source: NodeId, backlog: bool) -> None:
-        """Forward committed rows, unless the fleet is so small that their author has reached every node."""
+        """Forward committed rows, unless their author is a member of a fleet so small that it reached every node."""
         for record in rumors.records:
             self.ctx.clock.observe(record.hlc, self.ctx.now_ms)
         self.anti_entropy.changed()
         if backlog:  # marked again at commit, or a sweep may start before slow rows are visible
             self.anti_entropy.on_backlog_page()
-        if len(self.members.alive) > DIRECT_MAX:
+        if len(self.members.alive) > DIRECT_MAX or source in self.members.guests:
             self._outbox.append((rumors, {source, *self.anti_entropy.larger_peers} if backlog else (source,)))
         self.heard(rumors, backlog)
 
@@ -85,8 +86,18 @@ class Rumors:
             why = f"ignored a deletion: {record.origin} is ephemeral and may not remove {record.name}"
             self.ctx.report("warning", "delete_refused", why)
             return False
+        if is_administrative(record.name) and not self._may_administer(record):
+            return False
         versions = self.ctx.versions(record.name)
         return not self.ctx.knows_among(record, versions) and not self.beyond(record, versions)
+
+    def _may_administer(self, record: Record) -> bool:
+        """Whether to accept a revocation or removal. An older release relays those of ephemeral nodes too."""
+        origin = self.members.row(record.origin)
+        if origin is None or not origin.ephemeral or text_in(record.meta, SIGNATURE):
+            return True
+        self.ctx.report("warning", "administration_refused", f"ignored {record.name}: {record.origin} is ephemeral")
+        return False
 
     def _may_delete(self, tombstone: Record) -> bool:
         """Whether to accept a tombstone: it must come from a persistent node, or be in its origin's own namespace.

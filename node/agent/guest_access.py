@@ -1,0 +1,21 @@
+"""Decides which content a guest may download from this node."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from node.pki.certificates import CertificateFacts
+from protocol.scope import Access
+from protocol.values import Digest
+
+if TYPE_CHECKING:
+    from node.runtime.context import AgentContext
+
+
+def may_read(context: AgentContext, guest: CertificateFacts, digest: Digest) -> bool:
+    """Whether a live record in a guest's scope has this digest. Blocks, and may run in any thread."""
+    if guest.scope is None or context.core.guests.is_member(guest.node):
+        return False
+    return Access(guest.node, guest.scope, context.fleet).may_read_content(
+        context.manifest.thread_catalog.sharers(digest)
+    )

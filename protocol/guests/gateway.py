@@ -1,0 +1,343 @@
+"""A member's side of its sessions with guests. Both directions deny by default.
+
+Guests are not in `Membership.sessions`, so no other component receives their messages or chooses them as peers.
+
+- `on_message` reads only the types in `_readers`, and checks each against the scope before a component sees it.
+- `screen` sees every effect of the core. It drops those for a guest that are not listed, and rows outside the scope.
+
+A guest may read any content that a record in its scope names. A guest's record is therefore accepted only if the guest
+could read its content before, or has just uploaded every byte of it (see `node.bulk.possession`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any
+
+from protocol import effects as f
+from protocol import messages as m
+from protocol.clock import stamp_ms
+from protocol.errors import NO_REASON, Code, Reason
+from protocol.events import GuestUp
+from protocol.gossip.capabilities import GUESTS, Capabilities
+from protocol.gossip.rumors import Rumors, pages
+from protocol.guests.quotas import Quotas
+from protocol.guests.walks import Walk, Walks
+from protocol.names import RESERVED_KIND, called
+from protocol.scope import GUEST_ROLE, Access, GuestScope, guest_store, is_guest, token_of
+from protocol.swim.claims import PAGE_CLAIMS_MAX, Claim, Claims
+from protocol.transfers.inbound import Inbound
+from protocol.values import NO_DIGEST, Digest, Member, NodeId, OfferItem, Presence, Record, Rows, State
+
+OFFERS_MAX = 8  # open offers of one guest: twice what an agent opens, and an eighth of what a node accepts
+ROW_MS_MIN = 1_000  # between changes of a guest's member row, each of which reaches every node
+FUTURE_MS_MAX = 3_600_000  # a timestamp further ahead would rank above the later versions of every other writer
+REPORT_MS_MIN = 60_000  # between log events about one guest
+_EFFECTS = (f.Hangup, f.Admit, f.Reserve, f.Unreserve, f.CheckHeld)  # besides `Send`
+_UNFILTERED = (m.Take, m.Receipt, m.ScopePage, Claims)  # about the guest's own offers, or about members
+
+
+@dataclass(slots=True)
+class Guest:
+    """One guest's session."""
+
+    node: NodeId
+    scope: GuestScope
+    admitted: bool
+    follows: bool = False  # it gets new rows and changes of liveness
+    listing: Walk | None = None
+    held_back: bool = False  # its listing waits until this node has caught up with its peers
+    row_ms: int = 0
+    reported_ms: int = -REPORT_MS_MIN
+    said_farewell: bool = False
+
+
+class Gateway:
+    def __init__(
+        self,
+        rumors: Rumors,
+        inbound: Inbound,
+        capabilities: Capabilities,
+        walks: Walks,
+        on_confirm: Callable[[NodeId, m.Confirm], None],
+        on_farewell: Callable[[NodeId, m.Farewell], None],
+    ) -> None:
+        self.ctx, self.members = rumors.ctx, rumors.members
+        self.rumors, self.inbound, self.capabilities, self.walks = rumors, inbound, capabilities, walks
+        self.quotas = Quotas(self.ctx, self.members, walks)
+        self.sessions: dict[NodeId, Guest] = {}
+        self._confirm, self._farewell = on_confirm, on_farewell
+        self._claimed: dict[NodeId, Claim] = {}  # the liveness that following guests were last told
+        self._view_version = -1
+        self._readers: dict[type, Callable[[Guest, Any], None]] = {
+            m.RowsMessage: self._on_rows,
+            m.ScopeWanted: self._on_scope_wanted,
+            m.Offer: self._on_offer,
+            m.Unreachable: lambda guest, message: self.inbound.cancel_offer(guest.node, message.transfer),
+            m.Confirm: self._on_confirm,
+            m.Farewell: self._on_farewell,
+            m.Goodbye: self._on_goodbye,
+        }
+
+    # --- admission ---
+
+    def refusal(self, node: NodeId = "", token_id: str = "") -> Reason:
+        """Return why an issuer may not admit guests now, or not this one, or `NO_REASON`."""
+        if older := self.capabilities.lacking(GUESTS):
+            why = f"{', '.join(older[:10])}: not known to enforce guest scopes; upgrade and start each, or remove it"
+            return Reason(Code.PEER_TOO_OLD, why)
+        known = self.members.guests.get(node)
+        taken = known is not None and token_of(known) != token_id and node not in self.members.removed
+        if node and (taken or self.is_member(node)):
+            why = f"the name {node} belongs to {'a guest of another token' if taken else 'a member'}: choose another"
+            return Reason(Code.CONFLICT, why)
+        return NO_REASON
+
+    def is_member(self, node: NodeId) -> bool:
+        """Whether a name is or was a full member's. A guest with that name could pose as the origin of its records."""
+        return node == self.ctx.node or node in self.ctx.fleet.hosts or node in self.members.peers
+
+    def session_up(self, event: GuestUp) -> None:
+        node = event.peer
+        admitted = self.ctx.scope is None and not self.is_member(node)
+        guest = self.sessions[node] = Guest(node, event.scope, admitted)
+        if not admitted:
+            self.ctx.emit(f.Hangup(node, f"the name {node} belongs to a member: join again under another name"))
+            return
+        row = self._row(guest, event.hello.member)
+        self.members.guest_up(row)
+        self.ctx.report("info", "peer_up", f"the guest {node} is connected ({event.scope})")
+        self._commit_row(guest, row)
+        self.quotas.meet(self._access(guest))
+
+    def session_down(self, node: NodeId) -> None:
+        guest = self.sessions.pop(node, None)
+        if guest is not None and guest.admitted:
+            self.members.guest_down(node)
+
+    def _access(self, guest: Guest) -> Access:
+        return Access(guest.node, guest.scope, self.ctx.fleet)
+
+    def _may_read(self, access: Access, digest: Digest) -> bool:
+        return access.may_read_content(self.ctx.catalog.sharers(digest))
+
+    # --- from a guest ---
+
+    def on_message(self, node: NodeId, message: m.Message) -> None:
+        guest, reader = self.sessions[node], self._readers.get(type(message))
+        if guest.admitted and reader is not None:
+            reader(guest, message)
+
+    def _row(self, guest: Guest, stated: Member) -> Member:
+        """Return a guest's row with everything replaced that placement, counting or dialling would act on."""
+        return replace(
+            stated,
+            node=guest.node,
+            address="",
+            role=GUEST_ROLE + guest.scope.token_id,
+            store=guest_store(guest.node),
+            ephemeral=True,
+            excluded=True,
+            accepting=False,
+        )
+
+    def _commit_row(self, guest: Guest, row: Member) -> None:
+        if stamp_ms(row.seq) <= self.ctx.now_ms + FUTURE_MS_MAX:
+            self.rumors.on_rows(guest.node, Rows(members=(row,)))
+
+    def _on_rows(self, guest: Guest, message: m.RowsMessage) -> None:
+        """Accept a guest's own member row, and those of its records that need no upload. It holds no replicas."""
+        row = next((member for member in message.rows.members if member.node == guest.node), None)
+        if row is not None and self.ctx.now_ms - guest.row_ms >= ROW_MS_MIN:
+            guest.row_ms = self.ctx.now_ms
+            self._commit_row(guest, self._row(guest, row))
+        access = self._access(guest)
+        new = (record for record in message.rows.records if not self.ctx.knows_record(record))
+        if records := tuple(record for record in new if self._takes_without_upload(guest, access, record)):
+            self.rumors.on_rows(guest.node, Rows(records))
+
+    def _takes_without_upload(self, guest: Guest, access: Access, record: Record) -> bool:
+        if why := self._forbidden(access, record):
+            self._report(guest, why)
+            return False
+        if record.state is State.DELETED or record.kind == RESERVED_KIND:
+            fits = record.digest == NO_DIGEST and not record.size
+        else:
+            fits = record.state is State.LIVE and self._is_proven(access, record)
+        return fits and not self.quotas.reserve(access, record)
+
+    def _forbidden(self, access: Access, record: Record) -> str:
+        """Return why a guest may not create a record, or ""."""
+        if record.origin != access.node:
+            return f"{access.node} is a guest and may not write {called(record.name)} in the name of {record.origin}"
+        if why := access.write_refusal(record.name) or (
+            access.write_refusal(record.conflict_of) if record.conflict_of else ""
+        ):
+            return why
+        if stamp_ms(record.hlc) > self.ctx.now_ms + FUTURE_MS_MAX:
+            current = self.ctx.current(record.name)
+            if current is None or current.origin in self.members.guests or stamp_ms(record.hlc - current.hlc) > 0:
+                return f"the timestamp of {called(record.name)} is in the future: set the clock of {access.node}"
+        return ""
+
+    def _is_proven(self, access: Access, record: Record) -> bool:
+        """Whether a guest may already read the content of its new record."""
+        sharers = self.ctx.catalog.sharers(record.digest)
+        return access.may_read_content(sharer for sharer in sharers if sharer.size == record.size)
+
+    def _on_offer(self, guest: Guest, offer: m.Offer) -> None:
+        """Pass an offer on if all its items are allowed. Otherwise the guest offers the allowed ones again."""
+        access, records = self._access(guest), [self._as_known(item.record) for item in offer.parcels]
+        full = sum(peer == guest.node for peer, _ in self.inbound.incoming) >= OFFERS_MAX
+        verdicts = [m.BUSY if full else self._verdict(access, record) for record in records]
+        if any(verdicts):
+            self._report(guest, next((why for why in verdicts if why not in ("", m.BUSY)), ""))
+            answers = tuple(why or m.BUSY for why in verdicts)
+            self.ctx.send(guest.node, m.Take(offer.transfer, answers, ((),) * len(records)))
+            return
+        unproven = frozenset(record.digest for record in records if not self._is_proven(access, record))
+        self.inbound.on_offer(guest.node, m.Offer(offer.transfer, tuple(map(OfferItem, records))), unproven)
+
+    def _as_known(self, record: Record) -> Record:
+        known = self.ctx.catalog.record(record.key)
+        return known if known is not None and known.digest == record.digest else record
+
+    def _verdict(self, access: Access, record: Record) -> str:
+        if not self.members.own.address:  # it would fetch the content from other members instead
+            return f"{self.ctx.node} has no address and accepts no uploads"
+        known = self.ctx.catalog.record(record.key)
+        if known is not None and access.may_write(record.name):  # a further copy, perhaps of another writer's version
+            return "" if known == record else "another version has this timestamp"
+        why = self._forbidden(access, record) or self.inbound.policy.refusal(record)
+        return why or self.quotas.reserve(access, record)
+
+    def _on_confirm(self, guest: Guest, message: m.Confirm) -> None:
+        """Answer an audit, whose result `screen` filters. An eviction makes us keep copies, so it must be in scope."""
+        access = self._access(guest)
+        if message.audit or all(self._may_read(access, digest) for digest in message.digests):
+            self._confirm(guest.node, m.Confirm(message.digests, message.audit))
+
+    def _on_farewell(self, guest: Guest, message: m.Farewell) -> None:
+        if not guest.said_farewell:
+            guest.said_farewell = True
+            self._farewell(guest.node, message)
+
+    def _on_goodbye(self, guest: Guest, _: m.Goodbye) -> None:
+        row = self.members.guests.get(guest.node)
+        if row is not None and row.presence is Presence.IN:
+            self._commit_row(guest, replace(row, seq=row.seq + 1, presence=Presence.LEFT))
+        self.ctx.emit(f.Hangup(guest.node, "it said goodbye"))
+
+    def _report(self, guest: Guest, why: str) -> None:
+        if why and self.ctx.now_ms - guest.reported_ms >= REPORT_MS_MIN:
+            guest.reported_ms = self.ctx.now_ms
+            self.ctx.report("warning", "guest_refused", f"refused a write of {guest.node}: {why}")
+
+    # --- to a guest ---
+
+    def _on_scope_wanted(self, guest: Guest, message: m.ScopeWanted) -> None:
+        """Begin or continue a listing. The guest asks for each page, so it gets no more than it can commit."""
+        if message.first and guest.listing is None:
+            guest.follows = guest.follows or message.follow
+            guest.listing = Walk(self._access(guest).prefixes(), partial(self._send_page, guest))
+            self._send(guest, Rows(members=self.ctx.catalog.members()))
+            self._send_claims(guest, self._claims().values())
+        if guest.listing is not None:
+            guest.held_back = self.rumors.anti_entropy.is_catching_up()
+            if not guest.held_back:
+                self.walks.advance(guest.listing)
+
+    def _send_page(self, guest: Guest, walk: Walk, records: list[Record]) -> None:
+        if self.sessions.get(guest.node) is not guest:
+            return
+        readable = self._access(guest).readable(records)
+        if not (readable or walk.is_done):
+            self.walks.advance(walk)
+            return
+        self._send(guest, self._with_holdings(Rows(readable)))
+        self.ctx.send(guest.node, m.ScopePage(more=not walk.is_done))
+        if walk.is_done:
+            guest.listing = None
+
+    def _with_holdings(self, rows: Rows) -> Rows:
+        """Add the holdings of the records' content, which a guest may have been denied before."""
+        digests = dict.fromkeys(record.digest for record in rows.records if record.digest != NO_DIGEST)
+        self.ctx.catalog.expect(digests=digests)
+        return rows + Rows(holdings=tuple(held for digest in digests for held in self.ctx.catalog.statements(digest)))
+
+    def on_rows_committed(self, rows: Rows) -> None:
+        for record in rows.records if self.members.guests else ():
+            self.quotas.on_record(record)
+        for guest in self.sessions.values():
+            if guest.follows:
+                readable = self._access(guest).readable(rows.records)
+                self._send(guest, self._with_holdings(replace(rows, records=readable)))
+
+    def _send(self, guest: Guest, rows: Rows) -> None:
+        for page in pages(rows) if rows else ():
+            self.ctx.send(guest.node, m.RowsMessage(page))
+
+    def _claims(self) -> dict[NodeId, Claim]:
+        swim = self.members.swim
+        claims = filter(None, map(swim.swim_state.claim, (self.ctx.node, *swim.view.nodes())))
+        return {claim.node: claim for claim in claims}
+
+    def _send_claims(self, guest: Guest, claims: Iterable[Claim]) -> None:
+        listed = tuple(claims)
+        for at in range(0, len(listed), PAGE_CLAIMS_MAX):
+            self.ctx.send(guest.node, Claims(listed[at : at + PAGE_CLAIMS_MAX]))
+
+    def tick(self) -> None:
+        self.quotas.expire(self.inbound.arriving)
+        changed: list[Claim] = []
+        if self.sessions and self._view_version != self.members.swim.view.version:
+            claims, self._view_version = self._claims(), self.members.swim.view.version
+            changed = [claim for node, claim in claims.items() if self._claimed.get(node) != claim]
+            self._claimed = claims
+        for guest in self.sessions.values():
+            if guest.admitted and self.is_member(guest.node):
+                guest.admitted = guest.follows = False
+                self.members.guest_down(guest.node)
+                self.ctx.emit(f.Hangup(guest.node, f"the name {guest.node} now belongs to a member"))
+            elif guest.held_back:
+                self._on_scope_wanted(guest, m.ScopeWanted(first=False))
+            if guest.follows:
+                self._send_claims(guest, changed)
+
+    def screen(self, effects: f.Effects) -> f.Effects:
+        """Return the effects without anything that a guest may not get."""
+        if not self.sessions:
+            return effects
+        screened: f.Effects = []
+        for effect in effects:
+            guest = self.sessions.get(getattr(effect, "peer", ""))
+            if guest is None or isinstance(effect, _EFFECTS):
+                screened.append(effect)
+            elif guest.admitted and isinstance(effect, f.Send) and (message := self._filtered(guest, effect.message)):
+                screened.append(f.Send(guest.node, message))
+        return screened
+
+    def _filtered(self, guest: Guest, message: m.Message) -> m.Message | None:
+        access = self._access(guest)
+        if isinstance(message, m.RowsMessage):
+            rows = self._readable(access, message.rows)
+            return m.RowsMessage(rows) if rows else None
+        if isinstance(message, m.Confirmed):
+            may_read = partial(self._may_read, access)
+            held, spared = tuple(filter(may_read, message.held)), tuple(filter(may_read, message.spared))
+            return replace(message, held=held, spared=spared)
+        return message if isinstance(message, _UNFILTERED) else None
+
+    def _readable(self, access: Access, rows: Rows) -> Rows:
+        records = access.readable(rows.records)
+        digests = {record.digest for record in records if record.state is State.LIVE}
+        others = {holding.digest for holding in rows.holdings} - digests
+        digests |= {digest for digest in others if self._may_read(access, digest)}
+        token_id = access.scope.token_id
+        return Rows(
+            records,
+            tuple(holding for holding in rows.holdings if holding.digest in digests),
+            tuple(member for member in rows.members if not is_guest(member) or token_of(member) == token_id),
+        )

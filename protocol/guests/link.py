@@ -1,0 +1,140 @@
+"""A guest's side of its sessions with members. It replaces anti-entropy, because a guest has only a part of the rows.
+
+The guest keeps sessions with a few members, and follows two of them: each lists the scope once and then sends every
+change. Members enforce the scope. `screen` only saves sending what they would ignore.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import partial
+from random import Random
+
+from protocol import effects as f
+from protocol import messages as m
+from protocol.context import Context
+from protocol.gossip.anti_entropy import AntiEntropy
+from protocol.gossip.members import GUEST_HEARTBEAT_MS, Membership
+from protocol.gossip.rumors import pages
+from protocol.guests.walks import Walk, Walks
+from protocol.placement.ranking import weight
+from protocol.scope import Access, GuestScope
+from protocol.values import NO_DIGEST, Batch, NodeId, Record, Rows
+
+SESSIONS_MAX = 8  # kept open: every member of a small fleet. Others are dialled on demand
+FOLLOWED_MAX = 2  # one may die unnoticed for a while
+RELIST_MS_MIN = 600_000  # a new listing repairs what a failed commit or a member's bulk catch-up left out
+RELIST_SHARE = 100  # listing takes at most a hundredth of the time
+_SENT = (m.ScopeWanted, m.Offer, m.Unreachable, m.Confirm, m.Farewell, m.Goodbye)  # besides rows
+
+
+class GuestLink(AntiEntropy):
+    def __init__(self, ctx: Context, members: Membership, random: Random, walks: Walks, scope: GuestScope) -> None:
+        super().__init__(ctx, members, random)
+        self.walks = walks
+        self.scope = scope
+        self._followed: dict[NodeId, int] = {}  # when each is listed again
+        self._listing: dict[NodeId, int] = {}  # when each listing in progress was requested
+        self._listed: dict[NodeId, int] = {}  # the same for each member's last complete listing
+        self._heartbeat_ms = 0
+
+    @property
+    def access(self) -> Access:
+        return Access(self.ctx.node, self.scope, self.ctx.fleet)
+
+    def is_catching_up(self) -> bool:
+        return not self._listed
+
+    def is_receiving_backlog(self) -> bool:
+        return not self._listed
+
+    def catch_up(self) -> None:
+        for peer in sorted(self.members.sessions):
+            self._list(peer)
+
+    def level_with(self, since_ms: int) -> set[NodeId]:
+        return {peer for peer, asked_ms in self._listed.items() if asked_ms >= since_ms}
+
+    def session_up(self, peer: NodeId, fold: tuple[int, int]) -> None:
+        self._followed.pop(peer, None)
+        self._listing.pop(peer, None)
+        self._follow()
+
+    def tick(self) -> None:
+        members = self.members
+        for node in self._homes():
+            members.connect(node)
+        for state in (self._followed, self._listing):
+            for peer in [peer for peer in state if peer not in members.sessions]:
+                del state[peer]
+        self._follow()
+        if members.sessions and self.ctx.now_ms >= self._heartbeat_ms:
+            self._heartbeat_ms = self.ctx.now_ms + GUEST_HEARTBEAT_MS
+            members.advertise_again()
+
+    def _homes(self) -> list[NodeId]:
+        """Return the members to keep sessions with. Without a session, those that failed least often come first."""
+        members, hosts = self.members, self.ctx.fleet.hosts
+        peers = {node: peer for node, peer in members.peers.items() if peer.address and node not in members.removed}
+        if not members.sessions:
+            return sorted(peers, key=lambda node: (peers[node].failed_dials, node not in hosts))[:SESSIONS_MAX]
+        alive = (node for node in peers if node in members.alive)
+        ranked = sorted(alive, key=lambda node: (not self.ctx.fleet.host(node).issuer, *self._rank(node)))
+        return [*ranked[:SESSIONS_MAX], *(node for node in self._followed if node in members.sessions)]
+
+    def _rank(self, node: NodeId) -> tuple[bool, bytes]:
+        return self.members.is_ephemeral(node), weight(self.ctx.node.encode(), node)
+
+    def _follow(self) -> None:
+        unfollowed = sorted((peer for peer in self.members.sessions if peer not in self._followed), key=self._rank)
+        for peer in unfollowed[: FOLLOWED_MAX - len(self._followed)]:
+            self._followed[peer] = 0
+        for peer, due_ms in self._followed.items():
+            if self.ctx.now_ms >= due_ms and peer not in self._listing:
+                self._followed[peer] = self.ctx.now_ms + RELIST_MS_MIN
+                self._list(peer)
+                self.walks.advance(Walk(self.access.prefixes(write_only=True), partial(self._resend, peer)))
+
+    def _list(self, peer: NodeId) -> None:
+        if peer not in self._listing:
+            self._listing[peer] = self.ctx.now_ms
+            self.ctx.send(peer, m.ScopeWanted(first=True, follow=peer in self._followed))
+
+    def _resend(self, peer: NodeId, walk: Walk, records: list[Record]) -> None:
+        """Send our deletions and control records again, since no WAL entry repeats them until they have arrived."""
+        bare = Rows(tuple(r for r in records if r.origin == self.ctx.node and r.digest == NO_DIGEST))
+        for page in pages(bare) if bare else ():
+            self.ctx.send(peer, m.RowsMessage(page))
+        if not walk.is_done and peer in self.members.sessions:
+            self.walks.advance(walk)
+
+    def on_page(self, peer: NodeId, page: m.ScopePage) -> None:
+        """Ask for the next page of a listing, or end it, once the rows before this message are committed."""
+        asked_ms = self._listing.get(peer)
+
+        def committed() -> None:
+            if asked_ms is None or self._listing.get(peer) != asked_ms:
+                return
+            if page.more:
+                self.ctx.send(peer, m.ScopeWanted(first=False))
+                return
+            self._listed[peer] = self._listing.pop(peer)
+            if self._followed.get(peer):
+                pause_ms = max(RELIST_MS_MIN, RELIST_SHARE * (self.ctx.now_ms - asked_ms))
+                self._followed[peer] = self.ctx.now_ms + pause_ms
+
+        self.ctx.commit(Batch(), committed, lambda error: self.ctx.emit(f.Hangup(peer, "this guest's disk failed")))
+
+    def screen(self, effects: f.Effects) -> f.Effects:
+        screened: f.Effects = []
+        for effect in effects:
+            if not isinstance(effect, f.Send) or isinstance(effect.message, _SENT):
+                screened.append(effect)
+            elif isinstance(effect.message, m.RowsMessage) and (rows := self._own(effect.message.rows)):
+                screened.append(replace(effect, message=m.RowsMessage(rows)))
+        return screened
+
+    def _own(self, rows: Rows) -> Rows:
+        node, access = self.ctx.node, self.access
+        records = tuple(record for record in rows.records if record.origin == node and access.may_write(record.name))
+        return Rows(records, members=tuple(member for member in rows.members if member.node == node))

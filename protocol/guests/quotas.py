@@ -1,0 +1,130 @@
+"""Counts the bytes that the guests of each token store in the fleet.
+
+A member counts a token's records when its first guest connects, and then adds each new one. It does not subtract
+dropped versions. A token that seems to be over its quota is therefore counted again before anything is refused.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import takewhile
+
+from protocol.composites import INHERITED_MARK
+from protocol.context import Context
+from protocol.gossip.members import Membership
+from protocol.guests.walks import Walk, Walks
+from protocol.messages import BUSY
+from protocol.names import is_composite
+from protocol.scope import Access, token_of
+from protocol.values import Digest, Record, RecordKey, State
+
+RECORD_BYTES_MIN = 16 << 10  # every node stores each record, so even an empty one must count
+SPARE_BYTES = 64 << 20  # for records without data, so that a guest at its quota can still delete and prune
+STAGED_MS = 600_000  # an abandoned upload occupies staging for this long
+RECOUNT_MS_MIN = 2_000  # longer than a sender waits after `BUSY`, so that it gets a definite answer
+RECOUNT_SHARE = 10  # counting takes at most a tenth of the time
+
+
+@dataclass(slots=True)
+class Usage:
+    stored_bytes: int = 0
+    counted_bytes: int | None = None  # the sum so far, while the records are being counted
+    is_known: bool = False
+    began_ms: int = 0
+    recount_ms: int = 0
+    offered: dict[RecordKey, tuple[Record, int]] = field(default_factory=dict)  # with expiry times, earliest first
+    offered_bytes: int = 0
+
+    def release(self, key: RecordKey) -> None:
+        if (offered := self.offered.pop(key, None)) is not None:
+            self.offered_bytes -= _size(offered[0])
+
+
+def _size(record: Record) -> int:
+    return max(record.size, RECORD_BYTES_MIN)
+
+
+class Quotas:
+    def __init__(self, ctx: Context, members: Membership, walks: Walks) -> None:
+        self.ctx = ctx
+        self.members = members
+        self.walks = walks
+        self._usage: dict[str, Usage] = {}  # by token; only issuers create tokens
+
+    def meet(self, access: Access) -> None:
+        if access.scope.token_id not in self._usage:
+            self._usage[access.scope.token_id] = Usage()
+            self._recount(access)
+
+    def on_record(self, record: Record) -> None:
+        if (usage := self._usage_of(record)) is not None:
+            usage.release(record.key)
+            cost = self._cost(record)
+            usage.stored_bytes += cost
+            if usage.counted_bytes is not None:
+                usage.counted_bytes += cost
+
+    def reserve(self, access: Access, record: Record) -> str:
+        """Charge a new record until it is committed. Return "", `BUSY` while counting, or why it is refused."""
+        usage, quota_bytes = self._usage[access.scope.token_id], access.scope.quota_bytes
+        usage.release(record.key)
+        used_bytes = usage.stored_bytes + usage.offered_bytes
+        if used_bytes + self._cost(record) > quota_bytes + (0 if record.size else SPARE_BYTES):
+            if self._recount(access):
+                return BUSY
+            return (
+                f"the guest token's quota is {quota_bytes} bytes, of which {used_bytes} are used; "
+                "delete artifacts, or join with a token that has a larger --quota"
+            )
+        if record.size and not usage.is_known:
+            return BUSY
+        if used_bytes > quota_bytes:
+            self._recount(access)
+        if self._cost(record) == _size(record):
+            usage.offered[record.key] = (record, self.ctx.now_ms + STAGED_MS)
+            usage.offered_bytes += _size(record)
+        else:
+            usage.stored_bytes += RECORD_BYTES_MIN
+        return ""
+
+    def expire(self, arriving: Container[Digest]) -> None:
+        """Release the charges of uploads that were abandoned long ago."""
+        now = self.ctx.now_ms
+        for usage in self._usage.values():
+            for record, _ in list(takewhile(lambda offered: offered[1] <= now, usage.offered.values())):
+                usage.release(record.key)
+                if record.digest in arriving:
+                    usage.offered[record.key] = (record, now + STAGED_MS)
+                    usage.offered_bytes += _size(record)
+
+    def _usage_of(self, record: Record) -> Usage | None:
+        guest = self.members.guests.get(record.origin)
+        return None if guest is None else self._usage.get(token_of(guest))
+
+    def _cost(self, record: Record) -> int:
+        """Return a record's charge. An inherited part shares its bytes with an earlier record, which pays for them."""
+        if record.state is State.LIVE and INHERITED_MARK in record.meta and is_composite(record.name):
+            others = (other for other in self.ctx.catalog.sharers(record.digest) if other.key != record.key)
+            if any(INHERITED_MARK not in other.meta or other.order < record.order for other in others):
+                return RECORD_BYTES_MIN
+        return _size(record)
+
+    def _recount(self, access: Access) -> bool:
+        """Count a token's records again, unless that was just done. Return whether the sum is about to change."""
+        usage = self._usage[access.scope.token_id]
+        if usage.counted_bytes is None and self.ctx.now_ms >= usage.recount_ms:
+            usage.counted_bytes, usage.began_ms = 0, self.ctx.now_ms
+            self.walks.advance(Walk(access.prefixes(write_only=True), partial(self._count, usage)))
+            return True
+        return usage.counted_bytes is not None
+
+    def _count(self, usage: Usage, walk: Walk, records: list[Record]) -> None:
+        counted_bytes = (usage.counted_bytes or 0) + sum(self._cost(r) for r in records if self._usage_of(r) is usage)
+        if not walk.is_done:
+            usage.counted_bytes = counted_bytes
+            self.walks.advance(walk)
+            return
+        usage.stored_bytes, usage.counted_bytes, usage.is_known = counted_bytes, None, True
+        usage.recount_ms = self.ctx.now_ms + max(RECOUNT_MS_MIN, RECOUNT_SHARE * (self.ctx.now_ms - usage.began_ms))
