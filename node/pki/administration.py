@@ -71,9 +71,8 @@ def from_ephemeral(contexts: IdentityContexts, message: m.Message) -> m.Message:
     elif isinstance(message, m.Offer) and any(is_administrative(item.record.name) for item in message.parcels):
         return replace(message, parcels=())
     elif isinstance(message, m.TablePage) and isinstance(message.after, RecordKey):
-        if any(map(is_administrative, message.columns[0])):
-            rows = zip(*message.columns, strict=True)
-            kept = [not is_administrative(row[0]) or is_authorized(contexts, record_of(row)) for row in rows]
-            if not all(kept):
-                return replace(message, columns=[list(compress(column, kept)) for column in message.columns])
+        rows = zip(*message.columns, strict=True)
+        kept = [not is_administrative(row[0]) or is_authorized(contexts, record_of(row)) for row in rows]
+        if not all(kept):
+            return replace(message, columns=[list(compress(column, kept)) for column in message.columns])
     return message

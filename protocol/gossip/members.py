@@ -254,9 +254,6 @@ class Membership:
         """Whether a member or a guest has a session with this node."""
         return node in self.sessions or node in self._guest_sessions
 
-    def is_connected(self, node: NodeId) -> bool:
-        return node in self.sessions
-
     def neighbours(self) -> Sequence[NodeId]:
         """Return the peers to which we gossip new rows: the next live, connected node on each ring."""
         return self.swim.neighbours()
