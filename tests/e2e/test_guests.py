@@ -1,0 +1,74 @@
+"""Tests real agents that run as guests."""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from node.demo.local_fleet import LocalFleet
+from tests.support.agents import GENEROUS_SECONDS, HOSTS, durable, holders, holds, lines, one_sentence, running, written
+from tests.support.guests import enrol, scope_of, selected
+
+pytestmark = pytest.mark.processes
+PAIR = {name: HOSTS[name] for name in "ab"}
+
+
+def play(path: Path, games: int) -> None:
+    path.parent.mkdir(exist_ok=True)
+    with closing(sqlite3.connect(path)) as database, database:
+        database.execute("CREATE TABLE IF NOT EXISTS games (moves BLOB)")
+        database.executemany("INSERT INTO games VALUES (?)", [(os.urandom(2_000),) for _ in range(games)])
+
+
+def games_in(fleet: LocalFleet, name: str) -> int:
+    copy = fleet.folder / "copy.db"
+    copy.unlink(missing_ok=True)
+    if fleet.spore("b", "get", name, str(copy), check=False).returncode:
+        return 0
+    with closing(sqlite3.connect(copy)) as database:
+        return int(database.execute("SELECT count(*) FROM games").fetchone()[0])
+
+
+def test_self_play(tmp_path: Path) -> None:
+    first, second = os.urandom(3 << 20), os.urandom(1_000)
+    with running(PAIR) as fleet:
+        written(fleet, "a", "models/best.pth", first)
+        written(fleet, "a", "checkpoints/secret", b"secret")
+        play(fleet.nodes["a"].root / "games/secret.db", 1)
+        durable(fleet, "a", "checkpoint/checkpoints/secret")
+        enrol(fleet, "gpu1", scope_of(["model/*"], ["game/*", "out/*"], 8 << 20))
+        fleet.start("gpu1")
+        holds(fleet, "gpu1", "models/best.pth", first)
+        written(fleet, "b", "models/next.pth", second)
+        holds(fleet, "gpu1", "models/next.pth", second)
+
+        for total in (600, 1_200):
+            play(fleet.nodes["gpu1"].root / "games/self.db", 600)
+            fleet.spore("gpu1", "safe", "--wait", str(GENEROUS_SECONDS))
+            assert games_in(fleet, "game/gpu1/games/self.db") == total
+        assert holders(fleet, "a", "model/models/best.pth") == {"a", "b"}
+        assert [(peer["node"], peer["state"]) for peer in fleet.ask("b", "peers")][-1] == ("gpu1", "alive")
+        assert selected(fleet, "gpu1", "SELECT name FROM records WHERE name LIKE '%secret%'") == []
+
+        (tmp_path / "small").write_bytes(b"secret")  # the fleet has this content under a name outside the scope
+        (tmp_path / "large").write_bytes(os.urandom(9 << 20))
+        put = ("put", "--kind", "file", "--wait", "--name")
+        fleet.spore("gpu1", *put, "out/small", str(tmp_path / "small"))
+        for arguments, words in {
+            (*put, "elsewhere", str(tmp_path / "small")): "may not write file/elsewhere",
+            (*put, "out/large", str(tmp_path / "large"), "--timeout", "3"): "quota",
+            ("revoke", "a"): "ephemeral",
+            ("broadcast", "model/models/best.pth"): "is a guest",
+        }.items():
+            refused = fleet.spore("gpu1", *arguments, check=False)
+            assert refused.returncode
+            assert words in one_sentence(refused.stderr)
+
+        fleet.spore("a", "revoke", "gpu1")
+        fleet.until(lambda: fleet.ask("gpu1", "status")["members"]["alive"] == 1, "the guest is disconnected")
+        assert fleet.ask("a", "status")["members"] == {"alive": 2, "suspect": 0, "down": 0}
+        assert not [line for node in fleet.nodes for line in lines(fleet, node) if "Traceback" in line]
