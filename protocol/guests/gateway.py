@@ -71,7 +71,7 @@ class Gateway:
         self._confirm, self._farewell = on_confirm, on_farewell
         self._claimed: dict[NodeId, Claim] = {}  # the liveness that following guests were last told
         self._view_version = -1
-        self._readers: dict[type, Callable[[Guest, Any], None]] = {
+        self._readers: dict[type, Callable[[Guest, Any], object]] = {
             m.RowsMessage: self._on_rows,
             m.ScopeWanted: self._on_scope_wanted,
             m.Offer: self._on_offer,

@@ -27,8 +27,7 @@ def play(path: Path, games: int) -> None:
 def games_in(fleet: LocalFleet, name: str) -> int:
     copy = fleet.folder / "copy.db"
     copy.unlink(missing_ok=True)
-    if fleet.spore("b", "get", name, str(copy), check=False).returncode:
-        return 0
+    fleet.spore("b", "get", name, "-o", str(copy))
     with closing(sqlite3.connect(copy)) as database:
         return int(database.execute("SELECT count(*) FROM games").fetchone()[0])
 
@@ -48,7 +47,7 @@ def test_self_play(tmp_path: Path) -> None:
 
         for total in (600, 1_200):
             play(fleet.nodes["gpu1"].root / "games/self.db", 600)
-            fleet.spore("gpu1", "safe", "--wait", str(GENEROUS_SECONDS))
+            fleet.spore("gpu1", "safe", "--deadline", str(GENEROUS_SECONDS))
             assert games_in(fleet, "game/gpu1/games/self.db") == total
         assert holders(fleet, "a", "model/models/best.pth") == {"a", "b"}
         assert [(peer["node"], peer["state"]) for peer in fleet.ask("b", "peers")][-1] == ("gpu1", "alive")
@@ -56,7 +55,7 @@ def test_self_play(tmp_path: Path) -> None:
 
         (tmp_path / "small").write_bytes(b"secret")  # the fleet has this content under a name outside the scope
         (tmp_path / "large").write_bytes(os.urandom(9 << 20))
-        put = ("put", "--kind", "file", "--wait", "--name")
+        put = ("put", "--kind", "file", "--wait", "2", "--name")
         fleet.spore("gpu1", *put, "out/small", str(tmp_path / "small"))
         for arguments, words in {
             (*put, "elsewhere", str(tmp_path / "small")): "may not write file/elsewhere",
