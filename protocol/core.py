@@ -26,6 +26,9 @@ from protocol.gossip.members import WAKE, Membership
 from protocol.gossip.removed_nodes import RemovedNodes
 from protocol.gossip.rumors import Rumors
 from protocol.gossip.snapshot_sync import MANY_ROWS
+from protocol.guests.gateway import Gateway
+from protocol.guests.link import GuestLink
+from protocol.guests.walks import Walks
 from protocol.maintenance.eviction import Eviction
 from protocol.maintenance.former_stores import withdraw_former
 from protocol.maintenance.shared_root import SharedRootPeers
@@ -39,6 +42,7 @@ from protocol.replication.policy import Policy
 from protocol.replication.repair import Repair
 from protocol.replication.retention import Retention
 from protocol.replication.rotation import Rotation
+from protocol.scope import GuestScope
 from protocol.shutdown.audits import AUDIT, Audits
 from protocol.shutdown.drain import NodeDrain
 from protocol.shutdown.evacuation import PLAN, Evacuation
@@ -74,19 +78,22 @@ class NodeCore:
         boot: int,
         base: Base = NOTHING,
         many_rows: int = MANY_ROWS,
+        scope: GuestScope | None = None,
     ) -> None:
         """`base` lists the nodes believed alive at the start; a simulation shares one among thousands of nodes.
 
-        A node that lacks at least `many_rows` manifest rows copies a peer's tables in bulk.
+        A node that lacks at least `many_rows` manifest rows copies a peer's tables in bulk. A guest has a `scope`.
         """
-        self.ctx = ctx = Context(node, store, fleet, CatalogCache(catalog))
+        self.ctx = ctx = Context(node, store, fleet, CatalogCache(catalog), scope)
         self.boot = boot
         self.members = Membership(ctx, random, boot, base)
         self.backlog = ReplicationBacklog(ctx, self.members, self._on_settled)
         self.deletions = Deletions(ctx, self.backlog, self._tell)
         self.outbound = Outbound(ctx, self.members, self.backlog)
         self.evacuation = Evacuation(ctx, self.members, self.backlog, self.outbound)
-        self.anti_entropy = AntiEntropy(ctx, self.members, random, many_rows)
+        self.walks = Walks(ctx)
+        self.link = GuestLink(ctx, self.members, random, self.walks, scope) if scope else None
+        self.anti_entropy = self.link or AntiEntropy(ctx, self.members, random, many_rows)
         self.declarations = ControlRecords(ctx)
         self.policy = Policy(ctx, self.members, self.backlog, self.declarations)
         self.streams = StreamView(self.policy)
@@ -117,6 +124,9 @@ class NodeCore:
         self.sweep = Sweep(ctx, self.members, self.backlog, self.retention, self.inbound, self.repair, self.eviction)
         self.audits = Audits(self.policy, self.retention, self.outbound, self.inbound)
         self.snapshot_applier = SnapshotApplier(ctx, self.rumors, self.inbound)
+        self.guests = Gateway(
+            self.rumors, self.inbound, self.capabilities, self.walks, self._on_confirm, self.shutdown.on_farewell
+        )
         self.outbound.start_from(boot * TRANSFERS_PER_BOOT)
         self.inbound.start_from(boot * TRANSFERS_PER_BOOT)
         self._unrestored: list[Entry] = []  # at most what the WAL holds
@@ -143,6 +153,7 @@ class NodeCore:
             e.DurableFailed: self._on_durable_failed,
             e.RowsTaken: self.snapshot_applier.on_taken,
             e.SessionUp: self._on_session_up,
+            e.GuestUp: self.guests.session_up,
             e.SessionDown: lambda event: self._on_session_down(event.peer, event.why),
             e.Challenged: lambda event: self.members.on_challenge(event.peer, event.incarnation, event.instance),
             e.DialFailed: self._on_dial_failed,
@@ -187,7 +198,9 @@ class NodeCore:
             m.UploadRequest: self.outbound.on_upload_request,
             m.IndirectQuery: self.outbound.indirect_queries.on_indirect_query,
             m.Unreachable: self.inbound.on_unreachable,
-            m.Confirm: lambda peer, asked: (self.audits if asked.audit else self.eviction).on_confirm(peer, asked),
+            m.ScopeWanted: lambda peer, message: None,  # only guests send it, and `self.guests` reads their messages
+            m.ScopePage: self.link.on_page if self.link else lambda peer, message: None,
+            m.Confirm: self._on_confirm,
             m.Confirmed: self._on_confirmed,
             m.RootPeerHello: self.root_peers.on_root_peer_hello,
             m.Pieces: self.swarms.on_pieces,
@@ -209,7 +222,7 @@ class NodeCore:
         self.shutdown.step()
         self.outbound.pump()
         out, self.ctx.out = self.ctx.out, []
-        return out
+        return self.guests.screen(self.link.screen(out) if self.link else out)
 
     def hello(self) -> m.Hello:
         """Return the first message of a new session."""
@@ -306,6 +319,7 @@ class NodeCore:
         self.deletions.tick()
         self.rotation.tick()
         self.anti_entropy.tick()
+        self.guests.tick()
         self._advertise_backlog()
         self.repair.pump()
         self.eviction.tick()
@@ -348,6 +362,7 @@ class NodeCore:
         if sum(self.members.on_member(member) for member in rows.members):  # `any` would skip the later members
             self.outbound.stop_barred()
             self._replan()
+        self.guests.on_rows_committed(rows)
         self.sweep.on_records(len(rows.records))
         for record in rows.records:
             self.retention.on_record(record)
@@ -488,6 +503,7 @@ class NodeCore:
 
     def _on_session_down(self, peer: NodeId, why: str) -> None:
         self.members.session_down(peer, why)
+        self.guests.session_down(peer)
         self.outbound.session_down(peer)
         self.inbound.session_down(peer)
         self.audits.session_down(peer)
@@ -515,13 +531,18 @@ class NodeCore:
 
     def _on_message(self, event: e.Received) -> None:
         """Dispatch a message, unless its sender has said goodbye or its session has ended."""
-        if event.peer in self.members.sessions:
+        if event.peer in self.guests.sessions:
+            self.guests.on_message(event.peer, event.message)
+        elif event.peer in self.members.sessions:
             self._readers[type(event.message)](event.peer, event.message)
 
     def _on_receipt(self, peer: NodeId, receipt: m.Receipt) -> None:
         self.rumors.on_rows(peer, Rows(holdings=receipt.holdings))
         self.evacuation.on_receipt(peer, receipt)
         self.outbound.on_receipt(peer, receipt)
+
+    def _on_confirm(self, peer: NodeId, message: m.Confirm) -> None:
+        (self.audits if message.audit else self.eviction).on_confirm(peer, message)
 
     def _on_confirmed(self, peer: NodeId, message: m.Confirmed) -> None:
         """Route a peer's confirmation of its copies. Audits get every one, as older releases omit the audit id."""
@@ -547,7 +568,8 @@ class NodeCore:
         self.outbound.replan_all()
 
     def _can_send(self, record: Record) -> bool:
-        return self.ctx.holds(record.digest) or bool(self.ctx.catalog.places(record.digest))
+        here = self.ctx.holds(record.digest) or bool(self.ctx.catalog.places(record.digest))
+        return here and not self.ctx.scope_refusal(record.name)
 
     # --- flushing and leaving ---
 
@@ -557,6 +579,7 @@ class NodeCore:
             withdraw_former(self.ctx, self.members, (h for _, held in event.page for h in held), self._tell)
         self.sweep.on_scanned(event)
         self.drain.on_scanned(event)
+        self.walks.on_scanned(event)
 
     def _on_flush_or_notice(self, event: e.Flush | e.Notice) -> None:
         """Start a flush or act on a preemption notice, first enqueueing our own artifacts that await repair."""

@@ -14,7 +14,7 @@ from functools import partial
 from pathlib import Path
 from random import SystemRandom
 
-from node.agent import periodic, trash
+from node.agent import guest_access, periodic, trash
 from node.agent.effects import EffectExecutor
 from node.agent.metrics import Metrics
 from node.agent.rate_limits import Limits
@@ -83,7 +83,8 @@ class Agent(AgentContext):
         self.machine = detect(env)
         self._told = fleet  # as read from the file; `self.fleet` adds machine and environment settings
         self._laptop = (directory / LAPTOP_MARK).exists()
-        here = on_this_machine(fleet, identity.node, env, self.machine, self._laptop)
+        self._scope = identity.facts.scope
+        here = on_this_machine(fleet, identity.node, env, self.machine, self._laptop, bool(self._scope))
         super().__init__(directory, identity, here, env, report)
         self._started_with = here
         self._root_warning = ""
@@ -255,7 +256,7 @@ class Agent(AgentContext):
 
     def _make_context(self) -> None:
         self.core = NodeCore(
-            self.node, self.store.uuid, self.fleet, self.manifest, SystemRandom(), boot=self.manifest.boot
+            self.node, self.store.uuid, self.fleet, self.manifest, SystemRandom(), self.manifest.boot, scope=self._scope
         )
         self.committer = GroupCommitter(self.wal, self.pending, self.manifest, self.writer, self.post, self.report)
         self.ingestor = Ingestor(
@@ -324,6 +325,7 @@ class Agent(AgentContext):
             trash=partial(trash.answer, self),
             safe=self._answer_safety,
         )
+        self.web.may_read = self.bulk.may_read = partial(guest_access.may_read, self)
         self.joins = join_server_of(self, issuer)
         await self.web.start()
         await self.joins.start()
@@ -399,7 +401,7 @@ class Agent(AgentContext):
 
     def change_fleet(self, fleet: Fleet) -> None:
         """Apply a changed cluster configuration. Limits, artifact kinds and peers change without a restart."""
-        self.fleet = on_this_machine(fleet, self.node, self.env, self.machine, self._laptop)
+        self.fleet = on_this_machine(fleet, self.node, self.env, self.machine, self._laptop, bool(self._scope))
         for setting, variable in overridden(self._told, fleet, self.node, self.env).items():
             self.report(
                 Report("warning", "not_applied", f"the change of `{setting}` has no effect: ${variable} is set")

@@ -147,6 +147,9 @@ class EffectExecutor:
             missing, refused = ((),) * len(effect.parcels), (reason,) * len(effect.parcels)
         if self._reservations.get((effect.peer, effect.transfer)) != number:  # released in the meantime
             await self.context.in_thread(self.context.blobstore.unreserve, number)
+        if effect.peer in self.context.core.guests.sessions:
+            records, widened = [item.record for item in effect.parcels], self.context.bulk.possession.widened
+            missing = tuple(widened(effect.peer, *pair) for pair in zip(records, missing, strict=True))
         if effect.peer != self.context.node:
             taken = [index for index, why in enumerate(refused) if not why]
             if taken:

@@ -74,7 +74,7 @@ class SpeculativeUploader:
 
     def __init__(self, context: AgentContext) -> None:
         self._context = context
-        self._on = is_switched_on(context.env)
+        self._on = is_switched_on(context.env) and context.contexts.identity.facts.scope is None
         self.files: dict[int, GrowingFile] = {}
         self._lanes: dict[NodeId, SpeculativeSender] = {}
         self._connections: Connections | None = None

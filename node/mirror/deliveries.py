@@ -100,7 +100,9 @@ class Deliveries:
     def _is_ours(self, record: Record) -> bool:
         context = self._context
         members = context.core.members
-        if record.origin == context.node or members.is_alive(record.origin):
+        if context.core.ctx.scope is not None:  # the members that hold a guest's artifacts deliver them
+            return False
+        if record.origin == context.node or record.origin in members.alive:
             return record.origin == context.node
         if time.monotonic() - context.started < SETTLED_INTERVALS * context.fleet.routing.gossip_interval_seconds:
             return False

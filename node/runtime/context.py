@@ -30,6 +30,7 @@ from node.pki.renewal import RenewalFailedError, renew_certificate
 from node.pki.rotation import known_authorities, renewed_name
 from node.pki.tls import IdentityContexts
 from node.pki.tokens import TOKENS_FILE, TokenStore
+from node.runtime.administration import authorize
 from node.runtime.event_log import EventLog
 from node.runtime.group_commit import GroupCommitter
 from node.runtime.manifest_health import ManifestHealth
@@ -42,6 +43,7 @@ from protocol.core import NodeCore
 from protocol.effects import Report
 from protocol.errors import NO_REASON, Code, Reason, code_in, reason_of
 from protocol.fleet import RESERVED_KIND, Fleet
+from protocol.gossip.removed_nodes import is_administrative
 from protocol.values import NodeId
 from storage.blobstore.blobstore import BlobStore
 from storage.blobstore.disk_space import DiskSpace, DiskState
@@ -142,6 +144,12 @@ class AgentContext:
         if self.halted:
             self._refuse(getattr(event, "request", 0))
             return
+        if isinstance(event, e.Declare) and is_administrative(event.name):
+            authorized = authorize(self.contexts.identity, self.core.ctx, event, self.now_ms())
+            if isinstance(authorized, Reason):
+                self.perform(f.Answer(event.request, authorized))
+                return
+            event = authorized
         self._events.append(event)
         if self._handling:
             return

@@ -219,7 +219,8 @@ class Eviction:
     def _origins(self, digest: Digest) -> list[NodeId]:
         """Return the nodes that accepted this data, even if briefly down: they may still be replicating it."""
         origins = [record.origin for record in self.ctx.catalog.sharers(digest)]
-        return [node for node in origins if node != self.ctx.node and self.members.is_around(node)]
+        others = (node for node in origins if node != self.ctx.node and node not in self.members.guests)
+        return [node for node in others if self.members.is_around(node)]
 
     def on_confirmed(self, peer: NodeId, message: Confirmed) -> None:
         """Count a holder's promise to keep its copies, and evict ours once enough holders have promised."""
@@ -293,7 +294,7 @@ class Eviction:
     def on_held_checked(self, event: HeldChecked) -> None:
         """Tell an evicting peer which of the requested files passed our check and are still stored here."""
         held = tuple(digest for digest in event.held if digest in self._promised and self.ctx.has_stated(digest))
-        if event.peer in self.members.sessions:
+        if self.members.is_connected(event.peer):
             self.ctx.send(event.peer, Confirmed(event.asked, held, tuple(filter(self._spares, event.asked))))
 
     def _spares(self, digest: Digest) -> bool:

@@ -132,7 +132,7 @@ class Acceptance:
             kinds = ", ".join(kind.name for kind in self.ctx.fleet.kinds)
             why = f"{put.name}: there is no such kind; use one of {kinds}, or add it to the hosts file"
             return Reason(Code.UNKNOWN_KIND, why)
-        if refusal := self.refuses():
+        if refusal := self.ctx.scope_refusal(put.name) or self.refuses():
             return refusal
         if not self.space and put.place is None:
             why = "the disk of this node is below min_free_bytes; free some space or put it on another node"
@@ -435,7 +435,11 @@ class Acceptance:
         return publication_path(record.name, record.origin, self.ctx.node, per_node) == path
 
     def declare(self, event: Declare) -> None:
-        """Commit a control record, such as a revocation."""
+        """Commit a control record, such as a revocation. A guest's records about itself stay local."""
+        about_us = self.ctx.node in event.name.split("/")[2:3]
+        if event.request and not about_us and (refusal := self.ctx.scope_refusal(event.name)):
+            self._refuse(event.request, refusal)
+            return
         current = self.ctx.current(event.name)
         hlc = self.ctx.clock.stamp(self.ctx.now_ms, above=current.hlc if current else 0)
         record = Record(event.name, hlc, self.ctx.node, NO_DIGEST, NO_DIGEST, 0, meta=tuple(sorted(event.meta)))

@@ -108,7 +108,7 @@ class Audits:
         self.ctx.emit(CheckHeld(peer, message.digests, held, message.audit))
 
     def on_held_checked(self, event: HeldChecked) -> None:
-        if event.peer in self.members.sessions:
+        if self.members.is_connected(event.peer):
             held = event.held if self._is_reliable() else ()
             self.ctx.send(event.peer, Confirmed(event.asked, held, audit=event.audit))
 

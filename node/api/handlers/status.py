@@ -226,7 +226,7 @@ def _state(members: Membership, node: str) -> str:
         return "removed"
     if node in members.alive:
         return "suspect" if members.standing(node) is Standing.SUSPECT else "alive"
-    return "left" if members.has_left(node) else "down"
+    return "alive" if members.is_alive(node) else "left" if members.has_left(node) else "down"
 
 
 def _rounded(value: float | None) -> float | None:
