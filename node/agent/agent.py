@@ -36,7 +36,7 @@ from node.ingest.sqlite.snapshot import quick_check
 from node.ipc.address import LAPTOP_MARK
 from node.mirror.deliveries import Deliveries
 from node.mirror.tunnels import Tunnels
-from node.network.listener import Listener
+from node.network.listener import Listener, ListenError
 from node.network.metrics_port import MetricsPort
 from node.network.session import SessionLimits
 from node.network.sessions import Sessions
@@ -53,7 +53,7 @@ from protocol import events as e
 from protocol.core import NodeCore
 from protocol.effects import Report
 from protocol.errors import Code, Reason
-from protocol.fleet import Fleet, split_address
+from protocol.fleet import Fleet, Host, split_address
 from protocol.names import OWN_FOLDER
 from protocol.values import Digest, Place
 from protocol.verdict import MemberVerdict
@@ -341,10 +341,18 @@ class Agent(AgentContext):
         await self.load_revocations()
         await self.sessions.start()
         own = self.fleet.host(self.node)
-        host, port = split_address(own.listen_address)
-        await self.listener.start(host if own.listen else "", port)  # "" is every interface, over IPv4 and IPv6
+        await self._bind(own)
         if shown := self.fleet.routing_for(self.node).metrics_port:
             await self.metrics_port.start(shown)
+
+    async def _bind(self, own: Host) -> None:
+        host, port = split_address(own.listen_address)
+        try:
+            await self.listener.start(host if own.listen else "", port)  # "" is every interface, over IPv4 and IPv6
+        except ListenError:
+            if own.listen or own.dial_address or not own.ephemeral:
+                raise
+            await self.listener.start("127.0.0.1", 0)  # it only dials out, and another job on this machine has the port
 
     async def _answer_safety(self, body: bytes) -> object:
         if self.inspect_for_peer is None:
