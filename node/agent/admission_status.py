@@ -15,6 +15,8 @@ def rejection_reason(context: AgentContext) -> str:
     refusing = _refusing(context)
     if facts.joined_at <= context.revocations.get(context.node, -1):
         why = f"{context.node} was revoked"
+    elif now > facts.not_after and context.contexts.identity.issuer:
+        return f"the certificate of {context.node} has expired. To renew it, run `spore restart`"
     elif now > facts.not_after:
         why = f"the certificate of {context.node} has expired"
     elif refusing:
@@ -25,7 +27,7 @@ def rejection_reason(context: AgentContext) -> str:
     else:
         return ""
     join = f"`spore join TOKEN {context.directory} --anew`"
-    return f"{why}. To rejoin, run `spore token` on an issuer; then stop this agent, run {join}, and start it again"
+    return f"{why}. To rejoin, run `spore token` on an issuer; then run `spore stop`, {join} and `spore start` here"
 
 
 def _refusing(context: AgentContext) -> list[str]:

@@ -5,9 +5,7 @@ Joiners are unauthenticated, so the endpoint serves only two small requests, one
 | request | response |
 |---|---|
 | `GET /v1/ca` | the CA certificate, which the joiner compares with the pin in its token |
-| `POST /v1/join` {token_id, secret, node, csr} | {cluster, ca, certificate, hosts_file, seeds}, or {error, reason} |
-
-A revoked node that rejoins gets a join time after its revocation, which would otherwise apply forever.
+| `POST /v1/join` {token_id, secret, node, csr, ...} | {cluster, ca, certificate, hosts_file, ...}, or {error, reason} |
 """
 
 from __future__ import annotations
@@ -17,20 +15,24 @@ import json
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 
 from aiohttp import web
 
+from node.enrollment.host_entry import Whereabouts, whereabouts_of
 from node.network.app_server import AppServer
 from node.network.web import RenewalRejectedError, hung_up
 from node.pki.certificates import CertificateError, CertificateFacts, csr_key_sha256
 from node.pki.identity import Identity, IdentityError
 from node.pki.rejection_log import RefusalLog
 from node.pki.tls import JOIN_ALPN, extra_info
-from node.pki.tokens import TokenRejectedError, TokenStore, TokenStoreDamagedError
+from node.pki.token_entries import TokenRejectedError
+from node.pki.tokens import TokenGrant, TokenStore, TokenStoreDamagedError
 from protocol.effects import Report
 from protocol.errors import Code, SporeError
+from protocol.gossip.config_history import ConfigVersion
 from protocol.names import InvalidNameError, check_node
+from protocol.scope import ScopeError, parse_scope
 
 BODY_BYTES_MAX = 64 << 10  # a request has 1 kB; the rest is for future fields
 REQUEST_SECONDS = 10.0  # for the whole request, which is one packet
@@ -59,6 +61,7 @@ class JoinRequest:
     secret: bytes
     node: str
     csr_pem: bytes
+    whereabouts: Whereabouts = field(default_factory=Whereabouts)
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,8 +84,13 @@ class Issuer:
         status_of: Callable[[str], NodeStatus],
         revocations: Mapping[str, int],
         clock: Callable[[], float],
+        prepare: Callable[[JoinRequest, TokenGrant], None] = lambda request, grant: None,
     ) -> None:
-        """`identity` returns the current identity, which renewals replace. `status_of` is called in a thread."""
+        """`identity` returns the current identity, which renewals replace. All callbacks run in a thread.
+
+        `prepare` gets each join with a valid token. It lists a persistent node, and may raise JoinRejectedError.
+        """
+        self._prepare = prepare
         self._identity = identity
         self._tokens = tokens
         self._status_of = status_of
@@ -102,25 +110,31 @@ class Issuer:
         try:
             check_node(request.node)
             key_sha256 = csr_key_sha256(request.csr_pem)
-            status = self._status_of(request.node)
+            if not self._identity().issuer:
+                raise JoinRejectedError("issuer", "this node has no CA key yet: run `spore issuer NODE` on an issuer")
             now = self._clock()
             with self._tokens.redeem(
-                request.token_id, request.secret, request.node, key_sha256, listed=status.listed, now=now
+                request.token_id, request.secret, request.node, key_sha256, now=now, revocations=self._revocations
             ) as grant:
-                self._refuse_taken_name(request.node, status)
+                self._refuse_taken_name(request.node, self._status_of(request.node))
+                self._prepare(request, grant)
+                status = self._status_of(request.node)
+                if not (status.listed or grant.ephemeral):
+                    raise JoinRejectedError("unlisted", f"node {request.node!r} was not added to the hosts file: retry")
                 certificate = self._identity().issue(
                     request.csr_pem,
                     request.node,
                     ephemeral=grant.ephemeral or status.ephemeral,
                     now=now,
-                    joined_at=max(int(now), self._revocations.get(request.node, 0) + 1),
+                    joined_at=grant.joined_at,
+                    scope=replace(parse_scope(grant.scope), token_id=request.token_id) if grant.scope else None,
                 )
             return certificate
         except TokenRejectedError as error:
             raise JoinRejectedError(error.reason, str(error)) from error
         except (InvalidNameError, CertificateError) as error:
             raise JoinRejectedError("unusable", str(error)) from error
-        except (IdentityError, TokenStoreDamagedError) as error:
+        except (IdentityError, ScopeError, TokenStoreDamagedError) as error:
             raise JoinRejectedError("issuer", f"the issuer cannot grant joins: {error}") from error
 
     def renew(self, facts: CertificateFacts, csr_pem: bytes) -> bytes:
@@ -134,6 +148,7 @@ class Issuer:
                 ephemeral=facts.ephemeral or status.ephemeral,
                 now=self._clock(),
                 joined_at=facts.joined_at,
+                scope=facts.scope,
             )
             return renewed + identity.ca_pem
         except (CertificateError, IdentityError) as error:
@@ -150,6 +165,10 @@ class Issuer:
             )
 
 
+async def _nothing(*_: object) -> None:
+    pass
+
+
 class JoinServer(AppServer):
     """The HTTP application for `spore-join` connections, which have no client certificate."""
 
@@ -161,9 +180,16 @@ class JoinServer(AppServer):
         seeds: Callable[[], Sequence[str]],
         report: Callable[[Report], None],
         refusals: RefusalLog,
-        admitted: Callable[[str], None] = lambda node: None,
+        admitted: Callable[[str], Awaitable[None]] = _nothing,
+        before_join: Callable[[], Awaitable[None]] = _nothing,
+        installed: Callable[[], ConfigVersion | None] = lambda: None,
     ) -> None:
-        """`seeds` lists addresses for a joiner, `hosts_file` runs in a thread, `admitted` gets each joined node."""
+        """`seeds` lists addresses for a joiner, `hosts_file` runs in a thread, `admitted` gets each joined node.
+
+        `installed` returns the published configuration that this node installed last. The joiner's file supersedes it.
+        """
+        self._before_join = before_join
+        self._installed = installed
         self._issuer = issuer
         self._hosts_file = hosts_file
         self._seeds = seeds
@@ -207,10 +233,13 @@ class JoinServer(AppServer):
             return _refusal(429, "busy", "too many failed joins: wait a minute and try again")
         body = await request.read()
         try:
-            asked = _read_request(body)
+            asked = _read_request(body, address)
             loop = asyncio.get_running_loop()
-            hosts_file = (await loop.run_in_executor(self._thread, self._hosts_file)).decode()
+            (await loop.run_in_executor(self._thread, self._hosts_file)).decode()  # fail before a use is consumed
+            await self._before_join()
             certificate = await loop.run_in_executor(self._thread, self._issuer.join, asked)
+            version = self._installed()
+            hosts_file = (await loop.run_in_executor(self._thread, self._hosts_file)).decode()
         except JoinRejectedError as refusal:
             self._failures.append((asyncio.get_running_loop().time(), address))
             self._refusals.refused(f"join-{refusal.reason}", address, f"a join was refused: {refusal}")
@@ -218,7 +247,7 @@ class JoinServer(AppServer):
         except (OSError, UnicodeDecodeError) as error:
             self._report(Report("error", "join-failed", f"serving a join failed: {error}"))
             return _refusal(500, "issuer", "the issuer could not access its own files: see its log")
-        self._admitted(asked.node)
+        await self._admitted(asked.node)
         self._report(Report("info", "joined", f"{asked.node} joined from {address}"))
         return web.json_response(
             {
@@ -227,6 +256,7 @@ class JoinServer(AppServer):
                 "certificate": certificate.decode(),
                 "hosts_file": hosts_file,
                 "seeds": list(self._seeds()),
+                "config": version.payload() if version else None,
             }
         )
 
@@ -242,12 +272,13 @@ def _refusal(status: int, reason: str, message: str) -> web.Response:
     return web.json_response({"error": message, "reason": reason}, status=status)
 
 
-def _read_request(body: bytes) -> JoinRequest:
+def _read_request(body: bytes, remote: str) -> JoinRequest:
     try:
         fields = json.loads(body)
         texts = {name: fields[name] for name in ("token_id", "secret", "node", "csr")}
         if not all(isinstance(text, str) for text in texts.values()):
             raise TypeError
-        return JoinRequest(texts["token_id"], bytes.fromhex(texts["secret"]), texts["node"], texts["csr"].encode())
+        secret, csr = bytes.fromhex(texts["secret"]), texts["csr"].encode()
+        return JoinRequest(texts["token_id"], secret, texts["node"], csr, whereabouts_of(fields, remote))
     except (ValueError, TypeError, KeyError, RecursionError) as error:
         raise JoinRejectedError("unusable", "the join request cannot be read: use the same version of spore") from error

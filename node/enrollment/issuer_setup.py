@@ -42,7 +42,7 @@ def _status_of(context: AgentContext, node: str) -> NodeStatus:
     return NodeStatus(listed, context.fleet.host(node).ephemeral, alive)
 
 
-def _readmit(context: AgentContext, node: str) -> None:
+async def _readmit(context: AgentContext, node: str) -> None:
     """Clear the cluster-wide "removed" mark of a node that has rejoined."""
     if node in context.core.members.removed:
         context.post(Declare(0, removed_name(node), (("removed", 0),)))

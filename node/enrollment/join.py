@@ -1,7 +1,7 @@
-"""The blocking client of `spore join`. Only the token's issuer may learn the secret, so for each of its addresses:
+"""The blocking client of `spore join`. Only an issuer may learn the secret, so for each issuer that the token names:
 
 1. Fetch the CA certificate without sending anything, and compare it with the token's pin.
-2. Reconnect, trusting only that CA and only the issuing node (`pinned_join_context`).
+2. Reconnect, trusting only that CA and only that node (`pinned_join_context`).
 3. Send the secret and the signing request. The private key never leaves this machine.
 
 The client then writes the hosts file, clears the manifest's replicated rows, and installs the identity last, so a new
@@ -12,14 +12,16 @@ from __future__ import annotations
 
 import fcntl
 import json
-import os
 import sqlite3
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from node.host.atomic_files import open_lock, replace_file
+from node.enrollment.host_entry import PORTS_MAX, Whereabouts
+from node.enrollment.installed_config import HOSTS_FILE, write_hosts_file, write_installed
+from node.host.addresses import is_free_port, source_address
+from node.host.atomic_files import open_lock
 from node.pki.admission import PeerRejectedError
 from node.pki.certificates import CertificateError
 from node.pki.identity import Identity, IdentityError, begin_join, install_identity
@@ -27,23 +29,27 @@ from node.pki.issuer_client import Answered, IssuerRequestError, ask
 from node.pki.tls import pinned_join_context, unverified_join_context
 from node.pki.tokens import Token, TokenError, parse_token
 from protocol.errors import Code, SporeError, code_of
+from protocol.fleet import PORT_DEFAULT, split_address
+from protocol.gossip.config_history import ConfigVersion, version_of
 from storage.manifest.migrations import SchemaTooNewError
 from storage.manifest.rejoining import forget_cluster
 
-HOSTS_FILE, MANIFEST, LOCK = "distributed_hosts.yaml", "manifest.db", "lock"
-HOSTS_FILE_MODE = 0o644  # it has no secrets, and people and Ansible read it
+MANIFEST, LOCK = "manifest.db", "lock"
 REPLACED_SUFFIX = ".before-join"  # for an existing hosts file that differs from the issuer's
 SEEDS_MAX = 64  # a node needs only one that works
 _REFUSAL_CODES = {"alive": Code.CONFLICT, "unlisted": Code.UNKNOWN_NODE, "unusable": Code.INVALID_REQUEST}
-_REFUSAL_CODES |= {"busy": Code.AGENT_BUSY, "issuer": Code.ISSUER_UNAVAILABLE}
+_REFUSAL_CODES |= {"busy": Code.AGENT_BUSY, "issuer": Code.ISSUER_UNAVAILABLE, "config": Code.INVALID_CONFIG}
+_REFUSAL_CODES |= {"guest": Code.CONFLICT}
+_ASK_ANOTHER = ("unknown", "issuer", "busy")  # refusals that another issuer may not share
 
 
 class JoinError(SporeError):
     """A join failed."""
 
-    def __init__(self, message: str, code: Code = Code.ISSUER_UNAVAILABLE) -> None:
+    def __init__(self, message: str, code: Code = Code.ISSUER_UNAVAILABLE, *, final: bool = True) -> None:
         super().__init__(message)
         self.code = code
+        self.final = final
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,10 +67,22 @@ class _Granted:
     certificate_pem: bytes
     hosts_file: bytes
     seeds: tuple[str, ...]
+    config: ConfigVersion | None
 
 
-def join_cluster(token: str, directory: Path, node: str, *, clock: Callable[[], float], anew: bool = False) -> Joined:
+def join_cluster(
+    token: str,
+    directory: Path,
+    node: str,
+    *,
+    clock: Callable[[], float],
+    anew: bool = False,
+    whereabouts: Whereabouts | None = None,
+    issuers: Sequence[tuple[str, str]] = (),
+) -> Joined:
     """Join the cluster as `node`. `anew` replaces an identity that has expired or was revoked.
+
+    `whereabouts` is what the user stated about this machine. `issuers` (name, address) precede those in the token.
 
     Raises JoinError. An existing identity or an invalid name is rejected before anything is sent.
     """
@@ -72,10 +90,12 @@ def join_cluster(token: str, directory: Path, node: str, *, clock: Callable[[], 
         parsed = parse_token(token)
         if clock() > parsed.expires_at:
             raise TokenError("the token has expired: make a new one with `spore token` (or set this machine's clock)")
-        csr = begin_join(directory, node, anew=anew)
+        csr = begin_join(directory, node, anew=anew, pin=parsed.ca_pin)
         with _stopped(directory):
-            granted = _ask_issuer(parsed, node, csr, clock)
-            hosts_file = _write_hosts_file(directory, granted.hosts_file)
+            question = _question(parsed, node, csr, whereabouts or Whereabouts())
+            granted = _ask_issuers([*issuers, *parsed.endpoints()], parsed, question, clock)
+            write_hosts_file(directory, granted.hosts_file, REPLACED_SUFFIX)
+            write_installed(directory, granted.config)
             forget_cluster(directory / MANIFEST, node)
             identity = install_identity(
                 directory,
@@ -94,7 +114,7 @@ def join_cluster(token: str, directory: Path, node: str, *, clock: Callable[[], 
     except OSError as error:
         why = f"{directory} cannot be written ({error.strerror or error}): join as its owner"
         raise JoinError(why, code_of(error)) from error
-    return Joined(identity, hosts_file, granted.seeds)
+    return Joined(identity, directory / HOSTS_FILE, granted.seeds)
 
 
 @contextmanager
@@ -104,33 +124,57 @@ def _stopped(directory: Path) -> Iterator[None]:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            raise JoinError(f"an agent runs on {directory}: stop it, join, and start it again", Code.CONFLICT) from None
+            raise JoinError(
+                f"an agent runs on {directory}: stop it with `spore stop`, and join again", Code.CONFLICT
+            ) from None
         yield
 
 
-def _ask_issuer(token: Token, node: str, csr: bytes, clock: Callable[[], float]) -> _Granted:
-    """Try the token's addresses in order. A rejection by the issuer itself is final."""
-    problems = []
-    for address in token.addresses:
+def _question(token: Token, node: str, csr: bytes, stated: Whereabouts) -> dict[str, object]:
+    usual = range(PORT_DEFAULT, PORT_DEFAULT + PORTS_MAX)
+    where = {
+        "address": stated.address,
+        "ports": stated.ports or [*filter(is_free_port, usual)],
+        "laptop": stated.laptop,
+    }
+    return {"token_id": token.token_id, "secret": token.secret.hex(), "node": node, "csr": csr.decode(), **where}
+
+
+def _ask_issuers(
+    issuers: Sequence[tuple[str, str]], token: Token, question: dict[str, object], clock: Callable[[], float]
+) -> _Granted:
+    """Try the issuers in order, until one grants the join or rejects it for a reason that holds at all of them."""
+    problems, refusal = [], None
+    for issuer, address in dict.fromkeys(issuers):
         try:
-            return _ask_at(address, token, node, csr, clock)
+            return _ask_at(issuer, address, token, question, clock)
         except IssuerRequestError as error:
             problems.append(str(error))
-    raise JoinError("cannot join: " + "; ".join(problems))
+        except JoinError as error:
+            if error.final:
+                raise
+            refusal = refusal or error
+            problems.append(str(error))
+    if refusal is not None:
+        raise JoinError("; ".join(problems), refusal.code)
+    other = "to use an issuer that the token does not name, add `--issuer NAME=HOST:PORT`"
+    raise JoinError("cannot join: " + "; ".join([*problems, other]))
 
 
-def _ask_at(address: str, token: Token, node: str, csr: bytes, clock: Callable[[], float]) -> _Granted:
+def _ask_at(
+    issuer: str, address: str, token: Token, question: dict[str, object], clock: Callable[[], float]
+) -> _Granted:
     fetched = ask(address, unverified_join_context(), "GET", "/v1/ca")
     if fetched.status != 200:
         raise IssuerRequestError(f"{address} is not an issuer: it answered {fetched.status}")
     try:
-        context = pinned_join_context(fetched.body, token.ca_pin, token.issuer, clock)
+        context = pinned_join_context(fetched.body, token.ca_pin, issuer, clock)
     except PeerRejectedError as refusal:
         raise IssuerRequestError(f"{address}: {refusal.message}", distrusted=True) from refusal
     except (CertificateError, UnicodeDecodeError) as error:
         raise IssuerRequestError(f"{address} is not an issuer: {error}") from error
-    question = {"token_id": token.token_id, "secret": token.secret.hex(), "node": node, "csr": csr.decode()}
-    return _read_grant(address, ask(address, context, "POST", "/v1/join", json.dumps(question).encode()))
+    body = json.dumps({**question, "source": source_address(split_address(address)[0])}).encode()
+    return _read_grant(address, ask(address, context, "POST", "/v1/join", body))
 
 
 def _read_grant(address: str, answered: Answered) -> _Granted:
@@ -138,22 +182,11 @@ def _read_grant(address: str, answered: Answered) -> _Granted:
         fields = json.loads(answered.body)
         if answered.status != 200:
             code = _REFUSAL_CODES.get(fields.get("reason"), Code.TOKEN_INVALID)
-            raise JoinError(f"the issuer at {address} refused: {str(fields['error'])[:500]}", code)
+            message = f"the issuer at {address} refused: {str(fields['error'])[:500]}"
+            raise JoinError(message, code, final=fields.get("reason") not in _ASK_ANOTHER)
         seeds = tuple(str(seed)[:300] for seed in fields["seeds"][:SEEDS_MAX])
         ca, certificate, hosts_file = (fields[name].encode() for name in ("ca", "certificate", "hosts_file"))
-        return _Granted(ca, certificate, hosts_file, seeds)
+        return _Granted(ca, certificate, hosts_file, seeds, version_of(fields.get("config")))
     except (ValueError, TypeError, KeyError, AttributeError, RecursionError) as error:
         why = f"the answer of {address} ({answered.status}) cannot be read: use the same version of spore"
         raise JoinError(why, Code.PROTOCOL_ERROR) from error
-
-
-def _write_hosts_file(directory: Path, content: bytes) -> Path:
-    """Write the hosts file atomically, and keep a different existing one as a backup."""
-    path = directory / HOSTS_FILE
-    if path.exists():
-        if path.read_bytes() == content:
-            return path
-        os.replace(path, path.with_name(HOSTS_FILE + REPLACED_SUFFIX))
-    replace_file(path, content)
-    path.chmod(HOSTS_FILE_MODE)
-    return path

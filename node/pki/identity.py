@@ -34,6 +34,7 @@ from node.pki.certificates import (
 )
 from protocol.errors import Code, SporeError
 from protocol.names import check_node
+from protocol.scope import GuestScope
 
 IDENTITY_FOLDER = "identity"
 CA_CERTIFICATE, CA_KEY, CA_NEXT_KEY = "ca.pem", "ca.key", "ca.next.key"
@@ -90,11 +91,9 @@ class Identity:
         _check_folder(folder, directory)
         identity = _read(folder, directory)
         if now > identity.facts.not_after:
-            raise IdentityError(
-                "expired",
-                f"our {identity.facts} has expired: run `spore join TOKEN {directory} --anew` with a new "
-                "token from `spore token` on an issuer",
-            )
+            rejoin = f"run `spore join TOKEN {directory} --anew` with a new token from `spore token` on an issuer"
+            renew = f"run `spore restart --dir {directory}`, because an issuer renews its own when it starts"
+            raise IdentityError("expired", f"our {identity.facts} has expired: {renew if identity.issuer else rejoin}")
         if cluster is not None and identity.cluster != cluster:
             raise IdentityError(
                 "mismatch",
@@ -111,14 +110,25 @@ class Identity:
         """Return a signing request for the existing key."""
         return create_csr(self.node, _read_file(self.key_path))[1]
 
-    def issue(self, csr_pem: bytes, node: str, *, ephemeral: bool, now: float, joined_at: int | None = None) -> bytes:
+    def issue(
+        self,
+        csr_pem: bytes,
+        node: str,
+        *,
+        ephemeral: bool,
+        now: float,
+        joined_at: int | None = None,
+        scope: GuestScope | None = None,
+    ) -> bytes:
         """Sign a certificate for `node` with the cluster's CA key. Raises IdentityError if this node lacks the key."""
         if not self.issuer:
             raise IdentityError(
                 "missing", f"{self.node!r} holds no authority key: ask a host marked `issuer: true` in the hosts file"
             )
         ca_key = _read_file(self.folder / CA_KEY)
-        return issue(ca_key, self.authority_pem, csr_pem, node, ephemeral=ephemeral, now=now, joined_at=joined_at)
+        return issue(
+            ca_key, self.authority_pem, csr_pem, node, ephemeral=ephemeral, now=now, joined_at=joined_at, scope=scope
+        )
 
 
 def init_identity(directory: Path, cluster: str, node: str, *, now: float) -> Identity:
@@ -137,13 +147,14 @@ def init_identity(directory: Path, cluster: str, node: str, *, now: float) -> Id
     return Identity.load(directory, now=now)
 
 
-def begin_join(directory: Path, node: str, *, anew: bool = False) -> bytes:
+def begin_join(directory: Path, node: str, *, anew: bool = False, pin: str = "") -> bytes:
     """Return the signing request for a join. A retry reuses the key, so that it consumes no second use of the token.
 
-    `anew` allows replacing an existing identity that has expired or was revoked.
+    `anew` allows replacing an existing identity that has expired or was revoked. An issuer's is replaced only if it
+    trusts the CA with the token's `pin`.
     """
     check_node(node)
-    _refuse_existing(directory, anew=anew)
+    _refuse_existing(directory, anew=anew, pin=pin)
     make_node_folder(directory)
     staged = directory / _JOINING_FOLDER
     make_private_folder(staged)
@@ -166,15 +177,25 @@ def install_identity(
     anew: bool = False,
 ) -> Identity:
     """Complete a join: check the issued certificate against the token's CA hash, our key and id, and install it."""
-    _refuse_existing(directory, anew=anew)
+    _refuse_existing(directory, anew=anew, pin=pin)
     staged = directory / _JOINING_FOLDER
     _check_returned(_split_returned(ca_pem), certificate_pem, node, pin, now)
     if not key_matches(_read_file(staged / NODE_KEY), certificate_pem):
         raise IdentityError("mismatch", "the issuer returned a certificate for another key: run `spore join` again")
     replace_file(staged / CA_CERTIFICATE, ca_pem)
     replace_file(staged / NODE_CERTIFICATE, certificate_pem)
+    _keep_authority(directory / IDENTITY_FOLDER, staged, ca_pem, describe(certificate_pem))
     _move_into_place(staged, directory)
     return Identity.load(directory, now=now, node=node)
+
+
+def _keep_authority(folder: Path, staged: Path, ca_pem: bytes, facts: CertificateFacts) -> None:
+    """Copy the CA key of an issuer that rejoins under its name. A clone with a new name does not become an issuer."""
+    with contextlib.suppress(FileNotFoundError, CertificateError):
+        key, before = (folder / CA_KEY).read_bytes(), describe((folder / NODE_CERTIFICATE).read_bytes())
+        is_valid = any(key_matches(key, authority) for authority in split_pem(ca_pem, AUTHORITIES_MAX))
+        if is_valid and before.node == facts.node and not facts.ephemeral:
+            replace_file(staged / CA_KEY, key)
 
 
 def replace_certificate(identity: Identity, answer_pem: bytes, *, now: float) -> Identity:
@@ -189,6 +210,7 @@ def replace_certificate(identity: Identity, answer_pem: bytes, *, now: float) ->
     if not key_matches(_read_file(identity.key_path), certificate_pem):
         raise IdentityError("mismatch", "the issuer returned a certificate for another key: ask again")
     shorter = describe(certificate_pem).not_after < max(now, identity.facts.not_after)
+    shorter = shorter and identity.facts.not_before <= now  # otherwise ours was issued by a clock that was far ahead
     if shorter and signer == identity.authority_pem and authorities == identity.authorities:
         raise IdentityError("mismatch", "the issuer returned a certificate that expires before ours: ask again")
     before, path = identity.authorities, identity.folder / CA_CERTIFICATE
@@ -248,18 +270,26 @@ def _check_returned(
     return signer
 
 
-def _refuse_existing(directory: Path, *, anew: bool = False) -> None:
+def _refuse_existing(directory: Path, *, anew: bool = False, pin: str = "") -> None:
     folder = directory / IDENTITY_FOLDER
     if not folder.exists() or not any(folder.iterdir()):
         return
-    if (folder / CA_KEY).exists():
+    if (folder / CA_KEY).exists() and not (anew and _may_rejoin(folder, pin)):
+        retired = f", or move {folder / CA_KEY} away if the cluster's CA was replaced" if anew else ""
         raise IdentityError(
-            "exists", f"{folder} holds a cluster's authority key and is never replaced: use another folder"
+            "exists", f"{folder} holds a cluster's authority key and is never replaced: use another folder{retired}"
         )
     if not anew:
-        raise IdentityError(
-            "exists", f"{directory} already has an identity: use another folder, or remove {folder} to rejoin"
-        )
+        rejoin = f"or rejoin with `spore join TOKEN {directory} --anew`"
+        raise IdentityError("exists", f"{directory} already has an identity: use another folder, {rejoin}")
+
+
+def _may_rejoin(folder: Path, pin: str) -> bool:
+    """Whether an issuer trusts the CA with this pin and is not replacing it. Another issuer then has the same key."""
+    with contextlib.suppress(OSError, CertificateError):
+        trusted = split_pem((folder / CA_CERTIFICATE).read_bytes(), AUTHORITIES_MAX)
+        return pin in map(ca_pin, trusted) and not (folder / CA_NEXT_KEY).exists()
+    return False
 
 
 def _move_into_place(staged: Path, directory: Path) -> None:
@@ -308,7 +338,7 @@ def _read(folder: Path, directory: Path) -> Identity:
         )
     except CertificateError as error:
         raise IdentityError(
-            "damaged", f"{folder} is damaged, {error}: restore it, or run `spore join TOKEN {directory}` again"
+            "damaged", f"{folder} is damaged, {error}: restore it, or run `spore join TOKEN {directory} --anew`"
         ) from error
     if not whole:
         raise IdentityError(
@@ -328,7 +358,8 @@ def _read_file(path: Path) -> bytes:
     try:
         return path.read_bytes()
     except FileNotFoundError:
-        raise IdentityError("damaged", f"{path} is missing: restore it, or rejoin with `spore join`") from None
+        rejoin = f"`spore join TOKEN {path.parent.parent} --anew`"
+        raise IdentityError("damaged", f"{path} is missing: restore it, or run {rejoin}") from None
     except OSError as error:
         raise _unreadable(path, error) from error
 

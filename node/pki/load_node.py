@@ -8,19 +8,25 @@ from pathlib import Path
 from node.config import HOSTS_FILE_NAME, load_fleet
 from node.config.errors import StartupError
 from node.pki.identity import Identity, IdentityError
+from node.pki.issuer_revival import check_absence, expired_issuer, renew_own
 from protocol.fleet import Fleet
 
 
 def load_node(directory: Path) -> tuple[Identity, Fleet]:
-    """Load the identity and the hosts file, and check that they agree. Raises StartupError, IdentityError,
-    ConfigError.
+    """Load the identity and the hosts file, and check that they agree. An expired issuer renews its certificate.
+
+    Raises StartupError, IdentityError, ConfigError, OSError.
     """
     fleet = load_fleet(directory / HOSTS_FILE_NAME)
-    identity = Identity.load(directory, now=time.time(), cluster=fleet.cluster)
+    now = time.time()
+    if (expired := expired_issuer(directory, now)) is not None:
+        check_absence(expired, now)
+        renew_own(expired, now)
+    identity = Identity.load(directory, now=now, cluster=fleet.cluster)
     if identity.node not in fleet.hosts and not identity.facts.ephemeral:
         raise StartupError(
-            f"node {identity.node} is not in {directory / HOSTS_FILE_NAME}; add it under hosts, or join with an "
-            "ephemeral token"
+            f"node {identity.node} is not in {directory / HOSTS_FILE_NAME}; add it under hosts, or run "
+            f"`spore join TOKEN {directory} --anew` with a token from `spore token` on an issuer"
         )
     return identity, fleet
 
@@ -28,7 +34,10 @@ def load_node(directory: Path) -> tuple[Identity, Fleet]:
 def why_cannot_start(directory: Path) -> str:
     """Return why a former member cannot start (an expired certificate, or removal from the hosts file), or ""."""
     try:
-        load_node(directory)
+        if (expired := expired_issuer(directory, time.time())) is not None:
+            check_absence(expired, time.time())
+        else:
+            load_node(directory)
     except StartupError as error:
         return str(error)
     except IdentityError as error:

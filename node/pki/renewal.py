@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from node.pki.certificates import CertificateError
 from node.pki.identity import Identity, IdentityError, replace_certificate
 from node.pki.issuer_client import IssuerRequestError, post_to_node
+from node.pki.issuer_revival import renew_own
 from node.pki.tls import IdentityContexts
 from protocol.errors import Code, SporeError
 
@@ -30,9 +31,8 @@ def renew_certificate(
     problems = []
     try:
         if identity.issuer and (marked or not issuers):
-            own = identity.facts
-            renewed = identity.issue(csr, own.node, ephemeral=own.ephemeral, now=now, joined_at=own.joined_at)
-            return _take(contexts, renewed, now)
+            renew_own(identity, now)
+            return contexts.reload()
         for issuer, address in issuers:
             try:
                 return _take(contexts, post_to_node(contexts, issuer, address, "/v1/renew", csr).checked_body(), now)

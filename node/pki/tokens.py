@@ -1,9 +1,9 @@
 """Join tokens, which admit a limited number of machines to the cluster for a limited time.
 
-A token encodes the issuer's addresses, an id, a secret, and the CA's pin, with which the joiner authenticates the
-issuer before it sends the secret. `TokenStore` is the issuer's JSON file of salted hashes, which the CLI and the agent
-may use concurrently. A use is recorded durably before the certificate is returned, and never for a rejected join. If
-the response is lost, the same joiner (token, node and key) can retry without consuming another use.
+A token encodes the issuers' addresses, an id, a secret, and the CA's pin, with which the joiner authenticates an issuer
+before it sends the secret. `TokenStore` is an issuer's JSON file of salted hashes, which the CLI and the agent may use
+concurrently. A use is recorded durably before the certificate is returned, and never for a rejected join. If the
+response is lost, the same joiner (token, node and key) can retry without consuming another use.
 """
 
 from __future__ import annotations
@@ -12,18 +12,17 @@ import base64
 import binascii
 import fcntl
 import hashlib
-import hmac
 import json
 import os
 import secrets
 import struct
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any
 
 from node.host.atomic_files import FILE_MODE, replace_file
+from node.pki.token_entries import Join, TokenEntry, TokenRejectedError, entry_of, merged, secret_check
 from protocol.errors import Code, SporeError
 from protocol.names import check_node
 
@@ -34,7 +33,7 @@ TOKEN_ID_BYTES = 8
 SECRET_BYTES = 32
 PIN_BYTES = 32
 CHECKSUM_BYTES = 4  # detects copying mistakes; not a security measure
-ADDRESSES_MAX = 8  # a machine has only a few: public, private, tailnet
+ADDRESSES_MAX = 8  # of issuers; a fleet has two or three
 ADDRESS_CHARACTERS_MAX = 262  # a host name of 253, brackets and a port
 TTL_SECONDS_MAX = 30 * 24 * 3600  # a token that outlives its planned joins is a security risk
 USES_MAX = 10_000  # no cluster is larger, and the store keeps one entry per use
@@ -50,16 +49,6 @@ class TokenError(SporeError, ValueError):
     code = Code.TOKEN_INVALID
 
 
-class TokenRejectedError(SporeError):
-    """The issuer rejects a token. `reason` is one of unknown, wrong_secret, expired, used_up, unlisted."""
-
-    code = Code.TOKEN_INVALID
-
-    def __init__(self, reason: str, message: str) -> None:
-        super().__init__(message)
-        self.reason = reason
-
-
 class TokenStoreDamagedError(SporeError):
     """The token store is unreadable. No join is granted until an operator repairs it."""
 
@@ -68,7 +57,10 @@ class TokenStoreDamagedError(SporeError):
 
 @dataclass(frozen=True, slots=True)
 class Token:
-    """The content of a token. `issuer` is the only node that can redeem it."""
+    """The content of a token. `issuer` created it. `issuers` names the node at each address, unless all are its.
+
+    Older releases send the secret only to `issuer`. They ignore the cluster's name, so `issuers` is appended to that.
+    """
 
     addresses: tuple[str, ...]
     ca_pin: str
@@ -78,6 +70,11 @@ class Token:
     issuer: str
     expires_at: int
     ephemeral: bool
+    issuers: tuple[str, ...] = ()
+
+    def endpoints(self) -> list[tuple[str, str]]:
+        """Return the name and the address of each issuer to try."""
+        return list(zip(self.issuers or [self.issuer] * len(self.addresses), self.addresses, strict=True))
 
     def encode(self) -> str:
         """Return the token as one word that is safe in shells, URLs and chat."""
@@ -89,7 +86,7 @@ class Token:
             bytes.fromhex(self.ca_pin),
             self.expires_at,
         )
-        for text in (self.cluster, self.issuer, *self.addresses):
+        for text in ("\n".join((self.cluster, *self.issuers)), self.issuer, *self.addresses):
             encoded = text.encode()
             body += struct.pack(">H", len(encoded)) + encoded
         word = base64.urlsafe_b64encode(body + _checksum(body)).rstrip(b"=")
@@ -108,7 +105,8 @@ def parse_token(text: str) -> Token:
         token = _unpack(body)
         for address in token.addresses:
             check_address(address)
-        check_node(token.issuer)
+        for name in (token.issuer, *token.issuers):
+            check_node(name)
     except (binascii.Error, struct.error, UnicodeError, ValueError) as error:
         raise TokenError("the token is cut or damaged: copy the whole word again, or make a new one") from error
     return token
@@ -144,11 +142,14 @@ def _unpack(body: bytes) -> Token:
         if position > len(body):
             raise ValueError("length")
         texts.append(body[position - length : position].decode())
-    cluster, issuer, *addresses = texts
-    if not 1 <= len(addresses) <= ADDRESSES_MAX:
+    names, issuer, *addresses = texts
+    cluster, *issuers = names.split("\n")
+    if not 1 <= len(addresses) <= ADDRESSES_MAX or len(issuers) not in (0, len(addresses)):
         raise ValueError("addresses")
     ephemeral = bool(flags & _EPHEMERAL_FLAG)
-    return Token(tuple(addresses), pin.hex(), token_id.hex(), secret, cluster, issuer, expires_at, ephemeral)
+    return Token(
+        tuple(addresses), pin.hex(), token_id.hex(), secret, cluster, issuer, expires_at, ephemeral, tuple(issuers)
+    )
 
 
 def _checksum(body: bytes) -> bytes:
@@ -157,26 +158,22 @@ def _checksum(body: bytes) -> bytes:
 
 @dataclass(frozen=True, slots=True)
 class TokenGrant:
-    """A granted join. `repeated` means that the same joiner retried, which consumed no use."""
+    """A granted join. `repeated` means that the same joiner retried, which consumed no use.
+
+    `joined_at` follows any revocation of the node's name, which would otherwise apply forever.
+    """
 
     ephemeral: bool
     repeated: bool
-
-
-@dataclass(frozen=True, slots=True)
-class _Entry:
-    """A stored token. `joins` lists each admitted node with the SHA-256 of its key."""
-
-    salt: str
-    check: str
-    uses_left: int
-    expires_at: int
-    ephemeral: bool
-    joins: tuple[tuple[str, str], ...] = ()
+    joined_at: int
+    scope: str
 
 
 class TokenStore:
-    """The tokens that an issuer has created. Calls block on a file lock and fsync, so keep them off the event loop."""
+    """The tokens that an issuer knows. Calls block on a file lock and fsync, so keep them off the event loop.
+
+    `revocations` maps revoked nodes to Unix times. Every call may raise TokenStoreDamagedError and OSError.
+    """
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -192,50 +189,74 @@ class TokenStore:
         cluster: str,
         issuer: str,
         now: float,
+        issuers: Sequence[str] = (),
+        scope: str = "",
+        revocations: Mapping[str, int] | None = None,
     ) -> str:
-        """Create a token and store it durably. Raises TokenError, TokenStoreDamagedError, OSError."""
+        """Create a token and store it durably. It counts as newer than all `revocations`. Raises TokenError."""
         _check_terms(ttl_seconds, uses, addresses)
         check_node(issuer)
         secret, salt = secrets.token_bytes(SECRET_BYTES), secrets.token_bytes(16)
-        expires_at = int(now + ttl_seconds)
+        expires_at, created_at = (
+            int(now + ttl_seconds),
+            max([int(now), *(at + 1 for at in (revocations or {}).values())]),
+        )
         token_id = secrets.token_hex(TOKEN_ID_BYTES)
-        entry = _Entry(salt.hex(), _secret_check(salt, secret), uses, expires_at, ephemeral)
+        entry = TokenEntry(
+            salt.hex(), secret_check(salt, secret), uses, expires_at, ephemeral, created_at, issuer, scope
+        )
         with self._locked():
             entries = {
-                known: other for known, other in self._read().items() if now <= other.expires_at + REMEMBERED_SECONDS
+                known: other for known, other in self.entries().items() if now <= other.expires_at + REMEMBERED_SECONDS
             }
             if len(entries) >= TOKENS_MAX:
                 raise TokenError(f"there are {TOKENS_MAX} tokens already: wait until some have expired")
             self._write(entries | {token_id: entry})
-        token = Token(tuple(addresses), ca_pin, token_id, secret, cluster, issuer, expires_at, ephemeral)
-        return token.encode()
+        named = tuple(issuers) if set(issuers) - {issuer} else ()
+        return Token(tuple(addresses), ca_pin, token_id, secret, cluster, issuer, expires_at, ephemeral, named).encode()
 
     @contextmanager
     def redeem(
-        self, token_id: str, secret: bytes, node: str, key_sha256: str, *, listed: bool, now: float
+        self, token_id: str, secret: bytes, node: str, key_sha256: str, *, now: float, revocations: Mapping[str, int]
     ) -> Iterator[TokenGrant]:
-        """Validate a join token, and durably consume one use if the block succeeds. Send the certificate only
-        afterwards.
+        """Validate a token, and durably consume one use if the block succeeds. Send the certificate only afterwards.
 
-        `key_sha256` identifies the joiner's key, so a retry is free. `listed` is whether the hosts file has the node.
-        Raises TokenRejectedError, TokenStoreDamagedError or OSError, in which case no use was consumed.
+        `key_sha256` identifies the joiner's key, so a retry is free. Raises TokenRejectedError.
         """
         with self._locked():
-            entries = self._read()
-            entry = _checked_entry(entries.get(token_id), secret, now)
-            if not listed and not entry.ephemeral:
-                raise TokenRejectedError(
-                    "unlisted",
-                    f"node {node!r} is not in the hosts file: add it, or make a token with `spore token --ephemeral`",
-                )
-            if (node, key_sha256) in entry.joins:
-                yield TokenGrant(entry.ephemeral, repeated=True)
-                return
-            if entry.uses_left < 1:
-                raise TokenRejectedError("used_up", "the token has no uses left: make a new one with `spore token`")
-            yield TokenGrant(entry.ephemeral, repeated=False)
-            joins = (*entry.joins, (node, key_sha256))
-            self._write(entries | {token_id: replace(entry, uses_left=entry.uses_left - 1, joins=joins)})
+            entries = self.entries()
+            if (entry := entries.get(token_id)) is None:
+                why = "this issuer does not know the token: make a new one with `spore token` here"
+                raise TokenRejectedError("unknown", why)
+            repeated = entry.admit(secret, node, key_sha256, now, revocations)
+            join = Join(node, key_sha256, max(int(now), revocations.get(node, 0) + 1))
+            yield TokenGrant(entry.ephemeral, repeated, join.at, entry.scope)
+            if not repeated:
+                self._write(entries | {token_id: replace(entry, joins=(*entry.joins, join))})
+
+    def revoke(self, beginning: str) -> tuple[str, TokenEntry]:
+        """Revoke the only token whose id has this prefix, and return its id and entry. Raises TokenError."""
+        with self._locked():
+            entries = self.entries()
+            meant = [token_id for token_id in entries if beginning and token_id.startswith(beginning.lower())]
+            if len(meant) != 1:
+                found = "several token ids begin" if meant else "no token id begins"
+                raise TokenError(f"{found} with {beginning[:16]!r}; `spore token list` shows the ids")
+            entry = replace(entries[meant[0]], revoked=True)
+            self._write(entries | {meant[0]: entry})
+        return meant[0], entry
+
+    def merge(self, facts: Iterable[tuple[str, TokenEntry]]) -> dict[str, TokenEntry]:
+        """Add what other issuers know, and return all entries."""
+        with self._locked():
+            before = self.entries()
+            parts = {token_id: [entry] for token_id, entry in before.items()}
+            for token_id, entry in facts:
+                parts.setdefault(token_id, []).append(entry)
+            entries = {token_id: merged(known) for token_id, known in parts.items()}
+            if entries != before:
+                self._write(entries)
+        return entries
 
     @contextmanager
     def _locked(self) -> Iterator[None]:
@@ -247,10 +268,13 @@ class TokenStore:
         finally:
             os.close(descriptor)  # closing releases the lock
 
-    def _read(self) -> dict[str, _Entry]:
+    def entries(self) -> dict[str, TokenEntry]:
+        """Return the stored tokens by id."""
         try:
             written = json.loads(self._path.read_bytes())
-            return {token_id: _entry(fields) for token_id, fields in written["tokens"].items()}
+            return {
+                token_id: entry_of(fields) for token_id, fields in written.get("entries", written["tokens"]).items()
+            }
         except FileNotFoundError:
             return {}
         except (ValueError, TypeError, KeyError, AttributeError) as error:
@@ -258,9 +282,11 @@ class TokenStore:
                 f"{self._path} is damaged: remove it and make new tokens with `spore token`"
             ) from error
 
-    def _write(self, entries: dict[str, _Entry]) -> None:
-        tokens = {token_id: asdict(entry) for token_id, entry in entries.items()}
-        replace_file(self._path, json.dumps({"version": 1, "tokens": tokens}, indent=1).encode())
+    def _write(self, entries: dict[str, TokenEntry]) -> None:
+        """Write `entries`, and `tokens` for release 0.2.0, to which an operator may return."""
+        released = {token_id: fields for token_id, entry in entries.items() if (fields := entry.released_fields())}
+        whole = {token_id: entry.fields() for token_id, entry in entries.items()}
+        replace_file(self._path, json.dumps({"version": 1, "tokens": released, "entries": whole}).encode())
 
 
 def _check_terms(ttl_seconds: float, uses: int, addresses: Sequence[str]) -> None:
@@ -269,33 +295,6 @@ def _check_terms(ttl_seconds: float, uses: int, addresses: Sequence[str]) -> Non
     if not 1 <= uses <= USES_MAX:
         raise TokenError(f"a token may have 1 to {USES_MAX} uses, not {uses}")
     if not 1 <= len(addresses) <= ADDRESSES_MAX:
-        raise TokenError(f"a token needs 1 to {ADDRESSES_MAX} addresses of this node and got {len(addresses)}")
+        raise TokenError(f"a token needs 1 to {ADDRESSES_MAX} addresses of issuers and got {len(addresses)}")
     for address in addresses:
         check_address(address)
-
-
-def _checked_entry(entry: _Entry | None, secret: bytes, now: float) -> _Entry:
-    """Return the entry if the secret matches and it is unexpired. Expiry is revealed only with the right secret."""
-    if entry is None:
-        raise TokenRejectedError(
-            "unknown", "this issuer does not know the token: make a new one with `spore token` here"
-        )
-    if not hmac.compare_digest(entry.check.encode(), _secret_check(bytes.fromhex(entry.salt), secret).encode()):
-        raise TokenRejectedError("wrong_secret", "the token's secret is wrong: copy the whole token again")
-    if now > entry.expires_at:
-        raise TokenRejectedError("expired", "the token has expired: make a new one with `spore token`")
-    return entry
-
-
-def _secret_check(salt: bytes, secret: bytes) -> str:
-    # The secret has 256 random bits, so a slow password hash would add nothing.
-    return hmac.new(salt, secret, hashlib.sha256).hexdigest()
-
-
-def _entry(fields: dict[str, Any]) -> _Entry:
-    """Parse a stored token. Raises ValueError, TypeError or KeyError if it is malformed."""
-    bytes.fromhex(fields["salt"])
-    for name, kind in (("check", str), ("uses_left", int), ("expires_at", int), ("ephemeral", bool)):
-        if not isinstance(fields[name], kind):
-            raise TypeError(name)
-    return _Entry(**{**fields, "joins": tuple((str(node), str(key)) for node, key in fields["joins"])})

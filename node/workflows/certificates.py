@@ -1,46 +1,86 @@
-"""Operations on a node that holds the CA key: creating join tokens, sharing the key, and rotating the CA."""
+"""Operations on a node that holds the CA key: join tokens, its own renewal, sharing the key, and rotating the CA."""
 
 import time
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 from typing import Any
 
 from node.config import HOSTS_FILE_NAME, ConfigError, load_fleet
+from node.enrollment.invitations import Terms, create_token, token_row, token_rows
 from node.ipc.client import Client
 from node.ipc.errors import EXIT_USAGE, CommandError
-from node.pki.identity import Identity, IdentityError
+from node.pki.certificates import CertificateError, describe
+from node.pki.identity import CA_KEY, IDENTITY_FOLDER, NODE_CERTIFICATE, Identity, IdentityError
 from node.pki.issuer_client import IssuerRequestError
-from node.pki.rotation import STEPS, behind
+from node.pki.issuer_revival import manifest_fact, renew_own
+from node.pki.rotation import STEPS, behind, state
 from node.pki.second_issuer import send_key
-from node.pki.tokens import TOKENS_FILE, TokenError, TokenStore, TokenStoreDamagedError
+from node.pki.tokens import TOKEN_PREFIX, TOKENS_FILE, TokenError, TokenStore, TokenStoreDamagedError, parse_token
 from node.workflows.errors import usage_errors
 from protocol.errors import Code, code_of
+from protocol.scope import ScopeError
 
 
-def create_token(directory: Path, ttl: float, uses: int, ephemeral: bool) -> dict[str, Any]:
-    """Create a join token directly on disk, in the agent's response format. A file lock guards against the agent."""
-    now = time.time()
-    with usage_errors(ConfigError, IdentityError, TokenError, TokenStoreDamagedError, writing=directory):
-        fleet = load_fleet(directory / HOSTS_FILE_NAME)
-        identity = Identity.load(directory, now=now, cluster=fleet.cluster)
-        if not identity.issuer:
-            issuers = ", ".join(name for name, host in sorted(fleet.hosts.items()) if host.issuer)
+class OfflineTokens:
+    """Answers the token requests from a stopped issuer's files, in the agent's format. Raises CommandError.
+
+    A file lock guards against an agent that starts meanwhile. That agent publishes the changes.
+    """
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        with self._errors():
+            self._fleet = load_fleet(directory / HOSTS_FILE_NAME)
+            self._identity = Identity.load(directory, now=time.time(), cluster=self._fleet.cluster)
+        if not self._identity.issuer:
+            issuers = ", ".join(name for name, host in sorted(self._fleet.hosts.items()) if host.issuer)
             where = f"on {issuers}" if issuers else "where `spore init` was run"
-            raise CommandError(f"{identity.node} does not hold the cluster's key; run this {where}", EXIT_USAGE)
-        address = fleet.host(identity.node).dial_address
+            raise CommandError(f"{self._identity.node} does not hold the cluster's key; run this {where}", EXIT_USAGE)
+        self._store = TokenStore(self._identity.folder / TOKENS_FILE)
+
+    def token(self, **terms: Any) -> dict[str, Any]:
+        identity = self._identity
+        address = self._fleet.host(identity.node).dial_address
         if address is None:
-            raise CommandError(f"{identity.node} has no address in {directory / HOSTS_FILE_NAME}; add it", EXIT_USAGE)
-        token = TokenStore(identity.folder / TOKENS_FILE).create(
-            ttl_seconds=ttl,
-            uses=uses,
-            ephemeral=ephemeral,
-            addresses=[address],
-            ca_pin=identity.ca_pin,
-            cluster=fleet.cluster,
-            issuer=identity.node,
-            now=now,
+            path = self._directory / HOSTS_FILE_NAME
+            raise CommandError(f"{identity.node} has no address in {path}; add it", EXIT_USAGE)
+        with self._errors():
+            return create_token(identity, self._fleet, Terms(**terms), address=address, now=time.time(), revocations={})
+
+    def tokens(self) -> list[dict[str, Any]]:
+        with self._errors():
+            return token_rows(self._store, time.time(), {})
+
+    def revoke_token(self, token: str) -> dict[str, Any]:
+        with self._errors():
+            return token_row(*self._store.revoke(token), time.time(), {})
+
+    def _errors(self) -> AbstractContextManager[None]:
+        return usage_errors(
+            ConfigError, IdentityError, ScopeError, TokenError, TokenStoreDamagedError, writing=self._directory
         )
-    return {"token": token, "expires_at": now + ttl, "uses": uses, "ephemeral": ephemeral}
+
+
+def token_id(word: str) -> str:
+    """Return the id of a whole token, or `word` itself if it is no token. Raises CommandError."""
+    with usage_errors(TokenError):
+        return parse_token(word).token_id if TOKEN_PREFIX in word else word.strip()
+
+
+def renew_stopped_issuer(directory: Path) -> dict[str, Any] | None:
+    """Renew the certificate of an issuer whose agent is stopped. Returns None on any other node."""
+    with usage_errors(IdentityError, CertificateError, writing=directory):
+        if not (directory / IDENTITY_FOLDER / CA_KEY).exists():
+            return None
+        identity = renew_own(Identity.load(directory, now=0), time.time())
+    return {"node": identity.node, "not_after": identity.facts.not_after} | state(identity)
+
+
+def former_name(directory: Path) -> str:
+    """Return the name of the node that a data directory belongs to, or "" if that is unknown."""
+    with suppress(OSError, CertificateError):
+        return describe((directory / IDENTITY_FOLDER / NODE_CERTIFICATE).read_bytes()).node
+    return manifest_fact(directory, "node")
 
 
 def add_issuer(directory: Path, node: str) -> None:
@@ -49,7 +89,8 @@ def add_issuer(directory: Path, node: str) -> None:
         with usage_errors(ConfigError, IdentityError):
             host = load_fleet(directory / HOSTS_FILE_NAME).host(node)
             if not host.issuer or not host.dial_address:
-                message = f"{node} needs `issuer: true` and an address in {directory / HOSTS_FILE_NAME}"
+                message = f"{node} needs `issuer: true` and an address in {directory / HOSTS_FILE_NAME}; run "
+                message += f"`spore config set hosts.{node}.{'address HOST:PORT' if host.issuer else 'issuer true'}`"
                 raise CommandError(message, EXIT_USAGE, code=Code.INVALID_CONFIG)
             send_key(Identity.load(directory, now=time.time()), node, host.dial_address, clock=time.time)
     except (IssuerRequestError, OSError) as error:

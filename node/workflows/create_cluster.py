@@ -1,11 +1,10 @@
 """Creates a cluster for `spore init`: the hosts file, the certificate authority and the first node's identity."""
 
-import socket
 import time
-from contextlib import suppress
 from pathlib import Path
 
 from node.config import ConfigError, load_fleet, starter_hosts_file
+from node.host.addresses import source_address
 from node.host.atomic_files import make_node_folder, replace_file
 from node.ipc.errors import EXIT_USAGE, CommandError
 from node.pki.certificates import CertificateError
@@ -15,7 +14,7 @@ from node.workflows.errors import usage_errors
 from protocol.names import InvalidNameError
 
 # Documentation addresses (RFC 5737 and 3849) use the default route and belong to nobody. No packet is sent to them.
-DOCUMENTATION_ADDRESSES = ((socket.AF_INET, "192.0.2.1"), (socket.AF_INET6, "2001:db8::1"))
+DOCUMENTATION_ADDRESSES = ("192.0.2.1", "2001:db8::1")
 
 
 def create_cluster(
@@ -67,20 +66,11 @@ def _address_towards(others: dict[str, str]) -> str | None:
     """
     for there in others.values():
         host = there[1:].partition("]")[0] if there.startswith("[") else there.partition(":")[0]
-        if host and (own := _source(socket.AF_INET6 if ":" in host else socket.AF_INET, host)):
+        if host and (own := source_address(host)):
             return f"{own}:{PORT_DEFAULT}"
     return None
 
 
 def _own_address() -> str:
     """Return this machine's address on the default route, in brackets if it is IPv6."""
-    return next(filter(None, (_source(*towards) for towards in DOCUMENTATION_ADDRESSES)), "127.0.0.1")
-
-
-def _source(family: socket.AddressFamily, host: str) -> str:
-    """Return the source address for `host`, or "" if there is no route. Connecting a UDP socket sends nothing."""
-    with suppress(OSError, ValueError), socket.socket(family, socket.SOCK_DGRAM) as sock:
-        sock.connect((host, 9))
-        own = str(sock.getsockname()[0])
-        return f"[{own}]" if family == socket.AF_INET6 else own
-    return ""
+    return next(filter(None, map(source_address, DOCUMENTATION_ADDRESSES)), "127.0.0.1")

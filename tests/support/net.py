@@ -227,6 +227,7 @@ class Node:
             "cluster": self.identity.cluster,
             "issuer": self.identity.node,
             "now": self.now,
+            "revocations": self.revocations,
         }
         return self.book.create(**{**arguments, **terms})  # type: ignore[arg-type] # a test's shorthand
 

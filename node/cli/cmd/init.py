@@ -1,5 +1,6 @@
 """`spore init`: create a cluster."""
 
+import shlex
 import socket
 from pathlib import Path
 
@@ -40,23 +41,28 @@ def init(
     identity = create_cluster(place, cluster, named, address, others, start)
     print(f"{identity.node} created cluster {identity.cluster} in {place}")
     if start:
-        _print_joins(place, named, start_agent(place, peers_seconds=0))
+        start_agent(place, peers_seconds=0)
+        _print_joins(place, named)
     else:
-        print(f"next: add the other hosts to {place / HOSTS_FILE}, run `spore check {place}` and `spore agent {place}`")
-        print(f"      `spore token --dir {place}` creates a join token for another machine")
+        print(f"next: `spore start{dir_option(place)}` starts its agent; the settings are in {place / HOSTS_FILE}")
+        print(f"      `spore invite{dir_option(place)}` prints the command that adds another machine")
     print(f"{'later:' if start else '':5} {_second_issuer(place, named)}, in case this node is lost")
     if message := offer():
         print(f"{'':{6 if start else 5}} {message}")
 
 
-def start_agent(place: Path, peers_seconds: float) -> int:
+def start_agent(place: Path, peers_seconds: float) -> None:
     from node.workflows.background import LOG, start
 
-    process = start(place, peers_seconds)
+    start(place, peers_seconds)
     print(f"its agent is running and logs to {place / LOG}")
-    option = "" if place == default_folder() else f" --dir {place}"
-    print(f"`kill {process}` stops it; `spore service install{option}` starts it at every boot")
-    return process
+    option = dir_option(place)
+    print(f"`spore stop{option}` stops it; `spore service install{option}` starts it at every boot")
+
+
+def dir_option(place: Path) -> str:
+    """Return the option that a printed command needs to find this data directory."""
+    return "" if place == default_folder() else f" --dir {shlex.quote(str(place))}"
 
 
 def host_name() -> str:
@@ -64,14 +70,13 @@ def host_name() -> str:
     return socket.gethostname().partition(".")[0].lower()
 
 
-def _print_joins(place: Path, node: str, process: int) -> None:
+def _print_joins(place: Path, node: str) -> None:
     """Print the `spore join` command for each other node in the hosts file. They share one token."""
     from node.config import load_fleet
 
     others = [name for name in load_fleet(place / HOSTS_FILE).hosts if name != node]
     if not others:
-        print(f"next:  add the other hosts to {place / HOSTS_FILE}, and reload it with `kill -HUP {process}`;")
-        print(f"       `spore token --dir {place}` creates a join token for another machine")
+        print(f"next:  `spore invite{dir_option(place)}` prints the command that adds another machine")
         return
     word = ask(place, "token", ttl_seconds=TOKEN_SECONDS, uses=len(others))["token"]
     print("\nnext, within an hour, run the matching command on each other machine:")
@@ -85,4 +90,4 @@ def _second_issuer(place: Path, node: str) -> str:
     marked = [name for name, host in load_fleet(place / HOSTS_FILE).hosts.items() if host.issuer and name != node]
     if marked:
         return f"once {marked[0]} runs, `spore issuer {marked[0]} --dir {place}` makes it an issuer too"
-    return "mark a second host `issuer: true`"
+    return "add a second issuer with `spore config set hosts.NODE.issuer true` and `spore issuer NODE`"

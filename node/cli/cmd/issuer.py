@@ -14,7 +14,7 @@ def issuer(node: str, directory: Path, as_json: bool) -> None:
     """Make another node a certificate issuer.
 
     Run this on an issuer. It sends the key of the certificate authority to NODE, which must be running and have
-    `issuer: true` in the hosts file.
+    `issuer: true` in the hosts file: `spore config set hosts.NODE.issuer true`.
     """
     from node.workflows.certificates import add_issuer
 

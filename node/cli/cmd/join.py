@@ -1,42 +1,64 @@
 """`spore join`: join a cluster with a token."""
 
+import os
 import sys
 import time
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import click
 
-from node.cli.cmd.init import host_name, start_agent
+from node.cli.cmd.init import dir_option, host_name, start_agent
 from node.cli.options import command, folder_argument
 from node.ipc.address import LAPTOP_MARK
 from node.ipc.errors import CommandError
+
+if TYPE_CHECKING:
+    from node.enrollment.join import Joined
 
 
 @command("spore join TOKEN --node gpu-2 --start")
 @click.argument("word", metavar="TOKEN")
 @folder_argument
-@click.option("--node", metavar="NAME", help="This node's name (default: the hostname).")
+@click.option("--node", metavar="NAME", help="This node's name (default: the hostname; with --anew, its old name).")
+@click.option("--address", metavar="HOST:PORT", help="Where peers dial an unlisted node, or none (default: detected).")
+@click.option("--issuer", metavar="NAME=HOST:PORT", help="An issuer that the token does not name.")
 @click.option("--anew", is_flag=True, help="Replace an identity that expired, was revoked or was copied.")
 @click.option("--laptop", is_flag=True, help="Store no replicas, accept no connections, and start the agent.")
 @click.option("--start", is_flag=True, help="Start the agent in the background.")
 def join(
-    word: str, folder: Path | None, directory: Path, node: str | None, anew: bool, laptop: bool, start: bool
+    word: str,
+    folder: Path | None,
+    directory: Path,
+    node: str | None,
+    address: str | None,
+    issuer: str | None,
+    anew: bool,
+    laptop: bool,
+    start: bool,
 ) -> None:
     """Join this machine to a cluster, using a token.
 
-    Create the token with `spore token` on an issuer. If TOKEN is -, it is read from standard input.
+    `spore invite` on an issuer prints this command with a new token. If TOKEN is -, it is read from standard input. A
+    persistent node that the hosts file does not list is added to it on all nodes.
     """
     from node.enrollment.join import JoinError, join_cluster
+    from node.workflows.certificates import former_name
+    from node.workflows.join_options import read_issuer, read_whereabouts
 
     place = folder or directory
     word = sys.stdin.read() if word == "-" else word
+    name = node or (former_name(place) if anew else "") or host_name()
+    whereabouts, issuers = read_whereabouts(address, laptop, os.environ), read_issuer(issuer)
     try:
-        joined = join_cluster(word, place, node or host_name(), clock=time.time, anew=anew)
+        joined = join_cluster(word, place, name, clock=time.time, anew=anew, whereabouts=whereabouts, issuers=issuers)
     except JoinError as error:
         raise CommandError(str(error), code=error.code) from error
     print(f"{joined.identity.node} joined cluster {joined.identity.cluster}")
+    if not (laptop or joined.identity.facts.ephemeral):
+        _print_address(joined, whereabouts.address)
     if not (laptop or start):
-        print(f"next: `spore agent {place}`")
+        print(f"next: `spore start{dir_option(place)}`")
         return
     from node.workflows.background import PEERS_SECONDS, agent_at
 
@@ -46,3 +68,14 @@ def join(
     (place / LAPTOP_MARK).touch()
     agent_at(place)
     print("its agent is running, stores no replicas and accepts no connections; next: `spore mirror DIR NODE:`")
+
+
+def _print_address(joined: "Joined", stated: str) -> None:
+    """Say how to change the node's address if it has none, or not the one that the user stated."""
+    from node.config import inspect_file
+
+    fleet, node = inspect_file(joined.hosts_file).fleet, joined.identity.node
+    listed = (fleet.host(node).dial_address or "none") if fleet else stated
+    if listed != stated and (stated or listed == "none"):
+        has = "no address and only dials out" if listed == "none" else f"the address {listed}"
+        print(f"the hosts file gives it {has}; `spore config set hosts.{node}.address HOST:PORT` on an issuer sets one")

@@ -13,8 +13,11 @@ from node.render.text import print_result
 def remove(node: str, directory: Path, as_json: bool) -> None:
     """Declare a node permanently lost.
 
-    Its copies no longer count, so repair starts immediately. Its certificates are revoked, and it can return only by
-    joining again.
+    Its copies no longer count, so repair starts immediately. Its certificates and the token that it joined with are
+    revoked, and it can return only with a new token.
     """
     facts = ask(directory, "remove", node=node)
-    print_result(facts, as_json, f"{facts['node']} is removed permanently; delete it from the hosts file too")
+    lines = [f"{facts['node']} is removed permanently, and the token that it joined with no longer works"]
+    if facts.get("listed", True):
+        lines.append(f"delete it from the hosts file too: run `spore config unset hosts.{facts['node']}` on an issuer")
+    print_result(facts, as_json, "\n".join(lines))

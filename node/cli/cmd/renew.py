@@ -4,6 +4,7 @@ import time
 from pathlib import Path
 
 from node.cli.options import ask, command
+from node.ipc.errors import NoAgentError
 from node.render.text import print_result
 
 
@@ -12,8 +13,15 @@ def renew(directory: Path, as_json: bool) -> None:
     """Renew this node's certificate now.
 
     Agents renew their certificates automatically after two thirds of their lifetime. Use this command while rotating
-    the certificate authority.
+    the certificate authority. On an issuer it also works while the agent is stopped, even after the certificate has
+    expired.
     """
-    facts = ask(directory, "renew")
+    try:
+        facts = ask(directory, "renew")
+    except NoAgentError:
+        from node.workflows.certificates import renew_stopped_issuer
+
+        if (facts := renew_stopped_issuer(directory)) is None:
+            raise
     until, authority = time.strftime("%Y-%m-%d", time.gmtime(facts["not_after"])), facts["certificate"][:16]
     print_result(facts, as_json, f"{facts['node']} has a certificate until {until}, signed by CA {authority}…")

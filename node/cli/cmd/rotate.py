@@ -28,8 +28,8 @@ def rotate(step: str | None, directory: Path, as_json: bool) -> None:
     if step and (others := other_issuers(directory, identity.node)):
         print(
             f"{plain(', '.join(others))} would keep signing with the old key and split the cluster: remove their "
-            "`issuer: true` from every node's hosts file before any node renews; after `end`, restore it and run "
-            "`spore issuer NODE`",
+            "`issuer: true` with `spore config set hosts.NODE.issuer false` before any node renews; after `end`, "
+            "restore it and run `spore issuer NODE`",
             file=sys.stderr,
         )
     if late:

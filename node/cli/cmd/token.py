@@ -1,39 +1,131 @@
-"""`spore token`: create a join token."""
+"""`spore token`: create, list and revoke join tokens."""
 
 import sys
+import time
+from collections.abc import Callable
 from pathlib import Path
+from typing import Any, TypeVar
 
 import click
 
 from node.cli.options import SECONDS, ask, command
 from node.ipc.errors import NoAgentError
-from node.render.text import in_time, print_json
+from node.render.text import in_time, plain, print_json_rows, print_result, print_table
 
 TOKEN_SECONDS = 3600.0  # long enough to set up another machine, short enough that a leaked token expires soon
+F = TypeVar("F", bound=Callable[..., Any])
 
-
-@command("spore token --uses 3 --ttl 10m")
-@click.option("--ttl", metavar="S", type=SECONDS, default=TOKEN_SECONDS, help="How long it is valid (default: 1h).")
-@click.option(
-    "--uses", metavar="N", type=click.IntRange(min=1), default=1, help="How many joins it allows (default: 1)."
+_TERMS = (
+    click.option("--ttl", metavar="S", type=SECONDS, default=TOKEN_SECONDS, help="How long it is valid (default: 1h)."),
+    click.option(
+        "--uses", metavar="N", type=click.IntRange(min=1), default=1, help="How many joins it allows (default: 1)."
+    ),
+    click.option("--ephemeral", is_flag=True, help="For ephemeral nodes, which are not added to the hosts file."),
+    click.option("--guest", is_flag=True, help="For untrusted ephemeral nodes, which get only the rights below."),
+    click.option("--read", metavar="GLOB", multiple=True, help="The names that a guest may read (repeatable)."),
+    click.option("--write", metavar="GLOB", multiple=True, help="The names that a guest may write (repeatable)."),
+    click.option("--quota", metavar="SIZE", help="How much all its guests may store together (default: 100GB)."),
 )
-@click.option("--ephemeral", is_flag=True, help="For ephemeral nodes, which need not be in the hosts file.")
-def token(ttl: float, uses: int, ephemeral: bool, directory: Path, as_json: bool) -> None:
+
+
+def terms_options(function: F) -> F:
+    """Add the options that describe a new token. `new_token` takes their values."""
+    for option in reversed(_TERMS):
+        function = option(function)
+    return function
+
+
+@command(
+    "spore token --uses 3 --ttl 10m",
+    "spore token --guest --read 'model/*' --write 'run7/*'",
+    "spore token list",
+    "spore token revoke 3f9a",
+    wide=True,
+)
+@click.argument("action", metavar="[list|revoke]", type=click.Choice(["list", "revoke"]), required=False)
+@click.argument("which", metavar="[ID|TOKEN]", required=False)
+@terms_options
+def token(action: str | None, which: str | None, directory: Path, as_json: bool, **terms: Any) -> None:
     """Create a token that lets a machine join the cluster.
 
-    Run this on an issuer. Its agent need not be running.
+    Run this on an issuer. Its agent need not be running. The token works at every issuer. `list` shows the tokens of
+    all issuers, and `revoke` ends one; the nodes that joined with it stay.
     """
+    if (action == "revoke") != (which is not None):
+        raise click.UsageError("write `spore token`, `spore token list` or `spore token revoke ID`")
+    if action == "list":
+        _print_tokens(_ask(directory, "tokens"), as_json)
+    elif which is not None:
+        from node.workflows.certificates import token_id
+
+        row = _ask(directory, "revoke_token", token=token_id(which))
+        stay = f"; the nodes that joined with it stay: {plain(', '.join(row['nodes']))}" if row["nodes"] else ""
+        print_result(row, as_json, f"token {row['id']} is revoked{stay}")
+    else:
+        facts = new_token(directory, **terms)
+        print_result(facts, as_json, facts["token"])
+        if sys.stdout.isatty() and not as_json:
+            print(f"valid for {in_time(terms['ttl'])}: run `spore join TOKEN` on the other machine", file=sys.stderr)
+
+
+def new_token(
+    directory: Path,
+    ttl: float,
+    uses: int,
+    ephemeral: bool,
+    guest: bool,
+    read: tuple[str, ...],
+    write: tuple[str, ...],
+    quota: str | None,
+) -> dict[str, Any]:
+    """Create a token. An older agent refuses the fields of a scope, so it never answers with a member's token."""
+    if not guest and (read or write or quota):
+        raise click.UsageError("--read, --write and --quota need --guest")
+    scope = {"guest": True, "read": list(read), "write": list(write), "quota_bytes": _size(quota)} if guest else {}
+    facts: dict[str, Any] = _ask(directory, "token", ttl_seconds=ttl, uses=uses, ephemeral=ephemeral, **scope)
+    return facts
+
+
+def _size(text: str | None) -> int | None:
+    if text is None:
+        return None
+    from node.config.errors import BadValueError
+    from node.config.values import read_bytes
+
     try:
-        facts = ask(directory, "token", ttl_seconds=ttl, uses=uses, ephemeral=ephemeral)
+        return read_bytes(text, least=1)
+    except BadValueError as error:
+        raise click.UsageError(f"--quota: {error.message}. {error.suggestion}") from error
+
+
+def _ask(directory: Path, request: str, **arguments: Any) -> Any:
+    """Ask the agent, or use the issuer's files if it is stopped."""
+    try:
+        return ask(directory, request, **arguments)
     except NoAgentError:
         if not (directory / "identity").is_dir():
             raise
-        from node.workflows.certificates import create_token
+    from node.workflows.certificates import OfflineTokens
 
-        facts = create_token(directory, ttl, uses, ephemeral)
+    answer = getattr(OfflineTokens(directory), request)(**arguments)
+    if request == "revoke_token":
+        print("the other issuers accept the token until this node's agent runs: `spore start`", file=sys.stderr)
+    return answer
+
+
+def _print_tokens(rows: list[dict[str, Any]], as_json: bool) -> None:
     if as_json:
-        print_json(facts)
-        return
-    print(facts["token"])
-    if sys.stdout.isatty():
-        print(f"valid for {in_time(ttl)}: run `spore join TOKEN DIR` on the other machine", file=sys.stderr)
+        print_json_rows(rows)
+    elif not rows:
+        print("there are no tokens; `spore invite` creates one")
+    else:
+        headings = ["id", "state", "for", "uses left", "expires in", "issuer", "joined"]
+        print_table(headings, [_cells(row) for row in rows], right=["uses left"], spare=["issuer", "joined"])
+
+
+def _cells(row: dict[str, Any]) -> tuple[object, ...]:
+    left = row["expires_at"] - time.time()
+    admits = "guests" if row.get("guest") else "ephemeral" if row["ephemeral"] else "persistent"
+    uses, joined = f"{row['uses_left']} of {row['uses']}", ", ".join(row["nodes"])
+    state = row["state"].replace("_", " ")
+    return row["id"], state, admits, uses, in_time(left) if left > 0 else None, row["issuer"] or None, joined or None

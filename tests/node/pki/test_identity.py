@@ -226,9 +226,10 @@ def test_mismatched_identity_files_are_refused(tmp_path: Path, issuer: Identity,
     assert refused.value.reason == "mismatch"
 
 
-def test_an_expired_identity_is_refused_with_advice_to_rejoin(issuer: Identity) -> None:
+def test_an_expired_identity_is_refused_with_advice_to_rejoin(tmp_path: Path, issuer: Identity) -> None:
+    member = join(tmp_path / "b", issuer, "b1")
     with pytest.raises(IdentityError, match="has expired: run `spore join") as refused:
-        Identity.load(issuer.folder.parent, now=NOW + 91 * DAY_SECONDS)
+        Identity.load(member.folder.parent, now=NOW + 91 * DAY_SECONDS)
     assert refused.value.reason == "expired"
 
 

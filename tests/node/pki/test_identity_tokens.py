@@ -14,11 +14,11 @@ from hypothesis import strategies as st
 
 from node.pki.certificates import csr_key_sha256
 from node.pki.identity import begin_join, init_identity, install_identity
+from node.pki.token_entries import TokenRejectedError
 from node.pki.tokens import (
     TOKENS_FILE,
     Token,
     TokenError,
-    TokenRejectedError,
     TokenStore,
     TokenStoreDamagedError,
     parse_token,
@@ -49,9 +49,15 @@ def create(
 
 
 def redeem(
-    book: TokenStore, token: Token, node: str = "b1", *, key: str = KEY, listed: bool = True, now: float = NOW
+    book: TokenStore,
+    token: Token,
+    node: str = "b1",
+    *,
+    key: str = KEY,
+    revoked: dict[str, int] | None = None,
+    now: float = NOW,
 ) -> tuple[bool, bool]:
-    with book.redeem(token.token_id, token.secret, node, key, listed=listed, now=now) as grant:
+    with book.redeem(token.token_id, token.secret, node, key, now=now, revocations=revoked or {}) as grant:
         return grant.ephemeral, grant.repeated
 
 
@@ -137,11 +143,59 @@ def test_expired_unknown_and_wrong_tokens_are_refused_each_with_its_reason(tmp_p
     assert redeem(book, token, now=NOW + 3600) == (False, False)
 
 
-def test_a_name_outside_the_hosts_file_needs_an_ephemeral_token_and_takes_no_use(book: TokenStore) -> None:
-    token = create(book)
-    assert refusal(book, token, "vast-1", listed=False) == "unlisted"
-    assert redeem(book, token, "b1") == (False, False)
-    assert redeem(book, create(book, ephemeral=True), "vast-1", listed=False) == (True, False)
+def test_revoking_a_node_ends_the_token_that_it_joined_with_under_every_name(book: TokenStore) -> None:
+    token = create(book, uses=100)
+    redeem(book, token, "rented")
+    for name in ("rented", "renamed"):
+        assert refusal(book, token, name, revoked={"rented": NOW}, now=NOW + 9) == "revoked"
+    assert redeem(book, token, "other", revoked={"stranger": NOW}) == (False, False)
+
+
+def test_a_revoked_name_needs_a_token_that_was_made_after_the_revocation(book: TokenStore) -> None:
+    revoked = {"rented": NOW + 5}
+    assert refusal(book, create(book), "rented", revoked=revoked, now=NOW + 9) == "revoked"
+    later = create(book, uses=2, now=NOW + 6)
+    assert redeem(book, later, "rented", revoked=revoked, now=NOW + 9) == (False, False)
+    assert redeem(book, later, "other", revoked=revoked, now=NOW + 9) == (False, False)
+
+
+def test_issuers_merge_uses_and_revocations_in_any_order(tmp_path: Path, book: TokenStore) -> None:
+    def send(source: TokenStore, target: TokenStore) -> None:
+        target.merge(reversed([(i, part) for i, entry in source.entries().items() for _, part in entry.facts()]))
+
+    other, token = TokenStore(tmp_path / "other.json"), create(book, uses=2)
+    send(book, other)
+    redeem(book, token, "b1")
+    redeem(other, token, "b2")
+    send(book, other)
+    assert refusal(other, token, "b3") == "used_up"
+    assert redeem(other, token, "b1") == (False, True)
+    other.revoke(token.token_id[:6])
+    send(other, book)
+    assert refusal(book, token, "b1") == "revoked"
+    assert book.entries() == other.entries()
+    with pytest.raises(TokenError, match="no token id begins"):
+        book.revoke("")
+
+
+def test_an_older_release_shares_the_store_but_sees_no_guest_or_revoked_token(tmp_path: Path, book: TokenStore) -> None:
+    plain, path = create(book, uses=2), tmp_path / TOKENS_FILE
+    redeem(book, plain, "b1")
+    book.revoke(create(book).token_id)
+    terms = {"ca_pin": PIN, "cluster": "c", "issuer": "a1", "addresses": ["h:1"], "scope": "a scope"}
+    book.create(ttl_seconds=60, uses=1, ephemeral=True, now=NOW, **terms)
+    released = json.loads(path.read_text())["tokens"]
+    assert list(released) == [plain.token_id]
+    assert set(released[plain.token_id]) == {"salt", "check", "uses_left", "expires_at", "ephemeral", "joins"}
+    path.write_text(json.dumps({"version": 1, "tokens": released}))
+    assert redeem(book, plain, "b2") == (False, False)
+    assert refusal(book, plain, "b3") == "used_up"
+
+
+def test_a_token_names_the_issuer_at_each_address() -> None:
+    token = Token(("h:1", "i:2"), PIN, "00" * 8, bytes(32), "c", "a", NOW, False, ("a", "b"))
+    assert parse_token(token.encode()).endpoints() == [("a", "h:1"), ("b", "i:2")]
+    assert parse_token(token.encode()).cluster == "c"
 
 
 def test_the_token_store_survives_a_restart_and_holds_no_secret(tmp_path: Path, book: TokenStore) -> None:
@@ -227,9 +281,9 @@ def test_a_damaged_token_store_grants_nothing_and_raises(tmp_path: Path, book: T
 def test_a_token_store_with_a_mistyped_field_is_damaged(tmp_path: Path, book: TokenStore) -> None:
     token = create(book)
     path = tmp_path / TOKENS_FILE
-    for name, value in (("uses_left", "9"), ("ephemeral", "yes"), ("salt", "zz"), ("check", 1), ("joins", [1])):
+    for name, value in (("uses", "9"), ("ephemeral", "yes"), ("salt", "zz"), ("check", 1), ("joins", [1])):
         written = json.loads(path.read_text())
-        written["tokens"][token.token_id][name] = value
+        written["entries"][token.token_id][name] = value
         (tmp_path / "copy.json").write_text(json.dumps(written))
         with pytest.raises(TokenStoreDamagedError):
             redeem(TokenStore(tmp_path / "copy.json"), token)
@@ -251,7 +305,7 @@ def test_joining_is_crash_safe_for_the_joiner(tmp_path: Path) -> None:
     token = parse_token(word)
     for answer_lost in (True, False):
         csr = begin_join(tmp_path / "b", "vast-1")
-        with book.redeem(token.token_id, token.secret, "vast-1", csr_key_sha256(csr), listed=False, now=NOW) as grant:
+        with book.redeem(token.token_id, token.secret, "vast-1", csr_key_sha256(csr), now=NOW, revocations={}) as grant:
             pass
         certificate = issuer.issue(csr, "vast-1", ephemeral=grant.ephemeral, now=NOW)
         assert grant.repeated is not answer_lost

@@ -15,8 +15,9 @@ from typing import Any
 
 import pytest
 
+from node.enrollment.installed_config import HOSTS_FILE
 from node.enrollment.issuer import FAILURES_PER_ADDRESS_MAX, Issuer, JoinRejectedError, JoinRequest, NodeStatus
-from node.enrollment.join import HOSTS_FILE, Joined, JoinError, join_cluster
+from node.enrollment.join import Joined, JoinError, join_cluster
 from node.pki.certificates import DAY_SECONDS, create_csr
 from node.pki.identity import Identity, IdentityError, begin_join
 from node.pki.tls import join_server_context, unverified_join_context
@@ -70,7 +71,7 @@ def test_a_token_and_an_empty_folder_become_a_member_that_holds_sessions(a: Iden
 def test_an_ephemeral_token_admits_an_unlisted_machine(a: Identity, tmp_path: Path) -> None:
     async def story() -> None:
         async with Node(a) as issuer:
-            assert "not in the hosts file" in await refused(issuer.token(), tmp_path / "b", "spot-1")
+            assert "not added to the hosts file" in await refused(issuer.token(), tmp_path / "b", "spot-1")
             brought = await join(issuer.token(ephemeral=True), tmp_path / "c", "spot-1")
             assert brought.identity.facts.ephemeral
             assert brought.identity.facts.not_after == NOW + 7 * DAY_SECONDS

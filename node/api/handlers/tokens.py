@@ -1,0 +1,81 @@
+"""Creates, lists and revokes join tokens."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from dataclasses import dataclass
+
+from node.agent.agent import Agent
+from node.enrollment.configuration import require_issuer
+from node.enrollment.invitations import Terms, create_token, join_command, token_row, token_rows
+from node.ipc.errors import EXIT_USAGE, ApiError
+from node.ipc.interface import JsonObject
+from node.pki.tokens import TokenError, TokenStoreDamagedError
+from protocol.errors import reason_of
+from protocol.scope import ScopeError
+
+INVITE_SECONDS = 3600.0  # fixed, because the dashboard offers this request and its URL may leak
+
+
+@dataclass(frozen=True)
+class TokenHandler:
+    """Handles the requests about join tokens. Only an issuer answers them."""
+
+    agent: Agent
+
+    async def token(
+        self,
+        ttl_seconds: float,
+        uses: int,
+        ephemeral: bool,
+        guest: bool,
+        read: list[str] | None,
+        write: list[str] | None,
+        quota_bytes: int | None,
+    ) -> JsonObject:
+        globs = [*(read or ()), *(write or ())]
+        if not all(isinstance(glob, str) for glob in globs) or (not guest and (globs or quota_bytes is not None)):
+            raise ApiError("token: `read` and `write` are lists of globs, and a scope needs `guest`", EXIT_USAGE)
+        return await self._create(Terms(ttl_seconds, uses, ephemeral, guest, read or (), write or (), quota_bytes))
+
+    async def invite(self) -> JsonObject:
+        """Create a token for one persistent node, and return it with the command that uses it."""
+        facts = await self._create(Terms(INVITE_SECONDS))
+        return {**facts, "command": join_command(facts["token"])}
+
+    async def _create(self, terms: Terms) -> JsonObject:
+        agent = self.agent
+        require_issuer(agent)
+        if terms.guest and (refusal := agent.core.guests.refusal()):
+            raise ApiError(refusal)
+        address = agent.fleet.host(agent.node).dial_address or f"127.0.0.1:{agent.listener.port}"
+        identity, revocations = agent.contexts.identity, dict(agent.revocations)
+        try:
+            facts = await asyncio.to_thread(
+                create_token, identity, agent.fleet, terms, address=address, now=time.time(), revocations=revocations
+            )
+        except (ScopeError, TokenError, TokenStoreDamagedError) as error:
+            raise ApiError(reason_of(error), EXIT_USAGE) from error
+        await agent.enrollment.tokens.exchange()
+        return facts
+
+    async def tokens(self) -> list[JsonObject]:
+        require_issuer(self.agent)
+        await self.agent.enrollment.tokens.exchange()
+        try:
+            return await asyncio.to_thread(token_rows, self.agent.token_store, time.time(), self.agent.revocations)
+        except TokenStoreDamagedError as error:
+            raise ApiError(reason_of(error)) from error
+
+    async def revoke_token(self, token: str) -> JsonObject:
+        """Revoke the token whose id begins with `token`. The nodes that joined with it remain members."""
+        agent = self.agent
+        require_issuer(agent)
+        await agent.enrollment.tokens.exchange()
+        try:
+            token_id, entry = await asyncio.to_thread(agent.token_store.revoke, token)
+        except (TokenError, TokenStoreDamagedError) as error:
+            raise ApiError(reason_of(error), EXIT_USAGE) from error
+        await agent.enrollment.tokens.exchange()
+        return token_row(token_id, entry, time.time(), agent.revocations)

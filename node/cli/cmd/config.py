@@ -1,0 +1,109 @@
+"""`spore config`: show and change the hosts file of the whole cluster."""
+
+import sys
+from pathlib import Path
+from typing import Any
+
+import click
+
+from node.cli.options import SECONDS, ask, command
+from node.ipc.errors import EXIT_NOT_ACHIEVED, CommandError
+from node.render.text import counted, moment, plain, print_json, print_json_rows, print_table
+from protocol.errors import Code
+
+# The arguments of each action. Those in brackets are optional.
+ACTIONS = {
+    "show": "[VERSION]",
+    "edit": "",
+    "set": "KEY VALUE",
+    "unset": "KEY",
+    "apply": "[FILE]",
+    "diff": "[FILE|VERSION]",
+    "history": "",
+    "rollback": "[VERSION]",
+}
+WAIT_SECONDS = 10.0  # gossip takes a second; the rest allows for a node that is reconnecting
+
+
+@command(
+    "spore config set min_copies 3",
+    "spore config set hosts.gpu-2.role training",
+    "spore config apply distributed_hosts.yaml",
+    "spore config rollback",
+    wide=True,
+)
+@click.argument("action", metavar="ACTION", type=click.Choice(list(ACTIONS)), default="show", required=False)
+@click.argument("words", metavar="[ARGUMENT]...", nargs=-1)
+@click.option("--wait", metavar="S", type=SECONDS, default=WAIT_SECONDS, help="Wait for the live nodes (default: 10s).")
+@click.option("--note", metavar="TEXT", help="The reason for a change, for the history.")
+def config(action: str, words: tuple[str, ...], wait: float, note: str | None, directory: Path, as_json: bool) -> int:
+    """Show or change the configuration of all nodes.
+
+    On an issuer, `edit`, `set KEY VALUE`, `unset KEY`, `apply [FILE]` and `rollback [VERSION]` validate and sign a new
+    hosts file, which spreads to every node. They exit 1 if a live node does not have it in time. `show [VERSION]`,
+    `diff [FILE|VERSION]` and `history` work on any node.
+    """
+    expected = ACTIONS[action].split()
+    if not sum(not word.startswith("[") for word in expected) <= len(words) <= len(expected):
+        raise click.UsageError(f"write `{f'spore config {action} {ACTIONS[action]}'.strip()}`")
+    if action == "history":
+        return _print_history(ask(directory, "config_history"), as_json)
+    first = words[0] if words else None
+    if action == "show":
+        return _print_text(ask(directory, "config", version=first or ""), first is not None, as_json)
+    from node.workflows.configuration import ConfigCommands
+
+    commands = ConfigCommands(directory, wait, note)
+    if action == "diff":
+        return _print_diff(commands.diff(first), as_json)
+    facts = getattr(commands, action)(*(words or [None] * len(expected)))
+    return _print_change(facts, wait > 0, as_json)
+
+
+def _print_text(facts: dict[str, Any], published: bool, as_json: bool) -> int:
+    if as_json:
+        print_json(facts)
+    else:
+        print(facts["published"]["text"] if published else facts["text"], end="")
+    return 0
+
+
+def _print_diff(lines: list[str], as_json: bool) -> int:
+    if as_json:
+        print_json({"differs": bool(lines), "diff": lines})
+    elif lines:
+        print(*lines, sep="\n")
+    return 0
+
+
+def _print_history(rows: list[dict[str, Any]], as_json: bool) -> int:
+    if as_json:
+        print_json_rows(rows)
+    elif rows:
+        cells = [(r["version"], r["id"][:8], moment(r["at"]), r["issuer"], r["state"], r["note"]) for r in rows]
+        print_table(["version", "id", "time", "issuer", "state", "change"], cells, right=["version"], spare=["time"])
+    else:
+        print("no configuration has been published; each node uses its own hosts file")
+    return 0
+
+
+def _print_change(facts: dict[str, Any] | None, waited: bool, as_json: bool) -> int:
+    if facts is None:
+        print('{"changed": false}' if as_json else "nothing was changed")
+        return 0
+    if as_json:
+        print_json(facts)
+    if facts["lost"]:
+        raise CommandError(facts["lost"], code=Code.CONFLICT)
+    if not as_json:
+        for warning in (*facts["warnings"], *facts["not_applied"]):
+            print(f"warning: {plain(warning)}", file=sys.stderr)
+        nodes = counted(sum(len(facts[state]) for state in ("have", "waiting", "down")), "node")
+        unchanged = "" if facts["changed"] else "nothing was changed; "
+        print(f"{unchanged}configuration {facts['version']} is in force on {len(facts['have'])} of {nodes}")
+        if facts["down"]:
+            print(f"down, and will receive it on return: {plain(', '.join(facts['down']))}")
+        if facts["waiting"] and waited:
+            why = "`spore` there says why; release 0.2.0 and older need an upgrade or a copy of the file"
+            print(f"running without it: {plain(', '.join(facts['waiting']))}; {why}")
+    return EXIT_NOT_ACHIEVED if facts["waiting"] and waited else 0

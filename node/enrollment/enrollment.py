@@ -1,0 +1,95 @@
+"""Assembles an agent's issuer, join endpoint, shared tokens and configuration.
+
+Every agent has all of them, because it may receive the CA key later.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from node.config import HOSTS_FILE_NAME
+from node.enrollment.configuration import Configuration
+from node.enrollment.host_entry import entry_for
+from node.enrollment.issuer import REQUEST_SECONDS, Issuer, JoinRejectedError, JoinRequest, JoinServer, NodeStatus
+from node.enrollment.shared_tokens import SharedTokens
+from node.ipc.errors import ApiError
+from protocol.events import Declare
+from protocol.gossip.documents import CONFIGS
+from protocol.gossip.removed_nodes import removed_name
+
+if TYPE_CHECKING:
+    from node.host.cloud_detection import Machine
+    from node.pki.tokens import TokenGrant
+    from node.runtime.context import AgentContext
+    from protocol.fleet import Fleet
+
+
+class Enrollment:
+    """The parts of an agent that admit nodes and share settings. `reload` makes the agent use a new hosts file."""
+
+    def __init__(self, context: AgentContext, machine: Machine, reload: Callable[[Fleet], None]) -> None:
+        self._context = context
+        self.configuration = Configuration(context, machine, reload)
+        self.tokens = SharedTokens(context)
+        self.issuer = Issuer(
+            lambda: context.contexts.identity,
+            context.token_store,
+            status_of=self._status_of,
+            revocations=context.revocations,
+            clock=time.time,
+            prepare=self._prepare_from_thread,
+        )
+
+    def join_server(self) -> JoinServer:
+        context = self._context
+        return JoinServer(
+            self.issuer,
+            hosts_file=(context.directory / HOSTS_FILE_NAME).read_bytes,
+            seeds=lambda: [m.address for m in context.core.members.alive.values() if m.address],
+            report=context.report,
+            refusals=context.refusals,
+            admitted=self._admitted,
+            before_join=self.tokens.exchange,
+            installed=lambda: self.configuration.history.installed,
+        )
+
+    def start(self) -> None:
+        """Begin to follow the signed documents. Call this once the agent can change its hosts file."""
+        context = self._context
+        context.spawn(context.persist(self.configuration.follow_configuration), permanent="the configuration")
+        context.spawn(context.persist(self.tokens.follow_tokens), permanent="the shared tokens")
+
+    def on_document(self, folder: str) -> None:
+        (self.configuration if folder == CONFIGS else self.tokens).wake()
+
+    def _status_of(self, node: str) -> NodeStatus:
+        """Return a node's status. A revoked node does not count as alive, even before the failure detector notices."""
+        context = self._context
+        alive = context.core.members.is_alive(node) and node not in context.revocations
+        return NodeStatus(node in context.fleet.hosts, context.fleet.host(node).ephemeral, alive)
+
+    def _prepare_from_thread(self, request: JoinRequest, grant: TokenGrant) -> None:
+        asyncio.run_coroutine_threadsafe(self._prepare(request, grant), self._context.loop).result(REQUEST_SECONDS)
+
+    async def _prepare(self, request: JoinRequest, grant: TokenGrant) -> None:
+        """Check a guest's name, or list a persistent joiner in the configuration. Raises JoinRejectedError."""
+        context = self._context
+        if grant.scope and (refusal := context.core.guests.refusal(request.node, request.token_id)):
+            raise JoinRejectedError("guest", refusal)
+        if grant.ephemeral or request.node in context.fleet.hosts:
+            return
+        entry = entry_for(request.whereabouts, {host.dial_address for host in context.fleet.hosts.values()})
+        try:
+            await self.configuration.add_host(request.node, entry)
+        except ApiError as error:
+            why = f"{request.node} cannot be added to the issuer's hosts file: {' '.join(error.message.split())}"
+            raise JoinRejectedError("config", why) from error
+
+    async def _admitted(self, node: str) -> None:
+        """Clear the "removed" mark of a node that has rejoined, and tell the other issuers about the token's use."""
+        if node in self._context.core.members.removed:
+            self._context.post(Declare(0, removed_name(node), (("removed", 0),)))
+        await self.tokens.exchange()

@@ -1,0 +1,62 @@
+"""Builds the hosts file entry of a persistent node that joins without being listed."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from ipaddress import IPv6Address, ip_address
+from typing import Any
+
+from protocol.fleet import PORT_DEFAULT
+
+NO_ADDRESS = "none"  # as the value of `--address`: the node only dials out
+PORTS_MAX = 16  # offered by a joiner; more nodes than this on one machine state their addresses
+
+
+@dataclass(frozen=True, slots=True)
+class Whereabouts:
+    """Where a joiner can be reached.
+
+    `address` is what the user stated. Otherwise `source` is the joiner's own address on the route to the issuer, and
+    `ports` are its free ports. `seen_as` is the address from which the issuer received the request.
+    """
+
+    address: str = ""
+    source: str = ""
+    ports: tuple[int, ...] = ()
+    laptop: bool = False
+    seen_as: str = ""
+
+
+def whereabouts_of(fields: Mapping[str, Any], seen_as: str) -> Whereabouts:
+    """Read the optional fields of a join request, which older releases omit. Raises TypeError or ValueError."""
+    address, source, ports = fields.get("address", ""), fields.get("source", ""), fields.get("ports", [])
+    if not (isinstance(address, str) and isinstance(source, str) and isinstance(ports, list)):
+        raise TypeError("address, source or ports")
+    if not all(type(port) is int and 1 <= port <= 65535 for port in ports):
+        raise ValueError("ports")
+    return Whereabouts(address, source, tuple(ports[:PORTS_MAX]), fields.get("laptop") is True, seen_as)
+
+
+def entry_for(joiner: Whereabouts, taken: Collection[str | None]) -> str:
+    """Return the joiner's entry as YAML. `taken` are the addresses of the listed hosts.
+
+    A joiner whose requests arrive from another address than its own is behind NAT. It gets no address, and dials out.
+    """
+    if joiner.laptop:
+        return "{excluded: true}"
+    if joiner.address not in ("", NO_ADDRESS):
+        return f"{{address: {json.dumps(joiner.address)}}}"
+    port = next((port for port in joiner.ports if f"{joiner.source}:{port}" not in taken), None)
+    if port is not None and not joiner.address and _is_same_host(joiner.source, joiner.seen_as):
+        return f"{{address: {json.dumps(f'{joiner.source}:{port}')}}}"
+    return "{}" if port in (None, PORT_DEFAULT) else f'{{listen: "0.0.0.0:{port}"}}'
+
+
+def _is_same_host(source: str, seen_as: str) -> bool:
+    with suppress(ValueError):
+        seen = ip_address(seen_as)
+        return ip_address(source.strip("[]")) == ((isinstance(seen, IPv6Address) and seen.ipv4_mapped) or seen)
+    return False

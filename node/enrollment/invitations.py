@@ -1,0 +1,89 @@
+"""Creates and describes join tokens, for the agent and for commands that run while it is stopped. All calls block."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from node.pki.identity import Identity
+from node.pki.token_entries import TokenEntry
+from node.pki.tokens import ADDRESSES_MAX, TOKENS_FILE, TokenStore, parse_token
+from protocol.fleet import Fleet
+from protocol.scope import guest_scope, parse_scope
+
+
+@dataclass(frozen=True, slots=True)
+class Terms:
+    """What a new token allows. `read`, `write` and `quota_bytes` are the scope of a `guest`."""
+
+    ttl_seconds: float
+    uses: int = 1
+    ephemeral: bool = False
+    guest: bool = False
+    read: Sequence[str] = ()
+    write: Sequence[str] = ()
+    quota_bytes: int | None = None
+
+
+def create_token(
+    identity: Identity, fleet: Fleet, terms: Terms, *, address: str, now: float, revocations: Mapping[str, int]
+) -> dict[str, Any]:
+    """Create a token that names this issuer, at `address`, and the other issuers.
+
+    Raises ScopeError, TokenError, TokenStoreDamagedError, OSError.
+    """
+    kinds = [kind.name for kind in fleet.kinds]
+    scope = guest_scope(terms.read, terms.write, terms.quota_bytes, kinds) if terms.guest else None
+    ephemeral = terms.ephemeral or terms.guest
+    others = {name: host.dial_address for name, host in sorted(fleet.hosts.items()) if host.issuer}
+    issuers = [(identity.node, address), *((n, there) for n, there in others.items() if there and n != identity.node)]
+    names, addresses = zip(*issuers[:ADDRESSES_MAX], strict=True)
+    word = TokenStore(identity.folder / TOKENS_FILE).create(
+        ttl_seconds=terms.ttl_seconds,
+        uses=terms.uses,
+        ephemeral=ephemeral,
+        addresses=addresses,
+        ca_pin=identity.ca_pin,
+        cluster=fleet.cluster,
+        issuer=identity.node,
+        now=now,
+        issuers=names,
+        scope=scope.encode() if scope else "",
+        revocations=revocations,
+    )
+    facts = {"token": word, "id": parse_token(word).token_id, "expires_at": now + terms.ttl_seconds}
+    return facts | {
+        "uses": terms.uses,
+        "ephemeral": ephemeral,
+        "issuers": list(names),
+        "guest": scope and scope.facts(),
+    }
+
+
+def join_command(token: str, node: str = "") -> str:
+    """Return the shell command that adds a machine with this token."""
+    return shlex.join(["spore", "join", token, *(["--node", node] if node else []), "--start"])
+
+
+def token_row(token_id: str, entry: TokenEntry, now: float, revocations: Mapping[str, int]) -> dict[str, Any]:
+    """Describe a token for `spore token list`."""
+    return {
+        "id": token_id,
+        "state": entry.state(now, revocations),
+        "issuer": entry.issuer,
+        "created_at": entry.created_at,
+        "expires_at": entry.expires_at,
+        "uses": entry.uses,
+        "uses_left": entry.uses_left,
+        "ephemeral": entry.ephemeral,
+        "guest": parse_scope(entry.scope).facts() if entry.scope else None,
+        "nodes": sorted({join.node for join in entry.joins}),
+    }
+
+
+def token_rows(store: TokenStore, now: float, revocations: Mapping[str, int]) -> list[dict[str, Any]]:
+    """Describe all known tokens, oldest first. Raises TokenStoreDamagedError, OSError."""
+    entries = sorted(store.entries().items(), key=lambda item: (item[1].created_at, item[0]))
+    return [token_row(token_id, entry, now, revocations) for token_id, entry in entries]

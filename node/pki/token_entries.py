@@ -1,0 +1,130 @@
+"""What the issuers know about one join token, and the rules that decide whether it admits a node.
+
+Joins and the revocation only accumulate, so issuers merge their entries in any order and reach the same result.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import hmac
+from collections.abc import Iterator, Mapping
+from dataclasses import asdict, dataclass, replace
+from typing import Any, NamedTuple
+
+from protocol.errors import Code, SporeError
+
+_NEW_TOKEN = "make a new one with `spore token`"  # noqa: S105 - advice, not a secret
+_TYPES = {"salt": str, "check": str, "uses": int, "expires_at": int, "ephemeral": bool}
+_TYPES |= {"created_at": int, "issuer": str, "scope": str, "revoked": bool}
+
+
+class TokenRejectedError(SporeError):
+    """The issuer rejects a token. `reason` is one of unknown, wrong_secret, expired, used_up, revoked."""
+
+    code = Code.TOKEN_INVALID
+
+    def __init__(self, reason: str, message: str) -> None:
+        super().__init__(message)
+        self.reason = reason
+
+
+class Join(NamedTuple):
+    """One use of a token. `at` is the join time in the node's certificate."""
+
+    node: str
+    key_sha256: str
+    at: int
+
+
+@dataclass(frozen=True, slots=True)
+class TokenEntry:
+    """A stored token. `check` is a salted hash of its secret. `scope` is an encoded `GuestScope`, or "" for members."""
+
+    salt: str
+    check: str
+    uses: int
+    expires_at: int
+    ephemeral: bool
+    created_at: int = 0
+    issuer: str = ""
+    scope: str = ""
+    revoked: bool = False
+    joins: tuple[Join, ...] = ()
+
+    @property
+    def uses_left(self) -> int:
+        return max(0, self.uses - len(self.joins))
+
+    def exposed_by(self, revocations: Mapping[str, int]) -> str:
+        """Return a node that joined with this token and was revoked afterwards, or "". It still knows the secret."""
+        return next((join.node for join in self.joins if revocations.get(join.node, -1) >= join.at), "")
+
+    def state(self, now: float, revocations: Mapping[str, int]) -> str:
+        """Return valid, revoked, expired or used_up."""
+        if self.revoked or self.exposed_by(revocations):
+            return "revoked"
+        return "expired" if now > self.expires_at else "valid" if self.uses_left else "used_up"
+
+    def admit(self, secret: bytes, node: str, key_sha256: str, now: float, revocations: Mapping[str, int]) -> bool:
+        """Return whether this is a retry of an earlier join. Raises TokenRejectedError unless the node may join.
+
+        Only the right secret reveals anything about the token.
+        """
+        if not hmac.compare_digest(self.check.encode(), secret_check(bytes.fromhex(self.salt), secret).encode()):
+            raise TokenRejectedError("wrong_secret", "the token's secret is wrong: copy the whole token again")
+        if now > self.expires_at:
+            raise TokenRejectedError("expired", f"the token has expired: {_NEW_TOKEN}")
+        if self.revoked:
+            raise TokenRejectedError("revoked", f"the token was revoked: {_NEW_TOKEN}")
+        if self.exposed_by(revocations):
+            raise TokenRejectedError("revoked", f"a node that joined with the token was revoked: {_NEW_TOKEN}")
+        if revocations.get(node, -1) >= self.created_at:
+            raise TokenRejectedError("revoked", f"{node} was revoked after the token was made: {_NEW_TOKEN}")
+        repeated = any(join[:2] == (node, key_sha256) for join in self.joins)
+        if not (repeated or self.uses_left):
+            raise TokenRejectedError("used_up", f"the token has no uses left: {_NEW_TOKEN}")
+        return repeated
+
+    def facts(self) -> Iterator[tuple[str, TokenEntry]]:
+        """Split the entry into its creation, its revocation and each join. Each part has a name and never changes."""
+        bare = replace(self, revoked=False, joins=())
+        yield "created", bare
+        if self.revoked:
+            yield "revoked", replace(bare, revoked=True)
+        for join in self.joins:
+            yield f"{join.node}-{join.key_sha256[:16]}", replace(bare, joins=(join,))
+
+    def released_fields(self) -> dict[str, object] | None:
+        """Return the entry as release 0.2.0 stores it, or None if that release would grant too much with it."""
+        if self.scope or self.revoked:
+            return None
+        shared = {name: getattr(self, name) for name in ("salt", "check", "uses_left", "expires_at", "ephemeral")}
+        return shared | {"joins": [join[:2] for join in self.joins]}
+
+    def fields(self) -> dict[str, Any]:
+        return asdict(self)
+
+
+def merged(entries: list[TokenEntry]) -> TokenEntry:
+    """Combine what several issuers know about one token."""
+    joins = {join[:2]: join for join in sorted(join for entry in entries for join in entry.joins)}
+    terms = max(entries, key=lambda entry: entry.created_at)  # release 0.2.0 drops the newer fields
+    return replace(terms, revoked=any(entry.revoked for entry in entries), joins=tuple(joins.values()))
+
+
+def entry_of(fields: Mapping[str, Any]) -> TokenEntry:
+    """Parse a stored entry of this or an older release. Raises ValueError, TypeError or KeyError if it is malformed."""
+    if "uses" not in fields:
+        joins = [(node, key, 0) for node, key in fields["joins"]]
+        later = {"created_at": 0, "issuer": "", "scope": "", "revoked": False}
+        fields = {**fields, **later, "uses": fields["uses_left"] + len(joins), "joins": joins}
+    if any(type(fields[name]) is not kind for name, kind in _TYPES.items()):
+        raise TypeError("a field has the wrong type")
+    bytes.fromhex(fields["salt"])
+    parsed = tuple(Join(str(node), str(key), int(at)) for node, key, at in fields["joins"])
+    return TokenEntry(**{name: fields[name] for name in _TYPES}, joins=parsed)
+
+
+def secret_check(salt: bytes, secret: bytes) -> str:
+    # The secret has 256 random bits, so a slow password hash would add nothing.
+    return hmac.new(salt, secret, hashlib.sha256).hexdigest()

@@ -1,0 +1,186 @@
+"""Follows the instructions that spore prints about identities, certificates and membership, and checks that they help."""
+
+import re
+import shlex
+import shutil
+import signal
+import subprocess
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from node.config import HOSTS_FILE_NAME, load_fleet
+from node.config.editing import with_value, without_value
+from node.demo.local_fleet import LocalFleet
+from node.pki.certificates import DAY_SECONDS
+from node.pki.identity import Identity
+from node.pki.load_node import load_node
+from node.pki.rotation import STEPS
+from protocol.errors import SporeError
+from tests.support.agents import GENEROUS_SECONDS, durable, holds, running, signalled, started, written
+from tests.support.command_line import spore
+
+
+def follow(fleet: LocalFleet, node: str, advice: str, issuer: str = "a", skip: str = "\0") -> None:
+    """Run the commands in a message, except those that contain `skip`. Administration runs on the issuer."""
+    commands = [line for line in re.findall(r"`((?:spore|chmod) [^`]+)`", advice) if skip not in line]
+    assert commands, advice
+    for line in commands:
+        program, verb, *rest = shlex.split(line)
+        if program == "chmod":
+            subprocess.run([program, verb, *rest], check=True)
+            continue
+        if verb in ("stop", "restart"):
+            fleet.terminate(node)
+        if verb in ("start", "restart"):
+            fleet.start(node)
+        elif verb != "stop":
+            rest = [token(fleet, issuer) if word == "TOKEN" else word for word in rest]
+            place = fleet.folder / (issuer if verb in ("token", "config", "issuer") else node)
+            result = spore(verb, *rest, *([] if "--dir" in rest else ["--dir", place]))
+            assert result.exit_code == 0, f"{line}: {result.output}"
+
+
+def token(fleet: LocalFleet, issuer: str = "a", **terms: object) -> str:
+    return fleet.ask(issuer, "token", ttl_seconds=3600, **terms)["token"]
+
+
+def why_not(folder: Path) -> str:
+    """Return what an agent prints when it refuses to start."""
+    with pytest.raises(SporeError) as refused:
+        load_node(folder)
+    return str(refused.value)
+
+
+def refused(*words: object) -> str:
+    result = spore(*map(str, words))
+    assert result.exit_code != 0, result.output
+    return result.stderr
+
+
+def age(fleet: LocalFleet, node: str, days: int) -> None:
+    """Give a node the certificate that it would have after this many days without a renewal."""
+    issuer, own = (Identity.load(fleet.folder / name, now=0) for name in ("a", node))
+    then = time.time() - days * DAY_SECONDS
+    own.certificate_path.write_bytes(issuer.issue(own.renewal_csr(), node, ephemeral=False, now=then))
+
+
+@pytest.fixture(name="fleet", scope="module")
+def fleet_fixture() -> Iterator[LocalFleet]:
+    """A cluster in which only the issuer runs. Each test uses another of the stopped nodes."""
+    names = ("a", "expired", "damaged", "missing", "open", "unlisted", "old", "retired", "revoked", "rooted", "gone")
+    with running(dict.fromkeys(names, {}), only=("a",)) as fleet:
+        yield fleet
+
+
+@pytest.mark.parametrize("node", ["expired", "damaged", "missing", "open", "unlisted"])
+def test_a_node_that_cannot_start_is_repaired_under_its_name(fleet: LocalFleet, node: str) -> None:
+    folder = fleet.folder / node
+    hosts = folder / HOSTS_FILE_NAME
+    {
+        "expired": lambda: age(fleet, node, 100),
+        "damaged": lambda: (folder / "identity/ca.pem").write_text("nonsense"),
+        "missing": (folder / "identity/node.key").unlink,
+        "open": lambda: (folder / "identity/node.key").chmod(0o644),
+        "unlisted": lambda: hosts.write_text(without_value(hosts.read_text(), ("hosts", node))),
+    }[node]()
+    follow(fleet, node, why_not(folder))
+    assert load_node(folder)[0].node == node
+
+
+def test_a_refused_join_succeeds_after_its_advice(fleet: LocalFleet) -> None:
+    new = fleet.folder / "new"
+    assert "`spore join TOKEN" in why_not(shutil.copytree(fleet.folder / "gone", new, ignore=lambda *_: ["identity"]))
+    word = token(fleet, ephemeral=True)
+    (fleet.folder / "a/identity/tokens.json").write_text("{")
+    advice = refused("join", word, new, "--node", "new")
+    Path(re.search(r"(\S+) is damaged: remove it", advice)[1]).unlink()
+    assert spore("join", word, new, "--node", "new").exit_code == 0  # the signed records have restored the token
+    follow(fleet, "new", refused("join", word, new))  # it has an identity
+    assert load_node(new)[0].node == "new"
+    follow(fleet, "other", refused("join", word, fleet.folder / "other", "--node", "other"))  # it has no uses left
+
+
+def test_an_issuer_that_was_off_for_months_renews_or_rejoins_and_keeps_its_key(fleet: LocalFleet) -> None:
+    folder = fleet.folder / "old"
+    follow(fleet, "old", refused("issuer", "old", "--dir", fleet.folder / "a"))
+    assert load_fleet(fleet.folder / "a").host("old").issuer
+    shutil.copy(fleet.folder / "a/identity/ca.key", folder / "identity")
+    for other_way in ("join", "renew"):
+        age(fleet, "old", 200)
+        follow(fleet, "old", why_not(folder), skip=other_way)
+        assert load_node(folder)[0].issuer
+
+
+def test_an_issuer_with_another_ca_rejoins_without_its_key(fleet: LocalFleet) -> None:
+    folder = fleet.folder / "retired"
+    shutil.copy(fleet.folder / "a/identity/ca.key", folder / "identity")
+    for step in STEPS.values():
+        step(folder, now=time.time())
+    advice = refused("join", token(fleet), folder, "--anew")
+    Path(re.search(r"move (\S+) away", advice)[1]).rename(folder / "old.key")
+    assert spore("join", token(fleet), folder, "--anew").exit_code == 0
+    assert not load_node(folder)[0].issuer
+
+
+def test_a_revoked_node_returns_with_a_new_token_and_with_no_other(fleet: LocalFleet) -> None:
+    folder, seen, unused = fleet.folder / "revoked", token(fleet, uses=9), token(fleet)
+    assert spore("join", seen, folder, "--anew").exit_code == 0
+    started(fleet, "revoked")
+    fleet.ask("a", "revoke", node="revoked")
+    advice = fleet.until(lambda: fleet.ask("revoked", "status")["shut_out"], "it knows", GENEROUS_SECONDS)
+    follow(fleet, "revoked", refused("join", seen, folder, "--anew"))  # its agent runs
+    for word, name in ((seen, "revoked"), (seen, "renamed"), (unused, "revoked")):
+        assert "was revoked" in refused("join", word, folder, "--anew", "--node", name)
+    follow(fleet, "revoked", advice)
+    fleet.until(fleet.meshed, "it is a member again", GENEROUS_SECONDS)
+    fleet.terminate("revoked")
+
+
+def test_a_configuration_that_would_move_a_local_root_waits_for_the_advice(fleet: LocalFleet) -> None:
+    hosts = fleet.folder / "rooted" / HOSTS_FILE_NAME
+    hosts.write_text(with_value(hosts.read_text(), ("hosts", "rooted", "root"), "my data"))
+    assert spore("config", "set", "max_relays", "3", "--wait", "0", "--dir", fleet.folder / "a").exit_code == 0
+    started(fleet, "rooted")
+
+    def alarms() -> list[str]:
+        return fleet.ask("rooted", "status")["config"]["alarms"]
+
+    advice = fleet.until(lambda: [why for why in alarms() if "root that" in why], "it holds back", GENEROUS_SECONDS)
+    assert load_fleet(hosts).host("rooted").root == "my data"
+    follow(fleet, "rooted", advice[0])
+    fleet.until(lambda: not alarms(), "it has the configuration", GENEROUS_SECONDS)
+    assert (load_fleet(hosts).host("rooted").root, load_fleet(hosts).routing.max_relays) == ("my data", 3)
+    fleet.terminate("rooted")
+
+
+def test_a_fleet_that_was_off_for_a_hundred_days_starts_again_and_survives_its_first_issuer() -> None:
+    with running({"a": {}, "b": {}, "c": {}}, only=("a", "b"), min_copies=1) as fleet:
+        written(fleet, "b", "models/best.pth", b"weights")
+        durable(fleet, "b", "model/models/best.pth")
+        fleet.stop()
+        for node in "bac":
+            age(fleet, node, 100)
+        follow(fleet, "a", refused("token", "--dir", fleet.folder / "a"))
+        follow(fleet, "b", why_not(fleet.folder / "b"))
+        started(fleet, "b")
+        holds(fleet, "a", "models/best.pth", b"weights")
+        durable(fleet, "b", "model/models/best.pth")
+
+        word = token(fleet)  # it names only a
+        follow(fleet, "a", refused("issuer", "b", "--dir", fleet.folder / "a"))
+        follow(fleet, "a", fleet.ask("b", "status")["issuers"])
+        fleet.kill("a")
+        assert "`--issuer NAME=HOST:PORT`" in refused("join", word, fleet.folder / "c", "--anew")
+        other = f"b=127.0.0.1:{fleet.nodes['b'].port}"
+        assert spore("join", word, fleet.folder / "c", "--anew", "--issuer", other).exit_code == 0
+
+        # With a hosts file from Ansible, `remove` leaves the entry to the operator.
+        hosts = fleet.folder / "b" / HOSTS_FILE_NAME
+        hosts.write_text(hosts.read_text() + "\n")
+        signalled(fleet, "b", signal.SIGHUP)
+        removed = fleet.until(lambda: spore("remove", "a", "--dir", fleet.folder / "b").stdout, "a is down", 90)
+        follow(fleet, "b", removed, issuer="b")
+        assert sorted(load_fleet(hosts).hosts) == ["b", "c"]
