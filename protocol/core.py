@@ -18,10 +18,11 @@ from protocol.catalog_cache import CatalogCache
 from protocol.clock import stamp_ms
 from protocol.composites import count_artifacts
 from protocol.context import Context
-from protocol.effects import Effects, Entry, Hangup, Inline, Referenced, SetTimer
+from protocol.effects import DocumentChanged, Effects, Entry, Hangup, Inline, Referenced, SetTimer
 from protocol.fleet import Fleet
 from protocol.gossip.anti_entropy import AntiEntropy
 from protocol.gossip.capabilities import FEATURES, Capabilities
+from protocol.gossip.documents import folder_of
 from protocol.gossip.members import WAKE, Membership
 from protocol.gossip.removed_nodes import RemovedNodes
 from protocol.gossip.rumors import Rumors
@@ -423,6 +424,8 @@ class NodeCore:
             self._replan()
         if correction := self.capabilities.on_record(record):
             self.acceptance.declare(correction)
+        if folder := folder_of(record.name):
+            self.ctx.emit(DocumentChanged(folder))
         name = self.declarations.on_record(record)
         if name and (wanted := self.ctx.current(name)) is not None:
             self.inbound.consider(wanted)

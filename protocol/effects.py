@@ -346,6 +346,13 @@ class Report:
 
 
 @dataclass(frozen=True, slots=True)
+class DocumentChanged:
+    """A page of a signed document in `folder` was committed. The driver reads and verifies the folder again."""
+
+    folder: str
+
+
+@dataclass(frozen=True, slots=True)
 class Exit:
     """Stop the agent after the final flush.
 
@@ -388,6 +395,7 @@ Effect = (
     | Answer
     | Scan
     | Report
+    | DocumentChanged
     | Exit
 )
 Effects = list[Effect]

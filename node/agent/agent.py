@@ -29,7 +29,7 @@ from node.config.local_host import on_this_machine, root_of, unexpanded_root
 from node.config.reloading import needing_restart, overridden
 from node.dbsearch.copies import Copies
 from node.dbsearch.queries import answer
-from node.enrollment.issuer_setup import issuer_of, join_server_of
+from node.enrollment.enrollment import Enrollment
 from node.host.cloud_detection import detect
 from node.ingest.ingestor import Ingestor
 from node.ingest.sqlite.snapshot import quick_check
@@ -93,6 +93,8 @@ class Agent(AgentContext):
         self.metrics_port = MetricsPort(self.render_metrics, self.report)
         self.executor = EffectExecutor(self)
         self.perform = self.executor.perform
+        self.enrollment = Enrollment(self, self.machine, self.change_fleet)
+        self.executor.on_document = self.enrollment.on_document
         self.limits = Limits(self)
         self.runs = RunLeases(self)
         self.external = BackupScheduler(self)
@@ -125,6 +127,7 @@ class Agent(AgentContext):
         self.external.buckets.follow_fleet()
         self.speculative_uploader.start()
         await self.ingestor.start()
+        self.enrollment.start()
         self.spawn(self.persist(self.streams.collect_abandoned), permanent="periodic: collect_abandoned")
         if declaration := self.core.capabilities.declaration():
             self.post(declaration)
@@ -310,14 +313,13 @@ class Agent(AgentContext):
             behind=self.committer.behind,
         )
         self.stage = Stage.SESSIONS
-        issuer = issuer_of(self)
         self.copies = Copies(self.blobstore, lambda: self.ingestor.stopping)
         self.web = Web(
             self.contexts,
             self.blobstore,
             session=self.sessions.accept,
             metrics=self.render_metrics,
-            renew=issuer.renew,
+            renew=self.enrollment.issuer.renew,
             report=self.report,
             refusals=self.refusals,
             pace=self.throttle.pace,
@@ -326,7 +328,7 @@ class Agent(AgentContext):
             safe=self._answer_safety,
         )
         self.web.may_read = self.bulk.may_read = partial(guest_access.may_read, self)
-        self.joins = join_server_of(self, issuer)
+        self.joins = self.enrollment.join_server()
         await self.web.start()
         await self.joins.start()
         self.listener = Listener(

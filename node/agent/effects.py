@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import time
 from array import array
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
 from typing import TYPE_CHECKING
 from weakref import WeakValueDictionary
@@ -40,6 +40,7 @@ class EffectExecutor:
     def __init__(self, context: AgentContext) -> None:
         self.context = context
         self.tables = SnapshotSyncDriver(context)
+        self.on_document: Callable[[str], None] = lambda folder: None
         self._timers: dict[str, asyncio.TimerHandle] = {}
         self._reservations: dict[tuple[NodeId, int], int] = {}  # (peer, transfer) → the blob store's number
         self._reservation = 0
@@ -64,6 +65,8 @@ class EffectExecutor:
                 self._answer(effect)
             case f.Report():
                 self._log_report(effect)
+            case f.DocumentChanged():
+                self.on_document(effect.folder)
             case f.SetTimer():
                 self._set_timer(effect)
             case f.Upload():

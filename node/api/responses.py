@@ -432,6 +432,7 @@ class Status(Totals):
     port: int
     issuers: str
     shut_out: str
+    config: JsonObject
     set_apart: NotRequired[Totals]
     behind: NotRequired[JsonObject]
     watcher: NotRequired[dict[str, int]]

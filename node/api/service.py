@@ -8,6 +8,7 @@ from typing import Any
 
 from node.agent.agent import Agent
 from node.api.handlers.broadcast import BroadcastHandler
+from node.api.handlers.config import ConfigHandler
 from node.api.handlers.conflict import ConflictHandler
 from node.api.handlers.find import FindHandler
 from node.api.handlers.get import GetHandler
@@ -23,6 +24,7 @@ from node.api.handlers.safety import SafetyHandler
 from node.api.handlers.status import StatusHandler
 from node.api.handlers.sync import SyncHandler
 from node.api.handlers.take import TakeHandler
+from node.api.handlers.tokens import TokenHandler
 from node.api.handlers.transport import TransportHandler
 from node.api.handlers.trash import TrashHandler
 from node.api.handlers.unprotected import UnprotectedHandler
@@ -45,6 +47,7 @@ class Service(AgentApi):
         self._put = PutHandler(agent, policy)
         self._handlers = {
             "broadcast": BroadcastHandler(agent, policy),
+            "config": ConfigHandler(agent),
             "conflict": conflict,
             "dashboard": SimpleNamespace(page=page),
             "find": FindHandler(agent),
@@ -61,6 +64,7 @@ class Service(AgentApi):
             "status": status,
             "sync": SyncHandler(agent),
             "take": TakeHandler(agent),
+            "tokens": TokenHandler(agent),
             "transport": transport,
             "trash": TrashHandler(agent, self._put),
             "unprotected": unprotected,

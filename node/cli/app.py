@@ -24,7 +24,7 @@ GROUPS = {
     "Artifacts": ("risk", "wait", "flush", "versions", "find", "rm", "undelete"),
     "Copying": ("sync", "broadcast", "transfer", "mirror", "mirrors", "fetch", "send", "limit", "lend"),
     "Placement": ("plan", "pin", "unpin", "age", "recommend"),
-    "Setup": ("init", "token", "join", "check", "completion", "demo"),
+    "Setup": ("init", "invite", "token", "join", "config", "check", "completion", "demo"),
     "Agent": ("start", "stop", "restart", "reload", "logs", "agent", "service", "leave"),
     "Cluster": ("peers", "drain", "remove", "revoke", "issuer", "renew", "rotate", "simulate"),
     "Repair": ("doctor", "du", "events", "verify", "adopt"),

@@ -1,4 +1,4 @@
-"""Loads and validates `distributed_hosts.yaml` and the environment. Only this module imports the YAML library.
+"""Loads and validates `distributed_hosts.yaml` and the environment. Only this package imports the YAML library.
 
 The package needs only PyYAML and pydantic, so the Ansible inventory and the simulator can import it. The result is a
 `protocol.fleet.Fleet`, or a `ConfigError` that lists every problem with its line. Add a new setting to `schema` and
@@ -190,6 +190,22 @@ def starter_hosts_file(cluster: str, node: str, address: str, others: Mapping[st
     text = starter_text(cluster, node, read_address(address), checked)
     parse_fleet(text)  # detects duplicate hosts and addresses
     return text
+
+
+def tree_of(text: str) -> dict[str, object]:
+    """Parse YAML to dicts, lists and strings, without checking the settings. Raises ConfigError."""
+    findings = Findings()
+    tree = _read_tree(text, findings)
+    if tree is None or findings.errors:
+        raise ConfigError(findings.errors)
+    return tree
+
+
+def composed(text: str) -> yaml.MappingNode:
+    """Return the YAML nodes, with their positions, of a text that `tree_of` accepts."""
+    root = _compose(text)
+    assert isinstance(root, yaml.MappingNode)
+    return root
 
 
 def _usable(inspection: Inspection) -> Fleet:

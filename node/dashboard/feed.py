@@ -181,6 +181,7 @@ class Feed:
             if before and before[key] != status[key]:
                 self._hurry(query)
         facts = {key: status[key] for key in STATUS}
+        facts["config_alarms"] = status.get("config", {}).get("alarms", [])
         facts["disk"] = {key: status["disk"][key] for key in ("used_percent", "cap_percent", "accepting", "trouble")}
         self._publish("status", {**facts, "log_full": bool(status["wal"]["waits_seconds"])}, began)
         self._publish("moving", self._moving(status), began)

@@ -120,7 +120,25 @@ ROUTES: Mapping[str, Route] = {
     "outside": Route("safety", {"name": _TEXT, "timeout_seconds": _SECONDS}),
     "verify": Route("status", {"rebuild": _FLAG}),
     "token": Route(
-        "node", {"ttl_seconds": _DURATION, "uses": Argument(int, 1, 1_000_000), "ephemeral": _FLAG}, owners_only=True
+        "tokens",
+        {
+            "ttl_seconds": _DURATION,
+            "uses": Argument(int, 1, 1_000_000),
+            "ephemeral": _FLAG,
+            "guest": _FLAG,
+            "read": Argument(list, None),
+            "write": Argument(list, None),
+            "quota_bytes": Argument(int, None, SIZE_MAX),
+        },
+        owners_only=True,
+    ),
+    "invite": Route("tokens", {}, owners_only=True),
+    "tokens": Route("tokens", {}, owners_only=True),
+    "revoke_token": Route("tokens", {"token": _TEXT}, owners_only=True),
+    "config": Route("config", {"version": _WORD}),
+    "config_history": Route("config", {}),
+    "config_apply": Route(
+        "config", {"packed": _TEXT, "base": _WORD, "note": _WORD, "timeout_seconds": _SECONDS}, owners_only=True
     ),
     "revoke": Route("node", {"node": _TEXT}, owners_only=True),
     "renew": Route("node", {}),

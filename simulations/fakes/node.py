@@ -88,6 +88,7 @@ class SimNode:
         self.watcher = version.watcher(self)
         self.uploader = Uploader(self)
         self.is_recent = version is CURRENT  # supports speculative uploads and deltas
+        self.on_document: Callable[[], None] = lambda: None  # see workloads/configurations.py
         self.core: NodeCore | Any
         self.committer: SimCommitter
         self.tables = SimTables(self)
@@ -369,6 +370,7 @@ class SimNode:
             f.Answer: self._answer,
             f.Scan: self._scan,
             f.Report: self._report,
+            f.DocumentChanged: lambda effect: self.on_document(),
             f.Exit: self._exit,
         }
 

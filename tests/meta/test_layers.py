@@ -96,7 +96,7 @@ PURE = {
 ONLY = {
     "msgpack": "protocol/wire/codec.py",
     "cryptography": "node/pki/certificates.py",
-    "yaml": "node/config/__init__.py",
+    "yaml": "node/config/__init__.py node/config/editing.py",
     "prometheus_client": "node/agent/metrics.py",
     "pydantic": "node/config/schema.py",
     # one for the agent's event loop, one for a user's thread

@@ -1,4 +1,4 @@
-"""Issues join tokens, renews this node's certificate, and revokes or removes other nodes."""
+"""Renews this node's certificate, and revokes or removes other nodes."""
 
 from __future__ import annotations
 
@@ -12,7 +12,6 @@ from node.ipc.errors import EXIT_USAGE, ApiError
 from node.ipc.interface import JsonObject
 from node.pki.identity import IdentityError
 from node.pki.rotation import state
-from node.pki.tokens import TokenError
 from protocol import events as e
 from protocol.errors import Code, reason_of
 from protocol.fleet import RESERVED_KIND
@@ -22,36 +21,9 @@ from protocol.names import check_node
 
 @dataclass(frozen=True)
 class NodeHandler:
-    """Handles the requests that issue join tokens, renew the certificate, and revoke or remove nodes."""
+    """Handles the requests that renew the certificate, and revoke or remove nodes."""
 
     agent: Agent
-
-    async def token(self, ttl_seconds: float, uses: int, ephemeral: bool) -> JsonObject:
-        agent = self.agent
-        if not agent.contexts.identity.issuer:
-            issuers = [name for name, host in sorted(agent.fleet.hosts.items()) if host.issuer]
-            where = f"; run this on {', '.join(issuers)}" if issuers else ""
-            raise ApiError(
-                f"{agent.node} does not hold the cluster's key{where}", EXIT_USAGE, code=Code.ISSUER_UNAVAILABLE
-            )
-        address = agent.fleet.host(agent.node).dial_address or f"127.0.0.1:{agent.listener.port}"
-        now = time.time()
-        try:
-            token = await asyncio.to_thread(
-                lambda: agent.token_store.create(
-                    ttl_seconds=ttl_seconds,
-                    uses=uses,
-                    ephemeral=ephemeral,
-                    addresses=[address],
-                    ca_pin=agent.contexts.identity.ca_pin,
-                    cluster=agent.fleet.cluster,
-                    issuer=agent.node,
-                    now=now,
-                )
-            )
-        except TokenError as error:
-            raise ApiError(reason_of(error), EXIT_USAGE) from error
-        return {"token": token, "expires_at": now + ttl_seconds, "uses": uses, "ephemeral": ephemeral}
 
     async def revoke(self, node: str) -> JsonObject:
         self._check_other(node)
@@ -81,7 +53,8 @@ class NodeHandler:
             )
         revoked = await self.revoke(node)
         await self._declare(removed_name(node), "removed", 1)
-        return {"node": node, "removed": True, "revoked_at": revoked["revoked_at"]}
+        listed = not await self.agent.enrollment.configuration.drop_host(node)
+        return {"node": node, "removed": True, "revoked_at": revoked["revoked_at"], "listed": listed}
 
     def _check_other(self, node: str) -> None:
         check_node(node)

@@ -98,6 +98,7 @@ class StatusHandler:
             "port": agent.listener.port,
             "issuers": self._issuers(),
             "shut_out": rejection_reason(agent),
+            "config": agent.enrollment.configuration.facts(),
         }
         if not brief and (conflicts := await bounded(self.conflict.conflict_status, None)):
             facts["set_apart"], facts["behind"] = conflicts["set_apart"], conflicts["behind"]

@@ -151,7 +151,7 @@ def _next_copy(place: dict[str, Any]) -> str:
 def _print_health(facts: dict[str, Any]) -> None:
     if facts.get("issuers"):
         print(f"issuers  {plain(facts['issuers'])}")
-    for message in facts.get("not_applied", ()):
+    for message in (*facts.get("config", {}).get("alarms", ()), *facts.get("not_applied", ())):
         print(f"config   {plain(message)}")
     if facts.get("draining"):
         print(f"drained  this node accepts no replicas; {plain(facts.get('drain_why') or 'it may be stopped')}")

@@ -85,6 +85,7 @@ def _faults(facts: Fields) -> Iterator[str]:
         yield f"the disk is too full for copies ({disk['used_percent']:g}% used); see `spore status`"
     if facts.get("wal", {}).get("waits_seconds"):
         yield "the WAL is full, and new files are waiting; `spore risk` says why"
+    yield from facts.get("config", {}).get("alarms", ())
     if facts.get("not_applied"):
         yield "some settings of the hosts file are not in effect; see `spore status`"
     if facts.get("not_running"):

@@ -34,7 +34,7 @@ export async function refreshDetails() {
 
 export const showDetails = () => isLive() && Date.now() >= shown?.due && refreshDetails();
 
-// Runs `act` only after the user presses the `verb` button. `act` gets {signal, say} and returns [succeeded, message].
+// Runs `act` only after the user presses the `verb` button. `act` gets {signal, say} and returns [succeeded, message, more].
 export function confirmed(title, explanation, verb, act) {
   const stop = new AbortController();
   const result = h("div", { role: "status" });
@@ -52,8 +52,8 @@ export function confirmed(title, explanation, verb, act) {
     go.remove();
     say(h("p.said", "Working…"));
     try {
-      const [achieved, words] = await act({ signal: stop.signal, say });
-      say(h(`p.said.${achieved ? "good" : "bad"}`, sentence(words)));
+      const [achieved, words, more] = await act({ signal: stop.signal, say });
+      say(h(`p.said.${achieved ? "good" : "bad"}`, sentence(words)), more);
     } catch (error) {
       say(problem(error));
     }
@@ -80,6 +80,14 @@ export function pin(artifact, node, pinned) {
   confirmed(pinned ? "Pin it?" : "Remove the pin?", explanation, pinned ? "Pin" : "Unpin", async ({ signal }) => {
     await ask("pin", { name: artifact, node, pinned }, { signal });
     return [true, `It is ${pinned ? "" : "no longer "}pinned to ${node}.`];
+  });
+}
+
+export function invite() {
+  const explanation = ["As ", h("code", "spore invite"), " does, this creates a command that adds one machine within an hour. That machine can read every artifact."];
+  confirmed("Add a machine?", explanation, "Create the command", async ({ signal }) => {
+    const { command } = await ask("invite", {}, { signal });
+    return [true, "Install spore on the new machine, and run this there:", h("code.block", command)];
   });
 }
 

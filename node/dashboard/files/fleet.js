@@ -1,7 +1,7 @@
 // The cluster map by provider and failure domain, the node list, and the details of one node.
 
 import { request, state } from "./agent.js";
-import { openDetails, refreshDetails, sync } from "./dialogs.js";
+import { invite, openDetails, refreshDetails, sync } from "./dialogs.js";
 import { button, calm, chip, dated, h, head, meter, name, pager, show, table } from "./dom.js";
 import { bytes, counted, number } from "./words.js";
 
@@ -64,6 +64,7 @@ export function showFleet() {
     head("fleet", "Cluster", h("span.chips", counts(fleet.states), dated("fleet")), button("All nodes", () => openList("All nodes", {}))),
     h("div.map", fleet.domains.map(domain)),
     more > 0 && h("p.note", `and ${counted(more, "more domain")}; those with problems are shown first`),
+    state.owner && h("p", button("Add a machine…", invite)),
   );
 }
 

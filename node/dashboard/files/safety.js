@@ -107,6 +107,7 @@ function* alarms({ status, fleet }) {
   if (status.log_full) yield ["bad", "The WAL is full", "New writes are waiting; `spore risk` shows why."];
   for (const notice of status.notices.coming ?? []) yield ["bad", "This machine is being preempted", notice.why];
   for (const [source, why] of Object.entries(status.notices.blind ?? {})) yield ["warn", `Preemption notices from ${source} cannot be read`, why];
+  for (const why of status.config_alarms) yield ["bad", "Check the configuration", capital(why)];
   if (fleet) yield* away(fleet);
   if (status.draining) yield ["warn", "This machine is drained", `It accepts no replicas. ${status.drain_why}`];
   else if (!status.disk.accepting && !status.excluded) yield ["warn", "This disk accepts no more replicas", `${status.disk.used_percent}% is used, and the cap is ${status.disk.cap_percent}%. It still sends.`];
