@@ -17,20 +17,15 @@ from itertools import pairwise
 
 import aiosqlite
 
-from protocol.catalog import HOLDERS_MAX
 from protocol.errors import Code, SporeError
 from protocol.names import INDEX_KIND, PART_KIND, PEERS_FOLDER, folder_name, is_folder
-from protocol.values import CONFLICT_OF, COPIES_ASKED, DIGEST_BYTES, Digest, Holding, Member, NodeId, Place, Record
+from protocol.values import CONFLICT_OF, COPIES_ASKED, DIGEST_BYTES, Digest, NodeId, Place, Record
 from protocol.wire.codec import pack_value
 from storage.manifest.rows import (
-    HOLDING_WIDTH,
-    MEMBER_COLUMNS,
     PLACE_COLUMNS,
     RECORD_COLUMNS,
     RECORD_WIDTH,
     Row,
-    holding_of,
-    member_of,
     place_of,
     record_of,
     same_digest,
@@ -47,22 +42,12 @@ _NEWEST = (
 )
 _COPIES = "(SELECT count(DISTINCT h.store) FROM holdings AS h WHERE h.digest = r.digest AND h.present = 1)"
 _RECORD = ", ".join(f"r.{column}" for column in RECORD_COLUMNS.split(", "))
-_MEMBER = ", ".join(f"m.{column}" for column in MEMBER_COLUMNS.split(", "))
 # Explicit bounds make the index scan start after the previous page and stop after the last possible match.
 _LIST = (
     f"SELECT {_RECORD}, {_COPIES} FROM records AS r WHERE r.name >= ? AND r.name < ? AND +r.name GLOB ? AND {_NEWEST} "
     "ORDER BY r.name LIMIT ?"
 )
 _LAST = "\U0010ffff"  # sorts after every character of a name
-_WHERE = (
-    f"SELECT {_RECORD}, (SELECT count(*) FROM records AS v WHERE v.name = r.name AND v.state = 0) "
-    f"FROM records AS r WHERE r.name = ? AND {_NEWEST}"
-)
-_HOLDERS = (
-    f"SELECT h.digest, h.node, h.store, h.seq, h.present, {_MEMBER} FROM holdings AS h "
-    "LEFT JOIN members AS m ON m.node = h.node WHERE h.digest = ? AND h.present = 1 "
-    f"ORDER BY h.node, h.store LIMIT {HOLDERS_MAX}"
-)
 _KINDS = "SELECT kind, artifacts, bytes FROM totals WHERE artifacts > 0 ORDER BY kind"
 _STREAMS = (  # by kind; the name of an index ends in 26 characters of epoch and number
     "SELECT substr(path, 1, instr(path, '/') - 1) AS kind, count(DISTINCT stream), sum(size) FROM ("
@@ -137,23 +122,6 @@ class Listed:
 
 
 @dataclass(frozen=True, slots=True)
-class Holder:
-    """A holder of a digest. `member` is None if the manifest has no member row for the node."""
-
-    holding: Holding
-    member: Member | None
-
-
-@dataclass(frozen=True, slots=True)
-class Whereabouts:
-    """The newest version of a name, its holders, and the name's number of live versions."""
-
-    record: Record
-    versions: int
-    holders: tuple[Holder, ...]
-
-
-@dataclass(frozen=True, slots=True)
 class KindTotal:
     kind: str
     artifacts: int
@@ -219,15 +187,6 @@ class Queries:
         for after in range(0, last, SLICE_ROWS):
             rows = await self._rows(_WRITTEN, (after, after + SLICE_ROWS, json.dumps(sorted(nodes))))
             yield [(record_of(row[:RECORD_WIDTH]), bool(row[-1])) for row in rows]
-
-    async def where(self, name: str) -> Whereabouts | None:
-        """Return the newest version of a name with its holders; None if the name is unknown or deleted."""
-        found = await self._rows(_WHERE, (name,))
-        if not found:
-            return None
-        record = record_of(found[0][:RECORD_WIDTH])
-        rows = await self._rows(_HOLDERS, (record.digest,))
-        return Whereabouts(record, int(found[0][RECORD_WIDTH]), tuple(map(_holder, rows)))
 
     async def newest_below(self) -> tuple[tuple[str, Record], ...]:
         """Return (prefix, newest live version) for each name prefix of two components, such as `<kind>/<node>`."""
@@ -349,8 +308,3 @@ def check_glob(glob: str | None) -> str:
             f"pattern {glob[:40]!r} is too long: use at most {GLOB_BYTES_MAX} bytes and {GLOB_STARS_MAX} stars"
         )
     return glob
-
-
-def _holder(row: Row) -> Holder:
-    member = row[HOLDING_WIDTH:]
-    return Holder(holding_of(row[:HOLDING_WIDTH]), None if member[0] is None else member_of(member))

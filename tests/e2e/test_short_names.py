@@ -48,6 +48,8 @@ def test_a_suffix_must_be_unambiguous_and_a_typo_gets_a_suggestion():
     assert printed("sync", "run-b/step-10.pt")["left"] == []
     assert (one in spore("ls", "run-a/step-10.pt").stdout, printed("ls", "run-a/step-10.pt")) == (True, [])
     assert f"ambiguous; use one of {one}, {other}" in spore("get", "step-10.pt").stderr
+    for odd in ("model/\udcff", "a\nb", "[", "*", "/", "x" * 2000, "spore-part/x"):
+        assert "internal_error" not in spore("where", odd).stderr + spore("rm", odd).stderr
     assert spore("get", "a/step-10.pt").exit_code == 1  # a suffix consists of whole components
     for typo in ("setp-10.pt", "step-10.pth", "checkpoint/run-a/step-1O.pt"):
         assert f"did you mean {one}" in spore("where", typo).stderr

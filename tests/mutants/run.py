@@ -33,6 +33,7 @@ from features import FEATURE_MUTANTS
 from gossip import GOSSIP_MUTANTS
 from mirrors import MIRROR_MUTANTS
 from mutant import Mutant
+from names import NAME_MUTANTS
 from resources import RESOURCE_MUTANTS
 from rollout import ROLLOUT_MUTANTS
 from safety import SAFETY_MUTANTS
@@ -60,6 +61,7 @@ ALL = (
     *MIRROR_MUTANTS,
     *TRANSPORT_MUTANTS,
     *SAFETY_MUTANTS,
+    *NAME_MUTANTS,
 )
 ROOT = Path(__file__).resolve().parents[2]
 COPIED = (

@@ -15,12 +15,11 @@ import pytest
 
 from protocol.sketch.fingerprints import cluster_key, holding_fingerprint, record_fingerprint
 from protocol.sketch.sketch import Sketch
-from protocol.values import Batch, Holding, Member, Record, Rows, State
+from protocol.values import Batch, Holding, Record, Rows, State
 from storage.manifest.manifest import START, Manifest, ManifestFailedError
 from storage.manifest.queries import (
     DIGESTS_AT_ONCE,
     GLOB_BYTES_MAX,
-    Holder,
     InvalidQueryError,
     KindTotal,
     Listed,
@@ -243,23 +242,6 @@ def test_a_list_shows_the_newest_live_version_of_each_name_with_its_distinct_sto
         assert await ask("'; DROP TABLE records; --") == ()
         pages = [page async for page in manifest.queries.all_artifacts(page=1)]
         assert pages == [(Listed(game, 0),), (Listed(new, 2),)]
-
-    with_manifest(tmp_path, body)
-
-
-def test_where_lists_every_holder_of_the_newest_version_with_its_member_row(tmp_path: Path) -> None:
-    async def body(manifest: Manifest) -> None:
-        new, beta = record(hlc=2, digest=D2), Member("beta", 1, domain="eu", ephemeral=True)
-        held = (holding(D2, "alpha"), holding(D2, "beta", S2), holding(D2, "gamma", present=False), holding(D1, "d"))
-        await manifest.apply([Batch(Rows((record(hlc=1), new), held, (beta,)))])
-        found = await manifest.queries.where("model/a.pth")
-        assert found is not None
-        assert (found.record, found.versions) == (new, 2)
-        assert found.holders == (Holder(held[0], None), Holder(held[1], beta))
-        assert await manifest.queries.where("model/*") is None
-        assert await manifest.queries.where("model/\udcff") is None
-        await manifest.apply([of(record(hlc=3, state=State.DELETED))])
-        assert await manifest.queries.where("model/a.pth") is None
 
     with_manifest(tmp_path, body)
 

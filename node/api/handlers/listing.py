@@ -21,6 +21,7 @@ from node.api.snapshots import (
     visible_artifacts,
 )
 from protocol.clock import modified_ns
+from protocol.composites import artifact_name
 from protocol.fleet import RESERVED_KIND, WATCH_KIND
 from protocol.names import FOLDER_KIND, INDEX_KIND, PART_KIND, called, folder_name, is_composite, is_folder
 from protocol.values import Holding, Record, stores_of
@@ -58,7 +59,7 @@ class ListingHandler:
         kept = await kept_versions(self.agent, name)
         omitted = set([record.key for record in kept if is_composite(record.name)][SNAPSHOTS_MAX:])
         for record in (each for each in kept if each.key not in omitted):
-            rows.append(self._version_row(record, copies_of(self.agent, record)))
+            rows.append(self._version_row(record))
             if is_composite(record.name):
                 await asyncio.sleep(0)  # a snapshot may have thousands of parts
         return rows
@@ -72,7 +73,9 @@ class ListingHandler:
         holders, partial = split_holders(parts)
         is_stream, view = is_composite(record.name), agent.core.streams
         facts: r.Where = {
-            **described(agent, record),
+            "name": name,
+            "digest": record.digest.hex(),
+            "size": described(agent, record)["size"],
             "blake3": "" if is_stream else record.blake3.hex(),
             "version": record.hlc,
             "versions": len(live_versions(agent, name)) + len(view.snapshots(name)),
@@ -96,18 +99,23 @@ class ListingHandler:
             "verified_at": holding.seq >> 16,
         }
 
-    def _version_row(self, record: Record, copies: int) -> r.VersionRow:
+    def _version_row(self, record: Record) -> r.VersionRow:
         return {
             **described(self.agent, record),
             "origin": record.origin,
             "modified_at": modified_ns(record) / 1e9,
-            "copies": copies,
+            "copies": copies_of(self.agent, record),
         }
 
     def _row(self, listed: Listed) -> r.ListRow:
         record, is_stream = listed.record, is_composite(listed.record.name)
         row: r.ListRow = {
-            **self._version_row(record, listed.copies),
+            "name": artifact_name(record.name),
+            "digest": record.digest.hex(),
+            "size": described(self.agent, record)["size"],
+            "origin": record.origin,
+            "modified_at": modified_ns(record) / 1e9,
+            "copies": listed.copies,
             "kind": record.kind,
             "state": record.state.name.lower(),
             "set_apart_from": record.conflict_of,

@@ -114,7 +114,10 @@ class RemovalHandler:
         return self.agent.core.policy.series.outlives_expiry(record)
 
     def _row(self, record: Record, match: str) -> r.MatchRow:
-        row: r.MatchRow = {**described(self.agent, record), "folder": is_folder(record.name), "match": match}
+        facts = described(self.agent, record)
+        row = r.MatchRow(
+            name=facts["name"], digest=facts["digest"], size=facts["size"], folder=is_folder(record.name), match=match
+        )
         return {**row, "stream": True} if is_composite(record.name) else row
 
     async def _listed(self, glob: str) -> AsyncIterator[Record]:
@@ -150,12 +153,17 @@ class RemovalHandler:
                 f"{called(name)} has a newer version than the one that was listed; it was not deleted",
                 code=Code.SUPERSEDED,
             )
-        has_parts = await self._remove_stream(stream)
-        if plain or not has_parts:
+        has_parts = self._check_stream(stream)
+        if plain or not has_parts:  # first, because the core may refuse, and a retirement cannot be undone
             await ask_core(self.agent, partial(e.Remove, name=name, before_ms=before_ms))
+        try:
+            if has_parts:
+                await self.agent.streams.delete(stream)
+        except StreamError as error:
+            raise ApiError(reason_of(error)) from error
 
-    async def _remove_stream(self, stream: str) -> bool:
-        """Retire all snapshots and parts of a name, and return whether there were any. Raises ApiError."""
+    def _check_stream(self, stream: str) -> bool:
+        """Return whether a name has snapshots or parts. Raises ApiError if this node must not delete them now."""
         agent = self.agent
         epochs = (
             [epoch for epoch in agent.core.streams.epochs(stream).values() if epoch.records] if "/" in stream else []
@@ -167,10 +175,10 @@ class RemovalHandler:
         if writers and kind_in(stream) == WATCH_KIND:
             message = f"{stream} is still watched; run `spore unwatch {stream.partition('/')[2]}` on {writers[0]} first"
             raise ApiError(message, code=Code.CONFLICT)
-        try:
-            await agent.streams.delete(stream)
-        except StreamError as error:
-            raise ApiError(reason_of(error)) from error
+        others = sorted({epoch.origin for epoch in epochs} - {agent.node})
+        if others and agent.core.members.own.ephemeral:
+            message = f"{others[0]} wrote some of {stream}, so only a persistent host may remove it; run this there"
+            raise ApiError(message, code=Code.PERMISSION_DENIED)
         return True
 
 

@@ -51,7 +51,7 @@ def _meant(directory: Path, text: str, error: CommandError) -> str:
     text, path = text.rstrip("/"), os.path.abspath(text)
     with Client(directory) as client:
         *rows, _ = client.rows("trash", pattern=f"*/{os.path.basename(path)}")
-    named = {row["name"] for row in rows}
+    named = {str(row["name"]) for row in rows}
     names = sorted(name for name in named if name.endswith(f"/{text}") or path.endswith(name[name.index("/") :]))
     if len(names) != 1:
         similar = " or ".join((names or sorted(named))[:LISTED_MAX])

@@ -2,12 +2,14 @@
 
 import asyncio
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
 
 from node.api import snapshots
 from node.api.handlers.listing import ListingHandler
+from node.api.handlers.removal import RemovalHandler
 from node.api.handlers.risk import RiskHandler
 from node.api.lookup import newest_version
 from node.dashboard.watches import joined
@@ -100,6 +102,22 @@ def test_risk_merges_the_parts_of_a_stream_and_lists_those_whose_writer_died(tmp
 
     rows = [(row["name"], row["copies"], row.get("orphaned")) for row in asyncio.run(check())]
     assert rows == [(RUN, 0, None), ("watch/dead", 0, True)]
+
+
+@pytest.mark.parametrize(
+    ("origin", "ephemeral", "refusal"), [("beta", False, "still watched"), ("delta", True, "only a persistent host")]
+)
+def test_rm_spares_a_directory_that_is_watched_and_what_an_ephemeral_node_did_not_write(
+    tmp_path, origin, ephemeral, refusal
+):
+    async def check():
+        async with knowing(tmp_path, replace(index(0, 101, ""), origin=origin)) as listing:
+            members = listing.agent.core.members
+            members.own = replace(members.own, ephemeral=ephemeral)
+            with pytest.raises(ApiError, match=refusal):
+                await RemovalHandler(listing.agent).rm(RUN, "")
+
+    asyncio.run(check())
 
 
 def test_the_verdict_and_messages_name_the_stream():

@@ -1,0 +1,60 @@
+"""Mutants of short names, of the choice of the newest checkpoint, and of how streams are shown."""
+
+from __future__ import annotations
+
+from mutant import Mutant
+
+NAMES = "Names and listings"
+SHORT = "-x tests/e2e/test_short_names.py"
+STREAMS = "-x tests/node/api/test_snapshots.py"
+
+NAME_MUTANTS: tuple[Mutant, ...] = (
+    Mutant(
+        NAMES,
+        "--yes deletes the artifact that a suffix matches",
+        "node/cli/cmd/rm.py",
+        '(options.yes and found.match == "path")',
+        "options.yes",
+        f"{SHORT} -k guess",
+    ),
+    Mutant(
+        NAMES,
+        "waits for a namesake of a local file",
+        "node/workflows/resolution.py",
+        'if vouches and found.match == "suffix" and os.path.lexists(text):',
+        "if False:",
+        f"{SHORT} -k anything",
+    ),
+    Mutant(
+        NAMES,
+        "resumes from a log if there is no checkpoint",
+        "node/api/lookup.py",
+        "if best == NEVER:",
+        "if False:",
+        f"{SHORT} -k never_a_log",
+    ),
+    Mutant(
+        NAMES,
+        "a stream has the copies of its most common part",
+        "node/api/snapshots.py",
+        "return min(len(stores_of(holdings))",
+        "return max(len(stores_of(holdings))",
+        STREAMS,
+    ),
+    Mutant(
+        NAMES,
+        "an ephemeral node deletes another node's stream",
+        "node/api/handlers/removal.py",
+        "if others and agent.core.members.own.ephemeral:",
+        "if False:",
+        STREAMS,
+    ),
+    Mutant(
+        NAMES,
+        "a run's directory waits for its live database",
+        "node/ingest/checkpoints/ingest.py",
+        "if self._has_live_files(path, paths, writing):",
+        "if False:",
+        "-x tests/node/ingest/test_whole_folders.py -k live_files",
+    ),
+)
