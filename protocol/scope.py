@@ -160,7 +160,7 @@ class Access:
         patterns = self.scope.write if write_only else (*self.scope.read, *self.scope.write)
         controls = (_RETIRED, *_RUNS) if write_only else (_RETIRED, *_RUNS, _BROADCAST, f"{_PIN}{self.node}/", *_PUBLIC)
         found = {prefix: prefix.removesuffix("/") for prefix in controls}
-        for name in {*BUILT_IN_KINDS, *(kind.name for kind in self.fleet.kinds)}:
+        for name in (*BUILT_IN_KINDS, *(kind.name for kind in self.fleet.kinds)):
             kind = self.fleet.kind(name)
             for path in _paths(patterns, name):
                 literal = "" if kind and kind.namespace == "node" else _WILDCARD.split(path)[0].removesuffix("/")

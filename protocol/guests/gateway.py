@@ -26,10 +26,11 @@ from protocol.gossip.rumors import Rumors, pages
 from protocol.guests.quotas import Quotas
 from protocol.guests.walks import Walk, Walks
 from protocol.names import RESERVED_KIND, called
+from protocol.replication.removals import names_removed
 from protocol.scope import GUEST_ROLE, Access, GuestScope, guest_store, is_guest, token_of
 from protocol.swim.claims import PAGE_CLAIMS_MAX, Claim, Claims
 from protocol.transfers.inbound import Inbound
-from protocol.values import NO_DIGEST, Digest, Member, NodeId, OfferItem, Presence, Record, Rows, State
+from protocol.values import NO_DIGEST, Digest, Hlc, Member, NodeId, OfferItem, Presence, Record, Rows, State
 
 OFFERS_MAX = 8  # open offers of one guest: twice what an agent opens, and an eighth of what a node accepts
 ROW_MS_MIN = 1_000  # between changes of a guest's member row, each of which reaches every node
@@ -100,17 +101,28 @@ class Gateway:
         return node == self.ctx.node or node in self.ctx.fleet.hosts or node in self.members.peers
 
     def session_up(self, event: GuestUp) -> None:
-        node = event.peer
-        admitted = self.ctx.scope is None and not self.is_member(node)
-        guest = self.sessions[node] = Guest(node, event.scope, admitted)
-        if not admitted:
-            self.ctx.emit(f.Hangup(node, f"the name {node} belongs to a member: join again under another name"))
+        node, why = event.peer, self._rejection(event)
+        guest = self.sessions[node] = Guest(node, event.scope, admitted=not why)
+        if why:
+            self.ctx.emit(f.Hangup(node, why))
             return
-        row = self._row(guest, event.hello.member)
+        row, known = self._row(guest, event.hello.member), self.members.guests.get(node)
+        if known is not None and known.role != row.role:  # its records must count against its present token
+            row = replace(row, seq=max(row.seq, known.seq + 1))
         self.members.guest_up(row)
         self.ctx.report("info", "peer_up", f"the guest {node} is connected ({event.scope})")
         self._commit_row(guest, row)
         self.quotas.meet(self._access(guest))
+
+    def _rejection(self, event: GuestUp) -> str:
+        if self.ctx.scope is not None:
+            return "guests do not serve each other"
+        if self.is_member(event.peer):
+            return f"the name {event.peer} belongs to a member: join again under another name"
+        return f"the clock of {event.peer} is ahead: set it" if self._is_future(event.hello.member.seq) else ""
+
+    def _is_future(self, stamp: Hlc) -> bool:
+        return stamp_ms(stamp) > self.ctx.now_ms + FUTURE_MS_MAX
 
     def session_down(self, node: NodeId) -> None:
         guest = self.sessions.pop(node, None)
@@ -141,10 +153,11 @@ class Gateway:
             ephemeral=True,
             excluded=True,
             accepting=False,
+            used_bytes=min(stated.used_bytes, stated.capacity_bytes),  # more would report a failed store
         )
 
     def _commit_row(self, guest: Guest, row: Member) -> None:
-        if stamp_ms(row.seq) <= self.ctx.now_ms + FUTURE_MS_MAX:
+        if not self._is_future(row.seq):
             self.rumors.on_rows(guest.node, Rows(members=(row,)))
 
     def _on_rows(self, guest: Guest, message: m.RowsMessage) -> None:
@@ -172,11 +185,12 @@ class Gateway:
         """Return why a guest may not create a record, or ""."""
         if record.origin != access.node:
             return f"{access.node} is a guest and may not write {called(record.name)} in the name of {record.origin}"
-        if why := access.write_refusal(record.name) or (
-            access.write_refusal(record.conflict_of) if record.conflict_of else ""
-        ):
+        if why := access.write_refusal(record.name) or access.write_refusal(record.conflict_of or record.name):
             return why
-        if stamp_ms(record.hlc) > self.ctx.now_ms + FUTURE_MS_MAX:
+        kind = self.ctx.kind(record.name)
+        if names_removed(record) and not (kind and kind.namespace == "node"):
+            return f"{access.node} is a guest and may not remove versions of {called(record.name)}"
+        if self._is_future(record.hlc):
             current = self.ctx.current(record.name)
             if current is None or current.origin in self.members.guests or stamp_ms(record.hlc - current.hlc) > 0:
                 return f"the timestamp of {called(record.name)} is in the future: set the clock of {access.node}"
@@ -332,9 +346,9 @@ class Gateway:
 
     def _readable(self, access: Access, rows: Rows) -> Rows:
         records = access.readable(rows.records)
-        digests = {record.digest for record in records if record.state is State.LIVE}
-        others = {holding.digest for holding in rows.holdings} - digests
-        digests |= {digest for digest in others if self._may_read(access, digest)}
+        named = {record.digest for record in records if record.state is State.LIVE}
+        held = dict.fromkeys(holding.digest for holding in rows.holdings)
+        digests = {digest for digest in held if digest in named or self._may_read(access, digest)}
         token_id = access.scope.token_id
         return Rows(
             records,
