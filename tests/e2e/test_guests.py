@@ -9,12 +9,36 @@ from pathlib import Path
 
 import pytest
 
-from node.demo.local_fleet import LocalFleet
-from tests.support.agents import GENEROUS_SECONDS, HOSTS, durable, holders, holds, lines, one_sentence, running, written
-from tests.support.guests import enrol, scope_of, selected
+from node.demo.local_fleet import LocalFleet, Node
+from tests.support.agents import (
+    GENEROUS_SECONDS,
+    HOSTS,
+    durable,
+    holders,
+    holds,
+    lines,
+    one_sentence,
+    running,
+    spore,
+    written,
+)
+from tests.support.guests import selected
 
 pytestmark = pytest.mark.processes
 PAIR = {name: HOSTS[name] for name in "ab"}
+
+
+def guest_token(fleet: LocalFleet, *scope: str) -> str:
+    """Create a token as soon as the issuer knows that every member enforces scopes."""
+    arguments = ("token", "--guest", "--uses", "2", *scope)
+    return str(fleet.until(lambda: fleet.spore("a", *arguments, check=False).stdout.strip(), "a makes a guest token"))
+
+
+def join(fleet: LocalFleet, token: str, name: str) -> None:
+    fleet.nodes[name] = Node(name, fleet.folder / name, 0)
+    joined = spore("join", token, fleet.nodes[name].folder, "--node", name)
+    assert not joined.returncode, joined.stderr
+    fleet.start(name)
 
 
 def play(path: Path, games: int) -> None:
@@ -39,8 +63,10 @@ def test_self_play(tmp_path: Path) -> None:
         written(fleet, "a", "checkpoints/secret", b"secret")
         play(fleet.nodes["a"].root / "games/secret.db", 1)
         durable(fleet, "a", "checkpoint/checkpoints/secret")
-        enrol(fleet, "gpu1", scope_of(["model/*"], ["game/*", "out/*"], 8 << 20))
-        fleet.start("gpu1")
+        token = guest_token(fleet, "--read", "model/*", "--write", "game/*", "--write", "out/*", "--quota", "8MiB")
+        taken = spore("join", token, tmp_path / "b", "--node", "b")
+        assert taken.returncode
+        join(fleet, token, "gpu1")
         holds(fleet, "gpu1", "models/best.pth", first)
         written(fleet, "b", "models/next.pth", second)
         holds(fleet, "gpu1", "models/next.pth", second)
@@ -67,6 +93,8 @@ def test_self_play(tmp_path: Path) -> None:
             assert refused.returncode
             assert words in one_sentence(refused.stderr)
 
+        fleet.spore("a", "config", "set", "sync_routing.max_disk_usage_percent", "98")
+        fleet.until(lambda: fleet.ask("gpu1", "status")["disk"]["cap_percent"] == 98, "the guest has the new setting")
         fleet.spore("a", "revoke", "gpu1")
         fleet.until(lambda: fleet.ask("gpu1", "status")["members"]["alive"] == 1, "the guest is disconnected")
         assert fleet.ask("a", "status")["members"] == {"alive": 2, "suspect": 0, "down": 0}

@@ -1,0 +1,25 @@
+"""Tests that a released agent, which cannot enforce a scope, rejects a guest's certificate."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from node.pki.certificates import create_ca, create_csr, issue
+from protocol.scope import GuestScope
+from tests.support.released import python, unpacked
+
+PARSE = """
+import sys
+from node.trust.certificates import describe
+try:
+    print(describe(sys.stdin.buffer.read()).node)
+except ValueError:
+    print("rejected")
+"""
+
+
+def test_a_released_agent_does_not_take_a_guest_for_a_member(tmp_path: Path) -> None:
+    code, (key, authority), (_, request) = unpacked(tmp_path), create_ca("test", now=1e9), create_csr("gpu1")
+    for scope, expected in ((None, "gpu1"), (GuestScope(("model/*",)), "rejected")):
+        certificate = issue(key, authority, request, "gpu1", ephemeral=True, now=1e9, scope=scope)
+        assert python(code, "-c", PARSE, stdin=certificate.decode()).strip() == expected
