@@ -1,4 +1,4 @@
-"""Follows the instructions that spore prints about identities, certificates and membership, and checks that they help."""
+"""Follows the instructions that spore prints about identities, certificates and membership."""
 
 import re
 import shlex
@@ -71,7 +71,7 @@ def age(fleet: LocalFleet, node: str, days: int) -> None:
 def fleet_fixture() -> Iterator[LocalFleet]:
     """A cluster in which only the issuer runs. Each test uses another of the stopped nodes."""
     names = ("a", "expired", "damaged", "missing", "open", "unlisted", "old", "retired", "revoked", "rooted", "gone")
-    with running(dict.fromkeys(names, {}), only=("a",)) as fleet:
+    with running({name: {} for name in names}, only=("a",)) as fleet:
         yield fleet
 
 
