@@ -1,1 +1,1 @@
-"""Enrollment of nodes: the issuer's HTTP service, and the client that joins a cluster with a token."""
+"""Joining a cluster, issuing certificates, and sharing tokens and the hosts file. Start with `enrollment`."""

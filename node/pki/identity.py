@@ -337,9 +337,7 @@ def _read(folder: Path, directory: Path) -> Identity:
             next((ca for ca in authorities if key_matches(_read_file(folder / CA_KEY), ca)), None) if issuer else ours
         )
     except CertificateError as error:
-        raise IdentityError(
-            "damaged", f"{folder} is damaged, {error}: restore it, or run `spore join TOKEN {directory} --anew`"
-        ) from error
+        raise IdentityError("damaged", f"{folder} is damaged, {error}: restore it, or run {_repair(folder)}") from error
     if not whole:
         raise IdentityError(
             "mismatch", f"{folder / NODE_KEY} is not the key of {NODE_CERTIFICATE}: restore the right one"
@@ -358,10 +356,15 @@ def _read_file(path: Path) -> bytes:
     try:
         return path.read_bytes()
     except FileNotFoundError:
-        rejoin = f"`spore join TOKEN {path.parent.parent} --anew`"
-        raise IdentityError("damaged", f"{path} is missing: restore it, or run {rejoin}") from None
+        raise IdentityError("damaged", f"{path} is missing: restore it, or run {_repair(path.parent)}") from None
     except OSError as error:
         raise _unreadable(path, error) from error
+
+
+def _repair(folder: Path) -> str:
+    """Return the command that replaces a damaged identity. The only issuer could not join anywhere."""
+    is_issuer = (folder / CA_KEY).exists()
+    return f"`spore renew --dir {folder.parent}`" if is_issuer else f"`spore join TOKEN {folder.parent} --anew`"
 
 
 def _unreadable(path: Path, problem: OSError) -> IdentityError:

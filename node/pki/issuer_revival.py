@@ -10,8 +10,27 @@ import sqlite3
 from contextlib import closing, suppress
 from pathlib import Path
 
-from node.pki.certificates import BACKDATED_SECONDS, DAY_SECONDS
-from node.pki.identity import Identity, IdentityError, replace_certificate
+from node.host.atomic_files import replace_file
+from node.pki.certificates import (
+    AUTHORITIES_MAX,
+    BACKDATED_SECONDS,
+    DAY_SECONDS,
+    CertificateError,
+    create_csr,
+    issue,
+    key_matches,
+    split_pem,
+)
+from node.pki.identity import (
+    CA_CERTIFICATE,
+    CA_KEY,
+    IDENTITY_FOLDER,
+    NODE_CERTIFICATE,
+    NODE_KEY,
+    Identity,
+    IdentityError,
+    replace_certificate,
+)
 from protocol.clock import stamp_ms
 
 AWAY_SECONDS_MAX = 110 * DAY_SECONDS  # leaves ten days for tombstones that it had not received when it stopped
@@ -43,6 +62,23 @@ def renew_own(identity: Identity, now: float) -> Identity:
     csr = identity.renewal_csr()
     renewed = identity.issue(csr, facts.node, ephemeral=facts.ephemeral, now=now, joined_at=facts.joined_at)
     return replace_certificate(identity, renewed, now=now)
+
+
+def recreate_own(directory: Path, node: str, now: float) -> Identity:
+    """Give an issuer whose key or certificate is damaged new ones. Raises IdentityError, OSError."""
+    folder = directory / IDENTITY_FOLDER
+    try:
+        ca_key, trusted = (folder / CA_KEY).read_bytes(), (folder / CA_CERTIFICATE).read_bytes()
+        authority = next(ca for ca in split_pem(trusted, AUTHORITIES_MAX) if key_matches(ca_key, ca))
+    except (FileNotFoundError, CertificateError, StopIteration):
+        copy = f"copy {CA_CERTIFICATE} from any node, and {CA_KEY} from another issuer or a backup"
+        raise IdentityError("damaged", f"the CA in {folder} is damaged: {copy}") from None
+    if not node:
+        raise IdentityError("damaged", f"this node's name is unknown: restore {folder / NODE_CERTIFICATE}")
+    key, csr = create_csr(node)
+    replace_file(folder / NODE_KEY, key)  # after a crash here the two do not match, and this is repeated
+    replace_file(folder / NODE_CERTIFICATE, issue(ca_key, authority, csr, node, ephemeral=False, now=now))
+    return Identity.load(directory, now=now)
 
 
 def manifest_fact(directory: Path, key: str) -> str:

@@ -12,7 +12,7 @@ from node.ipc.errors import EXIT_USAGE, CommandError
 from node.pki.certificates import CertificateError, describe
 from node.pki.identity import CA_KEY, IDENTITY_FOLDER, NODE_CERTIFICATE, Identity, IdentityError
 from node.pki.issuer_client import IssuerRequestError
-from node.pki.issuer_revival import manifest_fact, renew_own
+from node.pki.issuer_revival import manifest_fact, recreate_own, renew_own
 from node.pki.rotation import STEPS, behind, state
 from node.pki.second_issuer import send_key
 from node.pki.tokens import TOKEN_PREFIX, TOKENS_FILE, TokenError, TokenStore, TokenStoreDamagedError, parse_token
@@ -72,7 +72,13 @@ def renew_stopped_issuer(directory: Path) -> dict[str, Any] | None:
     with usage_errors(IdentityError, CertificateError, writing=directory):
         if not (directory / IDENTITY_FOLDER / CA_KEY).exists():
             return None
-        identity = renew_own(Identity.load(directory, now=0), time.time())
+        try:
+            identity = Identity.load(directory, now=0)
+        except IdentityError as error:
+            if error.reason not in ("damaged", "mismatch"):
+                raise
+            identity = recreate_own(directory, former_name(directory), time.time())
+        identity = renew_own(identity, time.time())
     return {"node": identity.node, "not_after": identity.facts.not_after} | state(identity)
 
 

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from node.cli.views.summary import health_lines
 from node.config import HOSTS_FILE_NAME, load_fleet
 from node.demo.local_fleet import LocalFleet, Node, free_ports
 from node.enrollment.installed_config import read_installed
@@ -69,6 +70,7 @@ def test_a_change_reaches_every_node_and_can_be_undone(tmp_path: Path, monkeypat
         signalled(fleet, "nat", signal.SIGHUP)
         fleet.until(lambda: "differs on nat" in alarms(fleet, "a"), "a raises the alarm", GENEROUS_SECONDS)
         assert "differs on nat" in on(fleet, "a", "status")
+        assert "differs on nat" in " ".join(health_lines(fleet.folder / "a"))
         assert '+    "max_relays": 1' in on(fleet, "nat", "config diff")
         assert "4 of 4 nodes" in on(fleet, "a", "config apply --wait 90")
         assert Path(f"{file_of(fleet, 'nat')}.local").read_text() == by_hand
@@ -108,6 +110,10 @@ def test_a_token_adds_a_machine_at_any_issuer_and_a_fork_resolves(monkeypatch: p
         hosts = load_fleet(file_of(fleet, "e")).hosts
         assert (hosts["d"].address, hosts["e"].address) == (f"127.0.0.1:{port}", None)
         assert not Identity.load(fleet.folder / "d", now=0).facts.ephemeral
+        guest = json.loads(on(fleet, "b", "invite --guest --write 'run7/*' --quota 2GB --json"))
+        assert (guest["ephemeral"], guest["guest"]["quota_bytes"]) == (True, 2 * 10**9)
+        on(fleet, "g", f"join {guest['token']} --node g")
+        assert Identity.load(fleet.folder / "g", now=0).facts.scope.token_id == guest["id"]
         assert "no uses left" in on(fleet, "f", f"join {token} --node f", code=1)
         on(fleet, "b", "config set max_relays 1 --wait 0")
 
@@ -125,7 +131,7 @@ def test_a_token_adds_a_machine_at_any_issuer_and_a_fork_resolves(monkeypatch: p
         assert "lost to a concurrent change on a" in alarms(fleet, "b")
         on(fleet, "b", "config apply --wait 90")
         assert "lost" not in alarms(fleet, "b")
-        fleet.until(lambda: fleet.ask("a", "tokens")[0]["nodes"] or fleet.ask("a", "tokens")[1]["nodes"], "a counts")
+        fleet.until(lambda: ["d", "e"] in [row["nodes"] for row in fleet.ask("a", "tokens")], "a counts the uses")
 
         on(fleet, "a", "config rollback 1 --wait 90")
         assert sorted(load_fleet(file_of(fleet, "d")).hosts) == ["a", "b", "d", "e"]

@@ -112,6 +112,9 @@ def test_an_issuer_that_was_off_for_months_renews_or_rejoins_and_keeps_its_key(f
         age(fleet, "old", 200)
         follow(fleet, "old", why_not(folder), skip=other_way)
         assert load_node(folder)[0].issuer
+    (folder / "identity/node.key").write_text("nonsense")
+    follow(fleet, "old", why_not(folder))
+    assert load_node(folder)[0].node == "old"
 
 
 def test_an_issuer_with_another_ca_rejoins_without_its_key(fleet: LocalFleet) -> None:

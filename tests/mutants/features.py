@@ -35,7 +35,7 @@ FEATURE_MUTANTS: tuple[Mutant, ...] = (
         FEATURES,
         "sends the join token's secret to an unverified server",
         "node/enrollment/join.py",
-        "        context = pinned_join_context(fetched.body, token.ca_pin, token.issuer, clock)",
+        "        context = pinned_join_context(fetched.body, token.ca_pin, issuer, clock)",
         "        context = unverified_join_context()",
         "-x tests/node/pki/test_join.py -k man_in_the_middle",
     ),
