@@ -100,6 +100,10 @@ def test_a_token_adds_a_machine_at_any_issuer_and_a_fork_resolves(monkeypatch: p
         on(fleet, "b", f"token revoke {unused['token']}")
         fleet.until(lambda: "revoked" in on(fleet, "a", "token list"), "a knows of it", GENEROUS_SECONDS)
         assert "token was revoked" in on(fleet, "e", f"join {unused['token']} --node e", code=1)
+        guest = json.loads(on(fleet, "b", "invite --guest --write 'run7/*' --quota 2GB --json"))
+        assert (guest["ephemeral"], guest["guest"]["quota_bytes"]) == (True, 2 * 10**9)
+        on(fleet, "g", f"join {guest['token']} --node g")
+        assert Identity.load(fleet.folder / "g", now=0).facts.scope.token_id == guest["id"]
 
         fleet.kill("a")
         port, other_port = free_ports(2)
@@ -110,10 +114,6 @@ def test_a_token_adds_a_machine_at_any_issuer_and_a_fork_resolves(monkeypatch: p
         hosts = load_fleet(file_of(fleet, "e")).hosts
         assert (hosts["d"].address, hosts["e"].address) == (f"127.0.0.1:{port}", None)
         assert not Identity.load(fleet.folder / "d", now=0).facts.ephemeral
-        guest = json.loads(on(fleet, "b", "invite --guest --write 'run7/*' --quota 2GB --json"))
-        assert (guest["ephemeral"], guest["guest"]["quota_bytes"]) == (True, 2 * 10**9)
-        on(fleet, "g", f"join {guest['token']} --node g")
-        assert Identity.load(fleet.folder / "g", now=0).facts.scope.token_id == guest["id"]
         assert "no uses left" in on(fleet, "f", f"join {token} --node f", code=1)
         on(fleet, "b", "config set max_relays 1 --wait 0")
 
