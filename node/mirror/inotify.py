@@ -41,6 +41,15 @@ class Notifications:
         self._mask = changes | Mask.ONLYDIR | Mask.DONT_FOLLOW | Mask.EXCL_UNLINK
         self._of_folder, self._ended = int(Mask.ISDIR), int(Mask.IGNORED)
 
+    def fileno(self) -> int:
+        """Return the descriptor that is readable while events are queued, or -1."""
+        return self._inotify.fd if self._inotify else -1
+
+    def close(self) -> None:
+        inotify, self._inotify = self._inotify, None
+        if inotify:
+            inotify.close()
+
     def watch(self, folder: str) -> None:
         """Watch a directory. For a moved directory, this updates the path of its existing watch."""
         try:

@@ -398,6 +398,10 @@ class BlobStore:
         accepted = self._spool.accept_file(relpath, expected, take_over, copy_max_bytes)
         return self._remember_leaves(self.delta_bases.saves.note(accepted))
 
+    def accept_outside(self, fd: int, path: Path, stamp: StatSignature, copy_max_bytes: int) -> Accepted:
+        """Ingest an open file outside the root by reflink, copy or hard link, if its stat is still `stamp`."""
+        return self._remember_leaves(self._spool.accept_outside(fd, path, stamp, copy_max_bytes))
+
     def accept_folder(self, relpath: str, found: Tree | None = None, *, take_over: bool = False) -> Accepted:
         """Ingest a directory below the root as one artifact. `found` is the scanner's listing of it, if any."""
         return self._remember_leaves(self._folder_spool.accept(relpath, found, take_over))

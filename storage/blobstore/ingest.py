@@ -125,6 +125,19 @@ class Spool:
             if (is_held(held.path) or is_rescued(held.path)) and held.inode == now.inode:
                 self._withdraw(held, f"{relpath} was written to")
 
+    def accept_outside(self, fd: int, path: Path, stamp: StatSignature, copy_max_bytes: int) -> Accepted:
+        """Ingest an open file that is outside the root. No location can refer to it, so it is linked or copied."""
+        with storage_errors(f"accept {path}"):
+            accepted = self._private_copy(fd, str(path), stamp, copy_max_bytes, named=False)
+            if accepted is None and (link := self._private.link_to_temp(path, stamp)) is not None:
+                accepted = self._refer(fd, str(path), stamp, link)
+            if accepted is None:
+                self._space.require_local(stamp.size)
+                accepted = self._private_copy(fd, str(path), stamp, stamp.size, named=False)
+        if accepted is None:
+            raise NoSpaceError(f"there is no space for a copy of {path}; free some space in the root")
+        return replace(accepted, place=None)
+
     def accept_bytes(self, content: bytes, mode: int = 0o644) -> Accepted:
         return self.accept_stream([content], mode)
 
@@ -163,21 +176,27 @@ class Spool:
             self._require_unchanged(fd, relpath, stamp, hashed)
             place = place_of(relpath, hashed.digest, stamp)
             return _accepted(hashed, 0, Inline(content), place)
+        return self._private_copy(fd, relpath, stamp, copy_max_bytes) or self._refer(
+            fd, relpath, stamp, self._private.link_to_temp(self._store.root / relpath, stamp)
+        )
+
+    def _private_copy(
+        self, fd: int, relpath: str, stamp: StatSignature, copy_max_bytes: int, named: bool = True
+    ) -> Accepted | None:
         temp_file = self._staging.temp_file()
         try:
             with opened(self._files, temp_file, TEMP_FILE_FLAGS) as temp_file_fd:
                 copied = self._copy(fd, temp_file_fd, stamp.size, copy_max_bytes)
                 if copied is not None:
-                    self._require_unchanged(fd, relpath, stamp, copied)
+                    self._require_unchanged(fd, relpath, stamp, copied, named)
                     place = place_of(relpath, copied.digest, stamp)
                     return _accepted(copied, 0, self._keep(temp_file, temp_file_fd, copied), place)
         finally:
             discard_temp_file(self._files, temp_file)
-        return self._refer(fd, relpath, stamp)
+        return None
 
-    def _refer(self, fd: int, relpath: str, stamp: StatSignature) -> Accepted:
-        """Ingest a file without copying it. It is hard-linked first, because a trainer may delete it meanwhile."""
-        temp_file = self._private.link_to_temp(self._store.root / relpath, stamp)
+    def _refer(self, fd: int, relpath: str, stamp: StatSignature, temp_file: Path | None) -> Accepted:
+        """Ingest a file without copying it. `temp_file` is a hard link to it, in case a trainer deletes it."""
         try:
             hashed = hash_file(self._files, fd)
             self._require_unchanged(fd, relpath, stamp, hashed, named=temp_file is None)

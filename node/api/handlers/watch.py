@@ -1,0 +1,211 @@
+"""Watches directories, lists their snapshots, and serves the parts from which `spore restore` assembles one."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import suppress
+from dataclasses import dataclass
+from itertools import islice
+from typing import TYPE_CHECKING
+
+from node.agent.agent import Agent
+from node.api.reader import Copy, open_copy
+from node.ipc.errors import EXIT_USAGE, ApiError
+from node.ipc.interface import JsonObject
+from node.streams.writer import StreamError, wait_for_copies
+from node.watch.history import Summary, short_name, snapshot_id, snapshots_of, stream_of, taken_at
+from node.watch.retention import KEEP_LAST
+from protocol.chunks import CHUNK_BYTES
+from protocol.composites import Position, is_index, needs_of, part_name, position_of
+from protocol.errors import NO_REASON, Code, Reason, reason_of
+from protocol.fleet import WATCH_KIND
+from protocol.values import Record
+from storage.errors import StoreError
+
+if TYPE_CHECKING:
+    from node.watch.watch import Watch
+
+PENDING_MAX = 100  # paths in one response
+SECONDS_MAX = 365 * 86_400.0  # for a request without a timeout
+POLL_SECONDS = 0.1  # between checks of the buckets; receipts end the wait at once
+NO_SNAPSHOT = Reason(Code.IN_PROGRESS, "it has no snapshot yet")
+
+
+@dataclass(frozen=True)
+class WatchHandler:
+    """Handles the requests of `spore watch`, `unwatch` and `restore`."""
+
+    agent: Agent
+
+    async def watch(self, path: str, name: str, keep_last: int, user: int) -> JsonObject:
+        try:
+            watch = await self.agent.watches.watch(path, name, keep_last, user)
+        except StoreError as error:
+            raise ApiError(reason_of(error)) from error
+        return self._row(watch.registration.name, user)
+
+    async def unwatch(self, name: str, user: int) -> JsonObject:
+        try:
+            watch = await self.agent.watches.unwatch(name, user)
+        except StoreError as error:
+            raise ApiError(reason_of(error)) from error
+        return self._row(watch.registration.name, user) | {"path": watch.registration.path}
+
+    async def watches(self, user: int = 0) -> list[JsonObject]:
+        """List the watched directories of the whole cluster, including those whose node is gone."""
+        names = {*map(short_name, self.agent.core.streams.names(WATCH_KIND)), *self.agent.watches.active}
+        rows = []
+        for name in sorted(names):
+            rows.append(self._row(name, user))
+            await asyncio.sleep(0)
+        return rows
+
+    def _row(self, name: str, user: int) -> JsonObject:
+        known, watch = snapshots_of(self.agent.core.streams, name), self.agent.watches.active.get(name)
+        newest = (watch.writer.head if watch else None) or next(iter(known), None)
+        row = {"name": name, **self._described(newest), "snapshots": len(known), "watched": watch is not None}
+        row |= {"pending": 0, "excluded": [], "why": NO_REASON}
+        if watch is not None:
+            registration = watch.registration
+            row |= {"path": registration.path, "node": self.agent.node, "pending": len(watch.pending)}
+            row["keep_last"] = registration.keep_last or KEEP_LAST
+            if user in (0, registration.user):
+                row |= {"excluded": watch.excluded, "why": _first_reason(watch.pending)}
+        return row
+
+    def _described(self, index: Record | None) -> JsonObject:
+        view, summary = self.agent.core.streams, Summary.of(index) if index else Summary()
+        return {
+            "snapshot": snapshot_id(index) if index else "",
+            "time": taken_at(index) if index else None,
+            "node": index.origin if index else "",
+            "path": summary.path,
+            "line": summary.line,
+            "files": summary.files,
+            "bytes": summary.bytes,
+            "checkpoint": summary.checkpoint,
+            "step": summary.step if summary.step >= 0 else None,
+            "partial": bool(summary.partial),
+            "keep_last": summary.keep_last or KEEP_LAST,
+            "copies": view.remote_copies(index) if index else 0,
+            "durable": index is not None and self._is_durable(index),
+        }
+
+    def _is_durable(self, index: Record) -> bool:
+        view, buckets = self.agent.core.streams, self.agent.external.buckets
+        if view.is_durable(index):
+            return True
+        records = view.whole(index) if buckets.each else None
+        return records is not None and all(view.backlog.enough(r, 0, 0) or buckets.having(r) for r in records)
+
+    async def snapshots(self, name: str) -> list[JsonObject]:
+        """List the snapshots of a watched directory, newest first."""
+        view = self.agent.core.streams
+        known = snapshots_of(view, name)
+        if not known:
+            message = f"there is no snapshot of {short_name(name)}; `spore watch` lists the watched directories"
+            raise ApiError(message, code=Code.NOT_FOUND)
+        rows = []
+        for index in known:
+            rows.append(self._described(index) | {"available": view.is_available(index)})
+            await asyncio.sleep(0)
+        return rows
+
+    async def snapshot(self, name: str, timeout_seconds: float, ended: bool, user: int) -> JsonObject:
+        """Commit what a watched directory has now, and wait until that snapshot or a later one is durable."""
+        agent, watch = self.agent, self.agent.watches.find(name, user)
+        now, seconds = agent.loop.time(), timeout_seconds or SECONDS_MAX
+        settled = now + min(seconds / 2, agent.fleet.routing_for(agent.node).settle_seconds + 1)
+        behind = await watch.snapshot_now(
+            now + seconds, {Code.QUEUED: now + seconds, Code.FILE_CHANGING: settled}, ended
+        )
+        index, why = await self._wait(watch, now + seconds)
+        stalled = {
+            path: each for path, each in behind.items() if each.code not in _ABOUT_ONE_FILE or each is watch.trouble
+        }
+        why = _first_reason(stalled) or why
+        pending = [{"path": path, "why": each} for path, each in islice(behind.items(), PENDING_MAX)]
+        facts = {"name": watch.registration.name, **self._described(index), "excluded": watch.excluded}
+        return facts | {"durable": not why, "why": why, "pending": pending}
+
+    async def _wait(self, watch: Watch, until: float) -> tuple[Record | None, Reason]:
+        """Return the watch's newest snapshot, or a later one if that is durable first, and why it is not durable."""
+        agent, index = self.agent, watch.writer.head
+        while index is not None:
+            head = watch.writer.head or index
+            index = index if agent.core.streams.whole(index) is not None else head
+            if durable := next(filter(self._is_durable, dict.fromkeys((index, head))), None):
+                return durable, NO_REASON
+            if (left := until - agent.loop.time()) <= 0:
+                return index, self._why_not_durable(index)
+            began = agent.loop.time()
+            with suppress(StreamError):
+                await wait_for_copies(agent, index, 0, min(left, POLL_SECONDS))
+                if self._is_durable(index):
+                    continue
+            await asyncio.sleep(min(left, POLL_SECONDS) - (agent.loop.time() - began))
+        return None, NO_SNAPSHOT
+
+    def _why_not_durable(self, index: Record) -> Reason:
+        backlog = self.agent.core.backlog
+        for record in self.agent.core.streams.whole(index) or ():
+            if (pending := backlog.open.get(record.key)) is not None:
+                return backlog.why(pending, backlog.pool_of(record))
+        return Reason(Code.UNDER_REPLICATED, "some of its parts have too few copies; see `spore risk --cluster`")
+
+    async def restored(self, name: str, path: str, snapshot: str, user: int) -> JsonObject:
+        index = self._readable(name, snapshot, user)
+        try:
+            await self.agent.watches.restored(name, path, index, user)
+        except StoreError as error:
+            raise ApiError(reason_of(error)) from error
+        return {"name": short_name(name), "snapshot": snapshot}
+
+    async def part(self, name: str, snapshot: str, digest: str, user: int) -> tuple[JsonObject, AsyncIterator[bytes]]:
+        """Stream a part of a snapshot, or its index if `digest` is empty. It is fetched from its holders if needed."""
+        index = self._readable(name, snapshot, user)
+        record = self._part_of(stream_of(name), index, digest) if digest else index
+        own = [str(self.agent.directory.absolute()), str(self.agent.store.root)]
+        facts = {"size": record.size} | ({} if digest else {"agent_directories": own})
+        return facts, _blocks(await open_copy(self.agent, record), record.size)
+
+    def _readable(self, name: str, snapshot: str, user: int) -> Record:
+        position = Position.parse(snapshot)
+        index = self.agent.core.streams.at(stream_of(name), position) if position else None
+        if index is None or not is_index(index.name):
+            raise ApiError(f"this snapshot of {short_name(name)} is no longer kept", code=Code.SUPERSEDED)
+        if not Summary.of(index).allows(user):
+            message = f"{short_name(name)} has private files of another user; their owner or root may restore it"
+            raise ApiError(message, EXIT_USAGE, code=Code.PERMISSION_DENIED)
+        return index
+
+    def _part_of(self, stream: str, index: Record, digest: str) -> Record:
+        """Return the record of a part that the index needs. No other content may be read with its permissions."""
+        epoch, needs = position_of(index.name).epoch, needs_of(index) or ()
+        prefix = part_name(stream, Position(epoch, 0)).rpartition("/")[0]
+        with suppress(ValueError):
+            for record in self.agent.manifest.sharers(bytes.fromhex(digest)):
+                if record.name.rpartition("/")[0] == prefix and position_of(record.name).number in needs:
+                    return record
+        raise ApiError(f"a part of {short_name(stream)} is unknown here or no longer kept", code=Code.UNAVAILABLE)
+
+
+_ABOUT_ONE_FILE = (
+    *(Code.CHECKPOINT_INCOMPLETE, Code.FILE_IN_USE, Code.FILE_CHANGING),
+    *(Code.PERMISSION_DENIED, Code.UNSUPPORTED_FILE, Code.DATA_DAMAGED),
+)
+
+
+def _first_reason(pending: dict[str, Reason]) -> Reason:
+    path = "" if "" in pending else next(iter(pending), "")
+    return Reason(pending[path].code, f"{path or 'the directory'} {pending[path]}") if pending else NO_REASON
+
+
+async def _blocks(copy: Copy, size: int) -> AsyncIterator[bytes]:
+    buffer = memoryview(bytearray(min(CHUNK_BYTES, size)))
+    try:
+        for offset in range(0, size, CHUNK_BYTES):
+            yield bytes(buffer[: await copy.read_into(buffer, offset)])
+    finally:
+        copy.close()

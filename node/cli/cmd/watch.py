@@ -1,0 +1,92 @@
+"""`spore watch`: protect a directory in place, or list the watched directories."""
+
+import os
+from pathlib import Path
+from typing import Any
+
+import click
+
+from node.cli.options import SECONDS, UserPath, ask, command
+from node.ipc.errors import EXIT_USAGE, CommandError
+from node.render.text import ago, counted, in_bytes, plain, print_json, print_json_rows, print_table
+from protocol.errors import Code
+
+FIRST_LOOK_SECONDS = 1.0  # most first scans end by then, so that the command can name what it excludes
+
+
+@command("spore watch outputs", "spore watch ~/project --name run7 --keep-last 5 --wait", "spore watch", wide=True)
+@click.argument("path", metavar="[PATH]", required=False, type=UserPath(exists=True, file_okay=False))
+@click.option(
+    "--name", "called", metavar="NAME", default="", help="Its name in the cluster (default: PATH's last part)."
+)
+@click.option(
+    "--keep-last",
+    metavar="N",
+    type=click.IntRange(1, 1_000),
+    help="Keep the snapshots of the last N saves (default: 3).",
+)
+@click.option("--wait", is_flag=True, help="Wait until the directory's current content is durable.")
+@click.option("--timeout", metavar="S", type=SECONDS, default=0.0, help="With --wait: fail after S (default: never).")
+def watch(
+    path: Path | None, called: str, keep_last: int | None, wait: bool, timeout: float, directory: Path, as_json: bool
+) -> None:
+    """Protect a directory in place, or list the watched directories.
+
+    The agent takes a snapshot whenever PATH changes, and `spore restore` recreates it on any node. Files that
+    .sporeignore lists, caches, virtual environments and likely secrets are excluded.
+    """
+    if path is None:
+        if called or keep_last or wait:
+            raise CommandError("name the directory to watch, as in `spore watch outputs`", EXIT_USAGE)
+        _print_watches(ask(directory, "watches"), as_json)
+        return
+    row = ask(directory, "watch", path=os.path.realpath(path), name=called, keep_last=keep_last or 0)
+    taken = ask(directory, "snapshot", name=row["name"], timeout_seconds=timeout if wait else FIRST_LOOK_SECONDS)
+    if as_json:
+        print_json(row | taken | {"path": row["path"]})
+    else:
+        _print_watch(row, taken)
+    if wait and not taken["durable"]:
+        raise CommandError(f"{row['name']} is not durable: {taken['why']}", code=Code(taken["why_code"]))
+    if wait and taken["pending"]:
+        first = taken["pending"][0]
+        raise CommandError(
+            f"the snapshot lacks {plain(first['path'])}: it {first['why']}", code=Code(first["why_code"])
+        )
+
+
+def _print_watch(row: dict[str, Any], taken: dict[str, Any]) -> None:
+    state = "durable" if taken["durable"] else "not durable yet; `spore watch` shows the state"
+    amount = f"{counted(taken['files'], 'file')}, {in_bytes(taken['bytes'])}, " if taken["snapshot"] else ""
+    print(f"watching {plain(row['path'])} as {plain(row['name'])}: {amount}{state}")
+    if new := [path for path in taken["excluded"] if path not in row["excluded"]]:
+        print(f"not protected (likely secrets, and targets of symlinks): {plain(', '.join(new))}")
+
+
+def _print_watches(rows: list[dict[str, Any]], as_json: bool) -> None:
+    if as_json:
+        print_json_rows(rows)
+        return
+    if not rows:
+        print("no directory is watched; `spore watch PATH` protects one")
+        return
+    cells = [
+        (
+            r["name"],
+            r["node"],
+            r["path"],
+            f"{r['files']:,}",
+            in_bytes(r["bytes"]),
+            ago(r["time"]),
+            r["copies"],
+            _state(r),
+        )
+        for r in rows
+    ]
+    headings = ["name", "node", "path", "files", "size", "snapshot", "copies", "state"]
+    print_table(headings, cells, right=["files", "size", "copies"], spare=["files", "path"])
+
+
+def _state(row: dict[str, Any]) -> str:
+    state = row["why"] or ("durable" if row["durable"] else "not durable yet")
+    return str(state) if row["watched"] else f"{state}; not watched here"

@@ -1,0 +1,68 @@
+"""Decides which files of a watched directory are excluded: by `.sporeignore` files, or else by the defaults."""
+
+from __future__ import annotations
+
+import errno
+import os
+from functools import lru_cache
+from typing import Literal
+
+from node.mirror.gitignore import Patterns, lines_of
+from storage.snapshots.entries import ASIDE, RESTORING
+
+IGNORE_FILE = ".sporeignore"
+FILE_BYTES_MAX = 1 << 20  # per ignore file: 20,000 lines, each of which is tried on every new name
+
+# Only what a tool recreates by itself. A name that could be a user's data, such as `cache` or `env`, is not listed.
+REGENERATED = (
+    *(".git", ".hg/", ".svn/", "__pycache__/", ".cache/", ".mypy_cache/", ".pytest_cache/", ".ruff_cache/"),
+    *(".ipynb_checkpoints/", ".tox/", ".nox/", ".venv/", "node_modules/", ".DS_Store", ".*.sw[a-px]", ".#*"),
+    ".nfs[0-9a-f][0-9a-f][0-9a-f][0-9a-f]*",
+    "lost+found/",
+)
+SECRETS = (
+    *(".env", ".env.*", "!.env.example", "!.env.sample", "!.env.template", ".envrc", ".netrc", ".pypirc", ".npmrc"),
+    *(".git-credentials", ".ssh/", ".aws/", ".azure/", ".gnupg/", ".kube/", "**/.config/gcloud/", ".huggingface/"),
+    *("id_rsa", "id_dsa", "id_ecdsa", "id_ed25519", "*.pem", "*.p12", "credentials.json", "kaggle.json"),
+)
+ENVIRONMENT_MARKS = ("pyvenv.cfg", "conda-meta")  # in the top directory of a virtual environment (PEP 405; conda)
+NODE_MARKS = ("manifest.db", "identity/node.key")  # a data directory of spore has both
+
+Scope = tuple[
+    tuple[int, Patterns], ...
+]  # the ignore files in effect, innermost first, each with its directory's length
+Exclusion = Literal["", "ignored", "secret"]
+
+_SECRETS = Patterns(SECRETS)
+_EITHER = Patterns((*REGENERATED, *SECRETS))
+_compiled = lru_cache(maxsize=1024)(lambda content: Patterns(lines_of(content)))  # every scan rereads the files
+
+
+def scope_in(outer: Scope, folder: str, folder_fd: int) -> Scope:
+    """Add a directory's ignore file to its parent's scope. Raises OSError if it is unreadable: it may list secrets."""
+    try:
+        fd = os.open(IGNORE_FILE, os.O_RDONLY | os.O_NONBLOCK, dir_fd=folder_fd)
+    except FileNotFoundError:
+        return outer
+    with open(fd, "rb") as file:
+        content = file.read(FILE_BYTES_MAX + 1) or b""
+    if len(content) > FILE_BYTES_MAX:
+        raise OSError(errno.EFBIG, f"its {IGNORE_FILE} has more than {FILE_BYTES_MAX:,} bytes")
+    return ((len(folder) + bool(folder), _compiled(content)), *outer)
+
+
+def exclusion(scope: Scope, path: str, is_folder: bool, folder_fd: int) -> Exclusion:
+    """Return why an entry of the directory `folder_fd` is excluded, or "". A `!` line overrides the defaults."""
+    name = path.rpartition("/")[2]
+    if name in (RESTORING, ASIDE) or (is_folder and all(_has(folder_fd, name, mark) for mark in NODE_MARKS)):
+        return "ignored"
+    for cut, patterns in scope:
+        if (verdict := patterns.ignores(path[cut:], is_folder)) is not None:
+            return "ignored" if verdict else ""
+    if _EITHER.ignores(path, is_folder):
+        return "secret" if _SECRETS.ignores(path, is_folder) else "ignored"
+    return "ignored" if is_folder and any(_has(folder_fd, name, mark) for mark in ENVIRONMENT_MARKS) else ""
+
+
+def _has(folder_fd: int, name: str, inside: str) -> bool:
+    return os.access(f"{name}/{inside}", os.F_OK, dir_fd=folder_fd)

@@ -1,0 +1,86 @@
+"""Describes the snapshots of a watched directory from their records, which every node has."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass, fields
+
+from protocol.clock import stamp_ms
+from protocol.composites import Meta, position_of
+from protocol.fleet import WATCH_KIND
+from protocol.streams.view import StreamView
+from protocol.values import Record
+
+TEXT_BYTES_MAX = 160  # per path; all fields together have 700 bytes
+OWNERS_MAX = 8
+
+
+@dataclass(frozen=True, slots=True)
+class Summary:
+    """The metadata of a snapshot's record."""
+
+    watch: str = ""  # the id of the watch that wrote it
+    line: str = ""  # the id of the first watch that it descends from; unrelated directories differ in it
+    generation: int = 0  # increases whenever a restored directory is watched
+    save: int = 0  # increases with every snapshot that has a new checkpoint
+    path: str = ""
+    files: int = 0
+    bytes: int = 0
+    loose: int = 0  # the files outside checkpoints
+    checkpoint: str = ""  # the newest whole one
+    step: int = -1
+    partial: int = 0  # 1 if the directory had more changes than one snapshot could take
+    keep_last: int = 0
+    private_to: str = "*"  # the user ids that own content which not everybody could read; "*" if there are many
+
+    @staticmethod
+    def of(index: Record) -> Summary:
+        stated = dict(index.meta)
+        known = {f.name: stated[f.name] for f in fields(Summary) if type(stated.get(f.name)) is type(f.default)}
+        return Summary(**known)  # type: ignore[arg-type]  # each value has its field's type
+
+    def meta(self) -> Meta:
+        return tuple((key, value) for key, value in asdict(self).items() if (key, value) != ("step", -1))
+
+    def allows(self, user: int) -> bool:
+        """Whether a user of the socket may read the snapshot. The id is 0 for root and the agent's user."""
+        return not user or set(self.private_to.split()) <= {str(user)}
+
+
+def owners_text(before: str, owners: set[int]) -> str:
+    """Add owners to `private_to`. None is ever removed, because a pack may still contain a deleted file."""
+    words = {*before.split(), *map(str, owners)}
+    return " ".join(sorted(words)) if len(words) <= OWNERS_MAX and "*" not in words else "*"
+
+
+def shortened(path: str) -> str:
+    """Return a path as valid text that fits into a record."""
+    encoded = path.encode(errors="replace")
+    return (
+        encoded.decode() if len(encoded) <= TEXT_BYTES_MAX else "…" + encoded[-TEXT_BYTES_MAX:].decode(errors="ignore")
+    )
+
+
+def stream_of(name: str) -> str:
+    return f"{WATCH_KIND}/{short_name(name)}"
+
+
+def short_name(name: str) -> str:
+    return name.removeprefix(f"{WATCH_KIND}/").rstrip("/")
+
+
+def snapshot_id(index: Record) -> str:
+    return str(position_of(index.name))
+
+
+def taken_at(index: Record) -> float:
+    return stamp_ms(index.hlc) / 1000
+
+
+def snapshots_of(view: StreamView, name: str) -> list[Record]:
+    return newest_first(view.snapshots(stream_of(name)))
+
+
+def newest_first(snapshots: Sequence[Record]) -> list[Record]:
+    """Order snapshots by generation, then time: a machine that returns after its run has moved on writes stale ones."""
+    return sorted(snapshots, key=lambda index: (Summary.of(index).generation, index.order), reverse=True)

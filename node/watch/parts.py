@@ -1,0 +1,79 @@
+"""Stores the content of files as parts of a stream: small pieces in packs, and large ones alone."""
+
+from __future__ import annotations
+
+import os
+from collections import deque
+from collections.abc import Callable, Iterable
+from concurrent.futures import Future
+from pathlib import Path
+
+from storage.blobstore.blobstore import BlobStore
+from storage.blobstore.ingest import Accepted
+from storage.blobstore.safe_paths import signature_of
+from storage.snapshots.entries import Extent
+from storage.snapshots.index import Part
+from storage.snapshots.listing import Listing
+from storage.snapshots.packs import PACK_BYTES, Pack
+
+MODE = 0o600
+UNCONFIRMED_MAX = 8  # parts whose record is still being written; each waits for one sync of the WAL
+
+Add = Callable[[Accepted, bool], Future[None]]  # adds a part, which may be disposable, to the stream
+
+
+class Parts:
+    """Stores parts for one listing. Methods block, and raise StoreError or StreamError."""
+
+    def __init__(self, blobstore: BlobStore, listing: Listing, add: Add) -> None:
+        self.blobstore, self._listing, self._add = blobstore, listing, add
+        self._pack, self._number = Pack(), listing.new_number()
+        self._unconfirmed: deque[Future[None]] = deque()
+
+    def is_stored(self, extents: Iterable[Extent]) -> bool:
+        """Whether none of these extents is in the pack that is being filled."""
+        return all(extent[0] != self._number for extent in extents)
+
+    @property
+    def is_full(self) -> bool:
+        return self._pack.size >= PACK_BYTES
+
+    def pack(self, name: str, mode: int, content: bytes) -> Extent:
+        """Add content to the open pack. Call `flush` before a snapshot refers to it."""
+        return self._number, self._pack.add(name, mode & 0o777, content), len(content)
+
+    def flush(self) -> None:
+        """Store the open pack, if it has content."""
+        if self._pack.size:
+            self._keep(self.blobstore.accept_bytes(self._pack.finish(), MODE), self._number)
+            self._listing.index.packs.add(self._number)
+            self.drop_pack()
+
+    def drop_pack(self) -> None:
+        self._pack, self._number = Pack(), self._listing.new_number()
+
+    def stream(self, blocks: Iterable[bytes]) -> int:
+        """Store a copy of some content, and return the part's number."""
+        return self._keep(self.blobstore.accept_stream(blocks, MODE), self._listing.new_number())
+
+    def file(self, fd: int, path: Path, status: os.stat_result, copy_max_bytes: int) -> tuple[int, str]:
+        """Store a whole file by reflink, copy or hard link. Return the part's number and the content's BLAKE3."""
+        accepted = self.blobstore.accept_outside(fd, path, signature_of(status), copy_max_bytes)
+        return self._keep(accepted, self._listing.new_number()), accepted.blake3.hex()
+
+    def page(self, content: bytes) -> Part:
+        """Store a page of the listing. This node keeps its copy, which is its stat cache after a restart."""
+        accepted = self.blobstore.accept_bytes(content, MODE)
+        self._unconfirmed.append(self._add(accepted, False))
+        return Part(accepted.digest, accepted.size)
+
+    def confirm(self, leaving: int = 0) -> None:
+        """Wait until the parts are recorded. A commit reveals those that failed here as missing."""
+        while len(self._unconfirmed) > leaving:
+            self._unconfirmed.popleft().result()
+
+    def _keep(self, accepted: Accepted, number: int) -> int:
+        self._unconfirmed.append(self._add(accepted, True))
+        self._listing.index.parts[number] = Part(accepted.digest, accepted.size)
+        self.confirm(UNCONFIRMED_MAX)
+        return number

@@ -1,0 +1,254 @@
+"""The watches of one agent: it starts and stops them, and tells the safety checks what their snapshots lack."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+import time
+from contextlib import suppress
+from itertools import islice
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from node.ingest.unprotected import Category, Group
+from node.ipc.errors import EXIT_USAGE, ApiError
+from node.runtime.context import AgentContext
+from node.streams.registry import Streams
+from node.streams.writer import StreamError
+from node.watch import registry
+from node.watch.history import Summary, short_name, snapshot_id, snapshots_of
+from node.watch.registry import Registration
+from protocol.effects import Report
+from protocol.errors import Code, Reason, code_of
+from protocol.names import check_path
+from protocol.values import Digest, Record
+from storage.errors import storage_errors
+
+if TYPE_CHECKING:
+    from node.watch.watch import Watch
+
+WATCHES_MAX = 64  # each has an inotify instance, of which a user gets 128 by default
+NAME_BYTES_MAX = 200  # the placement of a stream depends on this much of its name
+STOP_SECONDS = 5.0  # for a running update; it may hang on its mount
+GROUPS_MAX = 1_000  # per watch; one is enough to make the node unsafe
+_CATEGORIES: dict[Code, Category] = {
+    Code.FILE_IN_USE: "open",
+    Code.CHECKPOINT_INCOMPLETE: "incomplete",
+    **dict.fromkeys((Code.QUEUED, Code.IN_PROGRESS, Code.FILE_CHANGING, Code.CANCELLED), "waiting"),
+    **dict.fromkeys((Code.PERMISSION_DENIED, Code.UNSUPPORTED_FILE, Code.STORE_UNAVAILABLE), "unreadable"),
+}
+
+
+class Watches:
+    """Owns the registry and the running watches. `user` is a socket user's id, or 0 for root and the agent's user."""
+
+    def __init__(self, context: AgentContext, streams: Streams) -> None:
+        self._context, self._streams = context, streams
+        self._registrations: list[Registration] = []
+        self._changing, self._saving = asyncio.Lock(), asyncio.Lock()
+        self._damage: Reason | None = None
+        self.active: dict[str, Watch] = {}  # by short name
+
+    async def start(self) -> None:
+        """Resume the registered watches. Their first scans run in the background."""
+        try:
+            self._registrations = await self._context.in_thread(registry.load, self._context.directory)
+        except registry.RegistryError as error:
+            self._damage = Reason(error.code, f"{error}, and restart the agent")
+            self._context.report(Report("error", "watch_stalled", f"{self._file} {self._damage}"))
+        for registration in self._registrations:
+            if registration.active:
+                self._start(registration)
+
+    @property
+    def _file(self) -> Path:
+        return self._context.directory / registry.FILE_NAME
+
+    def _start(self, registration: Registration) -> Watch:
+        from node.watch.watch import Watch
+
+        watch = self.active[registration.name] = Watch(self._context, self._streams, registration, self._save)
+        self._context.spawn(watch.run())
+        return watch
+
+    async def _stop(self, watch: Watch) -> None:
+        with suppress(StreamError):  # only the last pruning failed
+            await asyncio.shield(watch.stop(STOP_SECONDS))
+        del self.active[watch.registration.name]
+
+    async def _save(self) -> None:
+        if self._damage:
+            raise ApiError(Reason(self._damage.code, f"{self._file} {self._damage}"))
+        async with self._saving:
+            inactive = [each for each in self._registrations if not each.active][-registry.INACTIVE_MAX :]
+            self._registrations = [each for each in self._registrations if each.active] + inactive
+            with storage_errors(f"write {self._file}"):
+                content = registry.encode(self._registrations)
+                await asyncio.to_thread(registry.save, self._context.directory, content)
+
+    # --- requests ---
+
+    def find(self, name_or_path: str, user: int) -> Watch:
+        """Return a watch that the user may control. Raises ApiError."""
+        by_path = (watch for watch in self.active.values() if watch.registration.path == name_or_path)
+        watch = next(by_path, None) or self.active.get(short_name(name_or_path))
+        if watch is None:
+            raise ApiError(f"{name_or_path} is not watched here; `spore watch` lists the watches", code=Code.NOT_FOUND)
+        if user not in (0, watch.registration.user):
+            message = f"another user watches {name_or_path}; that user or root may change it"
+            raise ApiError(message, EXIT_USAGE, code=Code.PERMISSION_DENIED)
+        return watch
+
+    async def watch(self, path: str, name: str, keep_last: int, user: int) -> Watch:
+        """Start watching a directory, or change `keep_last` of its watch. Raises ApiError and StoreError."""
+        path = await asyncio.to_thread(self._checked_directory, path, user)
+        async with self._changing:
+            if any(watch.registration.path == path for watch in self.active.values()):
+                watch = self.find(path, user)
+                if short_name(name) not in ("", watch.registration.name):
+                    message = f"{path} is already watched as {watch.registration.name}; `spore unwatch` it first"
+                    raise ApiError(message, code=Code.CONFLICT)
+                if keep_last not in (0, watch.registration.keep_last):
+                    watch.registration.keep_last = keep_last
+                    await self._save()
+                return watch
+            if len(self.active) >= WATCHES_MAX:
+                message = f"this node has {WATCHES_MAX} watches already; watch a common parent directory instead"
+                raise ApiError(message, code=Code.LIMIT_EXCEEDED)
+            registration = self._registration_for(path, short_name(name), user)
+            registration.active, registration.user = True, user
+            registration.keep_last = keep_last or registration.keep_last
+            self._registrations = [*(each for each in self._registrations if each is not registration), registration]
+            watch = self._start(registration)
+            try:
+                await self._save()
+            except Exception:
+                registration.active = False
+                await self._stop(watch)
+                raise
+            return watch
+
+    def _checked_directory(self, path: str, user: int) -> str:
+        """Return the real path of a directory that the user may watch. Runs in a thread."""
+        if not path.startswith("/") or "\0" in path:
+            raise ApiError("watch: 'path' must be absolute", EXIT_USAGE)
+        try:
+            real = Path(os.path.realpath(path))
+            owner = real.stat().st_uid
+            os.scandir(real).close()
+        except OSError as error:
+            message = f"the agent cannot read {path} ({error.strerror}); it must be a directory that its user can read"
+            raise ApiError(message, EXIT_USAGE, code=code_of(error)) from error
+        if user not in (0, owner):
+            message = f"{path} belongs to another user; its owner or root may watch it"
+            raise ApiError(message, EXIT_USAGE, code=Code.PERMISSION_DENIED)
+        for own in (self._context.store.root, self._context.directory):
+            if real.is_relative_to(os.path.realpath(own)):
+                raise ApiError(f"{path} is inside {own}, where spore writes; watch a directory outside it", EXIT_USAGE)
+        return str(real)
+
+    def _registration_for(self, path: str, name: str, user: int) -> Registration:
+        """Return the registration that continues the directory's stream, or a new one with an unused name."""
+        for known in reversed(self._registrations):
+            is_meant = known.path == path and name in ("", known.name) and user in (0, known.user)
+            if (
+                is_meant
+                and known.name not in self.active
+                and (self._continues(known) or not self._is_taken(known.name))
+            ):
+                return known
+        plain = (
+            re.sub(r"[^\w.+=-]+", "-", Path(path).name.encode(errors="replace").decode())[:40].strip(".-") or "files"
+        )
+        node = self._context.node
+        candidates = [name] if name else [plain, f"{plain}-{node}", f"{plain}-{node}-{os.urandom(3).hex()}"]
+        for candidate in candidates:
+            if len(check_path(candidate).encode()) > NAME_BYTES_MAX:
+                raise ApiError(f"a watch's name has at most {NAME_BYTES_MAX} bytes", EXIT_USAGE, code=Code.INVALID_NAME)
+            if not self._is_taken(candidate):
+                return Registration(candidate, path)
+        raise ApiError(
+            f"{name} has the snapshots of another directory; choose another --name, or continue them after "
+            f"`spore restore {name} {path}`",
+            code=Code.CONFLICT,
+        )
+
+    def _is_taken(self, name: str) -> bool:
+        return name in self.active or bool(snapshots_of(self._context.core.streams, name))
+
+    def _continues(self, registration: Registration) -> bool:
+        """Whether a directory had the stream's newest snapshot when it was last restored or watched."""
+        newest = snapshots_of(self._context.core.streams, registration.name)[:1]
+        return any(
+            Summary.of(index).watch == registration.id or Summary.of(index).generation < registration.generation
+            for index in newest
+        )
+
+    async def unwatch(self, name_or_path: str, user: int) -> Watch:
+        """Stop a watch and keep its snapshots. Raises ApiError and StoreError."""
+        async with self._changing:
+            watch = self.find(name_or_path, user)
+            watch.registration.active = False
+            try:
+                await self._save()
+            except Exception:
+                watch.registration.active = True
+                raise
+            await self._stop(watch)
+            return watch
+
+    async def restored(self, name: str, path: str, index: Record, user: int) -> None:
+        """Note that a snapshot was restored into a directory, so that a watch of it continues that snapshot."""
+        path, name = await asyncio.to_thread(self._checked_directory, path, user), short_name(name)
+        async with self._changing:
+            generations = (Summary.of(each).generation for each in snapshots_of(self._context.core.streams, name))
+            new = Registration(name, path, user, keep_last=Summary.of(index).keep_last, parent=snapshot_id(index))
+            new.generation, new.restored_ns = max(generations, default=0) + 1, time.time_ns()
+            if name in self.active and self.active[name].registration.path == path:
+                watch = self.find(name, user)
+                new.active, new.user, new.keep_last = True, watch.registration.user, watch.registration.keep_last
+                await self._stop(watch)
+                self._start(new)
+            self._registrations = [*(r for r in self._registrations if (r.name, r.path) != (name, path)), new]
+            await self._save()
+
+    # --- safety ---
+
+    def directories(self) -> list[str]:
+        return [watch.registration.path for watch in self.active.values()]
+
+    def written_at(self) -> float:
+        """Return the Unix time at which a write to a watched directory was last seen."""
+        return max((watch.written_at for watch in self.active.values()), default=0.0)
+
+    def digests(self) -> list[Digest]:
+        """Return the contents of the newest snapshots. This node has deleted its own copy of the durable ones."""
+        view, heads = self._context.core.streams, [watch.writer.head for watch in self.active.values()]
+        return [record.digest for head in heads if head is not None for record in view.whole(head) or ()]
+
+    async def snapshot_all(self, until: float, unfinished: bool) -> list[Group]:
+        """Commit what was written so far, by loop time `until`, and return what is in no snapshot.
+
+        With `unfinished`, also wait for files that are open for writing.
+        """
+        patience = {Code.QUEUED: until, Code.FILE_CHANGING: until, Code.FILE_IN_USE: until * unfinished}
+        watches = list(self.active.values())
+        behind = await asyncio.gather(*(watch.snapshot_now(until, patience) for watch in watches))
+        return self._groups(list(zip(watches, behind, strict=True)))
+
+    def unprotected(self) -> list[Group]:
+        """Return what was in no snapshot at the last scan."""
+        return self._groups([(watch, watch.pending) for watch in self.active.values()])
+
+    def _groups(self, behind: list[tuple[Watch, dict[str, Reason]]]) -> list[Group]:
+        found = [(str(self._file), self._damage)] if self._damage else []
+        for watch, pending in behind:
+            top = watch.registration.path
+            found += [(str(Path(top, path)), why) for path, why in islice(pending.items(), GROUPS_MAX)]
+            if len(pending) > GROUPS_MAX:  # an --ignore pattern for the listed files must not waive the others
+                found.append((top, Reason(Code.LIMIT_EXCEEDED, f"has {len(pending) - GROUPS_MAX:,} more such files")))
+        return [
+            Group(os.path.dirname(path), _CATEGORIES.get(why.code, "refused"), why, path, 1, since=time.time())
+            for path, why in found
+        ]

@@ -1,0 +1,419 @@
+"""Brings the listing of a watched directory up to date. It runs in a thread, one update at a time.
+
+Checkpoints are read first, newest first, and each enters the listing whole or not at all. Whatever cannot be read now
+keeps its previous entry and is reported as pending.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+import time
+from collections.abc import Callable, Collection, Iterable
+from dataclasses import dataclass, field
+from functools import cache, partial
+from itertools import groupby
+from pathlib import Path
+
+from node.ingest.checkpoints.frameworks import Framework
+from node.ingest.checkpoints.ingest import INCOMPLETE_SECONDS
+from node.watch.access import Access
+from node.watch.capture import CHANGING, OPEN, SECOND_NS, Capture, Deferred, Settings, Taken
+from node.watch.checkpoints import FILE_ENDINGS, TRACKERS, Inspection, framework_at, inspect, is_log, mark_of
+from node.watch.parts import Parts
+from node.watch.scan import Changes, FolderChanges, Hints, Scanner, unreadable
+from protocol.errors import NO_REASON, Code, Reason, SporeError, reason_of
+from storage.snapshots.entries import RESTORING
+from storage.snapshots.listing import Listing, joined
+from storage.snapshots.packs import to_rewrite
+
+UPDATE_SECONDS = 10.0  # then the files read so far become a snapshot, so that a large first scan protects them early
+ROTATION_SECONDS = 5.0  # a trainer that deletes its checkpoint first starts the next one within this time
+CHECKPOINTS_MAX = 256  # named in the index, which is rewritten for every snapshot; older ones are protected as well
+REWRITE_BYTES, URGENT_REWRITE_BYTES = 64 << 20, 1 << 20  # of packs per update: under a second, or 10 ms
+LINKS_MAX = 100  # named to the user
+
+QUEUED = Reason(Code.QUEUED, "waits for the next snapshot")
+UNFINISHED = Reason(
+    Code.IN_PROGRESS, f"is being restored; if that was interrupted, run `spore restore` again or delete {RESTORING}"
+)
+EMPTIED = Reason(
+    Code.STORE_UNAVAILABLE,
+    "was unmounted or replaced by an empty directory; mount it, restore it, or `spore unwatch` it",
+)
+
+
+@dataclass(slots=True)
+class Update:
+    """The result of one update. Paths are relative to the watched directory."""
+
+    pending: dict[str, Reason] = field(default_factory=dict)  # why the listing lacks a path's current state
+    retry_seconds: float = float("inf")  # when one of them may be ready
+    trouble: Reason = NO_REASON  # why no snapshot may be committed
+    partial: bool = False  # the time or the disk space ran out, so removals were left for later as well
+    saved: bool = False  # the listing has a new checkpoint
+    scan_seconds: float = 0.0
+
+    def defer(self, path: str, why: Reason, seconds: float) -> None:
+        self.pending[path] = why
+        self.retry_seconds = min(self.retry_seconds, seconds)
+
+
+@dataclass(slots=True)
+class _Batch:
+    """Changes that enter the listing together, once their content is stored."""
+
+    taken: list[Taken] = field(default_factory=list)
+    removed: list[str] = field(default_factory=list)
+    checkpoint: str | None = None
+    saved_ns: int = 0  # 0 for a checkpoint that was never finished
+
+
+class _OutOfTime(Exception):
+    """The update has used up its time, or the watch is stopping."""
+
+
+class Snapshotter:
+    """Updates one listing. `entering` is called before a directory is listed, and `own` has the agent's directories."""
+
+    def __init__(
+        self,
+        access: Access,
+        listing: Listing,
+        parts: Parts,
+        own: Collection[str],
+        entering: Callable[[str], None],
+        restored_ns: int = 0,
+    ) -> None:
+        self.listing, self.parts, self._access = listing, parts, access
+        self.scanner = Scanner(access, listing, own, entering)
+        self.capture = Capture(access, listing, parts, restored_ns)
+        self.identity: tuple[int, ...] = ()  # the device and inode of the directory that the listing describes
+        self.had_files = False  # an earlier snapshot had some, even if its listing could not be loaded
+        self.lost: set[int] = set()  # parts whose content must be stored again; the caller adds to it
+        self.links_out: set[str] = set()  # symlinks whose target is not in the directory
+        self._update, self._until = Update(), 0.0
+        self._waiting: list[_Batch] = []  # for the open pack
+        self._quiet: dict[str, tuple[int, float]] = {}  # each unsettled checkpoint's mark, and since when it has it
+        self._missed: dict[str, float] = {}  # when each deleted checkpoint that is still listed was first missed
+        self._stranded_since = 0.0
+
+    def update(self, hints: Hints, settings: Settings, only_for_checkpoints: bool = False) -> Update:
+        """Scan the hinted directories and read what changed. Call `Listing.seal` afterwards, unless there is trouble.
+
+        With `only_for_checkpoints`, nothing is read unless a checkpoint has changed.
+        """
+        update = self._update = Update()
+        self.capture.settings = settings
+        try:
+            with self._access.opened() as status:
+                update.trouble = self._trouble(status)
+                if not update.trouble:
+                    self._run(hints, only_for_checkpoints)
+                    self._finish(status)
+        except OSError as error:
+            update.trouble = Reason(
+                Code.STORE_UNAVAILABLE, f"cannot be read ({error.strerror}); mount or restore it, or `spore unwatch` it"
+            )
+        self.capture.forget_idle(update.pending)
+        return update
+
+    def _trouble(self, status: os.stat_result) -> Reason:
+        with self._access.folder("") as fd:
+            if os.access(RESTORING, os.F_OK, dir_fd=fd):
+                return UNFINISHED
+            is_other = self.identity != (status.st_dev, status.st_ino)
+            had_files = self.had_files or bool(self.listing.folders[""])
+            return EMPTIED if is_other and had_files and not os.listdir(fd) else NO_REASON
+
+    def _finish(self, status: os.stat_result) -> None:
+        index, mode = self.listing.index, stat.S_IMODE(status.st_mode)
+        self.listing.changed |= index.mode != mode
+        index.mode, index.mtime_ns = mode, status.st_mtime_ns
+        newest = sorted(index.checkpoints.items(), key=lambda item: item[1])[-CHECKPOINTS_MAX:]
+        index.checkpoints = {path: saved_ns for path, saved_ns in newest if self._is_listed(path)}
+        index.incomplete = set(filter(self._is_listed, index.incomplete))
+        self._update.trouble = self._update.trouble or self._trouble(status)  # a restore may have begun meanwhile
+        if not self._update.trouble:
+            self.identity, self.had_files = (status.st_dev, status.st_ino), False
+
+    def _is_listed(self, path: str) -> bool:
+        return not path or self.listing.get(path) is not None
+
+    def _run(self, hints: Hints, only_for_checkpoints: bool) -> None:
+        update, began = self._update, time.monotonic()
+        changes = self.scanner.scan(hints)
+        update.scan_seconds = time.monotonic() - began
+        self._until = time.monotonic() + max(UPDATE_SECONDS, 10 * update.scan_seconds)
+        for path, why in changes.unreadable.items():
+            update.defer(path, why, 10.0)
+        units, plain = self._grouped(changes)
+        names = (name for found in plain.values() for name in found.changed)
+        if only_for_checkpoints and not units and not any(name.endswith(FILE_ENDINGS) for name in names):
+            self._queue(plain, ())
+            return
+        try:
+            self._read_all(units, plain)
+        except (_OutOfTime, SporeError) as error:
+            self.parts.drop_pack()
+            self._waiting, update.partial = [], True
+            self._queue(plain, units, reason_of(error) if isinstance(error, SporeError) else QUEUED)
+        self._check_lost()
+
+    def _queue(self, plain: dict[str, FolderChanges], units: Iterable[str], why: Reason = QUEUED) -> None:
+        for path in (*units, *(folder for folder, found in plain.items() if found.changed or found.removed)):
+            self._update.defer(path, why, 0.0 if why is QUEUED and self._update.partial else 2.0)
+        for folder, found in plain.items():
+            if found.entry is not None and folder not in self.listing.folders:
+                self._update.defer(folder, why, 2.0)
+
+    def _grouped(self, changes: Changes) -> tuple[dict[str, Framework], dict[str, FolderChanges]]:
+        """Return the outermost checkpoint directories that have changes, and the changes outside them."""
+        framework = cache(partial(framework_at, self._access.root))
+        units, plain = {}, {}
+        for folder, found in changes.folders.items():
+            names = folder.split("/") if folder else []
+            above = ("/".join(names[:count]) for count in range(len(names) + 1))
+            unit = next((each for each in above if framework(each) is not None), None)
+            if unit is not None and (known := framework(unit)) is not None:
+                units[unit] = known
+            else:
+                plain[folder] = found
+        return units, plain
+
+    def _read_all(self, units: dict[str, Framework], plain: dict[str, FolderChanges]) -> None:
+        for folder, found in plain.items():
+            if found.entry is not None and folder.rpartition("/")[0] in self.listing.folders:
+                self.listing.put(found.entry)
+        self._quiet = {unit: quiet for unit, quiet in self._quiet.items() if unit in units}
+        for unit in sorted(units, key=self._mtime_ns, reverse=True):
+            self._attempt(unit, partial(self._take_checkpoint, unit, units[unit]))
+        unready = {unit.rpartition("/")[0] for unit in units if unit in self._update.pending}
+        for folder, found in plain.items():
+            if found.changed:
+                self._attempt(folder, partial(self._take_files, folder, found, folder in unready))
+        self._flush()
+        self._remove([joined(folder, name) for folder, found in plain.items() for name in found.removed])
+        self._rewrite_parts()
+
+    def _mtime_ns(self, path: str) -> int:
+        try:
+            return Path(self._access.root, path).lstat().st_mtime_ns
+        except OSError:
+            return 0
+
+    def _attempt(self, path: str, work: Callable[[], None]) -> None:
+        try:
+            work()
+        except Deferred as deferred:
+            self._update.defer(path, deferred.why, deferred.seconds)
+        except (FileNotFoundError, NotADirectoryError):
+            self._update.defer(path, CHANGING, 0.05)  # the next scan sees that it is gone
+        except OSError as error:
+            self._update.defer(path, unreadable(error), 10.0)
+
+    # --- files and checkpoints ---
+
+    def _take_files(self, folder: str, found: FolderChanges, beside_unready: bool) -> None:
+        """Read the changed files of a directory that is not a checkpoint."""
+        if folder not in self.listing.folders:
+            raise Deferred(CHANGING, 0.05)
+        with self._access.folder(folder) as fd:
+            for name in found.changed:
+                path = joined(folder, name)
+                self._attempt(path, partial(self._take_file, fd, path, found.databases.get(name, 0), beside_unready))
+
+    def _take_file(self, folder_fd: int, path: str, database_stamp: int, beside_unready: bool) -> None:
+        self._check_time()
+        taken = self.capture.take(folder_fd, path, database_stamp)
+        if beside_unready and (taken.entry.type == "l" or path.rpartition("/")[2] in TRACKERS):
+            raise Deferred(Reason(Code.CHECKPOINT_INCOMPLETE, "may name a checkpoint that is incomplete"), 2.0)
+        batch = _Batch([taken])
+        if taken.incomplete or (taken.entry.type == "f" and path.endswith(FILE_ENDINGS)):
+            batch.checkpoint, batch.saved_ns = path, 0 if taken.incomplete else taken.entry.mtime_ns or 1
+        self._stage(batch)
+
+    def _take_checkpoint(self, unit: str, framework: Framework) -> None:
+        self._check_time()
+        folder = Path(self._access.root, unit)
+        before = inspect(folder, framework)
+        changes = self.scanner.scan_tree(unit)
+        if changes.unreadable:
+            path, why = next(iter(changes.unreadable.items()))
+            raise Deferred(Reason(why.code, f"{path} {why}"), 10.0)
+        if unit and unit.rpartition("/")[0] not in self.listing.folders:
+            raise Deferred(CHANGING, 0.05)
+        self._require_ready(unit, before, has_new_files=any(found.changed for found in changes.folders.values()))
+        batch = _Batch(checkpoint=unit, saved_ns=0 if before.lacks else before.saved_ns or 1)
+        for inside, found in changes.folders.items():
+            batch.taken += [Taken(found.entry)] if found.entry is not None else []
+            batch.removed += [joined(inside, name) for name in found.removed]
+            with self._access.folder(inside) as fd:
+                for name in found.changed:
+                    self._take_member(fd, joined(inside, name), found.databases.get(name, 0), batch)
+        if mark_of(folder) != before.mark:
+            raise Deferred(CHANGING, 0.1)
+        self._stage(batch)
+
+    def _take_member(self, folder_fd: int, path: str, database_stamp: int, batch: _Batch) -> None:
+        """Read one file of a checkpoint. A log or a live database in it does not hold back the others."""
+
+        def take() -> None:
+            batch.taken.append(self.capture.take(folder_fd, path, database_stamp, checked=True))
+
+        if self.capture.settings.stop():
+            raise _OutOfTime
+        if database_stamp or is_log(path):
+            self._attempt(path, take)
+        else:
+            take()
+        if self.parts.is_full:
+            self._flush()
+
+    def _require_ready(self, unit: str, state: Inspection, has_new_files: bool) -> None:
+        """Raise Deferred unless a checkpoint directory is whole and at rest, or was abandoned long ago."""
+        now, settle = time.monotonic(), self.capture.settings.settle_seconds
+        if self._quiet.get(unit, (None,))[0] != state.mark:
+            self._quiet[unit] = state.mark, now
+        quiet_seconds = max(now - self._quiet[unit][1], time.time() - state.changed_ns / SECOND_NS)
+        if state.lacks:
+            replaces_whole = unit in self.listing.index.checkpoints and has_new_files
+            if state.has_writer or replaces_whole or quiet_seconds < INCOMPLETE_SECONDS:
+                code = Code.FILE_IN_USE if state.has_writer else Code.CHECKPOINT_INCOMPLETE
+                raise Deferred(Reason(code, f"is incomplete: {state.lacks}"), min(10.0, max(1.0, quiet_seconds / 4)))
+        elif quiet_seconds < settle and not (state.marked and has_new_files):
+            raise Deferred(CHANGING, settle - quiet_seconds)
+
+    def _check_time(self) -> None:
+        if self.capture.settings.stop() or time.monotonic() > self._until:
+            self._flush()
+            raise _OutOfTime
+
+    # --- the listing ---
+
+    def _stage(self, batch: _Batch) -> None:
+        if self._waiting or not all(self.parts.is_stored(taken.entry.extents) for taken in batch.taken):
+            self._waiting.append(batch)
+        else:
+            self._apply(batch)
+        if self.parts.is_full:
+            self._flush()
+
+    def _flush(self) -> None:
+        self.parts.flush()
+        waiting, self._waiting = self._waiting, []
+        for batch in waiting:
+            self._apply(batch)
+
+    def _apply(self, batch: _Batch) -> None:
+        listing, index = self.listing, self.listing.index
+        for path in batch.removed:
+            listing.remove(path)
+        for entry, _, is_open in batch.taken:
+            listing.put(entry)
+            if is_open:
+                self._update.defer(entry.path, OPEN, self.capture.settings.live_seconds)
+            if entry.type == "l" and len(self.links_out) < LINKS_MAX and self._leads_out(entry.path):
+                self.links_out.add(entry.path)
+        if (path := batch.checkpoint) is None:
+            return
+        listing.changed |= (path in index.incomplete) == bool(batch.saved_ns)
+        if batch.saved_ns:
+            self._update.saved |= index.checkpoints.get(path) != batch.saved_ns
+            index.checkpoints[path] = batch.saved_ns
+            index.incomplete.discard(path)
+        else:
+            index.checkpoints.pop(path, None)
+            index.incomplete.add(path)
+        if path in listing.folders:  # its files may have been listed before it was recognized
+            for inside in [each for each in index.checkpoints if each != path and _is_within(each, path)]:
+                del index.checkpoints[inside]
+
+    def _leads_out(self, link: str) -> bool:
+        root = Path(self._access.root)
+        return not Path(os.path.realpath(root / link)).is_relative_to(root)
+
+    def _remove(self, paths: list[str]) -> None:
+        """Remove deleted entries, but keep a deleted checkpoint while its successor may be on the way."""
+        listing, checkpoints, now = self.listing, self.listing.index.checkpoints, time.monotonic()
+        removed = set(paths)
+        gone = {each for each in checkpoints if not removed.isdisjoint(with_parents(each))}
+        newest = max(checkpoints, key=lambda each: (checkpoints[each], each not in gone), default=None)
+        self._missed = {newest: self._missed.get(newest, now)} if newest in gone else {}
+        kept = ""
+        if newest is not None and newest in gone:
+            is_saving = any(map(_may_be_a_save, self._update.pending.items()))
+            wait = INCOMPLETE_SECONDS if len(gone) == len(checkpoints) else ROTATION_SECONDS
+            wait = 0 if self.capture.settings.urgent and wait == ROTATION_SECONDS else wait
+            if is_saving or now < self._missed[newest] + wait:
+                kept = newest
+                self._update.retry_seconds = min(self._update.retry_seconds, ROTATION_SECONDS)
+        while paths:
+            path = paths.pop()
+            if not (kept and _is_within(kept, path)):
+                listing.remove(path)
+            elif path != kept:
+                paths += [joined(path, name) for name in listing.folders[path]]
+        self.links_out = set(filter(self._is_listed, self.links_out))
+
+    def rescans(self) -> dict[str, bool]:
+        """Return the directories that must be scanned again even if no event mentions them."""
+        paths = (*self._update.pending, *self.capture.live, *self._missed)
+        hints = {path.rpartition("/")[0]: False for path in paths}
+        return hints | {path: True for path in self._update.pending if path in self.listing.folders}
+
+    # --- parts ---
+
+    def _rewrite_parts(self) -> None:
+        """Store the content of lost parts again, and that of packs which are mostly garbage or small and numerous."""
+        index, live = self.listing.index, self.listing.live_bytes
+        sizes = {number: index.parts[number].size for number in index.packs if live.get(number)}
+        budget = URGENT_REWRITE_BYTES if self.capture.settings.urgent else REWRITE_BYTES
+        if self.capture.settings.urgent:
+            sizes = {number: size for number, size in sizes.items() if live[number] <= budget}
+        leaving = self.lost | (to_rewrite(sizes, live, budget) if self.listing.changed else set())
+        for folder, entries in groupby(self.listing.using(leaving), lambda entry: entry.path.rpartition("/")[0]):
+            try:
+                with self._access.folder(folder) as fd:
+                    for entry in entries:
+                        self._check_time()
+                        if (moved := self.capture.relocate(fd, entry, leaving)) is not None:
+                            self._stage(_Batch([Taken(moved)]))
+            except OSError:
+                continue  # the next scan reports it
+        self._flush()
+
+    def _check_lost(self) -> None:
+        """Hold back snapshots for a while if lost content cannot be read again: an earlier one may have the file."""
+        listing, now = self.listing, time.monotonic()
+        if any(page in self.lost for pages in listing.index.layers for page in pages):
+            listing.rewrite()
+        self.lost = {number for number in self.lost if listing.live_bytes.get(number)}
+        self._stranded_since = (self._stranded_since or now) if self.lost else 0.0
+        if not self.lost:
+            return
+        entries = listing.using(self.lost)
+        for entry in entries:
+            if entry.stamp:
+                listing.put(entry._replace(stamp=0))
+        if self._update.partial or now < self._stranded_since + INCOMPLETE_SECONDS:
+            why = f"has no new snapshot yet: the stored content of {entries[0].path} was lost and must be read again"
+            self._update.trouble = Reason(Code.FILE_CHANGING, why)
+            self._update.retry_seconds = min(self._update.retry_seconds, 1.0)
+            return
+        for entry in entries:
+            listing.remove(next((p for p in with_parents(entry.path) if p in listing.index.checkpoints), entry.path))
+        self.lost = set()
+
+
+def _is_within(path: str, top: str) -> bool:
+    return not top or path == top or path.startswith(f"{top}/")
+
+
+def with_parents(path: str) -> list[str]:
+    names = path.split("/")
+    return ["/".join(names[:count]) for count in range(1, len(names) + 1)]
+
+
+def _may_be_a_save(pending: tuple[str, Reason]) -> bool:
+    return pending[1].code in (Code.CHECKPOINT_INCOMPLETE, Code.FILE_IN_USE, Code.FILE_CHANGING)

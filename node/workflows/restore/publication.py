@@ -1,0 +1,102 @@
+"""Moves staged files into the destination of a restore, after moving the local data that is in their way aside."""
+
+from __future__ import annotations
+
+import errno
+import os
+import shutil
+import stat
+import tempfile
+import time
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+
+from node.host.atomic_files import fsync_folder
+from node.watch.checkpoints import checkpoints_in
+from node.workflows.restore.plan import Plan
+from node.workflows.restore.staging import set_attributes
+from storage.snapshots.entries import ASIDE, RESTORING
+
+
+class Aside:
+    """A new directory below `.spore-aside`, created when the first path is moved into it. Raises OSError."""
+
+    def __init__(self, root: str) -> None:
+        self._root = root
+        self.directory = ""
+        self.paths: list[str] = []
+
+    def move(self, paths: Iterable[str]) -> None:
+        for path in paths:
+            if not os.path.lexists(f"{self._root}/{path}"):
+                continue
+            if not self.directory:
+                top = private_folder(self._root, ASIDE)
+                self.directory = tempfile.mkdtemp(prefix=time.strftime("%Y%m%d-%H%M%S-"), dir=top)
+            os.makedirs(os.path.dirname(f"{self.directory}/{path}"), exist_ok=True)
+            _move(f"{self._root}/{path}", f"{self.directory}/{path}")
+            self.paths.append(path)
+
+
+def private_folder(root: str, name: str) -> str:
+    """Create or reuse a directory that no other user can have prepared. Raises OSError."""
+    path = f"{root}/{name}"
+    with suppress(FileExistsError):
+        os.mkdir(path, 0o700)
+    status = os.lstat(path)
+    if not stat.S_ISDIR(status.st_mode) or status.st_uid not in (os.geteuid(), _owner_of_new_files(root)):
+        raise PermissionError(errno.EACCES, "it is not a directory of yours; move it away", path)
+    return path
+
+
+def _owner_of_new_files(folder: str) -> int:
+    """Return the owner that a file system gives this user's files; NFS and FUSE mounts may map it."""
+    with tempfile.TemporaryFile(dir=folder) as file:
+        return os.fstat(file.fileno()).st_uid
+
+
+def set_aside_torn(directory: Path) -> list[str]:
+    """Move the incomplete checkpoints in a directory to `.spore-aside`, and return their paths. Raises OSError."""
+    aside = Aside(os.path.realpath(directory))
+    aside.move(found.path for found in checkpoints_in(directory) if found.path and not found.whole)
+    return aside.paths
+
+
+def publish(root: str, staged: str, plan: Plan, aside: Aside) -> None:
+    """Carry out a plan whose entries are staged. An interrupted call is finished by planning again. Raises OSError."""
+    for entry in plan.touched:
+        if entry.type == "d" and not os.access(f"{root}/{entry.path}", os.W_OK):
+            with suppress(PermissionError):
+                os.chmod(f"{root}/{entry.path}", 0o700)
+    aside.move(plan.aside)
+    for path in plan.moves:
+        aside.move([path])  # it appeared during the download
+        _move(f"{staged}/{path}", f"{root}/{path}")
+    for parent in {path.rpartition("/")[0] for path in plan.moves}:
+        fsync_folder(Path(root, parent))
+    folders = [entry for entry in plan.staged if entry.type == "d"]
+    for entry in sorted((*plan.touched, *folders), key=lambda entry: entry.path, reverse=True):
+        with suppress(PermissionError):  # another user's file with the right content
+            set_attributes(f"{root}/{entry.path}", entry)
+
+
+def _move(source: str, target: str) -> None:
+    """Rename, or copy and delete if a mount point is between the two."""
+    try:
+        os.rename(source, target)
+    except OSError as error:
+        if error.errno != errno.EXDEV:
+            raise
+        holder = private_folder(os.path.dirname(target), RESTORING)
+        shutil.rmtree(holder)
+        os.mkdir(holder, 0o700)
+        is_folder = stat.S_ISDIR(os.lstat(source).st_mode)
+        if is_folder:
+            shutil.copytree(source, f"{holder}/copy", symlinks=True)
+        else:
+            shutil.copy2(source, f"{holder}/copy", follow_symlinks=False)
+        os.rename(f"{holder}/copy", target)
+        os.sync()
+        os.rmdir(holder)
+        (shutil.rmtree if is_folder else os.unlink)(source)

@@ -1,0 +1,50 @@
+"""Reads the index and the parts of one snapshot from the local agent, which fetches and verifies them."""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from node.ipc.client import Client
+from storage.snapshots.entries import InvalidSnapshotError
+from storage.snapshots.index import Part, parse_index
+from storage.snapshots.listing import PAGE_BYTES_MAX, Listing
+
+PARTS_AT_ONCE = 6  # hides the round trips of small parts; the agent splits a large part among its holders
+
+
+@dataclass(slots=True)
+class Source:
+    """One snapshot. Each read has its own connection, so that threads may read at once. Raises CommandError."""
+
+    directory: Path
+    name: str
+    snapshot: str
+    agent_directories: list[str] = field(default_factory=list)  # known after `listing`
+
+    def blocks(self, part: Part | None) -> Generator[bytes, None, None]:
+        """Yield the content of a part, or of the index."""
+        with Client(self.directory) as client:
+            digest = part.digest.hex() if part else ""
+            client.send("part", {"name": self.name, "snapshot": self.snapshot, "digest": digest})
+            self.agent_directories += client.receive()["answer"].get("agent_directories", ())
+            while (line := client.receive()).get("more"):
+                yield client.read_block(line["bytes"])
+
+    def listing(self) -> Listing:
+        """Download and validate the listing. Also raises InvalidSnapshotError."""
+        index = parse_index(self._whole(None))
+        pages = [index.parts[number] for layer in index.layers for number in layer]
+        with ThreadPoolExecutor(PARTS_AT_ONCE) as threads:
+            contents = dict(zip(pages, threads.map(self._whole, pages), strict=True))
+        return Listing.load(index, contents.__getitem__)
+
+    def _whole(self, part: Part | None) -> bytes:
+        content = bytearray()
+        for block in self.blocks(part):
+            content += block
+            if len(content) > PAGE_BYTES_MAX:
+                raise InvalidSnapshotError("its index or a page of its listing is too large")
+        return bytes(content)

@@ -1,0 +1,207 @@
+"""Chooses the snapshot to restore, and falls back to an older one if it cannot be assembled."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import shutil
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, BinaryIO
+
+from node.ipc.client import Client
+from node.ipc.errors import EXIT_USAGE, AgentResponseError, CommandError
+from node.render.text import moment
+from node.watch.checkpoints import checkpoints_in
+from node.workflows.restore.plan import Plan, Planner, rename_unfinished
+from node.workflows.restore.publication import Aside, private_folder, publish
+from node.workflows.restore.source import Source
+from node.workflows.restore.staging import FOLDER_MODES, Staging
+from protocol.errors import Code, code_of
+from storage.snapshots.entries import RESTORING, InvalidSnapshotError
+
+ROUNDS_MAX = 3  # a live writer may prune the listed snapshots during the restore
+# Errors of this machine or of the request. An older snapshot would be a wrong answer to them.
+LOCAL_CODES = (
+    *(Code.PERMISSION_DENIED, Code.DISK_FULL, Code.IO_ERROR, Code.STORE_UNAVAILABLE, Code.FORMAT_TOO_NEW),
+    *(Code.INTERNAL_ERROR, Code.AGENT_BUSY, Code.AGENT_STOPPING, Code.UNSUPPORTED_REQUEST),
+)
+
+Row = dict[str, Any]
+
+
+@dataclass(slots=True)
+class Restored:
+    """The result of a restore. Paths are relative to the destination, except `aside`."""
+
+    name: str
+    snapshot: str
+    time: float
+    node: str
+    files: int
+    bytes: int
+    checkpoint: str
+    step: int | None
+    fetched_bytes: int = 0
+    fell_back: bool = False
+    set_aside: list[str] = field(default_factory=list)
+    aside: str = ""  # the directory that they were moved to
+    kept: list[str] = field(default_factory=list)  # local data that is newer than the snapshot
+
+
+def restore(
+    directory: Path,
+    name: str,
+    destination: Path,
+    *,
+    at: float | None = None,
+    node: str = "",
+    keep_newer: bool = False,
+    keep_extra: bool = False,
+    warn: Callable[[str], None] = lambda message: None,
+) -> Restored:
+    """Make `destination` equal to the newest snapshot that was taken by Unix time `at`, and on `node` if given.
+
+    Local data that differs is moved to `.spore-aside`. With `keep_extra`, paths that the snapshot lacks stay. With
+    `keep_newer`, so do newer files and newer whole checkpoints, and torn checkpoints are moved aside.
+
+    Raises CommandError: NOT_FOUND if there is no such snapshot, UNAVAILABLE if none can be assembled.
+    """
+    job = _Job(directory, name.removeprefix("watch/").rstrip("/"), keep_newer, keep_extra, warn)
+    rows = job.candidates(at, node)
+    try:
+        with job.working_in(destination):
+            for _ in range(ROUNDS_MAX):
+                with suppress(_Pruned):
+                    return job.first_of(rows)
+                rows = job.candidates(at, node)
+    except OSError as error:
+        where = error.filename or destination
+        message = f"{name} cannot be restored to {where}: {error.strerror}; fix that and run the command again"
+        raise CommandError(message, code=code_of(error)) from error
+    raise CommandError(f"{name} changes faster than it can be restored; try again", code=Code.UNAVAILABLE)
+
+
+class _Pruned(Exception):
+    """The snapshot was retired during the restore, so there is a newer one."""
+
+
+@dataclass(slots=True)
+class _Job:
+    directory: Path
+    name: str
+    keep_newer: bool
+    keep_extra: bool
+    warn: Callable[[str], None]
+    root: str = ""
+    lock: BinaryIO = field(init=False)
+
+    def _ask(self, request: str, **arguments: Any) -> Any:
+        with Client(self.directory) as client:
+            return client.ask(request, name=self.name, **arguments)
+
+    def candidates(self, at: float | None, node: str) -> list[Row]:
+        """Return the snapshots to try, best first. They all descend from the same directory."""
+        known = self._ask("snapshots")
+        rows = [row for row in known if (at is None or row["time"] <= at) and node in ("", row["node"])]
+        if not rows:
+            oldest = moment(min(row["time"] for row in known))
+            message = f"no snapshot of {self.name} matches; the oldest is from {oldest}, and --list shows all"
+            raise CommandError(message, code=Code.NOT_FOUND)
+        if others := sorted({row["node"] for row in rows if row["line"] != rows[0]["line"]}):
+            self.warn(
+                f"{', '.join(others)} watched another directory as {self.name}; this restores the one of "
+                f"{rows[0]['node']}, and --from NODE selects another"
+            )
+        return [row for row in rows if row["line"] == rows[0]["line"]]
+
+    @contextmanager
+    def working_in(self, destination: Path) -> Iterator[None]:
+        """Create and lock the staging directory. A watch takes no snapshot of the destination while it exists."""
+        self.root = os.path.realpath(destination)
+        os.makedirs(self.root, exist_ok=True)
+        work = private_folder(self.root, RESTORING)
+        with open(f"{work}/lock", "ab") as self.lock:
+            try:
+                fcntl.flock(self.lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                message = f"another restore is writing to {destination}; wait for it"
+                raise CommandError(message, code=Code.CONFLICT) from None
+            except OSError:
+                pass  # the file system has no locks
+            try:
+                yield
+            finally:
+                self.lock.close()
+                if os.path.isdir(work) and not os.path.exists(f"{work}/publishing") and not _has_files(f"{work}/tree"):
+                    shutil.rmtree(work, ignore_errors=True)
+
+    def first_of(self, rows: list[Row]) -> Restored:
+        """Restore the first snapshot that can be assembled."""
+        troubles = []
+        for row in rows:
+            try:
+                if row["available"]:
+                    restored = self._restore(row)
+                    restored.fell_back = bool(troubles)
+                    if troubles:
+                        self.warn(f"{troubles[0]}; restored the one from {moment(row['time'])} instead")
+                    return restored
+                why = "no reachable node has some of its parts"
+            except (AgentResponseError, InvalidSnapshotError) as error:
+                if error.code in LOCAL_CODES:
+                    raise CommandError(f"{self.name} cannot be restored: {error}", code=error.code) from error
+                if row["snapshot"] not in {each["snapshot"] for each in self._ask("snapshots")}:
+                    raise _Pruned from error
+                why = str(error)
+            troubles.append(f"the snapshot of {self.name} from {moment(row['time'])} cannot be assembled: {why}")
+        message = f"{troubles[0]}, and no older one can; start the nodes that hold it, or `spore adopt` a backup"
+        raise CommandError(message, code=Code.UNAVAILABLE)
+
+    def _restore(self, row: Row) -> Restored:
+        source, work = Source(self.directory, self.name, row["snapshot"]), f"{self.root}/{RESTORING}"
+        listing, aside = source.listing(), Aside(self.root)
+        unfinished = rename_unfinished(listing)
+        own = {os.path.relpath(os.path.realpath(each), self.root) for each in source.agent_directories}
+        checkpoints = checkpoints_in(Path(self.root)) if self.keep_newer else []
+        plan = Planner(self.root, listing, own, self.keep_newer, checkpoints).plan()
+        torn = [found.path for found in checkpoints if found.path and not found.whole]
+        plan.aside += [*self._extra(plan), *(path for path in torn if listing.get(path) is None)]
+        fetched_bytes = Staging(f"{work}/tree", source, listing.index).fill(plan.staged)
+        Path(work, "publishing").touch()
+        publish(self.root, f"{work}/tree", plan, aside)
+        try:
+            self._ask("restored", path=self.root, snapshot=row["snapshot"])
+        except AgentResponseError as error:
+            self.warn(f"a watch of {self.root} cannot continue {self.name}: {error}")
+        self.lock.close()  # NFS cannot remove a directory that has an open file
+        shutil.rmtree(work)
+        if not plan.kept:
+            with suppress(PermissionError):
+                os.chmod(self.root, listing.index.mode & FOLDER_MODES)
+                os.utime(self.root, ns=(listing.index.mtime_ns,) * 2)
+        for path in unfinished:
+            self.warn(f"{path} is a checkpoint that was never finished")
+        if row["partial"]:
+            self.warn("the directory was still being read when this snapshot was taken, so it lacks some changes")
+        facts = {key: row[key] for key in ("snapshot", "time", "node", "files", "bytes", "checkpoint", "step")}
+        moved = {"set_aside": aside.paths, "aside": aside.directory, "kept": plan.kept}
+        return Restored(self.name, **facts, fetched_bytes=fetched_bytes, **moved)
+
+    def _extra(self, plan: Plan) -> list[str]:
+        """Return the local paths to move aside because the snapshot lacks them."""
+        if self.keep_extra or not plan.extra:
+            return []
+        if not plan.related and not self.keep_newer:
+            message = (
+                f"{self.root} has other files, and nothing in common with {self.name}; restore to a new directory, "
+                "or pass --keep-extra"
+            )
+            raise CommandError(message, EXIT_USAGE, code=Code.CONFLICT)
+        return plan.extra
+
+
+def _has_files(folder: str) -> bool:
+    return any(names for _, _, names in os.walk(folder))

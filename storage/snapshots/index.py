@@ -1,0 +1,84 @@
+"""The index of a snapshot: a JSON object that lists its parts, the layers of its listing, and its checkpoints."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+from protocol.errors import Code
+from protocol.values import DIGEST_BYTES, Digest
+from storage.snapshots.entries import NUMBER_MAX, InvalidSnapshotError, is_number
+
+FORMAT = 1
+
+
+class Part(NamedTuple):
+    digest: Digest
+    size: int
+
+
+@dataclass(slots=True)
+class Index:
+    """One snapshot. Part numbers start at 1, and a snapshot keeps the numbers of the one that it continues."""
+
+    mode: int = 0o755  # of the directory itself
+    mtime_ns: int = 0
+    parts: dict[int, Part] = field(default_factory=dict)
+    packs: set[int] = field(default_factory=set)  # the parts that are tar archives
+    layers: list[list[int]] = field(default_factory=list)  # the pages of each layer of the listing, oldest layer first
+    rows: list[Any] = field(default_factory=list)  # the newest layer, parsed but not validated
+    checkpoints: dict[str, int] = field(default_factory=dict)  # when each whole checkpoint was saved, in nanoseconds
+    incomplete: set[str] = field(default_factory=set)  # checkpoints that their program never finished
+
+    def encode(self) -> bytes:
+        fields = {
+            "format": FORMAT,
+            "mode": self.mode,
+            "mtime_ns": self.mtime_ns,
+            "parts": [[number, part.digest.hex(), part.size] for number, part in sorted(self.parts.items())],
+            "packs": sorted(self.packs),
+            "layers": self.layers,
+            "rows": self.rows,
+            "checkpoints": self.checkpoints,
+            "incomplete": sorted(self.incomplete),
+        }
+        return json.dumps(fields, separators=(",", ":")).encode()
+
+
+def parse_index(content: bytes) -> Index:
+    """Parse an untrusted index, ignoring unknown fields. Raises InvalidSnapshotError."""
+    try:
+        fields = json.loads(content)
+        if fields["format"] > FORMAT:
+            error = InvalidSnapshotError("a newer release of spore wrote it; upgrade this node")
+            error.code = Code.FORMAT_TOO_NEW
+            raise error
+        index = Index(
+            fields["mode"],
+            fields["mtime_ns"],
+            {number: Part(bytes.fromhex(digest), size) for number, digest, size in fields["parts"]},
+            set(fields["packs"]),
+            [list(pages) for pages in fields["layers"]],
+            list(fields["rows"]),
+            dict(fields["checkpoints"].items()),
+            set(fields["incomplete"]),
+        )
+        if _is_valid(index):
+            return index
+    except (ValueError, TypeError, KeyError, AttributeError, RecursionError):
+        pass
+    raise InvalidSnapshotError("its index is malformed")
+
+
+def _is_valid(index: Index) -> bool:
+    pages = [page for layer in index.layers for page in layer]
+    return (
+        is_number(index.mode, 0, 0o7777)
+        and is_number(index.mtime_ns, -NUMBER_MAX)
+        and all(is_number(n, 1) and len(p.digest) == DIGEST_BYTES and is_number(p.size) for n, p in index.parts.items())
+        and index.parts.keys() >= {*pages, *index.packs}
+        and len(set(pages)) == len(pages)
+        and all(is_number(saved_ns, -NUMBER_MAX) for saved_ns in index.checkpoints.values())
+        and all(type(path) is str for path in index.incomplete)
+    )

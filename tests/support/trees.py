@@ -1,0 +1,49 @@
+"""Builds and compares directory trees for the tests of watched directories."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import stat
+from pathlib import Path
+
+from storage.snapshots.entries import ASIDE
+
+
+def write(path: Path, content: bytes | str = b"x") -> Path:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_bytes(content.encode() if isinstance(content, str) else content)
+    return path
+
+
+def safetensors(payload: bytes) -> bytes:
+    header = json.dumps({"w": {"dtype": "U8", "shape": [len(payload)], "data_offsets": [0, len(payload)]}}).encode()
+    return len(header).to_bytes(8, "little") + header + payload
+
+
+def save_checkpoint(top: Path, step: int, size: int = 2_000, finish: bool = True) -> Path:
+    """Write a checkpoint in the order of the Hugging Face Trainer, or only its weights."""
+    folder = top / f"checkpoint-{step}"
+    write(folder / "model.safetensors", safetensors(os.urandom(size)))
+    if finish:
+        write(folder / "rng_state.pth", b"\x80state")
+        write(folder / "trainer_state.json", json.dumps({"global_step": step}))
+    return folder
+
+
+def contents(top: Path, *without: str) -> dict[str, tuple[object, ...]]:
+    """Return the type, mode, time and content of everything below a directory. Directories have no time."""
+    found: dict[str, tuple[object, ...]] = {}
+    for folder, folders, files in os.walk(top):
+        folders[:] = [name for name in folders if name not in (ASIDE, *without)]
+        for path in (Path(folder, name) for name in (*folders, *files) if name not in without):
+            status = path.lstat()
+            if stat.S_ISLNK(status.st_mode):
+                facts: tuple[object, ...] = (os.readlink(path), status.st_mtime_ns)
+            elif stat.S_ISREG(status.st_mode):
+                facts = (hashlib.sha256(path.read_bytes()).hexdigest(), status.st_mtime_ns)
+            else:
+                facts = ()
+            found[str(path.relative_to(top))] = (status.st_mode, *facts)
+    return found
