@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections.abc import Callable
 from typing import Any
@@ -13,6 +14,8 @@ from node.preemption.notice import PreemptionNotice
 from node.preemption.schedule import ShutdownSchedule
 from protocol import events as e
 from protocol.effects import Report
+
+RUNS_SECONDS = 0.2  # between checks whether the runs on this node have ended
 
 
 class PreemptionMonitor:
@@ -70,6 +73,16 @@ class PreemptionMonitor:
 
     def _go_in(self, seconds: float | None) -> None:
         """Schedule the shutdown flush in `seconds`, replacing an earlier schedule. None cancels it."""
+        self._agent.runs.preempted = seconds is not None
         if self._going is not None:
             self._going.cancel()
-        self._going = None if seconds is None else self._agent.loop.call_later(seconds, self._go)
+        self._going = None if seconds is None else self._agent.loop.call_later(seconds, self._go_after_runs)
+
+    def _go_after_runs(self) -> None:
+        """Start the final flush. If `flush_seconds` would end it before the deadline, let live runs save first."""
+        agent = self._agent
+        spare = self.ending.budget_seconds(math.inf) - agent.fleet.flush_seconds(agent.node)
+        if agent.runs.delays_exit() and spare > 0:
+            self._going = agent.loop.call_later(min(spare, RUNS_SECONDS), self._go_after_runs)
+        else:
+            self._go()

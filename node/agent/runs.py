@@ -28,6 +28,7 @@ POLL_SECONDS = 0.05
 SILENT_SECONDS = 10.0  # a writer renews its lease twice a second; one that is silent this long was killed or suspended
 # How long a writer has to answer a claim: on this node, on a live node, and on a node that seems to be down.
 ANSWER_HERE_SECONDS, ANSWER_ALIVE_SECONDS, ANSWER_DOWN_SECONDS = 3.0, 15.0, 1.0
+SAME_SIGNAL_SECONDS = 1.5  # for a writer to report that it got the signal that stops the agent
 PROBE_SECONDS_MAX = 1.0  # between requests for the peers' sketches
 STRAGGLERS_SECONDS = 2.0  # for the remaining peers once enough have answered; a destroyed one never does
 
@@ -42,9 +43,10 @@ class RunLeases:
         self.preempted = False  # a notice with a deadline is in force, so every run is about to stop
         self.writers_ended = False  # `spore run` is about to stop this agent, and nothing else writes on this machine
 
-    def delays_exit(self) -> bool:
-        """Whether the agent must stay, because a command is about to save for the last time."""
-        return bool(self._expiries if self.preempted else self._stopping)
+    def delays_exit(self, stopped_at: float = 0.0) -> bool:
+        """Whether the agent, whose shutdown began at this monotonic time, must stay for a command's last save."""
+        undecided = time.monotonic() - stopped_at < SAME_SIGNAL_SECONDS
+        return bool(self._expiries if self.preempted or undecided else self._stopping)
 
     def lease(self, run: str) -> Record | None:
         return self._context.core.ctx.current(LEASES + run)

@@ -50,6 +50,7 @@ class FinalFlush:
         self._outside = FinalUploads(agent, agent.external.buckets)
         self._inspection = Inspection(agent)
         self._machine_goes = True
+        self._began = 0.0
 
     def verdict(self) -> Verdict:
         """Decide whether exiting now loses no data. A caller on another thread must expect RuntimeError."""
@@ -71,7 +72,7 @@ class FinalFlush:
         return found[:REASONS_MAX] or [verdict.why] * bool(verdict.why and not explained)
 
     async def leave(self, seconds: float, machine_goes: bool) -> f.Exit:
-        agent, self._machine_goes = self._agent, machine_goes
+        agent, self._machine_goes, self._began = self._agent, machine_goes, time.monotonic()
         margin = min(EXIT_SECONDS_MAX, max(EXIT_SECONDS_MIN, seconds * EXIT_SHARE))
         left = max(0.0, seconds - margin)
         deadline, deadline_ms = agent.loop.time() + left, agent.now_ms() + int(left * 1000)
@@ -89,6 +90,7 @@ class FinalFlush:
             await asyncio.gather(
                 self._outside.finish(deadline, machine_goes), self._confirm(self._inspection, deadline)
             )
+            await within(agent, deadline, self._await_runs)
         agent.post(e.Flush(0, deadline_ms, leave=True))
         with suppress(TimeoutError):
             async with asyncio.timeout(max(0.0, deadline - agent.loop.time()) + margin / 2):
@@ -125,10 +127,18 @@ class FinalFlush:
     async def _linger(self, until: float, machine_goes: bool) -> None:
         """Delay the shutdown while more writes may come and there is still time to upload them."""
         agent, began = self._agent, time.time()
-        quiet_seconds = math.inf if machine_goes else agent.fleet.routing_for(agent.node).linger_seconds
+        more_may_come = machine_goes and not agent.runs.writers_ended
+        linger_seconds = 0.0 if agent.runs.writers_ended else agent.fleet.routing_for(agent.node).linger_seconds
+        quiet_seconds = math.inf if more_may_come else linger_seconds
+        await within(agent, until - self._backlog_seconds(), self._await_runs)
         while self._has_takers() and time.time() - max(began, await last_written(agent.ingestor)) < quiet_seconds:
             if agent.loop.time() + self._backlog_seconds() >= until:
                 return
+            await asyncio.sleep(LINGER_SECONDS)
+
+    async def _await_runs(self) -> None:
+        """Wait until each `spore run` that is stopping has flushed the last save of its command."""
+        while self._agent.runs.delays_exit(self._began):  # noqa: ASYNC110 - a lease also ends by a timer
             await asyncio.sleep(LINGER_SECONDS)
 
     def _has_takers(self) -> bool:

@@ -188,6 +188,7 @@ class Run:
             each
             for each in api.ls(glob.rstrip("/"), directory=self.directory)
             if each.folder == newest.folder and "~" not in each.name.rpartition("/")[2]
+            if each.folder or Path(each.name).suffix == Path(newest.name).suffix  # not a log beside the checkpoints
             if (each.modified_at or 0) > (newest.modified_at or math.inf)
         ]
         return f"{later[-1].name} is later, but its holders are lost or down; see `spore where`" if later else ""

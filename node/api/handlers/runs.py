@@ -1,0 +1,124 @@
+"""The requests of `spore run` and `spore runs`."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import TypedDict
+
+from node.agent.agent import Agent
+from node.agent.runs import LEASES, POLL_SECONDS
+from node.api.handlers.watch import WatchHandler
+from node.ipc.errors import EXIT_USAGE, ApiError
+from node.ipc.interface import JsonObject
+from node.ipc.runs import END_STATES, require_run_name
+from protocol.clock import stamp_ms
+from protocol.values import number_in
+
+HOLD_SECONDS = 0.5  # the longest that `run_hold` waits for news
+
+
+class RunState(TypedDict):
+    """The response to `run_state`. `state` and `node` are empty for a run that this node does not know."""
+
+    caught_up: bool
+    absent: list[str]
+    state: str
+    node: str
+    here: bool
+
+
+class RunNews(TypedDict):
+    """The response to `run_hold`: the node that took the run over, and the deadline and text of a preemption notice."""
+
+    taken_by: str
+    deadline: float | None
+    notice: str
+
+
+class RunRow(TypedDict):
+    name: str
+    state: str
+    node: str
+    exit_code: int | None
+    step: int | None
+    checkpoint: str
+    time: float
+    bytes: int
+    copies: int
+    durable: bool
+
+
+@dataclass(frozen=True)
+class RunsHandler:
+    """Lists runs, and grants their leases. `notices` returns the preemption status."""
+
+    agent: Agent
+    notices: Callable[[], JsonObject]
+
+    async def runs(self) -> list[RunRow]:
+        streams = {row["name"]: row for row in await WatchHandler(self.agent).watches()}
+        rows: list[RunRow] = []
+        for lease in await self.agent.manifest.queries.beginning(LEASES):
+            name, state = lease.name.removeprefix(LEASES), self.agent.runs.state(lease)
+            if (stream := streams.get(name)) is None:
+                continue  # it was deleted, or has no snapshot yet
+            rows.append(
+                {
+                    "name": name,
+                    "state": state,
+                    "node": lease.origin,
+                    "exit_code": number_in(lease.meta, "exit"),
+                    "step": stream["step"],
+                    "checkpoint": stream["checkpoint"],
+                    "time": stream["time"] or stamp_ms(lease.hlc) / 1000,
+                    "bytes": stream["bytes"],
+                    "copies": stream["copies"],
+                    "durable": stream["durable"],
+                }
+            )
+        return rows
+
+    async def run_state(self, run: str, timeout_seconds: float) -> RunState:
+        """Catch up with the other nodes' records, and then report what is known of a run."""
+        leases = self.agent.runs
+        caught_up = await leases.caught_up(timeout_seconds)
+        lease = leases.lease(require_run_name(run))
+        node, state = (lease.origin, leases.state(lease)) if lease is not None else ("", "")
+        here = node == self.agent.node
+        return {"caught_up": caught_up, "absent": leases.absent(), "state": state, "node": node, "here": here}
+
+    async def run_begin(self, run: str, token: str) -> JsonObject:
+        await self.agent.runs.acquire(require_run_name(run), _token(token))
+        return {**self._news("")}
+
+    async def run_hold(self, run: str, token: str, stopping: bool, deadline: float) -> RunNews:
+        """Renew a lease. Responds early if the run was taken over, or the notice's deadline differs from `deadline`."""
+        until, name = time.monotonic() + HOLD_SECONDS, require_run_name(run)
+        while True:
+            news = self._news(await self.agent.runs.renew(name, _token(token), stopping))
+            if news["taken_by"] or (news["deadline"] or 0.0) != deadline or time.monotonic() >= until:
+                return news
+            await asyncio.sleep(POLL_SECONDS * 2)
+
+    async def run_end(self, run: str, token: str, state: str, exit_code: int, last: bool) -> JsonObject:
+        """Release a lease. `last` announces that the caller stops the agent next, and that nothing else is running."""
+        if state not in END_STATES:
+            raise ApiError(f"run_end: 'state' must be one of {', '.join(END_STATES)}", EXIT_USAGE)
+        await self.agent.runs.end(require_run_name(run), _token(token), state, exit_code)
+        self.agent.runs.writers_ended = last
+        return {"state": state}
+
+    def _news(self, taken_by: str) -> RunNews:
+        coming = [each for each in self.notices().get("coming", ()) if each["at"] is not None]
+        first = min(coming, key=lambda each: each["at"], default={"at": None, "why": ""})
+        return {"taken_by": taken_by, "deadline": first["at"], "notice": first["why"]}
+
+
+def _token(token: str) -> str:
+    if not re.fullmatch(r"[0-9a-f]{8,64}", token):
+        raise ApiError("'token' must be 8 to 64 hexadecimal digits", EXIT_USAGE)
+    return token

@@ -1,0 +1,83 @@
+"""`spore run`: run a command so that it continues on any machine."""
+
+import os
+import signal
+from pathlib import Path
+
+import click
+
+from node.cli.options import SECONDS, UserPath, command, default_folder
+from node.ipc.address import FOLDER_VARIABLE
+
+WAIT_SECONDS = 120.0
+NOTICE_SIGNALS = ("TERM", "INT", "HUP", "QUIT", "USR1", "USR2", "NONE")
+
+
+def _signal_name(_context: click.Context, _option: click.Parameter, text: str) -> int | None:
+    name = text.upper().removeprefix("SIG")
+    if name not in NOTICE_SIGNALS:
+        raise click.BadParameter(f"{text!r} is not one of {', '.join(NOTICE_SIGNALS)}")
+    return None if name == "NONE" else signal.Signals[f"SIG{name}"]
+
+
+@command(
+    "spore run --name run7 --dir outputs -- python train.py",
+    "spore run --name run7 --dir outputs --to s3://bucket/runs -- torchrun train.py",
+)
+@click.argument("words", metavar="-- COMMAND...", nargs=-1, required=True, type=click.UNPROCESSED)
+@click.option("--name", "run_name", metavar="NAME", required=True, help="The run's name, the same on every machine.")
+@click.option(
+    "--dir", "outputs", metavar="DIR", required=True, type=UserPath(file_okay=False), help="Where the command saves."
+)
+@click.option("--keep-last", metavar="N", type=click.IntRange(1, 1000), help="Keep N earlier saves (default: 3).")
+@click.option("--to", metavar="URL", help="Keep the run in this bucket instead of a cluster.")
+@click.option(
+    "--notice-signal",
+    metavar="SIGNAL",
+    default="TERM",
+    callback=_signal_name,
+    help="Send this signal on a preemption notice, or NONE (default: TERM).",
+)
+@click.option(
+    "--wait", metavar="S", type=SECONDS, default=WAIT_SECONDS, help="Wait S for unreachable nodes (default: 120)."
+)
+@click.option("--again", is_flag=True, help="Run the command although the run has finished.")
+@click.option("--force", is_flag=True, help="Start even if newer checkpoints may be on unreachable nodes.")
+@click.option("--node", metavar="NAME", envvar="SPORE_NODE", help="The name to join as (default: $SPORE_NODE).")
+@click.option(
+    "--data-dir",
+    "data",
+    metavar="DIR",
+    type=UserPath(),
+    envvar=FOLDER_VARIABLE,
+    default=default_folder,
+    help=f"The node's data directory (default: ${FOLDER_VARIABLE}, or ~/.spore).",
+)
+def run(
+    words: tuple[str, ...],
+    run_name: str,
+    outputs: Path,
+    keep_last: int | None,
+    to: str | None,
+    notice_signal: int | None,
+    wait: float,
+    again: bool,
+    force: bool,
+    node: str | None,
+    data: Path,
+) -> int:
+    """Run a training command so that it continues on any machine.
+
+    Starts or finds the agent, joining with $SPORE_TOKEN if needed. Restores DIR, sets $SPORE_RESUME_FROM, and
+    replicates DIR while the command runs and when it ends. Exits with the command's code, with 75 if the command was
+    preempted and DIR is safe, or with 74 if DIR is not safe.
+    """
+    from node.workflows.run.attempt import Options, run_command
+
+    folder, node_folder = Path(os.path.realpath(outputs)), Path(os.path.abspath(data))
+    return run_command(
+        Options(run_name, folder, node_folder, words, node, keep_last or 0, to, notice_signal, wait, again, force)
+    )
+
+
+run.allow_interspersed_args = False  # options after the program's name are the program's, also without `--`

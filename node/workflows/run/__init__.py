@@ -1,0 +1,8 @@
+"""`spore run`: restores a directory, runs a command while the agent watches it, and flushes it when the command ends.
+
+`attempt` has the sequence. `supervisor` and `processes` run the command, `lease` keeps other writers out, `resume`
+brings the directory back, and `nodes` and `bucket` provide the agent.
+"""
+
+EXIT_UNSAFE = 74  # EX_IOERR of sysexits.h: the command ended, but its last writes have too few copies
+EXIT_PREEMPTED = 75  # EX_TEMPFAIL: the command was stopped, its directory is safe, and the run is not finished

@@ -1,0 +1,126 @@
+"""`spore run --to`: a private one-node cluster that backs up to a bucket, and the run's lease in that bucket.
+
+The lease is the object `.spore/runs/NAME.json`. Its writer changes `beat` regularly, so another machine can tell a
+live writer from a destroyed one without trusting any clock. Conditional writes decide between two machines that start
+at once; where a store ignores them, the loser finds the other's token at its next beat.
+"""
+
+from __future__ import annotations
+
+import json
+import secrets
+import socket
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from hashlib import sha256
+from pathlib import Path
+from typing import Any
+
+from node.ipc.errors import CommandError
+from node.ipc.runs import RUNNING
+from node.objectstore.locations import Location
+from node.objectstore.opening import open_bucket
+from node.objectstore.values import BucketError, Info, ObjectConflictError
+from node.workflows import HOSTS_FILE
+from node.workflows.errors import usage_errors
+from node.workflows.run.nodes import has_identity
+from protocol.errors import Code
+
+BEAT_SECONDS = 5.0  # a day of beats costs about ten cents on S3
+SILENT_SECONDS = 3 * BEAT_SECONDS  # a writer that misses this many beats is gone
+STALE_SECONDS = 600.0  # a lease that is this old by our clock needs no observation; clocks differ by less
+POLL_SECONDS = 1.0
+
+
+def private_node(data: Path, location: Location, run: str) -> Path:
+    """Return the data directory of the node that stores one run in a bucket, and create it if it is missing."""
+    directory = data / "runs" / f"{run}-{sha256(str(location).encode()).hexdigest()[:8]}"
+    if not has_identity(directory):
+        from node.host.atomic_files import make_node_folder, replace_file
+        from node.pki.identity import IdentityError, init_identity
+
+        node = f"run-{secrets.token_hex(4)}"  # each machine's records need an origin of their own
+        settings = {"endpoint": location.endpoint, "region": location.region, "profile": location.profile}
+        storage = {"url": str(location), "schedule": "live", **{key: text for key, text in settings.items() if text}}
+        routing = {"allowed_external_storage": [storage], "bandwidth_limit": "none"}
+        hosts = {node: {"listen": "127.0.0.1:0", "issuer": True}}
+        text = json.dumps({"cluster": "bucket", "sync_routing": routing, "hosts": hosts}, indent=2)
+        with usage_errors(IdentityError, writing=directory):
+            make_node_folder(directory)
+            replace_file(directory / HOSTS_FILE, text.encode(), mode=0o644)
+            init_identity(directory, "bucket", node, now=time.time())
+    return directory
+
+
+class BucketLease:
+    """The right to write a run in a bucket. Methods raise BucketError if the bucket cannot be used."""
+
+    def __init__(self, location: Location, run: str, say: Callable[[str], None]) -> None:
+        self._bucket, self._key = open_bucket(location), location.key(f".spore/runs/{run}.json")
+        self._run, self._say = run, say
+        self._own = {"token": secrets.token_hex(8), "node": socket.gethostname(), "beat": 0}
+        self._ended, self._writing = threading.Event(), threading.Lock()
+        self.state = ""  # as `read` last found it
+
+    def read(self) -> tuple[Info | None, dict[str, Any]]:
+        info, content = self._bucket.get(self._key) or (None, b"{}")
+        try:
+            lease = dict(json.loads(content))
+        except (ValueError, TypeError):
+            message = f"{self._bucket.named(self._key)} is damaged; delete it if the run is not live elsewhere"
+            raise BucketError(message) from None
+        self.state = str(lease.get("state", ""))
+        return info, lease
+
+    def acquire(self) -> None:
+        """Take the lease, unless its writer is still beating. Raises CommandError if it is."""
+        info, lease = self.read()
+        seen, until = lease, time.monotonic() + SILENT_SECONDS
+        written = lease.get("time")
+        if self.state == RUNNING and not (isinstance(written, float) and time.time() - written > STALE_SECONDS):
+            self._say(f"checking for {SILENT_SECONDS:g} s that {self._run} is no longer live on {lease.get('node')}")
+            while seen == lease and time.monotonic() < until:
+                time.sleep(POLL_SECONDS)
+                seen = self.read()[1]
+        with suppress(ObjectConflictError):
+            if seen == lease:
+                self._write(info, RUNNING)
+                return
+        writer = self.read()[1].get("node")
+        message = f"the run {self._run} is live on {writer}; stop it there first, or use another --name"
+        raise CommandError(message, code=Code.CONFLICT)
+
+    def keep(self, on_taken: Callable[[str], None]) -> None:
+        """Renew the lease in a thread until `release`."""
+
+        def beat() -> None:
+            while not self._ended.wait(BEAT_SECONDS):
+                with suppress(BucketError), self._writing:  # the agent reports a failing bucket
+                    if not self._ended.is_set() and (writer := self._rewrite(RUNNING)):
+                        on_taken(writer)
+                        return
+
+        threading.Thread(target=beat, name="bucket-lease", daemon=True).start()
+
+    def release(self, state: str, code: int) -> None:
+        self._ended.set()
+        try:
+            with self._writing:
+                self._rewrite(state, exit=code)
+        except BucketError as error:
+            self._say(f"the bucket does not record that the run is {state}: {error}")
+
+    def _rewrite(self, state: str, **more: int) -> str:
+        """Write the lease if it is still ours. Otherwise return the machine that has it."""
+        info, lease = self.read()
+        if lease and lease.get("token") != self._own["token"]:
+            return str(lease.get("node") or "another machine")
+        self._write(info, state, **more)
+        return ""
+
+    def _write(self, replaces: Info | None, state: str, **more: int) -> None:
+        self._own["beat"] = secrets.randbits(32)
+        content = json.dumps({**self._own, "state": state, "time": time.time(), **more})
+        self._bucket.put(self._key, content.encode(), replaces)

@@ -1,0 +1,241 @@
+"""Runs the user's command as an init process would: forwards signals, and adopts and reaps its orphans.
+
+With a terminal, the command stays in this process group, so that it can read input and job control works. The terminal
+then signals both, and such a signal is not forwarded. Without a terminal, the command gets a group of its own, so that
+a signal to this process's group reaches it only once.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import signal
+import subprocess
+import time
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, suppress
+from dataclasses import dataclass
+from functools import partial
+from signal import SIGCHLD, SIGHUP, SIGINT, SIGKILL, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2
+
+from node.workflows.run.processes import ProcessTree
+
+STOPPING = (SIGTERM, SIGINT, SIGHUP, SIGQUIT)
+FORWARDED = (*STOPPING, SIGUSR1, SIGUSR2)
+PR_SET_PDEATHSIG, PR_SET_CHILD_SUBREAPER = 1, 36  # linux/prctl.h
+SI_KERNEL = 0x80  # asm-generic/siginfo.h; the terminal driver's signals have this code
+POLL_SECONDS = 0.1  # between checks for a notice; signals and exits end the wait at once
+HELPERS_SECONDS = 0.5  # after a success, for helpers such as multiprocessing's resource tracker to exit
+ORPHANS_SECONDS = 30.0  # after a failure, for the remaining workers to exit; torchrun allows as long
+KILL_SHARE, KILL_SECONDS_MIN, KILL_SECONDS_MAX = 0.2, 2.5, 15.0  # the end of a notice period is for the last upload
+USR1_SECONDS = 600.0  # an exit this soon after SIGUSR1 is its result; Slurm sends it minutes before a job's end
+
+
+class StoppedEarly(BaseException):
+    """A signal asked to stop before the command had started."""
+
+    def __init__(self, number: int) -> None:
+        self.number = number
+
+
+@dataclass(frozen=True, slots=True)
+class StopRequest:
+    """A request to stop the command before `deadline`, in Unix time."""
+
+    deadline: float
+    why: str
+    at_once: bool = False  # send SIGTERM, whatever the notice signal is
+
+
+@dataclass(frozen=True, slots=True)
+class Ending:
+    """How the command ended. `code` is its exit code, or 128 plus the number of the signal that killed it."""
+
+    code: int
+    preempted: bool  # after a preemption notice, or a signal from another process
+    interrupted: bool  # after Ctrl-C at the terminal
+
+
+class Supervisor:
+    """Supervises one command. Create it in the main thread, before other threads. It replaces the signal handlers."""
+
+    def __init__(self, notice_signal: int | None, say: Callable[[str], None]) -> None:
+        self.agents: set[int] = set()  # children that are agents, and so not part of the command
+        self.stopping = False  # whether the command was asked to stop
+        self._notice_signal, self._say = notice_signal, say
+        self._caught: deque[int] = deque(maxlen=len(FORWARDED))  # signals that reached a handler
+        self._started = self._interrupted = False
+        self._pid = 0
+        self._code: int | None = None
+        self._stop_signal: int | None = None
+        self._signalled: set[int] = set()  # the processes that have had `_stop_signal`
+        self._request: StopRequest | None = None
+        self._kill_at = self._usr1_until = 0.0
+        for number in FORWARDED:
+            if number != SIGHUP or signal.getsignal(number) != signal.SIG_IGN:  # keep the effect of nohup
+                signal.signal(number, self._catch)
+        self._awaited = {SIGCHLD, *(number for number in FORWARDED if signal.getsignal(number) != signal.SIG_IGN)}
+
+    def _catch(self, number: int, _frame: object) -> None:
+        if not self._started and number != SIGUSR2:
+            self._started = self.stopping = True  # a second signal must not interrupt the cleanup
+            raise StoppedEarly(number)
+        self._caught.append(number)
+
+    def defer_signals(self) -> None:
+        """Stop raising StoppedEarly."""
+        self._started = True
+
+    def blocking(self) -> AbstractContextManager[None]:
+        """Block the signals in this thread and in threads that start meanwhile, so that `run` learns their senders."""
+        return _masked(signal.SIG_BLOCK, self._awaited)
+
+    def unblocked(self) -> AbstractContextManager[None]:
+        return _masked(signal.SIG_UNBLOCK, self._awaited)
+
+    def run(
+        self, command: Sequence[str], env: Mapping[str, str], requested: Callable[[], StopRequest | None]
+    ) -> Ending:
+        """Run the command until it and its workers have exited. Raises OSError if it cannot be started."""
+        prctl = ctypes.CDLL(None).prctl
+        prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
+        signal.signal(SIGCHLD, signal.SIG_DFL)  # an inherited SIG_IGN would discard the exit code
+        with self.blocking():
+            self._started = True
+            prepare, group = partial(_prepare_child, prctl), None if _has_terminal() else 0
+            # The command inherits open descriptors as it would from a shell; ours are all closed on exec.
+            child = subprocess.Popen(command, env=env, process_group=group, close_fds=False, preexec_fn=prepare)  # noqa: PLW1509
+            self._pid, child.returncode = child.pid, 0  # `_reap` waits for it, not `Popen`
+            while self._code is None:
+                self._step(requested)
+            preempted = (self.stopping or time.monotonic() < self._usr1_until) and not self._interrupted
+            self._await_orphans(requested)
+        return Ending(self._code, preempted, self._interrupted)
+
+    def _step(self, requested: Callable[[], StopRequest | None]) -> None:
+        received = signal.sigtimedwait(self._awaited, POLL_SECONDS)
+        if received is not None and received.si_signo != SIGCHLD:
+            self._on_signal(received.si_signo, by_terminal=received.si_code == SI_KERNEL)
+        while self._caught:
+            self._on_signal(self._caught.popleft(), by_terminal=False)
+        if (request := requested()) != self._request:
+            self._on_request(request)
+        if self._kill_at and time.time() >= self._kill_at:
+            self._send(SIGKILL, self._roots(ProcessTree()))
+        self._reap()
+
+    def _on_signal(self, number: int, by_terminal: bool) -> None:
+        if by_terminal and number in (SIGINT, SIGQUIT):
+            self._interrupted = True
+        elif number in STOPPING:
+            self._stop_with(number)
+        else:
+            tree = ProcessTree()
+            handlers = [pid for root in self._roots(tree) for pid in tree.handlers(root, number)]
+            if number == SIGUSR1:
+                self._usr1_until = time.monotonic() + USR1_SECONDS
+            if number == SIGUSR1 and not handlers and self._notice_signal and tree.children(os.getpid()):
+                self._stop_with(self._notice_signal)  # SIGUSR1 would kill the command before it can save
+            else:
+                self._send(number, handlers or self._roots(tree))
+
+    def _on_request(self, request: StopRequest | None) -> None:
+        """Signal the command once per notice, and schedule its kill. A withdrawn notice cancels the kill."""
+        first, self._request, self._kill_at = self._request is None, request, 0.0
+        if request is None:
+            self.stopping = self._stop_signal is not None
+            return
+        left = max(0.0, request.deadline - time.time())
+        self._kill_at = request.deadline - min(KILL_SECONDS_MAX, max(KILL_SECONDS_MIN, left * KILL_SHARE))
+        number = SIGTERM if request.at_once else self._notice_signal
+        if first:
+            self._say(f"{request.why}; the command has {max(0.0, self._kill_at - time.time()):.0f} s to exit")
+        if number is not None and (first or request.at_once) and number != self._stop_signal:
+            self._stop_with(number)
+        self.stopping = True
+
+    def _stop_with(self, number: int) -> None:
+        self.stopping, self._stop_signal, self._signalled = True, number, set()
+        self._signal_new(ProcessTree())
+
+    def _signal_new(self, tree: ProcessTree) -> None:
+        """Send the stop signal to the processes that have not had it, such as a trainer whose shell has just died."""
+        if (number := self._stop_signal) is not None:
+            recipients = {pid for root in self._roots(tree) for pid in tree.recipients(root, number)}
+            self._send(number, sorted(recipients - self._signalled))
+            self._signalled |= recipients
+
+    def _roots(self, tree: ProcessTree) -> list[int]:
+        """Return the command or, once it has exited, the processes that it left behind."""
+        if self._code is None:
+            return [self._pid]
+        return [child.pid for child in tree.children(os.getpid()) if child.session not in self.agents]
+
+    def _await_orphans(self, requested: Callable[[], StopRequest | None]) -> None:
+        """Wait for processes that outlive the command, because they may still be saving.
+
+        They are the trainer below a shell that the signal killed, or the workers of a killed torchrun, which have
+        sessions of their own. After a success they are daemons that the user wants, and are left alone.
+        """
+        failed = bool(self._code) or self.stopping
+        until = time.monotonic() + (ORPHANS_SECONDS if failed else HELPERS_SECONDS)
+        patient = self.stopping or self._interrupted  # the sender of the signal decides how long a save may take
+        if failed and not patient:
+            self._stop_signal = SIGTERM
+        while roots := self._roots(tree := ProcessTree()):
+            self._signal_new(tree)
+            if time.monotonic() > until and not patient:
+                if not failed:
+                    self._say(f"the command left process {roots[0]} running; its later writes are not protected")
+                    return
+                self._send(SIGKILL, roots)
+            self._step(requested)
+
+    def _reap(self) -> None:
+        with suppress(ChildProcessError):
+            while (ended := os.waitpid(-1, os.WNOHANG))[0]:
+                if ended[0] == self._pid and self._code is None:
+                    code = os.waitstatus_to_exitcode(ended[1])
+                    self._code = code if code >= 0 else 128 - code
+
+    @staticmethod
+    def _send(number: int, pids: Sequence[int]) -> None:
+        for pid in pids:
+            with suppress(ProcessLookupError, PermissionError):
+                os.kill(pid, number)
+
+    @contextmanager
+    def interruptible(self) -> Iterator[None]:
+        """Let Ctrl-C raise KeyboardInterrupt, if there is a terminal. A scheduler's signal must not end the flush."""
+        before = signal.signal(SIGINT, signal.default_int_handler if _has_terminal() else self._catch)
+        try:
+            yield
+        finally:
+            signal.signal(SIGINT, before)
+
+
+@contextmanager
+def _masked(how: int, numbers: set[signal.Signals]) -> Iterator[None]:
+    before = signal.pthread_sigmask(how, numbers)
+    try:
+        yield
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, before)
+
+
+def _prepare_child(prctl: Callable[..., int]) -> None:
+    """Runs between fork and exec. If the supervisor is killed, the command must not go on writing without a lease."""
+    prctl(PR_SET_PDEATHSIG, SIGTERM, 0, 0, 0)
+    for number in FORWARDED:
+        if signal.getsignal(number) != signal.SIG_IGN:
+            signal.signal(number, signal.SIG_DFL)
+    signal.pthread_sigmask(signal.SIG_SETMASK, ())
+
+
+def _has_terminal() -> bool:
+    try:
+        os.close(os.open("/dev/tty", os.O_RDONLY | os.O_NOCTTY | os.O_NONBLOCK))
+    except OSError:
+        return False
+    return True

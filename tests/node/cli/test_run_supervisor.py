@@ -1,0 +1,133 @@
+"""Tests the supervisor of `spore run` with real processes, signals and terminals, but without an agent."""
+
+from __future__ import annotations
+
+import os
+import pty
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from tests.support.paths import ROOT
+
+# NOTICE_SIGNAL NOTICE_FILE COMMAND...; the file holds the seconds that a notice leaves.
+SUPERVISE = """
+import os, sys, time
+from node.workflows.run.supervisor import StopRequest, Supervisor
+notices = []
+def requested():
+    if not notices and os.path.exists(sys.argv[2]):
+        notices.append(StopRequest(time.time() + float(open(sys.argv[2]).read()), "notice"))
+    return notices[0] if notices else None
+ending = Supervisor(int(sys.argv[1]) or None, lambda text: None).run(sys.argv[3:], os.environ, requested)
+print("ended", ending.code, "preempted" * ending.preempted + "interrupted" * ending.interrupted, flush=True)
+"""
+# Prints each of the named signals. After the last name's signal it waits for duplicates, and exits 0.
+TRAINER = """
+import os, signal, sys, time
+got = []
+for name in sys.argv[1:]:
+    signal.signal(getattr(signal, name), lambda number, _: got.append(os.write(1, b"got %d\\n" % number) and number))
+print("ready", flush=True)
+while getattr(signal, sys.argv[-1]) not in got:
+    time.sleep(0.01)
+time.sleep(0.3)
+print("saved", flush=True)
+"""
+PYTHON = [sys.executable, "-S", "-c"]
+# Like torchrun: workers get sessions of their own, and SIGUSR1 would kill it.
+LAUNCHER = "import subprocess, sys; sys.exit(subprocess.call(sys.argv[1:], start_new_session=True))"
+SHELL = ["bash", "-c", '"$@"; echo next line', "-"]
+
+
+def trainer(*names: str) -> list[str]:
+    return [*PYTHON, TRAINER, *names]
+
+
+@contextmanager
+def supervised(command: list[str], notice: Path, number: int = signal.SIGTERM) -> Iterator[subprocess.Popen[str]]:
+    words = [*PYTHON, SUPERVISE, str(int(number)), str(notice), *command]
+    with subprocess.Popen(words, cwd=ROOT, stdout=subprocess.PIPE, text=True, start_new_session=True) as process:
+        try:
+            assert process.stdout.readline() == "ready\n"
+            yield process
+        finally:
+            process.kill()
+
+
+def rest(process: subprocess.Popen[str]) -> list[str]:
+    return [line.strip() for line in process.stdout]
+
+
+@pytest.mark.parametrize(
+    ("wrapper", "number", "code"),
+    [([], signal.SIGTERM, 0), (SHELL, signal.SIGTERM, 143), ([*PYTHON, LAUNCHER], signal.SIGTERM, 143)],
+    ids=["alone", "below a shell", "in its own session"],
+)
+def test_a_signal_to_the_whole_group_reaches_the_trainer_once_and_its_save_is_awaited(
+    tmp_path: Path, wrapper: list[str], number: signal.Signals, code: int
+) -> None:
+    with supervised([*wrapper, *trainer(number.name)], tmp_path / "notice") as process:
+        os.killpg(process.pid, number)
+        assert rest(process) == [f"got {number:d}", "saved", f"ended {code} preempted"]
+
+
+def test_sigint_reaches_a_trainer_whose_shell_would_wait_for_it(tmp_path: Path) -> None:
+    with supervised([*SHELL, *trainer("SIGINT")], tmp_path / "notice") as process:
+        process.send_signal(signal.SIGINT)
+        said = rest(process)
+        assert (said[:2], said[-1].split()[-1]) == (["got 2", "saved"], "preempted")
+
+
+def test_user_signals_pass_a_launcher_that_they_would_kill(tmp_path: Path) -> None:
+    with supervised([*PYTHON, LAUNCHER, *trainer("SIGUSR2", "SIGUSR1")], tmp_path / "notice") as process:
+        process.send_signal(signal.SIGUSR2)
+        assert process.stdout.readline() == "got 12\n"
+        process.send_signal(signal.SIGUSR1)
+        assert rest(process) == ["got 10", "saved", "ended 0 preempted"]
+
+
+def test_sigusr1_becomes_the_notice_signal_if_nothing_handles_it(tmp_path: Path) -> None:
+    with supervised(trainer("SIGTERM"), tmp_path / "notice") as process:
+        process.send_signal(signal.SIGUSR1)
+        assert rest(process) == ["got 15", "saved", "ended 0 preempted"]
+
+
+@pytest.mark.parametrize(
+    ("number", "seconds", "said"),
+    [(signal.SIGUSR2, 600, ["got 12", "saved", "ended 0 preempted"]), (0, 0, ["ended 137 preempted"])],
+    ids=["saves", "is killed before the deadline"],
+)
+def test_a_notice_becomes_the_chosen_signal(tmp_path: Path, number: int, seconds: int, said: list[str]) -> None:
+    with supervised(trainer("SIGUSR2"), tmp_path / "notice", number) as process:
+        (tmp_path / "coming").write_text(str(seconds))
+        (tmp_path / "coming").rename(tmp_path / "notice")
+        assert rest(process) == said
+
+
+def test_the_workers_of_a_crashed_launcher_are_stopped(tmp_path: Path) -> None:
+    with supervised([*PYTHON, LAUNCHER, *trainer("SIGTERM")], tmp_path / "notice") as process:
+        os.kill(int(Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text()), signal.SIGKILL)
+        assert rest(process) == ["got 15", "saved", "ended 137"]
+
+
+def test_the_command_does_not_outlive_a_killed_supervisor(tmp_path: Path) -> None:
+    with supervised(trainer("SIGTERM"), tmp_path / "notice") as process:
+        process.kill()
+        assert rest(process) == ["got 15", "saved"]
+
+
+def test_ctrl_c_reaches_the_command_once_and_is_no_preemption(tmp_path: Path) -> None:
+    ours, theirs = pty.openpty()
+    words = ["setsid", "--ctty", *PYTHON, SUPERVISE, "15", str(tmp_path / "notice"), *trainer("SIGINT")]
+    with subprocess.Popen(words, cwd=ROOT, stdin=theirs, stdout=subprocess.PIPE, text=True) as process:
+        assert process.stdout.readline() == "ready\n"
+        os.write(ours, b"\x03")
+        assert rest(process) == ["got 2", "saved", "ended 0 interrupted"]
+    os.close(ours)
+    os.close(theirs)
