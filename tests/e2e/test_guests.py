@@ -31,7 +31,8 @@ PAIR = {name: HOSTS[name] for name in "ab"}
 def guest_token(fleet: LocalFleet, *scope: str) -> str:
     """Create a token as soon as the issuer knows that every member enforces scopes."""
     arguments = ("token", "--guest", "--uses", "2", *scope)
-    return str(fleet.until(lambda: fleet.spore("a", *arguments, check=False).stdout.strip(), "a makes a guest token"))
+    made = fleet.until(lambda: fleet.spore("a", *arguments, check=False).stdout, "a makes a guest token")
+    return str(made).strip()
 
 
 def join(fleet: LocalFleet, token: str, name: str) -> None:
