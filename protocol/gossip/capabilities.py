@@ -28,10 +28,7 @@ from protocol.values import NodeId, Record, text_in
 
 STREAMS = "streams"  # it stores the parts of composite artifacts
 GUESTS = "guests"  # it enforces the scopes of guests
-FEATURES = (
-    GUESTS,
-    STREAMS,
-)  # of this release
+FEATURES = (GUESTS, STREAMS)  # of this release
 PATIENCE_MS = 10_000  # the record of a member that has just started arrives within seconds
 
 

@@ -65,8 +65,8 @@ RESOURCE_MUTANTS: tuple[Mutant, ...] = (
         FILLING,
         "requests the same content twice in one offer",
         "protocol/transfers/inbound.py",
-        "            verdict = m.BUSY if record.digest in coming else self._verdict(record)",
-        "            verdict = self._verdict(record)",
+        "            verdict = m.BUSY if record.digest in coming else self._verdict(record, record.digest in unproven)",
+        "            verdict = self._verdict(record, record.digest in unproven)",
         "tests/protocol/core/test_receiving.py",
     ),
     Mutant(

@@ -31,6 +31,7 @@ from datapath import DATAPATH_MUTANTS
 from deltas import DELTA_MUTANTS
 from features import FEATURE_MUTANTS
 from gossip import GOSSIP_MUTANTS
+from guests import GUEST_MUTANTS
 from mirrors import MIRROR_MUTANTS
 from mutant import Mutant
 from names import NAME_MUTANTS
@@ -51,6 +52,7 @@ ALL = (
     *FEATURE_MUTANTS,
     *AGREEMENT_MUTANTS,
     *ROLLOUT_MUTANTS,
+    *GUEST_MUTANTS,
     *SPOT_MUTANTS,
     *SWARM_MUTANTS,
     *SPECULATIVE_MUTANTS,
