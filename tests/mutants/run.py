@@ -29,6 +29,7 @@ from corruption import CORRUPTION_MUTANTS
 from data_loss import DATA_LOSS_MUTANTS
 from datapath import DATAPATH_MUTANTS
 from deltas import DELTA_MUTANTS
+from enrollment import ENROLLMENT_MUTANTS
 from features import FEATURE_MUTANTS
 from gossip import GOSSIP_MUTANTS
 from guests import GUEST_MUTANTS
@@ -50,6 +51,7 @@ ALL = (
     *RESOURCE_MUTANTS,
     *GOSSIP_MUTANTS,
     *FEATURE_MUTANTS,
+    *ENROLLMENT_MUTANTS,
     *AGREEMENT_MUTANTS,
     *ROLLOUT_MUTANTS,
     *GUEST_MUTANTS,

@@ -353,7 +353,7 @@ class FakeApi:
         for row in self.verify_rows:
             yield row
 
-    async def token(self, ttl_seconds: float, uses: int, ephemeral: bool) -> JsonObject:
+    async def token(self, ttl_seconds: float, uses: int, ephemeral: bool, **scope: object) -> JsonObject:
         self._enter("token", (ttl_seconds, uses, ephemeral))
         return {"token": "spore1-word", "expires_at": 1_700_000_000.0, "uses": uses, "ephemeral": ephemeral}
 

@@ -69,7 +69,7 @@ def _unreachable(facts: Fields, peers: Sequence[Fields]) -> Iterator[str]:
         who = ", ".join(away) if len(away) <= NAMED_MAX else counted(len(away), "node")
         yield f"no answer from {who}; see `spore peers`"
     elif facts["members"]["alive"] < 2:
-        yield "there is no other node to store copies; add one with `spore token`"
+        yield "there is no other node to store copies; add one with `spore invite`"
 
 
 def _faults(facts: Fields) -> Iterator[str]:
