@@ -48,6 +48,7 @@ from node.runtime.store_monitor import HANG_SECONDS, StoreMonitor
 from node.runtime.wal_index import PendingEntries
 from node.streams.registry import Streams
 from node.transfer.job_watcher import JobWatcher
+from node.watch.service import Watches
 from protocol import effects as f
 from protocol import events as e
 from protocol.core import NodeCore
@@ -99,6 +100,7 @@ class Agent(AgentContext):
         self.runs = RunLeases(self)
         self.external = BackupScheduler(self)
         self.streams = Streams(self)
+        self.watches = Watches(self, self.streams)
         self.tunnels = Tunnels(self)
         self.deliveries = Deliveries(self)
         self.speculative_uploader = SpeculativeUploader(self)
@@ -127,6 +129,7 @@ class Agent(AgentContext):
         self.external.buckets.follow_fleet()
         self.speculative_uploader.start()
         await self.ingestor.start()
+        await self.watches.start()
         self.enrollment.start()
         self.spawn(self.persist(self.streams.collect_abandoned), permanent="periodic: collect_abandoned")
         if declaration := self.core.capabilities.declaration():

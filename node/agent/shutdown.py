@@ -131,7 +131,10 @@ class FinalFlush:
         linger_seconds = 0.0 if agent.runs.writers_ended else agent.fleet.routing_for(agent.node).linger_seconds
         quiet_seconds = math.inf if more_may_come else linger_seconds
         await within(agent, until - self._backlog_seconds(), self._await_runs)
-        while self._has_takers() and time.time() - max(began, await last_written(agent.ingestor)) < quiet_seconds:
+        while self._has_takers():
+            written = max(began, agent.watches.written_at(), await last_written(agent.ingestor))
+            if time.time() - written >= quiet_seconds:
+                return
             if agent.loop.time() + self._backlog_seconds() >= until:
                 return
             await asyncio.sleep(LINGER_SECONDS)

@@ -28,6 +28,7 @@ from node.api.handlers.tokens import TokenHandler
 from node.api.handlers.transport import TransportHandler
 from node.api.handlers.trash import TrashHandler
 from node.api.handlers.unprotected import UnprotectedHandler
+from node.api.handlers.watch import WatchHandler
 from node.ipc.folder_names import record_name
 from node.ipc.interface import AgentApi, JsonObject
 from node.ipc.requests import ROUTES
@@ -68,6 +69,7 @@ class Service(AgentApi):
             "transport": transport,
             "trash": TrashHandler(agent, self._put),
             "unprotected": unprotected,
+            "watch": WatchHandler(agent),
         }
         self.status, self.peers, self.events = status.status, status.peers, status.events
         self.risk, self.progress, self.safe = risk.risk, progress.progress, safety.safe

@@ -21,6 +21,7 @@ from protocol.errors import Code
 # The sections of `spore --help`. Each command is defined in the module of its name in `node.cli.cmd`.
 GROUPS = {
     "Everyday": ("status", "put", "get", "ls", "where", "safe", "ui"),
+    "Directories": ("watch", "unwatch", "restore"),
     "Artifacts": ("risk", "wait", "flush", "versions", "find", "rm", "undelete"),
     "Copying": ("sync", "broadcast", "transfer", "mirror", "mirrors", "fetch", "send", "limit", "lend"),
     "Placement": ("plan", "pin", "unpin", "age", "recommend"),

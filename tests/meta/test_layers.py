@@ -47,7 +47,7 @@ LAYERS = {
     "storage": """
         files mounts errors portable
         archive
-        wal manifest blobstore
+        wal manifest blobstore snapshots
         offline_disk
     """,
     "simulations": """
@@ -73,7 +73,7 @@ LAYERS = {
         runtime
         enrollment objectstore dbsearch preemption streams
         mirror
-        transfer
+        transfer watch
         backup
         agent
         api

@@ -42,8 +42,10 @@ class UnprotectedHandler:
         if watcher is None:  # the agent is starting
             return NOT_SCANNED, []
         found = await watcher.unprotected.now(watcher.rescan if scan else None)
-        sums: r.Unprotected = {"files": found.files, "bytes": found.size_bytes, "complete": found.complete}
-        return sums, found.groups[:ROWS_MAX]
+        watched = self.agent.watches.unprotected()
+        files = found.files + len(watched)
+        sums: r.Unprotected = {"files": files, "bytes": found.size_bytes, "complete": found.complete}
+        return sums, [*found.groups, *watched][:ROWS_MAX]
 
     def _group(self, group: Group, line: str) -> r.UnprotectedGroup:
         row: r.UnprotectedGroup = {
