@@ -402,6 +402,7 @@ class NodeCore:
         """Record a verified backup, but only on a node without peers: no other node relies on one to delete data."""
         if self.backlog.is_alone:
             self.backlog.backups.on_verified(event)
+            self.backlog.answer_backed_up()
 
     def _refetch(self, rows: Rows) -> None:
         """Fetch a lost or damaged local copy again, but only if the other copies are too few."""

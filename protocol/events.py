@@ -83,6 +83,14 @@ class Inherit:
 
 
 @dataclass(frozen=True, slots=True)
+class AdoptRecords:
+    """Commit retirements, and parts and indexes whose content the fleet or this node's bucket already has."""
+
+    request: int
+    records: tuple[Record, ...]
+
+
+@dataclass(frozen=True, slots=True)
 class Adopt:
     """Replicate an artifact from an offline data directory or a backup, if the fleet lacks it.
 
@@ -448,6 +456,7 @@ Event = (
     | Put
     | Inherit
     | Adopt
+    | AdoptRecords
     | Remove
     | Follow
     | Declare

@@ -233,6 +233,7 @@ class Deletions:
         if self.ctx.now_ms < self._backed_up_due_ms or not self.backlog.is_alone:
             return
         self._backed_up_due_ms = self.ctx.now_ms + BACKED_UP_MS
+        self.backlog.settle_backed_up()
         for digest in dict.fromkeys(pending.record.digest for pending in self.backlog.open.values() if pending.removed):
             if self._is_backed_up(digest):
                 self._drop_backed_up(digest)

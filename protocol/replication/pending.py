@@ -19,6 +19,7 @@ from protocol.effects import Answer
 from protocol.errors import NO_REASON, Code, Reason, code_in
 from protocol.gossip.members import Membership
 from protocol.multimap import Multimap
+from protocol.names import called, is_composite
 from protocol.placement.ranking import PlacementCandidate, PlacementCandidates, Pool, durable, pool, unranked
 from protocol.replication.backups import Backups
 from protocol.replication.conflicts import logged_as
@@ -229,6 +230,26 @@ class ReplicationBacklog:
         """Whether this node has no peers and a bucket has the version, so that its data need not be kept here."""
         return self.is_alone and self.backups.has(record)
 
+    def settle_backed_up(self) -> None:
+        """End the replication of new parts that the bucket of a node without peers has."""
+        parts = [p for p in self.open.values() if p.knowing is not None and is_composite(p.record.name)]
+        for pending in parts:
+            if self.is_backed_up(pending.record) and self.drop(pending.record.key):
+                self.settled(pending)
+
+    def answer_backed_up(self) -> None:
+        for digest in list(self._waits):
+            self._answer_waits(digest)
+
+    def is_stream_awaited(self, stream: str) -> bool:
+        """Whether a request waits for the configured copies of a part of this stream."""
+        waits = (wait for some in self._waits.values() for wait in some.values() if not wait.copies)
+        return any(is_composite(wait.record.name) and called(wait.record.name) == stream for wait in waits)
+
+    def _satisfies(self, wait: Wait) -> bool:
+        in_bucket = not wait.copies and is_composite(wait.record.name) and self.is_backed_up(wait.record)
+        return in_bucket or self.enough(wait.record, wait.copies, wait.domains)
+
     def was_sent(self, record: Record) -> bool:
         """Whether the manifest shows this data on another store that is still up or received it after the put.
 
@@ -355,7 +376,7 @@ class ReplicationBacklog:
 
     def wait(self, wait: Wait) -> None:
         """Answer a request once its artifact has enough remote copies, or with an error at its deadline."""
-        if self.enough(wait.record, wait.copies, wait.domains):
+        if self._satisfies(wait):
             self._answer(wait, NO_REASON)
         elif len(self._wait_digest) >= WAITS_MAX:
             self._answer(wait, Reason(Code.LIMIT_EXCEEDED, f"{WAITS_MAX} requests are awaiting copies; retry later"))
@@ -411,7 +432,7 @@ class ReplicationBacklog:
 
     def _answer_waits(self, digest: Digest) -> None:
         for wait in list(self._waits.get(digest, {}).values()):
-            if self.enough(wait.record, wait.copies, wait.domains):
+            if self._satisfies(wait):
                 self.cancel(wait.request)
                 self._answer(wait, NO_REASON)
 

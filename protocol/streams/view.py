@@ -110,23 +110,26 @@ class StreamView:
         return {held.store for held in self.backlog.copies_of(digest) if self.members.counts(held.node, held.store)}
 
     def is_available(self, index: Record) -> bool:
-        """Whether a snapshot can be assembled now, from this node and the nodes that are alive."""
+        """Whether a snapshot can be assembled now, from this node, the nodes that are alive or a lone node's bucket."""
         records = self.whole(index)
-        return records is not None and all(self._is_reachable(record.digest) for record in records)
+        return records is not None and all(self.is_reachable(r.digest) or self.backlog.is_backed_up(r) for r in records)
 
-    def _is_reachable(self, digest: Digest) -> bool:
+    def is_reachable(self, digest: Digest) -> bool:
+        """Whether this node or one that is alive has some content."""
         holders = (held.node for held in self.backlog.copies_of(digest) if self.members.counts(held.node, held.store))
         return self.backlog.has_bytes(digest) or any(map(self.members.is_alive, holders))
 
     def is_recoverable(self, index: Record) -> bool:
-        """Whether a snapshot could be assembled if every persistent node came back."""
-        records = self.whole(index)
-        return records is not None and all(map(self._may_return, records))
+        """Whether a snapshot could be assembled if every persistent node came back, or a backup may have it."""
+        records, fleet = self.whole(index), self.ctx.fleet
+        routings = (self.ctx.routing, fleet.routing, *map(fleet.routing_for, fleet.hosts))
+        has_backups = any(routing.allowed_external_storage for routing in routings)
+        return records is not None and (has_backups or all(map(self._may_return, records)))
 
     def _may_return(self, record: Record) -> bool:
         members, holders = self.members, [held.node for held in self.backlog.copies_of(record.digest)]
         expected = (node for node in holders if node not in members.removed)
-        if self.backlog.has_bytes(record.digest) or self.backlog.is_backed_up(record):
+        if self.backlog.has_bytes(record.digest):
             return True
         return any(members.is_around(node) or not members.is_ephemeral(node) for node in expected)
 
