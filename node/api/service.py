@@ -20,6 +20,7 @@ from node.api.handlers.put import PutHandler
 from node.api.handlers.removal import RemovalHandler
 from node.api.handlers.resolve import ResolveHandler
 from node.api.handlers.risk import RiskHandler
+from node.api.handlers.runs import RunsHandler
 from node.api.handlers.safety import SafetyHandler
 from node.api.handlers.status import StatusHandler
 from node.api.handlers.sync import SyncHandler
@@ -45,7 +46,8 @@ class Service(AgentApi):
         transport, risk, progress = TransportHandler(agent), RiskHandler(agent), ProgressHandler(agent)
         listing, safety = ListingHandler(agent, transport), SafetyHandler(agent, policy, unprotected)
         status = StatusHandler(agent, policy, conflict, unprotected, transport, notices)
-        self._put = PutHandler(agent, policy)
+        self._put, runs = PutHandler(agent, policy), RunsHandler(agent, notices)
+        self.runs = runs.runs
         self._handlers = {
             "broadcast": BroadcastHandler(agent, policy),
             "config": ConfigHandler(agent),
@@ -61,6 +63,7 @@ class Service(AgentApi):
             "removal": RemovalHandler(agent),
             "resolve": ResolveHandler(agent),
             "risk": risk,
+            "runs": runs,
             "safety": safety,
             "status": status,
             "sync": SyncHandler(agent),

@@ -22,6 +22,7 @@ from protocol.errors import Code
 GROUPS = {
     "Everyday": ("status", "put", "get", "ls", "where", "safe", "ui"),
     "Directories": ("watch", "unwatch", "restore"),
+    "Training": ("run", "runs"),
     "Artifacts": ("risk", "wait", "flush", "versions", "find", "rm", "undelete"),
     "Copying": ("sync", "broadcast", "transfer", "mirror", "mirrors", "fetch", "send", "limit", "lend"),
     "Placement": ("plan", "pin", "unpin", "age", "recommend"),

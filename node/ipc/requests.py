@@ -155,6 +155,17 @@ ROUTES: Mapping[str, Route] = {
         {"copies": _COPIES, "deadline_seconds": Argument(float, 3600.0, SECONDS_MAX), "undo": _FLAG},
         owners_only=True,
     ),
+    "runs": Route("runs", {}),
+    "run_state": Route("runs", {"run": _TEXT, "timeout_seconds": _SECONDS}),
+    "run_begin": Route("runs", {"run": _TEXT, "token": _TEXT}),
+    "run_hold": Route(
+        "runs", {"run": _TEXT, "token": _TEXT, "stopping": _FLAG, "deadline": Argument(float, 0.0, 1e12)}
+    ),
+    "run_end": Route(
+        "runs",
+        {"run": _TEXT, "token": _TEXT, "state": _TEXT, "exit_code": Argument(int, 0, 255), "last": _FLAG},
+        takes_user=True,
+    ),
     "progress": Route("progress", {"name": _WORD, "copies": _COPIES}),
     "plan": Route("policy", {"name": _TEXT}),
     "age": Route("policy", {"glob": _GLOB}),
