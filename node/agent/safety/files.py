@@ -1,7 +1,7 @@
 """Finds local files that are not recorded as artifact versions, and would be lost with this machine.
 
-It covers the storage root and the mirror workspace. A file is reported as pending if its ingestion has not finished or
-has failed, and as unprotected if it cannot become an artifact under the current configuration.
+It covers the storage root, watched directories and the mirror workspace. A file is reported as pending if its ingestion
+has not finished or has failed, and as unprotected if it cannot become an artifact under the current configuration.
 """
 
 from __future__ import annotations
@@ -42,6 +42,7 @@ class FileCheck:
         self.complete = False
         self.directories: list[str] = []  # the directories that the check covers
         self._failed: dict[str, Reason] = {}
+        self._watched: list[Group] = []  # what cannot be read in watched directories
 
     def recount(self, until: float) -> None:
         """Make file scans reread every directory instead of using their cache, until monotonic time `until`."""
@@ -50,8 +51,15 @@ class FileCheck:
 
     async def ingest(self, until: float, *, unfinished: bool) -> None:
         """Hash and record all files written before this check began, and await the commit, by loop time `until`."""
+        watches = self._agent.watches
+        self.directories = [str(self._agent.store.root), *watches.directories()]
+        _, behind = await asyncio.gather(self._ingest_root(until, unfinished), watches.snapshot_all(until, unfinished))
+        self.pending |= {group.example: group.why for group in behind if group.reason in IN_PROGRESS}
+        self._watched = [group for group in behind if group.reason not in IN_PROGRESS]
+        self.represented += watches.digests()
+
+    async def _ingest_root(self, until: float, unfinished: bool) -> None:
         agent, ingestor = self._agent, self._agent.ingestor
-        self.directories = [str(agent.store.root)]
         while True:
             with ingestor.failures.recording() as failures:
                 self.pending = await ingest_barrier(ingestor, until, unfinished=unfinished)
@@ -93,6 +101,7 @@ class FileCheck:
         found = [group for group in found if group.reason not in IN_PROGRESS]  # `pending` has those that matter
         named = {group.folder for group in found if group.reason in ("refused", "unreadable")}
         found += [_alone(path, why, 0) for path, why in self._failed.items() if path.rpartition("/")[0] not in named]
+        found += self._watched
         self.groups = [group for group in found if everywhere or group.reason in ("refused", "unreadable")]
         self.complete = fresh and in_workspace is not None and (watcher.unprotected.complete or not everywhere)
 

@@ -85,7 +85,9 @@ class SafetyHandler:
 
     async def flush(self, deadline_seconds: float) -> r.Flush:
         until_ms = self.agent.now_ms() + int(deadline_seconds * 1000)
-        late = await self._ingest_pending(deadline_seconds)
+        watched = self.agent.watches.snapshot_all(self.agent.loop.time() + deadline_seconds * INGEST_SHARE, False)
+        late, behind = await asyncio.gather(self._ingest_pending(deadline_seconds), watched)
+        late |= {group.example: group.why for group in behind if group.reason in ("waiting", "refused")}
         answer = await self.agent.ask(lambda number: e.Flush(number, until_ms, leave=False))
         at_risk = totals(()) if answer.durable else self._at_risk()
         return {"durable": answer.durable and not late, "at_risk": at_risk, "why": answer.error or late_reason(late)}

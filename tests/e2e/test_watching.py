@@ -1,0 +1,126 @@
+"""Watches and restores a user's directory on real agents."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import sqlite3
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from node.demo.local_fleet import LocalFleet
+from node.ipc.errors import CommandError
+from node.workflows.restore import Restored, restore
+from protocol.errors import Code
+from tests.support.agents import GENEROUS_SECONDS, HOSTS, logged, running, started, stopped
+from tests.support.trees import contents, save_checkpoint, write
+
+pytestmark = pytest.mark.system
+LARGE = 5 << 20
+
+
+def snapshot(fleet: LocalFleet, node: str, name: str = "run") -> dict[str, Any]:
+    taken: dict[str, Any] = fleet.ask(node, "snapshot", name=name, timeout_seconds=GENEROUS_SECONDS)
+    assert taken["durable"], taken
+    return taken
+
+
+def restored(fleet: LocalFleet, node: str, target: Path, newest: dict[str, Any], **options: Any) -> Restored:
+    """Restore once the node has heard of a snapshot and of its copies."""
+
+    def is_known() -> bool:
+        rows = fleet.ask(node, "snapshots", name=newest["name"]) if fleet.ask(node, "watches") else []
+        return any(row["snapshot"] == newest["snapshot"] and row["available"] for row in rows)
+
+    fleet.until(is_known, f"{node} knows the snapshot", GENEROUS_SECONDS)
+    return restore(fleet.nodes[node].folder, newest["name"], target, **options)
+
+
+def stored_bytes(fleet: LocalFleet, node: str) -> int:
+    sizes = {}
+    for folder, _, names in os.walk(fleet.nodes[node].root):
+        for name in names:
+            try:
+                status = os.lstat(f"{folder}/{name}")
+            except FileNotFoundError:
+                continue
+            sizes[status.st_ino] = status.st_size
+    return sum(sizes.values())
+
+
+def project(top: Path) -> Path:
+    for number in range(200):
+        write(top / f"samples/{number // 50}/{number}.npz", os.urandom(500))
+    write(top / "table/old.parquet", b"old rows")
+    write(top / "run.sh", "#!/bin/sh\n").chmod(0o755)
+    write(top / ".env", "TOKEN=1")
+    write(top / "__pycache__/train.pyc")
+    (top / "empty").mkdir()
+    (top / "best").symlink_to("checkpoint-1")
+    save_checkpoint(top, 1, LARGE)
+    return top
+
+
+def test_a_project_moves_to_another_machine_and_continues(tmp_path: Path) -> None:
+    here, there = project(tmp_path / "outputs"), tmp_path / "there"
+    with running({**HOSTS, "d": {"excluded": True}}) as fleet, closing(sqlite3.connect(here / "games.db")) as games:
+        games.executescript("PRAGMA journal_mode=WAL; CREATE TABLE games(id); INSERT INTO games VALUES (7)")
+        assert ".env" in fleet.spore("a", "watch", str(here), "--name", "run", "--wait").stdout
+        logged(fleet, "a", ".env", "secret")
+
+        # Without any request, a save is snapshotted; a torn one is not, and the node is then not safe.
+        save_checkpoint(here, 2, LARGE)
+        fleet.until(lambda: fleet.ask("a", "watches")[0]["step"] == 2, "the save is in a snapshot", GENEROUS_SECONDS)
+        torn = save_checkpoint(here, 3, finish=False)
+        (here / "table/old.parquet").unlink()
+        write(here / "table/new.parquet", b"new rows")
+        assert [row["path"] for row in snapshot(fleet, "a")["pending"]] == ["checkpoint-3"]
+        assert [row["name"] for row in fleet.ask("a", "safe", deadline_seconds=20)["lost"]] == [str(torn)]
+        assert [group["example"] for group in fleet.ask("a", "unprotected")["groups"]] == [str(torn)]
+        shutil.rmtree(torn)
+        assert fleet.ask("a", "safe", deadline_seconds=GENEROUS_SECONDS)["safe"]
+
+        # The origin has deleted its copies, so only the audit shows that the holders are gone.
+        fleet.until(lambda: stored_bytes(fleet, "a") < LARGE, "a keeps no second copy", GENEROUS_SECONDS)
+        with stopped(fleet, "b", "c"):
+            assert not fleet.ask("a", "safe", deadline_seconds=1)["safe"]
+
+        # The watch survives a restart, and the final flush takes the last write.
+        fleet.kill("a")
+        write(here / "while-down.txt")
+        started(fleet, "a")
+        before = snapshot(fleet, "a")
+        assert before["files"] == 211
+        with pytest.raises(CommandError) as refusal:
+            fleet.ask("d", "watch", path=str(write(tmp_path / "other/file").parent), name="run")
+        assert refusal.value.code is Code.CONFLICT
+        write(here / "last.txt")
+        assert fleet.terminate("a") == 0
+        fleet.until(lambda: fleet.ask("d", "watches")[0]["files"] == 212, "d knows the last one", GENEROUS_SECONDS)
+
+        write(there / "run.sh", "mine")
+        result = restored(fleet, "d", there, fleet.ask("d", "watches")[0])
+        live = ("games.db", "games.db-wal", "games.db-shm")
+        assert contents(there, *live) == contents(here, ".env", "__pycache__", *live)
+        assert (result.step, result.set_aside, Path(result.aside, "run.sh").read_text()) == (2, ["run.sh"], "mine")
+        with closing(sqlite3.connect(there / "games.db")) as copy:
+            assert copy.execute("SELECT id FROM games").fetchall() == [(7,)]
+        again = json.loads(fleet.spore("d", "restore", "run", str(there), "--json").stdout)
+        assert (again["fetched_bytes"], again["set_aside"]) == (0, [])
+
+        # The new machine continues the stream, sends nothing twice, and prunes the old machine's snapshots.
+        held = stored_bytes(fleet, "b")
+        fleet.ask("d", "watch", path=str(there), name="run", keep_last=1)
+        assert snapshot(fleet, "d")["node"] == "d"
+        assert stored_bytes(fleet, "b") < held + 100_000
+        save_checkpoint(there, 4)
+        shutil.rmtree(there / "checkpoint-2")
+        newest = snapshot(fleet, "d")
+        fleet.until(lambda: stored_bytes(fleet, "b") < 1.5 * LARGE, "b deletes checkpoint-2", GENEROUS_SECONDS)
+        restored(fleet, "b", tmp_path / "third", newest)
+        assert contents(tmp_path / "third") == contents(there)
+        assert "no longer watched" in fleet.spore("d", "unwatch", str(there)).stdout
