@@ -104,12 +104,12 @@ class RunsHandler:
                 return news
             await asyncio.sleep(POLL_SECONDS * 2)
 
-    async def run_end(self, run: str, token: str, state: str, exit_code: int, last: bool) -> JsonObject:
+    async def run_end(self, run: str, token: str, state: str, exit_code: int, last: bool, user: int) -> JsonObject:
         """Release a lease. `last` announces that the caller stops the agent next, and that nothing else is running."""
         if state not in END_STATES:
             raise ApiError(f"run_end: 'state' must be one of {', '.join(END_STATES)}", EXIT_USAGE)
         await self.agent.runs.end(require_run_name(run), _token(token), state, exit_code)
-        self.agent.runs.writers_ended = last
+        self.agent.runs.writers_ended = last and not user
         return {"state": state}
 
     def _news(self, taken_by: str) -> RunNews:
