@@ -100,8 +100,11 @@ class Watches:
             raise ApiError(message, EXIT_USAGE, code=Code.PERMISSION_DENIED)
         return watch
 
-    async def watch(self, path: str, name: str, keep_last: int, user: int) -> Watch:
-        """Start watching a directory, or change `keep_last` of its watch. Raises ApiError and StoreError."""
+    async def watch(self, path: str, name: str, keep_last: int, user: int, force: bool = False) -> Watch:
+        """Start watching a directory, or change `keep_last` of its watch. Raises ApiError and StoreError.
+
+        With `force`, a directory that does not continue the name's snapshots adds its own beside them.
+        """
         path = await asyncio.to_thread(self._checked_directory, path, user)
         async with self._changing:
             if any(watch.registration.path == path for watch in self.active.values()):
@@ -116,7 +119,7 @@ class Watches:
             if len(self.active) >= WATCHES_MAX:
                 message = f"this node has {WATCHES_MAX} watches already; watch a common parent directory instead"
                 raise ApiError(message, code=Code.LIMIT_EXCEEDED)
-            registration = self._registration_for(path, short_name(name), user)
+            registration = self._registration_for(path, short_name(name), user, force)
             registration.active, registration.user = True, user
             registration.keep_last = keep_last or registration.keep_last
             self._registrations = [*(each for each in self._registrations if each is not registration), registration]
@@ -148,7 +151,7 @@ class Watches:
                 raise ApiError(f"{path} is inside {own}, where spore writes; watch a directory outside it", EXIT_USAGE)
         return str(real)
 
-    def _registration_for(self, path: str, name: str, user: int) -> Registration:
+    def _registration_for(self, path: str, name: str, user: int, force: bool) -> Registration:
         """Return the registration that continues the directory's stream, or a new one with an unused name."""
         for known in reversed(self._registrations):
             is_meant = known.path == path and name in ("", known.name) and user in (0, known.user)
@@ -168,11 +171,20 @@ class Watches:
                 raise ApiError(f"a watch's name has at most {NAME_BYTES_MAX} bytes", EXIT_USAGE, code=Code.INVALID_NAME)
             if not self._is_taken(candidate):
                 return Registration(candidate, path)
+        if force and name not in self.active and self._may_supersede(name, user):
+            return Registration(name, path, generation=self._next_generation(name))
         raise ApiError(
             f"{name} has the snapshots of another directory; choose another --name, or continue them after "
             f"`spore restore {name} {path}`",
             code=Code.CONFLICT,
         )
+
+    def _may_supersede(self, name: str, user: int) -> bool:
+        return all(Summary.of(index).allows(user) for index in snapshots_of(self._context.core.streams, name))
+
+    def _next_generation(self, name: str) -> int:
+        known = snapshots_of(self._context.core.streams, name)
+        return max((Summary.of(index).generation for index in known), default=0) + 1
 
     def _is_taken(self, name: str) -> bool:
         return name in self.active or bool(snapshots_of(self._context.core.streams, name))
@@ -202,9 +214,8 @@ class Watches:
         """Note that a snapshot was restored into a directory, so that a watch of it continues that snapshot."""
         path, name = await asyncio.to_thread(self._checked_directory, path, user), short_name(name)
         async with self._changing:
-            generations = (Summary.of(each).generation for each in snapshots_of(self._context.core.streams, name))
             new = Registration(name, path, user, keep_last=Summary.of(index).keep_last, parent=snapshot_id(index))
-            new.generation, new.restored_ns = max(generations, default=0) + 1, time.time_ns()
+            new.generation, new.restored_ns = self._next_generation(name), time.time_ns()
             if name in self.active and self.active[name].registration.path == path:
                 watch = self.find(name, user)
                 new.active, new.user, new.keep_last = True, watch.registration.user, watch.registration.keep_last

@@ -38,9 +38,9 @@ class WatchHandler:
 
     agent: Agent
 
-    async def watch(self, path: str, name: str, keep_last: int, user: int) -> JsonObject:
+    async def watch(self, path: str, name: str, keep_last: int, user: int, force: bool = False) -> JsonObject:
         try:
-            watch = await self.agent.watches.watch(path, name, keep_last, user)
+            watch = await self.agent.watches.watch(path, name, keep_last, user, force)
         except StoreError as error:
             raise ApiError(reason_of(error)) from error
         return self._row(watch.registration.name, user)

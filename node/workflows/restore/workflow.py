@@ -110,7 +110,7 @@ class _Job:
             oldest = moment(min(row["time"] for row in known))
             message = f"no snapshot of {self.name} matches; the oldest is from {oldest}, and --list shows all"
             raise CommandError(message, code=Code.NOT_FOUND)
-        if others := sorted({row["node"] for row in rows if row["line"] != rows[0]["line"]}):
+        if others := sorted({row["node"] for row in rows if row["line"] != rows[0]["line"] and row["available"]}):
             self.warn(
                 f"{', '.join(others)} watched another directory as {self.name}; this restores the one of "
                 f"{rows[0]['node']}, and --from NODE selects another"
