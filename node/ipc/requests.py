@@ -81,7 +81,9 @@ ROUTES: Mapping[str, Route] = {
             "timeout_seconds": _SECONDS,
         },
     ),
-    "watch": Route("watch", {"path": _TEXT, "name": _WORD, "keep_last": Argument(int, 0, 1_000)}, takes_user=True),
+    "watch": Route(
+        "watch", {"path": _TEXT, "name": _WORD, "keep_last": Argument(int, 0, 1_000), "force": _FLAG}, takes_user=True
+    ),
     "unwatch": Route("watch", {"name": _TEXT}, takes_user=True),
     "watches": Route("watch", {}, takes_user=True),
     "snapshot": Route("watch", {"name": _TEXT, "timeout_seconds": _SECONDS, "ended": _FLAG}, takes_user=True),
