@@ -15,8 +15,9 @@ from contextlib import closing, suppress
 from pathlib import Path
 
 from protocol.clock import stamp_ms
+from protocol.composites import RETIRED
 from protocol.effects import Entry, Inline
-from protocol.names import OWN_FOLDER, is_folder
+from protocol.names import INDEX_KIND, OWN_FOLDER, PART_KIND, is_composite, is_folder
 from protocol.values import Place, Record
 from storage.archive.tree import read_tree
 from storage.blobstore.folder_blob import FolderBlob
@@ -37,6 +38,7 @@ _HELD = f"""SELECT {RECORD_COLUMNS} FROM records AS held
     WHERE state = 0 AND digest <> zeroblob(32) AND digest IN (SELECT digest FROM places)
     AND NOT EXISTS (SELECT 1 FROM records WHERE name = held.name AND state = 1 AND hlc > held.hlc)
     ORDER BY row_number() OVER (PARTITION BY name ORDER BY hlc DESC, origin DESC), name"""
+_BELOW = f"SELECT {RECORD_COLUMNS} FROM records WHERE name > ? AND name < ? AND state = 0"
 
 
 class OfflineDisk:
@@ -47,6 +49,7 @@ class OfflineDisk:
         self.troubles: list[str] = []
         self._folder, self._root = folder, root
         self._log = {entry.record.key: entry for entry in self._entries(scratch)}
+        self._logged = {entry.record.digest: entry for entry in self._log.values()}  # for inherited parts
         self._manifest = self._opened(scratch)
 
     def close(self) -> None:
@@ -54,8 +57,9 @@ class OfflineDisk:
             self._manifest.close()
 
     def unreplicated(self) -> list[Record]:
-        """Return the records that the node had ingested but not replicated, newest first."""
-        return sorted((entry.record for entry in self._log.values()), key=lambda record: record.order, reverse=True)
+        """Return the records that the node had ingested but not replicated, newest first. See also `streams`."""
+        records = (entry.record for entry in self._log.values() if not is_composite(entry.record.name))
+        return sorted(records, key=lambda record: record.order, reverse=True)
 
     def held(self) -> Iterator[Record]:
         """Yield the records of stored content that is not pending in the WAL, including old versions and replicas."""
@@ -64,10 +68,22 @@ class OfflineDisk:
         try:
             for row in self._manifest.execute(_HELD):
                 record = record_of(row)
-                if record.key not in self._log:
+                if record.key not in self._log and not is_composite(record.name):
                     yield record
         except sqlite3.Error as error:
             self._damaged(error)
+
+    def streams(self) -> list[Record]:
+        """Return all parts, indexes and retirements that the node knew, whether or not it stored their content."""
+        known = {key: entry.record for key, entry in self._log.items() if is_composite(entry.record.name)}
+        with suppress(sqlite3.Error):  # `held` reports the error
+            for kind in (PART_KIND, INDEX_KIND, RETIRED) if self._manifest is not None else ():
+                rows = self._manifest.execute(_BELOW, (f"{kind}/", f"{kind}0"))
+                known |= {record.key: record for record in map(record_of, rows)}
+        return list(known.values())
+
+    def has_content(self, record: Record) -> bool:
+        return next(self._contents(record), None) is not None
 
     def heard_ms(self) -> int:
         """Return the time of the node's last manifest write, or 0. The node knew of deletions up to that time."""
@@ -90,7 +106,7 @@ class OfflineDisk:
                     yield FolderBlob(nowhere, content, tree, layout, lambda place, why: None)
 
     def _contents(self, record: Record) -> Iterator[Path | bytes]:
-        entry = self._log.get(record.key)
+        entry = self._log.get(record.key) or (self._logged.get(record.digest) if is_composite(record.name) else None)
         if entry is not None:
             yield entry.source.content if isinstance(entry.source, Inline) else self._root / entry.source.place.path
         with suppress(sqlite3.Error):  # `held` reports the error

@@ -54,9 +54,10 @@ class Backlog:
     def is_full(self) -> bool:
         return len(self.items) >= ITEMS_MAX
 
-    def add(self, record: Record, path: str) -> Item:
+    def add(self, record: Record, path: str, queued: bool = True) -> Item:
+        """Add a version. Unless `queued`, no worker gets it, and the caller sees to its upload."""
         if record.key not in self.items:
-            self.items[record.key] = Item(record, path)
+            self.items[record.key] = Item(record, path, running=not queued)
             self.now(self.items[record.key])
         return self.items[record.key]
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import json
 import secrets
-from collections.abc import Sequence
 from contextlib import suppress
 
 from node.backup.objects import Keys, has_record, metadata_of, record_in, version_in, version_of
@@ -18,45 +17,16 @@ from node.objectstore.bucket import Bucket
 from node.objectstore.copies import copy
 from node.objectstore.uploads import WHOLE_BYTES_MAX, upload
 from node.objectstore.values import BucketError, Info, InMemory, ObjectConflictError, ObjectMissingError, Source
-from protocol.chunks import CHUNK_BYTES, chunk_digest, chunk_length
-from protocol.names import is_folder
-from protocol.values import Digest, Record, State
+from protocol.names import is_composite, is_folder
+from protocol.values import Record, State
 from storage.archive.layout import read_listing
-from storage.blobstore.blobs import Blob
-from storage.errors import BlobChangedError
 
 RACES_MAX = 5  # consecutive races lost to other writers of a key; then the caller retries later
 STREAMS = 4  # per large version: enough for a fast link, and a crash loses only 32 MiB
 README = b"""Written by spore. Every object beside this folder is the newest version of its name; a folder is a tar.
 versions/ has the older ones, and may be emptied. `spore adopt` with the address of the folder above brings all back.
+streams/ has the snapshots of watched directories and live databases. Do not delete single objects there.
 """
-
-
-class CheckedBytes:
-    """A blob that verifies each chunk against the record before returning it, to detect bit rot."""
-
-    def __init__(self, blob: Blob, leaves: Sequence[Digest]) -> None:
-        self._blob, self._leaves = blob, leaves
-        self.size = blob.size
-
-    def read_into(self, view: memoryview, offset: int) -> int:
-        done, count = 0, max(0, min(len(view), self.size - offset))
-        while done < count:
-            index, skipped = divmod(offset + done, CHUNK_BYTES)
-            piece = self._chunk(index)[skipped : skipped + count - done]
-            view[done : done + len(piece)] = piece
-            done += len(piece)
-        return count
-
-    def check(self) -> None:
-        """Do nothing: each chunk was verified when it was read."""
-
-    def _chunk(self, index: int) -> memoryview:
-        chunk = memoryview(bytearray(chunk_length(self.size, index)))
-        self._blob.read_into(chunk, index * CHUNK_BYTES)
-        if chunk_digest(chunk) != self._leaves[index]:
-            raise BlobChangedError("its local file has changed")
-        return chunk
 
 
 class BucketCopy:
@@ -92,6 +62,7 @@ class BucketCopy:
 
     def put(self, record: Record, path: str, is_newest: bool, source: Source) -> str:
         """Upload a version. Return its URL once the bucket has verified the bytes and a lookup finds the version."""
+        assert not is_composite(record.name), "a part must never be stored under the name of its stream"
         newest = self.keys.newest(path, record)
         if not has_record(metadata_of(record)):
             self._create(self.keys.record(version_of(record)), note(record).encode())

@@ -19,6 +19,7 @@ from protocol.errors import NO_REASON, Reason
 from protocol.events import BackupVerified
 from protocol.fleet import ExternalStorage
 from protocol.maintenance.recommendations import ROWS_MAX, Advice, upload
+from protocol.names import INDEX_KIND, PART_KIND
 from protocol.placement.backup import key_of
 from protocol.values import OPEN_MARK, Batch, Record, State
 
@@ -71,14 +72,18 @@ class Buckets:
         return [storage for storage in storages if storage.url]
 
     def verified(self, pending: Sequence[Entry]) -> tuple[BackupVerified, ...]:
-        """Return, by bucket, the WAL entries already backed up. Used at startup, if this node has no peers."""
+        """Return, by bucket, the backed-up WAL entries and parts. Used at startup, if this node has no peers."""
         context = self._context
         buckets = [key_of(storage) for storage in self._configured()]
         if not (buckets and context.core.backlog.is_alone):
             return ()
-        keys = [entry.record.key for entry in pending]
+        found = []
         with closing(VerifiedCache(context.directory)) as cache:
-            return tuple(BackupVerified(each, tuple(key for key in keys if cache.has(each, key))) for each in buckets)
+            for each in buckets:
+                keys = [entry.record.key for entry in pending if cache.has(each, entry.record.key)]
+                keys += [key for kind in (PART_KIND, INDEX_KIND) for key in cache.below(each, kind)]
+                found.append(BackupVerified(each, tuple(keys)))
+        return tuple(found)
 
     async def _prepare(self) -> None:
         for why in (await self.broken_links()).values():

@@ -20,10 +20,11 @@ from node.ipc.interface import JsonObject
 from node.transports.ssh import reach
 from node.transports.subprocesses import ProgramFailedError, lacking
 from protocol import events as e
+from protocol.composites import EPOCH_RECORDS_MAX, RETIRED, retired_epoch
 from protocol.effects import Report
-from protocol.errors import NO_REASON, Code, Reason
+from protocol.errors import NO_REASON, Code, Reason, SporeError, reason_of
 from protocol.fleet import LIVE, RESERVED_KIND, ExternalStorage, Host
-from protocol.names import is_folder
+from protocol.names import is_composite, is_folder
 from protocol.placement.backup import DONE, FAILED, RUNNING, Attempt, attempt_of, key_of, record_name, runner
 from protocol.values import NodeId, Record, State
 from storage.errors import StoreError
@@ -120,7 +121,7 @@ class BackupScheduler:
             gone = notes.names.difference(record.name for record in records)
             await asyncio.to_thread(copy.note_removed, await self._removed(gone))
             wanted = [record for record in records if record.key not in notes.noted]
-            return NO_REASON, await self._copy(copy, wanted, outcome)
+            return NO_REASON, await self._copy(copy, wanted, outcome) + await self._copy_streams(copy, outcome)
         except (ProgramFailedError, StreamBrokenError, StoreError, OSError, ValueError) as error:
             return reason_for(error), 0
 
@@ -147,6 +148,37 @@ class BackupScheduler:
                 outcome.files, outcome.size_bytes = outcome.files + one.files, outcome.size_bytes + one.size_bytes
                 left += len(one.failed)
         return left
+
+    async def _copy_streams(self, copy: SshBackup, outcome: Outcome) -> int:
+        """Back up and prune every stream, also the deleted ones. Return the failure count."""
+        from node.backup.streams.copier import StreamCopier
+        from node.backup.streams.targets import SshTarget
+        from node.objectstore.values import BucketError
+
+        core, left = self.context.core, 0
+        retired = (retired_epoch(record.name) for record in core.ctx.catalog.below(RETIRED, EPOCH_RECORDS_MAX))
+        target = SshTarget(copy, self.context.blobstore.temp_file)
+        for stream in sorted({*core.streams.names(), *(each[0] for each in retired if each)}):
+            copier = StreamCopier(self.context, stream, target, asyncio.to_thread)
+            try:
+                await copier.survey()
+                left += not await copier.upload()
+                await copier.prune()
+            except BucketError:  # another node deleted parts meanwhile
+                left += 1
+            outcome.files, outcome.size_bytes = outcome.files + copier.files, outcome.size_bytes + copier.size_bytes
+        return left
+
+    async def want(self, record: Record) -> Reason:
+        """Fetch a part or an index into staging, from a peer or else from a bucket. Returns why that failed, or ""."""
+        why = (await self.context.ask(lambda number: e.Want(number, record))).error
+        for uploads in self.buckets.taking(record) if why and is_composite(record.name) else ():
+            try:
+                await uploads.streams.fetch(record)
+                return NO_REASON
+            except (SporeError, OSError) as error:
+                why = reason_of(error) if uploads.has(record) or self.context.core.backlog.is_alone else why
+        return why
 
     async def _fetch_and_send(self, copy: SshBackup, record: Record) -> Outcome:
         """Back up an artifact that has no local file: fetch it from a peer, or pack a directory into a tar."""
@@ -175,7 +207,8 @@ class BackupScheduler:
     async def _records(self) -> list[Record]:
         records: list[Record] = []
         async for page in self.context.manifest.queries.all_artifacts():
-            records += [listed.record for listed in page if listed.record.kind != RESERVED_KIND]
+            listed = (each.record for each in page if each.record.kind != RESERVED_KIND)
+            records += [record for record in listed if not is_composite(record.name)]
         return records
 
     async def _removed(self, names: Iterable[str]) -> list[Record]:

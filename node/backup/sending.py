@@ -5,37 +5,27 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
 from functools import partial
 from typing import TYPE_CHECKING, TypeVar
 
-from node.backup.bucket_copy import BucketCopy, CheckedBytes
+from node.backup.bucket_copy import BucketCopy
+from node.backup.contents import with_content
+from node.backup.streams.targets import BucketTarget
 from node.objectstore.locations import read_location
 from node.objectstore.opening import open_bucket
 from node.objectstore.values import BucketUnusableError, InMemory, RequestControl
-from protocol import events as e
-from protocol.chunks import CHUNK_BYTES, Hasher, list_matches
-from protocol.errors import Code
 from protocol.fleet import ExternalStorage
 from protocol.links.egress import Flow
 from protocol.placement.prices import bucket_site
-from protocol.values import Digest, Record, State
-from storage.blobstore.blobs import Blob
-from storage.errors import BlobChangedError, StoreError
+from protocol.values import Record, State
 
 if TYPE_CHECKING:
     from node.runtime.context import AgentContext
 
 RETRY_SECONDS = 5.0  # retrying an unresponsive store; then another node takes over, and uploaded parts are kept
-THREADS_MAX = 32  # more than `node.backup.uploads` has workers; created on demand
+THREADS_MAX = 64  # more than the workers of `node.backup.uploads` and the passes of streams; created on demand
 
 T = TypeVar("T")
-
-
-class NoBytesError(StoreError):
-    """No reachable node has the artifact's content."""
-
-    code = Code.UNAVAILABLE
 
 
 class BucketIo:
@@ -54,29 +44,36 @@ class BucketIo:
         if self._copy is not None:
             self._copy.bucket.close()
 
+    async def open(self) -> BucketCopy:
+        """Open the bucket. Call this or `probe` first."""
+        if self._copy is None:
+            opened = await self.run(self._open)
+            self._copy = self._copy or opened
+        return self._copy
+
+    @property
+    def target(self) -> BucketTarget:
+        assert self._copy is not None
+        return BucketTarget(self._copy.bucket)
+
     async def probe(self) -> bool:
-        """Open the bucket and check access. Return False if it ignores conditional writes. Call this first."""
-        self._copy = self._copy or await self._in_thread(self._open)
-        return await self._in_thread(self._copy.probe)
+        """Check access to the bucket. Return False if it ignores conditional writes."""
+        return await self.run((await self.open()).probe)
 
     async def find(self, record: Record, path: str, is_newest: bool) -> str | None:
         assert self._copy is not None
-        return await self._in_thread(partial(self._copy.find, record, path, is_newest))
+        return await self.run(partial(self._copy.find, record, path, is_newest))
 
     async def put(self, record: Record, path: str, is_newest: bool) -> str:
         """Upload a version. Content that is not local is fetched first and discarded afterwards."""
-        context, send = self._context, partial(self._put, record, path, is_newest)
-        if url := await self._in_thread(send):
-            return url
-        answer = await context.ask(lambda number: e.Want(number, record))
-        try:
-            if answer.error or not (url := await self._in_thread(send)):
-                raise NoBytesError(answer.error or "the artifact was fetched, but evicted before it could be uploaded")
-            return url
-        finally:
-            await self._in_thread(partial(context.blobstore.forget_staged, record))
+        assert self._copy is not None
+        put = partial(self._copy.put, record, path, is_newest)
+        if record.state is not State.LIVE:
+            return await self.run(partial(put, InMemory(b"")))
+        return await with_content(self._context, self.run, record, put, self.control.check)
 
-    async def _in_thread(self, work: Callable[[], T]) -> T:
+    async def run(self, work: Callable[[], T]) -> T:
+        """Run blocking work in one of this bucket's threads."""
         return await asyncio.get_running_loop().run_in_executor(self._threads, work)
 
     # The methods below run in threads.
@@ -93,33 +90,3 @@ class BucketIo:
         """Apply the egress limit. Replication has priority over backups, unless a user is waiting."""
         flow = Flow(self._storage.host, self.site.provider, "normal" if self._is_awaited() else "low")
         return self._context.throttle.allow(wanted_bytes, flow)
-
-    def _put(self, record: Record, path: str, is_newest: bool) -> str | None:
-        """Upload a version and return its URL, or None if its content is not local."""
-        assert self._copy is not None
-        if record.state is not State.LIVE:
-            return self._copy.put(record, path, is_newest, InMemory(b""))
-        blobstore = self._context.blobstore
-        blob = blobstore.open_blob(record.digest) or blobstore.open_staged(record)
-        if blob is None:
-            return None
-        with closing(blob):
-            try:
-                return self._copy.put(record, path, is_newest, CheckedBytes(blob, self._leaves(record, blob)))
-            except BlobChangedError:
-                # a damaged copy is quarantined and fetched again
-                for place in self._context.manifest.places_of(record.digest):
-                    blobstore.verify(place)
-                raise
-
-    def _leaves(self, record: Record, blob: Blob) -> tuple[Digest, ...]:
-        leaves = self._context.manifest.load_leaves(record.digest) if record.size > CHUNK_BYTES else None
-        if leaves is None:
-            hasher, chunk = Hasher(), memoryview(bytearray(min(CHUNK_BYTES, record.size)))
-            for offset in range(0, blob.size, CHUNK_BYTES):
-                self.control.check()
-                hasher.update(chunk[: blob.read_into(chunk, offset)])
-            leaves = tuple(hasher.finish()[2])
-        if not list_matches(record.digest, blob.size, leaves):
-            raise BlobChangedError("its local file has changed")
-        return leaves

@@ -1,4 +1,4 @@
-"""Backs up to an SSH host with rsync, and verifies each file there by hash. It never deletes remote files.
+"""Backs up to an SSH host with rsync, and verifies each file there by hash. Only streams lose remote files.
 
 A remote file name is the artifact's name plus a digest prefix, so no version replaces another. Verified files are
 listed in the `ssh_index` and not sent again. Everything here blocks.
@@ -42,10 +42,11 @@ HASHED = re.compile(r"hashed (\d+) (blake3|sha256) ([0-9a-f]{64})")
 class Item:
     record: Record
     path: Path  # the local file
+    remote_path: str = ""  # by default, it follows from the record
 
     @property
     def name(self) -> str:
-        return remote_name(self.record)
+        return self.remote_path or remote_name(self.record)
 
 
 @dataclass(slots=True)
@@ -87,7 +88,31 @@ class SshBackup:
             done(outcome)
         return outcome
 
+    def run(self, command: str) -> None:
+        """Run a shell command in the backup's directory."""
+        self._remote(f"cd {shlex.quote(self._path)} && {command}", STALL_SECONDS)
+
+    def run_for(self, command: str, arguments: Iterable[str]) -> None:
+        """Run a command as often as needed, with quoted arguments in place of `{words}`."""
+        for words in _arguments(arguments):
+            self.run(command.format(words=words))
+
+    def fetch(self, path: str, folder: Path, remove: bool = False) -> Path:
+        """Download one file of the backup into an empty local directory."""
+        options = ["--remove-source-files"] * remove
+        self._rsync(folder, remote(f"{self._path}/{path}"), "fetched", options=options)
+        return folder / "fetched"
+
     def _send_batch(self, batch: Sequence[Item], outcome: Outcome) -> None:
+        equal = self.transfer(batch)
+        good = [item for item in batch if item.name in equal]
+        self._note([item.record for item in good])
+        outcome.files += len(good)
+        outcome.size_bytes += sum(item.record.size for item in good)
+        outcome.failed += [item.record.name for item in batch if item.name not in equal]
+
+    def transfer(self, batch: Sequence[Item]) -> frozenset[str]:
+        """Copy files without listing them in the index. Return the names of those that were verified."""
         with tempfile.TemporaryDirectory(prefix="spore-external-") as folder:
             tree = Path(folder) / "tree"
             for item in batch:
@@ -100,23 +125,17 @@ class SshBackup:
                 # If a file has vanished, rsync sends the others and exits with 23 or 24 (rsync(1), EXIT VALUES).
                 if all(item.path.exists() for item in batch):
                     raise
-        equal = self._compare(batch)
-        good = [item for item in batch if item.name in equal]
-        self._note([item.record for item in good])
-        outcome.files += len(good)
-        outcome.size_bytes += sum(item.record.size for item in good)
-        outcome.failed += [item.record.name for item in batch if item.name not in equal]
+        return self._compare(batch)
 
     def _note(self, records: Sequence[Record]) -> None:
-        for words in _arguments(map(note, records)):
-            self._remote(f"cd {shlex.quote(self._path)} && printf '%s\\n' {words} >> {FILE}", STALL_SECONDS)
+        self.run_for(f"printf '%s\\n' {{words}} >> {FILE}", map(note, records))
 
-    def _rsync(self, folder: Path, *paths: str) -> None:
+    def _rsync(self, folder: Path, *paths: str, options: Sequence[str] = ()) -> None:
         """Copy to the last path, following symlinks and comparing existing files by checksum."""
         configure(self._reach, folder)
         limit = [f"--bwlimit={max(1, self._rate // 1024)}"] if self._rate else []
         arguments = ["rsync", "-rLpt", "--checksum", "--partial", "--sparse", *limit, "-e", f"ssh -F {CONFIG}"]
-        with Program([*arguments, "--", *paths], self._job, folder, RSYNC_ENVIRONMENT) as program:
+        with Program([*arguments, *options, "--", *paths], self._job, folder, RSYNC_ENVIRONMENT) as program:
             program.wait(STALL_SECONDS, lambda: program.process.poll() is None)
 
     def _compare(self, batch: Sequence[Item]) -> frozenset[str]:

@@ -10,7 +10,7 @@ import json
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from protocol.names import called, is_folder
+from protocol.names import called, is_composite, is_folder
 from protocol.values import NO_DIGEST, Record, RecordKey, State
 
 FILE = ".spore-verified"
@@ -20,6 +20,7 @@ NAME_BYTES_MAX = 255
 
 def remote_name(record: Record) -> str:
     """Return an artifact's path in the backup: its name and a digest prefix, plus `.tar` for a directory."""
+    assert not is_composite(record.name), "a part must never be stored under the name of its stream"
     suffix = f".{record.digest.hex()[:DIGEST_CHARACTERS]}" + ".tar" * is_folder(record.name)
     folder, _, last = called(record.name).rpartition("/")
     space = NAME_BYTES_MAX - len(suffix)

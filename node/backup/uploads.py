@@ -14,21 +14,24 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from node.backup.backlog import QUEUED, Backlog, Item, QueueKey
+from node.backup.contents import NoBytesError
 from node.backup.objects import is_aside
-from node.backup.sending import BucketIo, NoBytesError
+from node.backup.sending import BucketIo
+from node.backup.streams.live import BucketStreams
 from node.backup.uploaders import PUBLISH_SECONDS, UploaderSet
 from node.backup.verified_cache import LAST, VerifiedCache
 from node.ipc.interface import JsonObject
 from node.objectstore.values import BucketDeniedError, BucketError, BucketUnavailableError, BucketUnusableError
 from protocol.backoff import backoff
+from protocol.composites import retired_epoch
 from protocol.effects import Report
 from protocol.errors import NO_REASON, Code, Reason, reason_of
 from protocol.events import BackupLost, BackupVerified
 from protocol.fleet import LIVE, ExternalStorage
-from protocol.names import called
+from protocol.names import called, is_composite
 from protocol.placement import backup
 from protocol.placement.backup import AT_ONCE, DONE, FAILED, RUNNING, Attempt, Due, Step, mark_of
-from protocol.values import OPEN_MARK, Record, RecordKey, State
+from protocol.values import NO_DIGEST, OPEN_MARK, Record, RecordKey, State
 from storage.errors import StoreError
 from storage.manifest.manifest import START
 
@@ -58,6 +61,7 @@ class Uploads:
         self.backlog = Backlog()
         self.sending = BucketIo(context, storage, lambda: self._awaited > 0)
         self.uploader_set = UploaderSet(context, storage, self.sending.site)
+        self.streams = BucketStreams(self)
         self.trouble = NO_REASON
         self.refuses = False  # the failure is permanent: the bucket is missing or access is denied
         self.refused = False  # like `refuses`, but stays set until the next probe has finished
@@ -67,14 +71,14 @@ class Uploads:
         self._sent_at = -PUBLISH_SECONDS
         self._in_flight: dict[str, Item] = {}  # by path; one version per path at a time
         self._behind: dict[str, float] = {}  # by path of a local open file: since when the bucket has lagged behind
-        self._usable, self._probe_requested, self._rescan_requested = asyncio.Event(), asyncio.Event(), asyncio.Event()
+        self.usable, self._probe_requested, self._rescan_requested = asyncio.Event(), asyncio.Event(), asyncio.Event()
 
     async def run(self) -> None:
         try:
             async with asyncio.TaskGroup() as group:
                 queues = [queue for queue, count in WORKERS.items() for _ in range(count)]
                 workers = [self.context.persist(self._work, queue) for queue in queues]
-                watchers = (self._probe, self._scan_manifest, *[self._tick] * self.live)
+                watchers = (self._probe, self._scan_manifest, self.streams.run, *[self._tick] * self.live)
                 for work in (*workers, *map(self.context.persist, watchers)):
                     group.create_task(work)
         finally:
@@ -83,13 +87,35 @@ class Uploads:
             self.sending.close()
 
     def path_of(self, record: Record) -> str | None:
-        """Return the version's path in the bucket, or None if this bucket does not store it."""
+        """Return the version's path in the bucket, or None if this bucket does not store it.
+
+        For a part or an index, only the latter matters: `streams` chooses their keys.
+        """
         kind = self.context.fleet.kind(record.kind)
         return backup.path_in(self.storage, record, kind.namespace == "node") if kind else None
 
+    def takes_stream(self, stream: str) -> bool:
+        return self.path_of(Record(stream, 0, "", NO_DIGEST, NO_DIGEST, 0)) is not None
+
+    def _is_of_stream(self, record: Record) -> bool:
+        """Whether this is a part, an index or a retirement of a stream that the bucket stores."""
+        if retired := retired_epoch(record.name):
+            return self.takes_stream(retired[0])
+        return is_composite(record.name) and self.path_of(record) is not None
+
     def has(self, record: Record) -> bool:
-        """Return whether this node has verified the version in the bucket."""
-        return self.cache.has(self.key, record.key)
+        """Return whether this node has verified the version in the bucket. A retired part needs no backup."""
+        if self.cache.has(self.key, record.key):
+            return True
+        if not (is_composite(record.name) and self._is_of_stream(record)):
+            return False
+        return self.streams.has_loose(record) or self.context.core.streams.retirements.covers(record)
+
+    def count(self, files: int, size_bytes: int) -> None:
+        """Add finished uploads to the totals."""
+        if files or size_bytes:
+            self.files, self.size_bytes = self.files + files, self.size_bytes + size_bytes
+            self._sent_at = time.monotonic()
 
     def has_aside(self, record: Record) -> bool:
         """Return whether the version was uploaded under `versions/` because the bucket already had a newer one."""
@@ -99,6 +125,7 @@ class Uploads:
         """Forget which versions were verified in this bucket, so that none counts as backed up until rechecked."""
         self.cache.forget_all(self.key)
         self.cache.forget_all(self._aside_key)
+        self.streams.forget()
         self.context.post(BackupLost(self.key))
 
     def rescan_soon(self) -> None:
@@ -108,6 +135,9 @@ class Uploads:
         """Queue a new version for continuous backup, or note that a node's upload status record has changed."""
         if record.name.startswith(self.uploader_set.prefix):
             self.uploader_set.on_record(record)
+        elif self._is_of_stream(record):
+            if self.live and not self.has(record):
+                self.streams.note(record)
         elif self.live and (path := self.path_of(record)) is not None and not self.has(record):
             if self.backlog.is_full:
                 self._rescan_requested.set()
@@ -117,7 +147,7 @@ class Uploads:
     @contextmanager
     def asking(self, records: Iterable[Record], urgent: bool = True) -> Iterator[list[Item]]:
         """While active, check these versions in the bucket, bypassing the cache, and upload the missing ones."""
-        items = [self.backlog.add(record, path) for record in records if (path := self.path_of(record)) is not None]
+        items = [item for record in records if (item := self._item(record)) is not None]
         for item in items:
             item.waiters += urgent
             item.asked_at, item.checks, item.failures = item.asked_at or time.monotonic(), 0, 0
@@ -133,8 +163,16 @@ class Uploads:
             for item in items:
                 item.waiters -= urgent
                 item.asked_at = item.asked_at if item.waiters else None
-                if not (item.waiters or item.url) and self.has(item.record):
+                if not (item.waiters or item.url) and (self.has(item.record) or self._is_of_stream(item.record)):
                     self.backlog.drop(item)
+
+    def _item(self, record: Record) -> Item | None:
+        if not self._is_of_stream(record):
+            path = self.path_of(record)
+            return None if path is None else self.backlog.add(record, path)
+        item = self.backlog.add(record, "", queued=False)
+        self.streams.note(record, item)
+        return item
 
     def why_not(self, item: Item) -> Reason:
         if item.url:
@@ -154,7 +192,8 @@ class Uploads:
             self.cache.keep_only(self._aside_key, after, until, keys)
             self.context.post(BackupVerified(self.key, tuple(sorted(known))))
             rest_seconds, after = time.monotonic() - began, until
-            yield [record for record, _ in page if record.key not in known and self.path_of(record) is not None]
+            unknown = (record for record, _ in page if record.key not in known)
+            yield [record for record in unknown if self.path_of(record) is not None or self._is_of_stream(record)]
             await asyncio.sleep(rest_seconds)  # use at most half of the time
 
     def is_newest(self, record: Record) -> bool:
@@ -162,7 +201,7 @@ class Uploads:
 
     def facts(self) -> JsonObject:
         """Return the bucket's fields for `spore status`."""
-        waiting = [item.record.size for item in self.backlog.items.values()]
+        waiting = [item.record.size for item in self.backlog.items.values() if item.path] + self.streams.behind()
         failing = {node: each.why for node, each in sorted(self.uploader_set.attempts.items()) if each.state == FAILED}
         return {
             "url": self.storage.url,
@@ -178,13 +217,13 @@ class Uploads:
         """Return the status to display. An unreachable bucket is a failure only if no other node reaches it."""
         items = self.backlog.items.values()
         failed = self.trouble and not self.uploader_set.able
-        state = FAILED if failed else RUNNING if items and not self.trouble else DONE
+        state = FAILED if failed else RUNNING if (items or self.streams.behind()) and not self.trouble else DONE
         left = sum(item.failures >= FAILURES_MAX for item in items)
         return replace(self.attempt(), state=state, left=left)
 
     def attempt(self) -> Attempt:
         """Return this node's upload status for the other nodes: state, totals, and large uploads in flight."""
-        working = self._in_flight or time.monotonic() - self._sent_at < PUBLISH_SECONDS
+        working = self._in_flight or self.streams.busy or time.monotonic() - self._sent_at < PUBLISH_SECONDS
         state = FAILED if self.trouble else RUNNING if working else DONE
         sending = tuple(sorted(mark_of(item.record) for item in self._in_flight.values() if item.is_large))
         totals = self.files, self.size_bytes, 0
@@ -195,7 +234,7 @@ class Uploads:
             item = await self.backlog.next(queue)
             pause_seconds: float | None = TICK_SECONDS
             try:
-                await self._usable.wait()
+                await self.usable.wait()
                 pause_seconds = await self._advance(item)
             except (BucketError, StoreError, OSError) as error:
                 pause_seconds = self._failed(item, error)
@@ -275,7 +314,7 @@ class Uploads:
             url = await self.sending.put(record, item.path, is_newest)
         finally:
             del self._in_flight[item.path]
-        self.files, self.size_bytes, self._sent_at = self.files + 1, self.size_bytes + record.size, time.monotonic()
+        self.count(1, record.size)
         if is_newest and is_aside(url) and self.is_newest(record):
             text = f"{called(record.name)} was uploaded to {url}, because the bucket already has a newer version"
             self.context.report(Report("warning", "external_older", text))
@@ -290,17 +329,21 @@ class Uploads:
     def _failed(self, item: Item, problem: Exception) -> float | None:
         item.failures, item.why = item.failures + 1, reason_of(problem)
         name, url = called(item.record.name), self.storage.url
-        if isinstance(problem, BucketUnavailableError | BucketUnusableError):
-            self._mark_unusable(problem)
-        elif isinstance(problem, NoBytesError) and not self.is_newest(item.record):
+        self.on_error(problem)
+        if isinstance(problem, NoBytesError) and not self.is_newest(item.record):
             item.replaced = True
             return None
-        elif item.failures == FAILURES_MAX:
+        if item.failures == FAILURES_MAX and not isinstance(problem, BucketUnavailableError | BucketUnusableError):
             self.context.report(Report("error", "external_failed", f"{name} is not in {url}: {problem}"))
-        if isinstance(problem, BucketError):
-            self._probe_requested.set()
         given_up = isinstance(problem, NoBytesError) and item.failures >= FAILURES_MAX and not item.waiters
         return None if given_up else self._pause(item, item.failures + 1)
+
+    def on_error(self, problem: Exception) -> None:
+        """Have the bucket probed after a failed request, and suspend uploads if it is unusable."""
+        if isinstance(problem, BucketUnavailableError | BucketUnusableError):
+            self._mark_unusable(problem)
+        if isinstance(problem, BucketError):
+            self._probe_requested.set()
 
     def _pause(self, item: Item, count: int) -> float:
         """Return the backoff delay. It starts shorter if this node created the version or its upload was requested."""
@@ -333,13 +376,13 @@ class Uploads:
                 pause_seconds = min(2 * pause_seconds, cap_seconds)
             self._probe_requested.clear()
             await asyncio.sleep(TICK_SECONDS)
-            await _within(self._probe_requested, None if self._usable.is_set() else pause_seconds)
+            await _within(self._probe_requested, None if self.usable.is_set() else pause_seconds)
 
     def _mark_unusable(self, problem: Exception) -> None:
         if not self.trouble:
             self.context.report(Report("error", "external_failed", f"{problem}; spore keeps retrying"))
         self.trouble = reason_of(problem)
-        self._usable.clear()
+        self.usable.clear()
 
     def _mark_usable(self) -> None:
         if self.trouble:
@@ -347,32 +390,35 @@ class Uploads:
             self.trouble, self.refuses, self.refused = NO_REASON, False, False
             self.backlog.wake()
             self._rescan_requested.set()
-        self._usable.set()
+        self.usable.set()
         self.uploader_set.refresh(reaches=True)
 
     async def _tick(self) -> None:
         while True:
-            if self.uploader_set.refresh(self._usable.is_set()):
+            if self.uploader_set.refresh(self.usable.is_set()):
                 self.backlog.wake()
                 self._rescan_requested.set()
             self._publish()
             await asyncio.sleep(TICK_SECONDS)
 
     def _publish(self) -> None:
-        if self.live and (self.trouble or self._usable.is_set()):
+        if self.live and (self.trouble or self.usable.is_set()):
             self.uploader_set.publish(self.attempt())
 
     async def _scan_manifest(self) -> None:
         """Periodically queue missed versions: from before startup, a full queue, or a node that dropped out."""
         await asyncio.sleep(START_SECONDS)
         while True:
-            await self._usable.wait()
+            await self.usable.wait()
             self._rescan_requested.clear()
             async for page in self.pages():
                 while self.backlog.is_full:  # noqa: ASYNC110 - no event signals free space
                     await asyncio.sleep(TICK_SECONDS)
-                for record in filter(self._concerns, page if self.live else ()):
-                    self.backlog.add(record, self.path_of(record) or "")
+                for record in page if self.live else ():
+                    if self._is_of_stream(record):
+                        self.streams.note(record)
+                    elif self._concerns(record):
+                        self.backlog.add(record, self.path_of(record) or "")
             await asyncio.sleep(SCAN_SECONDS_MIN)
             await _within(self._rescan_requested, SCAN_SECONDS)
 

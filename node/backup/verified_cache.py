@@ -15,6 +15,7 @@ from protocol.values import RecordKey
 
 FILE = "outside.db"
 LAST = RecordKey("\U0010ffff", 0, "")  # sorts after every version
+ROWS_PER_STATEMENT = 200  # older SQLite versions allow 999 parameters
 _SETUP = """
 PRAGMA journal_mode = WAL;
 PRAGMA synchronous = OFF;
@@ -42,6 +43,18 @@ class VerifiedCache:
 
     def add(self, place: str, key: RecordKey) -> None:
         self._run("INSERT OR IGNORE INTO verified VALUES (?, ?, ?, ?)", place, *key)
+
+    def add_all(self, place: str, keys: Collection[RecordKey]) -> None:
+        ordered = list(keys)
+        for first in range(0, len(ordered), ROWS_PER_STATEMENT):
+            some = ordered[first : first + ROWS_PER_STATEMENT]
+            rows = ", ".join(["(?, ?, ?, ?)"] * len(some))
+            self._run(f"INSERT OR IGNORE INTO verified VALUES {rows}", *(v for key in some for v in (place, *key)))  # noqa: S608
+
+    def below(self, place: str, kind: str) -> list[RecordKey]:
+        """Return the verified versions whose names begin with `kind` and a slash."""
+        statement = "SELECT name, hlc, origin FROM verified WHERE place = ? AND name > ? AND name < ?"
+        return [RecordKey(*row) for row in self._run(statement, place, f"{kind}/", f"{kind}0")]
 
     def forget(self, place: str, key: RecordKey) -> None:
         self._run(f"DELETE FROM verified WHERE {_ONE}", place, *key)  # noqa: S608

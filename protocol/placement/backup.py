@@ -128,7 +128,10 @@ def _price_rank(price: float | None) -> float:
 
 
 def path_in(storage: ExternalStorage, record: Record, per_node: bool) -> str | None:
-    """Return a version's path below a bucket's prefix, or None if the bucket does not back it up."""
+    """Return a version's path below a bucket's prefix, or None if the bucket does not back it up.
+
+    For a part or an index, this is the path of its stream's plain file. Its own key is below `.spore/streams/`.
+    """
     if record.kind == RESERVED_KIND or (storage.kinds and record.kind not in storage.kinds):
         return None
     name = called(record.name)
@@ -179,6 +182,19 @@ class Uploaders:
         best = [self._ranked[(start + at) % self._best] for at in range(min(self._best, UPLOADERS))]
         others = [*best, *self._ranked[self._best : self._best + UPLOADERS]]
         return list(dict.fromkeys(each.node for each in (*having, *others)))[:UPLOADERS]
+
+
+def stream_uploaders(able: Iterable[Uploader], stream: str, origin: NodeId, holders: Collection[NodeId]) -> list[NodeId]:
+    """Return the uploaders of a stream in order, which is the same for all its snapshots.
+
+    `holders` are the nodes that placement chooses. They come before the origin, which deletes its disposable parts.
+    """
+    about = blake2b(stream.encode(), digest_size=32).digest()
+
+    def order(each: Uploader) -> tuple[bool, tuple[float, bool], bool, float]:
+        return each.node not in (*holders, origin), each.rank, each.node == origin, weight(about, each.node)
+
+    return [each.node for each in sorted(able, key=order)[:UPLOADERS]]
 
 
 def can_upload(attempt: Attempt | None) -> bool:

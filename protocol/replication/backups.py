@@ -6,8 +6,10 @@ reports backups with `BackupVerified` and retracts them with `BackupLost`. The c
 
 from __future__ import annotations
 
+from protocol.composites import INHERITED_MARK
 from protocol.context import Context
 from protocol.events import BackupLost, BackupVerified
+from protocol.names import called, is_composite
 from protocol.values import OPEN_MARK, Record, RecordKey
 
 BACKUPS_MAX = 500_000  # per bucket, about 100 MB; the oldest entry is forgotten, which only delays a deletion
@@ -37,7 +39,14 @@ class Backups:
             keys.pop(key, None)
 
     def has(self, record: Record) -> bool:
-        """Whether a bucket has this version. For a file that was still open, a later state of the file counts too."""
+        """Whether a bucket has this version. For a file that was still open, a later state of the file counts too.
+
+        An inherited part is there if the part that it shares its content with is.
+        """
+        if self._verified and INHERITED_MARK in record.meta:
+            sharers = (each for each in self.ctx.catalog.sharers(record.digest) if is_composite(each.name))
+            same = [record, *(each for each in sharers if called(each.name) == called(record.name))]
+            return any(each.key in keys for keys in self._verified.values() for each in same)
         versions = self.ctx.catalog.versions(record.name) if self._verified and OPEN_MARK in record.meta else ()
         meant = [record, *(v for v in versions if v.origin == record.origin and v.order > record.order)]
         return any(version.key in keys for keys in self._verified.values() for version in meant)

@@ -15,14 +15,15 @@ from typing import NamedTuple
 from protocol.context import Context
 from protocol.effects import Answer, Entry, Inline, Referenced
 from protocol.errors import NO_REASON, Code, Reason
-from protocol.events import Adopt
+from protocol.events import Adopt, AdoptRecords
 from protocol.fleet import RESERVED_KIND
 from protocol.gossip.members import Membership
-from protocol.names import publishable
+from protocol.names import called, is_composite, publishable
 from protocol.replication.acceptance import Acceptance, write_failure
 from protocol.replication.conflicts import is_void, lacking
 from protocol.replication.pending import ReplicationBacklog
 from protocol.replication.retention import TOMBSTONE_MS
+from protocol.replication.retirements import Retirements
 from protocol.transfers.publication import Publications
 from protocol.values import Batch, Record, Rows, State
 
@@ -60,6 +61,7 @@ class Adoption:
         self.acceptance = acceptance
         self.publications = publications
         self.enqueue = enqueue
+        self.retirements = Retirements(ctx)
 
     def adopt(self, event: Adopt) -> None:
         verdict = self.judge(event.record)
@@ -70,6 +72,32 @@ class Adoption:
         else:
             self.ctx.emit(Answer(event.request, verdict.why))
 
+    def adopt_records(self, event: AdoptRecords) -> None:
+        """Commit records of streams whose content the fleet or a bucket already has, and retirements."""
+        if refusal := self.acceptance.refuses():
+            self.ctx.emit(Answer(event.request, refusal))
+            return
+        rows = Rows(tuple({record.key: record for record in event.records if self._is_new(record)}.values()))
+
+        def done() -> None:
+            self.publications.tell(rows)
+            self.ctx.emit(Answer(event.request))
+
+        def failed(error: str) -> None:
+            self.ctx.emit(Answer(event.request, write_failure("the snapshots were not adopted", error)))
+
+        self.ctx.commit(Batch(rows), done, failed)
+
+    def _is_new(self, record: Record) -> bool:
+        current = self.ctx.current(record.name)
+        return (current is None or current.order < record.order) and not self.retirements.covers(record)
+
+    def has_content(self, record: Record) -> bool:
+        """Whether this node or enough live nodes store a digest, under any name."""
+        alive = (h for h in self.backlog.copies_of(record.digest) if self.members.is_alive(h.node))
+        stores = {h.store for h in alive if self.members.counts(h.node, h.store)}
+        return self.ctx.store in stores or len(stores) >= self.ctx.min_copies(record)
+
     def judge(self, record: Record, left_ms: int = 0) -> Judgement:
         """Decide whether the fleet lacks an artifact's data and should adopt it.
 
@@ -79,7 +107,8 @@ class Adoption:
             return Judgement(Availability.REFUSED, record, refusal)
         conflict_copies = self._conflict_copies(record)
         named = [conflict_copy for conflict_copy in conflict_copies if conflict_copy.order == record.order]
-        candidates = (record, *named, *self.ctx.catalog.sharers(record.digest))
+        sharers = () if is_composite(record.name) else self.ctx.catalog.sharers(record.digest)
+        candidates = (record, *named, *(sharer for sharer in sharers if not is_composite(sharer.name)))
         kept = next((version for version in candidates if not self._outlived(version)), None)
         if kept is None:
             return Judgement(Availability.GONE, record, self._outlived(record))
@@ -117,6 +146,8 @@ class Adoption:
             return Reason(Code.UNKNOWN_KIND, f"the hosts file of this node has no kind {version.kind}")
         if any(v.state is State.DELETED for v in newer) or is_void(self.ctx, version):
             return Reason(Code.DELETED, f"{version.name} was deleted since this version was written")
+        if self.retirements.covers(version):
+            return Reason(Code.SUPERSEDED, f"this snapshot of {called(version.name)} is no longer kept")
         if self.acceptance.series.expired(version):
             return Reason(Code.DELETED, f"{version.name} is older than expire_after of its kind")
         if len(newer) >= kind.versions and self._is_there(newer[0]):
@@ -125,13 +156,13 @@ class Adoption:
 
     def _is_there(self, record: Record) -> bool:
         """Whether we or enough live nodes have this record's data. Repair then handles any missing copies."""
+        if record.key in self.backlog.open and is_composite(record.name):
+            return self.backlog.has_bytes(record.digest)  # an inherited part is pending without them
         if record.key in self.backlog.open:
             return self.backlog.open[record.key].own or self.ctx.holds(record.digest)
         if not self.ctx.knows_record(record):
             return False
-        alive = (h for h in self.backlog.copies_of(record.digest) if self.members.is_alive(h.node))
-        stores = {h.store for h in alive if self.members.counts(h.node, h.store)}
-        return self.ctx.store in stores or len(stores) >= self.ctx.min_copies(record)
+        return self.has_content(record)
 
     def _is_forgotten(self, record: Record, left_ms: int) -> bool:
         """Whether an unknown name may have been deleted: its node has been offline longer than tombstones are kept."""
@@ -148,7 +179,8 @@ class Adoption:
         def done() -> None:
             self.publications.tell(rows)
             self.enqueue(record, not isinstance(source, Referenced))
-            if (record.origin != self.ctx.node or self.backlog.is_alone) and not self.ctx.excluded:
+            is_replica = record.origin != self.ctx.node or self.backlog.is_alone or is_composite(record.name)
+            if is_replica and not self.ctx.excluded:
                 # our copy is an ordinary replica, which counts even without peers
                 self.publications.publish_later(record)
             self._answer(event, record)

@@ -12,8 +12,9 @@ from node.backup.buckets import UploadResult
 from node.backup.uploads import Uploads
 from node.ipc.errors import EXIT_USAGE, ApiError
 from protocol.clock import SCANNED_MAX
+from protocol.composites import artifact_name
 from protocol.errors import Code, Reason, code_in
-from protocol.names import called
+from protocol.names import called, is_composite
 from protocol.values import OPEN_MARK, Record
 
 MISSING_MAX = 10_000  # rows in a response; `missing_count` includes the rest
@@ -57,15 +58,22 @@ async def back_up_all(agent: Agent, until: float) -> r.Backups:
     rows: list[r.Obstacle] = [{"name": link, "size": 0, "bucket": "", "why": why} for link, why in links.items()]
     aside = [(each, v) for each, some in taken.items() for v in some if each.has_aside(v) and each.is_newest(v)]
     missing += [UploadResult(v, each.storage.url, why=FOUND_LATE) for each, v in aside if v.hlc < SCANNED_MAX]
+    missing = _by_stream(missing)
     rows += [_missing_row(fate) for fate in missing[:MISSING_MAX]]
     return {
         "buckets": [each.storage.url for each in taken],
-        "artifacts": len({record.name for some in taken.values() for record in some}),
+        "artifacts": len({artifact_name(record.name) for some in taken.values() for record in some}),
         "missing": rows,
         "missing_count": len(rows) + len(missing[MISSING_MAX:]),
         "unconfirmed": len(unconfirmed),
         "replaced": [record.name for _, record in aside if record.hlc >= SCANNED_MAX][:MISSING_MAX],
     }
+
+
+def _by_stream(results: list[UploadResult]) -> list[UploadResult]:
+    """Keep one result for all parts of a stream in a bucket."""
+    parts = {(each.bucket, called(each.record.name)): each for each in results if is_composite(each.record.name)}
+    return [*(each for each in results if not is_composite(each.record.name)), *parts.values()]
 
 
 def _is_due(agent: Agent, uploads: Uploads, record: Record) -> bool:

@@ -4,7 +4,6 @@ from pathlib import Path
 
 from node.ipc.client import Client
 from node.ipc.errors import EXIT_USAGE, CommandError
-from node.workflows.adopt.from_ssh_copy import adopt_backup, is_backup
 from node.workflows.adopt.submit import Delivery
 
 
@@ -18,9 +17,19 @@ def adopt_from(source: Path | str, root: Path | None, directory: Path) -> tuple[
             from node.workflows.adopt.from_bucket import restore
 
             return delivery, restore(delivery, source, directory)
+        from node.workflows.adopt.from_ssh_copy import adopt_backup, is_backup
+
         if is_backup(source):
-            adopt_backup(delivery, source)
-            return delivery, []
+            return delivery, adopt_backup(delivery, source)
         from node.workflows.adopt.from_disk import adopt_disk
 
         return delivery, adopt_disk(delivery, source, root or source / "files")
+
+
+def adopt_stream(directory: Path, name: str) -> bool:
+    """Make a stream in the buckets of a node without peers restorable there. No content is downloaded yet.
+
+    Returns False if the buckets were listed and have no such stream. Raises CommandError in any other case.
+    """
+    with Client(directory) as client:
+        return bool(client.ask("adopt_stream", name=name)["found"])

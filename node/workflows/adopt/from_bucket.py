@@ -14,10 +14,13 @@ from pathlib import Path
 
 from node.backup.bucket_copy import BucketCopy
 from node.backup.objects import version_in
+from node.backup.streams.layout import STREAMS
+from node.backup.streams.targets import BucketTarget
 from node.ipc.errors import EXIT_USAGE, CommandError
 from node.objectstore.configured import location_of
 from node.objectstore.opening import open_bucket
 from node.objectstore.values import BucketError, BucketUnavailableError, BucketUnusableError, Info, RequestControl
+from node.workflows.adopt.streams import adopt_streams, folders_in
 from node.workflows.adopt.submit import Attempt, Delivery, StreamedContent, UnreadableSourceError
 from node.workflows.progress import Position, ProgressLine
 from protocol.errors import Code
@@ -58,7 +61,10 @@ class _Restoration:
 
     def run(self, delivery: Delivery) -> list[str]:
         listed, count = self._copy.bucket.objects(self._copy.keys.prefix), 0
+        prefix, streams = self._copy.keys.prefix, set[str]()
         while page := list(islice(listed, PAGE)):
+            streams.update(folders_in(info.key.removeprefix(prefix) for info in page))
+            page = [info for info in page if not info.key.startswith(prefix + STREAMS)]
             for record, info in filter(None, self._threads.map(self._described, page)):
                 if record.name not in self._newest or self._newest[record.name][0].order < record.order:
                     self._newest[record.name] = record, replace(info, metadata={})
@@ -66,10 +72,12 @@ class _Restoration:
             delivery.foreign += len(self._foreign)
             self._foreign.clear()
             self._line.show(Position(count, unit="objects"))
-        if not self._newest:
+        if not (self._newest or streams):
             where = self._copy.bucket.location
             message = f"there is no spore backup at {where}; `spore transfer` downloads other objects"
             raise CommandError(message, code=Code.NOT_FOUND)
+        snapshots, errors = adopt_streams(delivery, BucketTarget(self._copy.bucket), streams, self.show)
+        self._newest = {name: pair for name, pair in self._newest.items() if pair[0].hlc > snapshots.get(name, -1)}
         records = [record for _, (record, _) in sorted(self._newest.items()) if record.state is State.LIVE]
         delivery.gone += len(self._newest) - len(records)
         for first in range(0, len(records), PAGE):
@@ -78,7 +86,7 @@ class _Restoration:
             read = dict(zip(small, self._threads.map(self._read, small), strict=True))
             delivery.deliver(Attempt(r, iter([read.get(r) or self._object(r)])) for r in missing)
             self.show()
-        return self._errors[:1]
+        return self._errors[:1] + errors[:1]
 
     def show(self) -> None:
         self._line.show(Position(self._copy.bucket.control.received_bytes))

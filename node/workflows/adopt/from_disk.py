@@ -6,6 +6,7 @@ from tempfile import TemporaryDirectory
 
 from node.config import HOSTS_FILE_NAME, ConfigError, load_fleet
 from node.ipc.errors import EXIT_USAGE, CommandError
+from node.workflows.adopt.streams import StreamAdoption, streams_in
 from node.workflows.adopt.submit import Delivery
 from node.workflows.offline import lock_directory
 from protocol.errors import Code
@@ -26,6 +27,8 @@ def adopt_disk(delivery: Delivery, directory: Path, root: Path) -> list[str]:
         except OSError as error:
             raise CommandError(f"the WAL of {directory} cannot be read: {error}", code=Code.WAL_ERROR) from error
         delivery.submit_missing(disk.unreplicated(), disk.contents)
+        for ancestry, groups in streams_in(disk.streams()):
+            StreamAdoption(delivery, disk.contents, disk.has_content, disk.heard_ms()).run(ancestry, groups)
         delivery.submit_missing(disk.held(), disk.contents, disk.heard_ms())
     if not root.is_dir() and any(row["why"] for row in delivery.rows):
         return [*disk.troubles, f"{root} does not exist; pass that node's root with --root"]

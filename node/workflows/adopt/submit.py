@@ -79,7 +79,7 @@ class Delivery:
                 if verdict["standing"] == "missing":
                     missing.append(record)
                 elif verdict["standing"] == "refused":
-                    self._add_row(record, why=Reason(row_code(verdict, Code.INVALID_REQUEST), verdict["why"]))
+                    self.add_row(record, why=Reason(row_code(verdict, Code.INVALID_REQUEST), verdict["why"]))
         return missing
 
     def deliver(self, attempts: Iterable[Attempt]) -> None:
@@ -92,7 +92,7 @@ class Delivery:
             for number, attempt in list(waiting.items()):
                 if not self._sent(number, attempt):
                     del waiting[number]
-                    self._add_row(attempt.record, why=(attempt.reasons or [NO_CONTENT])[0])
+                    self.add_row(attempt.record, why=(attempt.reasons or [NO_CONTENT])[0])
             for _ in range(len(waiting)):
                 line = self.client.read_line()
                 if line["id"] not in waiting:
@@ -100,7 +100,7 @@ class Delivery:
                 if "error" in line:
                     waiting[line["id"]].reasons.append(reason_of(response_error(line)))
                 else:
-                    self._add_row(waiting.pop(line["id"]).record, copies=line["answer"]["copies"])
+                    self.add_row(waiting.pop(line["id"]).record, copies=line["answer"]["copies"])
 
     def _sent(self, number: int, attempt: Attempt) -> bool:
         for content in attempt.contents:
@@ -117,7 +117,7 @@ class Delivery:
                 attempt.reasons.append(Reason(code_of(error), text))
         return False
 
-    def _add_row(self, record: Record, copies: int = 0, why: Reason = NO_REASON) -> None:
+    def add_row(self, record: Record, copies: int = 0, why: Reason = NO_REASON) -> None:
         facts = {"name": called(record.name), "origin": record.origin, "size": record.size}
         self.rows.append({**facts, "copies": copies, "why": why})
 

@@ -9,7 +9,8 @@ from random import Random
 
 import pytest
 
-from node.backup.bucket_copy import BucketCopy, CheckedBytes
+from node.backup.bucket_copy import BucketCopy
+from node.backup.contents import CheckedBytes
 from node.backup.objects import Keys, metadata_of, record_in, version_in, version_of
 from node.backup.verified_cache import FILE, LAST, VerifiedCache
 from node.objectstore.uploads import WHOLE_BYTES_MAX

@@ -1,0 +1,147 @@
+"""Brings one stream up to date in one backup target: uploads the snapshots that it lacks and deletes retired ones."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from node.backup.contents import NoBytesError, with_content
+from node.backup.streams import planning
+from node.backup.streams.archive import BUNDLE_BYTES_MAX, BUNDLED_BYTES_MAX, Inventory, StreamArchive
+from node.backup.streams.layout import Snapshot, folder_of, part_key
+from node.backup.streams.targets import SshTarget, Target
+from node.objectstore.values import Source
+from protocol.values import Digest, Record
+from storage.errors import BlobChangedError
+
+if TYPE_CHECKING:
+    from node.runtime.context import AgentContext
+
+UPLOADS_AT_ONCE = 4
+SNAPSHOTS_MIN = 2  # per pass, before it ends for a newer one: the history advances although the writer never rests
+
+T = TypeVar("T")
+InThread = Callable[[Callable[[], Any]], Awaitable[Any]]
+
+
+class StreamCopier:
+    """Copies one stream. Methods raise the target's errors and StoreError, and must not overlap each other."""
+
+    def __init__(self, context: AgentContext, stream: str, target: Target, in_thread: InThread) -> None:
+        self._context, self._view, self._in_thread = context, context.core.streams, in_thread
+        self.stream, self.archive = stream, StreamArchive(target, folder_of(stream))
+        self.files = self.size_bytes = 0  # the snapshots and the bytes that were uploaded
+        self._uploaded: set[str] = set()  # parts that no document lists yet
+
+    async def survey(self) -> Inventory:
+        inventory: Inventory = await self._in_thread(self.archive.survey)
+        return inventory
+
+    async def upload(self, stored: Callable[[], None] = lambda: None) -> bool:
+        """Upload the snapshots that the last survey lacks, calling `stored` after each. Returns whether all are there.
+
+        A snapshot whose content is out of reach is skipped, since it may have been retired meanwhile.
+        """
+        epochs, done, whole = self._view.epochs(self.stream), 0, True
+        known = {index.key for epoch in epochs.values() for index in epoch.indexes.values()}
+        for records in planning.lacking(epochs, self.archive.inventory, self._is_reachable):
+            if done >= SNAPSHOTS_MIN and any(index.key not in known for index in self._view.snapshots(self.stream)[:1]):
+                return False
+            if not self._context.core.ctx.knows_record(records[-1]) or self._view.retirements.covers(records[-1]):
+                continue
+            try:
+                bundles = await self.store(records)
+            except (NoBytesError, BlobChangedError):
+                whole = False
+                continue
+            snapshot = Snapshot(tuple(records), bundles, planning.ancestry(self._view, self.stream, epochs, records[-1]))
+            await self._in_thread(partial(self.archive.add_snapshot, snapshot))
+            self._uploaded.difference_update(map(snapshot.key_of, records))
+            self.files, done = self.files + 1, done + 1
+            stored()
+        return whole
+
+    def _is_reachable(self, record: Record) -> bool:
+        return self._view.is_reachable(record.digest)
+
+    async def store(self, records: Sequence[Record], bundle: bool = True) -> dict[Digest, str]:
+        """Upload the contents that the target lacks. Returns the key of the bundle for those that are in one."""
+        inventory = self.archive.inventory
+        located = {record.digest: inventory.locate(record) for record in records}
+        absent = list({record.digest: record for record in records if located[record.digest] is None}.values())
+        small = [record for record in absent if record.size <= BUNDLED_BYTES_MAX]
+        small = small if bundle and len(small) > 1 else []
+        for group in _groups(small):
+            contents = await _each(partial(with_content, self._context, self._in_thread, use=_read), group)
+            packed = dict(zip((record.digest for record in group), contents, strict=True))
+            key = await self._in_thread(partial(self.archive.add_bundle, packed))
+            located |= dict.fromkeys(packed, key)
+            self._count(key, sum(record.size for record in group))
+        await _each(self._store_alone, [record for record in absent if located[record.digest] is None])
+        return {digest: key for digest, key in located.items() if key and key != part_key(digest)}
+
+    async def _store_alone(self, record: Record) -> None:
+        key, target = part_key(record.digest), self.archive.target
+
+        def write(source: Source) -> None:
+            path = self._context.blobstore.path_of(record.digest) if isinstance(target, SshTarget) else None
+            target.write(self.archive.folder + key, source, path)
+
+        await with_content(self._context, self._in_thread, record, write)
+        self._count(key, record.size)
+
+    def _count(self, key: str, size_bytes: int) -> None:
+        self._uploaded.add(key)
+        self.size_bytes += size_bytes
+
+    async def prune(self) -> None:
+        """Delete retired snapshots and their parts. A deleted stream keeps its last snapshot, marked as removed."""
+        epochs, inventory = self._view.epochs(self.stream), self.archive.inventory
+        documents = planning.surplus_documents(epochs, inventory)
+        parts = planning.surplus_parts(epochs, inventory, documents, self._uploaded, time.time())
+        await self._in_thread(partial(self.archive.prune, documents, parts))
+        self._uploaded.difference_update(parts)
+        if not (any(epoch.records for epoch in epochs.values()) or self._context.core.anti_entropy.is_catching_up()):
+            for key in inventory.verified.keys() - documents:
+                if planning.is_retired(epochs, inventory, key):
+                    await self._in_thread(partial(self.archive.mark_removed, key))
+
+
+async def _each(work: Callable[[Record], Awaitable[T]], records: Sequence[Record]) -> list[T]:
+    """Run `work` for a few records at a time. After an error, wait for the running ones and raise it."""
+    results: dict[int, T] = {}
+    errors: list[Exception] = []
+    waiting = iter(enumerate(records))
+
+    async def worker() -> None:
+        while not errors and (entry := next(waiting, None)):
+            try:
+                results[entry[0]] = await work(entry[1])
+            except Exception as error:  # noqa: BLE001 - raised below
+                errors.append(error)
+
+    await asyncio.gather(*(worker() for _ in range(min(UPLOADS_AT_ONCE, len(records)))))
+    if errors:
+        raise errors[0]
+    return [results[at] for at in range(len(records))]
+
+
+def _groups(records: Sequence[Record]) -> Iterator[list[Record]]:
+    group, size_bytes = list[Record](), 0
+    for record in records:
+        if group and size_bytes + record.size > BUNDLE_BYTES_MAX:
+            yield group
+            group, size_bytes = [], 0
+        group.append(record)
+        size_bytes += record.size + 1024  # with its tar header and padding
+    if group:
+        yield group
+
+
+def _read(source: Source) -> bytes:
+    content = bytearray(source.size)
+    source.read_into(memoryview(content), 0)
+    return bytes(content)

@@ -1,0 +1,342 @@
+"""Keeps the streams of one bucket up to date, and tells the core which of their records the bucket has.
+
+Each stream is copied in passes, which are rate-limited unless someone waits. In a fleet, one node runs a stream's
+passes. The next ones only list the stream after their turn, and take over if the bucket has fallen behind.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from dataclasses import dataclass, field
+from functools import partial
+from typing import TYPE_CHECKING
+
+from node.backup.backlog import Item
+from node.backup.streams import downloads, planning
+from node.backup.streams.archive import BUNDLED_BYTES_MAX, StreamReader
+from node.backup.streams.copier import StreamCopier
+from node.backup.streams.layout import Snapshot, folder_of
+from node.objectstore.values import BucketError, ObjectMissingError
+from protocol.backoff import backoff
+from protocol.composites import is_index, position_of, retired_epoch
+from protocol.effects import Report
+from protocol.errors import Code, Reason, SporeError, reason_of
+from protocol.events import BackupLost, BackupVerified
+from protocol.gossip.capabilities import STREAMS
+from protocol.names import called
+from protocol.placement import backup
+from protocol.placement.backup import Due, Step
+from protocol.values import NodeId, Record, RecordKey
+from storage.errors import StoreError
+
+if TYPE_CHECKING:
+    from node.backup.uploads import Uploads
+
+PASS_SECONDS, PASSES_BURST = 10.0, 4  # a database that commits all the time costs about 30 requests a minute
+POLL_SECONDS, IDLE_POLL_SECONDS = 0.02, 1.0  # between checks whether a pass is due: without peers, and with them
+PASSES_AT_ONCE = 4  # of different streams; each uses up to four of the bucket's threads
+RETRY_SECONDS_MAX, AWAITED_RETRY_SECONDS_MAX = 300.0, 2.0
+IDLE_MAX, READERS_MAX = 64, 8  # streams whose documents stay in memory; the others' are read again
+FAILURES_REPORTED = 5
+NO_BYTES = Reason(Code.UNAVAILABLE, "no reachable node has all parts of its snapshot")
+
+
+class IncompleteStreamError(SporeError):
+    code = Code.UNAVAILABLE
+
+
+@dataclass(slots=True, eq=False)
+class Tracked:
+    """The state of one stream. Times are monotonic."""
+
+    name: str
+    copier: StreamCopier | None = None
+    newest: Record | None = None  # the last part or index that this node learned of
+    changed: tuple[float, Record] | None = None  # the first change since the last pass began, and when
+    asked: dict[RecordKey, Item] = field(default_factory=dict)
+    retirements: set[RecordKey] = field(default_factory=set)  # those that the next pass applies
+    verified: set[RecordKey] | None = None  # None until the first pass
+    loose: set[RecordKey] = field(default_factory=set)  # stored, but not part of a complete snapshot
+    paced_until: float = 0.0
+    running: bool = False
+    wake: asyncio.Event = field(default_factory=asyncio.Event)
+
+
+class BucketStreams:
+    """The streams in the bucket of `uploads`. `run` does the work."""
+
+    def __init__(self, uploads: Uploads) -> None:
+        self._uploads, self._context = uploads, uploads.context
+        self._streams: dict[str, Tracked] = {}
+        self._starting: asyncio.Queue[Tracked] = asyncio.Queue()  # at most one entry per stream
+        self._slots = asyncio.Semaphore(PASSES_AT_ONCE)
+        self._readers: dict[str, StreamReader] = {}  # of the streams that were downloaded from
+        self._fetching: dict[RecordKey, asyncio.Task[None]] = {}
+        self.busy = 0  # passes that are uploading
+
+    async def run(self) -> None:
+        async with asyncio.TaskGroup() as group:
+            while True:
+                group.create_task(self._follow(await self._starting.get()))
+
+    def note(self, record: Record, item: Item | None = None) -> None:
+        """Schedule a pass for a part, an index or a retirement. With `item`, start it at once and resolve the item."""
+        retired = retired_epoch(record.name)
+        name = retired[0] if retired else called(record.name)
+        own_part = record.origin == self._context.node and not (retired or is_index(record.name))
+        if item is None and own_part and record.size <= BUNDLED_BYTES_MAX:
+            return  # its index follows
+        tracked = self._streams[name] = self._streams.pop(name, None) or Tracked(name)
+        tracked.changed = tracked.changed or (time.monotonic(), record)
+        if retired:
+            tracked.retirements.add(record.key)
+        elif tracked.newest is None or record.order > tracked.newest.order:
+            tracked.newest = record
+        if tracked.verified and not self._uploads.cache.has(self._uploads.key, record.key):
+            tracked.verified.discard(record.key)  # the cache has lost its row
+        if item is not None:
+            tracked.asked[record.key] = item
+        if not tracked.running:
+            tracked.running = True
+            self._starting.put_nowait(tracked)
+        tracked.wake.set()
+
+    def has_loose(self, record: Record) -> bool:
+        tracked = self._streams.get(called(record.name))
+        return tracked is not None and record.key in tracked.loose
+
+    def behind(self) -> list[int]:
+        """Return, for each stream that awaits or runs a pass, the size of its newest record."""
+        return [each.newest.size if each.newest else 0 for each in self._streams.values() if each.running]
+
+    def forget(self) -> None:
+        for tracked in self._streams.values():
+            tracked.verified, tracked.loose = None, set()
+
+    # --- scheduling ---
+
+    async def _follow(self, tracked: Tracked) -> None:
+        failures = 0
+        while tracked.changed:
+            await self._uploads.usable.wait()
+            step = await self._turn(tracked)
+            if step is Step.FORGET:
+                tracked.changed, tracked.retirements = None, set()
+                break
+            changed, tracked.changed = tracked.changed, None
+            try:
+                async with self._slots:
+                    finished = await self._pass(tracked, step, changed[1])
+                failures = 0 if finished else failures + 1
+            except (BucketError, StoreError, OSError) as error:
+                failures += 1
+                self._failed(tracked, error, failures)
+            if failures:
+                tracked.changed = changed
+                await self._pause(tracked, failures)
+        tracked.running = False
+        for name in [name for name, each in self._streams.items() if not each.running][:-IDLE_MAX]:
+            del self._streams[name]
+
+    def _is_awaited(self, tracked: Tracked) -> bool:
+        items = self._uploads.backlog.items
+        tracked.asked = {key: item for key, item in tracked.asked.items() if items.get(key) is item}
+        backlog = self._context.core.backlog
+        return bool(tracked.asked) or (backlog.is_alone and backlog.is_stream_awaited(tracked.name))
+
+    async def _turn(self, tracked: Tracked) -> Step:
+        """Wait until this node should copy or check a stream."""
+        while not self._is_awaited(tracked):
+            if not self._uploads.live:
+                return Step.FORGET
+            step, now = self._step(tracked), time.monotonic()
+            if step is Step.FORGET:
+                return step
+            if step is not Step.WAIT and now >= tracked.paced_until:
+                tracked.paced_until = max(tracked.paced_until, now - PASS_SECONDS * (PASSES_BURST - 1)) + PASS_SECONDS
+                return step
+            await _nap(tracked, POLL_SECONDS if self._context.core.backlog.is_alone else IDLE_POLL_SECONDS)
+        return Step.UPLOAD
+
+    def _step(self, tracked: Tracked) -> Step:
+        """Return UPLOAD on the stream's first uploader, and LOOK on another one whose turn has come."""
+        assert tracked.changed is not None
+        (since, first), core, node = tracked.changed, self._context.core, self._context.node
+        record = tracked.newest or first
+        uploaders = self._uploaders(tracked.name, record)
+        own = record.origin == node
+        settled = first.key not in core.backlog.open or not core.backlog.pool_of(first).enough
+        due = Due("", uploaders, time.monotonic() - since, own, settled)
+        step = backup.step(node, due, self._uploads.uploader_set.attempts, int(time.time()))
+        if step is Step.UPLOAD and uploaders[:1] != [node]:
+            return Step.LOOK
+        return Step.WAIT if step is Step.LOOK else step
+
+    def _uploaders(self, stream: str, record: Record) -> list[NodeId]:
+        context, features_of = self._context, self._context.core.capabilities.features_of
+        able = [u for u in self._uploads.uploader_set.able if u.node == context.node or STREAMS in features_of(u.node)]
+        around = None if retired_epoch(record.name) else context.core.backlog.pool_of(record)
+        holders = [candidate.node for candidate in around.candidates[: around.copies]] if around else []
+        return backup.stream_uploaders(able, stream, record.origin, holders)
+
+    async def _pause(self, tracked: Tracked, failures: int) -> None:
+        began = time.monotonic()
+        while True:
+            cap_seconds = AWAITED_RETRY_SECONDS_MAX if self._is_awaited(tracked) else RETRY_SECONDS_MAX
+            left_seconds = began + backoff(0.1, cap_seconds, failures) - time.monotonic()
+            if left_seconds <= 0:
+                return
+            await _nap(tracked, min(left_seconds, IDLE_POLL_SECONDS))
+
+    def _failed(self, tracked: Tracked, error: Exception, failures: int) -> None:
+        for item in tracked.asked.values():
+            item.failures, item.why = item.failures + 1, reason_of(error)
+        self._uploads.on_error(error)
+        if failures == FAILURES_REPORTED:
+            text = f"{tracked.name} is not up to date in {self._uploads.storage.url}: {error}"
+            self._context.report(Report("error", "external_failed", text))
+
+    # --- one pass ---
+
+    async def _pass(self, tracked: Tracked, step: Step, first: Record) -> bool:
+        """Copy a stream, unless this node only checks and the bucket has `first`. Returns False if it is stuck."""
+        uploads, sending = self._uploads, self._uploads.sending
+        copier = tracked.copier = tracked.copier or StreamCopier(self._context, tracked.name, sending.target, sending.run)
+        asked, retirements = list(tracked.asked.values()), set(tracked.retirements)
+        inventory = await copier.survey()
+        self._reconcile(tracked, asked)
+        stored = [each.index.order for each in inventory.verified.values()]
+        if step is Step.LOOK and not retired_epoch(first.name) and stored and first.order <= max(stored):
+            tracked.retirements -= retirements
+            return True
+        self.busy, files = self.busy + 1, copier.files
+        size_bytes = copier.size_bytes
+        try:
+            finished = await copier.upload(partial(self._reconcile, tracked, asked))
+            await self._store_loose(tracked, copier, asked)
+        finally:
+            self.busy -= 1
+            uploads.count(copier.files - files, copier.size_bytes - size_bytes)
+        for item in (item for item in asked if not (item.url or item.replaced or retired_epoch(item.record.name))):
+            item.failures, item.why, finished = item.failures + 1, NO_BYTES, False
+        await copier.prune()
+        tracked.retirements -= retirements
+        for key in retirements:
+            uploads.cache.add(uploads.key, key)
+        for item in (item for item in asked if retired_epoch(item.record.name)):
+            self._resolve(tracked, item)
+        if not finished and copier.files > files:  # there was progress, so the next pass needs no backoff
+            tracked.changed = tracked.changed or (time.monotonic(), first)
+        return finished or copier.files > files
+
+    async def _store_loose(self, tracked: Tracked, copier: StreamCopier, asked: list[Item]) -> None:
+        """Upload records that belong to no complete snapshot: those asked for, and large parts ahead of their index."""
+        view, backlog = self._context.core.streams, self._context.core.backlog
+        epochs = view.epochs(tracked.name)
+        described = {r.key for records in planning.lacking(epochs, copier.archive.inventory, bool) for r in records}
+        items = [item for item in asked if not (item.url or item.replaced or retired_epoch(item.record.name))]
+        items = [item for item in items if item.record.key not in described and backlog.has_bytes(item.record.digest)]
+        await copier.store([item.record for item in items], bundle=False)
+        for item in items:
+            tracked.loose.add(item.record.key)
+            self._resolve(tracked, item)
+        current = epochs.get(position_of(tracked.newest.name).epoch) if tracked.newest else None
+        if current and self._uploads.live and not (described or tracked.changed or items):
+            early = (part for part in current.unreferenced() if part.size > BUNDLED_BYTES_MAX)
+            await copier.store([part for part in early if backlog.has_bytes(part.digest)], bundle=False)
+
+    def _reconcile(self, tracked: Tracked, asked: list[Item]) -> None:
+        """Make the cache, the core and the waiting requests agree with the last listing."""
+        assert tracked.copier is not None
+        uploads, inventory = self._uploads, tracked.copier.archive.inventory
+        epochs = self._context.core.streams.epochs(tracked.name).values()
+        kept = {record.key: record for epoch in epochs for record in epoch.records.values()}
+        verified = {record.key for each in inventory.verified.values() for record in each.records}.intersection(kept)
+        before = tracked.verified
+        gone = before - verified if before is not None else {k for k in kept if uploads.cache.has(uploads.key, k)}
+        lost = sorted(key for key in gone - verified if key in kept)
+        for key in lost:
+            uploads.cache.forget(uploads.key, key)
+            self._context.post(BackupLost(uploads.key, key))
+        if lost:
+            text = f"parts of {tracked.name} have disappeared from {uploads.storage.url}; they are uploaded again"
+            self._context.report(Report("warning", "external_missing", text))
+        self._verify(sorted(verified - (before or set())))
+        tracked.verified = verified
+        tracked.loose = {key for key in tracked.loose if key in kept and inventory.locate(kept[key])} - verified
+        for item in (item for item in asked if not retired_epoch(item.record.name)):
+            item.replaced = item.record.key not in kept
+            if item.replaced or item.record.key in verified:
+                self._resolve(tracked, item)
+
+    def _verify(self, keys: list[RecordKey]) -> None:
+        uploads = self._uploads
+        uploads.cache.add_all(uploads.key, keys)
+        self._context.post(BackupVerified(uploads.key, tuple(keys)))
+
+    def _resolve(self, tracked: Tracked, item: Item) -> None:
+        if not item.replaced:
+            item.url = f"{self._uploads.storage.url.rstrip('/')}/{folder_of(tracked.name)}"
+        self._uploads.backlog.drop(item)
+
+    # --- reading ---
+
+    async def _reader(self, stream: str, fresh: bool) -> StreamReader:
+        sending = self._uploads.sending
+        await sending.open()
+        reader = self._readers.get(stream)
+        if reader is None or fresh:
+            reader = StreamReader(sending.target, folder_of(stream))
+            await sending.run(reader.survey)
+            self._readers = dict([*self._readers.items()][-READERS_MAX:]) | {stream: reader}
+        return reader
+
+    async def snapshots(self, stream: str) -> list[Snapshot]:
+        """List a stream's complete snapshots, newest first. Raises BucketError and IncompleteStreamError."""
+        inventory, url = (await self._reader(stream, fresh=True)).inventory, self._uploads.storage.url
+        listed = [key for key in (*inventory.snapshots, *inventory.unreadable) if not inventory.is_removed(key)]
+        usable = [key for key in listed if key in inventory.complete]
+        if listed and not usable:
+            why = "all its snapshots there are damaged, incomplete, or from a later release of spore"
+            raise IncompleteStreamError(f"{stream} cannot be restored from {url}: {why}")
+        if listed and max(listed) != usable[0]:
+            text = f"the newest snapshot of {stream} in {url} is damaged or incomplete; an older one is used"
+            self._context.report(Report("warning", "external_missing", text))
+        return [inventory.complete[key] for key in usable]
+
+    def adopted(self, records: list[Record]) -> None:
+        """Note that the bucket has these records, which were just added to the manifest."""
+        self._verify([record.key for record in records])
+
+    async def fetch(self, record: Record) -> None:
+        """Download a part or an index into staging. Raises BucketError, StoreError and OSError."""
+        if record.key not in self._fetching:
+            task = self._fetching[record.key] = asyncio.create_task(self._download(record))
+            task.add_done_callback(lambda done: (self._fetching.pop(record.key), done.cancelled() or done.exception()))
+        await asyncio.shield(self._fetching[record.key])
+
+    async def _download(self, record: Record) -> None:
+        stream, sending = called(record.name), self._uploads.sending
+        reader = await self._reader(stream, fresh=False)
+        if reader.inventory.locate(record) is None:
+            reader = await self._reader(stream, fresh=True)
+        if reader.inventory.locate(record) is None:
+            raise ObjectMissingError(f"a part of {stream} is not in {self._uploads.storage.url}")
+        try:
+            await sending.run(partial(downloads.stage, self._context.blobstore, reader, sending.target, record))
+        except BucketError:
+            self._readers.pop(stream, None)  # its listing may be out of date
+            raise
+
+
+async def _nap(tracked: Tracked, seconds: float) -> None:
+    """Sleep, but wake early for a request. New records alone do not wake it."""
+    until = time.monotonic() + seconds
+    count = len(tracked.asked)
+    while len(tracked.asked) <= count and (left_seconds := until - time.monotonic()) > 0:
+        tracked.wake.clear()
+        try:
+            await asyncio.wait_for(tracked.wake.wait(), left_seconds)
+        except TimeoutError:
+            return

@@ -1,0 +1,137 @@
+"""The storage that holds backed-up streams: a bucket, an SSH host, or a copy of an SSH backup in a directory.
+
+Keys are relative to the backup's prefix or directory. Everything here blocks.
+"""
+
+from __future__ import annotations
+
+import os
+import shlex
+import tempfile
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
+from pathlib import Path
+from typing import TYPE_CHECKING, Protocol
+
+from blake3 import blake3
+
+from node.backup.objects import Keys
+from node.backup.ssh_copy import Item, SshBackup
+from node.backup.streams.layout import DELETING, PARTS, SNAPSHOTS
+from node.objectstore.values import ANYTHING, Info, Source
+from protocol.chunks import CHUNK_BYTES
+from protocol.values import NO_DIGEST, Record
+from storage.errors import BlobChangedError
+
+if TYPE_CHECKING:
+    from node.objectstore.bucket import Bucket
+
+STREAMS = 4  # per large part: enough for a fast link, and a crash loses only 32 MiB
+DELETIONS_AT_ONCE = 8
+INCOMING = ".spore/incoming/"  # on an SSH host: files that are not verified yet
+
+Write = Callable[[memoryview], object]
+
+
+class Readable(Protocol):
+    def objects(self, prefix: str) -> Iterable[Info]:
+        """List the objects below a prefix. For one stream, its markers are listed before its parts."""
+
+    def read(self, info: Info, write: Write) -> None: ...
+
+
+class Target(Readable, Protocol):
+    def write(self, key: str, source: Source, path: Path | None = None) -> None:
+        """Store and verify an object, which appears whole or not at all. `path` is a file with the same bytes."""
+
+    def delete(self, keys: Sequence[str]) -> None: ...
+
+
+class BucketTarget:
+    """Raises BucketError."""
+
+    def __init__(self, bucket: Bucket) -> None:
+        self.bucket, self._prefix = bucket, Keys(bucket.location.prefix.rstrip("/")).prefix
+
+    def objects(self, prefix: str) -> Iterator[Info]:
+        for info in self.bucket.objects(self._prefix + prefix):
+            yield Info(info.key.removeprefix(self._prefix), info.size, info.etag, info.modified)
+
+    def read(self, info: Info, write: Write, first: int = 0, end: int | None = None) -> None:
+        self.bucket.read(Info(self._prefix + info.key, info.size, info.etag), write, first, end)
+
+    def write(self, key: str, source: Source, path: Path | None = None) -> None:
+        from node.objectstore.uploads import upload
+
+        upload(self.bucket, self._prefix + key, source, key.rpartition("/")[2], ANYTHING, streams=STREAMS)
+
+    def delete(self, keys: Sequence[str]) -> None:
+        with ThreadPoolExecutor(DELETIONS_AT_ONCE, thread_name_prefix="outside") as threads:
+            list(threads.map(self.bucket.delete, (self._prefix + key for key in keys)))
+
+
+class DirectoryTarget:
+    """Raises OSError."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+
+    def objects(self, prefix: str) -> Iterator[Info]:
+        for path in sorted(path for path in (self._folder / prefix).rglob("*") if path.is_file()):
+            yield Info(str(path.relative_to(self._folder)), path.stat().st_size, "")
+
+    def read(self, info: Info, write: Write) -> None:
+        with (self._folder / info.key).open("rb") as file:
+            while block := file.read(CHUNK_BYTES):
+                write(memoryview(block))
+
+
+class SshTarget:
+    """Raises what `SshBackup` raises. Listed files have no time: only one node at a time runs this backup."""
+
+    def __init__(self, copy: SshBackup, scratch: Callable[[int], Path]) -> None:
+        """`scratch(size)` returns an unused local path on a disk with that much space."""
+        self._copy, self._scratch = copy, scratch
+
+    def objects(self, prefix: str) -> Iterator[Info]:
+        listing = f"{INCOMING}list-{os.urandom(8).hex()}"  # a command's output is limited in size
+        folders = " ".join(shlex.quote(prefix + folder) for folder in (DELETING, PARTS, SNAPSHOTS))
+        find = f"find {folders} -type f -exec wc -c {{}} + > {listing}"
+        self._copy.run(f"mkdir -p {INCOMING} {folders} && find {INCOMING} -type f -mtime +1 -delete && {find}")
+        with tempfile.TemporaryDirectory(prefix="spore-external-") as folder:
+            lines = self._copy.fetch(listing, Path(folder), remove=True).read_text(errors="replace").splitlines()
+        for size, _, key in (line.strip().partition(" ") for line in lines):
+            if size.isdecimal() and key.startswith(prefix):
+                yield Info(key.replace("//", "/"), int(size), "")
+
+    def read(self, info: Info, write: Write) -> None:
+        with tempfile.TemporaryDirectory(prefix="spore-external-") as folder:
+            write(memoryview(self._copy.fetch(info.key, Path(folder)).read_bytes()))
+
+    def write(self, key: str, source: Source, path: Path | None = None) -> None:
+        scratch = None if path else self._scratch(source.size)
+        try:
+            plain, incoming = _hash_and_copy(source, scratch), INCOMING + key.rpartition("/")[2]
+            record = Record(key, 0, "", NO_DIGEST, plain, source.size)
+            if not self._copy.transfer([Item(record, path or scratch or Path(), incoming)]):
+                raise BlobChangedError(f"{key} arrived at the backup host with other bytes")
+        finally:
+            if scratch:
+                scratch.unlink(missing_ok=True)
+        self._copy.run(shlex.join(["mv", "-f", incoming, key]))
+
+    def delete(self, keys: Sequence[str]) -> None:
+        self._copy.run_for("rm -f {words}", keys)
+
+
+def _hash_and_copy(source: Source, copy: Path | None) -> bytes:
+    """Return the BLAKE3 of a source, and write it to the new file `copy` if one is given."""
+    plain, block = blake3(), memoryview(bytearray(CHUNK_BYTES))
+    with copy.open("xb") if copy else nullcontext() as file:
+        for offset in range(0, source.size, CHUNK_BYTES):
+            piece = block[: source.read_into(block, offset)]
+            plain.update(piece)
+            if file is not None:
+                file.write(piece)
+    return plain.digest()
