@@ -184,7 +184,9 @@ class Uploaders:
         return list(dict.fromkeys(each.node for each in (*having, *others)))[:UPLOADERS]
 
 
-def stream_uploaders(able: Iterable[Uploader], stream: str, origin: NodeId, holders: Collection[NodeId]) -> list[NodeId]:
+def stream_uploaders(
+    able: Iterable[Uploader], stream: str, origin: NodeId, holders: Collection[NodeId]
+) -> list[NodeId]:
     """Return the uploaders of a stream in order, which is the same for all its snapshots.
 
     `holders` are the nodes that placement chooses. They come before the origin, which deletes its disposable parts.

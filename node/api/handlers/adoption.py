@@ -55,7 +55,7 @@ class AdoptionHandler:
             await ask_core(self.agent, partial(e.AdoptRecords, records=tuple(records[first : first + RECORDS_AT_ONCE])))
 
     async def adopt_stream(self, name: str) -> JsonObject:
-        """Record the snapshots that this node's buckets have of a stream. Their content stays there until it is read."""
+        """Record the snapshots that this node's buckets have of a stream. No content is downloaded."""
         core = self.agent.core
         taking = [uploads for uploads in self.agent.external.buckets.each.values() if uploads.takes_stream(name)]
         if not taking:

@@ -57,7 +57,9 @@ class StreamCopier:
             except (NoBytesError, BlobChangedError):
                 whole = False
                 continue
-            snapshot = Snapshot(tuple(records), bundles, planning.ancestry(self._view, self.stream, epochs, records[-1]))
+            snapshot = Snapshot(
+                tuple(records), bundles, planning.ancestry(self._view, self.stream, epochs, records[-1])
+            )
             await self._in_thread(partial(self.archive.add_snapshot, snapshot))
             self._uploaded.difference_update(map(snapshot.key_of, records))
             self.files, done = self.files + 1, done + 1
@@ -120,7 +122,7 @@ async def _each(work: Callable[[Record], Awaitable[T]], records: Sequence[Record
         while not errors and (entry := next(waiting, None)):
             try:
                 results[entry[0]] = await work(entry[1])
-            except Exception as error:  # noqa: BLE001 - raised below
+            except Exception as error:
                 errors.append(error)
 
     await asyncio.gather(*(worker() for _ in range(min(UPLOADS_AT_ONCE, len(records)))))

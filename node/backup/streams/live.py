@@ -202,7 +202,9 @@ class BucketStreams:
     async def _pass(self, tracked: Tracked, step: Step, first: Record) -> bool:
         """Copy a stream, unless this node only checks and the bucket has `first`. Returns False if it is stuck."""
         uploads, sending = self._uploads, self._uploads.sending
-        copier = tracked.copier = tracked.copier or StreamCopier(self._context, tracked.name, sending.target, sending.run)
+        copier = tracked.copier = tracked.copier or StreamCopier(
+            self._context, tracked.name, sending.target, sending.run
+        )
         asked, retirements = list(tracked.asked.values()), set(tracked.retirements)
         inventory = await copier.survey()
         self._reconcile(tracked, asked)

@@ -41,10 +41,10 @@ class StreamAdoption:
         may_revive = True
         for group in groups:
             self._import(group)
-            if may_revive and self._standings[group[-1].key] == "retired" and _is_snapshot(group):
-                if all(map(self._has_content, group)):  # the cluster has lost every snapshot that replaced it
-                    self._import(_in_new_epoch(group))
-                    may_revive = False
+            is_last = self._standings[group[-1].key] == "retired"  # the cluster has lost all that replaced it
+            if may_revive and is_last and _is_snapshot(group) and all(map(self._has_content, group)):
+                self._import(_in_new_epoch(group))
+                may_revive = False
         self._report(groups[0][-1])
 
     def _import(self, group: Group) -> None:
