@@ -142,6 +142,7 @@ class NodeCore:
             e.Put: self.acceptance.put,
             e.Inherit: self.acceptance.inherit,
             e.Adopt: self.adoption.adopt,
+            e.AdoptRecords: self.adoption.adopt_records,
             e.Remove: self.acceptance.remove,
             e.Follow: self.publications.follow,
             e.Declare: self.acceptance.declare,

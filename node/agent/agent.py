@@ -56,7 +56,7 @@ from protocol.effects import Report
 from protocol.errors import Code, Reason
 from protocol.fleet import Fleet, Host, split_address
 from protocol.names import OWN_FOLDER
-from protocol.values import Digest, Place
+from protocol.values import Digest, Place, Record
 from protocol.verdict import MemberVerdict
 from storage.blobstore.blobstore import BlobStore
 from storage.blobstore.disk_space import DiskLimits, DiskSpace, disk_usage
@@ -134,6 +134,10 @@ class Agent(AgentContext):
         self.spawn(self.persist(self.streams.collect_abandoned), permanent="periodic: collect_abandoned")
         if declaration := self.core.capabilities.declaration():
             self.post(declaration)
+
+    async def want(self, record: Record) -> Reason:
+        why = await super().want(record)
+        return why and await self.external.buckets.fetch(record, why)
 
     def start_mirrors(self) -> None:
         """Start directory mirroring and transfer jobs. Both need the local socket to be listening already."""

@@ -4,15 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
-from functools import partial
 
 from node.agent.agent import Agent
-from node.api.lookup import ask_core
 from node.api.verified_chunks import VerifiedChunks
 from node.bulk.range_reader import SourceFailedError
 from node.bulk.remote_ranges import RemoteReader
 from node.ipc.errors import ApiError
-from protocol import events as e
 from protocol.chunks import CHUNK_BYTES
 from protocol.errors import Code, Reason, reason_of
 from protocol.names import called
@@ -37,7 +34,8 @@ async def open_blob(agent: Agent, record: Record) -> tuple[Blob, bool]:
         for _ in range(PUBLISH_POLLS):
             if (blob := await asyncio.to_thread(blobstore.open_blob, record.digest)) is not None:
                 return blob, False
-            await ask_core(agent, partial(e.Want, record=record))
+            if why := await agent.want(record):
+                raise ApiError(why)
             if (blob := await asyncio.to_thread(blobstore.open_staged, record)) is not None:
                 return blob, True
             await asyncio.sleep(PUBLISH_POLL_SECONDS)  # this node is a holder, and is still publishing it

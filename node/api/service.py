@@ -7,6 +7,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from node.agent.agent import Agent
+from node.api.handlers.adoption import AdoptionHandler
 from node.api.handlers.broadcast import BroadcastHandler
 from node.api.handlers.config import ConfigHandler
 from node.api.handlers.conflict import ConflictHandler
@@ -49,6 +50,7 @@ class Service(AgentApi):
         self._put, runs = PutHandler(agent, policy), RunsHandler(agent, notices)
         self.runs = runs.runs
         self._handlers = {
+            "adoption": AdoptionHandler(agent),
             "broadcast": BroadcastHandler(agent, policy),
             "config": ConfigHandler(agent),
             "conflict": conflict,

@@ -110,6 +110,10 @@ ROUTES: Mapping[str, Route] = {
     "risk": Route("risk", {"cluster": _FLAG}),
     "unprotected": Route("unprotected", {}),
     "missing": Route("put", {"records": Argument(list), "left_ms": Argument(int, 0, SIZE_MAX)}),
+    "adopt_records": Route(
+        "adoption", {"records": Argument(list), "left_ms": Argument(int, 0, SIZE_MAX)}, owners_only=True
+    ),
+    "adopt_stream": Route("adoption", {"name": _TEXT}, owners_only=True),
     "events": Route("status", {"follow": _FLAG}),
     "wait": Route(
         "safety",

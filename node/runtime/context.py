@@ -44,7 +44,7 @@ from protocol.effects import Report
 from protocol.errors import NO_REASON, Code, Reason, code_in, reason_of
 from protocol.fleet import RESERVED_KIND, Fleet
 from protocol.gossip.removed_nodes import is_administrative
-from protocol.values import NodeId
+from protocol.values import NodeId, Record
 from storage.blobstore.blobstore import BlobStore
 from storage.blobstore.disk_space import DiskSpace, DiskState
 from storage.blobstore.store import Health, Store
@@ -233,6 +233,10 @@ class AgentContext:
             return await future
         finally:
             self.forget(number)
+
+    async def want(self, record: Record) -> Reason:
+        """Fetch content that is not stored here into staging. Returns why that failed, or `NO_REASON`."""
+        return (await self.ask(lambda number: e.Want(number, record))).error
 
     def forget(self, request: int) -> None:
         """Cancel a request whose caller no longer waits for the answer."""

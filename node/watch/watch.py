@@ -28,7 +28,6 @@ from node.watch.history import Summary, owners_text, shortened, snapshot_id, sna
 from node.watch.parts import MODE, Parts
 from node.watch.registry import Registration
 from node.watch.snapshotter import Snapshotter, Update, with_parents
-from protocol import events as e
 from protocol.chunks import digest_of
 from protocol.effects import Report
 from protocol.errors import NO_REASON, Code, Reason, SporeError, reason_of
@@ -284,11 +283,11 @@ class Watch:
             raise InvalidSnapshotError("its index refers to an unknown part")
         blob = context.blobstore.open_blob(digest)
         if blob is None:
-            wanting = asyncio.wait_for(context.ask(partial(e.Want, record=record)), LOAD_SECONDS)
-            answer = asyncio.run_coroutine_threadsafe(wanting, context.loop).result()
+            wanting = asyncio.wait_for(context.want(record), LOAD_SECONDS)
+            why = asyncio.run_coroutine_threadsafe(wanting, context.loop).result()
             blob = context.blobstore.open_blob(digest) or context.blobstore.open_staged(record)
             if blob is None:
-                raise InvalidSnapshotError(answer.error or "a part was removed before it was read")
+                raise InvalidSnapshotError(why or "a part was removed before it was read")
         try:
             content = whole(blob)
         finally:

@@ -227,6 +227,8 @@ def test_every_command_is_answered(tmp_path: Path) -> None:
         ]
         elsewhere = {
             "resolve",
+            "adopt_records",
+            "adopt_stream",
             "put",
             "get",
             "ls",
