@@ -12,11 +12,23 @@ from node.api.snapshots import records_of
 from node.ipc.errors import ApiError
 from node.streams.writer import StreamError, ask_all
 from protocol import events as e
-from protocol.errors import Code, reason_of
+from protocol.errors import Code, Reason, reason_of
+from protocol.fleet import WATCH_KIND
 from protocol.names import called, is_composite
 from protocol.values import Record
 
 LAST_SECONDS = 0.5  # for a part's backup, when earlier parts have used up the time
+
+
+async def snapshot_if_watched(agent: Agent, name: str, seconds: float) -> dict[str, Reason]:
+    """Commit a snapshot if this node watches a directory under this name. Returns why that is not finished."""
+    kind, _, short = name.partition("/")
+    if kind != WATCH_KIND or (watch := agent.watches.active.get(short)) is None:
+        return {}
+    until = agent.loop.time() + seconds
+    settled = min(until, agent.loop.time() + agent.fleet.routing_for(agent.node).settle_seconds + 1)
+    behind = await watch.snapshot_now(until, {Code.QUEUED: until, Code.FILE_CHANGING: settled})
+    return {path or name: why for path, why in behind.items() if not path or why.code is Code.QUEUED}
 
 
 async def wait_for_version(agent: Agent, record: Record, copies: int, domains: int, until_ms: int) -> r.Wait:

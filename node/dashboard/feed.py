@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import suppress
 
-from node.dashboard import fleet_map
+from node.dashboard import fleet_map, watches
 from node.dashboard.poll_rate import PollRate
 from node.dashboard.safety import ROWS_MAX, Check, Evidence, check_inputs
 from node.ipc.errors import ApiError
@@ -74,6 +74,7 @@ class Feed:
             self._own_check: PollRate(4.0, clock=time.process_time, rest=100),
             self._conflicts: PollRate(5.0, clock=time.process_time),
             self._ages: PollRate(3.0),
+            self._watches: PollRate(2.0),
         }
 
     def begin(self) -> None:
@@ -208,6 +209,9 @@ class Feed:
 
     async def _fleet(self) -> None:
         self._publish("fleet", fleet_map.drawn(await self.nodes()))
+
+    async def _watches(self) -> None:
+        self._publish("watches", watches.joined(await self._api.route("watches")(), await self._api.route("runs")()))
 
     async def _risk(self) -> None:
         status = self._evidence.status

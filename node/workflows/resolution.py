@@ -20,7 +20,7 @@ MISSING = (Code.NOT_FOUND, Code.INVALID_NAME)
 
 
 class Resolved(NamedTuple):
-    """What a user meant. `name` is empty if that is unknown, and `message` then suggests names, if any are similar."""
+    """The full name for a text. If there is none, `name` is empty, and `message` suggests any similar names."""
 
     name: str
     match: str = "name"  # or "path", "suffix" or "none"
@@ -29,7 +29,7 @@ class Resolved(NamedTuple):
 
 
 def resolve(directory: Path, text: str) -> Resolved:
-    """Ask the agent what a user meant. An older agent knows only exact names."""
+    """Ask the agent for the full name of a text. An older agent knows only exact names."""
     path = os.path.abspath(text)
     path = os.path.join(os.path.realpath(os.path.dirname(path)), os.path.basename(path))
     with Client(directory) as client:

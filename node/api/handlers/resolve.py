@@ -20,7 +20,7 @@ from node.api.snapshots import is_plain, newest_record, newest_snapshot, stream_
 from node.ipc.folder_names import record_name
 from protocol.fleet import BUILT_IN_KINDS, RESERVED_KIND, WATCH_KIND, Kind
 from protocol.names import NAME_BYTES_MAX, PEERS_FOLDER, called, folder_name
-from protocol.values import Record, text_in
+from protocol.values import Record
 
 NAMED_MAX = 5  # names in an error message
 MATCHES_MAX = 500  # names per search; comparing them takes about 50 ms
@@ -74,10 +74,9 @@ class ResolveHandler:
 
     async def _at_path(self, path: str, exists: bool) -> str:
         """Return the name of a watched directory, of a path in the root, or of the artifact put from a path."""
-        for name in await stream_names(self.agent, f"{WATCH_KIND}/*") if exists else ():
-            index = self._newest(name)
-            if index is not None and (index.origin, text_in(index.meta, "path")) == (self.agent.node, path):
-                return name
+        for name, watch in self.agent.watches.active.items():
+            if watch.registration.path == path:
+                return f"{WATCH_KIND}/{name}"
         root = await asyncio.to_thread(os.path.realpath, self.agent.store.root)
         if path.startswith(f"{root}/") and (name := await self._in_root(path.removeprefix(f"{root}/"), exists)):
             return name

@@ -1,5 +1,6 @@
 """`spore get`: download and verify an artifact, and rename it into place atomically."""
 
+import os
 from pathlib import Path
 
 import click
@@ -8,7 +9,7 @@ from node.cli.options import ask, command
 from node.ipc.client import Client
 from node.ipc.errors import EXIT_USAGE, AgentResponseError, CommandError
 from node.render.text import counted, in_bytes, plain, print_json
-from node.workflows.resolution import takes_short_names
+from node.workflows.resolution import resolve, takes_short_names
 from protocol.errors import Code
 
 STALE_FILES = (
@@ -41,6 +42,14 @@ def get(name: str, output: str | None, here: bool, newest: bool, version: str, d
             raise CommandError("--here follows the newest version; use -o to get an older one", EXIT_USAGE)
         _take_path(name, output, directory, as_json)
         return
+    if (
+        name.startswith("watch/")
+        and not newest
+        and (found := resolve(directory, name)).stream
+        and found.match == "name"
+    ):
+        _restore(found.name, output, version, directory, as_json)
+        return
     # Omit unused arguments, because an older agent rejects those that it does not know.
     asked = {"name": name} | {key: value for key, value in {"version": version, "newest": newest}.items() if value}
     try:
@@ -62,6 +71,28 @@ def get(name: str, output: str | None, here: bool, newest: bool, version: str, d
         files = f"{counted(facts['files'], 'file')}, " if "files" in facts else ""
         chosen = f": {plain(facts['name'])}" if newest else ""
         print(f"{target}  {files}{in_bytes(facts['size'])}, verified{chosen}")
+
+
+def _restore(name: str, output: str | None, version: str, directory: Path, as_json: bool) -> None:
+    """Restore the newest snapshot of a watched directory. Like any `get` of a directory, it changes no existing one."""
+    from node.workflows.restore import restore
+    from storage.snapshots.entries import RESTORING
+
+    target, advice = Path(output or name.rpartition("/")[2]), f"`spore restore {name.partition('/')[2]}`"
+    if version:
+        raise CommandError(f"{name} is a watched directory; {advice} with --at gets an older snapshot", EXIT_USAGE)
+    if output == "-":
+        raise CommandError(f"{name} is many files; name a new directory for them with -o", EXIT_USAGE)
+    if os.path.lexists(target) and not (target.is_dir() and set(os.listdir(target)) <= {RESTORING}):
+        message = f"{target} already exists; name a new directory with -o, or update it with {advice}"
+        raise CommandError(message, EXIT_USAGE, code=Code.CONFLICT)
+    done = restore(directory, name, target, warn=lambda text: click.echo(f"spore: warning: {plain(text)}", err=True))
+    if as_json:
+        print_json(
+            {"name": name, "snapshot": done.snapshot, "size": done.bytes, "files": done.files, "path": str(target)}
+        )
+    else:
+        print(f"{target}  {counted(done.files, 'file')}, {in_bytes(done.bytes)}, verified")
 
 
 def _take_path(name: str, output: str | None, directory: Path, as_json: bool) -> None:

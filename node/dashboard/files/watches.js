@@ -26,7 +26,7 @@ export function showWatches() {
   show(
     "watches",
     head("watches", "Runs and watched directories", count > 0 && dated("watches")),
-    count > 0 && table(["Name", "State", "Step.number", "Snapshot", "Written on.roomy", "Size.number.roomy", "Copies.number"], rows.map(watchRow)),
+    count > 0 && table(["Name", "State", "Step.number", "Snapshot", "Written on.roomy", "Size.number.roomy", "Remote copies.number"], rows.map(watchRow)),
     count > rows.length && h("p.note", sentence(`and ${number(count - rows.length)} older ones: \`spore runs\` and \`spore watch\` list them`)),
   );
 }
