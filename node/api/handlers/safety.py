@@ -21,7 +21,7 @@ from node.api.handlers.policy import PolicyHandler
 from node.api.handlers.unprotected import ROWS_MAX, UnprotectedHandler
 from node.api.lookup import deadline_ms, newest_of
 from node.api.responses import totals
-from node.api.waiting import wait_for_backup, wait_for_version
+from node.api.waiting import snapshot_if_watched, wait_for_backup, wait_for_version
 from node.ingest.barrier import ingest_barrier
 from node.ipc.errors import EXIT_USAGE, ApiError
 from node.ipc.folder_names import record_name
@@ -206,7 +206,7 @@ class SafetyHandler:
             path = path.removeprefix(f"{self.agent.node}/")
         if kind is not None and watcher is not None and watcher.watches(path, kind.name):
             return await self._ingest_pending(seconds or INGEST_SECONDS_MAX, path)
-        return {}
+        return await snapshot_if_watched(self.agent, name, (seconds or INGEST_SECONDS_MAX) * INGEST_SHARE)
 
 
 def late_reason(late: Mapping[str, Reason]) -> Reason:
