@@ -15,11 +15,11 @@ from node.backup.backlog import QUEUED, Item
 from node.backup.outputs import prepare
 from node.backup.verified_cache import VerifiedCache
 from protocol.effects import Entry, Report
-from protocol.errors import NO_REASON, Reason
+from protocol.errors import NO_REASON, Reason, SporeError, reason_of
 from protocol.events import BackupVerified
 from protocol.fleet import ExternalStorage
 from protocol.maintenance.recommendations import ROWS_MAX, Advice, upload
-from protocol.names import INDEX_KIND, PART_KIND
+from protocol.names import INDEX_KIND, PART_KIND, is_composite
 from protocol.placement.backup import key_of
 from protocol.values import OPEN_MARK, Batch, Record, State
 
@@ -138,6 +138,16 @@ class Buckets:
 
     def taking(self, record: Record) -> list[Uploads]:
         return [uploads for uploads in self.each.values() if uploads.path_of(record) is not None]
+
+    async def fetch(self, record: Record, why: Reason) -> Reason:
+        """Download a part or an index that no peer delivered, for the reason `why`. Returns why that failed too."""
+        for uploads in self.taking(record) if is_composite(record.name) else ():
+            try:
+                await uploads.streams.fetch(record)
+                return NO_REASON
+            except (SporeError, OSError) as error:
+                why = reason_of(error) if uploads.has(record) else why
+        return why
 
     def advice(self, newest: Sequence[Record]) -> list[Advice]:
         """Return cost advice for uploading these versions to the buckets that are backed up continuously."""

@@ -22,7 +22,7 @@ from node.transports.subprocesses import ProgramFailedError, lacking
 from protocol import events as e
 from protocol.composites import EPOCH_RECORDS_MAX, RETIRED, retired_epoch
 from protocol.effects import Report
-from protocol.errors import NO_REASON, Code, Reason, SporeError, reason_of
+from protocol.errors import NO_REASON, Code, Reason
 from protocol.fleet import LIVE, RESERVED_KIND, ExternalStorage, Host
 from protocol.names import is_composite, is_folder
 from protocol.placement.backup import DONE, FAILED, RUNNING, Attempt, attempt_of, key_of, record_name, runner
@@ -168,17 +168,6 @@ class BackupScheduler:
                 left += 1
             outcome.files, outcome.size_bytes = outcome.files + copier.files, outcome.size_bytes + copier.size_bytes
         return left
-
-    async def want(self, record: Record) -> Reason:
-        """Fetch a part or an index into staging, from a peer or else from a bucket. Returns why that failed, or ""."""
-        why = (await self.context.ask(lambda number: e.Want(number, record))).error
-        for uploads in self.buckets.taking(record) if why and is_composite(record.name) else ():
-            try:
-                await uploads.streams.fetch(record)
-                return NO_REASON
-            except (SporeError, OSError) as error:
-                why = reason_of(error) if uploads.has(record) or self.context.core.backlog.is_alone else why
-        return why
 
     async def _fetch_and_send(self, copy: SshBackup, record: Record) -> Outcome:
         """Back up an artifact that has no local file: fetch it from a peer, or pack a directory into a tar."""

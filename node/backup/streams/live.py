@@ -10,19 +10,23 @@ import asyncio
 import time
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol
 
-from node.backup.backlog import Item
+from node.backup.backlog import Backlog, Item
+from node.backup.sending import BucketIo
 from node.backup.streams import downloads, planning
 from node.backup.streams.archive import BUNDLED_BYTES_MAX, StreamReader
 from node.backup.streams.copier import StreamCopier
 from node.backup.streams.layout import Snapshot, folder_of
+from node.backup.uploaders import UploaderSet
+from node.backup.verified_cache import VerifiedCache
 from node.objectstore.values import BucketError, ObjectMissingError
 from protocol.backoff import backoff
 from protocol.composites import is_index, position_of, retired_epoch
 from protocol.effects import Report
 from protocol.errors import Code, Reason, SporeError, reason_of
 from protocol.events import BackupLost, BackupVerified
+from protocol.fleet import ExternalStorage
 from protocol.gossip.capabilities import STREAMS
 from protocol.names import called
 from protocol.placement import backup
@@ -31,7 +35,7 @@ from protocol.values import NodeId, Record, RecordKey
 from storage.errors import StoreError
 
 if TYPE_CHECKING:
-    from node.backup.uploads import Uploads
+    from node.runtime.context import AgentContext
 
 PASS_SECONDS, PASSES_BURST = 10.0, 4  # a database that commits all the time costs about 30 requests a minute
 POLL_SECONDS, IDLE_POLL_SECONDS = 0.02, 1.0  # between checks whether a pass is due: without peers, and with them
@@ -40,6 +44,24 @@ RETRY_SECONDS_MAX, AWAITED_RETRY_SECONDS_MAX = 300.0, 2.0
 IDLE_MAX, READERS_MAX = 64, 8  # streams whose documents stay in memory; the others' are read again
 FAILURES_REPORTED = 5
 NO_BYTES = Reason(Code.UNAVAILABLE, "no reachable node has all parts of its snapshot")
+
+
+class BucketState(Protocol):
+    """The state that streams share with the other uploads to their bucket; see `uploads.Uploads`."""
+
+    context: AgentContext
+    storage: ExternalStorage
+    key: str
+    live: bool
+    usable: asyncio.Event
+    cache: VerifiedCache
+    backlog: Backlog
+    sending: BucketIo
+    uploader_set: UploaderSet
+
+    def count(self, files: int, size_bytes: int) -> None: ...
+
+    def on_error(self, problem: Exception) -> None: ...
 
 
 class IncompleteStreamError(SporeError):
@@ -66,7 +88,7 @@ class Tracked:
 class BucketStreams:
     """The streams in the bucket of `uploads`. `run` does the work."""
 
-    def __init__(self, uploads: Uploads) -> None:
+    def __init__(self, uploads: BucketState) -> None:
         self._uploads, self._context = uploads, uploads.context
         self._streams: dict[str, Tracked] = {}
         self._starting: asyncio.Queue[Tracked] = asyncio.Queue()  # at most one entry per stream
