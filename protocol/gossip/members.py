@@ -473,7 +473,7 @@ class Membership:
     def is_expected(self, node: NodeId) -> bool:
         """Whether a node should be up. An ephemeral one need not be, if it left or last reported nothing at risk."""
         row = self._rows.get(node)
-        if row is None or node in self.alive or not self.is_ephemeral(node):
+        if row is None or self.is_alive(node) or not self.is_ephemeral(node):
             return node not in self.removed
         return bool(row.at_risk_count) and not self.has_left(node)
 
