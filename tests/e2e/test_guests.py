@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import sqlite3
+import subprocess
+import sys
 from contextlib import closing
 from pathlib import Path
 
@@ -100,3 +102,46 @@ def test_self_play(tmp_path: Path) -> None:
         fleet.until(lambda: fleet.ask("gpu1", "status")["members"]["alive"] == 1, "the guest is disconnected")
         assert fleet.ask("a", "status")["members"] == {"alive": 2, "suspect": 0, "down": 0}
         assert not [line for node in fleet.nodes for line in lines(fleet, node) if "Traceback" in line]
+
+
+TRAINER = """
+import os, pathlib, sys
+outputs = pathlib.Path(sys.argv[1])
+outputs.mkdir(exist_ok=True)
+state = outputs / "last.pt"
+step = int(state.read_bytes()[:1]) + 1 if state.exists() else 1
+if step == 1:
+    (outputs / "vocabulary.bin").write_bytes(b"v" * (40 << 20))
+state.write_bytes(b"%d" % step + os.urandom(2 << 20))
+sys.exit(0 if step == 3 else 1)
+"""
+
+
+def test_a_run_moves_between_guests(tmp_path: Path) -> None:
+    def run(node: str, name: str = "run7") -> subprocess.CompletedProcess[str]:
+        outputs = str(tmp_path / f"outputs-{node}")
+        options = ("--name", name, "--dir", outputs, "--keep-last", "1", "--data-dir", str(fleet.nodes[node].folder))
+        return spore("run", *options, "--", sys.executable, "-c", TRAINER, outputs)
+
+    def writers(node: str) -> list[tuple[str]]:
+        return selected(fleet, node, "SELECT DISTINCT origin FROM records WHERE name LIKE 'spore-%/watch/run7/%'")
+
+    with running(PAIR) as fleet:
+        token = guest_token(fleet, "--write", "run7/*", "--quota", "60MiB")  # too small for two vocabularies
+        join(fleet, token, "gpu1")
+        refused = run("gpu1", "run8")
+        assert "may not write" in refused.stderr
+        assert not (tmp_path / "outputs-gpu1/last.pt").exists()
+        first = run("gpu1")
+        assert first.returncode == 1, first.stderr
+        fleet.kill("gpu1")
+
+        join(fleet, token, "gpu2")
+        for code in (1, 0):
+            later = run("gpu2")
+            assert later.returncode == code, later.stderr
+        fleet.spore("b", "restore", "run7", str(tmp_path / "restored"))
+        assert (tmp_path / "restored/last.pt").read_bytes()[:1] == b"3"
+        assert (tmp_path / "restored/vocabulary.bin").read_bytes() == b"v" * (40 << 20)
+        fleet.until(lambda: writers("a") == writers("b") == [("gpu2",)], "the first guest's snapshots are pruned")
+        assert "finished" in fleet.spore("a", "runs").stdout
