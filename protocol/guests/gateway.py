@@ -25,7 +25,7 @@ from protocol.gossip.capabilities import GUESTS, Capabilities
 from protocol.gossip.rumors import Rumors, pages
 from protocol.guests.quotas import Quotas
 from protocol.guests.walks import Walk, Walks
-from protocol.names import RESERVED_KIND, called
+from protocol.names import RESERVED_KIND, called, is_composite
 from protocol.replication.removals import names_removed
 from protocol.scope import GUEST_ROLE, Access, GuestScope, guest_store, is_guest, token_of
 from protocol.swim.claims import PAGE_CLAIMS_MAX, Claim, Claims
@@ -188,7 +188,7 @@ class Gateway:
         if why := access.write_refusal(record.name) or access.write_refusal(record.conflict_of or record.name):
             return why
         kind = self.ctx.kind(record.name)
-        if names_removed(record) and not (kind and kind.namespace == "node"):
+        if names_removed(record) and not (is_composite(record.name) or (kind and kind.namespace == "node")):
             return f"{access.node} is a guest and may not remove versions of {called(record.name)}"
         if self._is_future(record.hlc):
             current = self.ctx.current(record.name)
