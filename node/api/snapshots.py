@@ -8,8 +8,9 @@ from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING
 
 from node.api import responses as r
+from node.watch.history import snapshots_of
 from protocol.composites import artifact_name, is_index
-from protocol.fleet import RESERVED_KIND
+from protocol.fleet import RESERVED_KIND, WATCH_KIND
 from protocol.names import INDEX_KIND, called, is_composite
 from protocol.values import Holding, Record, State, number_in, stores_of
 from storage.manifest.queries import Listed, check_glob
@@ -25,7 +26,10 @@ _POSITION = f"/{'?' * 16}/{'?' * 8}"  # matches the epoch and number of a part o
 def newest_snapshot(agent: Agent, stream: str) -> Record | None:
     """Return the newest index whose parts are all known, or the newest one if there is none."""
     view = agent.core.streams
-    snapshots = view.snapshots(stream) if "/" in stream else []
+    if stream.startswith(f"{WATCH_KIND}/"):
+        snapshots = snapshots_of(view, stream)  # in the order in which `spore restore` tries them
+    else:
+        snapshots = view.snapshots(stream) if "/" in stream else []
     return next((index for index in snapshots if view.whole(index)), next(iter(snapshots), None))
 
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.agents import running, written
+from tests.support.agents import GENEROUS_SECONDS, running, written
 from tests.support.command_line import printed, spore
 from tests.support.paths import ROOT
 
@@ -88,6 +88,15 @@ def test_the_newest_is_a_checkpoint_and_never_a_log():
     assert printed("get", "--newest", "checkpoint/resumed/*")["name"] == checkpoint
     assert printed("get", "--newest", "resumed/*")["name"] == checkpoint
     assert printed("get", "--newest", "checkpoint/resumed/*.log")["name"] == "checkpoint/resumed/train.log"
+
+
+def test_the_command_that_risk_advises_protects_the_directory(fleet, tmp_path):
+    written(fleet, "a", "my outputs/result.xyz", b"result")
+    (group,) = fleet.until(lambda: printed("risk", "--unprotected")["groups"], "it is unprotected", GENEROUS_SECONDS)
+    assert group["watch"] in spore("risk").stdout
+    program = f'HOME={tmp_path}; spore() {{ {sys.executable} -m node.cli "$@"; }}; {group["watch"]}'
+    assert fleet.run(["sh", "-c", program]).returncode == 0
+    assert printed("wait", "my outputs", "--copies", "1")["name"].startswith("watch/my")
 
 
 def test_the_client_does_the_same(fleet):

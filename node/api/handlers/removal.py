@@ -146,7 +146,7 @@ class RemovalHandler:
         current, stream = self.agent.core.ctx.current(name), name.rstrip("/")
         plain = [current] if current is not None and current.state is State.LIVE else []
         snapshots = self.agent.core.streams.snapshots(stream) if "/" in stream else []
-        newest = max([*plain, *snapshots[:1]], key=lambda record: record.order, default=None)
+        newest = max(filter(None, [*plain, newest_snapshot(self.agent, stream)]), key=lambda r: r.order, default=None)
         is_rewritten = bool(before_ms and snapshots and age_ms(snapshots[0].hlc, before_ms) < 0)
         if is_rewritten or (digest and newest is not None and newest.digest.hex() != digest):
             raise ApiError(

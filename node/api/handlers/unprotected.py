@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import json
 import re
+import shlex
 from collections.abc import Sequence
 from dataclasses import dataclass
+from pathlib import Path
 
 from node.agent.agent import Agent
 from node.api import responses as r
@@ -59,9 +61,16 @@ class UnprotectedHandler:
             "example": group.example,
             "add": line,
         }
-        if group.reason == "no kind" and group.folder:  # the root itself also contains other nodes' files
-            row["watch"] = str(self.agent.store.root / group.folder)
+        if group.reason == "no kind" and group.whole:  # other files of a mixed directory are protected where they are
+            row["watch"] = self._watch_command(self.agent.store.root / group.folder)
         return row
+
+    def _watch_command(self, folder: Path) -> str:
+        """Return the shell command that protects a directory. It must leave the places where spore itself writes."""
+        if not any(map(folder.is_relative_to, (self.agent.store.root, self.agent.directory))):
+            return f"spore watch {shlex.quote(str(folder))}"
+        moved = f"~/{shlex.quote(folder.name)}"
+        return f"mv -iT {shlex.quote(str(folder))} {moved} && spore watch {moved}"
 
 
 def kind_lines(groups: Sequence[Group], known: Sequence[str]) -> list[str]:

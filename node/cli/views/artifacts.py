@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 import time
 from collections.abc import Sequence
 from typing import Any
@@ -24,10 +23,10 @@ def print_unprotected(facts: dict[str, Any]) -> None:
     print_table(["where", "files", "size", "why"], cells, right=["files", "size"])
     if len(groups) > LISTED_MAX:
         print(f"and {len(groups) - LISTED_MAX:,} more: `spore risk --unprotected --json` lists all")
-    if folders := [group["watch"] for group in shown if group.get("watch")]:
-        print("to protect a directory as it is, with its history and without changing the hosts file:")
-        for folder in folders:
-            print(plain(f"  spore watch {shlex.quote(folder)}"))
+    if commands := [group["watch"] for group in shown if group.get("watch")]:
+        print("to protect a whole directory without changing the hosts file, watch it outside the root:")
+        for command in commands:
+            print(f"  {plain(command)}")
     if lines := [group["add"] for group in shown if group["add"]]:
         print("to protect files that match no kind, add the lines you need under `kinds:` in the hosts file:")
         for line in lines:

@@ -194,6 +194,18 @@ def test_a_single_node_is_safe_once_a_bucket_has_everything(chrome: Browser) -> 
             assert tab.faults() == []
 
 
+def test_a_watched_directory_has_a_card_and_is_one_artifact(fleet: LocalFleet, tab: Tab, tmp_path: Path) -> None:
+    (tmp_path / "notes.txt").write_text("notes")
+    fleet.ask("a", "watch", path=str(tmp_path), name="notes")
+    fleet.ask("a", "wait", name="watch/notes", copies=2)
+    tab.says("#watches", "watched here")
+    tab.says("#watches", "ago")
+    tab.press("#watches", "notes")
+    tab.says("#details", "Holders")
+    assert "spore-part" not in tab.text("body")
+    fleet.ask("a", "unwatch", name="notes")
+
+
 def test_two_nodes_that_write_one_name_are_a_conflict(fleet: LocalFleet, tab: Tab) -> None:
     for node in ("b", "c"):
         written(fleet, node, "checkpoints/last.ckpt", node.encode())
