@@ -1,0 +1,66 @@
+"""Mutants of `spore run`."""
+
+from __future__ import annotations
+
+from mutant import LOSING, Mutant
+
+E2E, SUPERVISOR = "-x tests/e2e/test_run.py -k ", "-x tests/node/cli/test_run_supervisor.py"
+
+RUN_MUTANTS: tuple[Mutant, ...] = (
+    Mutant(
+        LOSING,
+        "takes an unreachable cluster for a new run",
+        "node/workflows/run/resume.py",
+        'if known["caught_up"]:',
+        "if True:",
+        E2E + "neither_starts_anew",
+    ),
+    Mutant(
+        LOSING,
+        "counts as caught up while it lacks a peer's rows",
+        "protocol/gossip/anti_entropy.py",
+        "        if not lacking:\n",
+        "        if True:\n",
+        "-x tests/protocol/core/test_catching_up.py",
+    ),
+    Mutant(
+        LOSING,
+        "calls a run safe before its last snapshot is durable",
+        "node/workflows/run/attempt.py",
+        'if not taken["durable"]:',
+        "if False:",
+        E2E + "neither_starts_anew",
+    ),
+    Mutant(
+        LOSING,
+        "marks a run as finished when its trainer exits 0 after a signal",
+        "node/workflows/run/attempt.py",
+        "        if ending.preempted:",
+        "        if ending.preempted and ending.code:",
+        E2E + "one_writer",
+    ),
+    Mutant(
+        LOSING,
+        "gives a live writer's run to a second one",
+        "node/agent/runs.py",
+        "            await self._claim(run, lease)",
+        "            pass",
+        E2E + "one_writer",
+    ),
+    Mutant(
+        LOSING,
+        "stops the agent before the trainer's last save",
+        "node/agent/runs.py",
+        "if self.preempted or undecided else self._stopping)",
+        "if self.preempted else ())",
+        E2E + "stays_for_the_last_save",
+    ),
+    Mutant(
+        LOSING,
+        "flushes while the trainer below a killed shell is still saving",
+        "node/workflows/run/supervisor.py",
+        "            self._await_orphans(requested)",
+        "            pass",
+        SUPERVISOR,
+    ),
+)

@@ -1,0 +1,139 @@
+"""Rented machines for tests of `spore run`: each joins with a token, runs a command, and is destroyed with its disk."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import psutil
+
+from node.demo.local_fleet import FOREIGN, LocalFleet, free_ports
+from tests.support.paths import ROOT
+
+SPORE = [sys.executable, "-m", "node.cli"]
+TRAINER_PYTHON = Path(sys.prefix, "trainers/bin/python")
+SCRIPTS = ROOT / "tests/trainers/unmodified"
+KEEPERS = {"keeper-1": {"provider": "one"}, "keeper-2": {"provider": "two"}}
+SECONDS_MAX = 300.0  # the first import of torch compiles it
+
+
+def token_of(fleet: LocalFleet) -> str:
+    issuer = next(iter(fleet.nodes))
+    return str(fleet.ask(issuer, "token", ttl_seconds=86_400, uses=10_000, ephemeral=True)["token"])
+
+
+class Machine:
+    """A machine whose whole disk is the directory `disk`. Use it in a `with` block, which destroys it."""
+
+    def __init__(self, disk: Path, env: Mapping[str, str] | None = None) -> None:
+        self.disk, self.data, self.outputs = disk, disk / "spore", disk / "project/outputs"
+        self.outputs.parent.mkdir(parents=True)
+        listen, closed = free_ports(2)
+        self.env = {key: value for key, value in os.environ.items() if not key.startswith(FOREIGN)} | {
+            "SPORE_DIR": str(self.data),
+            "SPORE_LISTEN": f"127.0.0.1:{listen}",
+            "SPORE_METADATA_URL": f"http://127.0.0.1:{closed}",
+            "SPORE_NOTICE_FILE": str(disk / "notice"),
+            "OMP_NUM_THREADS": "1",
+            "HF_HUB_OFFLINE": "1",
+            **(env or {}),
+        }
+        self.process: subprocess.Popen[bytes]
+        self._started: list[subprocess.Popen[bytes]] = []
+        self._log = disk / "run.log"
+
+    def __enter__(self) -> Machine:
+        return self
+
+    def __exit__(self, failure: object, *_: object) -> None:
+        if failure:
+            for log in (self._log, *self.disk.glob("**/agent.log")):
+                with suppress(OSError):
+                    print(f"--- {log}", *log.read_text(errors="replace").splitlines()[-30:], sep="\n")
+        self.destroy()
+
+    def join(self, token: str, node: str) -> Machine:
+        """Join and start the agent beforehand. `spore run` would do both, but a forked agent starts much faster."""
+        assert self._spawn([*SPORE, "join", token, "--node", node], self._log).wait(SECONDS_MAX) == 0, self.said()
+        return self.start_agent()
+
+    def start_agent(self) -> Machine:
+        self.agent = self._spawn([*SPORE, "agent"], self.data / "agent.log")
+        self.until((self.data / "agent.sock").exists, "the agent listens")
+        return self
+
+    def start(self, name: str, command: Sequence[object], *options: object, prefix: Sequence[str] = ()) -> Machine:
+        """Start `spore run` with an empty log."""
+        self._log.write_text("")
+        words = ["run", "--name", name, "--dir", self.outputs, *options, "--", *command]
+        self.process = self._spawn([*prefix, *SPORE, *map(str, words)], self._log)
+        return self
+
+    def run(self, name: str, command: Sequence[object], *options: object) -> int:
+        return self.start(name, command, *options).wait()
+
+    def wait(self) -> int:
+        return self.process.wait(SECONDS_MAX)
+
+    def _spawn(self, command: Sequence[str], log: Path) -> subprocess.Popen[bytes]:
+        with log.open("ab") as out:
+            options = {"env": self.env, "cwd": ROOT, "start_new_session": True}
+            self._started.append(LocalFleet.popen(command, stdin=subprocess.DEVNULL, stdout=out, stderr=out, **options))
+        return self._started[-1]
+
+    def said(self) -> str:
+        return self._log.read_text(errors="replace")
+
+    def heard(self, pattern: str) -> re.Match[str]:
+        """Wait until the output of `spore run` or its command matches a pattern."""
+
+        def found() -> re.Match[str] | None:
+            running, match = self.process.poll() is None, re.search(pattern, self.said())
+            assert match or running, f"it exited with {self.process.returncode} before {pattern!r}:\n{self.said()}"
+            return match
+
+        return self.until(found, f"it prints {pattern!r}")
+
+    @staticmethod
+    def until(condition: Callable[[], Any], what: str) -> Any:
+        deadline = time.monotonic() + SECONDS_MAX
+        while not (value := condition()):
+            assert time.monotonic() < deadline, f"timed out until {what}"
+            time.sleep(0.05)
+        return value
+
+    def give_notice(self, seconds: float) -> None:
+        (self.disk / "notice.tmp").write_text(f"{seconds}\n")
+        (self.disk / "notice.tmp").rename(self.disk / "notice")
+
+    def destroy(self) -> None:
+        """Freeze and then kill all processes of this machine, so that none reacts to another's death."""
+        processes = []
+        for pid in [*(each.pid for each in self._started if each.poll() is None), *self._own_agents()]:
+            with suppress(psutil.NoSuchProcess):
+                processes += [psutil.Process(pid), *psutil.Process(pid).children(recursive=True)]
+        for act in (psutil.Process.suspend, psutil.Process.kill):
+            for process in processes:
+                with suppress(psutil.NoSuchProcess):
+                    act(process)
+        for each in self._started:
+            each.wait(SECONDS_MAX)
+        while self.disk.exists():
+            shutil.rmtree(self.disk, ignore_errors=True)
+
+    def _own_agents(self) -> list[int]:
+        """Return the agents that `spore run` started on this disk. A pid from another PID namespace does not match."""
+        found = []
+        for file in self.data.glob("**/agent.pid"):
+            with suppress(psutil.Error, ValueError):
+                if str(file.parent) in psutil.Process(pid := int(file.read_text())).cmdline():
+                    found.append(pid)
+        return found
