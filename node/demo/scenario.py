@@ -23,6 +23,7 @@ from blake3 import blake3
 from node.demo.game import SelfPlay, count_games
 from node.demo.local_fleet import LocalFleet, LocalFleetError
 from node.demo.trainer import read_checkpoint, save_checkpoint
+from node.demo.training_run import TrainingRun
 from node.render.text import print_table
 from node.workflows.progress import Display
 
@@ -122,6 +123,8 @@ class Demo:
         fleet.start(VICTIM)
         say(f"restarted {VICTIM}")
         self._until_durable("the artifacts written during the outage are durable")
+        training = TrainingRun(fleet, say)
+        training.preempt_on(SPOT)
         games_played = games[SPOT].games
         code = fleet.terminate(SPOT)
         games[SPOT].stop()
@@ -132,6 +135,7 @@ class Demo:
         self._flush_all()
         self._until_durable("everything is durable")
         self._restore_checkpoint()
+        training.finish_on(PAIR[0])
         self._write_conflict()
         played = {"play-1": games["play-1"].games, SPOT: games_played}
         self._recreate_database(games["play-1"])
@@ -236,7 +240,8 @@ class Demo:
         risks = {
             risk["name"] for n, node in self.fleet.nodes.items() if node.running for risk in self.fleet.ask(n, "risk")
         }
-        listed = [row["name"] for row in self.fleet.rows(asked, "ls") if not row["folder"]]
+        rows = self.fleet.rows(asked, "ls")  # `TrainingRun` has checked the run by continuing it
+        listed = [row["name"] for row in rows if not row["folder"] and not row["name"].startswith("watch/")]
         for name in sorted(set(listed) | set(self.artifacts) - {f"checkpoint/{STEP}"}):
             yield from self._check_artifact(asked, name, roots, risks)
         whole = [n for n in roots if n != SPOT and read_checkpoint(self.fleet.nodes[n].root / STEP) == self.checkpoint]
