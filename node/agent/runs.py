@@ -135,10 +135,13 @@ class RunLeases:
         self._keep_live(run, token)
         if stopping:
             self._stopping.add(run)
-        claim = self._context.core.ctx.current(CLAIMS + run)
-        if state == INTERRUPTED or (lease and claim and ("lease", lease.hlc) in claim.meta):
+        if state == INTERRUPTED or self.is_claimed(run):
             await self._write(run, token, RUNNING)
         return ""
+
+    def is_claimed(self, run: str) -> bool:
+        lease, claim = self.lease(run), self._context.core.ctx.current(CLAIMS + run)
+        return lease is not None and claim is not None and ("lease", lease.hlc) in claim.meta
 
     async def end(self, run: str, token: str, state: str, code: int) -> None:
         """Record how a run ended, unless another writer has taken it over. Raises ApiError."""

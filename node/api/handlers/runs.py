@@ -96,13 +96,17 @@ class RunsHandler:
         return {**self._news("")}
 
     async def run_hold(self, run: str, token: str, stopping: bool, deadline: float) -> RunNews:
-        """Renew a lease. Responds early if the run was taken over, or the notice's deadline differs from `deadline`."""
-        until, name = time.monotonic() + HOLD_SECONDS, require_run_name(run)
-        while True:
-            news = self._news(await self.agent.runs.renew(name, _token(token), stopping))
-            if news["taken_by"] or (news["deadline"] or 0.0) != deadline or time.monotonic() >= until:
-                return news
+        """Renew a lease. Responds early if the run is claimed or taken, or the notice's deadline is not `deadline`.
+
+        Only a new request answers a claim, because the writer may have died while this one waits.
+        """
+        leases, until = self.agent.runs, time.monotonic() + HOLD_SECONDS
+        taken_by = await leases.renew(require_run_name(run), _token(token), stopping)
+        while not (taken_by or (self._news("")["deadline"] or 0.0) != deadline or time.monotonic() >= until):
             await asyncio.sleep(POLL_SECONDS * 2)
+            if leases.is_claimed(run):
+                break
+        return self._news(taken_by)
 
     async def run_end(self, run: str, token: str, state: str, exit_code: int, last: bool, user: int) -> JsonObject:
         """Release a lease. `last` announces that the caller stops the agent next, and that nothing else is running."""
