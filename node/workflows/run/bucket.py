@@ -18,12 +18,16 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
+from node.config import ConfigError, load_fleet
+from node.host.atomic_files import make_node_folder, replace_file
 from node.ipc.errors import CommandError
 from node.ipc.runs import RUNNING
 from node.objectstore.locations import Location
 from node.objectstore.opening import open_bucket
 from node.objectstore.values import BucketError, Info, ObjectConflictError
+from node.pki.identity import IdentityError, init_identity
 from node.workflows import HOSTS_FILE
+from node.workflows.background import is_locked
 from node.workflows.errors import usage_errors
 from node.workflows.run.nodes import has_identity
 from protocol.errors import Code
@@ -32,25 +36,28 @@ BEAT_SECONDS = 5.0  # a day of beats costs about ten cents on S3
 SILENT_SECONDS = 3 * BEAT_SECONDS  # a writer that misses this many beats is gone
 STALE_SECONDS = 600.0  # a lease that is this old by our clock needs no observation; clocks differ by less
 POLL_SECONDS = 1.0
+CLUSTER = "bucket"
+DISK_LIMITS = {"max_disk_usage_percent": 99, "min_free_disk_percent": 1}  # the node stores nothing for others
 
 
 def private_node(data: Path, location: Location, run: str) -> Path:
-    """Return the data directory of the node that stores one run in a bucket, and create it if it is missing."""
+    """Prepare the data directory of the node that stores one run in a bucket, with a free port unless it is running."""
     directory = data / "runs" / f"{run}-{sha256(str(location).encode()).hexdigest()[:8]}"
-    if not has_identity(directory):
-        from node.host.atomic_files import make_node_folder, replace_file
-        from node.pki.identity import IdentityError, init_identity
-
-        node = f"run-{secrets.token_hex(4)}"  # each machine's records need an origin of their own
+    with usage_errors(IdentityError, ConfigError, writing=directory):
+        make_node_folder(directory)
+        if is_locked(directory):
+            return directory
+        # Each machine's records need an origin of their own.
+        node = next(iter(load_fleet(directory).hosts)) if has_identity(directory) else f"run-{secrets.token_hex(4)}"
         settings = {"endpoint": location.endpoint, "region": location.region, "profile": location.profile}
         storage = {"url": str(location), "schedule": "live", **{key: text for key, text in settings.items() if text}}
-        routing = {"allowed_external_storage": [storage], "bandwidth_limit": "none"}
-        hosts = {node: {"listen": "127.0.0.1:0", "issuer": True}}
-        text = json.dumps({"cluster": "bucket", "sync_routing": routing, "hosts": hosts}, indent=2)
-        with usage_errors(IdentityError, writing=directory):
-            make_node_folder(directory)
-            replace_file(directory / HOSTS_FILE, text.encode(), mode=0o644)
-            init_identity(directory, "bucket", node, now=time.time())
+        routing = {"allowed_external_storage": [storage], "bandwidth_limit": "none", **DISK_LIMITS}
+        with socket.create_server(("127.0.0.1", 0)) as probe:  # an agent must listen, although it has no peer
+            hosts = {node: {"listen": f"127.0.0.1:{probe.getsockname()[1]}", "issuer": True}}
+        text = json.dumps({"cluster": CLUSTER, "sync_routing": routing, "hosts": hosts}, indent=2)
+        replace_file(directory / HOSTS_FILE, text.encode(), mode=0o644)
+        if not has_identity(directory):
+            init_identity(directory, CLUSTER, node, now=time.time())
     return directory
 
 

@@ -25,7 +25,7 @@ STOPPING = (SIGTERM, SIGINT, SIGHUP, SIGQUIT)
 FORWARDED = (*STOPPING, SIGUSR1, SIGUSR2)
 PR_SET_PDEATHSIG, PR_SET_CHILD_SUBREAPER = 1, 36  # linux/prctl.h
 SI_KERNEL = 0x80  # asm-generic/siginfo.h; the terminal driver's signals have this code
-POLL_SECONDS = 0.1  # between checks for a notice; signals and exits end the wait at once
+POLL_SECONDS = 0.05  # between checks for signals, notices and exits
 HELPERS_SECONDS = 0.5  # after a success, for helpers such as multiprocessing's resource tracker to exit
 ORPHANS_SECONDS = 30.0  # after a failure, for the remaining workers to exit; torchrun allows as long
 KILL_SHARE, KILL_SECONDS_MIN, KILL_SECONDS_MAX = 0.2, 2.5, 15.0  # the end of a notice period is for the last upload
@@ -75,7 +75,7 @@ class Supervisor:
         for number in FORWARDED:
             if number != SIGHUP or signal.getsignal(number) != signal.SIG_IGN:  # keep the effect of nohup
                 signal.signal(number, self._catch)
-        self._awaited = {SIGCHLD, *(number for number in FORWARDED if signal.getsignal(number) != signal.SIG_IGN)}
+        self._awaited = {number for number in FORWARDED if signal.getsignal(number) != signal.SIG_IGN}
 
     def _catch(self, number: int, _frame: object) -> None:
         if not self._started and number != SIGUSR2:
@@ -114,8 +114,11 @@ class Supervisor:
         return Ending(self._code, preempted, self._interrupted)
 
     def _step(self, requested: Callable[[], StopRequest | None]) -> None:
-        received = signal.sigtimedwait(self._awaited, POLL_SECONDS)
-        if received is not None and received.si_signo != SIGCHLD:
+        # With a timeout, CPython returns uninitialized data if Ctrl-Z suspends the process for longer than that.
+        received = signal.sigtimedwait(self._awaited, 0)
+        if received is None:
+            time.sleep(POLL_SECONDS)
+        else:
             self._on_signal(received.si_signo, by_terminal=received.si_code == SI_KERNEL)
         while self._caught:
             self._on_signal(self._caught.popleft(), by_terminal=False)

@@ -7,6 +7,7 @@ import pty
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -108,6 +109,15 @@ def test_a_notice_becomes_the_chosen_signal(tmp_path: Path, number: int, seconds
         (tmp_path / "coming").write_text(str(seconds))
         (tmp_path / "coming").rename(tmp_path / "notice")
         assert rest(process) == said
+
+
+def test_a_suspended_supervisor_invents_no_signal(tmp_path: Path) -> None:
+    with supervised(trainer("SIGUSR2"), tmp_path / "notice") as process:
+        process.send_signal(signal.SIGSTOP)
+        time.sleep(0.3)
+        process.send_signal(signal.SIGCONT)
+        process.send_signal(signal.SIGUSR2)
+        assert rest(process) == ["got 12", "saved", "ended 0"]
 
 
 def test_the_workers_of_a_crashed_launcher_are_stopped(tmp_path: Path) -> None:
