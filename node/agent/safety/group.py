@@ -30,7 +30,8 @@ ASK_EACH = "run `spore safe --with … --local` on each node of the group instea
 def members_of(agent: Agent, patterns: Sequence[str]) -> list[NodeId]:
     """List the other nodes that match the patterns, except never-joined, removed and cleanly departed ones."""
     members = agent.core.members
-    rows = (members.row(node) for node in sorted(members.peers) if matches_any(tuple(patterns), node))
+    nodes = sorted({*members.peers, *members.guests})
+    rows = (members.row(node) for node in nodes if matches_any(tuple(patterns), node))
     present = (row for row in rows if row is not None and row.node not in members.removed)
     return [row.node for row in present if row.at_risk_count or not members.has_left(row.node)]
 

@@ -168,7 +168,8 @@ class SafetyHandler:
 
     def _group_patterns(self, ending: list[Any] | None) -> list[str]:
         """Validate the patterns of nodes to destroy. Reject one that matches no node: a typo would skip a check."""
-        patterns, nodes = _patterns("ending", ending), (self.agent.node, *self.agent.core.members.peers)
+        members = self.agent.core.members
+        patterns, nodes = _patterns("ending", ending), (self.agent.node, *members.peers, *members.guests)
         for pattern in patterns:
             if not any(matches_any((pattern,), node) for node in nodes):
                 raise ApiError(

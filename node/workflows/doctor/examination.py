@@ -76,7 +76,8 @@ def examine(directory: Path) -> Examination:
     laptop = os.path.exists(directory / LAPTOP_MARK)
     try:
         found.identity, fleet = load_node(directory)
-        found.fleet = on_this_machine(fleet, found.identity.node, os.environ, detect(os.environ), laptop)
+        guest = found.identity.facts.scope is not None
+        found.fleet = on_this_machine(fleet, found.identity.node, os.environ, detect(os.environ), laptop, guest)
     except (ConfigError, StartupError, IdentityError, OSError) as error:
         found.cannot_start = reason_of(error)
     _ask_agent(found)
