@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from protocol.composites import count_artifacts
 from protocol.context import Context
 from protocol.effects import Answer, Exit, SetTimer
 from protocol.errors import NO_REASON, Code, Reason
@@ -97,7 +98,11 @@ class Shutdown:
             return
         del self._flushes[flush.event.request]
         count = sum(self._is_unreplicated(digest) for digest in flush.unreplicated)
-        left = Reason(Code.UNDER_REPLICATED, f"{count} artifacts are still at risk; `spore risk` says why")
+        pending = [each.record for digest in flush.unreplicated for each in self.backlog.of(digest)]
+        merged = len(pending) - count_artifacts(pending)  # further parts of the same streams
+        left = Reason(
+            Code.UNDER_REPLICATED, f"{max(1, count - merged)} artifacts are still at risk; `spore risk` says why"
+        )
         self.ctx.emit(Answer(flush.event.request, left if count else NO_REASON, copies=count, durable=not count))
 
     def _is_unreplicated(self, digest: Digest) -> bool:
