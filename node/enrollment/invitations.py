@@ -16,7 +16,7 @@ from protocol.scope import guest_scope, parse_scope
 
 @dataclass(frozen=True, slots=True)
 class Terms:
-    """What a new token allows. `read`, `write` and `quota_bytes` are the scope of a `guest`."""
+    """The rights of a new token. `read`, `write` and `quota_bytes` are the scope of a `guest`."""
 
     ttl_seconds: float
     uses: int = 1

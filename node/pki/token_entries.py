@@ -1,4 +1,4 @@
-"""What the issuers know about one join token, and the rules that decide whether it admits a node.
+"""The stored state of one join token, and the rules that decide whether it admits a node.
 
 Joins and the revocation only accumulate, so issuers merge their entries in any order and reach the same result.
 """

@@ -110,7 +110,7 @@ class ConfigCommands:
         return facts
 
     def diff(self, other: str | None) -> list[str]:
-        """Return a unified diff: of a file to apply, of a version against its parent, or of this node's own edits."""
+        """Return the changes of a file, of a published version, or of this node's file, as a unified diff."""
         if other is not None and (other == "-" or os.path.exists(other) or not other.isalnum()):
             return _unified(self.read()["text"], read_text(other), HOSTS_FILE_NAME, other)
         facts = self.read(other or "")

@@ -22,7 +22,7 @@ def pages(document: str) -> list[Record]:
     return [Record(name, 1, "a", NO_DIGEST, NO_DIGEST, 0, meta=meta) for name, meta in named]
 
 
-def test_concurrent_changes_resolve_alike_in_any_order_and_only_the_loser_is_told() -> None:
+def test_concurrent_changes_resolve_alike_in_any_order_and_only_the_loser_reports_it() -> None:
     early, late = after(FIRST, "a", 200), after(FIRST, "b", 201)
     for order in permutations([FIRST, early, late]):
         history = ConfigHistory(order[1:], installed=order[0])

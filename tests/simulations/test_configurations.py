@@ -66,7 +66,7 @@ def concurrent_applies(seed: int) -> int:
         version = by_id.get(version.parent)
     lost = [version for version in applied if version not in chain]
 
-    def is_told(issuer: str) -> bool:
+    def reports_losses(issuer: str) -> bool:
         kept = max((version.number for version in chain if version.issuer == issuer), default=0)
         expected = {version for version in lost if version.issuer == issuer and version.number > kept}
         told = set(configurations.history(nodes[issuer]).lost_changes(issuer))
@@ -75,7 +75,7 @@ def concurrent_applies(seed: int) -> int:
     def converged() -> bool:
         agreed = all(len(n.core.members.alive) == 7 and n.core.members.policies_agree() for n in nodes.values())
         installed = all(configurations.installed.get(name) == winner for name in nodes)
-        return agreed and installed and all(map(is_told, ISSUERS))
+        return agreed and installed and all(map(reports_losses, ISSUERS))
 
     end_ms = world.schedule.now_ms + HEAL_MS_MAX
     while not converged():
