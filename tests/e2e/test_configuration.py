@@ -100,7 +100,8 @@ def test_a_token_adds_a_machine_at_any_issuer_and_a_fork_resolves(monkeypatch: p
         on(fleet, "b", f"token revoke {unused['token']}")
         fleet.until(lambda: "revoked" in on(fleet, "a", "token list"), "a knows of it", GENEROUS_SECONDS)
         assert "token was revoked" in on(fleet, "e", f"join {unused['token']} --node e", code=1)
-        guest = json.loads(on(fleet, "b", "invite --guest --write 'run7/*' --quota 2GB --json"))
+        words = ("invite", "--guest", "--write", "run7/*", "--quota", "2GB", "--json", "--dir", fleet.folder / "b")
+        guest = json.loads(fleet.until(lambda: spore(*words).stdout, "b knows that a enforces scopes"))
         assert (guest["ephemeral"], guest["guest"]["quota_bytes"]) == (True, 2 * 10**9)
         on(fleet, "g", f"join {guest['token']} --node g")
         assert Identity.load(fleet.folder / "g", now=0).facts.scope.token_id == guest["id"]
