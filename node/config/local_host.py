@@ -29,7 +29,8 @@ def on_this_machine(
     host = apply_host_environment(host, env)
     if guest:  # members never dial a guest, and they upload its artifacts to the buckets
         unbacked = {**host.overrides, "allowed_external_storage": ()}
-        host = replace(host, address=None, advertise=None, listen="127.0.0.1:0", ephemeral=True, overrides=unbacked)
+        host = replace(host, address=None, advertise=None, listen="127.0.0.1:0", overrides=unbacked)
+        host = replace(host, ephemeral=True, ephemeral_by="it joined with a guest token")
     host = _limited(fleet, host, env)
     overrides = _overrides(fleet, host, env, machine)
     if overrides:

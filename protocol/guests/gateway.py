@@ -52,7 +52,8 @@ class Guest:
     held_back: bool = False  # its listing waits until this node has caught up with its peers
     row_ms: int = 0
     reported_ms: int = -REPORT_MS_MIN
-    said_farewell: bool = False
+    farewell: m.Farewell | None = None
+    said_goodbye: bool = False
 
 
 class Gateway:
@@ -126,8 +127,13 @@ class Gateway:
 
     def session_down(self, node: NodeId) -> None:
         guest = self.sessions.pop(node, None)
-        if guest is not None and guest.admitted:
-            self.members.guest_down(node)
+        if guest is None or not guest.admitted:
+            return
+        self.members.guest_down(node)
+        row = self.members.guests.get(node)
+        if row is not None and row.at_risk_count and guest.follows and not guest.said_goodbye:
+            pending = f"{row.at_risk_count} artifacts ({row.at_risk_bytes} bytes) at risk, by its last report"
+            self.ctx.report("warning", "orphans", f"the guest {node} has disconnected with {pending}")
 
     def _access(self, guest: Guest) -> Access:
         return Access(guest.node, guest.scope, self.ctx.fleet)
@@ -234,14 +240,16 @@ class Gateway:
             self._confirm(guest.node, m.Confirm(message.digests, message.audit))
 
     def _on_farewell(self, guest: Guest, message: m.Farewell) -> None:
-        if not guest.said_farewell:
-            guest.said_farewell = True
+        if guest.farewell is None:
+            guest.farewell = message
             self._farewell(guest.node, message)
 
     def _on_goodbye(self, guest: Guest, _: m.Goodbye) -> None:
-        row = self.members.guests.get(guest.node)
+        row, guest.said_goodbye = self.members.guests.get(guest.node), True
         if row is not None and row.presence is Presence.IN:
-            self._commit_row(guest, replace(row, seq=row.seq + 1, presence=Presence.LEFT))
+            count, size = (guest.farewell.unsafe, guest.farewell.unsafe_bytes) if guest.farewell else (0, 0)
+            left = replace(row, seq=row.seq + 1, presence=Presence.LEFT, at_risk_count=count, at_risk_bytes=size)
+            self._commit_row(guest, left)
         self.ctx.emit(f.Hangup(guest.node, "it said goodbye"))
 
     def _report(self, guest: Guest, why: str) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import sqlite3
 import subprocess
@@ -61,7 +62,7 @@ def games_in(fleet: LocalFleet, name: str) -> int:
 
 def test_self_play(tmp_path: Path) -> None:
     first, second = os.urandom(3 << 20), os.urandom(1_000)
-    with running(PAIR) as fleet:
+    with running() as fleet:
         written(fleet, "a", "models/best.pth", first)
         written(fleet, "a", "checkpoints/secret", b"secret")
         play(fleet.nodes["a"].root / "games/secret.db", 1)
@@ -75,10 +76,13 @@ def test_self_play(tmp_path: Path) -> None:
         holds(fleet, "gpu1", "models/next.pth", second)
 
         for total in (600, 1_200):
+            if total > 600:
+                fleet.kill("c")
             play(fleet.nodes["gpu1"].root / "games/self.db", 600)
             fleet.spore("gpu1", "safe", "--deadline", str(GENEROUS_SECONDS))
             assert games_in(fleet, "game/gpu1/games/self.db") == total
-        assert holders(fleet, "a", "model/models/best.pth") == {"a", "b"}
+        assert "gpu1" not in holders(fleet, "a", "model/models/best.pth")
+        fleet.until(lambda: fleet.ask("gpu1", "status")["members"]["down"] == 1, "the guest hears that c is down")
         assert [(peer["node"], peer["state"]) for peer in fleet.ask("b", "peers")][-1] == ("gpu1", "alive")
         assert selected(fleet, "gpu1", "SELECT name FROM records WHERE name LIKE '%secret%'") == []
 
@@ -96,11 +100,16 @@ def test_self_play(tmp_path: Path) -> None:
             assert refused.returncode
             assert words in one_sentence(refused.stderr)
 
-        fleet.spore("a", "config", "set", "sync_routing.max_disk_usage_percent", "98")
+        group = fleet.spore("b", "safe", "--with", "gpu*", "--deadline", "1", "--json", check=False)
+        assert (group.returncode != 0, json.loads(group.stdout)["group"]) == (True, ["gpu1"])
+
+        fleet.kill("gpu1")
+        fleet.spore("a", "config", "set", "sync_routing.max_disk_usage_percent", "98", "--wait", "0")
+        fleet.start("gpu1")
         fleet.until(lambda: fleet.ask("gpu1", "status")["disk"]["cap_percent"] == 98, "the guest has the new setting")
         fleet.spore("a", "revoke", "gpu1")
         fleet.until(lambda: fleet.ask("gpu1", "status")["members"]["alive"] == 1, "the guest is disconnected")
-        assert fleet.ask("a", "status")["members"] == {"alive": 2, "suspect": 0, "down": 0}
+        assert fleet.ask("a", "status")["members"] == {"alive": 2, "suspect": 0, "down": 1}
         assert not [line for node in fleet.nodes for line in lines(fleet, node) if "Traceback" in line]
 
 
