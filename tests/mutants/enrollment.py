@@ -19,7 +19,7 @@ ENROLLMENT_MUTANTS: tuple[Mutant, ...] = (
         "protocol/gossip/config_history.py",
         "        return self.number, self.at, self.id",
         '        return self.number, 0, ""',
-        "tests/simulations/test_configurations.py -k concurrent",
+        "tests/protocol/test_config_history.py -k concurrent",
     ),
     Mutant(
         GOSSIP,

@@ -59,7 +59,7 @@ def concurrent_applies(seed: int) -> int:
     world.env.network.partition({})
     for node in nodes.values():
         configurations.restart(node)
-    winner = max(applied, key=lambda version: version.rank, default=None)
+    winner = max(applied, key=lambda version: (version.number, version.at, version.id), default=None)
     by_id, chain, version = {version.id: version for version in applied}, [], winner
     while version is not None:
         chain.append(version)
