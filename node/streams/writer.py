@@ -115,12 +115,19 @@ async def wait_for_copies(context: AgentContext, index: Record, copies: int = 0,
     Raises StreamError at the timeout (0: none), or if the snapshot has been retired. Pruning may retire a snapshot that
     is not the newest while this waits.
     """
-    records = context.core.streams.whole(index)
-    if records is None:
-        raise StreamError(Reason(Code.SUPERSEDED, f"this snapshot of {called(index.name)} is no longer kept"))
+    records = _whole(context, index)
     deadline_ms = context.now_ms() + int(timeout_seconds * 1000) if timeout_seconds > 0 else 0
     lacking = [record for record in records if not context.core.backlog.enough(record, copies, 0)]
     await ask_all(context, (e.Await(0, record.name, copies, 0, deadline_ms) for record in lacking))
+    if lacking:
+        _whole(context, index)  # a part that was durable first may have been retired before the last one was
+
+
+def _whole(context: AgentContext, index: Record) -> list[Record]:
+    records = context.core.streams.whole(index)
+    if records is None:
+        raise StreamError(Reason(Code.SUPERSEDED, f"this snapshot of {called(index.name)} is no longer kept"))
+    return records
 
 
 async def ask_all(context: AgentContext, events: Iterable[e.Inherit | e.Declare | e.Await]) -> None:

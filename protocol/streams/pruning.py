@@ -59,7 +59,7 @@ def is_active(view: StreamView, epoch: Epoch) -> bool:
 def retire_foreign(
     view: StreamView, stream: str, epoch: Epoch, continued: int = -1, kept: Collection[RecordKey] = ()
 ) -> list[Declare]:
-    """Prune an epoch of another writer or of an earlier run of this agent.
+    """Prune an epoch of another writer, or an earlier one of this node, which this also ends.
 
     The caller descends from its indexes up to the number `continued`, and needs those of them that are in `kept`.
     """
@@ -71,7 +71,7 @@ def retire_foreign(
     if _idle_ms(view, epoch) > GRACE_MS and not _may_resume(view, epoch, continued):
         staying = {n: index for n, index in staying.items() if n <= continued or view.is_recoverable(index)}
         below = max(epoch.records) + 1
-    return _conditional(stream, epoch, below, needed_by(staying))
+    return _conditional(stream, epoch, below, needed_by(staying), ended=epoch.origin == view.ctx.node)
 
 
 def _may_resume(view: StreamView, epoch: Epoch, continued: int) -> bool:
@@ -84,7 +84,7 @@ def _idle_ms(view: StreamView, epoch: Epoch) -> int:
     return view.ctx.now_ms - max(stamp_ms(record.hlc) for record in epoch.records.values())
 
 
-def _conditional(stream: str, epoch: Epoch, below: int, kept: Numbers) -> list[Declare]:
+def _conditional(stream: str, epoch: Epoch, below: int, kept: Numbers, ended: bool = False) -> list[Declare]:
     """Retire on the condition that the epoch has no later index. Numbers that were retired before stay retired."""
     before = epoch.retirement or Retirement()
     if before.below > below:
@@ -92,7 +92,7 @@ def _conditional(stream: str, epoch: Epoch, below: int, kept: Numbers) -> list[D
         later += [(number, number) for number in epoch.records if number >= below]
         below, kept = before.below, Numbers.merged([*kept.ranges, *later])
     through = max([-1 if before.through is None else before.through, *epoch.indexes])
-    return declaration(stream, epoch, Retirement(below, kept, through, before.ended))
+    return declaration(stream, epoch, Retirement(below, kept, through, ended or before.ended))
 
 
 def collect_abandoned(view: StreamView, stream: str, writing: str = "") -> list[Declare]:

@@ -213,6 +213,8 @@ class EpochWriter:
             retirement = Retirement(self._next, needed, ended=ended, after=self._after)
             events = pruning.declaration(self.stream, own, retirement)
         self._numbers = {digest: number for digest, number in self._numbers.items() if number in needed}
-        for epoch, last in continued.items() if durable < len(ours) else ():
+        pruned = continued if durable < len(ours) else {}
+        earlier = [e.name for e in epochs.values() if ended and e.origin == self.ctx.node and e.name != self.epoch]
+        for epoch, last in (dict.fromkeys(earlier, -1) | pruned).items():
             events += pruning.retire_foreign(self.view, self.stream, epochs[epoch], last, kept)
         return events
