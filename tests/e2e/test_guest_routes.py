@@ -321,9 +321,15 @@ def test_a_guest_must_send_every_chunk_of_content_that_it_may_not_read(world: Wo
     content = os.urandom(3 * CHUNK_BYTES)
     written(world.fleet, "a", "checkpoints/shared", content)
     durable(world.fleet, "a", "checkpoint/checkpoints/shared")
-    record, near = own(record_of(content), "file/run7/same"), SimpleNamespace(connections=world.connections())
+    other = replace(world, guest=enrol(world.fleet, "other", replace(scope_of(write=["run8/*"]), token_id="4567")))
+    records = {
+        "guest": own(record_of(content), "file/run7/same"),
+        "other": own(record_of(content), "file/run8/same", "other"),
+    }
+    digest = records["guest"].digest
 
-    async def upload(caller: Caller, transfer: int, *indexes: int) -> tuple[m.Take, m.Receipt]:
+    async def upload(by: World, caller: Caller, transfer: int, *indexes: int) -> tuple[m.Take, m.Receipt]:
+        record, near = records[by.guest.identity.node], SimpleNamespace(connections=by.connections())
         take = m.Take(0, (m.BUSY,), ())
         while take.refused == (m.BUSY,):
             await caller.say(offer(record, transfer=transfer))
@@ -338,14 +344,16 @@ def test_a_guest_must_send_every_chunk_of_content_that_it_may_not_read(world: Wo
         return take, (await caller.until(m.Receipt))[-1]
 
     async def story() -> None:
+        async with calling(world.fleet, other.guest) as caller:
+            await upload(other, caller, 20, 1, 2)
         async with calling(world.fleet, world.guest) as caller:
-            _, receipt = await upload(caller, 21, 0, 0)  # staging is completed from the stored copy
-            assert not receipt.holdings
-            assert bulk_status(world, f"GET /v1/blob/{record.digest.hex()}") == 403
-            take, receipt = await upload(caller, 22, 1, 2)
+            take, receipt = await upload(world, caller, 21, 0, 0, 0)  # with the other's chunks, staging is complete
+            assert (take.missing, receipt.holdings) == (((),), ())
+            assert bulk_status(world, f"GET /v1/blob/{digest.hex()}") == 403
+            take, receipt = await upload(world, caller, 22, 1, 2)
             assert take.missing == ((ChunkRange(1, 2),),)
-            assert [holding.digest for holding in receipt.holdings] == [record.digest]
-            assert bulk_status(world, f"GET /v1/blob/{record.digest.hex()}") == 200
+            assert [holding.digest for holding in receipt.holdings] == [digest]
+            assert bulk_status(world, f"GET /v1/blob/{digest.hex()}") == 200
 
     asyncio.run(story())
 
