@@ -356,10 +356,10 @@ class Gateway:
         records = access.readable(rows.records)
         named = {record.digest for record in records if record.state is State.LIVE}
         held = dict.fromkeys(holding.digest for holding in rows.holdings)
-        digests = {digest for digest in held if digest in named or self._may_read(access, digest)}
+        allowed = {digest for digest in held if digest in named or self._may_read(access, digest)}
         token_id = access.scope.token_id
         return Rows(
             records,
-            tuple(holding for holding in rows.holdings if holding.digest in digests),
+            tuple(holding for holding in rows.holdings if holding.digest in allowed),
             tuple(member for member in rows.members if not is_guest(member) or token_of(member) == token_id),
         )
