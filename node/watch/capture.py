@@ -81,6 +81,7 @@ class Capture:
         self._access, self._listing, self._parts, self._restored_ns = access, listing, parts, restored_ns
         self.settings = Settings(0, 0, 0)
         self.live: dict[str, float] = {}  # open files and live databases, and when each may be copied again
+        self.lost: Collection[int] = ()  # parts that no new entry may use
         self._open_since: dict[str, float] = {}
         self._inodes: dict[str, int] = {}
 
@@ -119,8 +120,7 @@ class Capture:
         return Taken(self._take_database(folder_fd, path, status, database_stamp))
 
     def _take_file(self, fd: int, path: str, status: os.stat_result, checked: bool) -> Taken:
-        old, mode, size = self._listing.get(path), stat.S_IMODE(status.st_mode), status.st_size
-        old = old if old is not None and old.type == "f" else None
+        old, mode, size = self._reusable(path), stat.S_IMODE(status.st_mode), status.st_size
         is_alike = old is not None and (old.size, old.mtime_ns) == (size, status.st_mtime_ns)
         if old is not None and is_alike and status.st_ctime_ns <= self._restored_ns:
             return Taken(old._replace(stamp=stamp_of(status), mode=mode), path in self._listing.index.incomplete)
@@ -130,6 +130,8 @@ class Capture:
         is_open = writer is OpenState.PRESENT or (log and writer is OpenState.UNKNOWN and age_ns < RECENT_NS)
         if is_open:
             self._admit_open(fd, path, size, log)
+        elif log and old is not None and size > PACKED_BYTES_MAX:  # its program may reopen it for every line
+            self._pace(path, size)
         elif not checked:
             self._open_since.pop(path, None)
             if writer is OpenState.UNKNOWN and 0 <= age_ns < self.settings.settle_seconds * SECOND_NS:
@@ -146,6 +148,10 @@ class Capture:
         is_coarse = not status.st_mtime_ns % SECOND_NS and not status.st_ctime_ns % SECOND_NS and age_ns < 2 * SECOND_NS
         stamp = 0 if end < size or (is_open and not log) or is_coarse else stamp_of(status)
         return Taken(Entry(path, stamp, "f", mode, status.st_mtime_ns, text, extents), incomplete, is_open and not log)
+
+    def _reusable(self, path: str) -> Entry | None:
+        old = self._listing.get(path)
+        return None if old is None or old.type != "f" or any(each[0] in self.lost for each in old.extents) else old
 
     def _admit_open(self, fd: int, path: str, size: int, log: bool) -> None:
         """Raise Deferred unless a file that is open for writing is due to be copied as it is."""
@@ -191,7 +197,8 @@ class Capture:
             if len(piece) == end:
                 return blake3(piece).hexdigest(), (self._parts.pack(path, status.st_mode, piece),)
         ranges = content.data_ranges(fd, status) if end == status.st_size else [(0, end)] * bool(end)
-        if end <= PACKED_BYTES_MAX or ranges != [(0, status.st_size)] or is_log(path) or path in self.live:
+        may_grow = path in self.live or (is_log(path) and time.time_ns() - status.st_mtime_ns < RECENT_NS)
+        if end <= PACKED_BYTES_MAX or ranges != [(0, status.st_size)] or may_grow:
             return content.store(self._parts, fd, path, status.st_mode, ranges, end)
         # A hard link does not protect a file from a program that rewrites it in place.
         in_place = old is not None and self._inodes.get(path, status.st_ino) == status.st_ino
@@ -208,6 +215,8 @@ class Capture:
                 status = os.fstat(fd)
                 self._access.check(fd, status)
                 if not stat.S_ISREG(status.st_mode) or status.st_size < old.size:
+                    return None
+                if stamp_of(status) != old.stamp and not content.has_content(fd, old):
                     return None
                 if len(old.extents) == 1 and status.st_size == old.size:
                     found: Content | None = self._read(fd, old.path, status, old.size, None, alike=False)
@@ -234,7 +243,7 @@ class Capture:
         try:
             self._copy_database(files, Path(self._access.root, path), status, copy)
             with open(copy, "rb") as file:
-                old, copied = self._listing.get(path), os.fstat(file.fileno())
+                old, copied = self._reusable(path), os.fstat(file.fileno())
                 if (
                     old is not None
                     and old.extents

@@ -69,7 +69,7 @@ def ranges_of(entry: Entry) -> list[Range]:
 
 
 def has_content(fd: int, entry: Entry) -> bool:
-    """Whether a file of the entry's size has the entry's content. Raises FileChangingError and OSError."""
+    """Whether a file starts with an entry's content. Raises FileChangingError and OSError."""
     hasher, at = blake3(), 0
     for start, end in (*ranges_of(entry), (entry.size, entry.size)):
         if at < start and not _is_zeros(fd, at, start):

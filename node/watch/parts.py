@@ -45,11 +45,13 @@ class Parts:
     def flush(self) -> None:
         """Store the open pack, if it has content."""
         if self._pack.size:
-            self._keep(self.blobstore.accept_bytes(self._pack.finish(), MODE), self._number)
+            self._keep(self.blobstore.accept_stream(self._pack.blocks(), MODE), self._number)
             self._listing.index.packs.add(self._number)
-            self.drop_pack()
+            self._pack.clear()
+            self._number = self._listing.new_number()
 
     def drop_pack(self) -> None:
+        """Discard the open pack and free its memory."""
         self._pack, self._number = Pack(), self._listing.new_number()
 
     def stream(self, blocks: Iterable[bytes]) -> int:

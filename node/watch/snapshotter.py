@@ -23,7 +23,7 @@ from node.watch.checkpoints import FILE_ENDINGS, TRACKERS, Inspection, framework
 from node.watch.parts import Parts
 from node.watch.scan import Changes, FolderChanges, Hints, Scanner, unreadable
 from protocol.errors import NO_REASON, Code, Reason, SporeError, reason_of
-from storage.snapshots.entries import RESTORING
+from storage.snapshots.entries import PUBLISHING, RESTORING
 from storage.snapshots.listing import Listing, joined
 from storage.snapshots.packs import to_rewrite
 
@@ -53,6 +53,7 @@ class Update:
     partial: bool = False  # the time or the disk space ran out, so removals were left for later as well
     saved: bool = False  # the listing has a new checkpoint
     scan_seconds: float = 0.0
+    units: set[str] = field(default_factory=set)  # the checkpoint directories that had changes
 
     def defer(self, path: str, why: Reason, seconds: float) -> None:
         self.pending[path] = why
@@ -104,7 +105,7 @@ class Snapshotter:
         With `only_for_checkpoints`, nothing is read unless a checkpoint has changed.
         """
         update = self._update = Update()
-        self.capture.settings = settings
+        self.capture.settings, self.capture.lost = settings, self.lost
         try:
             with self._access.opened() as status:
                 update.trouble = self._trouble(status)
@@ -120,11 +121,11 @@ class Snapshotter:
 
     def _trouble(self, status: os.stat_result) -> Reason:
         with self._access.folder("") as fd:
-            if os.access(RESTORING, os.F_OK, dir_fd=fd):
+            if os.access(PUBLISHING, os.F_OK, dir_fd=fd):
                 return UNFINISHED
             is_other = self.identity != (status.st_dev, status.st_ino)
             had_files = self.had_files or bool(self.listing.folders[""])
-            return EMPTIED if is_other and had_files and not os.listdir(fd) else NO_REASON
+            return EMPTIED if is_other and had_files and {*os.listdir(fd)} <= {RESTORING} else NO_REASON
 
     def _finish(self, status: os.stat_result) -> None:
         index, mode = self.listing.index, stat.S_IMODE(status.st_mode)
@@ -148,6 +149,7 @@ class Snapshotter:
         for path, why in changes.unreadable.items():
             update.defer(path, why, 10.0)
         units, plain = self._grouped(changes)
+        update.units = set(units)
         names = (name for found in plain.values() for name in found.changed)
         if only_for_checkpoints and not units and not any(name.endswith(FILE_ENDINGS) for name in names):
             self._queue(plain, ())
@@ -155,9 +157,11 @@ class Snapshotter:
         try:
             self._read_all(units, plain)
         except (_OutOfTime, SporeError) as error:
-            self.parts.drop_pack()
-            self._waiting, update.partial = [], True
+            update.partial = True
             self._queue(plain, units, reason_of(error) if isinstance(error, SporeError) else QUEUED)
+        finally:
+            self._waiting = []
+            self.parts.drop_pack()
         self._check_lost()
 
     def _queue(self, plain: dict[str, FolderChanges], units: Iterable[str], why: Reason = QUEUED) -> None:
@@ -281,7 +285,8 @@ class Snapshotter:
             if state.has_writer or replaces_whole or quiet_seconds < INCOMPLETE_SECONDS:
                 code = Code.FILE_IN_USE if state.has_writer else Code.CHECKPOINT_INCOMPLETE
                 raise Deferred(Reason(code, f"is incomplete: {state.lacks}"), min(10.0, max(1.0, quiet_seconds / 4)))
-        elif quiet_seconds < settle and not (state.marked and has_new_files):
+        elif quiet_seconds < settle and not (state.marked and unit not in self.listing.index.checkpoints):
+            # The marker of a directory that is saved again may be the previous one.
             raise Deferred(CHANGING, settle - quiet_seconds)
 
     def _check_time(self) -> None:
@@ -342,7 +347,7 @@ class Snapshotter:
         self._missed = {newest: self._missed.get(newest, now)} if newest in gone else {}
         kept = ""
         if newest is not None and newest in gone:
-            is_saving = any(map(_may_be_a_save, self._update.pending.items()))
+            is_saving = any(path in self._update.units or path.endswith(FILE_ENDINGS) for path in self._update.pending)
             wait = INCOMPLETE_SECONDS if len(gone) == len(checkpoints) else ROTATION_SECONDS
             wait = 0 if self.capture.settings.urgent and wait == ROTATION_SECONDS else wait
             if is_saving or now < self._missed[newest] + wait:
@@ -360,7 +365,10 @@ class Snapshotter:
         """Return the directories that must be scanned again even if no event mentions them."""
         paths = (*self._update.pending, *self.capture.live, *self._missed)
         hints = {path.rpartition("/")[0]: False for path in paths}
-        return hints | {path: True for path in self._update.pending if path in self.listing.folders}
+        for path, why in self._update.pending.items():
+            if path in self.listing.folders:
+                hints[path] = why is not QUEUED or path in self._update.units
+        return hints
 
     # --- parts ---
 
@@ -413,7 +421,3 @@ def _is_within(path: str, top: str) -> bool:
 def with_parents(path: str) -> list[str]:
     names = path.split("/")
     return ["/".join(names[:count]) for count in range(1, len(names) + 1)]
-
-
-def _may_be_a_save(pending: tuple[str, Reason]) -> bool:
-    return pending[1].code in (Code.CHECKPOINT_INCOMPLETE, Code.FILE_IN_USE, Code.FILE_CHANGING)

@@ -214,7 +214,7 @@ class Watch:
         hints, self._hints = self._hints, {}
         for folder, deep in self._snapshotter.rescans().items():
             hints[folder] = deep or hints.get(folder, False)
-        is_full = is_full or "" in self.pending
+        is_full = is_full or bool(self.trouble)
         return self._snapshotter.update({"": True} if is_full else hints, settings, lazy)
 
     def _schedule(self, update: Update, was_full: bool, interval_seconds: float) -> None:

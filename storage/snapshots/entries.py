@@ -13,6 +13,7 @@ HOLE = 0  # the part number of a range of zeros that is not stored
 PATH_BYTES_MAX, NAME_BYTES_MAX = 3_000, 255  # leaves space for the destination's path within PATH_MAX (4096)
 NUMBER_MAX = (1 << 63) - 1  # the largest file size and time that the kernel accepts
 RESTORING, ASIDE = ".spore-restore", ".spore-aside"  # directories of `spore restore`; no snapshot contains them
+PUBLISHING = f"{RESTORING}/publishing"  # exists while a restore has changed only a part of the directory
 
 _HASH = re.compile(r"[0-9a-f]{64}")
 _NOT_NAMES = frozenset((b"", b".", b".."))

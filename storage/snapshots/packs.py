@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import io
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 
+from protocol.chunks import CHUNK_BYTES
 from storage.portable.headers import BLOCK, ZEROS, Entry, header
 
 PACKED_BYTES_MAX = 4 << 20  # a larger file is a part of its own, whose fixed cost is then negligible
@@ -15,22 +17,29 @@ CLASS_BYTES = (32 << 10, 256 << 10, 2 << 20)  # the upper bounds of the size cla
 
 
 class Pack:
-    """A tar archive under construction."""
+    """A tar archive under construction. `clear` keeps the buffer, because page faults cost more than the copying."""
 
     def __init__(self) -> None:
-        self._pieces: list[bytes] = []
+        self._buffer = io.BytesIO()
         self.size = 0
 
     def add(self, name: str, mode: int, content: bytes) -> int:
         """Append a member, and return the offset of its content."""
-        head, padding = header(Entry(name, mode, len(content))), ZEROS[: -len(content) % BLOCK]
-        self._pieces += (head, content, padding)
-        offset = self.size + len(head)
-        self.size = offset + len(content) + len(padding)
+        write = self._buffer.write
+        offset = self.size + write(header(Entry(name, mode, len(content))))
+        self.size = offset + write(content) + write(ZEROS[: -len(content) % BLOCK])
         return offset
 
-    def finish(self) -> bytes:
-        return b"".join([*self._pieces, END])
+    def blocks(self) -> Iterator[bytes]:
+        """Yield the finished archive in chunks."""
+        self._buffer.seek(self.size)
+        end = self.size + self._buffer.write(END)
+        self._buffer.seek(0)
+        for offset in range(0, end, CHUNK_BYTES):
+            yield self._buffer.read(min(CHUNK_BYTES, end - offset))
+
+    def clear(self) -> None:
+        self.size = self._buffer.seek(0)
 
 
 def footprint(path: str, length: int) -> int:

@@ -16,11 +16,13 @@ from node.demo.local_fleet import LocalFleet
 from node.ipc.errors import CommandError
 from node.workflows.restore import Restored, restore
 from protocol.errors import Code
+from protocol.replication.withdrawals import HEARD_MS
 from tests.support.agents import GENEROUS_SECONDS, HOSTS, logged, running, started, stopped
 from tests.support.trees import contents, save_checkpoint, write
 
 pytestmark = pytest.mark.system
 LARGE = 5 << 20
+LIVE_ROWS = ("records", "holdings WHERE present", "places", "chunks")
 
 
 def snapshot(fleet: LocalFleet, node: str, name: str = "run") -> dict[str, Any]:
@@ -124,3 +126,36 @@ def test_a_project_moves_to_another_machine_and_continues(tmp_path: Path) -> Non
         restored(fleet, "b", tmp_path / "third", newest)
         assert contents(tmp_path / "third") == contents(there)
         assert "no longer watched" in fleet.spore("d", "unwatch", str(there)).stdout
+
+
+def manifest_rows(fleet: LocalFleet, node: str, tables: tuple[str, ...] = LIVE_ROWS) -> int:
+    with closing(sqlite3.connect(f"file:{fleet.nodes[node].folder}/manifest.db?mode=ro", uri=True)) as manifest:
+        return sum(manifest.execute(f"SELECT count(*) FROM {table}").fetchone()[0] for table in tables)
+
+
+@pytest.mark.parametrize("saves", [40, pytest.param(1_000, marks=[pytest.mark.soak, pytest.mark.timeout(3600)])])
+def test_disk_use_and_manifests_stay_flat(tmp_path: Path, saves: int) -> None:
+    """The trainer keeps its last two checkpoints and its best one, which is the first."""
+    top, size = tmp_path / "run", 200_000
+    top.mkdir()
+
+    def is_small() -> bool:
+        return all(stored_bytes(fleet, node) < 20 * size and manifest_rows(fleet, node) < 160 for node in "abc")
+
+    with running() as fleet, open(top / "train.log", "w", buffering=1) as log:
+        fleet.ask("a", "watch", path=str(top))
+        for step in range(1, saves + 1):
+            save_checkpoint(top, step, size)
+            if step > 3:
+                shutil.rmtree(top / f"checkpoint-{step - 2}")
+            print(f"step {step}", file=log)
+            newest = snapshot(fleet, "a")
+            if step % (saves // 4) == 0:
+                fleet.until(lambda: len(fleet.ask("b", "snapshots", name="run")) <= 5, "pruning", GENEROUS_SECONDS)
+                fleet.until(is_small, f"disk use and manifests are small after {step} saves", GENEROUS_SECONDS)
+                print(step, "saves:", manifest_rows(fleet, "b"), "rows and", stored_bytes(fleet, "b"), "bytes on b")
+        if saves > 100:  # a deleted copy leaves a row for ten minutes
+            retracted = ("holdings WHERE NOT present",)
+            fleet.until(lambda: manifest_rows(fleet, "b", retracted) < 40, "retractions expire", HEARD_MS / 1000 + 180)
+        assert restored(fleet, "c", tmp_path / "back", newest).step == saves
+        assert contents(tmp_path / "back") == contents(top)

@@ -96,7 +96,7 @@ class Staging:
     def _clean(self, wanted: dict[str, Entry]) -> set[str]:
         """Delete what an earlier attempt left that is not wanted now. Return the files that are already right."""
         done, stack = set(), [self._top]
-        os.makedirs(self._top, exist_ok=True)
+        os.makedirs(self._top, 0o700, exist_ok=True)
         while stack:
             for found in list(os.scandir(stack.pop())):
                 path = found.path[len(self._top) + 1 :]

@@ -20,7 +20,7 @@ from node.workflows.restore.publication import Aside, private_folder, publish
 from node.workflows.restore.source import Source
 from node.workflows.restore.staging import FOLDER_MODES, Staging
 from protocol.errors import Code, code_of
-from storage.snapshots.entries import RESTORING, InvalidSnapshotError
+from storage.snapshots.entries import PUBLISHING, RESTORING, InvalidSnapshotError
 
 ROUNDS_MAX = 3  # a live writer may prune the listed snapshots during the restore
 # Errors of this machine or of the request. An older snapshot would be a wrong answer to them.
@@ -115,14 +115,20 @@ class _Job:
                 f"{', '.join(others)} watched another directory as {self.name}; this restores the one of "
                 f"{rows[0]['node']}, and --from NODE selects another"
             )
-        return [row for row in rows if row["line"] == rows[0]["line"]]
+        rows = [row for row in rows if row["line"] == rows[0]["line"]]
+        fullest = max(rows, key=lambda row: row["files"])
+        if at is None and 4 * rows[0]["files"] < fullest["files"]:
+            self.warn(f"most files were deleted after {moment(fullest['time'])}; --at with that time restores them")
+        return rows
 
     @contextmanager
     def working_in(self, destination: Path) -> Iterator[None]:
-        """Create and lock the staging directory. A watch takes no snapshot of the destination while it exists."""
+        """Create and lock the staging directory. It stays after a failure if a later attempt can use it."""
         self.root = os.path.realpath(destination)
         os.makedirs(self.root, exist_ok=True)
         work = private_folder(self.root, RESTORING)
+        with suppress(PermissionError):
+            os.chmod(work, 0o711)  # noqa: S103 - an agent of another user looks for the file that stops its watch
         with open(f"{work}/lock", "ab") as self.lock:
             try:
                 fcntl.flock(self.lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -135,7 +141,11 @@ class _Job:
                 yield
             finally:
                 self.lock.close()
-                if os.path.isdir(work) and not os.path.exists(f"{work}/publishing") and not _has_files(f"{work}/tree"):
+                if (
+                    os.path.isdir(work)
+                    and not os.path.exists(f"{self.root}/{PUBLISHING}")
+                    and not _has_files(f"{work}/tree")
+                ):
                     shutil.rmtree(work, ignore_errors=True)
 
     def first_of(self, rows: list[Row]) -> Restored:
@@ -170,7 +180,7 @@ class _Job:
         torn = [found.path for found in checkpoints if found.path and not found.whole]
         plan.aside += [*self._extra(plan), *(path for path in torn if listing.get(path) is None)]
         fetched_bytes = Staging(f"{work}/tree", source, listing.index).fill(plan.staged)
-        Path(work, "publishing").touch()
+        Path(self.root, PUBLISHING).touch()
         publish(self.root, f"{work}/tree", plan, aside)
         try:
             self._ask("restored", path=self.root, snapshot=row["snapshot"])

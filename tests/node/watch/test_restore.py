@@ -1,0 +1,112 @@
+"""Tests restores into directories that have other data, and from snapshots that are damaged or hostile."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+from pathlib import Path
+
+import pytest
+
+from node.ipc.errors import CommandError
+from node.workflows.restore import set_aside_torn
+from protocol.errors import Code
+from storage.snapshots.packs import PACKED_BYTES_MAX
+from tests.support.snapshots import Watched
+from tests.support.trees import contents, save_checkpoint, write
+
+
+@pytest.fixture
+def watched(tmp_path: Path) -> Watched:
+    made = Watched(tmp_path)
+    write(made.top / "table/new.parquet", "new")
+    write(made.top / "config/a.yaml", "theirs")
+    save_checkpoint(made.top, 5)
+    made.snapshot()
+    return made
+
+
+def test_local_data_is_set_aside_and_no_symlink_is_followed(watched: Watched, tmp_path: Path) -> None:
+    back, outside = tmp_path / "back", write(tmp_path / "outside/a.yaml", "outside")
+    write(back / "table/old.parquet", "old")
+    write(back / "checkpoint-5", "a file")
+    write(back / ".git/HEAD")
+    (back / "config").symlink_to(outside.parent)
+    result = watched.restore(back)
+    assert contents(back, ".git") == contents(watched.top)
+    assert sorted(result.set_aside) == ["checkpoint-5", "config", "table/old.parquet"]
+    assert Path(result.aside, "table/old.parquet").read_text() == "old"
+    assert (outside.read_text(), (back / ".git/HEAD").exists()) == ("outside", True)
+
+
+def test_an_unrelated_directory_is_not_emptied(watched: Watched, tmp_path: Path) -> None:
+    home = write(tmp_path / "home/thesis.tex").parent
+    with pytest.raises(CommandError, match="--keep-extra"):
+        watched.restore(home)
+    assert os.listdir(home) == ["thesis.tex"]
+    assert watched.restore(home, keep_extra=True).set_aside == []
+
+
+def test_newer_local_work_stays_and_torn_checkpoints_do_not(watched: Watched) -> None:
+    top, whole = watched.top, contents(watched.top / "checkpoint-5")
+    save_checkpoint(top, 6)
+    save_checkpoint(top, 7, finish=False)
+    write(top / "checkpoint-5/model.safetensors", "cut")
+    write(top / "config/a.yaml", "edited")
+    result = watched.restore(top, keep_newer=True)
+    assert sorted(result.set_aside) == ["checkpoint-5/model.safetensors", "checkpoint-7"]
+    assert sorted(result.kept) == ["checkpoint-6", "config/a.yaml"]
+    assert contents(top / "checkpoint-5") == whole
+    save_checkpoint(top, 8, finish=False)
+    assert set_aside_torn(top) == ["checkpoint-8"]
+
+
+def test_an_interrupted_restore_shows_nothing_and_resumes(watched: Watched, tmp_path: Path) -> None:
+    write(watched.top / "large", os.urandom(PACKED_BYTES_MAX + 1))
+    watched.snapshot()
+    large, back = watched.added[0].digest, tmp_path / "back"
+    held = {digest: watched.parts.pop(digest) for digest in list(watched.parts) if digest != large}
+    with pytest.MonkeyPatch.context() as patched:
+        patched.setattr("node.workflows.restore.staging.PARTS_AT_ONCE", 1)
+        with pytest.raises(KeyError):
+            watched.restore(back)
+    assert os.listdir(back) == [".spore-restore"]
+    watched.parts = held
+    watched.restore(back)
+    assert contents(back) == contents(watched.top)
+    shutil.rmtree(back / "table")
+    assert watched.restore(back).fetched_bytes < 100_000
+
+
+def test_a_damaged_snapshot_falls_back_and_a_time_selects_an_older_one(watched: Watched, tmp_path: Path) -> None:
+    first = contents(watched.top)
+    save_checkpoint(watched.top, 6)
+    watched.snapshot()
+    assert not watched.restore(tmp_path / "then", at=0.5).fell_back
+    watched.parts[watched.added[0].digest] = bytes(watched.added[0].size)
+    assert watched.restore(tmp_path / "back").fell_back
+    assert "cannot be assembled" in watched.warnings[0]
+    assert contents(tmp_path / "back") == contents(tmp_path / "then") == first
+    with pytest.raises(CommandError) as failure:
+        watched.restore(tmp_path / "never", at=-1)
+    assert failure.value.code is Code.NOT_FOUND
+
+
+@pytest.mark.parametrize("path", ["../escape", "/escape", "link/escape", "table/../../escape", ".spore-aside", "a\0"])
+def test_a_hostile_listing_writes_nothing(watched: Watched, tmp_path: Path, path: str) -> None:
+    index = json.loads(watched.indexes[0])
+    file = next(row for row in index["rows"] if row[2] == "f")
+    index["rows"] += [["link", 0, "l", 0o777, 0, str(tmp_path), []], [path, *file[1:]]]
+    watched.indexes = [json.dumps(index).encode()]
+    with pytest.raises(CommandError) as failure:
+        watched.restore(tmp_path / "back")
+    assert failure.value.code is Code.UNAVAILABLE
+    assert (os.listdir(tmp_path / "back"), (tmp_path / "escape").exists()) == ([], False)
+
+
+def test_a_listing_creates_no_set_user_id_program(watched: Watched, tmp_path: Path) -> None:
+    write(watched.top / "shell").chmod(0o4755)
+    watched.snapshot()
+    watched.restore(tmp_path / "back")
+    assert (tmp_path / "back/shell").stat().st_mode & 0o7777 == 0o755

@@ -1,0 +1,75 @@
+"""Takes and restores snapshots of a real directory without an agent. Parts are kept in memory."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from concurrent.futures import Future
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+from node.watch.access import Access
+from node.watch.capture import Settings
+from node.watch.parts import Parts
+from node.watch.snapshotter import Snapshotter, Update
+from node.workflows.restore import Restored, restore, workflow
+from node.workflows.restore.source import Source
+from protocol.effects import Inline
+from storage.blobstore.ingest import Accepted
+from storage.snapshots.index import Part
+from storage.snapshots.listing import Listing
+from tests.support.blobstores import Bench
+
+
+class Watched:
+    """A directory `top`, its snapshotter, and every snapshot and part so far."""
+
+    def __init__(self, base: Path, user: int = 0) -> None:
+        self.top, self.store = base / "outputs", Bench(base)
+        self.top.mkdir()
+        self.parts: dict[bytes, bytes] = {}
+        self.indexes: list[bytes] = []
+        self.added: list[Accepted] = []  # by the last snapshot
+        self.read: list[Part] = []  # by the last restore
+        self.warnings: list[str] = []
+        self.access, self.listing = Access(str(self.top), user), Listing()
+        parts = Parts(self.store.blobstore, self.listing, self._add)
+        self.snapshotter = Snapshotter(self.access, self.listing, parts, (), lambda folder: None)
+
+    def _add(self, content: Accepted, _disposable: bool) -> Future[None]:
+        source, done = content.source, Future[None]()
+        stored = source.content if isinstance(source, Inline) else (self.store.root / source.place.path).read_bytes()
+        self.parts[content.digest] = stored
+        self.added.append(content)
+        done.set_result(None)
+        return done
+
+    def snapshot(self, hints: dict[str, bool] | None = None, settle_seconds: float = 0, urgent: bool = True) -> Update:
+        self.added = []
+        hints = {"": True} if hints is None else self.snapshotter.rescans() | hints
+        update = self.snapshotter.update(hints, Settings(settle_seconds, 0, 0, urgent))
+        if self.listing.changed and not update.trouble:
+            self.indexes.append(self.listing.seal(self.snapshotter.parts.page).encode())
+            self.listing.changed = False
+        return update
+
+    @property
+    def added_bytes(self) -> int:
+        return sum(content.size for content in self.added)
+
+    def paths(self) -> set[str]:
+        return {entry.path for entry in self.listing.below() if entry.type != "d"}
+
+    def restore(self, target: Path, **options: Any) -> Restored:
+        """Run the real workflow, with these snapshots in place of the agent's."""
+
+        def blocks(source: Source, part: Part | None) -> Iterator[bytes]:
+            self.read += [part] if part else []
+            content = self.parts[part.digest] if part else self.indexes[int(source.snapshot)]
+            yield from (content[at : at + 100_000] for at in range(0, len(content), 100_000))
+
+        facts = {"node": "a", "line": "", "files": 1, "bytes": 0, "checkpoint": "", "step": None, "partial": False}
+        rows = [{"snapshot": str(at), "time": at, "available": True, **facts} for at in range(len(self.indexes))]
+        self.read = []
+        with patch.object(Source, "blocks", blocks), patch.object(workflow._Job, "_ask", return_value=rows[::-1]):
+            return restore(Path(), "run", target, warn=self.warnings.append, **options)
