@@ -6,9 +6,9 @@ A command continues a run from one checkpoint, saves the next, and exits. The ro
 
 - `spore run` on a node that did not write the checkpoint, with a running agent.
 - The bytes alone: copy the checkpoint from a holder with rsync over ssh, run the command, and copy the new checkpoint
-  to two holders in parallel.
+  to two holders in parallel. The SSH logins are timed again without data, and subtracted.
 
-The last rows time `spore run` on a new machine, where it also joins and starts the agent.
+The last row times `spore run` on a new machine, where it also joins and starts the agent.
 """
 
 from __future__ import annotations
@@ -62,7 +62,10 @@ def with_rsync(ssh: str, host: str, folder: Path, step: int, megabytes: float) -
     subprocess.run(saving(outputs, step, megabytes), check=True)
     copies = [subprocess.Popen([*rsync, f"{outputs}/", f"{host}:{holder}"]) for holder in holders]
     assert [copy.wait() for copy in copies] == [0, 0]
-    return time.monotonic() - began
+    copied = time.monotonic()
+    for logins in (1, 2):
+        assert not any(each.wait() for each in [subprocess.Popen([*ssh.split(), host, "true"]) for _ in range(logins)])
+    return (copied - began) - (time.monotonic() - copied)
 
 
 def main() -> None:
@@ -87,7 +90,7 @@ def main() -> None:
             with Machine(folder / "disk", {"SPORE_TOKEN": token}) as machine:
                 times["spore run on a new machine"].append(with_spore(machine, 2 * number + 2, asked.megabytes))
     rsync = times.pop("rsync")[1:]
-    print(f"rsync over ssh: {statistics.median(rsync):.2f} s for {asked.megabytes:g} MB down, and up to two holders")
+    print(f"rsync without its logins: {statistics.median(rsync):.2f} s for {asked.megabytes:g} MB down, and up to two holders")
     for label, seconds in times.items():
         added = sorted(ours - theirs for ours, theirs in zip(seconds[1:], rsync, strict=True))
         spread = f"{added[0]:+.2f} to {added[-1]:+.2f}"

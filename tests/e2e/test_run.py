@@ -178,6 +178,20 @@ def test_a_laptop_that_only_dials_out_keeps_the_run_of_a_rented_machine(tmp_path
             assert f"begins at {step}\n" in second.said()
 
 
+@pytest.mark.parametrize("guest", [False, True])
+def test_one_keeper_is_enough_for_rented_machines_that_replace_each_other(tmp_path: Path, guest: bool) -> None:
+    """This is also the laptop behind `ssh -R`."""
+    with running({"laptop": {}}) as alone:
+        scope = ("--guest", "--write", "watch/tunnel") if guest else ("--ephemeral",)
+        token, step = alone.spore("laptop", "token", "--uses", "3", *scope).stdout.strip(), 0
+        for number in range(3):
+            with Machine(tmp_path / "disk").join(token, f"gpu-{number}") as machine:
+                machine.start("tunnel", training(machine), "--wait", 20).heard(f"(?s)begins at {step}\n.*saved")
+                machine.process.send_signal(signal.SIGTERM)
+                assert machine.wait() == 75, machine.said()
+                step = last_step(machine)
+
+
 def test_one_machine_and_a_bucket_need_no_set_up(store: Store, tmp_path: Path) -> None:
     to = ("--to", f"{store.new_bucket()}/runs")
     with Machine(tmp_path / "1", store.env) as first, Machine(tmp_path / "2", store.env) as second:
