@@ -86,9 +86,7 @@ def test_a_run_has_one_writer_moves_between_machines_and_finishes_once(fleet: Lo
         assert second.run("../moving", ["true"]) == 2
 
 
-def test_without_the_other_nodes_a_run_neither_starts_anew_nor_is_called_safe(
-    fleet: LocalFleet, tmp_path: Path
-) -> None:
+def test_without_the_other_nodes_a_run_neither_restarts_nor_is_called_safe(fleet: LocalFleet, tmp_path: Path) -> None:
     with Machine(tmp_path / "disk").join(token_of(fleet), "cut-off") as machine:
         assert machine.run("other", ["true"]) == 0, machine.said()
         with stopped(fleet, *KEEPERS):
@@ -182,7 +180,7 @@ def test_a_laptop_that_only_dials_out_keeps_the_run_of_a_rented_machine(tmp_path
 def test_one_keeper_is_enough_for_rented_machines_that_replace_each_other(tmp_path: Path, guest: bool) -> None:
     """This is also the laptop behind `ssh -R`."""
     with running({"laptop": {}}) as alone:
-        scope = ("--guest", "--write", "watch/tunnel") if guest else ("--ephemeral",)
+        scope = ("--guest", "--write", "tunnel/*") if guest else ("--ephemeral",)
         token, step = alone.spore("laptop", "token", "--uses", "3", *scope).stdout.strip(), 0
         for number in range(3):
             with Machine(tmp_path / "disk").join(token, f"gpu-{number}") as machine:

@@ -13,7 +13,7 @@ RUN_MUTANTS: tuple[Mutant, ...] = (
         "node/workflows/run/resume.py",
         'if known["caught_up"]:',
         "if True:",
-        E2E + "neither_starts_anew",
+        E2E + "neither_restarts",
     ),
     Mutant(
         LOSING,
@@ -29,7 +29,7 @@ RUN_MUTANTS: tuple[Mutant, ...] = (
         "node/workflows/run/attempt.py",
         'if not taken["durable"]:',
         "if False:",
-        E2E + "neither_starts_anew",
+        E2E + "neither_restarts",
     ),
     Mutant(
         LOSING,

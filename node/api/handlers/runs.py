@@ -7,7 +7,7 @@ import re
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TypedDict
+from typing import Any, TypedDict
 
 from node.agent.agent import Agent
 from node.agent.runs import LEASES, POLL_SECONDS
@@ -118,7 +118,7 @@ class RunsHandler:
 
     def _news(self, taken_by: str) -> RunNews:
         coming = [each for each in self.notices().get("coming", ()) if each["at"] is not None]
-        first = min(coming, key=lambda each: each["at"], default={"at": None, "why": ""})
+        first: dict[str, Any] = min(coming, key=lambda each: each["at"], default={"at": None, "why": ""})
         return {"taken_by": taken_by, "deadline": first["at"], "notice": first["why"]}
 
 

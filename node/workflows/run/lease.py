@@ -78,7 +78,7 @@ class Lease:
                 if self._ended.wait(RETRY_SECONDS) or stopping():
                     continue
                 if not lost_at:
-                    self._say(f"new saves are not protected: {error or 'the agent does not answer'}")
+                    self._say(f"new saves are not protected: {str(error) or 'the agent does not answer'}")
                     lost_at = time.monotonic()
                 elif time.monotonic() - lost_at > REVIVE_SECONDS:
                     lost_at = time.monotonic()
