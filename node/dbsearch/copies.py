@@ -9,16 +9,17 @@ import sqlite3
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager, suppress
+from contextlib import AbstractContextManager, closing, contextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
-from typing import Literal, NamedTuple
+from typing import Literal, NamedTuple, TypeVar
 
 from node.ingest.sqlite.checks import load_schema
 from node.ingest.sqlite.row_sample import quoted
-from node.ingest.sqlite.snapshot import connect_at_rest
+from node.ingest.sqlite.snapshot import NotADatabaseError, connect_at_rest
 from node.ingest.stability import has_log
 from protocol.errors import NO_REASON, Code, Reason, SporeError, code_of, reason_of
 from protocol.values import Digest
@@ -36,6 +37,10 @@ _INTEGER = re.compile(r"-?[0-9]{1,19}")
 # Views and virtual tables are excluded, because they would run code from the file.
 _TABLE = "SELECT 1 FROM sqlite_schema WHERE type = 'table' AND rootpage > 0 AND name = ? COLLATE NOCASE"
 _COLUMN = "SELECT 1 FROM pragma_table_xinfo(?) WHERE name = ? COLLATE NOCASE"
+
+# Opens the database of a stream's snapshot in a thread. Its argument says when to stop.
+Opener = Callable[[Callable[[], bool]], AbstractContextManager[sqlite3.Connection]]
+What = TypeVar("What")
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,6 +73,9 @@ class Copies:
     def __init__(self, blobstore: BlobStore, stopping: Callable[[], bool]) -> None:
         self._blobstore = blobstore
         self._stopping = stopping
+        self.opener_of: Callable[[Digest], Awaitable[Opener | None]] = lambda digest: asyncio.sleep(
+            0
+        )  # see `node.live`
         self._threads = ThreadPoolExecutor(AT_ONCE, thread_name_prefix="rows")
         self._counts: dict[tuple[Digest, RowQuery], QueryResult] = {}
 
@@ -85,17 +93,30 @@ class Copies:
         """Query the local database copy for each digest, and return one result each, within `seconds`."""
         until, answers = time.monotonic() + seconds, []
         for digest in digests:
-            result = self.counted(digest, question) or await self._in_thread(self._look, digest, question, until)
+            result = self.counted(digest, question) or await self._look_up(digest, question, until)
             self.remember(digest, question, result)
             answers.append(result)
         return answers
+
+    async def _look_up(self, digest: Digest, question: RowQuery, until: float) -> QueryResult:
+        if (opener := await self.opener_of(digest)) is not None:
+            return await self._in_thread(self._query, opener, question, until)
+        return await self._in_thread(self._look, digest, question, until)
+
+    async def look_through(self, opener: Opener, question: RowQuery, seconds: float) -> QueryResult:
+        """Query a stream's snapshot that was downloaded for this search."""
+        return await self._in_thread(self._query, opener, question, time.monotonic() + seconds)
 
     async def look_into(self, blob: Blob, question: RowQuery, seconds: float) -> QueryResult:
         """Query a database that was downloaded for this search."""
         return await self._in_thread(self._look_into, blob, question, time.monotonic() + seconds)
 
     async def _in_thread(
-        self, look: Callable[..., QueryResult], what: Digest | Blob, question: RowQuery, until: float
+        self,
+        look: Callable[[What, RowQuery, Callable[[], bool]], QueryResult],
+        what: What,
+        question: RowQuery,
+        until: float,
     ) -> QueryResult:
         left = threading.Event()
 
@@ -121,15 +142,15 @@ class Copies:
             return self._look_into(blob, question, stop)
 
     def _look_into(self, blob: Blob, question: RowQuery, stop: Callable[[], bool]) -> QueryResult:
+        return self._query(partial(self._opened, blob), question, stop)
+
+    def _query(self, opener: Opener, question: RowQuery, stop: Callable[[], bool]) -> QueryResult:
         try:
-            beginning = bytearray(len(SQLITE_MAGIC))
-            blob.read_into(memoryview(beginning), 0)
-            if beginning != SQLITE_MAGIC:
-                blob.check()
-                return QueryResult("skipped", why=Reason(Code.UNSUPPORTED_FILE, "it is not a SQLite database"))
-            with self._opened(blob, stop) as connection:
+            with opener(stop) as connection:
                 return _answer(connection, question)
-        except (sqlite3.Error, StoreError, OSError, _NotAtRest) as error:
+        except NotADatabaseError:
+            return QueryResult("skipped", why=Reason(Code.UNSUPPORTED_FILE, "it is not a SQLite database"))
+        except (sqlite3.Error, SporeError, OSError) as error:
             code = Code.DATA_DAMAGED if isinstance(error, sqlite3.Error) else code_of(error)
             return QueryResult(
                 "failed", why=TIME_IS_UP if stop() else Reason(code, f"its copy cannot be read: {error}")
@@ -138,6 +159,11 @@ class Copies:
     @contextmanager
     def _opened(self, blob: Blob, stop: Callable[[], bool]) -> Iterator[sqlite3.Connection]:
         """Open a blob as a database. On exit, raise if the file was modified or replaced during the query."""
+        beginning = bytearray(len(SQLITE_MAGIC))
+        blob.read_into(memoryview(beginning), 0)
+        if beginning != SQLITE_MAGIC:
+            blob.check()
+            raise NotADatabaseError
         if isinstance(blob, InlineBlob):  # stored in the WAL; RHEL 9's SQLite lacks `deserialize`
             with tempfile.NamedTemporaryFile(prefix="spore-find-") as file:
                 file.write(whole(blob))

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 from node.dbsearch.copies import TIME_IS_UP, Copies, QueryResult, RowQuery
 from node.dbsearch.queries import DIGESTS_MAX, QueryFailedError, ask
 from protocol.errors import NO_REASON, Code, Reason, reason_of
+from protocol.names import called, is_composite
 from protocol.replication.removals import standing
 from protocol.values import NodeId, Record
 
@@ -89,6 +90,8 @@ class Search:
         load = Counter[NodeId]()
         for database in databases:
             if database.result is None and (nodes := self._candidates(database)):
+                if is_composite(database.record.name):  # its writer would have to assemble it first
+                    nodes = [node for node in nodes if node != database.record.origin] or nodes
                 node = self._context.node if self._context.node in nodes else min(nodes, key=load.__getitem__)
                 load[node] += database.record.size
                 assignments[node, database.question].append(database)
@@ -158,8 +161,12 @@ class Search:
 
     def _go_back(self, database: Database) -> bool:
         """Switch to the previous version, if any. A dead node may have replicated all versions except its last."""
-        versions = standing(self._context.manifest.versions(database.record.name))
-        older = next((version for version in versions if version.order < database.record.order), None)
+        name, view = database.record.name, self._context.core.streams
+        versions = (
+            view.snapshots(called(name)) if is_composite(name) else standing(self._context.manifest.versions(name))
+        )
+        earlier = (version for version in versions if version.order < database.record.order)
+        older = next((version for version in earlier if not is_composite(name) or view.is_available(version)), None)
         if older is not None:
             database.record, database.tried = older, {}
         return older is not None

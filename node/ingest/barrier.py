@@ -32,6 +32,8 @@ async def ingest_barrier(
 
     Return why each remaining file or database was not ingested. With `unfinished`, also wait for open files to close.
     """
+    if path and await ingestor.live.sync(path, until_seconds):  # write-through: no scan and no polling
+        return ingestor.databases.troubles(path)
     return await _not_ingested(ingestor, until_seconds, path, unfinished) | ingestor.databases.troubles(path)
 
 
@@ -106,8 +108,11 @@ async def _copy_open(ingestor: Ingestor, asked: str, whatever_size: bool) -> Non
     paths = [path for path in ingestor.watcher.being_written if asked in ("", path) and stays_open(path)]
     for path, status in (await _statuses(ingestor, paths)).items():
         kind = ingestor.fleet().kind_of_path(path)
-        if kind is not None and (whatever_size or status.st_size <= SOON_BYTES) and not ingestor.is_known(path, status):
-            ingestor.queue[path] = replace(found_at(path, kind.name, status, is_open=True), final=whatever_size)
+        if kind is None or ingestor.is_known(path, status):
+            continue
+        found = replace(found_at(path, kind.name, status, is_open=True), final=whatever_size)
+        if not ingestor.live.offer(found) and (whatever_size or status.st_size <= SOON_BYTES):
+            ingestor.queue[path] = found
     ingestor.wake.set()
 
 

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from node.ingest.found import Found
+from node.ingest.live import LiveStreams
 from node.ingest.preexisting import PreexistingFiles
 from node.ingest.sqlite.reset_detection import ResetCheck
 from node.ingest.watcher import Watcher
@@ -41,6 +42,7 @@ class IngestContext(Protocol):
     manifest: Manifest
     threads: Executor
     watcher: Watcher | None
+    live: LiveStreams
     preexisting: PreexistingFiles
     stopping: bool
     writing: asyncio.Event

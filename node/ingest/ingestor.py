@@ -24,6 +24,7 @@ from node.ingest.context import Ingested
 from node.ingest.failures import Failures
 from node.ingest.found import Found
 from node.ingest.inventory import InventoryTask
+from node.ingest.live import LiveStreams
 from node.ingest.preexisting import FACT, PreexistingFiles
 from node.ingest.sqlite.scheduler import SnapshotScheduler
 from node.ingest.stability import has_log
@@ -92,6 +93,7 @@ class Ingestor:
     rank_alias: Callable[[str, Digest, Sequence[Digest]], open_logs.Meta] = lambda *_: ()
     watcher: Watcher | None = None
     queue: dict[str, Found] = field(default_factory=dict)
+    live: LiveStreams = field(default_factory=LiveStreams)  # replaced by the agent
     databases: SnapshotScheduler = field(init=False)
     folders: CheckpointIngestor = field(init=False)
     running: set[str] = field(default_factory=set)
@@ -182,6 +184,8 @@ class Ingestor:
         return [task.get_name() for task in self.tasks if task.done()]
 
     def found(self, found: Found) -> None:
+        if not found.snapshot and self.live.offer(found):
+            return
         if found.is_open and not self.pace.is_due(found.path, found.size_bytes, self._interval_seconds()):
             return
         if found.snapshot and self.databases.takes(found):
@@ -197,6 +201,7 @@ class Ingestor:
         """Handle a deleted or moved path: stop counting its files as local copies. The artifacts are not deleted."""
         self.queue.pop(path.as_posix(), None)
         self.databases.gone(path.as_posix())
+        self.live.gone(path.as_posix())
         self.folders.remainders.pop(path.as_posix(), None)
         self.spawn(self._withdraw_missing(path.as_posix(), seen=True))
 
@@ -232,7 +237,7 @@ class Ingestor:
         """Return whether a file in this state, or a directory (path ending in "/"), is ingested or is a replica."""
         if is_folder_path(path):
             return self.blobstore.place_at(path) is not None
-        known = self.blobstore.knows(path, signature_of(status))
+        known = self.live.knows(path, status) or self.blobstore.knows(path, signature_of(status))
         if known:
             self.preexisting.mark_ingested(path)
         return known

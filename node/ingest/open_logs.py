@@ -1,7 +1,8 @@
 """Copies files that stay open for a whole run, such as logs, metrics and TensorBoard events, and their directories.
 
 They may never be closed, so they are copied periodically, text up to its last complete line. The copy is a normal
-artifact. The original is left alone, because its program is still writing it.
+artifact. The original is left alone, because its program is still writing it. A large log becomes a stream instead
+(`node.live`).
 """
 
 from __future__ import annotations
@@ -69,7 +70,7 @@ def copied_so_far(blobstore: BlobStore, path: str, final: bool = False) -> Accep
     fd, status = open_below(files, blobstore.store.root, path)
     try:
         with storage_errors(f"copy {path}"):
-            end = _end_of_lines(fd, status.st_size) if whole_lines else status.st_size
+            end = end_of_lines(fd, status.st_size) if whole_lines else status.st_size
             if not end:
                 raise FileGoneError(f"{path} has nothing yet")
             accepted = blobstore.accept_stream(_blocks(fd, end), status.st_mode)
@@ -119,15 +120,15 @@ def _listed(root: Path, path: str, stamp: tuple[int, int, int], target: LinkTarg
         raise FileChangingError(f"{path[:80]} changed while it was read")
 
 
-def _end_of_lines(fd: int, size: int) -> int:
-    """Return the offset after the last complete line."""
-    while size:
-        start = max(0, size - BLOCK_BYTES)
+def end_of_lines(fd: int, size: int, least: int = 0) -> int:
+    """Return the offset after the last complete line, or `least` if no line ends after that."""
+    while size > least:
+        start = max(least, size - BLOCK_BYTES)
         found = os.pread(fd, size - start, start).rfind(b"\n")
         if found >= 0:
             return start + found + 1
         size = start
-    return 0
+    return least
 
 
 def _blocks(fd: int, end: int) -> Iterator[bytes]:

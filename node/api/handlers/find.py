@@ -6,22 +6,28 @@ import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
+from functools import partial
 from heapq import nlargest
 
 from node.agent.agent import Agent
 from node.api import responses as r
+from node.api.live_reader import Segments
 from node.api.permissions import require_readable
 from node.api.reader import open_blob, release_blob
+from node.api.snapshots import in_one_piece, newest_record, visible_artifacts
 from node.dbsearch.copies import KEY_CHARACTERS_MAX, TIME_IS_UP, QueryResult, RowQuery
 from node.dbsearch.queries import is_usable
 from node.dbsearch.search import Database, Search
 from node.ipc.errors import EXIT_USAGE, ApiError
+from node.live import marks
+from node.live.queries import open_copy_of
 from protocol.clock import modified_ns
 from protocol.errors import NO_REASON, Code, Reason
 from protocol.names import called, is_folder, kind_in
 from protocol.values import Record
 
 PAGE = 500  # databases in memory at once; their holders are looked up in one loop iteration
+ARRIVING_MAX = 8  # the newest snapshots of a stream may still be on their way
 LISTED_MAX = 1_000  # for matching and for unsearched databases each; the others are only counted
 
 
@@ -116,17 +122,26 @@ class FindHandler:
     ) -> AsyncIterator[list[Database]]:
         """Search the selected databases, and yield them a page at a time in name order."""
         for pattern in [glob] if glob else [f"{kind}/*" for kind in questions]:
-            async for listed in self.agent.manifest.queries.all_artifacts(pattern, PAGE):
-                page = [Database(e.record, questions[e.record.kind]) for e in listed if e.record.kind in questions]
+            async for listed in visible_artifacts(self.agent, pattern, PAGE):
+                records = (self._searchable(each.record) for each in listed if each.record.kind in questions)
+                page = [Database(record, questions[record.kind]) for record in records]
                 await search.through([database for database in page if await self._may_read(database, user)])
                 yield page
+
+    def _searchable(self, record: Record) -> Record:
+        """Return a small database's whole version, and a large one's newest snapshot that another node can search."""
+        if not marks.is_paged(record) or marks.LARGE_MARK not in record.meta:
+            return in_one_piece(self.agent, record)
+        view = self.agent.core.streams
+        arrived = (index for index in view.snapshots(called(record.name))[:ARRIVING_MAX] if view.remote_copies(index))
+        return next(arrived, record)
 
     async def _without_version(self, questions: dict[str, RowQuery], glob: str | None) -> list[r.NameReason]:
         """List this node's selected databases that have no snapshot yet. Such databases on other nodes are unknown."""
         return [
             {"name": name, "why": why}
             for name, why in sorted((await self.agent.ingestor.databases.unsaved()).items())
-            if kind_in(name) in questions and fnmatchcase(name, glob or "*") and not self.agent.manifest.versions(name)
+            if kind_in(name) in questions and fnmatchcase(name, glob or "*") and not newest_record(self.agent, name)
         ]
 
     async def _may_read(self, database: Database, user: int) -> bool:
@@ -143,6 +158,8 @@ class FindHandler:
     async def _fetch(self, record: Record, question: RowQuery, seconds: float) -> QueryResult:
         try:
             async with asyncio.timeout(seconds):
+                if marks.is_paged(record):
+                    return await self._fetch_snapshot(record, question, seconds)
                 blob, staged = await open_blob(self.agent, record)
                 try:
                     return await self.agent.copies.look_into(blob, question, seconds)
@@ -152,6 +169,14 @@ class FindHandler:
             return QueryResult("failed", why=TIME_IS_UP)
         except ApiError as error:
             return QueryResult("failed", why=Reason(error.code, f"it cannot be fetched: {error.message}"))
+
+    async def _fetch_snapshot(self, index: Record, question: RowQuery, seconds: float) -> QueryResult:
+        segments = Segments(self.agent, index)
+        opener = partial(open_copy_of, self.agent.blobstore, await segments.open())
+        try:
+            return await self.agent.copies.look_through(opener, question, seconds)
+        finally:
+            segments.close()
 
 
 def _question(rows: str, key: str | None) -> RowQuery:
@@ -166,7 +191,7 @@ def _facts(search: Search, database: Database) -> r.DatabaseRow:
     return {
         "name": called(record.name),
         "digest": record.digest.hex(),
-        "size": record.size,
+        "size": marks.size_of(record) if marks.is_paged(record) else record.size,
         "origin": record.origin,
         "modified_at": modified_ns(record) / 1e9,
         "newest": result is None or not database.why,

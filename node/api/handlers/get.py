@@ -3,24 +3,27 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from glob import escape
+from itertools import islice
 from typing import BinaryIO
 
 from blake3 import blake3
 
 from node.agent.agent import Agent
 from node.api import responses as r
-from node.api.lookup import newest_matching, newest_version, require_plain, version_by_digest
+from node.api.live_reader import is_reachable, is_skipped, read_snapshot, skipped_warning, versions_until
+from node.api.lookup import newest_matching, newest_of, newest_version, require_plain, version_by_digest
 from node.api.permissions import require_readable
 from node.api.reader import Copy, open_copy, other_holders
-from node.api.responses import version_of
 from node.bulk.range_reader import SourceFailedError
 from node.bulk.remote_ranges import RemoteReader
 from node.ipc.errors import ApiError
 from node.ipc.interface import JsonObject
+from node.live import marks
 from protocol.chunks import CHUNK_BYTES
 from protocol.errors import Code, code_of, reason_of
 from protocol.names import called, folder_name, is_folder
@@ -30,6 +33,8 @@ from storage.blobstore.blobs import Blob
 from storage.errors import StoreError
 from storage.portable.headers import Entry
 
+FALLBACKS_MAX = 4  # each may wait for a writer that is not yet known to be down
+
 
 @dataclass(frozen=True)
 class GetHandler:
@@ -37,23 +42,56 @@ class GetHandler:
 
     agent: Agent
 
-    async def get(self, name: str, version: str, newest: bool, user: int) -> tuple[r.Get, AsyncIterator[bytes]]:
+    async def get(
+        self, name: str, version: str, newest: bool, user: int, at: float = 0.0
+    ) -> tuple[r.Get, AsyncIterator[bytes]]:
         if newest or (name.endswith("/latest") and not self.agent.manifest.versions(name)):
             name = await newest_matching(self.agent, name if newest else f"{escape(name.rpartition('/')[0])}/*")
+        if version:
+            return await self._read(await version_by_digest(self.agent, name, version), user)
+        if at:
+            return await self._read_first(await versions_until(self.agent, name, at), user)
         try:
-            record = await version_by_digest(self.agent, name, version) if version else newest_version(self.agent, name)
+            record = newest_of(self.agent, name)
         except ApiError:
-            if version or (around := self._folder_around(name)) is None:
+            if (around := self._folder_around(name)) is None:
                 raise
             if user:
                 await require_readable(self.agent, around[0], user, around[1])
             return await self._get_from_folder(*around)
+        if not self.agent.ingestor.live.newest(called(record.name)):
+            return await self._read(record, user)
+        return await self._read_first(await versions_until(self.agent, name, math.inf), user)
+
+    async def _read_first(self, records: list[Record], user: int) -> tuple[r.Get, AsyncIterator[bytes]]:
+        """Read the first version that can be fetched whole. A writer that is lost leaves its last ones unfinished."""
+        failure = None
+        reachable = list(islice((each for each in records if is_reachable(self.agent, each)), FALLBACKS_MAX))
+        for record in reachable or records[:1]:
+            try:
+                facts, content = await self._read(record, user)
+            except ApiError as error:
+                if error.code not in (Code.UNAVAILABLE, Code.HOLDERS_DOWN, Code.NOT_FOUND):
+                    raise
+                failure = failure or error
+                continue
+            if is_skipped(self.agent, records[0], record):
+                facts["warning"] = skipped_warning(records[0], record)
+            return facts, content
+        assert failure is not None, "there is at least one version"
+        raise failure
+
+    async def _read(self, record: Record, user: int) -> tuple[r.Get, AsyncIterator[bytes]]:
+        if marks.is_paged(record):
+            return await read_snapshot(self.agent, record)
         require_plain(record)
         if user:
             await require_readable(self.agent, record, user)
         copy = await open_copy(self.agent, record)
         facts: r.Get = {
-            **version_of(record),
+            "name": record.name,
+            "digest": record.digest.hex(),
+            "size": record.size,
             "blake3": record.blake3.hex(),
             "mode": record.mode,
             "folder": is_folder(record.name),

@@ -13,6 +13,7 @@ from node.agent.agent import Agent
 from node.api import responses as r
 from node.api.handlers.safety import INGEST_SECONDS_MAX, late_reason
 from node.api.responses import version_of
+from node.api.snapshots import described, newest_snapshot
 from node.ingest.barrier import POLL_SECONDS, ingest_barrier
 from node.ingest.patterns import reserved
 from node.ipc.errors import EXIT_USAGE, ApiError
@@ -93,6 +94,11 @@ class TakeHandler:
         database = below in agent.ingestor.databases
         if late and database:  # a put would bypass the watcher, which alone detects a reset database
             raise ApiError(late_reason(late))
+        if database and agent.ingestor.live.replaces(below) and (index := newest_snapshot(agent, name)) is not None:
+            copies, needed = agent.core.streams.remote_copies(index) + 1, agent.core.ctx.min_copies(index)
+            return r.Taken(
+                **described(agent, index), kind=kind.name, copies=copies, held=1, needed=needed, database=True
+            )
         record = next(iter(agent.core.ctx.versions(name)), None)
         if late or record is None or record.state is not State.LIVE or OPEN_MARK in record.meta:
             return None

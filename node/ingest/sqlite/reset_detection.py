@@ -34,6 +34,10 @@ class ResetCheck:
     apart: Apart = ()
     message: str = ""
 
+    @property
+    def has_sample(self) -> bool:
+        return any(not text.startswith("/") for _, text in self.note)
+
 
 @dataclass(slots=True)
 class ResetDetector:
@@ -56,7 +60,7 @@ class ResetDetector:
         now_seconds = self.clock()
         self._made_seconds = [made for made in self._made_seconds if now_seconds - made < APART_SECONDS] + [now_seconds]
         self._rewritten = len(self._made_seconds) >= APART_MAX
-        apart = tuple((version, _label(version)) for version in left)
+        apart = tuple((version, label_of(version)) for version in left)
         stays = name_apart(left[0].name, apart[0][1])
         why = f"; after {APART_MAX} resets in an hour, its rows are being rewritten, so no more such copies are kept"
         message = f"{left[0].name} was recreated; its previous content is kept as {stays}{why * self._rewritten}"
@@ -107,6 +111,10 @@ def _read(version: Record) -> tuple[Sample | None, list[str]]:
     return Sample.read(note.partition("/")[0]), compared_with(version)
 
 
+def noted_sample(version: Record) -> Sample | None:
+    return _read(version)[0]
+
+
 def _has_note(version: Record) -> bool:
     return any(key == NOTE for key, _ in version.meta)
 
@@ -115,7 +123,7 @@ def _short(version: Record) -> str:
     return version.digest.hex()[:KNOWN_HEX]
 
 
-def _label(version: Record) -> str:
+def label_of(version: Record) -> str:
     """Return the timestamp suffix for a version preserved after a reset. A pre-existing file uses its mtime."""
     seconds = version.hlc if version.hlc < SCANNED_MAX else stamp_ms(version.hlc) / 1000
     return time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(seconds))

@@ -3,6 +3,9 @@
 On a shared root, a live database is opened only on the host where its program runs (`openers`) or on the configured
 `snapshot_host`. Otherwise its files are copied once they stop changing, by the host that copied them last or else by
 the first host of the group.
+
+A database that changes also gets a stream of its changed pages (`IngestContext.live`), which for a large one replaces
+the whole snapshots. The questions that the scheduler answers cover those streams, and the streams of logs.
 """
 
 from __future__ import annotations
@@ -14,7 +17,7 @@ import os
 import time
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from node.ingest.context import IngestContext, Ingested
@@ -22,13 +25,20 @@ from node.ingest.found import Found
 from node.ingest.sqlite.offline_copy import copy_in_use, copy_quiet
 from node.ingest.sqlite.openers import opened_here
 from node.ingest.sqlite.reset_detection import ResetCheck, ResetDetector
-from node.ingest.sqlite.snapshot import BUSY_SECONDS, SnapshotError, SnapshotFacts, SourceBusyError
+from node.ingest.sqlite.snapshot import (
+    BUSY_SECONDS,
+    OUTPACED_SECONDS_MAX,
+    OutpacedError,
+    SnapshotError,
+    SnapshotFacts,
+    SourceBusyError,
+)
 from node.ingest.stability import log_identity
 from protocol.clock import SCANNED_MAX, stamp_ms
 from protocol.effects import Report
 from protocol.errors import NO_REASON, Code, Reason, code_of
 from protocol.events import Withdrawn
-from protocol.names import InvalidNameError, name_of
+from protocol.names import InvalidNameError, is_composite, name_of
 from protocol.values import SNAPSHOT_MARK as MARK
 from protocol.values import Digest, NodeId, Record, State
 from storage.blobstore.access import umask_meta
@@ -63,6 +73,10 @@ class Database:
     elsewhere: bool = False  # another host must copy it; this node keeps checking that it does
     locked: bool = False  # its writers had it locked at the last attempt
     trouble: Reason = NO_REASON  # why the changes since the last snapshot are not saved
+    changed_at: float | None = None  # the loop time of the first report of a change since the last snapshot
+    outpaced_at: float | None = None  # when the first of the attempts began that its writer has outpaced since then
+    unoffered: Found | None = None  # the last report, if some member was not yet known to support streams then
+    turn: asyncio.Lock = field(default_factory=asyncio.Lock)  # held from reading a state until it has its timestamp
 
     @property
     def taken(self) -> str:
@@ -107,14 +121,51 @@ class SnapshotScheduler:
         kind = self._ingestor.fleet().kind(found.kind)
         if not found.at_rest or found.path in self._known or (kind is not None and kind.snapshot is not None):
             return True
-        versions = self._ingestor.manifest.versions(self.name_of(found.kind, found.path))
-        return bool(versions) and versions[0].origin == self._ingestor.node and MARK in versions[0].meta
+        name, node = self.name_of(found.kind, found.path), self._ingestor.node
+        versions = self._ingestor.manifest.versions(name)
+        is_streamed = any(index.origin in self._group() for index in self._ingestor.live.newest(name))
+        return is_streamed or (bool(versions) and versions[0].origin == node and MARK in versions[0].meta)
 
     def found(self, found: Found) -> None:
         database = self._known.setdefault(found.path, Database(found.kind, found.path, found.live))
         self._found.set()
         database.wanted = True
         database.live = database.live or found.live
+        if found.live and database.changed_at is None:
+            database.changed_at = asyncio.get_running_loop().time()
+        self._ingestor.live.offer(found)
+        database.unoffered = None if self._ingestor.live.is_enabled() else found
+
+    def want(self, path: str) -> None:
+        """Take a whole snapshot soon, even if the database has not changed since the last one."""
+        for database in self._at(path):
+            database.wanted, database.facts = True, None
+
+    def turn(self, path: str) -> asyncio.Lock:
+        return self._known[path].turn
+
+    async def is_streamed(self, path: str, has_stream: bool) -> bool:
+        """Return whether this node should follow a database. A pre-existing one must not outrank any version."""
+        database = self._known.get(path)
+        if database is None:
+            return False
+        is_ours = has_stream and self.is_ours(path)
+
+        def decide() -> bool:
+            if not (is_ours or self.may_open((self._ingestor.root / path).resolve())):
+                return False
+            return has_stream or (self.has_changed(path) and (database.live or not self._is_preexisting(path)))
+
+        return await asyncio.to_thread(decide)
+
+    def is_ours(self, path: str) -> bool:
+        """Return whether this host copies a database that no process on it has open."""
+        return any(self._responsible_host(self._history(d)) == self._ingestor.node for d in self._at(path))
+
+    def lags(self) -> dict[str, float]:
+        """Return, by artifact name, how long ago a change was reported that is in no whole snapshot yet."""
+        now, live = asyncio.get_running_loop().time(), (d for d in self._known.values() if d.live and not d.elsewhere)
+        return {self.name_of(d.kind, d.path): now - d.changed_at for d in live if d.changed_at is not None}
 
     def gone(self, path: str) -> None:
         self._known.pop(path, None)
@@ -124,20 +175,23 @@ class SnapshotScheduler:
         now = asyncio.get_running_loop().time()
         for database in self._at(path):
             database.asked_seconds = now
+        self._ingestor.live.ask(path)
         return now
 
     def unanswered(self, asked_seconds: float, path: str = "") -> list[str]:
         """Return the databases with no snapshot attempt, successful or not, begun and ended since `asked_seconds`."""
-        return [database.path for database in self._at(path) if database.looked_seconds < asked_seconds]
+        whole = [database.path for database in self._copied_whole(path) if database.looked_seconds < asked_seconds]
+        return whole + self._ingestor.live.unanswered(asked_seconds, path)
 
     async def unsaved(self) -> dict[str, Reason]:
         """Return, by artifact name, why a database's latest changes are not saved. Costs two stats per database."""
-        known = [database for database in self._known.values() if database.facts is not None]
+        unfollowed = [database for database in self._known.values() if not self._ingestor.live.follows(database.path)]
+        known = [database for database in unfollowed if database.facts is not None]
         changed = await asyncio.to_thread(lambda: [database for database in known if self.has_changed(database.path)])
         since = {self.name_of(d.kind, d.path): d.changed for d in changed}
-        new = [d for d in self._known.values() if d.looked_seconds < 0 and not self.versions(d.kind, d.path)]
+        new = [d for d in unfollowed if d.looked_seconds < 0 and not self.versions(d.kind, d.path)]
         first = {self.name_of(d.kind, d.path): Reason(Code.QUEUED, "it has had no snapshot yet") for d in new}
-        return since | first | self.troubles()
+        return since | first | self._ingestor.live.overdue() | self.troubles()
 
     def has_changed(self, path: str) -> bool:
         """Return whether a database may have changed since its last snapshot."""
@@ -146,14 +200,18 @@ class SnapshotScheduler:
 
     def snapshots(self) -> list[Digest]:
         """Return the digest of each database's latest snapshot."""
-        return [database.digest for database in self._known.values() if database.digest]
+        return [database.digest for database in self._copied_whole() if database.digest] + self._ingestor.live.digests()
 
     def troubles(self, path: str = "") -> dict[str, Reason]:
         """Return the snapshot failures by artifact name."""
-        return {self.name_of(d.kind, d.path): d.trouble for d in self._at(path) if d.trouble}
+        whole = {self.name_of(d.kind, d.path): d.trouble for d in self._copied_whole(path) if d.trouble}
+        return whole | self._ingestor.live.troubles(path)
+
+    def _copied_whole(self, path: str = "") -> list[Database]:
+        return [database for database in self._at(path) if not self._ingestor.live.replaces(database.path)]
 
     def _at(self, path: str) -> list[Database]:
-        return [database for database in self._known.values() if path in ("", database.path)]
+        return [self._known[path]] if path in self._known else [] if path else list(self._known.values())
 
     def close(self) -> None:
         self._threads.shutdown(wait=False, cancel_futures=True)
@@ -174,7 +232,7 @@ class SnapshotScheduler:
         """Return the databases to snapshot now. One thread is reserved for quick ones."""
         now = asyncio.get_running_loop().time()
         running = [database for database in self._known.values() if database.running]
-        due = [d for d in self._known.values() if not d.running and d.is_due(now) and not self._is_too_late(d, now)]
+        due = [d for d in self._copied_whole() if not d.running and d.is_due(now) and not self._is_too_late(d, now)]
         slow = [database for database in due if database.is_slow]
         quick = [database for database in due if not database.is_slow]
         free = AT_ONCE - len(running)
@@ -192,14 +250,25 @@ class SnapshotScheduler:
         return True
 
     async def _snapshot(self, database: Database) -> None:
+        live = self._ingestor.live
+        if database.unoffered is not None and live.is_enabled() and self._known.get(database.path) is database:
+            live.offer(database.unoffered)
+            database.unoffered = None
+        async with database.turn:
+            if live.replaces(database.path):
+                database.wanted, database.running = True, False
+            else:
+                await self._snapshot_whole(database)
+
+    async def _snapshot_whole(self, database: Database) -> None:
         loop = asyncio.get_running_loop()
         started, locked, before = loop.time(), False, database.digest
         try:
             await self._ingestor.wait_for_space()
-            versions = self.versions(database.kind, database.path)
-            asked = (database, versions, self._is_recorded(database), self._responsible_host(versions))
-            taken = await loop.run_in_executor(self._threads, self._take, *asked)
-            database.trouble = NO_REASON
+            history = self._history(database)
+            asked = (database, history, self._is_recorded(database), self._responsible_host(history))
+            taken = await loop.run_in_executor(self._threads, self._take, *asked, self._may_lock(database, started))
+            database.trouble, database.changed_at, database.outpaced_at = NO_REASON, None, None
             if taken is not None:
                 old = not database.live and await loop.run_in_executor(
                     self._threads, self._is_preexisting, database.path
@@ -207,6 +276,8 @@ class SnapshotScheduler:
                 self._put(database, taken, known=not old)
         except Exception as error:  # one database's failure must not stop the snapshots of the others
             locked = isinstance(error, SourceBusyError)
+            if isinstance(error, OutpacedError) and database.outpaced_at is None:
+                database.outpaced_at = started
             database.wanted = True
             database.cost_seconds = 0 if locked else loop.time() - started
             self._failed(database, error)
@@ -216,6 +287,12 @@ class SnapshotScheduler:
             pause = LOCKED_AGAIN_SECONDS if brief else self._interval()
             database.due_seconds = loop.time() + max(pause, database.cost_seconds * (1 / SHARE_MAX - 1))
             database.running, database.locked, database.looked_seconds = False, locked, started
+
+    def _may_lock(self, database: Database, now: float) -> bool:
+        """Return whether to copy through SQLite: in a fleet without streams, and as the last resort."""
+        if database.outpaced_at is None:
+            return not self._ingestor.live.is_enabled()
+        return self.until_seconds < math.inf or now - database.outpaced_at > OUTPACED_SECONDS_MAX
 
     def _put(self, database: Database, taken: Ingested, known: bool) -> None:
         self._ingestor.put(self.name_of(database.kind, database.path), taken, known)
@@ -264,6 +341,12 @@ class SnapshotScheduler:
         versions = [version for name in names for version in self._ingestor.manifest.versions(name)]
         return sorted((v for v in versions if v.origin in group), key=lambda version: version.hlc, reverse=True)
 
+    def _history(self, database: Database) -> list[Record]:
+        """Return a database's versions and the newest snapshot of each host's stream, newest first."""
+        names = dict.fromkeys(self.name_of(database.kind, database.path, member) for member in self._group())
+        heads = [index for name in names for index in self._ingestor.live.newest(name) if index.origin in self._group()]
+        return sorted([*self.versions(database.kind, database.path), *heads], key=lambda each: each.hlc, reverse=True)
+
     def _group(self) -> tuple[NodeId, ...]:
         return self._ingestor.fleet().nfs_members(self._ingestor.node) or (self._ingestor.node,)
 
@@ -278,21 +361,22 @@ class SnapshotScheduler:
 
     def judge(self, path: str, copy: Path, versions: Sequence[Record]) -> ResetCheck:
         """Check whether the database was reset since its earlier versions. Runs in a thread."""
+        whole = [version for version in versions if not is_composite(version.name)]
+        return self.detector(path).judge(copy, whole, self._stopping)
+
+    def detector(self, path: str) -> ResetDetector:
         store = self._ingestor.blobstore.store
-        detector = self._detectors.setdefault(
-            path, ResetDetector(lambda digest: store.root / store.private_path(digest))
-        )
-        return detector.judge(copy, versions, self._stopping)
+        return self._detectors.setdefault(path, ResetDetector(lambda digest: store.root / store.private_path(digest)))
 
     def _take(
-        self, database: Database, versions: Sequence[Record], recorded: bool, responsible: NodeId
+        self, database: Database, versions: Sequence[Record], recorded: bool, responsible: NodeId, may_lock: bool
     ) -> Ingested | None:
         """Take a snapshot and store it. Return None if nothing changed or another host copies it. Runs in a thread."""
         source = (self._ingestor.root / database.path).resolve()  # the WAL is next to the file, not its symlink
         database.cost_seconds = 0.0
         if recorded and database.facts is not None and database.facts.unchanged_since(source):
             return None
-        opened = self._may_open(source)
+        opened = self.may_open(source)
         database.elsewhere = not opened and responsible != self._ingestor.node
         if database.elsewhere:
             _require_copied(source, responsible, versions)
@@ -301,7 +385,11 @@ class SnapshotScheduler:
         mode, umask = source.stat().st_mode, umask_meta(self._ingestor.root, source)
         blobstore = self._ingestor.blobstore
         aside, temp_file = blobstore.temp_file(), blobstore.temp_file(source.stat().st_size)
-        if opened:
+        if opened and not may_lock:
+            from node.ingest.sqlite.unlocked_copy import copy_unlocked  # imports numpy
+
+            facts = copy_unlocked(source, aside, temp_file, stop=self._stopping)
+        elif opened:
             timeout_seconds = LOCKED_BUSY_SECONDS if database.locked else BUSY_SECONDS
             facts = copy_in_use(source, aside, temp_file, busy_seconds=timeout_seconds, stop=self._stopping)
         else:
@@ -316,7 +404,7 @@ class SnapshotScheduler:
     def _stopping(self) -> bool:
         return self._ingestor.stopping
 
-    def _may_open(self, source: Path) -> bool:
+    def may_open(self, source: Path) -> bool:
         """Return whether SQLite may open the database: the root is local, or this is `snapshot_host` or the writer."""
         fleet, node = self._ingestor.fleet(), self._ingestor.node
         if not (self._ingestor.blobstore.store.shared or fleet.nfs_members(node) or network_file_system(source)):

@@ -35,6 +35,7 @@ from storage.portable.sqlite_files import SQLITE_MAGIC, remove_database
 
 PAGES_PER_STEP = 1024  # 4 MiB at the usual page size: a few milliseconds per lock and per check of `stop`
 BUSY_SECONDS = 10.0  # without progress; twice the default busy timeout of writers
+OUTPACED_SECONDS_MAX = 60.0  # after this long without a lock-free copy, blocking the writer beats risking its data
 RESTARTS_MAX = 3  # each rereads the file, and a writer that has not paused by then is unlikely to pause soon
 STEP_WAIT_SECONDS = 0.05  # how long SQLite waits for a lock before `stop` is checked
 CROSSINGS_MAX = 5  # an error that repeats this often is real, and not a race with a writer
@@ -72,6 +73,10 @@ class SourceBusyError(SnapshotError):
     """Writers kept the source locked, or it is already being copied. A retry may succeed."""
 
     code = Code.FILE_IN_USE
+
+
+class OutpacedError(SourceBusyError):
+    """The writer commits too fast for its journals to be followed. Only a lock would give a consistent copy."""
 
 
 class SourceDamagedError(SnapshotError):
@@ -135,17 +140,19 @@ def snapshot_database(
     pages_per_step: int = PAGES_PER_STEP,
     busy_seconds: float = BUSY_SECONDS,
     stop: Callable[[], bool] = lambda: False,
+    immutable: bool = False,
 ) -> SnapshotFacts:
     """Write a consistent, checked and fsynced copy of `source` to the new file `destination`. Blocks.
 
     The copy is never in WAL mode, so readers create no sidecars. Copies of an unchanged source are byte-identical.
+    With `immutable`, SQLite takes no lock and reads no log, and the caller must check that the source did not change.
     Raises SnapshotError, in which case `destination` does not exist.
     """
     begun_seconds = time.monotonic()
     source = Path(os.path.realpath(source))
     try:
         with _alone(source):
-            copy = _Copy(source, destination, pages_per_step, busy_seconds, stop)
+            copy = _Copy(source, destination, pages_per_step, busy_seconds, stop, immutable)
             state, change_counter = copy.take()
     except OSError as error:
         raise SnapshotFailedError(
@@ -155,9 +162,12 @@ def snapshot_database(
     return SnapshotFacts(destination.stat().st_size, change_counter, seconds, copy.restarts, state)
 
 
-def connect_at_rest(path: Path, stop: Callable[[], bool] = lambda: False) -> sqlite3.Connection:
-    """Open an immutable database without touching sidecars. Its schema is untrusted, and `stop` interrupts queries."""
-    connection = sqlite3.connect(_uri(path, "mode=ro&immutable=1"), uri=True)
+def connect_at_rest(path: Path, stop: Callable[[], bool] = lambda: False, *, locks: bool = False) -> sqlite3.Connection:
+    """Open an immutable database without touching sidecars. Its schema is untrusted, and `stop` interrupts queries.
+
+    With `locks`, the database is a replica that the agent updates in place.
+    """
+    connection = sqlite3.connect(_uri(path, "mode=ro" if locks else "mode=ro&immutable=1"), uri=True)
     connection.set_progress_handler(lambda: int(stop()), PROGRESS_INSTRUCTIONS)
     for setting in ("trusted_schema=OFF", "cell_size_check=ON"):
         connection.execute(f"PRAGMA {setting}")
@@ -189,6 +199,7 @@ class _Copy:
     pages_per_step: int
     busy_seconds: float
     stop: Callable[[], bool]
+    immutable: bool = False
     restarts: int = 0
     remaining_pages: int = sys.maxsize
     blocked_since_seconds: float = 0.0
@@ -218,6 +229,10 @@ class _Copy:
 
     def _copy_at_rest(self, header: bytes) -> SourceState | None:
         """Copy a WAL-mode database that no process has open, as an immutable file. Return None if it is in use."""
+        if self.immutable:
+            state = state_of(self.source)
+            self._backup("mode=ro&immutable=1", held=False)
+            return state
         for _ in range(QUIET_TRIES):
             if not _has_log_mode(header) or _log_exists(self.source):
                 return None

@@ -1,0 +1,160 @@
+"""Reads a live database or log for a request: chooses a snapshot, fetches its segments and assembles them."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncIterator, Iterator
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from blake3 import blake3
+
+from node.agent.agent import Agent
+from node.api import responses as r
+from node.api.lookup import kept_versions, require_plain
+from node.api.reader import open_blob, release_blob
+from node.ipc.errors import ApiError
+from node.live import marks
+from protocol.clock import modified_ns, stamp_ms
+from protocol.errors import Code, reason_of
+from protocol.names import called, is_composite
+from protocol.values import Record
+from storage.blobstore.blobs import Blob, FileBlob
+from storage.errors import StoreError
+
+if TYPE_CHECKING:
+    from storage.segments.assembly import Assembly
+
+FETCHES_AT_ONCE = 8
+READS_MAX = 2  # the second follows the retraction of a damaged part, and fetches it again
+
+
+async def versions_until(agent: Agent, name: str, until_seconds: float) -> list[Record]:
+    """Return the versions and complete snapshots from before a Unix time, newest first. Raises ApiError."""
+    kept = [each if marks.is_paged(each) else require_plain(each) for each in await kept_versions(agent, name)]
+    earlier = [each for each in kept if _seconds(each) <= until_seconds]
+    if not earlier:
+        whole = [each for each in kept if not is_composite(each.name) or agent.core.streams.whole(each)]
+        oldest = f"; the oldest is of {_moment(whole[-1])}" if whole else ""
+        raise ApiError(f"no version of {name} that is kept is that old{oldest}", code=Code.NOT_FOUND)
+    return earlier
+
+
+def is_reachable(agent: Agent, record: Record) -> bool:
+    """Whether every piece of a version is here, on a node that is up, or possibly still on its writer."""
+    view, is_alive = agent.core.streams, agent.core.members.is_alive
+    if is_composite(record.name):
+        return view.is_available(record) or (is_alive(record.origin) and view.whole(record) is not None)
+    return any(map(is_alive, (record.origin, *(held.node for held in agent.manifest.holdings(record.digest)))))
+
+
+def is_skipped(agent: Agent, newest: Record, served: Record) -> bool:
+    """Whether a reader gets an older state than the newest, and the newest is not simply still on its way."""
+    return newest != served and not (agent.core.members.is_alive(newest.origin) and not is_reachable(agent, newest))
+
+
+def skipped_warning(newest: Record, served: Record) -> str:
+    return (
+        f"the state of {_moment(newest)} has not fully reached any node that responds; "
+        f"this is the state of {_moment(served)}"
+    )
+
+
+def _seconds(record: Record) -> float:
+    return stamp_ms(record.hlc) / 1000 if is_composite(record.name) else modified_ns(record) / 1e9
+
+
+def _moment(record: Record) -> str:
+    return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(_seconds(record)))
+
+
+class Segments:
+    """The segments of one snapshot, opened for one request. Open files outlive the pruning of their records."""
+
+    def __init__(self, agent: Agent, index: Record) -> None:
+        self._agent, self._index = agent, index
+        self._opened: list[tuple[Record, Blob, bool]] = []
+
+    async def open(self) -> Assembly:
+        """Fetch the segments that are not here. Raises ApiError, after which nothing is open."""
+        from storage.segments.assembly import Assembly
+
+        records, turns = self._agent.core.streams.whole(self._index), asyncio.Semaphore(FETCHES_AT_ONCE)
+        if records is None:
+            raise ApiError(f"this snapshot of {called(self._index.name)} is not kept whole", code=Code.NOT_FOUND)
+
+        async def fetch(record: Record) -> None:
+            async with turns:
+                self._opened.append((record, *await open_blob(self._agent, record)))
+
+        try:
+            async with asyncio.TaskGroup() as fetches:
+                for record in reversed(records):  # the newest are pruned first, and are the likeliest to be missing
+                    fetches.create_task(fetch(record))
+            return await asyncio.to_thread(Assembly, [blob for _, blob, _ in self._opened])
+        except BaseException as error:
+            await self.failed(error.exceptions[0] if isinstance(error, ExceptionGroup) else error)
+            raise
+
+    async def failed(self, error: BaseException) -> None:
+        """Close the segments, and raise ApiError for an error that a client can act on."""
+        for _, blob, staged in self._opened if isinstance(error, StoreError) else ():
+            if isinstance(blob, FileBlob) and not staged:
+                with suppress(StoreError):
+                    await asyncio.to_thread(self._agent.blobstore.verify, blob.place)
+        self.close()
+        if isinstance(error, ApiError):
+            raise error
+        if isinstance(error, StoreError):
+            raise ApiError(reason_of(error)) from error
+
+    def close(self) -> None:
+        while self._opened:
+            release_blob(self._agent, *self._opened.pop())
+
+
+async def read_snapshot(agent: Agent, index: Record) -> tuple[r.Get, AsyncIterator[bytes]]:
+    """Return the metadata and the content of a snapshot. Raises ApiError."""
+    for _ in range(READS_MAX - 1):
+        try:
+            return await _read(agent, index)
+        except ApiError as error:
+            if error.code is not Code.DATA_DAMAGED:
+                raise
+    return await _read(agent, index)
+
+
+async def _read(agent: Agent, index: Record) -> tuple[r.Get, AsyncIterator[bytes]]:
+    segments, hasher = Segments(agent, index), blake3()
+    assembly = await segments.open()
+    try:
+        async for block in _in_thread(assembly.blocks()):  # the response begins with the hash
+            await asyncio.to_thread(hasher.update, block)
+    except BaseException as error:
+        await segments.failed(error)
+        raise
+    facts: r.Get = {
+        "name": called(index.name),
+        "digest": index.digest.hex(),
+        "size": assembly.size,
+        "blake3": hasher.hexdigest(),
+        "mode": marks.mode_of(index),
+        "folder": False,
+    }
+    return facts, _pieces(segments, assembly)
+
+
+async def _in_thread(blocks: Iterator[bytes]) -> AsyncIterator[bytes]:
+    while block := await asyncio.to_thread(next, blocks, b""):
+        yield block
+
+
+async def _pieces(segments: Segments, assembly: Assembly) -> AsyncIterator[bytes]:
+    try:
+        async for block in _in_thread(assembly.blocks()):
+            yield block
+    except StoreError as error:
+        raise ApiError(reason_of(error)) from error
+    finally:
+        segments.close()

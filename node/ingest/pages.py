@@ -1,0 +1,189 @@
+"""Reads a consistent state of a file that a program keeps changing, without locking it.
+
+A *source* reports which pages have changed since they were read, or a *gap* if it cannot prove that it saw every
+change. After a gap, the reader makes a *lap*: it reads the whole file, and the sink compares each page with its hash.
+The lap goes on, around the end of the file, until it has covered every page without a new gap. The reader then rereads
+the changed pages until one round of them is known to belong to a single commit.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager, ExitStack
+from enum import Enum, auto
+from typing import Protocol
+
+from node.ingest.sqlite.snapshot import SnapshotStoppedError
+
+BLOCK_PAGES = 64  # read at once in a lap: 256 KiB take about 0.2 ms, so the source sees even short-lived journals
+ROUND_BYTES = 4 << 20  # of changed pages in memory at once
+LAPS_MAX = 4  # in one attempt; the first of a new stream is slow, and so has gaps
+ROUNDS_SPARE = 64  # beyond the work of those laps, for a small file
+RETRY_SECONDS = 0.0002  # while the writer is in the middle of a commit
+
+Pages = list[tuple[int, bytes | memoryview]]  # page numbers count from 0
+
+
+class PageSet:
+    """A set of page numbers, as one bit mask per block, so that a million pages take 2 MB."""
+
+    def __init__(self) -> None:
+        self._masks: dict[int, int] = {}
+
+    def __bool__(self) -> bool:
+        return bool(self._masks)
+
+    def __contains__(self, page: int) -> bool:
+        return bool(self.mask(page // BLOCK_PAGES) >> page % BLOCK_PAGES & 1)
+
+    def mask(self, block: int) -> int:
+        return self._masks.get(block, 0)
+
+    def update(self, pages: Iterable[int]) -> None:
+        masks = self._masks
+        for page in pages:
+            masks[page // BLOCK_PAGES] = masks.get(page // BLOCK_PAGES, 0) | 1 << page % BLOCK_PAGES
+
+    def take(self, count: int) -> list[int]:
+        """Remove and return the lowest pages: all of them, or at least `count`."""
+        taken: list[int] = []
+        for block in sorted(self._masks):
+            if len(taken) >= count:
+                break
+            mask = self._masks.pop(block)
+            taken += (block * BLOCK_PAGES + bit for bit in range(mask.bit_length()) if mask >> bit & 1)
+        return taken
+
+
+class Source(Protocol):
+    """A live file. The attributes describe the last commit that `poll` has seen. Methods raise OSError."""
+
+    content: str
+    page_bytes: int
+    size: int
+    changed: PageSet
+    gap: bool  # set by the source, and cleared by the reader
+    intact: bool  # no write can have spoiled what was read between the last two polls, unless it is in `changed`
+
+    def poll(self) -> bool:
+        """Catch up with the writer. Return False if no committed state can be read at the moment."""
+        ...
+
+    def read_block(self, block: int) -> bytes:
+        """Read a block. Its pages that are in `changed` may be outdated."""
+        ...
+
+    def read_pages(self, pages: list[int]) -> tuple[Pages, list[int]]:
+        """Return these pages, and the numbers of those that a later commit may have overwritten meanwhile."""
+        ...
+
+    def watched(self) -> AbstractContextManager[None]:
+        """Spend more effort on avoiding gaps, for the duration of a lap."""
+        ...
+
+    def close(self) -> None:
+        """Close the descriptors. The next poll opens them again."""
+        ...
+
+
+class Sink(Protocol):
+    def begin(self, page_bytes: int) -> None:
+        """Note the page size. If it has changed, all earlier pages are void."""
+        ...
+
+    def block(self, block: int, content: bytes, skipped: int) -> None:
+        """Take a block of a lap, except for the pages in the mask `skipped`."""
+        ...
+
+    def pages(self, pages: Pages) -> None: ...
+
+
+class Outcome(Enum):
+    DONE = auto()  # the sink has the state of one commit
+    LOCKED = auto()  # the file was in the middle of a transaction all the time
+    OUTPACED = auto()  # the writer's commits kept causing gaps
+
+
+class PageReader:
+    """Brings a sink up to date with a source. An attempt that fails keeps its progress for the next one."""
+
+    def __init__(self, source: Source, sink: Sink) -> None:
+        self.source, self._sink = source, sink
+        self.size = 0  # of the file in the sink, after an attempt that is DONE
+        self.gaps = 0  # so far
+        self._next = self._left = self._blocks = (
+            0  # the lap's next block, the blocks it has yet to read, and all blocks
+        )
+
+    @property
+    def needs_lap(self) -> bool:
+        return self.source.gap or self._left > 0
+
+    def read(self, seconds: float, stop: Callable[[], bool]) -> Outcome:
+        """Make one attempt. It waits `seconds` for a transaction to end, and gives up no sooner than that."""
+        source, began = self.source, time.monotonic()
+        with ExitStack() as stack:
+            stable, watched, steps, seen = source.poll(), False, 0, began
+            while True:
+                if stop():
+                    raise SnapshotStoppedError("the snapshot was cancelled")
+                now = time.monotonic()
+                if self.needs_lap and not watched:
+                    watched = True
+                    stack.enter_context(source.watched())
+                    stable = source.poll()
+                if not stable:
+                    if now - seen > seconds:
+                        return Outcome.OUTPACED if steps else Outcome.LOCKED
+                    time.sleep(RETRY_SECONDS)
+                    stable = source.poll()
+                    continue
+                if source.gap:
+                    source.gap, self.gaps = False, self.gaps + 1
+                    self._left = self._blocks = self._file_blocks()
+                seen, steps = now, steps + 1
+                if steps > LAPS_MAX * self._file_blocks() + ROUNDS_SPARE and now - began > seconds:
+                    return Outcome.OUTPACED
+                self._sink.begin(source.page_bytes)
+                stable, done = (self._lap_step(), False) if self._left else self._round()
+                if done:
+                    return Outcome.DONE
+
+    def _file_blocks(self) -> int:
+        return -(-self.source.size // (BLOCK_PAGES * self.source.page_bytes))
+
+    def _lap_step(self) -> bool:
+        source, block = self.source, self._next % self._blocks
+        content, skipped = source.read_block(block), source.changed.mask(block)
+        stable = source.poll()
+        if source.intact:
+            self._sink.block(block, content, skipped)
+            self._next, self._left = block + 1, self._left - 1
+        return stable
+
+    def _round(self) -> tuple[bool, bool]:
+        """Read some changed pages. Return the result of the next poll, and whether the sink has a whole commit."""
+        source, size = self.source, self.source.size
+        wanted = source.changed.take(ROUND_BYTES // source.page_bytes)
+        last = not source.changed
+        try:
+            pages, exposed = source.read_pages([page for page in wanted if page * source.page_bytes < size])
+            stable = source.poll()
+        except BaseException:
+            source.changed.update(wanted)
+            raise
+        if not source.intact:
+            source.changed.update(wanted)
+            return stable, False
+        self._sink.pages(pages)
+        self.size = size
+        return stable, last and not source.gap and not any(page in source.changed for page in exposed)
+
+
+def split(block: int, content: bytes, page_bytes: int, skipped: int) -> Iterator[tuple[int, memoryview]]:
+    """Yield the pages of a block that are not in the mask `skipped`."""
+    view = memoryview(content)
+    for bit in range(len(content) // page_bytes):
+        if not skipped >> bit & 1:
+            yield block * BLOCK_PAGES + bit, view[bit * page_bytes : (bit + 1) * page_bytes]

@@ -1,0 +1,58 @@
+"""Opens a database's snapshot for `spore find`: the replica if this node keeps one, else a temporary copy. Blocks."""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, contextmanager, suppress
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from node.ingest.sqlite.snapshot import NotADatabaseError, SnapshotStoppedError, connect_at_rest
+from node.live import marks
+from node.live.replica_files import assembled
+from protocol.values import Record, text_in
+from storage.blobstore.blobstore import BlobStore
+from storage.errors import FileGoneError, NoSpaceError
+from storage.segments.format import SQLITE
+
+if TYPE_CHECKING:
+    from storage.segments.assembly import Assembly
+
+
+@contextmanager
+def open_snapshot(
+    blobstore: BlobStore, records: Sequence[Record], update: Callable[[], Path | None], stop: Callable[[], bool]
+) -> Iterator[sqlite3.Connection]:
+    """`records` are the snapshot's, or none if a part is not here. `update` returns the replica, if there is one."""
+    if not records:
+        raise FileGoneError("it does not have all parts of the database")
+    if text_in(records[-1].meta, marks.CONTENT) != SQLITE:
+        raise NotADatabaseError
+    replica = None
+    with suppress(NoSpaceError):
+        replica = update()
+    if replica is not None:
+        with closing(connect_at_rest(replica, stop, locks=True)) as connection:
+            yield connection
+        return
+    digests = [record.digest for record in records]
+    with assembled(blobstore, digests) as assembly, open_copy_of(blobstore, assembly, stop) as connection:
+        yield connection
+
+
+@contextmanager
+def open_copy_of(blobstore: BlobStore, assembly: Assembly, stop: Callable[[], bool]) -> Iterator[sqlite3.Connection]:
+    if assembly.description.content != SQLITE:
+        raise NotADatabaseError
+    temp_file = blobstore.temp_file(assembly.size)
+    try:
+        with temp_file.open("xb") as file:
+            for block in assembly.blocks():
+                if stop():
+                    raise SnapshotStoppedError("the search was cancelled")
+                file.write(block)
+        with closing(connect_at_rest(temp_file, stop)) as connection:
+            yield connection
+    finally:
+        temp_file.unlink(missing_ok=True)

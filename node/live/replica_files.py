@@ -1,0 +1,224 @@
+"""Creates, updates and removes the assembled replicas below one root. Everything here blocks, except `owns`.
+
+A replica is derived from a stream's parts, so it is not in the manifest and does not count as a copy. A note in
+`.spore/live` says which file is ours. A file that no longer matches its note belongs to a user, and is left alone.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager, suppress
+from dataclasses import asdict, dataclass, replace
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from node.host.atomic_files import fsync_folder, replace_file
+from node.live import marks
+from protocol.composites import position_of
+from protocol.names import called, path_key
+from protocol.values import MODIFIED, OPEN_MARK, SNAPSHOT_MARK, Digest, Record, text_in
+from storage.blobstore.access import umask_of
+from storage.blobstore.blobs import FileBlob
+from storage.blobstore.blobstore import BlobStore
+from storage.blobstore.file_io import hash_file
+from storage.blobstore.safe_paths import checked_parts, walk
+from storage.blobstore.trash import Dropped, OtherFileSystemError, TrashReason
+from storage.errors import FileGoneError, NoSpaceError, storage_errors
+from storage.files import FileLayer, opened
+from storage.portable.sqlite_files import SIDECARS
+from storage.segments.format import SQLITE, SegmentError
+
+if TYPE_CHECKING:
+    from storage.segments.assembly import Assembly
+
+_READ_WRITE = os.O_RDWR | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
+
+
+@dataclass(frozen=True, slots=True)
+class Note:
+    """Says that the file at `path` is the replica of a stream, and which snapshot it has."""
+
+    stream: str
+    path: str
+    content: str
+    origin: str
+    hlc: int
+    inode: int
+    size: int = 0
+    mtime_ns: int = 0
+    updating: bool = True  # the file may have any size and mtime, and an earlier snapshot
+
+    def matches(self, status: os.stat_result) -> bool:
+        if self.updating:
+            return status.st_ino == self.inode
+        return (status.st_size, status.st_mtime_ns) == (self.size, self.mtime_ns)
+
+
+@contextmanager
+def assembled(blobstore: BlobStore, digests: Sequence[Digest], *, partial: bool = False) -> Iterator[Assembly]:
+    """Open local segments. If one turns out to be damaged, all are verified, so that repair replaces it."""
+    from storage.segments.assembly import Assembly
+
+    with ExitStack() as stack:
+        blobs = []
+        for digest in digests:
+            if (blob := blobstore.open_blob(digest)) is None:
+                raise FileGoneError("this node does not have all parts of the snapshot")
+            blobs.append(stack.enter_context(closing(blob)))
+        try:
+            yield Assembly(blobs, partial=partial)
+        except SegmentError:
+            for blob in blobs:
+                if isinstance(blob, FileBlob):
+                    blobstore.verify(blob.place)
+            raise
+
+
+class ReplicaFiles:
+    """Thread-safe."""
+
+    def __init__(self, blobstore: BlobStore, stop: Callable[[], bool]) -> None:
+        self._blobstore, self._stop, self._root = blobstore, stop, blobstore.store.root
+        self._folder = blobstore.store.own / "live"
+        self.notes: dict[str, Note] = {}  # by stream
+        self._by_path: dict[str, Note] = {}
+        self._applied: dict[str, tuple[str, frozenset[Digest]]] = {}  # the epoch and segments of each file
+        self._locks: dict[str, threading.Lock] = {}
+
+    def load(self) -> None:
+        for file in self._folder.glob("*.json"):
+            with suppress(OSError, ValueError, TypeError):
+                note = Note(**json.loads(file.read_bytes()))
+                self.notes[note.stream] = self._by_path[note.path] = note
+
+    def owns(self, path: str, status: os.stat_result) -> bool:
+        """Whether a stat, possibly taken during an earlier update, is of one of our replicas."""
+        note = self._by_path.get(path)
+        earlier = note is not None and status.st_ino == note.inode and status.st_mtime_ns <= note.mtime_ns
+        return earlier or (note is not None and note.matches(status))
+
+    def _save(self, note: Note) -> None:
+        self.notes[note.stream] = self._by_path[note.path] = note
+        self._folder.mkdir(exist_ok=True)
+        replace_file(self._folder / f"{path_key(note.stream)}.json", json.dumps(asdict(note)).encode(), 0o644)
+
+    def _forget(self, note: Note) -> None:
+        for known, key in ((self.notes, note.stream), (self._by_path, note.path), (self._applied, note.stream)):
+            known.pop(key, None)
+        (self._folder / f"{path_key(note.stream)}.json").unlink(missing_ok=True)
+
+    def _located(self, path: str, make: bool = False) -> Path:
+        *folders, name = checked_parts(path)
+        return walk(FileLayer(), self._root, folders, make).path / name
+
+    def _ours(self, stream: str) -> Note | None:
+        """Return a stream's note if its file is still ours. Otherwise drop the note."""
+        note = self.notes.get(stream)
+        if note is not None:
+            with suppress(FileNotFoundError):
+                if note.matches(os.lstat(self._located(note.path))):
+                    return note
+            self._forget(note)
+        return None
+
+    def update(self, records: Sequence[Record], paths: Sequence[str]) -> Path | None:
+        """Bring the replica up to a snapshot, whose index is the last record, or create it at the first free path.
+
+        Returns the file if it has that snapshot or a later one. Raises StoreError.
+        """
+        index = records[-1]
+        stream, digests = called(index.name), [record.digest for record in records]
+        with self._locks.setdefault(stream, threading.Lock()), storage_errors(f"update the replica of {stream}"):
+            note = self._ours(stream)
+            if note is not None and not note.updating and (note.hlc, note.origin) >= index.order:
+                return self._root / note.path
+            path = self._in_place(note, index, digests) if note else self._create(index, digests, paths, None)
+            if path is not None:
+                self._applied[stream] = position_of(index.name).epoch, frozenset(digests)
+            return path
+
+    def _in_place(self, note: Note, index: Record, digests: list[Digest]) -> Path | None:
+        from node.live import plain_file
+
+        path = self._located(note.path)
+        epoch, applied = self._applied.get(note.stream, ("", frozenset()))
+        partial = epoch == position_of(index.name).epoch
+        new = [digest for digest in digests if not partial or digest not in applied]
+        if note.updating:
+            plain_file.recover(path)
+        with assembled(self._blobstore, new, partial=partial) as assembly, opened(FileLayer(), path, _READ_WRITE) as fd:
+            said = assembly.description
+            resized = said.content == SQLITE and said.page_bytes != plain_file.page_bytes_of(fd)
+            if resized or said.content != note.content:
+                return self._create(index, digests, [note.path], note)
+            if not self._blobstore.space.can_spare(max(0, assembly.size - note.size)):
+                raise NoSpaceError(f"the disk is too full to keep {note.path} up to date")
+            self._save(replace(note, updating=True))
+            self._applied.pop(note.stream, None)  # until the update has ended
+            if not plain_file.update(assembly, path, fd, self._stop):
+                self._applied[note.stream] = epoch, applied
+                self._save(note)
+                return None
+            self._save(self._finished(note, index, fd))
+        return path
+
+    def _create(self, index: Record, digests: list[Digest], paths: Sequence[str], old: Note | None) -> Path | None:
+        from node.live import plain_file
+
+        free = paths[0] if old else next(filter(self._is_free, paths), None)
+        if free is None:
+            return None
+        if not self._blobstore.space.can_spare(marks.size_of(index)):
+            raise NoSpaceError(f"the disk is too full for {free}; `spore get` still assembles it")
+        temp_file = self._blobstore.temp_file()
+        try:
+            with opened(FileLayer(), temp_file, _READ_WRITE | os.O_CREAT | os.O_EXCL) as fd:
+                os.fchmod(fd, marks.mode_of(index) & ~umask_of(index) | 0o600)
+                with assembled(self._blobstore, digests) as assembly:
+                    plain_file.write_new(assembly, fd, self._stop)
+                note = Note(called(index.name), free, text_in(index.meta, marks.CONTENT), "", 0, os.fstat(fd).st_ino)
+                self._save(self._finished(note, index, fd))  # first, so that a scan never ingests the file
+            path = self._located(free, make=True)
+            if not (old or self._is_free(free)):
+                return None
+            os.rename(temp_file, path)
+            fsync_folder(path.parent)
+            return path
+        finally:
+            temp_file.unlink(missing_ok=True)
+
+    def _is_free(self, path: str) -> bool:
+        return not any(os.path.lexists(self._root / f"{path}{suffix}") for suffix in ("", *SIDECARS))
+
+    @staticmethod
+    def _finished(note: Note, index: Record, fd: int) -> Note:
+        status = os.fstat(fd)
+        state = replace(note, inode=status.st_ino, size=status.st_size, mtime_ns=status.st_mtime_ns)
+        return replace(state, origin=index.origin, hlc=index.hlc, updating=False)
+
+    def remove(self, stream: str, *, to_trash: bool) -> None:
+        """Delete a stream's replica, unless a user has changed it. Raises StoreError."""
+        from node.live import plain_file
+
+        with self._locks.setdefault(stream, threading.Lock()), storage_errors(f"remove the replica of {stream}"):
+            if (note := self._ours(stream)) is not None:
+                path = self._located(note.path)
+                plain_file.recover(path)
+                if not (to_trash and self._trashed(note, path)):
+                    path.unlink()
+                fsync_folder(path.parent)
+                self._forget(note)
+        self._locks.pop(stream, None)
+
+    def _trashed(self, note: Note, path: Path) -> bool:
+        """Move a replica to the trash as a whole version, which `spore undelete` can restore."""
+        with opened(FileLayer(), path, os.O_RDONLY | os.O_NOFOLLOW) as fd:
+            hashed, mode = hash_file(FileLayer(), fd), os.fstat(fd).st_mode & 0o777
+        meta = ((MODIFIED, note.mtime_ns), SNAPSHOT_MARK if note.content == SQLITE else OPEN_MARK)
+        record = Record(note.stream, note.hlc, note.origin, hashed.digest, hashed.blake3, hashed.size, mode, meta=meta)
+        with suppress(OtherFileSystemError):
+            return self._blobstore.trash.move_in(Dropped(record, TrashReason.DELETED), path)
+        return False

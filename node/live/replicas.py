@@ -1,0 +1,175 @@
+"""Decides which large databases and logs this node assembles from its parts, and when. Runs on the event loop."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Callable, Iterable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from functools import cached_property, partial
+from pathlib import Path
+from typing import TypeVar
+
+from node.ingest.sqlite.snapshot import SnapshotStoppedError
+from node.live import marks
+from node.live.replica_files import ReplicaFiles
+from node.runtime.context import AgentContext
+from node.streams.registry import Streams
+from protocol.clock import age_ms
+from protocol.composites import retired_epoch
+from protocol.effects import Report
+from protocol.errors import SporeError
+from protocol.names import PEERS_FOLDER, InvalidNameError, beside_path, called, is_hidden, publication_path
+from protocol.values import Batch, Record, State
+
+WANTED_SECONDS = 1.0  # between updates on a node whose role or pin wants the file
+HELD_SECONDS = 5.0  # on other holders
+TICK_SECONDS = 0.25
+SWEEP_SECONDS = 300.0  # between passes over all streams, which find repairs, evictions and expired streams
+SHARE_MAX = 0.2  # of the time that one file may keep a thread busy
+SNAPSHOTS_TRIED = 16  # the newest may still be on their way
+THREADS = 2
+
+T = TypeVar("T")
+
+
+class Replicas:
+    """Keeps a plain file of each large database and log whose parts this node holds."""
+
+    def __init__(self, context: AgentContext, streams: Streams) -> None:
+        self._context, self._streams = context, streams
+        self._stale: set[str] = set()
+        self._running: set[str] = set()
+        self._due_at: dict[str, float] = {}
+        self._troubles: dict[str, str] = {}
+        self._wake = asyncio.Event()
+        self._threads = ThreadPoolExecutor(THREADS, "replicas")
+
+    @cached_property
+    def files(self) -> ReplicaFiles:
+        return ReplicaFiles(self._context.blobstore, lambda: self._context.ingestor.stopping)
+
+    def close(self) -> None:
+        self._threads.shutdown(wait=False, cancel_futures=True)
+
+    def owns(self, path: str, status: os.stat_result) -> bool:
+        return self.files.owns(path, status)
+
+    def on_committed(self, batches: Iterable[Batch]) -> None:
+        for record in (record for batch in batches for record in batch.rows.records):
+            stream = (retired_epoch(record.name) or (called(record.name),))[0]
+            if stream in self.files.notes or (marks.LARGE_MARK in record.meta and marks.is_paged(record)):
+                self._stale.add(stream)
+                self._wake.set()
+
+    async def run(self) -> None:
+        """Update the replicas as they become due, until cancelled."""
+        loop, sweep_at = self._context.loop, 0.0
+        while True:
+            now = loop.time()
+            if now >= sweep_at:
+                sweep_at = now + (SWEEP_SECONDS if sweep_at else 2 * HELD_SECONDS)  # a new node first catches up
+                self._stale.update(self.files.notes, self._context.core.streams.names())
+                self._due_at = {stream: at for stream, at in self._due_at.items() if at > now}
+            for stream in [each for each in self._stale - self._running if self._due_at.get(each, 0) <= now]:
+                self._stale.remove(stream)
+                self._running.add(stream)
+                self._context.spawn(self._refresh_guarded(stream))
+                await asyncio.sleep(0)
+            self._wake.clear()
+            if self._stale or self._running:
+                await asyncio.sleep(TICK_SECONDS)
+                continue
+            with suppress(TimeoutError):
+                async with asyncio.timeout_at(sweep_at):
+                    await self._wake.wait()
+
+    async def _in_thread(self, work: Callable[[], T]) -> T:
+        if self._context.ingestor.stopping:
+            raise SnapshotStoppedError("the agent is stopping")
+        return await self._context.loop.run_in_executor(self._threads, work)
+
+    async def _refresh_guarded(self, stream: str) -> None:
+        loop = self._context.loop
+        began, had_file, seconds = loop.time(), stream in self.files.notes, HELD_SECONDS
+        try:
+            seconds = await self._refresh(stream)
+            self._troubles.pop(stream, None)
+        except SporeError as error:
+            self._stale.add(stream)
+            if self._troubles.get(stream) != str(error) and not self._context.ingestor.stopping:
+                self._troubles[stream] = str(error)
+                self._context.report(Report("warning", "not_published", f"could not assemble {stream}: {error}"))
+        finally:
+            self._running.discard(stream)
+            busy_seconds = min(HELD_SECONDS, loop.time() - began) if had_file else 0
+            self._due_at[stream] = began + max(seconds, busy_seconds / SHARE_MAX)
+
+    async def _refresh(self, stream: str) -> float:
+        """Create, update or remove a stream's replica. Return the seconds until the next attempt."""
+        context, core = self._context, self._context.core
+        snapshots = [index for index in core.streams.snapshots(stream) if marks.is_paged(index)]
+        whole = core.ctx.current(stream)
+        whole = whole if whole is not None and whole.state is State.LIVE else None
+        if snapshots and self._has_expired(snapshots[0]):
+            await self._streams.delete(stream)
+        is_current = bool(snapshots) and (whole is None or whole.order < snapshots[0].order)
+        if not (is_current and marks.LARGE_MARK in snapshots[0].meta and self._is_holder(snapshots)):
+            if stream in self.files.notes and core.policy.receives_for_store():
+                await self._in_thread(partial(self.files.remove, stream, to_trash=not (snapshots or whole)))
+            return HELD_SECONDS
+        records = next(filter(None, map(self.held, snapshots[:SNAPSHOTS_TRIED])), None)
+        path = await self._in_thread(self.updater(records)) if records else None
+        if records is None or records[-1] != snapshots[0] or path is None:
+            self._stale.add(stream)
+        if path is None and stream not in self.files.notes:
+            return WANTED_SECONDS if age_ms(snapshots[0].hlc, context.now_ms()) < 60_000 else HELD_SECONDS
+        interval = context.fleet.routing_for(context.node).auto_sync_interval_seconds
+        return WANTED_SECONDS if core.policy.wants(snapshots[0]) else min(HELD_SECONDS, interval)
+
+    def _has_expired(self, newest: Record) -> bool:
+        core, kind = self._context.core, self._context.fleet.kind(newest.kind)
+        if kind is None or kind.expire_after_seconds is None or not core.members.policies_agree():
+            return False
+        is_old = age_ms(newest.hlc, self._context.now_ms()) > kind.expire_after_seconds * 1000
+        return is_old and not core.backlog.is_unsent(newest)
+
+    def _is_holder(self, snapshots: list[Record]) -> bool:
+        """Whether this node has or expects the parts of a stream that another store writes."""
+        core, newest = self._context.core, snapshots[0]
+        if core.ctx.excluded or core.ctx.writer(newest.origin) == core.ctx.writer(core.ctx.node):
+            return False
+        if core.policy.wants(newest) or core.policy.is_target(newest):
+            return True
+        return any(core.ctx.places(index.digest) for index in snapshots[:SNAPSHOTS_TRIED])
+
+    def held(self, index: Record) -> list[Record] | None:
+        """Return a snapshot's records if this node has the content of all."""
+        core = self._context.core
+        records = core.streams.whole(index) if core.backlog.has_bytes(index.digest) else None
+        return records if records and all(core.backlog.has_bytes(record.digest) for record in records) else None
+
+    def updater(self, records: list[Record]) -> Callable[[], Path | None]:
+        """Return a blocking call that updates this node's replica to a snapshot, and returns it if there is one."""
+        index, core = records[-1], self._context.core
+        if marks.LARGE_MARK not in index.meta or not self._is_holder([index]) or not core.policy.receives_for_store():
+            return lambda: None
+        return partial(self.files.update, records, self._paths(index))
+
+    def _paths(self, index: Record) -> list[str]:
+        """Return the paths that an ordinary replica would take, best first. Only `peers/` is safe on a shared root."""
+        context, stream = self._context, called(index.name)
+        kind = context.fleet.kind(index.kind)
+        try:
+            own = publication_path(stream, index.origin, context.node, kind is not None and kind.namespace == "node")
+        except InvalidNameError:
+            return []
+        there = context.core.ctx.place(own)
+        if there is not None and any(version.digest == there.digest for version in context.core.ctx.versions(stream)):
+            is_leaving = there.published and age_ms(index.hlc, context.now_ms()) < 60_000
+            if is_leaving:
+                return []  # the writer is about to delete the whole version that has this path
+        is_watched = not own.startswith(f"{PEERS_FOLDER}/")
+        usable = not (is_hidden(own) or (is_watched and context.store.shared))
+        return [path for path in (own if usable else None, beside_path(stream)) if path]

@@ -1,0 +1,137 @@
+"""Tests large live databases and logs on real agents. A low `copy_max` makes a small file count as large."""
+
+from __future__ import annotations
+
+import json
+import sqlite3
+import time
+from contextlib import closing, suppress
+from pathlib import Path
+
+import pytest
+
+from node.demo.local_fleet import LocalFleet
+from tests.support.agents import GENEROUS_SECONDS, HOSTS, lines, logged, running, started, stopped
+from tests.support.live_files import dump_of, program
+
+pytestmark = pytest.mark.processes
+PATH, NAME = "games/live.db", "game/a/games/live.db"
+CREATE = "PRAGMA journal_mode=WAL; CREATE TABLE games(id INTEGER PRIMARY KEY, moves)"
+PLAY = "INSERT INTO games(moves) VALUES (randomblob(2000))"
+FILL = "WITH RECURSIVE n(k) AS (SELECT 1 UNION ALL SELECT k + 1 FROM n WHERE k < 600) "
+FILL += "INSERT INTO games(moves) SELECT randomblob(2000) FROM n; PRAGMA wal_checkpoint"
+KINDS = {"kinds": {"game": {"rows": "games.id"}, "run": {"paths": ["runs/**"]}}}
+
+
+def fetched(fleet: LocalFleet, node: str, name: str, *options: str) -> Path:
+    fleet.spore(node, "get", name, "-o", str(fleet.folder / "fetched"), *options)
+    return fleet.folder / "fetched"
+
+
+def acknowledged(fleet: LocalFleet, name: str = NAME) -> None:
+    assert fleet.ask("a", "wait", name=name, copies=2, timeout_seconds=GENEROUS_SECONDS)["durable"]
+
+
+def shows(fleet: LocalFleet, node: str, path: str, dump: str) -> None:
+    def is_current() -> bool:
+        with suppress(sqlite3.OperationalError):  # it does not exist yet
+            return dump_of(fleet.nodes[node].root / path) == dump
+        return False
+
+    fleet.until(is_current, f"{node} has the current rows in {path}", GENEROUS_SECONDS)
+
+
+def no_faults(fleet: LocalFleet) -> None:
+    words = ("Traceback", "snapshot_failed", "not_published", "not_accepted")
+    assert not [line for node in fleet.nodes for line in lines(fleet, node) if any(word in line for word in words)]
+
+
+def test_a_database_is_usable_on_other_nodes_as_it_grows_is_recreated_and_loses_its_machine() -> None:
+    with running(sections=KINDS, copy_max="1 MiB") as fleet, program(fleet.nodes["a"].root / PATH) as writer:
+        writer.path.parent.mkdir()
+        writer.run(f"{CREATE}; {PLAY}")
+        shows(fleet, "b", f"peers/a/{PATH}", writer.run("dump"))  # a whole version
+        writer.run(FILL)
+        acknowledged(fleet)
+        earlier, then = writer.run("dump"), time.time()
+        shows(fleet, "b", f"peers/a/{PATH}", earlier)
+        for _ in range(40):  # enough for a compaction
+            writer.run(PLAY)
+            acknowledged(fleet)
+        old = writer.run("dump")
+        shows(fleet, "c", f"peers/a/{PATH}", old)
+        assert dump_of(fetched(fleet, "a", NAME)) == old
+        moment = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(then)) + f"{then % 1:.6f}"[1:]
+        assert dump_of(fetched(fleet, "b", NAME, "--at", moment)) == earlier
+        assert [(row["name"], row["rows"]) for row in fleet.ask("a", "find", key="641")["found"]] == [(NAME, 641)]
+        assert fleet.ask("a", "status")["lag_seconds"] == {NAME: 0}
+
+        with stopped(fleet, "a"):  # a frozen agent holds no lock
+            assert writer.run(f"{PLAY}; PRAGMA wal_checkpoint(TRUNCATE)") == [[0, 0, 0]]
+        fleet.kill("a")
+        writer.run(PLAY)
+        started(fleet, "a")
+        assert fleet.ask("a", "safe", deadline_seconds=GENEROUS_SECONDS)["safe"]
+        old = writer.run("dump")
+        assert dump_of(fetched(fleet, "b", NAME)) == old
+
+        writer.run("close")
+        writer.path.unlink()
+        writer.run(f"{CREATE}; {FILL}")
+        kept = logged(fleet, "a", "begun_anew").partition("is kept as ")[2].split()[0].strip("\"',")
+        acknowledged(fleet, kept)
+        with stopped(fleet, "b", "c"):
+            writer.run(PLAY)
+            fleet.until(lambda: fleet.ask("a", "status")["lag_seconds"][NAME] > 1, "the lag grows", GENEROUS_SECONDS)
+            assert [row["lag_seconds"] > 1 for row in fleet.ask("a", "risk") if row["name"] == NAME] == [True]
+        acknowledged(fleet)
+        no_faults(fleet)
+        fleet.kill("a")
+        new = writer.run("dump")
+        assert (dump_of(fetched(fleet, "b", NAME)), dump_of(fetched(fleet, "c", kept))) == (new, old)
+
+        shows(fleet, "b", f"peers/a/{PATH}", new)
+        shows(fleet, "c", f"peers/a/{PATH}", new)
+        fleet.spore("b", "rm", NAME)
+        replica = fleet.nodes["b"].root / f"peers/a/{PATH}"
+        fleet.until(lambda: not replica.exists(), "the replica is deleted", GENEROUS_SECONDS)
+        fleet.spore("b", "undelete", NAME)
+        assert dump_of(fetched(fleet, "b", NAME)) == new
+
+
+def test_files_of_a_shared_kind_keep_their_paths_and_survive_the_final_flush() -> None:
+    """One is a log, and the other a database with a rollback journal."""
+    hosts = {**HOSTS, "a": {**HOSTS["a"], "ephemeral": True, "issuer": False}, "b": {**HOSTS["b"], "issuer": True}}
+    with running(hosts, KINDS, copy_max="1 MiB") as fleet, program(fleet.nodes["a"].root / "runs/study") as writer:
+        writer.path.parent.mkdir()
+        log, replica = writer.path.with_name("train.log"), fleet.nodes["b"].root / "runs/train.log"
+        with log.open("wb", buffering=0) as file:
+            writer.run(f"{CREATE.replace('WAL', 'DELETE')}; {PLAY}")
+            for content in (b"start\n", b"loss 0.5\n" * 200_000, b"loss 0.4\n"):
+                file.write(content)
+                fleet.until(
+                    lambda: replica.exists() and replica.read_bytes() == log.read_bytes(),
+                    "the log arrives",
+                    GENEROUS_SECONDS,
+                )
+            for sql in (FILL, PLAY):
+                writer.run(sql)
+                shows(fleet, "b", "runs/study", writer.run("dump"))
+            assert fleet.ask("b", "safe", deadline_seconds=GENEROUS_SECONDS)["safe"]
+            listed = json.loads(fleet.spore("b", "ls", "--json").stdout)
+            assert [(row["name"], row["origin"]) for row in listed] == [
+                ("run/runs/study", "a"),
+                ("run/runs/train.log", "a"),
+            ]
+            file.write(b" 99%")
+            writer.run(PLAY)
+            assert fleet.terminate("a") == 0
+        assert fetched(fleet, "c", "run/runs/train.log").read_bytes() == log.read_bytes()
+        assert dump_of(fetched(fleet, "c", "run/runs/study")) == writer.run("dump")
+        no_faults(fleet)
+        with closing(sqlite3.connect(fleet.nodes["b"].root / "runs/study", isolation_level=None)) as resumed:
+            shows(fleet, "b", "runs/study", writer.run("dump"))
+            resumed.execute(PLAY)  # the replica becomes the file of a user
+            ours = dump_of(fleet.nodes["b"].root / "runs/study")
+            assert fleet.ask("b", "wait", name="run/runs/study", copies=1, timeout_seconds=GENEROUS_SECONDS)["durable"]
+        assert dump_of(fetched(fleet, "c", "run/runs/study")) == ours
