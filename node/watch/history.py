@@ -25,7 +25,7 @@ class Summary:
     save: int = 0  # increases with every snapshot that has a new checkpoint
     path: str = ""
     files: int = 0
-    bytes: int = 0
+    size: int = 0
     loose: int = 0  # the files outside checkpoints
     checkpoint: str = ""  # the newest whole one
     step: int = -1

@@ -172,7 +172,7 @@ def unreadable(error: OSError) -> Reason:
 
 def _find_databases(fd: int, names: list[str], stamps: dict[str, int]) -> set[str]:
     """Fill `stamps` for the SQLite databases that have sidecar files, and return the names of those files."""
-    sidecars = set()
+    sidecars: set[str] = set()
     for base in {name.rpartition("-")[0] for name in names if name.endswith(SIDECARS)}:
         try:
             database = os.open(base, FILE_FLAGS, dir_fd=fd)

@@ -320,8 +320,9 @@ class Snapshotter:
                 self._update.defer(entry.path, OPEN, self.capture.settings.live_seconds)
             if entry.type == "l" and len(self.links_out) < LINKS_MAX and self._leads_out(entry.path):
                 self.links_out.add(entry.path)
-        if (path := batch.checkpoint) is None:
+        if batch.checkpoint is None:
             return
+        path = batch.checkpoint
         listing.changed |= (path in index.incomplete) == bool(batch.saved_ns)
         if batch.saved_ns:
             self._update.saved |= index.checkpoints.get(path) != batch.saved_ns

@@ -338,7 +338,7 @@ class Watch:
             save=before.save + self._saved,
             path=shortened(registration.path),
             files=listing.files,
-            bytes=listing.size,
+            size=listing.size,
             loose=max(0, listing.files - sum(map(listing.files_in, index.checkpoints))),
             checkpoint="" if newest is None else shortened(newest or "."),
             step=-1 if step is None else step,

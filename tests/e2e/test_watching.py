@@ -6,6 +6,8 @@ import json
 import os
 import shutil
 import sqlite3
+import subprocess
+import sys
 from contextlib import closing
 from pathlib import Path
 from typing import Any
@@ -69,7 +71,10 @@ def project(top: Path) -> Path:
 
 def test_a_project_moves_to_another_machine_and_continues(tmp_path: Path) -> None:
     here, there = project(tmp_path / "outputs"), tmp_path / "there"
-    with running({**HOSTS, "d": {"excluded": True}}) as fleet, closing(sqlite3.connect(here / "games.db")) as games:
+    with (
+        running({**HOSTS, "d": {"excluded": True}}, copy_max="1MB") as fleet,
+        closing(sqlite3.connect(here / "games.db")) as games,
+    ):
         games.executescript("PRAGMA journal_mode=WAL; CREATE TABLE games(id); INSERT INTO games VALUES (7)")
         assert ".env" in fleet.spore("a", "watch", str(here), "--name", "run", "--wait").stdout
         logged(fleet, "a", ".env", "secret")
@@ -159,3 +164,63 @@ def test_disk_use_and_manifests_stay_flat(tmp_path: Path, saves: int) -> None:
             fleet.until(lambda: manifest_rows(fleet, "b", retracted) < 40, "retractions expire", HEARD_MS / 1000 + 180)
         assert restored(fleet, "c", tmp_path / "back", newest).step == saves
         assert contents(tmp_path / "back") == contents(top)
+
+
+def test_a_restore_falls_back_when_the_newest_parts_died_with_their_node(tmp_path: Path) -> None:
+    """Node b may not hold the large checkpoint. Both nodes also watch a directory with the same last name."""
+    top, other = write(tmp_path / "run/config.yaml").parent, write(tmp_path / "elsewhere/run/notes").parent
+    hosts = {"a": {"provider": "one"}, "b": {"provider": "two"}}
+    with running(hosts, max_bytes="2MB") as fleet:
+        save_checkpoint(top, 1)
+        fleet.ask("a", "watch", path=str(top))
+        snapshot(fleet, "a")
+        fleet.ask("a", "unwatch", name="run")
+        assert fleet.ask("a", "watch", path=str(top))["name"] == "run"
+        assert fleet.ask("b", "watch", path=str(other))["name"] == "run-b"
+        whole = contents(top)
+        save_checkpoint(top, 2, LARGE)
+        assert not fleet.ask("a", "snapshot", name="run", timeout_seconds=2)["durable"]
+        fleet.until(lambda: fleet.ask("b", "watches")[0]["step"] == 2, "b knows the save", GENEROUS_SECONDS)
+        fleet.terminate("a")
+        warnings: list[str] = []
+        result = restore(fleet.nodes["b"].folder, "run", tmp_path / "back", warn=warnings.append)
+        assert (result.step, result.fell_back, len(warnings)) == (1, True, 1)
+        assert contents(tmp_path / "back") == whole
+        assert fleet.ask("b", "watch", path=str(tmp_path / "back"))["name"] == "run"
+        fleet.until(lambda: fleet.ask("b", "snapshots", name="run")[0]["node"] == "b", "b continues", GENEROUS_SECONDS)
+        assert fleet.ask("b", "snapshots", name="run")[0]["step"] == 1
+
+
+def asked_by(user: int, fleet: LocalFleet, command: str, **arguments: Any) -> dict[str, Any]:
+    """Return the first line of agent a's response to another user in its group."""
+    line = json.dumps({"id": 1, "do": command, **arguments}) + "\n"
+    program = (
+        f"import os, socket; os.setgroups([]); os.setgid({os.getegid()}); os.setuid({user}); "
+        f"sock = socket.socket(socket.AF_UNIX); sock.connect({str(fleet.nodes['a'].folder / 'agent.sock')!r}); "
+        f"sock.sendall({line!r}.encode()); print(sock.makefile('rb').readline().decode())"
+    )
+    done = subprocess.run([sys.executable, "-S", "-c", program], capture_output=True, check=True, timeout=60)
+    answer: dict[str, Any] = json.loads(done.stdout)
+    return answer
+
+
+@pytest.mark.root
+def test_a_user_neither_watches_nor_restores_the_private_files_of_another(tmp_path: Path) -> None:
+    owner, member, top = 54_321, 54_322, tmp_path / "run"
+    write(top / "private").chmod(0o600)
+    for path in (top, top / "private"):
+        os.chown(path, owner, owner)
+    with running({"a": {"provider": "one"}}) as fleet:
+        fleet.nodes["a"].folder.parent.chmod(0o755)
+        assert asked_by(member, fleet, "watch", path=str(top))["code"] == Code.PERMISSION_DENIED
+        assert asked_by(owner, fleet, "watch", path=str(top))["answer"]["name"] == "run"
+        fleet.until(lambda: fleet.ask("a", "watches")[0]["files"], "the first snapshot", GENEROUS_SECONDS)
+        wanted = {"name": "run", "snapshot": fleet.ask("a", "watches")[0]["snapshot"]}
+        assert "answer" in asked_by(owner, fleet, "part", **wanted)
+        assert asked_by(member, fleet, "part", **wanted)["code"] == Code.PERMISSION_DENIED
+        assert asked_by(member, fleet, "unwatch", name="run")["code"] == Code.PERMISSION_DENIED
+        for name in ("watch/run", f"spore-part/watch/run/{wanted['snapshot'][:16]}/00000000"):
+            assert "error" in asked_by(member, fleet, "get", name=name)
+        fleet.spore("a", "put", str(write(tmp_path / "other", "other")))
+        digest = fleet.rows("a", "ls", glob="file/*")[0]["digest"]
+        assert asked_by(owner, fleet, "part", **wanted, digest=digest)["code"] == Code.UNAVAILABLE

@@ -83,7 +83,7 @@ class WatchHandler:
             "path": summary.path,
             "line": summary.line,
             "files": summary.files,
-            "bytes": summary.bytes,
+            "bytes": summary.size,
             "checkpoint": summary.checkpoint,
             "step": summary.step if summary.step >= 0 else None,
             "partial": bool(summary.partial),

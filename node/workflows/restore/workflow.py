@@ -150,7 +150,7 @@ class _Job:
 
     def first_of(self, rows: list[Row]) -> Restored:
         """Restore the first snapshot that can be assembled."""
-        troubles = []
+        troubles: list[str] = []
         for row in rows:
             try:
                 if row["available"]:
@@ -197,8 +197,14 @@ class _Job:
         if row["partial"]:
             self.warn("the directory was still being read when this snapshot was taken, so it lacks some changes")
         facts = {key: row[key] for key in ("snapshot", "time", "node", "files", "bytes", "checkpoint", "step")}
-        moved = {"set_aside": aside.paths, "aside": aside.directory, "kept": plan.kept}
-        return Restored(self.name, **facts, fetched_bytes=fetched_bytes, **moved)
+        return Restored(
+            self.name,
+            **facts,
+            fetched_bytes=fetched_bytes,
+            set_aside=aside.paths,
+            aside=aside.directory,
+            kept=plan.kept,
+        )
 
     def _extra(self, plan: Plan) -> list[str]:
         """Return the local paths to move aside because the snapshot lacks them."""
