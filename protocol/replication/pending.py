@@ -28,6 +28,7 @@ from protocol.values import Digest, Holding, NodeId, Place, Record, RecordKey, S
 RECOUNTS_PER_TICK = 1_000  # digests recounted per event: 30 ms of work
 NOT_RECORDED = Reason(Code.MANIFEST_ERROR, "its record could not be written to the manifest")
 QUEUED = Reason(Code.QUEUED, "waiting for its turn")
+LOGGED_BYTES_MAX = 64 << 10  # the blob store puts no larger content into the WAL; its entry only names a file
 WAITS_MAX = 100_000  # waiting requests; each is a client's open connection or one put of a pipelined call
 
 
@@ -266,7 +267,8 @@ class ReplicationBacklog:
 
     def has_bytes(self, digest: Digest) -> bool:
         """Whether this node has a digest's content, in a file or in the WAL."""
-        logged = (pending.own and INHERITED_MARK not in pending.record.meta for pending in self.of(digest))
+        small = (pending for pending in self.of(digest) if pending.record.size <= LOGGED_BYTES_MAX)
+        logged = (pending.own and INHERITED_MARK not in pending.record.meta for pending in small)
         return any(logged) or bool(self.ctx.places(digest))
 
     def own_open(self) -> list[PendingReplication]:

@@ -10,10 +10,18 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
 
 from protocol.clock import stamp_ms
-from protocol.composites import KEPT_CHARACTERS_MAX, Numbers, Position, Retirement, needs_of, retirement_name
+from protocol.composites import (
+    INHERITED_MARK,
+    KEPT_CHARACTERS_MAX,
+    Numbers,
+    Position,
+    Retirement,
+    needs_of,
+    retirement_name,
+)
 from protocol.events import Declare
 from protocol.streams.view import Epoch, StreamView
-from protocol.values import Record, RecordKey
+from protocol.values import Digest, Record, RecordKey
 
 GRACE_MS = 24 * 3600 * 1000  # a stopped machine that returns within a day still finds the parts that it had sent
 
@@ -39,6 +47,15 @@ def needed_by(indexes: Mapping[int, Record], more: Iterable[int] = ()) -> Number
     return Numbers.union([Numbers.of([*indexes, *more]), *needs])
 
 
+def inherited_by(epoch: Epoch, continued: int, kept: Collection[RecordKey]) -> set[Digest]:
+    """Return the inherited parts of the snapshots that `retire_foreign` leaves in an epoch.
+
+    Their writer may have stopped before the holders acknowledged them, so those may know only the source's record.
+    """
+    needed = needed_by({n: index for n, index in epoch.indexes.items() if n > continued or index.key in kept})
+    return {record.digest for n, record in epoch.records.items() if n in needed and INHERITED_MARK in record.meta}
+
+
 def declaration(stream: str, epoch: Epoch, retirement: Retirement) -> list[Declare]:
     """Return the event that records a retirement, or none if that would change nothing."""
     kept = retirement.kept.below(retirement.below).widened(KEPT_CHARACTERS_MAX)
@@ -57,11 +74,17 @@ def is_active(view: StreamView, epoch: Epoch) -> bool:
 
 
 def retire_foreign(
-    view: StreamView, stream: str, epoch: Epoch, continued: int = -1, kept: Collection[RecordKey] = ()
+    view: StreamView,
+    stream: str,
+    epoch: Epoch,
+    continued: int = -1,
+    kept: Collection[RecordKey] = (),
+    spared: Collection[Digest] = (),
 ) -> list[Declare]:
     """Prune an epoch of another writer, or an earlier one of this node, which this also ends.
 
     The caller descends from its indexes up to the number `continued`, and needs those of them that are in `kept`.
+    Records with a digest in `spared` stay too.
     """
     if not epoch.records or is_active(view, epoch):
         return []
@@ -71,7 +94,8 @@ def retire_foreign(
     if _idle_ms(view, epoch) > GRACE_MS and not _may_resume(view, epoch, continued):
         staying = {n: index for n, index in staying.items() if n <= continued or view.is_recoverable(index)}
         below = max(epoch.records) + 1
-    return _conditional(stream, epoch, below, needed_by(staying), ended=epoch.origin == view.ctx.node)
+    sources = (number for number, record in epoch.records.items() if record.digest in spared)
+    return _conditional(stream, epoch, below, needed_by(staying, sources), ended=epoch.origin == view.ctx.node)
 
 
 def _may_resume(view: StreamView, epoch: Epoch, continued: int) -> bool:

@@ -215,6 +215,10 @@ class EpochWriter:
         self._numbers = {digest: number for digest, number in self._numbers.items() if number in needed}
         pruned = continued if durable < len(ours) else {}
         earlier = [e.name for e in epochs.values() if ended and e.origin == self.ctx.node and e.name != self.epoch]
+        others = (epoch for epoch in epochs.values() if pruned and epoch.name != self.epoch)
+        spared = {d for epoch in others for d in pruning.inherited_by(epoch, pruned.get(epoch.name, -1), kept)}
+        if spared:  # the holders have acknowledged the parts of this epoch's durable snapshot
+            spared -= {record.digest for record in self.view.whole(ours[durable]) or ()}
         for epoch, last in (dict.fromkeys(earlier, -1) | pruned).items():
-            events += pruning.retire_foreign(self.view, self.stream, epochs[epoch], last, kept)
+            events += pruning.retire_foreign(self.view, self.stream, epochs[epoch], last, kept, spared)
         return events
