@@ -310,12 +310,15 @@ class Membership:
     def count_holders(self) -> bool:
         """Record which roots can store copies if the fleet has at most two. Returns whether that set changed.
 
-        A listed host counts until it is removed, and an unlisted one while it is alive or only briefly down.
+        A listed host counts until it is removed, and an unlisted one while it is alive or only briefly down. An
+        unlisted ephemeral node that died before this one started counts only until the peers have said who is alive.
         """
         fleet, roots = self.ctx.fleet, set[NodeId]()
+        informed = bool(self.alive) and self.ctx.now_ms >= self._first_dials_by_ms
         for node in chain((self.ctx.node,), fleet.hosts, self.peers):
             host = fleet.host(node)
-            if not (host.excluded or node in self.removed) and (node in fleet.hosts or self.is_around(node)):
+            around = self.is_alive(node) if informed and self.is_ephemeral(node) else self.is_around(node)
+            if not (host.excluded or node in self.removed) and (node in fleet.hosts or around):
                 roots.add(host.nfs_group or node)
             if len(roots) > 2:
                 break

@@ -38,6 +38,7 @@ from mutant import Mutant
 from names import NAME_MUTANTS
 from resources import RESOURCE_MUTANTS
 from rollout import ROLLOUT_MUTANTS
+from runs import RUN_MUTANTS
 from safety import SAFETY_MUTANTS
 from simulated_uploads import SIMULATED_UPLOAD_MUTANTS
 from speculative import SPECULATIVE_MUTANTS
@@ -56,6 +57,7 @@ ALL = (
     *ROLLOUT_MUTANTS,
     *GUEST_MUTANTS,
     *SPOT_MUTANTS,
+    *RUN_MUTANTS,
     *SWARM_MUTANTS,
     *SPECULATIVE_MUTANTS,
     *DATAPATH_MUTANTS,
