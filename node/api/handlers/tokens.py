@@ -15,6 +15,7 @@ from node.pki.tokens import TokenError, TokenStoreDamagedError
 from protocol.errors import reason_of
 from protocol.scope import ScopeError
 
+FEATURES_SECONDS = 5.0  # for the feature record of a node that has just joined to arrive
 INVITE_SECONDS = 3600.0  # fixed, because the dashboard offers this request and its URL may leak
 
 
@@ -47,8 +48,11 @@ class TokenHandler:
     async def _create(self, terms: Terms) -> JsonObject:
         agent = self.agent
         require_issuer(agent)
-        if terms.guest and (refusal := agent.core.guests.refusal()):
-            raise ApiError(refusal)
+        until = time.monotonic() + FEATURES_SECONDS
+        while terms.guest and (refusal := agent.core.guests.refusal()):
+            if time.monotonic() > until:
+                raise ApiError(refusal)
+            await asyncio.sleep(0.1)
         address = agent.fleet.host(agent.node).dial_address or f"127.0.0.1:{agent.listener.port}"
         identity, revocations = agent.contexts.identity, dict(agent.revocations)
         try:

@@ -232,6 +232,8 @@ class _Attempt:
                 until = time.monotonic() + self._options.wait_seconds
             elif left <= time.monotonic() - began:
                 return why
+            elif why.code is Code.CHECKPOINT_INCOMPLETE and taken["durable"]:  # no process is left to complete it
+                until = min(until, time.monotonic() + FLUSH_STEP_SECONDS)
 
     def _taken_over(self, why: str) -> CommandError:
         self.unwatch()
