@@ -110,6 +110,7 @@ class Remove:
     name: str
     before_ms: int = 0
     version: Digest = b""
+    superseded: bool = False  # this node's stream of the same name has replaced its whole versions
 
 
 @dataclass(frozen=True, slots=True)

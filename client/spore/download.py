@@ -20,6 +20,7 @@ def get(
     to: Location | None = None,
     *,
     version: str | None = None,
+    at: float | None = None,
     progress: OnProgress | None = None,
     directory: Location | None = None,
 ) -> Fetched:
@@ -27,11 +28,11 @@ def get(
 
     `to` defaults to the last part of the name, in the current directory. The path appears only once the download is
     verified and on disk. A file replaces an existing file; a directory replaces only an empty directory. `version` is a
-    prefix of a digest. `name` may be the result of `newest`: None raises NotFound.
+    prefix of a digest, and `at` a Unix time. `name` may be the result of `newest`: None raises NotFound.
     """
 
     def work(agent: Connection, artifact: str) -> Fetched:
-        incoming = Incoming(agent, artifact, version, progress)
+        incoming = Incoming(agent, artifact, version, progress, at)
         header, folder = incoming.header, bool(incoming.header.get("folder"))
         target = Path(os.path.abspath(to or header["name"].rpartition("/")[2]))
         target.parent.mkdir(parents=True, exist_ok=True)
@@ -59,14 +60,22 @@ class Incoming:
     """An artifact being downloaded. The agent verifies it; if the agent is too old, `blake3` does, if installed."""
 
     def __init__(
-        self, agent: Connection, name: str, version: str | None = None, progress: OnProgress | None = None
+        self,
+        agent: Connection,
+        name: str,
+        version: str | None = None,
+        progress: OnProgress | None = None,
+        at: float | None = None,
     ) -> None:
         self._agent, self._progress = agent, progress
         self._hasher: Any = None
         self.verified = True
+        when: JsonObject = {} if at is None else {"at": max(1.0, at)}
         try:
-            self.header: JsonObject = agent.ask("get", name=name, version=version, check=True)
+            self.header: JsonObject = agent.ask("get", name=name, version=version, check=True, **when)
         except OldAgent:
+            if when:
+                raise
             self.header = agent.ask("get", name=name, version=version)
             with suppress(ImportError):
                 from blake3 import blake3

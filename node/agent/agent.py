@@ -34,6 +34,7 @@ from node.host.cloud_detection import detect
 from node.ingest.ingestor import Ingestor
 from node.ingest.sqlite.snapshot import quick_check
 from node.ipc.address import LAPTOP_MARK
+from node.live.files import LiveFiles
 from node.mirror.deliveries import Deliveries
 from node.mirror.tunnels import Tunnels
 from node.network.listener import Listener, ListenError
@@ -100,6 +101,7 @@ class Agent(AgentContext):
         self.runs = RunLeases(self)
         self.external = BackupScheduler(self)
         self.streams = Streams(self)
+        self.live = LiveFiles(self, self.streams)
         self.watches = Watches(self, self.streams)
         self.tunnels = Tunnels(self)
         self.deliveries = Deliveries(self)
@@ -128,6 +130,7 @@ class Agent(AgentContext):
         self.executor.tables.on_records = self.external.buckets.on_many_records
         self.external.buckets.follow_fleet()
         self.speculative_uploader.start()
+        await self.live.start()
         await self.ingestor.start()
         await self.watches.start()
         self.enrollment.start()
@@ -321,6 +324,7 @@ class Agent(AgentContext):
         )
         self.stage = Stage.SESSIONS
         self.copies = Copies(self.blobstore, lambda: self.ingestor.stopping)
+        self.copies.opener_of = self.live.opener_of
         self.web = Web(
             self.contexts,
             self.blobstore,
@@ -373,6 +377,7 @@ class Agent(AgentContext):
         self.speculative_uploader.stop()
         if self.stage >= Stage.CORE:
             await self.ingestor.stop()
+        self.live.close()
         if self.stage >= Stage.SESSIONS:
             await self.sessions.stop()
         if self.stage >= Stage.TRANSFERS:

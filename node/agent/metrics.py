@@ -13,6 +13,7 @@ from protocol.composites import count_artifacts
 if TYPE_CHECKING:
     from node.runtime.context import AgentContext
 
+LAG = ("spore_replication_lag_seconds", "age of the oldest change to a live database or log that is not durable yet")
 GAUGES = {
     "spore_at_risk_artifacts": "artifacts accepted here that are not durable elsewhere yet",
     "spore_lost_artifacts": "artifacts without a remote copy, which would be lost if this node died now",
@@ -53,10 +54,14 @@ class Metrics:
         self._process = psutil.Process()
         self._registry = CollectorRegistry()
         self._gauges = {name: Gauge(name, text, registry=self._registry) for name, text in GAUGES.items()}
+        self._lags = Gauge(*LAG, labelnames=["name"], registry=self._registry)
 
     def render(self, context: AgentContext) -> bytes:
         for name, value in self._read(context).items():
             self._gauges[name].set(value)
+        self._lags.clear()
+        for name, seconds in context.ingestor.live.lags().items():
+            self._lags.labels(name).set(seconds)
         return generate_latest(self._registry)
 
     def _read(self, context: AgentContext) -> dict[str, float]:

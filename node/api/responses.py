@@ -84,6 +84,7 @@ class Get(Version):
     blake3: str
     mode: int
     folder: bool
+    warning: NotRequired[str]  # why this is not the newest state
 
 
 class Here(Version):
@@ -214,6 +215,7 @@ class RiskRow(Version):
     origin: NotRequired[str]  # only for the cluster, as is `lost`
     lost: NotRequired[bool]
     orphaned: NotRequired[bool]
+    lag_seconds: NotRequired[float]  # only for this node's live databases and logs
     outside: NotRequired[list[str]]
 
 
@@ -414,6 +416,7 @@ class Status(Totals):
     store: JsonObject
     databases: dict[str, Reason]
     database_codes: dict[str, Code]
+    lag_seconds: dict[str, float]
     unprotected: Unprotected
     members: dict[str, int]
     catching_up: bool

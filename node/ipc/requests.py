@@ -69,7 +69,11 @@ ROUTES: Mapping[str, Route] = {
             "folder": _FLAG,
         },
     ),
-    "get": Route("get", {"name": _TEXT, "version": _WORD, "newest": _FLAG, "check": _FLAG}, takes_user=True),
+    "get": Route(
+        "get",
+        {"name": _TEXT, "version": _WORD, "newest": _FLAG, "check": _FLAG, "at": Argument(float, 0.0, SIZE_MAX)},
+        takes_user=True,
+    ),
     "take": Route(
         "take",
         {

@@ -61,6 +61,7 @@ class AntiEntropy:
         self._backlog_ms = -BACKLOG_GAP_MS  # when a backlog was requested or last brought new rows
         self.larger_peers: set[NodeId] = set()  # they had 20 times our rows, so no backlog is forwarded to them
         self._hurry_until_ms = 0
+        self._met_ms: dict[NodeId, int] = {}  # when a session began with different rows, until they first agree
         self._level_ms: dict[NodeId, int] = {}  # we have all the rows that the peer had at this time
         self._awaited: dict[NodeId, tuple[int, frozenset[int]]] = {}  # when a peer had these rows, which we lacked
 
@@ -119,6 +120,7 @@ class AntiEntropy:
         reading = not self.is_receiving_backlog() and self.tables.read(peer, own[0], fold[0], fold[0] - own[0])
         if reading or self._handle_newcomer(peer, own[0], fold[0]):
             return
+        self._met_ms[peer] = self.ctx.now_ms
         if self.ctx.node < peer and not self.is_receiving_backlog():
             self._send_cells(peer, PREFIX_CELLS)
 
@@ -221,6 +223,7 @@ class AntiEntropy:
 
     def _agree(self, peer: NodeId) -> None:
         self._agreed_ms[peer] = self.ctx.now_ms
+        self._met_ms.pop(peer, None)
         self._note_lacking(peer, ())
         self._sent_cells_to.discard(peer)
         self.tables.level()
@@ -229,6 +232,8 @@ class AntiEntropy:
     def _still_settling(self, peer: NodeId) -> bool:
         """Whether our metadata may differ from a peer's only by rows in flight. Assumed for a few intervals at most."""
         now = self.ctx.now_ms
+        if now - self._met_ms.get(peer, -CATCH_UP_MS) < CATCH_UP_MS:
+            return False  # with a live database the fleet is never quiet, and a node that returns has missed rows
         agreed_ms = self._agreed_ms.setdefault(peer, now)  # or when they began to differ
         timeout_ms = GOSSIP_INTERVALS_MAX * int(self.ctx.routing.gossip_interval_seconds * 1000)
         differing_ms = now - max(agreed_ms, self._streamed_ms.get(peer, 0))

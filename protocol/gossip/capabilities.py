@@ -53,6 +53,7 @@ class Capabilities:
         self.ctx = ctx
         self.members = members
         self._since_ms: dict[NodeId, int] | None = None  # when each member was first seen without a record
+        self._stated: dict[NodeId, tuple[str, ...]] = {}  # by `Hello`, from the peers whose record had not arrived
         self._inherited: frozenset[NodeId] = frozenset()  # the members that were silent when this node was upgraded
 
     def declaration(self) -> Declare | None:
@@ -68,6 +69,7 @@ class Capabilities:
     def downgraded(self, node: NodeId, features: str) -> Declare | None:
         """Return the event that corrects a peer's record if its `Hello` lacks some of the recorded features."""
         stated = tuple(features.split())
+        self._stated = {n: its for n, its in {**self._stated, node: stated}.items() if not self.features_of(n)}
         return _declared(node, stated) if any(feature not in stated for feature in self.features_of(node)) else None
 
     def features_of(self, node: NodeId) -> tuple[str, ...]:
@@ -78,7 +80,7 @@ class Capabilities:
         """Return the other members that are not known to have a feature: listed hosts, and nodes that are around."""
         members, listed = self.members, self.ctx.fleet.hosts
         nodes = {*listed, *filter(members.is_around, members.peers)} - {self.ctx.node, *members.removed}
-        return sorted(node for node in nodes if feature not in self.features_of(node))
+        return sorted(node for node in nodes if feature not in (self.features_of(node) or self._stated.get(node, ())))
 
     def met(self, node: NodeId, folders: bool) -> str:
         """Return the name of a record to create if a peer lacks directory support and is not recorded yet, else ""."""

@@ -14,7 +14,20 @@ from protocol.gossip.anti_entropy import AntiEntropy
 from protocol.gossip.members import Membership
 from protocol.gossip.removed_nodes import SIGNATURE, is_administrative
 from protocol.names import publishable
-from protocol.values import SPACE_MARK, Batch, Holding, Member, NodeId, Record, Rows, State, joined, newer, text_in
+from protocol.values import (
+    SPACE_MARK,
+    STREAMED_MARK,
+    Batch,
+    Holding,
+    Member,
+    NodeId,
+    Record,
+    Rows,
+    State,
+    joined,
+    newer,
+    text_in,
+)
 
 PAGE_ROWS = 1_000  # rows in one message: about 200 kB of records
 DIRECT_MAX = 2  # an author reaches this many nodes directly: its two ring neighbours
@@ -102,9 +115,12 @@ class Rumors:
     def _may_delete(self, tombstone: Record) -> bool:
         """Whether to accept a tombstone: it must come from a persistent node, or be in its origin's own namespace.
 
-        An ephemeral node may also free space by deleting a checkpoint that an ephemeral node wrote.
+        An ephemeral node may also free space by deleting a checkpoint that an ephemeral node wrote, and the whole
+        versions that its own stream has replaced. It could push those out by writing new ones anyway.
         """
         kind, meant = self.ctx.kind(tombstone.name), tombstone.deleted_version
+        if STREAMED_MARK in tombstone.meta and meant and self.ctx.writer(meant[1]) == self.ctx.writer(tombstone.origin):
+            return True
         if SPACE_MARK in tombstone.meta and kind and kind.newest_kept and meant and self.members.is_ephemeral(meant[1]):
             return True
         own = kind is not None and kind.namespace == "node" and publishable(tombstone.name, tombstone.origin, True)

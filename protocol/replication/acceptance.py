@@ -39,6 +39,8 @@ from protocol.values import (
     DELETED_STAMP,
     MODIFIED,
     NO_DIGEST,
+    SPACE_MARK,
+    STREAMED_MARK,
     Batch,
     Digest,
     Holding,
@@ -365,6 +367,9 @@ class Acceptance:
         if event.before_ms and self.series.outlives_expiry(current):
             why = "is the newest checkpoint of its series; to delete it, run `spore rm` without --expire"
             self._refuse(event.request, Reason(Code.CONFLICT, f"{called(event.name)} {why}"))
+            return
+        if event.superseded:
+            self.delete(event.request, current, SPACE_MARK, STREAMED_MARK)
             return
         if not self._may_delete(current):
             why = f"{event.name} may be removed by a persistent host or by {current.origin}; run this command there"

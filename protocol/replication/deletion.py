@@ -36,7 +36,19 @@ from protocol.names import (
 from protocol.replication.pending import ReplicationBacklog
 from protocol.replication.removals import removed_of
 from protocol.replication.series import Series
-from protocol.values import NO_DIGEST, SPACE_MARK, Batch, Digest, Place, Record, RecordKey, Rows, State, StoreId
+from protocol.values import (
+    NO_DIGEST,
+    SPACE_MARK,
+    STREAMED_MARK,
+    Batch,
+    Digest,
+    Place,
+    Record,
+    RecordKey,
+    Rows,
+    State,
+    StoreId,
+)
 
 BACKED_UP_MS = 2_000  # between checks for removed files that a bucket has: the trainer needs that disk space soon
 UNLINK_MS = 30_000  # on a full disk, an unlink that the driver has not confirmed by then has failed
@@ -170,6 +182,8 @@ class Deletions:
         if not unlinked:
             return
         tombstone = next((v for v in versions if v.state is State.DELETED and v.order > record.order), None)
+        if tombstone is not None and STREAMED_MARK in tombstone.meta:
+            return
         if tombstone is not None and SPACE_MARK in tombstone.meta:
             event, why = "deleted", f"was deleted by {tombstone.origin} to make room for newer checkpoints"
         elif tombstone is not None:

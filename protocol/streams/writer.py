@@ -158,6 +158,13 @@ class EpochWriter:
             self._unindexed.update(self._numbers[digest] for digest in own)
         return [self._inherit(source) for source in sources.values() if source is not None]
 
+    def take_over(self, records: Iterable[Record]) -> list[Inherit]:
+        """Return the events that make another stream's records parts of this one.
+
+        The caller keeps those records until a snapshot that needs these parts is durable.
+        """
+        return [self._inherit(record) for record in records]
+
     def _inherit(self, source: Record) -> Inherit:
         meta = self._meta((INHERITED_MARK,), ROTATED_MARK in source.meta)
         return Inherit(0, part_name(self.stream, self._allocate(source.digest)), source, meta)

@@ -47,7 +47,7 @@ LAYERS = {
     "storage": """
         files mounts errors portable
         archive
-        wal manifest blobstore snapshots
+        wal manifest blobstore segments snapshots
         offline_disk
     """,
     "simulations": """
@@ -72,6 +72,7 @@ LAYERS = {
         transports
         runtime
         enrollment objectstore dbsearch preemption streams
+        live
         mirror
         transfer watch
         backup
@@ -100,7 +101,7 @@ ONLY = {
     "prometheus_client": "node/agent/metrics.py",
     "pydantic": "node/config/schema.py",
     # one for the agent's event loop, one for a user's thread
-    "asyncinotify": "node/ingest/inotify.py node/mirror/inotify.py",
+    "asyncinotify": "node/ingest/inotify.py node/mirror/inotify.py node/ingest/sqlite/activity.py",
     "zstandard": "node/bulk/xor_delta.py",
     "cronsim": "node/config/cron.py",
 }

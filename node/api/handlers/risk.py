@@ -43,7 +43,8 @@ class RiskHandler:
             rows.append({**row, "kept": self._kept(pending)})
         others = [*await self._uncopied_databases(), *self._waiting_for_repair()]
         rows += [{**row, "kept": "file"} for row in others[:limit]]
-        return self._by_stream(self._with_backups(rows))
+        lags, rows = self.agent.live.lags(), self._by_stream(self._with_backups(rows))
+        return [{**row, "lag_seconds": lags[row["name"]]} if row["name"] in lags else row for row in rows]
 
     def _by_stream(self, rows: list[r.RiskRow]) -> list[r.RiskRow]:
         """Merge the rows of each stream's parts into that of its most endangered part, with the size of all."""

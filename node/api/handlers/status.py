@@ -30,6 +30,10 @@ from storage.blobstore.disk_space import DiskState
 VERIFY_PAGE = 200
 
 
+def _suspects(members: Membership) -> int:
+    return sum(members.standing(node) is Standing.SUSPECT for node in members.alive)
+
+
 @dataclass(frozen=True)
 class StatusHandler:
     """Handles the requests that report node state, peers and log events, and that verify local copies."""
@@ -49,7 +53,6 @@ class StatusHandler:
         own = [*(pending.record for pending in agent.core.backlog.own_open()), *agent.core.repair.own_waiting()]
         members, host, waiting = agent.core.members, agent.fleet.host(agent.node), agent.core.repair.waiting()
         databases: dict[str, Reason] = await bounded(agent.ingestor.databases.unsaved, {})
-        suspects = sum(members.standing(node) is Standing.SUSPECT for node in members.alive)
         kinds: dict[str, r.Totals] = {
             k.kind: {"artifacts": k.artifacts, "bytes": k.size_bytes} for k in totals.kinds if k.kind != RESERVED_KIND
         }
@@ -75,9 +78,10 @@ class StatusHandler:
             "external": agent.external.facts(),
             "store": self._store_facts(),
             "databases": databases,
+            "lag_seconds": agent.live.lags(),
             "database_codes": {name: code_in(why) for name, why in databases.items()},
             "unprotected": await bounded(self.unprotected.unprotected_sum, NOT_SCANNED),
-            "members": {"alive": 1 + len(members.alive), "suspect": suspects, "down": members.down()},
+            "members": {"alive": 1 + len(members.alive), "suspect": _suspects(members), "down": members.down()},
             "catching_up": agent.core.anti_entropy.is_catching_up(),
             "healthy": agent.core.acceptance.healthy,
             "not_running": agent.not_running(),

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import click
 
+from node.cli.cmd.restore import parse_moment
 from node.cli.options import ask, command
 from node.ipc.client import Client
 from node.ipc.errors import EXIT_USAGE, AgentResponseError, CommandError
@@ -26,8 +27,18 @@ STALE_FILES = (
 )
 @click.option("--newest", is_flag=True, help="Treat NAME as a glob (quote it) and get the newest match.")
 @click.option("--version", metavar="V", default="", help="Get an older version, as listed by `spore versions`.")
+@click.option("--at", metavar="TIME", help="Get the state at a time, such as '2026-03-01 14:30', or 10m for 10m ago.")
 @takes_short_names()
-def get(name: str, output: str | None, here: bool, newest: bool, version: str, directory: Path, as_json: bool) -> None:
+def get(
+    name: str,
+    output: str | None,
+    here: bool,
+    newest: bool,
+    version: str,
+    at: str | None,
+    directory: Path,
+    as_json: bool,
+) -> None:
     """Download an artifact from any node that stores it.
 
     The file or directory appears under its name only after every byte is verified and on disk. NAME may be a file
@@ -35,6 +46,8 @@ def get(name: str, output: str | None, here: bool, newest: bool, version: str, d
     """
     from node.workflows.get.download import fetch, fetch_below, fetch_newest, is_folder
 
+    if at is not None and (here or version):
+        raise CommandError("--at cannot be combined with --here or --version", EXIT_USAGE)
     if newest and (here or version):
         raise CommandError("--newest cannot be combined with --here or --version", EXIT_USAGE)
     if here:
@@ -51,12 +64,13 @@ def get(name: str, output: str | None, here: bool, newest: bool, version: str, d
         _restore(found.name, output, version, directory, as_json)
         return
     # Omit unused arguments, because an older agent rejects those that it does not know.
-    asked = {"name": name} | {key: value for key, value in {"version": version, "newest": newest}.items() if value}
+    given = {"version": version, "newest": newest, "at": at is not None and max(1.0, parse_moment(at) or 0)}
+    asked = {"name": name} | {key: value for key, value in given.items() if value}
     try:
         facts, target = (fetch_newest if newest else fetch)(asked, output, directory)
     except AgentResponseError:
         with Client(directory) as client:
-            if version or newest or not is_folder(client, f"{name.rstrip('/')}/"):
+            if version or newest or at or not is_folder(client, f"{name.rstrip('/')}/"):
                 raise
         if not name.endswith("/"):
             message = f"{name} is a directory; `spore get {name}/` downloads its contents"

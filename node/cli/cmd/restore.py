@@ -44,7 +44,7 @@ def restore(
     from node.workflows.restore import restore as run
 
     target = path or Path(Path(watched).name)
-    result = run(directory, watched, target, at=_moment(at), node=node, keep_extra=keep_extra, warn=_warn)
+    result = run(directory, watched, target, at=parse_moment(at), node=node, keep_extra=keep_extra, warn=_warn)
     if as_json:
         print_json(asdict(result) | {"path": str(target)})
         return
@@ -60,7 +60,7 @@ def _warn(message: str) -> None:
     click.echo(f"spore: warning: {plain(message)}", err=True)
 
 
-def _moment(text: str | None) -> float | None:
+def parse_moment(text: str | None) -> float | None:
     """Parse a time in ISO 8601 (local unless it has an offset), or a duration before now."""
     if text is None:
         return None

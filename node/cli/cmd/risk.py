@@ -44,6 +44,8 @@ def _print_risk(rows: list[dict[str, Any]], survival: dict[str, Any]) -> None:
         return
     cells = [(r["name"], in_bytes(r["size"]), f"{r['copies']} of {r['needed']}", r["why"]) for r in rows]
     print_table(["name", "size", "receipts", "why"], cells, right=["size"], spare=["receipts"])
+    for name, seconds in {row["name"]: row["lag_seconds"] for row in rows if row.get("lag_seconds")}.items():
+        print(f"{plain(name)}: the changes of the last {seconds:.1f} s are not durable yet")
     accepted = [row for row in rows if row["digest"]]
     if databases := len(rows) - len(accepted):
         print(f"{counted(databases, 'database')} would lose the changes since the last snapshot")

@@ -38,6 +38,14 @@ def _print_totals(totals: dict[str, Any]) -> None:
         print(f"config   {totals['hosts_files']} different hosts files are in use: no copy is evicted until they match")
 
 
+def _print_lags(lags: dict[str, float], shown: int = 10) -> None:
+    worst = sorted(lags.items(), key=lambda lag: -lag[1])
+    for name, seconds in worst[:shown]:
+        print(f"lag      {plain(name)}: {seconds:.1f} s")
+    if worst[shown:]:
+        print(f"lag      {len(worst) - shown} more: at most {worst[shown][1]:.1f} s")
+
+
 def _print_status(facts: dict[str, Any]) -> None:
     traits = [facts["role"], *(trait for trait in ("ephemeral", "excluded") if facts.get(trait))]
     print(f"{facts['node']} of {facts['cluster']}: {plain(', '.join(traits))}, up {in_time(facts['uptime_seconds'])}")
@@ -50,6 +58,7 @@ def _print_status(facts: dict[str, Any]) -> None:
     _print_disk(facts["disk"])
     _print_root(facts.get("store", {}))
     _print_conflicts(facts)
+    _print_lags(facts.get("lag_seconds", {}))
     for name, why in sorted(facts.get("databases", {}).items()):
         print(f"not safe {plain(name)}: {plain(why)}")
     for place in facts.get("external", ()):

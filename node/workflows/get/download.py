@@ -92,7 +92,9 @@ def is_folder(client: Client, name: str) -> bool:
 def _save(incoming: _Incoming, output: str | None) -> tuple[dict[str, Any], Path]:
     header = incoming.header
     target = Path(output or header["name"].rpartition("/")[2])
-    result = {key: header[key] for key in ("name", "digest", "size", "blake3")}
+    result = {key: value for key, value in header.items() if key in ("name", "digest", "size", "blake3", "warning")}
+    if "warning" in header:
+        print(f"spore: warning: {plain(header['warning'])}", file=sys.stderr)
     with _as_command_error(target, is_file=not header.get("folder")):
         if output == "-":
             sys.stdout.buffer.writelines(incoming.blocks())
