@@ -18,7 +18,7 @@ WORKERS ?= 5
 unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: help demo demo-conda test test-fast test-system requirements lint lint-deploy types bench bench-targets \
-	bench-swarm bench-peers bench-budgets bench-buckets bench-mirrors mutants soak nightly bundle fleet-test \
+	bench-swarm bench-peers bench-budgets bench-buckets bench-mirrors bench-watch mutants soak nightly bundle fleet-test \
 	fleet-test-short clean
 
 help:            ## list the targets
@@ -124,6 +124,9 @@ bench-peers: $(SYSTEM) ## compare with rsync, nginx + curl, aria2 and Syncthing;
 
 bench-buckets: $(SYSTEM) ## compare `spore transfer` with rclone and s5cmd (root, minio); BUCKETS="large small" selects parts
 	$(BIN)/python -m tests.benchmarks.bench_buckets $(BUCKETS)
+
+bench-watch: $(SYSTEM) ## compare a watched directory with rsync to two nodes; WATCH="--files 200000 --rounds 1" shows the growth
+	$(BIN)/python -m tests.benchmarks.bench_watch $(WATCH)
 
 bench-mirrors: $(SYSTEM) ## compare mirrors with rsync and lsyncd; MIRRORS="first" or "saves --files 100000" selects parts
 	$(BIN)/python -m tests.benchmarks.bench_mirrors $(MIRRORS)

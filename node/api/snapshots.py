@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from node.agent.agent import Agent
 
 PAGE = 1_000  # records per query
-SIZE = "bytes"  # a meta field of an index: the size of what the snapshot restores
+SIZE = "size"  # a meta field of an index: the size of what the snapshot restores
 _POSITION = f"/{'?' * 16}/{'?' * 8}"  # matches the epoch and number of a part or an index, without another star
 
 

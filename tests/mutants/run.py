@@ -45,6 +45,7 @@ from speculative import SPECULATIVE_MUTANTS
 from spot import SPOT_MUTANTS
 from swarms import SWARM_MUTANTS
 from transports import TRANSPORT_MUTANTS
+from watches import WATCH_MUTANTS
 
 ALL = (
     *DATA_LOSS_MUTANTS,
@@ -66,6 +67,7 @@ ALL = (
     *CONFLICT_MUTANTS,
     *MIRROR_MUTANTS,
     *TRANSPORT_MUTANTS,
+    *WATCH_MUTANTS,
     *SAFETY_MUTANTS,
     *NAME_MUTANTS,
 )
