@@ -1,54 +1,64 @@
 #!/bin/bash
+# Trains under `spore run` on the node's local disk, and requeues the job before its time limit. Install spore where the
+# compute nodes can run it, change the command in `train`, and submit the job with a token from an issuer:
+#
+#   export SPORE_TOKEN=...   # spore token --guest --write 'train-*/*' --uses 100 --ttl 7d
+#   sbatch slurm.sbatch
+#
+# The run is named after the job, as in train-1234. To continue it in a new job, submit that with RUN=train-1234.
 #SBATCH --job-name=train
+#SBATCH --nodes=1
 #SBATCH --time=04:00:00
-# Slurm sends SIGUSR1 to this shell only (B:) 90 s before the time limit. The shell then tells training to save and
-# exit.
-#SBATCH --signal=B:USR1@90
+#SBATCH --requeue
+#SBATCH --open-mode=append
+# Slurm sends SIGUSR1 to this shell only (B:), 300 s before the time limit. That must cover a save, its upload and the
+# agent's final flush.
+#SBATCH --signal=B:USR1@300
 set -eu
 
-export SPORE_DIR="/tmp/spore-$SLURM_JOB_ID"       # on a local disk; each job is a separate node
-export SPORE_NODE="slurm-$SLURM_JOB_ID"
-export SPORE_NOTICE_SECONDS=90                    # must match --signal
-: "${SPORE_FLUSH_SECONDS:=25}"                    # below KillWait (30 s, see `scontrol show config`)
-export SPORE_FLUSH_SECONDS
-export SPORE_EPHEMERAL=true
-: "${SPORE_TOKEN:?sbatch --export=ALL,SPORE_TOKEN=…,SPORE_BUNDLE=…}"
+: "${SPORE_TOKEN:?create a token with spore token, and export SPORE_TOKEN before you run sbatch}"
+: "${RUN:=${SLURM_JOB_NAME:-train}-$SLURM_JOB_ID}"
+attempt=${SLURM_RESTART_COUNT:-0}
+work=/tmp/spore-$SLURM_JOB_ID # on a local disk
+export OUTPUTS=$work/outputs STARTED=$work/started-$attempt
+# Each attempt of each job is a separate node, so several jobs can share a machine.
+export SPORE_DIR=$work/node-$attempt SPORE_NODE=slurm-$SLURM_JOB_ID-$attempt
+export SPORE_FLUSH_SECONDS=${SPORE_FLUSH_SECONDS:-25} # below KillWait (30 s; see `scontrol show config`)
+export PATH=${SPORE_PREFIX:+$SPORE_PREFIX/current/bin:}$PATH
 
-# Returns a child's exit status. A signal interrupts `wait`, so this retries; bash remembers an exited child's status.
-end_of() {
+# srun kills its tasks when it receives SIGTERM, so pass the signal on with scancel, which reaches only the tasks.
+# shellcheck disable=SC2317 # `spore run` calls it
+train() {
+    trap 'scancel --signal=TERM "$SLURM_JOB_ID"' TERM
+    touch "$STARTED"
+    srun python train.py --out "$OUTPUTS" &
+    exit_code_of $!
+}
+
+# A signal interrupts `wait`, so repeat it. bash remembers the exit code of a child that has exited.
+exit_code_of() {
     while kill -0 "$1" 2>/dev/null; do wait "$1" || true; done
     wait "$1"
 }
+export -f train exit_code_of
 
-# Sends SIGTERM only once, because a second one would abort the final flush.
-end_spore() {
-    [ -n "$told" ] || kill -TERM "$spore" 2>/dev/null || true
-    told=1
-}
+[ -O "$work" ] || mkdir -m 700 "$work"
+requeue='' code=0
+spore run --name "$RUN" --dir "$OUTPUTS" -- bash -c train &
+run=$!
+trap 'requeue=1; kill -TERM "$run" 2>/dev/null || true' USR1
+# SIGTERM comes from scancel, the time limit or a preemption. Slurm itself requeues a preempted job.
+trap 'requeue=; kill -TERM "$run" 2>/dev/null || true' TERM
+exit_code_of "$run" || code=$?
 
-told=''
-sh deploy/spot/spore-spot.sh run &
-spore=$!
-# At `scancel`, a preemption and the time limit Slurm sends SIGTERM to this shell and to the steps, and SIGKILL to all
-# after KillWait (scancel(1), slurm.conf(5)). The agent ingests what training saves in between.
-trap end_spore TERM
-# Wait for the agent, because installing and joining can fail. Without an agent, the output is lost with the job's disk.
-until sh deploy/spot/spore-spot.sh ready 2>/dev/null && [ -z "$told" ]; do
-    kill -0 "$spore" 2>/dev/null || { echo "the agent exited, so training was not started" >&2; exit 2; }
-    sleep 1
-done
-# `scancel --signal` reaches the steps but not this shell. Sending SIGTERM to srun itself would kill the steps.
-trap 'kill -USR1 "$spore" || true; scancel --signal=TERM "$SLURM_JOB_ID" || true' USR1
-
-srun python train.py --out "$SPORE_DIR/files" &
-code=0
-end_of $! || code=$?
-
-# Training has finished. Replicate its last output, then exit with its status.
-if [ -z "$told" ]; then
-    sh deploy/spot/spore-spot.sh safe --deadline 600 &
-    end_of $! || true
+# 75 means preempted and safe. Delete the files only if the cluster has all of them.
+if spore stop && { [ "$code" = 0 ] || { [ "$code" = 75 ] && [ -e "$STARTED" ]; }; }; then
+    rm -rf "$work"
+else
+    echo "the files of this attempt remain in $work on $(hostname)" >&2
 fi
-end_spore
-end_of "$spore" || echo "the job's disk holds artifacts that were not replicated" >&2
+# 74 means that the last save is not safe. The next attempt then continues from the one before.
+if [ -n "$requeue" ] && { [ "$code" = 75 ] || [ "$code" = 74 ]; }; then
+    scontrol requeue "$SLURM_JOB_ID"
+fi
 exit "$code"

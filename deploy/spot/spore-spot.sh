@@ -2,6 +2,7 @@
 # Joins an ephemeral machine to a cluster and supervises its agent without a service manager. Use it in
 # cloud-init and user-data (AWS, GCP, Azure, Lambda), on-start commands (Vast.ai, RunPod), containers (as PID 1).
 #
+#   spore-spot.sh exec ARGS install, then become `spore ARGS`, as in `exec run --name run7 --dir out -- python train.py`
 #   spore-spot.sh start     install, join and supervise in the background; does nothing if already running
 #   spore-spot.sh run       the same in the foreground; suitable as PID 1
 #   spore-spot.sh ready     exit 0 once the node has joined and its agent responds, so that training can begin
@@ -12,7 +13,7 @@
 #
 # Environment variables. The first run needs SPORE_TOKEN and, to install, SPORE_BUNDLE, SPORE_PACKAGE or SPORE_INDEX:
 #
-#   SPORE_TOKEN      from `spore token --ephemeral --uses N` on an issuer
+#   SPORE_TOKEN      from `spore token --guest --write GLOB --uses N` on an issuer, or `--ephemeral` on a trusted machine
 #   SPORE_DIR        the node's data directory, on a local disk (/var/lib/spore for root, else ~/.spore)
 #   SPORE_NODE       the node's name (from VAST_CONTAINERLABEL, RUNPOD_POD_ID, else the host's name)
 #   SPORE_PORT       the port the agent binds (7946)
@@ -201,7 +202,7 @@ pip_for() {
 
 join_cluster() {
     [ ! -d "$SPORE_DIR/identity" ] || return 0
-    [ -n "${SPORE_TOKEN:-}" ] || fail "SPORE_TOKEN is not set; make one with \`spore token --ephemeral\` on an issuer"
+    [ -n "${SPORE_TOKEN:-}" ] || fail "SPORE_TOKEN is not set; make one with \`spore token\` on an issuer"
     name=$(node_name)
     try=1
     until printf '%s' "$SPORE_TOKEN" | "$SPORE" join - "$SPORE_DIR" --node "$name"; do
@@ -215,8 +216,12 @@ join_cluster() {
 
 prepare() {
     install_spore
+    export_addresses
     join_cluster
     unset SPORE_TOKEN
+}
+
+export_addresses() {
     address=$(advertised)
     if [ -n "$address" ]; then
         export SPORE_ADVERTISE="$address"
@@ -338,9 +343,17 @@ stop) stop ;;
 status) status ;;
 ready) [ -x "$SPORE" ] && "$SPORE" status --json --dir "$SPORE_DIR" >/dev/null ;;
 install) install_spore ;;
+exec)
+    shift
+    trap 'exit 143' TERM INT # PID 1 ignores signals without a handler
+    install_spore
+    export_addresses
+    export SPORE_DIR
+    exec "$SPORE" "$@"
+    ;;
 safe)
     shift
     exec "$SPORE" safe --dir "$SPORE_DIR" "$@"
     ;;
-*) fail "usage: spore-spot.sh start|run|ready|safe|stop|status|install" ;;
+*) fail "usage: spore-spot.sh exec|start|run|ready|safe|stop|status|install" ;;
 esac

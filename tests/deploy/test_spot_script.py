@@ -241,9 +241,7 @@ def test_without_python_the_script_says_what_to_do(tmp_path: Path) -> None:
     assert "no Python 3.11 or later" in done.stderr
 
 
-@pytest.mark.parametrize("name", ["spore-spot.sh", "slurm.sbatch"])
+@pytest.mark.parametrize("name", ["spot/spore-spot.sh", "spot/slurm.sbatch", "helm/spore/files/holder.sh"])
 def test_the_scripts_pass_shellcheck(name: str) -> None:
-    done = subprocess.run(
-        [tool("shellcheck"), "-s", "sh", str(SCRIPT.with_name(name))], capture_output=True, text=True, check=False
-    )
+    done = subprocess.run([tool("shellcheck"), ROOT / "deploy" / name], capture_output=True, text=True, check=False)
     assert done.stdout == ""

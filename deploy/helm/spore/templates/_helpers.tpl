@@ -1,0 +1,41 @@
+{{- define "spore.image" -}}
+{{ required "set `image` to an image that you built with deploy/spot/Dockerfile" .Values.image | quote }}
+{{- end }}
+
+{{- define "spore.joinSecret" -}}
+{{ .Values.holders.tokenSecret | default (printf "%s-join" .Release.Name) }}
+{{- end }}
+
+{{- define "spore.holderLabels" -}}
+app.kubernetes.io/name: spore
+app.kubernetes.io/instance: {{ .Release.Name | quote }}
+app.kubernetes.io/component: holder
+{{- end }}
+
+{{/* Together with spore.container, this meets the restricted Pod Security Standard. */}}
+{{- define "spore.pod" -}}
+automountServiceAccountToken: false
+enableServiceLinks: false # a Service named spore would set SPORE_PORT
+imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
+securityContext:
+  runAsNonRoot: true
+  runAsUser: {{ int64 .Values.user }}
+  runAsGroup: {{ int64 .Values.user }}
+  fsGroup: {{ int64 .Values.user }}
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: {type: RuntimeDefault}
+{{- end }}
+
+{{- define "spore.container" -}}
+allowPrivilegeEscalation: false
+capabilities: {drop: [ALL]}
+{{- end }}
+
+{{- define "spore.env" -}}
+- {name: SPORE_DIR, value: /var/lib/spore/node}
+- name: SPORE_NODE
+  valueFrom: {fieldRef: {fieldPath: metadata.name}}
+{{- range $name, $value := merge (dict) (. | default dict) (dict "HOME" "/tmp") }}
+- {name: {{ quote $name }}, value: {{ quote $value }}}
+{{- end }}
+{{- end }}

@@ -1,0 +1,47 @@
+# An image from deploy/spot/Dockerfile. spore publishes none.
+image: ""
+imagePullSecrets: []
+
+# The user and group of all containers. The agent and the trainer must be one user, so that the trainer can use the
+# socket, and the agent can tell which files are still being written.
+user: 1000
+
+# The persistent nodes, which store the replicas. The first one creates the cluster and is its issuer.
+holders:
+  count: 3 # 0 for only runs, which join a cluster elsewhere
+  cluster: fleet
+  # A Secret with the key `token`, with which the holders join. Create it after the installation, as the notes say. If it
+  # exists before, the first holder joins that token's cluster too. The default is RELEASE-join.
+  tokenSecret: ""
+  storage: 500Gi
+  storageClass: ""
+  env:
+    SPORE_SYNC_BANDWIDTH_MBPS: "200" # the upload limit, in megabytes per second
+  resources:
+    requests: {cpu: 500m, memory: 512Mi}
+    limits: {cpu: "4", memory: 4Gi}
+  nodeSelector: {} # choose machines that are not preemptible
+  tolerations: []
+
+# One Job for each entry. The key is the run's name.
+runs: {}
+#  run7:
+#    image: registry.example.com/trainer   # must contain spore: see BASE in deploy/spot/Dockerfile
+#    command: [python, train.py, --out, /outputs]
+#    tokenSecret: run7-token               # spore token --guest --write 'run7/*' --uses 100 --ttl 7d
+#    resources: {limits: {nvidia.com/gpu: 1, memory: 32Gi}}
+#    dir: /outputs                         # the default
+#    env: {}
+#    nodeSelector: {}
+#    tolerations: []
+
+# The agent beside each trainer.
+sidecar:
+  # For the trainer's last save, its upload, and then the agent's final flush. GKE's spot nodes allow only 15 s.
+  terminationGracePeriodSeconds: 120
+  env:
+    SPORE_FLUSH_SECONDS: "20"
+    SPORE_SYNC_BANDWIDTH_MBPS: "200"
+  resources:
+    requests: {cpu: 250m, memory: 256Mi}
+    limits: {cpu: "2", memory: 2Gi}

@@ -1,0 +1,173 @@
+"""The Helm chart: its validation, and its containers' commands as processes, started and stopped as a kubelet would."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+
+from tests.support.command_line import until
+from tests.support.netns import Machines, machines
+from tests.support.paths import ROOT
+from tests.support.recipes import installed, only_child, validator
+
+CHART = ROOT / "deploy/helm/spore"
+OLDEST = "1.29"
+RUN = {"image": "trainer", "tokenSecret": "run7-token", "resources": {"limits": {"memory": "1Gi"}}}
+VALUES = {
+    "image": "spore",
+    "holders": {"count": 2, "env": {"SPORE_MIN_FREE_BYTES": "64 MiB"}},
+    "sidecar": {"env": {"SPORE_FLUSH_SECONDS": 2}},
+    "runs": {"run7": RUN | {"command": ["python", "train.py", 7, "/outputs"]}},
+}
+HOLDERS = ("spore-0", "spore-1")
+Spec = dict[str, Any]
+
+
+def helm(*words: str, values: Spec = VALUES) -> subprocess.CompletedProcess[str]:
+    command = [validator("bin/helm"), *words, CHART, "--kube-version", OLDEST, "--values", "-"]
+    return subprocess.run(command, input=yaml.safe_dump(values), capture_output=True, text=True, check=False)
+
+
+@pytest.fixture(scope="module")
+def manifests() -> str:
+    done = helm("template", "spore")
+    assert done.returncode == 0, done.stderr
+    return done.stdout
+
+
+def pod_of(manifests: str, kind: str) -> Spec:
+    (found,) = [each for each in yaml.safe_load_all(manifests) if each["kind"] == kind]
+    return dict(found["spec"]["template"]["spec"])
+
+
+def test_the_chart_matches_the_kubernetes_schemas(manifests: str, tmp_path: Path) -> None:
+    def check(text: str, version: str) -> subprocess.CompletedProcess[str]:
+        (tmp_path / "all.yaml").write_text(text)
+        command = [sys.executable, "-m", "kubernetes_validate", "--strict", "-k", version, tmp_path / "all.yaml"]
+        env = os.environ | {"PYTHONPATH": str(validator("schemas"))}
+        return subprocess.run(command, env=env, capture_output=True, text=True, check=False)
+
+    assert helm("lint", "--strict").returncode == 0
+    for version in (OLDEST, "1.37"):
+        assert check(manifests, version).stdout.count("passed for resource") == 4
+    assert "ERROR" in check(manifests.replace("runAsNonRoot", "runAsNonroot"), OLDEST).stdout
+    assert "set `image`" in helm("template", "spore", values={}).stderr
+
+
+def test_every_container_is_unprivileged_and_limited(manifests: str) -> None:
+    for pod in (pod_of(manifests, "StatefulSet"), pod_of(manifests, "Job")):
+        assert pod["securityContext"]["runAsNonRoot"]
+        for container in (*pod.get("initContainers", ()), *pod["containers"]):
+            assert container["securityContext"]["capabilities"] == {"drop": ["ALL"]}
+            assert container["resources"]["limits"]["memory"]
+    assert "SPORE_TOKEN" not in str(pod_of(manifests, "Job")["containers"])
+
+
+class Kubelet:
+    """Runs each container as PID 1 of its own namespace and as the pod's user. Volumes become directories."""
+
+    def __init__(self, folder: Path, network: Machines) -> None:
+        self.folder, self.network, self.running = folder, network, list[subprocess.Popen[bytes]]()
+        self.env = installed(folder)
+        (folder / "secret").mkdir()
+        (folder / "reports").chmod(0o777)
+        (folder / "hosts").write_text("".join(f"{network.address(n)} {n}.spore.default.svc\n" for n in HOLDERS))
+
+    def start(self, name: str, pod: Spec, container: Spec, token: str = "") -> subprocess.Popen[bytes]:
+        paths = {"/opt/spore": ROOT / "deploy/spot"}
+        for mount in container["volumeMounts"]:
+            paths[mount["mountPath"]] = path = self.folder / (
+                "secret" if mount["name"] == "token" else name + mount["name"]
+            )
+            path.mkdir(exist_ok=True)
+            os.chown(path, 0, pod["securityContext"]["fsGroup"])
+            path.chmod(0o2775)
+
+        def mapped(text: str) -> str:
+            text = text.replace("$(SPORE_NODE)", name)
+            return next((f"{to}{text[len(at) :]}" for at, to in paths.items() if f"{text}/".startswith(f"{at}/")), text)
+
+        given = {"SPORE_NODE": name, "SPORE_TOKEN": token}
+        env = {
+            each["name"]: mapped(each["value"]) if "value" in each else given[each["name"]] for each in container["env"]
+        }
+        user = pod["securityContext"]["runAsUser"]
+        reading = "+dac_read_search"  # the checkout and its Python may be in root's home directory
+        command = [
+            *self.network.inside(name if name in HOLDERS else "gpu"),
+            *("unshare", "--pid", "--fork", "--kill-child", "--mount-proc"),
+            *("sh", "-c", 'mount --bind hosts /etc/hosts && exec "$@"', "sh", "setpriv", "--pdeathsig=keep"),
+            *(
+                f"--reuid={user}",
+                f"--regid={user}",
+                "--clear-groups",
+                f"--inh-caps={reading}",
+                f"--ambient-caps={reading}",
+            ),
+            *map(mapped, (*container["command"], *container.get("args", ()))),
+        ]
+        self.running.append(subprocess.Popen(command, env=self.env | env, cwd=self.folder))
+        if probe := container.get("startupProbe"):
+            self.wait_for(probe, env["SPORE_DIR"])
+        return self.running[-1]
+
+    def wait_for(self, probe: Spec, directory: str | Path) -> None:
+        until(Path(directory, "agent.sock").exists)
+        until(lambda: subprocess.call(probe["exec"]["command"], env=self.env | {"SPORE_DIR": str(directory)}) == 0)
+
+    def spore(self, *words: str) -> str:
+        """Run a command for the first holder, as `kubectl exec` would."""
+        env = self.env | {"SPORE_DIR": str(self.folder / "spore-0data/node")}
+        return subprocess.check_output(["spore", *words], env=env, text=True, timeout=60)
+
+    def stop(self, process: subprocess.Popen[bytes]) -> int:
+        os.kill(only_child(process.pid), signal.SIGTERM)
+        return process.wait(90)
+
+
+@pytest.fixture
+def kubelet() -> Iterator[Kubelet]:
+    folder = Path(tempfile.mkdtemp(prefix="spore-pods-"))
+    folder.chmod(0o755)
+    with machines(*HOLDERS, "gpu") as network:
+        made = Kubelet(folder, network)
+        try:
+            yield made
+        finally:
+            for process in made.running:
+                process.kill()
+                process.wait()
+            shutil.rmtree(folder, ignore_errors=True)
+
+
+@pytest.mark.root
+def test_the_holders_form_a_cluster_and_a_deleted_pod_continues_in_the_next(manifests: str, kubelet: Kubelet) -> None:
+    holder, job = pod_of(manifests, "StatefulSet"), pod_of(manifests, "Job")
+    (container,), (sidecar,), (trainer,) = holder["containers"], job["initContainers"], job["containers"]
+    for name in HOLDERS:
+        kubelet.start(name, holder, container)
+    kubelet.wait_for(container["readinessProbe"], kubelet.folder / "spore-0data/node")
+    kubelet.spore("config", "set", "max_disk_usage_percent", "99")  # whatever the state of this machine's disk
+    kubelet.spore("config", "set", "min_free_disk_percent", "1")
+    (kubelet.folder / "secret/token").write_text(kubelet.spore("token", "--uses", "2"))
+    kubelet.wait_for(container["readinessProbe"], kubelet.folder / "spore-1data/node")
+    (guest,) = re.findall(r"(token --guest .*) \|", (CHART / "templates/NOTES.txt").read_text())
+    token = kubelet.spore(*shlex.split(guest))
+    for step in (0, 1):
+        agent = kubelet.start(f"run7-{step}", job, sidecar, token)
+        training = kubelet.start(f"run7-{step}", job, trainer)
+        until((kubelet.folder / f"reports/run-from-{step}").exists)
+        assert (kubelet.stop(training), kubelet.stop(agent)) == (75, 0)
+    assert "spore-1.spore.default.svc:7946" in kubelet.spore("peers", "--json")

@@ -1,0 +1,88 @@
+"""The container image, the Compose file, the SkyPilot task, and the start command for RunPod and Vast.ai."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shlex
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+import yaml
+
+from deploy.bundle import build
+from node.cli.app import spore
+from node.workflows.lifecycle import stop_agent
+from tests.support.agents import GENEROUS_SECONDS, running, tool
+from tests.support.paths import ROOT
+from tests.support.recipes import installed, validator
+
+SPOT = ROOT / "deploy/spot"
+GUIDE = (ROOT / "docs/guides/spot-instances.md").read_text()
+
+
+def run_options(words: list[str]) -> dict[str, object]:
+    """Parse `... spore-spot.sh exec run OPTIONS` as the command line would."""
+    return spore.commands["run"].make_context("run", words[words.index("run") + 1 :]).params
+
+
+def test_the_compose_file_is_valid() -> None:
+    command = [
+        validator("bin/docker-compose"),
+        "-f",
+        SPOT / "compose.yaml",
+        "--profile",
+        "*",
+        "config",
+        "--format=json",
+    ]
+    services = json.loads(subprocess.check_output(command))["services"]
+    assert set(services) == {"trainer", "holder"}
+    assert run_options(services["trainer"]["command"])["name"] == "run7"
+
+
+def test_the_skypilot_task_starts_a_run_and_recovers_after_a_preemption() -> None:
+    from node.workflows.run import EXIT_PREEMPTED
+
+    task = yaml.safe_load((SPOT / "skypilot.yaml").read_text())
+    assert run_options(shlex.split(task["run"]))["name"] == "run7"
+    assert EXIT_PREEMPTED in task["resources"]["job_recovery"]["recover_on_exit_codes"]
+
+
+@pytest.mark.processes
+def test_the_start_command_continues_a_run_on_the_next_rented_machine(tmp_path: Path) -> None:
+    tool("curl")
+    (start,) = re.findall(r"^(bash -c '.*?')\n```", GUIDE, re.MULTILINE | re.DOTALL)
+    (token_command,) = re.findall(r"^spore (token --guest .*run7.*)", GUIDE, re.MULTILINE)
+    start = start.replace("https://example.com", SPOT.as_uri()).replace("/workspace", str(tmp_path))
+    env = installed(tmp_path) | {"SPORE_DIR": str(tmp_path / "node")}
+    with running({"a": {}, "b": {}}) as fleet:
+        env["SPORE_TOKEN"] = fleet.spore("a", *shlex.split(token_command)).stdout.strip()
+        for step, provider in enumerate(({"RUNPOD_POD_ID": "abc"}, {"VAST_CONTAINERLABEL": "C.1"})):
+            with subprocess.Popen(
+                shlex.split(start.replace("\\\n", "")), env=env | provider, cwd=tmp_path
+            ) as container:
+                try:
+                    fleet.until((tmp_path / f"reports/run-from-{step}").exists, "it trains", GENEROUS_SECONDS)
+                finally:
+                    container.terminate()
+                    code = container.wait(GENEROUS_SECONDS)
+                    stop_agent(tmp_path / "node", now=True)
+            assert code == 75
+            for lost in ("node", "outputs"):
+                shutil.rmtree(tmp_path / lost)
+
+
+def test_the_image_is_installed_from_a_bundle_without_a_package_index(tmp_path: Path) -> None:
+    """Runs the Dockerfile's install command locally."""
+    build(ROOT, tmp_path / "dist")
+    (line,) = [each for each in (ROOT / "deploy/spot/Dockerfile").read_text().splitlines() if each.startswith("RUN")]
+    command = line.partition("target=/dist ")[2].replace("/dist/", f"{tmp_path}/dist/")
+    command = command.replace("/opt/spore/", f"{ROOT}/deploy/spot/")
+    env = {**os.environ, "SPORE_PREFIX": str(tmp_path / "prefix"), "PIP_INDEX_URL": "http://127.0.0.1:9/none"}
+    subprocess.run(["sh", "-c", command], env=env, check=True)
+    done = subprocess.run([tmp_path / "prefix/current/bin/spore", "--version"], check=True, capture_output=True)
+    assert done.stdout
