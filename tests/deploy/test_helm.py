@@ -27,7 +27,7 @@ OLDEST = "1.29"
 RUN = {"image": "trainer", "tokenSecret": "run7-token", "resources": {"limits": {"memory": "1Gi"}}}
 VALUES = {
     "image": "spore",
-    "holders": {"count": 2, "env": {"SPORE_MIN_FREE_BYTES": "64 MiB"}},
+    "holders": {"count": 2},
     "sidecar": {"env": {"SPORE_FLUSH_SECONDS": 2}},
     "runs": {"run7": RUN | {"command": ["python", "train.py", 7, "/outputs"]}},
 }

@@ -1,0 +1,51 @@
+"""Mutants of `spore stop`, `restart` and `leave`, and of the alarms for spot nodes."""
+
+from __future__ import annotations
+
+from mutant import Mutant
+
+LIFECYCLE = "Lifecycle"
+REAL_AGENTS = "-x tests/e2e/test_lifecycle.py"
+
+LIFECYCLE_MUTANTS: tuple[Mutant, ...] = (
+    Mutant(
+        LIFECYCLE,
+        "leaves the cluster although some data exists only here",
+        "node/workflows/leaving.py",
+        '        if not verdict["safe"]:',
+        "        if False:",
+        REAL_AGENTS,
+    ),
+    Mutant(
+        LIFECYCLE,
+        "stays drained after it has refused to leave",
+        "node/workflows/leaving.py",
+        '            client.ask("drain", undo=True)',
+        "            pass",
+        REAL_AGENTS,
+    ),
+    Mutant(
+        LIFECYCLE,
+        "reports a stop as safe although the final flush failed",
+        "node/workflows/lifecycle.py",
+        "    if safe and not reasons:",
+        "    if True:",
+        REAL_AGENTS,
+    ),
+    Mutant(
+        LIFECYCLE,
+        "stops an agent that cannot start again",
+        "node/workflows/lifecycle.py",
+        "                load_node(directory)",
+        "                pass",
+        REAL_AGENTS,
+    ),
+    Mutant(
+        LIFECYCLE,
+        "raises no alarm for a spot node that vanished with data at risk",
+        "protocol/gossip/members.py",
+        "        return bool(row.at_risk_count) and not self.has_left(node)",
+        "        return False",
+        "-x tests/protocol/core/test_expected_nodes.py",
+    ),
+)
