@@ -218,7 +218,7 @@ def test_a_reused_pid_is_not_mistaken_for_the_script(machine: Machine) -> None:
 def test_without_a_token_the_script_says_what_to_do(machine: Machine) -> None:
     done = machine.call("run", SPORE_TOKEN="")
     assert done.returncode == 2
-    assert "SPORE_TOKEN is not set; make one with `spore token --ephemeral`" in done.stderr
+    assert "SPORE_TOKEN is not set; make one with `spore token`" in done.stderr
 
 
 def test_spore_is_never_installed_by_name_from_a_public_index(tmp_path: Path) -> None:
