@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import signal
+import subprocess
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -13,8 +14,10 @@ import pytest
 
 from node.demo.local_fleet import LocalFleet
 from node.workflows import background
-from node.workflows.lifecycle import stop_agent
-from tests.support.agents import GENEROUS_SECONDS, durable, one_sentence, running, spore, written
+from node.workflows.lifecycle import restart_agent, stop_agent
+from tests.support.agents import GENEROUS_SECONDS, ROUTING, durable, one_sentence, running, spore, written
+from tests.support.paths import ROOT
+from tests.support.recipes import installed
 
 HOSTS = {"a": {"provider": "one"}, "b": {"provider": "two"}, "c": {"provider": "three"}, "d": {"provider": "four"}}
 
@@ -87,3 +90,18 @@ def test_a_node_is_started_examined_and_taken_out(fleet: LocalFleet, monkeypatch
     unsafe = spore("stop", fleet.nodes["a"].folder)
     assert (unsafe.returncode, "late.pth" in unsafe.stderr) == (1, True), unsafe.stderr
     assert "was not running" in spore("stop", fleet.nodes["a"].folder).stdout
+
+
+def test_restart_and_stop_work_under_the_spot_script(tmp_path: Path) -> None:
+    with LocalFleet(tmp_path / "fleet", {"a": {}}, ROUTING) as fleet:
+        directory = fleet.nodes["a"].folder
+        env = installed(tmp_path) | {"SPORE_DIR": str(directory)}
+        with subprocess.Popen(["sh", ROOT / "deploy/spot/spore-spot.sh", "run"], env=env) as script:
+            try:
+                fleet.until(lambda: background.script_process(directory), "the script runs")
+                first = background.ensure_agent(directory)
+                second = restart_agent(directory)
+                assert (first.child, second.child, first.process == second.process) == (False, False, False)
+                assert (stop_agent(directory).safe, script.wait(GENEROUS_SECONDS)) == (True, 0)
+            finally:
+                script.terminate()

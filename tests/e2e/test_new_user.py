@@ -115,7 +115,6 @@ def add_machines_and_change_a_setting(user: User) -> None:
 
 
 def lose_the_first_issuer(user: User) -> None:
-    user.network.run("a", "ip", "link", "set", "eth0", "down")
     stop_agent(user.directory("a"), now=True)
     shutil.rmtree(user.directory("a"))
     user.sees("b", "c", "d", "home")
