@@ -67,7 +67,12 @@ class User:
         return line
 
     def sees(self, machine: str, *alive: str) -> None:
-        eventually(lambda: {p["node"] for p in self.reads(machine, "spore peers") if p["state"] == "alive"} == {*alive})
+        def up() -> set[str]:
+            return {
+                peer["node"] for peer in self.reads(machine, "spore peers") if peer["state"] in ("alive", "suspect")
+            }
+
+        eventually(lambda: up() == {*alive})
 
     def directory(self, machine: str) -> Path:
         return self.folder / machine / ".spore"

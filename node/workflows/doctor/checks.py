@@ -71,7 +71,7 @@ def _config(found: Examination) -> Iterator[Finding]:
 
 def _certificates(found: Examination) -> Iterator[Finding]:
     if found.cannot_start and found.cannot_start.code is Code.CERTIFICATE_INVALID:
-        yield Finding("problem", str(found.cannot_start), "then run `spore start`")
+        yield Finding("problem", str(found.cannot_start), "`spore start` renews an issuer, or says how to rejoin")
     if rejected := found.status.get("shut_out"):
         message, _, remedy = rejected.partition(". ")
         yield Finding("problem", message, remedy or "see `spore status`")

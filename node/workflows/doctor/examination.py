@@ -26,7 +26,8 @@ from node.ipc.client import Client
 from node.ipc.errors import EXIT_USAGE, CommandError
 from node.pki.admission import explain_handshake_error
 from node.pki.identity import Identity, IdentityError
-from node.pki.load_node import load_node
+from node.pki.issuer_revival import expired_issuer
+from node.pki.load_node import load_node, why_cannot_start
 from node.pki.tls import WEB_ALPN, IdentityContexts
 from node.workflows import systemctl
 from protocol.errors import Code, Reason, reason_of
@@ -75,6 +76,8 @@ def examine(directory: Path) -> Examination:
     found = Examination(directory, inspect_file(directory), time.time(), release_name())
     laptop = os.path.exists(directory / LAPTOP_MARK)
     try:
+        if expired_issuer(directory, found.now) is not None:  # `load_node` would renew its certificate
+            raise IdentityError("expired", why_cannot_start(directory) or "this issuer's certificate has expired")
         found.identity, fleet = load_node(directory)
         guest = found.identity.facts.scope is not None
         found.fleet = on_this_machine(fleet, found.identity.node, os.environ, detect(os.environ), laptop, guest)
