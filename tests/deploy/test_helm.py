@@ -103,25 +103,22 @@ class Kubelet:
         env = {
             each["name"]: mapped(each["value"]) if "value" in each else given[each["name"]] for each in container["env"]
         }
-        user = pod["securityContext"]["runAsUser"]
-        reading = "+dac_read_search"  # the checkout and its Python may be in root's home directory
-        command = [
-            *self.network.inside(name if name in HOLDERS else "gpu"),
-            *("unshare", "--pid", "--fork", "--kill-child", "--mount-proc"),
-            *("sh", "-c", 'mount --bind hosts /etc/hosts && exec "$@"', "sh", "setpriv", "--pdeathsig=keep"),
-            *(
-                f"--reuid={user}",
-                f"--regid={user}",
-                "--clear-groups",
-                f"--inh-caps={reading}",
-                f"--ambient-caps={reading}",
-            ),
-            *map(mapped, (*container["command"], *container.get("args", ()))),
-        ]
+        command = self._container(name, pod["securityContext"]["runAsUser"])
+        command += map(mapped, (*container["command"], *container.get("args", ())))
         self.running.append(subprocess.Popen(command, env=self.env | env, cwd=self.folder))
         if probe := container.get("startupProbe"):
             self.wait_for(probe, env["SPORE_DIR"])
         return self.running[-1]
+
+    def _container(self, name: str, user: int) -> list[str]:
+        reading = "+dac_read_search"  # the checkout and its Python may be in root's home directory
+        return [
+            *self.network.inside(name if name in HOLDERS else "gpu"),
+            *("unshare", "--pid", "--fork", "--kill-child", "--mount-proc"),
+            *("sh", "-c", 'mount --bind hosts /etc/hosts && exec "$@"', "sh", "setpriv", "--pdeathsig=keep"),
+            *(f"--reuid={user}", f"--regid={user}", "--clear-groups"),
+            *(f"--inh-caps={reading}", f"--ambient-caps={reading}"),
+        ]
 
     def wait_for(self, probe: Spec, directory: str | Path) -> None:
         until(Path(directory, "agent.sock").exists)
@@ -130,7 +127,8 @@ class Kubelet:
     def spore(self, *words: str) -> str:
         """Run a command for the first holder, as `kubectl exec` would."""
         env = self.env | {"SPORE_DIR": str(self.folder / "spore-0data/node")}
-        return subprocess.check_output(["spore", *words], env=env, text=True, timeout=60)
+        command = [*self._container(HOLDERS[0], 1000), "spore", *words]
+        return subprocess.check_output(command, env=env, cwd=self.folder, text=True, timeout=60)
 
     def stop(self, process: subprocess.Popen[bytes]) -> int:
         os.kill(only_child(process.pid), signal.SIGTERM)
@@ -164,6 +162,8 @@ def test_the_holders_form_a_cluster_and_a_deleted_pod_continues_in_the_next(mani
     (kubelet.folder / "secret/token").write_text(kubelet.spore("token", "--uses", "2"))
     kubelet.wait_for(container["readinessProbe"], kubelet.folder / "spore-1data/node")
     (guest,) = re.findall(r"(token --guest .*) \|", (CHART / "templates/NOTES.txt").read_text())
+    kubelet.spore("config", "set", "hosts.spore-1.issuer", "true")
+    kubelet.spore("issuer", "spore-1")
     token = kubelet.spore(*shlex.split(guest))
     for step in (0, 1):
         agent = kubelet.start(f"run7-{step}", job, sidecar, token)

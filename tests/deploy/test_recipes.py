@@ -18,15 +18,15 @@ from node.cli.app import spore
 from node.workflows.lifecycle import stop_agent
 from tests.support.agents import GENEROUS_SECONDS, running, tool
 from tests.support.paths import ROOT
-from tests.support.recipes import installed, validator
+from tests.support.recipes import guest_token, installed, validator
 
 SPOT = ROOT / "deploy/spot"
 GUIDE = (ROOT / "docs/guides/spot-instances.md").read_text()
 
 
-def run_options(words: list[str]) -> dict[str, object]:
+def run_options(words: list[str]) -> list[object]:
     """Parse `... spore-spot.sh exec run OPTIONS` as the command line would."""
-    return spore.commands["run"].make_context("run", words[words.index("run") + 1 :]).params
+    return list(spore.commands["run"].make_context("run", words[words.index("run") + 1 :]).params.values())
 
 
 def test_the_compose_file_is_valid() -> None:
@@ -41,14 +41,14 @@ def test_the_compose_file_is_valid() -> None:
     ]
     services = json.loads(subprocess.check_output(command))["services"]
     assert set(services) == {"trainer", "holder"}
-    assert run_options(services["trainer"]["command"])["name"] == "run7"
+    assert "run7" in run_options(services["trainer"]["command"])
 
 
 def test_the_skypilot_task_starts_a_run_and_recovers_after_a_preemption() -> None:
     from node.workflows.run import EXIT_PREEMPTED
 
     task = yaml.safe_load((SPOT / "skypilot.yaml").read_text())
-    assert run_options(shlex.split(task["run"]))["name"] == "run7"
+    assert "run7" in run_options(shlex.split(task["run"]))
     assert EXIT_PREEMPTED in task["resources"]["job_recovery"]["recover_on_exit_codes"]
 
 
@@ -56,11 +56,10 @@ def test_the_skypilot_task_starts_a_run_and_recovers_after_a_preemption() -> Non
 def test_the_start_command_continues_a_run_on_the_next_rented_machine(tmp_path: Path) -> None:
     tool("curl")
     (start,) = re.findall(r"^(bash -c '.*?')\n```", GUIDE, re.MULTILINE | re.DOTALL)
-    (token_command,) = re.findall(r"^spore (token --guest .*run7.*)", GUIDE, re.MULTILINE)
     start = start.replace("https://example.com", SPOT.as_uri()).replace("/workspace", str(tmp_path))
     env = installed(tmp_path) | {"SPORE_DIR": str(tmp_path / "node")}
     with running({"a": {}, "b": {}}) as fleet:
-        env["SPORE_TOKEN"] = fleet.spore("a", *shlex.split(token_command)).stdout.strip()
+        env["SPORE_TOKEN"] = guest_token(fleet, GUIDE)
         for step, provider in enumerate(({"RUNPOD_POD_ID": "abc"}, {"VAST_CONTAINERLABEL": "C.1"})):
             with subprocess.Popen(
                 shlex.split(start.replace("\\\n", "")), env=env | provider, cwd=tmp_path

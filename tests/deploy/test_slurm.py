@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
-import shlex
 import shutil
 import subprocess
 from collections.abc import Callable, Iterator
@@ -16,7 +14,7 @@ from node.demo.local_fleet import LocalFleet, LocalFleetError
 from tests.support.agents import GENEROUS_SECONDS, ROUTING, started, tool
 from tests.support.netns import Machines, machines
 from tests.support.paths import ROOT
-from tests.support.recipes import installed
+from tests.support.recipes import guest_token, installed
 
 pytestmark = pytest.mark.root
 SCRIPT = ROOT / "deploy/spot/slurm.sbatch"
@@ -52,9 +50,22 @@ class Slurm:
         (folder / "slurm.conf").write_text(CONFIGURATION.format(folder=folder, first=os.getpid() * 10))
         self.env = installed(folder) | {"SLURM_CONF": str(folder / "slurm.conf"), "SPORE_FLUSH_SECONDS": "8"}
         start = f"hostname localhost; {tool('slurmctld')} -D & {tool('slurmd')} -D -N localhost & wait"
-        isolated = ["unshare", "--uts", "--pid", "--fork", "--kill-child", "--mount-proc", "sh", "-c", start]
+        network = f"--net=/run/netns/{machine.inside('m')[-1]}"  # `ip netns exec` would hide the cgroups from slurmd
+        isolated = [
+            "nsenter",
+            network,
+            "unshare",
+            "--uts",
+            "--pid",
+            "--fork",
+            "--kill-child",
+            "--mount-proc",
+            "sh",
+            "-c",
+            start,
+        ]
         with (folder / "slurm.out").open("w") as log:
-            self.daemons = subprocess.Popen([*machine.inside("m"), *isolated], env=self.env, stdout=log, stderr=log)
+            self.daemons = subprocess.Popen(isolated, env=self.env, stdout=log, stderr=log)
 
     def call(self, *words: str, **env: str) -> str:
         command = [*self.machine.inside("m"), *words]
@@ -97,8 +108,7 @@ def slurm(tmp_path: Path) -> Iterator[Slurm]:
 
 
 def test_jobs_share_a_node_and_continue_after_a_requeue_or_a_cancellation(slurm: Slurm, tmp_path: Path) -> None:
-    (token_command,) = re.findall(r"# spore (token .*)", SCRIPT.read_text())
-    token = slurm.fleet.spore("a", *shlex.split(token_command)).stdout.strip()
+    token = guest_token(slurm.fleet, SCRIPT.read_text())
     requeued, cancelled, rejected = (slurm.submit(SPORE_TOKEN=each) for each in (token, token, "spore1-wrong"))
     slurm.trains(requeued, 0)
     slurm.trains(cancelled, 0)

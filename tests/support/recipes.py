@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import os
+import re
+import shlex
 import sys
 from pathlib import Path
 
 import pytest
 
-from node.demo.local_fleet import FOREIGN
+from node.demo.local_fleet import FOREIGN, LocalFleet
 from tests.support.paths import ROOT
 
 TOOLS = ROOT / ".venv/recipes"  # from tests/setup/system.sh
@@ -47,6 +49,12 @@ def installed(folder: Path) -> dict[str, str]:
         "SPORE_PREFIX": str(folder / "prefix"),
         "REPORTS": str(folder / "reports"),
     }
+
+
+def guest_token(fleet: LocalFleet, recipe: str) -> str:
+    """Run a recipe's first `spore token --guest` on node `a`. It fails until `a` has learned its peers' features."""
+    words = shlex.split(re.findall(r"spore (token --guest .*)", recipe)[0])
+    return str(fleet.until(lambda: fleet.spore("a", *words, check=False).stdout.strip(), "a guest token is issued"))
 
 
 def validator(name: str) -> Path:
