@@ -40,11 +40,10 @@ exit_code_of() {
     while kill -0 "$1" 2>/dev/null; do wait "$1" || true; done
     wait "$1"
 }
-export -f train exit_code_of
 
 [ -O "$work" ] || mkdir -m 700 "$work"
 requeue='' code=0
-spore run --name "$RUN" --dir "$OUTPUTS" -- bash -c train &
+spore run --name "$RUN" --dir "$OUTPUTS" -- bash -c "$(declare -f train exit_code_of); train" &
 run=$!
 trap 'requeue=1; kill -TERM "$run" 2>/dev/null || true' USR1
 # SIGTERM comes from scancel, the time limit or a preemption. Slurm itself requeues a preempted job.

@@ -54,7 +54,7 @@ def installed(folder: Path) -> dict[str, str]:
 def guest_token(fleet: LocalFleet, recipe: str) -> str:
     """Run a recipe's first `spore token --guest` on node `a`. It fails until `a` has learned its peers' features."""
     words = shlex.split(re.findall(r"spore (token --guest .*)", recipe)[0])
-    return str(fleet.until(lambda: fleet.spore("a", *words, check=False).stdout.strip(), "a guest token is issued"))
+    return str(fleet.until(lambda: fleet.spore("a", *words, check=False).stdout, "a guest token is issued")).strip()
 
 
 def validator(name: str) -> Path:
