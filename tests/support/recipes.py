@@ -52,9 +52,9 @@ def installed(folder: Path) -> dict[str, str]:
 
 
 def guest_token(fleet: LocalFleet, recipe: str) -> str:
-    """Run a recipe's first `spore token --guest` on node `a`. It fails until `a` has learned its peers' features."""
+    """Run a recipe's first `spore token --guest` on node `a`."""
     words = shlex.split(re.findall(r"spore (token --guest .*)", recipe)[0])
-    return str(fleet.until(lambda: fleet.spore("a", *words, check=False).stdout, "a guest token is issued")).strip()
+    return fleet.spore("a", *words).stdout.strip()
 
 
 def validator(name: str) -> Path:
