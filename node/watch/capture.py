@@ -22,7 +22,7 @@ from node.ingest.sqlite.snapshot import TICK_NS, SnapshotError, snapshot_databas
 from node.ingest.stability import is_database
 from node.watch import content
 from node.watch.access import FILE_FLAGS, Access
-from node.watch.checkpoints import FILE_ENDINGS, file_damage, is_log
+from node.watch.checkpoints import FILE_ENDINGS, file_damage, is_log, step_of
 from node.watch.content import Content
 from node.watch.parts import Parts
 from node.watch.scan import stamp_of
@@ -42,6 +42,7 @@ BYTES_PER_SECOND = 10_000_000  # the average rate at which one open file or live
 LIVE_SECONDS = 600.0  # such a file is polled until it has not changed for this long
 LINE_BYTES_MAX = 1 << 20
 ROW_ENDINGS = (".jsonl", ".csv", ".tsv")  # a partial last line would corrupt the row that a resumed run appends
+TORCH_ENDINGS = (".ckpt", ".pt", ".pth")  # `torch.save` overwrites a file in place
 INODES_MAX = 10_000  # large files whose inode is remembered
 
 OPEN = Reason(Code.FILE_IN_USE, "is open for writing")
@@ -201,7 +202,8 @@ class Capture:
         if end <= PACKED_BYTES_MAX or ranges != [(0, status.st_size)] or may_grow:
             return content.store(self._parts, fd, path, status.st_mode, ranges, end)
         # A hard link does not protect a file from a program that rewrites it in place.
-        in_place = old is not None and self._inodes.get(path, status.st_ino) == status.st_ino
+        is_likely = old is not None or (path.endswith(TORCH_ENDINGS) and step_of(path) is None)
+        in_place = is_likely and self._inodes.get(path, status.st_ino) == status.st_ino
         self._inodes[path] = status.st_ino
         copy_max_bytes = end if in_place else self.settings.copy_max_bytes
         number, text = self._parts.file(fd, Path(self._access.root, path), status, copy_max_bytes)

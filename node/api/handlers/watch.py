@@ -140,8 +140,8 @@ class WatchHandler:
             if (left := until - agent.loop.time()) <= 0:
                 return index, self._why_not_durable(index)
             began = agent.loop.time()
-            with suppress(StreamError):
-                await wait_for_copies(agent, index, 0, min(left, POLL_SECONDS))
+            with suppress(StreamError, TimeoutError):  # the core checks its own deadlines only once per second
+                await asyncio.wait_for(wait_for_copies(agent, index), min(left, POLL_SECONDS))
                 if self._is_durable(index):
                     continue
             await asyncio.sleep(min(left, POLL_SECONDS) - (agent.loop.time() - began))

@@ -205,8 +205,9 @@ def test_a_checkpoint_that_is_rewritten_in_place_keeps_its_whole_version(watched
     watched.restore(tmp_path / "back")
     assert contents(tmp_path / "back") == whole
     write(watched.top / "last.safetensors", safetensors(os.urandom(LARGE)))
+    write(watched.top / "best.pt", bytes(LARGE + 1))
     watched.snapshot()
-    assert all(isinstance(part.source, PrivateCopy) for part in watched.added if part.size > LARGE)
+    assert [type(part.source) for part in watched.added if part.size > LARGE] == [PrivateCopy] * 2
 
 
 def test_a_checkpoint_that_changes_while_it_is_read_stays_out(
