@@ -21,8 +21,8 @@ def _signal_name(_context: click.Context, _option: click.Parameter, text: str) -
 
 
 @command(
-    "spore run --name run7 --dir outputs -- python train.py",
-    "spore run --name run7 --dir outputs --to s3://bucket/runs -- torchrun train.py",
+    "spore run --name run7 --dir outputs -- python -m train",
+    "spore run --name run7 --dir outputs --to s3://bucket/runs -- ./train.sh",
 )
 @click.argument("words", metavar="-- COMMAND...", nargs=-1, required=True, type=click.UNPROCESSED)
 @click.option("--name", "run_name", metavar="NAME", required=True, help="The run's name, the same on every machine.")

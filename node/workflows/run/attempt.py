@@ -97,8 +97,10 @@ class _Attempt:
         self._find_agent()
         resumption = Resumption(self._directory, self._name, self._folder, options.wait_seconds, options.force, say)
         known = resumption.state()
-        if (self._bucket.state if self._bucket else known["state"]) == runs.FINISHED and not options.again:
-            say(f"{self._name} has finished; `spore restore {self._name}` fetches its files, and --again reruns it")
+        state = self._bucket.state if self._bucket else known["state"]
+        if state == runs.FINISHED and not options.again and (self._bucket or resumption.exists()):
+            fetch = "" if self._bucket else f"`spore restore {self._name}` fetches its files, and "
+            say(f"{self._name} has finished; {fetch}--again runs the command again")
             return 0
         lease = self._acquire()
         if lease.notice is None:

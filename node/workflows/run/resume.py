@@ -83,6 +83,10 @@ class Resumption:
         self._tell_set_aside(set_aside_torn(self.folder))
         return False
 
+    def exists(self) -> bool:
+        """Whether the run has snapshots. After `spore rm` it has none, and its name is free again."""
+        return bool(self._snapshots())
+
     def _has(self, checkpoint: str) -> bool:
         return any(found.whole and found.path == checkpoint for found in checkpoints_in(self.folder))
 
