@@ -25,7 +25,7 @@ ANSWER_SECONDS = 60.0  # an agent that listens and does not answer for this long
 PEERS_SECONDS = 5.0  # to wait for the first peer; without a network the command continues anyway
 POLL_SECONDS = 0.05
 LOG, PROCESS = "agent.log", "agent.pid"
-SCRIPT_LOG, SCRIPT_PROCESS = "spot.log", "spot.pid"  # of deploy/spot/spore-spot.sh
+SCRIPT_LOG, SCRIPT_PROCESS = "spot.log", "spot.pid"  # written by deploy/spot/spore-spot.sh
 LOG_BYTES_MAX = 16 << 20  # a larger log becomes agent.log.1 at the next start
 ERROR_BYTES = 4096  # enough for the last line of the log
 # The agent needs no token, and must not report to the service manager of the command that starts it.
@@ -37,8 +37,8 @@ class RunningAgent:
     """An agent that answers on its socket."""
 
     process: int  # 0 if it runs in another PID namespace, such as a sidecar's
-    started: bool  # by this call
-    child: bool  # of this process; false if it was running already, or if systemd started it
+    started: bool  # whether this call started it
+    child: bool  # whether it is a child of this process, and so neither found nor started by systemd
 
 
 def ensure_agent(

@@ -1,4 +1,4 @@
-"""What the tests of the deployment recipes share: a small trainer, an installed `spore`, and the validators."""
+"""Helpers for the tests of the deployment recipes: a small trainer, an installed `spore`, and the validators."""
 
 from __future__ import annotations
 
