@@ -33,6 +33,7 @@ from enrollment import ENROLLMENT_MUTANTS
 from features import FEATURE_MUTANTS
 from gossip import GOSSIP_MUTANTS
 from guests import GUEST_MUTANTS
+from lifecycle import LIFECYCLE_MUTANTS
 from mirrors import MIRROR_MUTANTS
 from mutant import Mutant
 from names import NAME_MUTANTS
@@ -50,6 +51,7 @@ from watches import WATCH_MUTANTS
 ALL = (
     *DATA_LOSS_MUTANTS,
     *CORRUPTION_MUTANTS,
+    *LIFECYCLE_MUTANTS,
     *RESOURCE_MUTANTS,
     *GOSSIP_MUTANTS,
     *FEATURE_MUTANTS,
