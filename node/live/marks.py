@@ -6,7 +6,7 @@ from protocol.composites import is_index
 from protocol.values import Record, number_in, text_in
 
 CONTENT = "pages"  # "sqlite" or "log"
-BYTES = "bytes"  # the size of the assembled file
+BYTES = "size"  # the size of the assembled file
 MODE = "mode"  # its permission bits
 STORE = "store"  # the beginning of the writer's store id, which tells a replacement machine from its predecessor
 LARGE_MARK = ("large", 1)  # the file has no whole versions, so its holders assemble it
