@@ -118,6 +118,7 @@ class NodeCore:
         self.acceptance.spare = self.releases.on_spare
         self.removed_nodes = RemovedNodes(ctx, self.members)
         self.capabilities = Capabilities(ctx, self.members)
+        self.members.lacks_streams = self.capabilities.lacks_streams
         self.drain = NodeDrain(ctx, self.members, self.backlog, self._stop_accepting, self._enqueue)
         self.repair = Repair(ctx, self.members, self.backlog, self.policy, self._can_send, self._enqueue)
         self.root_peers = SharedRootPeers(ctx, self.members, self.policy, random)
@@ -423,6 +424,8 @@ class NodeCore:
         """Apply a control record: a node's removal or return, or a pin or broadcast, which starts a fetch."""
         if self.removed_nodes.on_record(record):
             self.sweep.hurry(self.ctx.now_ms)  # a removed node's copies stop counting, so repair begins
+            self._replan()
+        if (node := self.capabilities.described_by(record)) and self.members.on_features(node):
             self._replan()
         if correction := self.capabilities.on_record(record):
             self.acceptance.declare(correction)

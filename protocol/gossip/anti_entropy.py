@@ -17,6 +17,9 @@ would send it the rest of the backlog again.
 
 If one side rejects a row, for example by a retention rule that the other does not apply yet, the row would differ
 forever. Repeated exchanges of a row therefore back off, and are logged after minutes, which no slow peer needs.
+
+An older release keeps the retired records of streams, so its manifest differs more and more. Comparisons with it are
+therefore spaced out in proportion to its surplus rows. New rows still reach it at once as rumors.
 """
 
 from __future__ import annotations
@@ -25,6 +28,7 @@ from collections.abc import Iterable
 from random import Random
 
 from protocol import messages as m
+from protocol.composites import RETIRED
 from protocol.context import Context
 from protocol.effects import ComparePrints, StreamPrints, StreamRows
 from protocol.gossip.members import Membership
@@ -42,6 +46,8 @@ RETRY_FACTOR = 4  # 2 s, 8, 32, 128, 512: five exchanges in eleven minutes
 POISON_TRIES = 4  # unsuccessful exchanges of a row before a warning is logged
 BACKLOG_GAP_MS = 5_000  # the longest wait for the next page of a backlog from a busy peer
 CATCH_UP_MS = 2_000  # after `catch_up`, differences are exchanged at once, even if rows may be in flight
+REST_MS_PER_ROW, REST_MS_MAX = 200, 3_600_000  # between comparisons with a peer that keeps retired records: 1 KB/s
+ROUNDS_MS = 3_000  # for the rounds of one such comparison
 TRIED_MAX = 100_000  # fingerprints with a backoff; above this, all backoffs are reset
 
 
@@ -61,6 +67,7 @@ class AntiEntropy:
         self._backlog_ms = -BACKLOG_GAP_MS  # when a backlog was requested or last brought new rows
         self.larger_peers: set[NodeId] = set()  # they had 20 times our rows, so no backlog is forwarded to them
         self._hurry_until_ms = 0
+        self._rests: dict[NodeId, tuple[int, int]] = {}  # by older peer: when the last comparison began, and the pause
         self._met_ms: dict[NodeId, int] = {}  # when a session began with different rows, until they first agree
         self._level_ms: dict[NodeId, int] = {}  # we have all the rows that the peer had at this time
         self._awaited: dict[NodeId, tuple[int, frozenset[int]]] = {}  # when a peer had these rows, which we lacked
@@ -98,7 +105,8 @@ class AntiEntropy:
         now, before = self.ctx.now_ms, self._awaited.pop(peer, None)
         if now >= self._hurry_until_ms:
             return
-        lacking = frozenset(each for each in fingerprints if self._tried.get((peer, each), (0, 0))[0] <= POISON_TRIES)
+        tries_max = 1 if self._keeps_retired(peer) else POISON_TRIES
+        lacking = frozenset(each for each in fingerprints if self._tried.get((peer, each), (0, 0))[0] <= tries_max)
         if not lacking:
             self._level_ms[peer] = now
         elif before is not None and not lacking.isdisjoint(before[1]):
@@ -108,11 +116,29 @@ class AntiEntropy:
             if before is not None:
                 self._level_ms[peer] = before[0]
 
+    def _keeps_retired(self, peer: NodeId) -> bool:
+        return self.members.lacks_streams(peer) and bool(self.ctx.catalog.below(RETIRED, 1))
+
+    def _is_resting(self, peer: NodeId, surplus_rows: int | None = None) -> bool:
+        """Whether to skip a comparison with a peer that keeps retired records. If not, one counts as begun."""
+        if not self._keeps_retired(peer):
+            self._rests.pop(peer, None)
+            return False
+        now = self.ctx.now_ms
+        began_ms, rest_ms = self._rests.get(peer, (now, 0))
+        if surplus_rows is not None:
+            rest_ms = min(REST_MS_MAX, max(0, surplus_rows) * REST_MS_PER_ROW)
+        if now >= began_ms + ROUNDS_MS + rest_ms:
+            began_ms = now
+        self._rests[peer] = began_ms, rest_ms
+        return now >= max(began_ms + ROUNDS_MS, self._hurry_until_ms)
+
     def session_up(self, peer: NodeId, fold: tuple[int, int]) -> None:
         """Compare metadata with a new peer. A nearly empty node requests all rows; otherwise the smaller id begins."""
         own = self.ctx.catalog.sketch().fold()
         self._sent_cells_to.discard(peer)
-        if own[0] * NEARLY_NONE < fold[0]:
+        self._rests.pop(peer, None)
+        if own[0] * NEARLY_NONE < fold[0] and not self._keeps_retired(peer):
             self.larger_peers.add(peer)
         if fold == own:
             self._agree(peer)
@@ -143,13 +169,18 @@ class AntiEntropy:
             self._due_ms = now + int(self.ctx.routing.gossip_interval_seconds * 1000)
             peers.append(self.random.choice(sorted(self.members.sessions)))
         for peer in dict.fromkeys(peers):
-            self._send_cells(peer, PREFIX_CELLS)
+            if not self._is_resting(peer):
+                self._send_cells(peer, PREFIX_CELLS)
 
     def on_cells(self, peer: NodeId, message: m.CellsMessage) -> None:
         """Decode a peer's sketch, then exchange the differing rows or start a larger round."""
         own, theirs = self.ctx.catalog.sketch(), message.cells
         if theirs.fold == own.fold():
             self._agree(peer)
+            return
+        if self._keeps_retired(peer):
+            self.larger_peers.discard(peer)
+        if self._is_resting(peer, theirs.fold[0] - own.fold()[0]):
             return
         if self._handle_newcomer(peer, own.fold()[0], theirs.fold[0]) or self._still_settling(peer):
             return
@@ -196,7 +227,7 @@ class AntiEntropy:
         """If either node has almost no rows, have that node request all rows from one peer. Returns whether handled."""
         if self.is_receiving_backlog():
             return False
-        if ours * NEARLY_NONE < theirs:
+        if ours * NEARLY_NONE < theirs and not self._keeps_retired(peer):
             if not self.tables.read(peer, ours, theirs, theirs - ours):
                 self.ctx.send(peer, m.Lacking(()))
                 self.on_backlog_page()
@@ -208,7 +239,8 @@ class AntiEntropy:
 
     def on_cells_wanted(self, peer: NodeId, message: m.CellsWanted) -> None:
         """Send a peer a longer sketch, again from cell 0, because our rows may have changed since the last one."""
-        self._send_cells(peer, message.count)
+        if not self._is_resting(peer):
+            self._send_cells(peer, message.count)
 
     def on_lacking(self, peer: NodeId, message: m.Lacking) -> None:
         """Send the rows with the requested fingerprints, or all rows if none is named."""
@@ -254,7 +286,7 @@ class AntiEntropy:
                 wait_ms = min(RETRY_MS_MAX, RETRY_MS_MIN * RETRY_FACTOR**tries)
                 self._tried[peer, fingerprint] = (tries + 1, now + wait_ms)
                 poison += tries == POISON_TRIES
-        if poison:
+        if poison and not self._keeps_retired(peer):
             why = f"{poison} rows still differ at {peer}: check that it has the same hosts file"
             self.ctx.report("warning", "row_not_taken", why)
         return tuple(fresh)

@@ -76,6 +76,17 @@ class Capabilities:
         record = self.ctx.current(folders_name(node))
         return tuple(text_in(record.meta, "features").split()) if record else ()
 
+    def lacks_streams(self, node: NodeId) -> bool:
+        """Whether a record says that a peer runs a release without streams. Unlike in `lacking`, unknown means no."""
+        if node == self.ctx.node or STREAMS in self.features_of(node):
+            return False
+        return any(self.ctx.current(name) is not None for name in (folders_name(node), older_name(node)))
+
+    def described_by(self, record: Record) -> NodeId:
+        """Return the node whose features a record is about, or ""."""
+        node = record.name.rpartition("/")[2]
+        return node if record.name in (folders_name(node), older_name(node)) else ""
+
     def lacking(self, feature: str) -> list[NodeId]:
         """Return the other members that are not known to have a feature: listed hosts, and nodes that are around."""
         members, listed = self.members, self.ctx.fleet.hosts

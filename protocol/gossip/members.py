@@ -9,7 +9,7 @@ Guests have member rows, but are not in `peers`, `sessions` or `alive`, so nothi
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, replace
 from itertools import chain
 from random import Random
@@ -89,7 +89,8 @@ class Membership:
         self._differing_ms = 0  # since when our advertised row has been outdated; 0 if it is current
         self._rows: dict[NodeId, Member] = {}
         self._unlisted: dict[NodeId, str] = {}  # members that the hosts file does not name, with their domains
-        self._tables: dict[str, CandidateTable] = {}  # by kind
+        self.lacks_streams: Callable[[NodeId], bool] = lambda node: False  # the core wires this to `Capabilities`
+        self._tables: dict[tuple[str, bool], CandidateTable] = {}  # by kind
         self._changed_stores: dict[StoreId, None] = {}  # stores whose nodes changed since the tables were built
         self._restricted_kinds: frozenset[str] = frozenset()  # kinds that some host does not receive
         self._stores: frozenset[StoreId] | None = None  # the working stores of live nodes
@@ -201,20 +202,30 @@ class Membership:
 
     # --- queries ---
 
-    def candidates(self, but: StoreId, kind: str = "") -> PlacementCandidates:
+    def candidates(self, but: StoreId, kind: str = "", parts: bool = False) -> PlacementCandidates:
         """Return the stores that may hold a kind now, including ours, except the store `but` (the origin's).
 
         All nodes that see the same members get the same result. An exclusion in the hosts file applies at once, and one
-        in a member's row applies when that row arrives.
+        in a member's row applies when that row arrives. For the `parts` of streams, older releases are left out.
         """
         if self._changed_stores:
             self._refresh_candidates()
-        restricted = kind if kind in self._restricted_kinds else ""
+        restricted = (kind if kind in self._restricted_kinds else "", parts)
         if restricted not in self._tables:
             self._tables[restricted] = self._candidate_table([*self.alive.values(), self.own], restricted)
         return self._tables[restricted].without(but)
 
-    def _candidate_table(self, rows: Iterable[Member], kind: str) -> CandidateTable:
+    def on_features(self, node: NodeId) -> bool:
+        """Note that a node's features may have changed. Returns whether the placement of any part depends on them."""
+        row = self.alive.get(node)
+        if row is None or not any(parts for _, parts in self._tables):
+            return False
+        self._changed_stores[row.store] = None
+        return True
+
+    def _candidate_table(self, rows: Iterable[Member], use: tuple[str, bool]) -> CandidateTable:
+        kind, parts = use
+        rows = [row for row in rows if not self.lacks_streams(row.node)] if parts else rows
         fleet, guest = self.ctx.fleet, self.ctx.node if self.ctx.scope else ""
         return candidate_table(rows, lambda node: node != guest and fleet.receives(node, kind))
 

@@ -212,7 +212,7 @@ class ReplicationBacklog:
 
     def candidates_of(self, record: Record) -> PlacementCandidates:
         """Return the stores whose receipts count for a record: all eligible ones except the origin's."""
-        return self.members.candidates(self.origin_store(record), record.kind)
+        return self.members.candidates(self.origin_store(record), record.kind, is_composite(record.name))
 
     def own_bytes(self) -> int:
         """Return the total size of the artifacts accepted here that have no remote copy."""
