@@ -1,6 +1,8 @@
 """Every command shows a watched directory as one artifact, and never its parts."""
 
 import os
+import sqlite3
+from contextlib import ExitStack, closing
 from pathlib import Path
 
 from tests.support.agents import GENEROUS_SECONDS, running
@@ -61,3 +63,31 @@ def test_a_watched_directory_is_one_artifact_in_every_command(tmp_path, monkeypa
         printed("rm", NAME, "--yes")
         fleet.until(lambda: not fleet.rows("a", "ls") + fleet.rows("b", "ls"), "it is deleted", GENEROUS_SECONDS)
         assert {path.name for path in project.iterdir()} == set(files)
+
+
+def test_a_live_database_and_a_log_in_a_users_kind_are_listed_once_and_can_be_undeleted(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    hosts = {"a": {"provider": "one"}, "b": {"provider": "two"}}
+    with running(hosts, {"kinds": {"out": {"paths": ["out/**"]}}}) as fleet:
+        monkeypatch.setenv("SPORE_DIR", str(fleet.nodes["a"].folder))
+        folder = fleet.nodes["a"].root / "out"
+        folder.mkdir()
+        names = ["out/out/large.db", "out/out/small.db", "out/out/train.log"]
+        with ExitStack() as stack:
+            print("step 1", file=stack.enter_context((folder / "train.log").open("w")), flush=True)
+            for name, size in (("large.db", 9 << 20), ("small.db", 100)):
+                database = stack.enter_context(closing(sqlite3.connect(folder / name)))
+                database.executescript(f"pragma journal_mode=wal; create table t as select randomblob({size}) as x")
+            for name in names:
+                printed("wait", folder / Path(name).name, "--copies", "1", "--timeout", GENEROUS_SECONDS)
+            rows = sorted(printed("ls"), key=lambda row: row["name"])
+            assert [row["name"] for row in rows] == names == [row["name"] for row in fleet.ask("a", "browse")]
+            assert rows[0]["size"] == printed("get", "large.db")["size"] == Path("large.db").stat().st_size
+            assert (rows[0]["stream"], printed("where", names[0])["durable"]) == (True, True)
+            assert printed("get", "--newest", "out/out/*", "-o", "newest")["name"] in names[:2]
+        (folder / "large.db").unlink()
+        fleet.until((fleet.nodes["b"].root / "out/large.db").exists, "b has the file", GENEROUS_SECONDS)
+        printed("rm", names[0])
+        fleet.until(lambda: not fleet.rows("b", "ls", glob=names[0]), "it is deleted", GENEROUS_SECONDS)
+        fleet.until(lambda: printed("undelete", "--list", names[0]), "it is in the trash", 20)
+        assert printed("undelete", names[0])[0]["restored_as"] == names[0]
