@@ -31,7 +31,7 @@ def part(number, content, stream=RUN, origin="beta"):
 
 
 def index(number, content, needs, stream=RUN):
-    meta = (("bytes", 777), ("needs", needs))
+    meta = (("needs", needs), ("size", 777))
     return record(index_name(stream, Position(EPOCH, number)), content, at_ms=NOW + number, meta=meta)
 
 
