@@ -15,7 +15,7 @@ from storage.snapshots.packs import FAN_IN, PACKED_BYTES_MAX
 
 BLOCK_BYTES = 1 << 20
 HOLE_BYTES_MIN = 4096  # one block of most file systems
-RANGES_MAX = 4096  # of data in a sparse file, which keeps its row below 200 KiB; the smallest holes are filled
+RANGES_MAX = 4096  # data ranges per sparse file, so that its row stays below 200 KiB; the smallest holes are filled
 APPENDS_MAX = 32  # extents of a file that grows, before the last ones are merged
 
 Range = tuple[int, int]  # the start and the end

@@ -59,7 +59,7 @@ class Scanner:
 
     def __init__(self, access: Access, listing: Listing, own: Collection[str], entering: Callable[[str], None]) -> None:
         self._access, self._listing, self._own, self._entering = access, listing, own, entering
-        self._scopes: dict[str, Scope] = {}  # of each directory, at its last scan
+        self._scopes: dict[str, Scope] = {}  # each directory's scope at its last scan
         self._applied: dict[str, Scope] = {}  # the scope that a directory's listed files are known to pass
         self.secrets: set[str] = set()
 

@@ -30,7 +30,7 @@ from storage.snapshots.packs import to_rewrite
 UPDATE_SECONDS = 10.0  # then the files read so far become a snapshot, so that a large first scan protects them early
 ROTATION_SECONDS = 5.0  # a trainer that deletes its checkpoint first starts the next one within this time
 CHECKPOINTS_MAX = 256  # named in the index, which is rewritten for every snapshot; older ones are protected as well
-REWRITE_BYTES, URGENT_REWRITE_BYTES = 64 << 20, 1 << 20  # of packs per update: under a second, or 10 ms
+REWRITE_BYTES, URGENT_REWRITE_BYTES = 64 << 20, 1 << 20  # packs rewritten per update: under a second, or 10 ms
 LINKS_MAX = 100  # named to the user
 
 QUEUED = Reason(Code.QUEUED, "waits for the next snapshot")

@@ -19,7 +19,7 @@ from node.ipc.errors import CommandError
 from node.workflows.restore import Restored, restore
 from protocol.errors import Code
 from protocol.replication.withdrawals import HEARD_MS
-from tests.support.agents import GENEROUS_SECONDS, HOSTS, logged, running, started, stopped
+from tests.support.agents import GENEROUS_SECONDS, HOSTS, logged, running, started
 from tests.support.trees import contents, save_checkpoint, write
 
 pytestmark = pytest.mark.system
@@ -91,10 +91,14 @@ def test_a_project_moves_to_another_machine_and_continues(tmp_path: Path) -> Non
         shutil.rmtree(torn)
         assert fleet.ask("a", "safe", deadline_seconds=GENEROUS_SECONDS)["safe"]
 
-        # The origin has deleted its copies, so only the audit shows that the holders are gone.
+        # The origin has deleted its copies, so only the audit shows that the holders lost theirs. It sends them again.
         fleet.until(lambda: stored_bytes(fleet, "a") < LARGE, "a keeps no second copy", GENEROUS_SECONDS)
-        with stopped(fleet, "b", "c"):
-            assert not fleet.ask("a", "safe", deadline_seconds=1)["safe"]
+        for node in "bc":
+            for path in fleet.nodes[node].root.glob(".spore/versions/*"):
+                if path.stat().st_size > LARGE:
+                    path.unlink()
+        fleet.until(lambda: fleet.ask("a", "safe", deadline_seconds=2)["safe"], "a is safe again", GENEROUS_SECONDS)
+        assert min(stored_bytes(fleet, node) for node in "bc") > 2 * LARGE
 
         # The watch survives a restart, and the final flush takes the last write.
         fleet.kill("a")
