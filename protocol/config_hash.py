@@ -30,6 +30,8 @@ _LATER_OF_HOSTS: Mapping[str, object] = {"egress_price": None}
 _LATER_OF_STORAGES: Mapping[str, object] = {
     "kinds": (),
     **dict.fromkeys(("folder", "link", "endpoint", "region", "profile", "provider"), ""),
+    **dict.fromkeys(("addressing", "storage_class", "encryption", "kms_key"), ""),
+    "requester_pays": False,
 }
 
 

@@ -91,6 +91,11 @@ class ExternalStorage:
     region: str = ""
     profile: str = ""
     provider: str = ""
+    addressing: str = ""
+    storage_class: str = ""
+    encryption: str = ""
+    kms_key: str = ""
+    requester_pays: bool = False
 
     @property
     def url(self) -> str:

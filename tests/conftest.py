@@ -16,6 +16,16 @@ from tests.support.paths import ROOT
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
+# The clouds' libraries query metadata addresses by default. No test and no process that a test starts may do that.
+os.environ.update(
+    AWS_EC2_METADATA_DISABLED="true",
+    NO_GCE_CHECK="true",
+    GCE_METADATA_HOST="127.0.0.1:0",  # no server can have port 0
+    GCE_METADATA_IP="127.0.0.1:0",
+    AZURE_TOKEN_CREDENTIALS="EnvironmentCredential",
+    AZURE_POD_IDENTITY_AUTHORITY_HOST="http://127.0.0.1:0",
+)
+
 LocalFleet.popen = forkserver.popen
 LONGEST = "test_a_thousand_nodes_agree"
 

@@ -96,6 +96,15 @@ class ExternalSettings(Section):
     region: Label = _setting("name", "the bucket's region")
     profile: Text = _setting("name", "the profile in `~/.aws` to take credentials from")
     provider: Label = _setting("name", "the provider, for egress prices; without `endpoint` it is aws, gcp or azure")
+    addressing: Annotated[str | None, _choice("path", "virtual")] = _setting(
+        "path, virtual", "whether the bucket's name is in the path or in the host name of an S3 `endpoint`"
+    )
+    storage_class: Text = _setting("name", "the storage class of new objects, such as `STANDARD_IA`")
+    encryption: Annotated[str | None, _choice("aes256", "aws:kms")] = _setting(
+        "aes256, aws:kms", "the server-side encryption of new S3 objects"
+    )
+    kms_key: Text = _setting("ID", "the KMS key that encrypts new S3 or GCS objects")
+    requester_pays: Flag = _setting("true, false", "accept the charges of a requester-pays bucket")
 
     @model_validator(mode="before")
     @classmethod
