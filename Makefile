@@ -19,7 +19,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: help demo demo-conda test test-fast test-system requirements lint lint-deploy types bench bench-targets \
 	bench-swarm bench-peers bench-budgets bench-buckets bench-mirrors bench-watch mutants soak nightly bundle fleet-test \
-	fleet-test-short clean
+	fleet-test-short bench-live clean
 
 help:            ## list the targets
 	@grep -E '^[a-z-]+: .*##' $(MAKEFILE_LIST) | sed 's/:.*##/\t/' | expand -t 18
@@ -127,6 +127,9 @@ bench-buckets: $(SYSTEM) ## compare `spore transfer` with rclone and s5cmd (root
 
 bench-watch: $(SYSTEM) ## compare a watched directory with rsync to two nodes; WATCH="--files 200000 --rounds 1" shows the growth
 	$(BIN)/python -m tests.benchmarks.bench_watch $(WATCH)
+
+bench-live: $(SYSTEM) ## compare a live SQLite database with Litestream; LIVE="wal --mib 5120" selects a part and a size
+	$(BIN)/python -m tests.benchmarks.bench_live $(LIVE)
 
 bench-mirrors: $(SYSTEM) ## compare mirrors with rsync and lsyncd; MIRRORS="first" or "saves --files 100000" selects parts
 	$(BIN)/python -m tests.benchmarks.bench_mirrors $(MIRRORS)

@@ -201,6 +201,7 @@ class Feed:
         transfers = sorted(status["transfers"], key=lambda each: -each["bytes_total"])
         return {
             "transfers": transfers[:ROWS_MAX],
+            "lags": sorted(status.get("lag_seconds", {}).items(), key=lambda lag: (-lag[1], lag[0]))[:ROWS_MAX],
             "count": len(transfers),
             "breakers": [{**each, "retry_seconds": round(each["retry_seconds"])} for each in status["breakers"][:5]],
             "rate": round(rates[-1][1]) if rates else 0,

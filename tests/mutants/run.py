@@ -34,6 +34,7 @@ from features import FEATURE_MUTANTS
 from gossip import GOSSIP_MUTANTS
 from guests import GUEST_MUTANTS
 from lifecycle import LIFECYCLE_MUTANTS
+from live import LIVE_MUTANTS
 from mirrors import MIRROR_MUTANTS
 from mutant import Mutant
 from names import NAME_MUTANTS
@@ -59,6 +60,7 @@ ALL = (
     *AGREEMENT_MUTANTS,
     *ROLLOUT_MUTANTS,
     *GUEST_MUTANTS,
+    *LIVE_MUTANTS,
     *SPOT_MUTANTS,
     *RUN_MUTANTS,
     *SWARM_MUTANTS,

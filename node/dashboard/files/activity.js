@@ -33,13 +33,15 @@ const push = (each) =>
 const breaker = (each) =>
   h("li", h("div.line", h("span", name(each.peer), ` over ${each.transport}`), chip(counted(each.failures, "failure"), "warn")), h("p.note", each.why, each.retry_seconds > 0 && `; next try in ${span(each.retry_seconds)}`));
 
+const lag = ([file, seconds]) => h("li", h("div.line", name(file), chip(`lag ${seconds.toFixed(1)} s`, seconds > 10 ? "warn" : "busy")));
+
 export function showTransfers() {
   const { moving, status, pushes = [] } = state.parts;
   const all = () => sync("Sync now?", "Starts all pending uploads and downloads of this machine.", "Sync", {});
   show(
     "moving",
     head("moving", "Transfers", moving.rate > 0 && chip(`sending ${bytes(moving.rate)}/s`, "busy"), button("Sync…", all)),
-    h("ul.rows", pushes.map(push), moving.transfers.map(transfer), moving.breakers.map(breaker)),
+    h("ul.rows", pushes.map(push), moving.transfers.map(transfer), moving.breakers.map(breaker), (moving.lags ?? []).map(lag)),
     moving.count > moving.transfers.length && h("p.note", `and ${number(moving.count - moving.transfers.length)} more`),
     !moving.count && !pushes.length && calm(moving.rate ? "This machine is sending." : "No transfers are active."),
     status.repair.waiting > 0 && h("p.note", `Waiting for repair: ${counted(status.repair.waiting, "artifact")} with too few copies.`),
