@@ -37,7 +37,7 @@ from protocol.values import Record, RecordKey, State, text_in
 from storage.blobstore.ingest import Accepted
 from storage.errors import FileGoneError
 
-BATCH_SECONDS = 0.6  # between snapshots of a database: half of this, and the transfer, is its typical lag
+BATCH_SECONDS = 0.7  # between snapshots of a database: half of this, and the transfer, is its typical lag
 LOG_BATCH_SECONDS = 5.0
 SNAPSHOTS_PER_SECOND = 8.0  # of all files of a node together: each costs the fleet about 40 ms of processor time
 POLL_FRAMES = 200  # the WAL is read about this often, well before the writer restarts it after 1,000 frames

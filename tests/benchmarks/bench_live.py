@@ -230,7 +230,10 @@ def rate(asked):
                 beside = commits(watched)
                 time.sleep(2)
                 pairs.append((beside, commits(alone)))
-    return {"commits/s": statistics.median(b for _, b in pairs), "with / without": statistics.median(a / b for a, b in pairs)}
+    return {
+        "commits/s": statistics.median(b for _, b in pairs),
+        "with / without": statistics.median(a / b for a, b in pairs),
+    }
 
 
 def many(asked):
@@ -273,7 +276,9 @@ def main() -> None:
         rounds = [{tool: run(asked) for tool, run in tools.items()} for _ in range(asked.rounds)]
         for tool in tools:
             medians = {key: statistics.median(each[tool][key] for each in rounds) for key in rounds[0][tool]}
-            print(f"{part}, {asked.mib} MiB, {tool}:", "; ".join(f"{k} {v:.2f}" for k, v in medians.items()), flush=True)
+            print(
+                f"{part}, {asked.mib} MiB, {tool}:", "; ".join(f"{k} {v:.2f}" for k, v in medians.items()), flush=True
+            )
 
 
 if __name__ == "__main__":

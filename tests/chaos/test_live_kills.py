@@ -48,14 +48,15 @@ def transaction(action):
     if action == "delete" and style != "growing":
         database.execute("DELETE FROM games WHERE id % 7 = 0 OR id < (SELECT max(id) - 400 FROM games)")
     if action == "update":
-        database.executemany("UPDATE games SET tag = ?, crc = ?, moves = ? WHERE id = (SELECT min(id) FROM games)", rows(1))
+        oldest = "(SELECT min(id) FROM games)"
+        database.executemany(f"UPDATE games SET tag = ?, crc = ?, moves = ? WHERE id = {oldest}", rows(1))
     if action == "schema":
         database.execute(random.choice(("CREATE INDEX IF NOT EXISTS more ON games(crc)", "DROP INDEX IF EXISTS more")))
     if "rollback" in action:
         return database.execute("ROLLBACK")
     database.execute("UPDATE state SET number = number + 1")
-    state = "SELECT (SELECT number FROM state), (SELECT count(*) FROM sqlite_master), sum(id * crc % 1000003) FROM games"
-    os.write(notes, b"%d %d %d\\n" % database.execute(state).fetchone())
+    state = "SELECT (SELECT number FROM state), (SELECT count(*) FROM sqlite_master), sum(id * crc % 1000003)"
+    os.write(notes, b"%d %d %d\\n" % database.execute(f"{state} FROM games").fetchone())
     database.execute("COMMIT")
     os.write(notes, b"committed %d\\n" % database.execute("SELECT number FROM state").fetchone())
 
@@ -135,7 +136,9 @@ class Database:
     def check(self, holder: str) -> None:
         if self.acknowledged < 0:
             return
-        restored = fetch({"name": self.name}, str(self.fleet.folder / "restored.db"), self.fleet.nodes[holder].folder)[1]
+        restored = fetch({"name": self.name}, str(self.fleet.folder / "restored.db"), self.fleet.nodes[holder].folder)[
+            1
+        ]
         assert self.commit_in(restored) >= self.acknowledged, f"{self.name} on {holder}"
         if (replica := self.fleet.nodes[holder].root / "peers/a" / self.relative).exists():
             self.commit_in(replica)
@@ -152,7 +155,9 @@ def kill_at_random(kills: int, seed: int, modes: dict[str, str], ballast_mib: in
             database = chance.choice(databases)
             done["acknowledged"] += database.acknowledge()
             time.sleep(chance.choice((0, 0.05, 0.7)) * chance.random())
-            victim = ("writer", "a", "b")[number] if number < 3 else chance.choice(("writer", "writer", "a", "a", *"bc"))
+            victim = (
+                ("writer", "a", "b")[number] if number < 3 else chance.choice(("writer", "writer", "a", "a", *"bc"))
+            )
             database.kill_writer() if victim == "writer" else fleet.kill(victim)
             done[victim] += 1
             holder = chance.choice([node for node in "bc" if node != victim])

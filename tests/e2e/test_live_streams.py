@@ -135,3 +135,31 @@ def test_files_of_a_shared_kind_keep_their_paths_and_survive_the_final_flush() -
             ours = dump_of(fleet.nodes["b"].root / "runs/study")
             assert fleet.ask("b", "wait", name="run/runs/study", copies=1, timeout_seconds=GENEROUS_SECONDS)["durable"]
         assert dump_of(fetched(fleet, "c", "run/runs/study")) == ours
+
+
+def test_a_database_is_copied_whole_until_every_host_has_streams_and_its_file_outlives_those_copies() -> None:
+    """The first version is the user's own file, whose stat stays the same while the commits are in the WAL."""
+    name = "run/runs/study"
+    with running(HOSTS, KINDS, ("a", "b"), copy_max="1 MiB") as fleet, program(fleet.folder / "study") as writer:
+        writer.run(f"{CREATE}; {FILL}")
+        writer.run("close")
+        (fleet.nodes["a"].root / "runs").mkdir()
+        writer.path = writer.path.rename(fleet.nodes["a"].root / "runs/study")
+        fleet.ask("a", "wait", name=name, copies=1, timeout_seconds=GENEROUS_SECONDS)
+        other = fleet.nodes["a"].root / PATH
+        other.parent.mkdir()
+        with program(other) as player:
+            player.run(f"{CREATE}; {FILL}")
+            shows(fleet, "b", f"peers/a/{PATH}", player.run("dump"))
+            assert fleet.ask("b", "where", name=NAME)["blake3"], (
+                "c may run an older release, so this is a whole version"
+            )
+            started(fleet, "c")
+            for each, path in ((player, f"peers/a/{PATH}"), (writer, "runs/study")):
+                each.run(PLAY)
+                shows(fleet, "b", path, each.run("dump"))
+            notes = fleet.nodes["b"].root / ".spore/live"
+            fleet.until(lambda: len(list(notes.glob("*.json"))) == 2, "both are streams", GENEROUS_SECONDS)
+        assert writer.path.exists()
+        assert dump_of(fetched(fleet, "c", name)) == writer.run("dump")
+        no_faults(fleet)

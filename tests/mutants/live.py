@@ -1,0 +1,67 @@
+"""Mutants of the replication of live databases and logs."""
+
+from __future__ import annotations
+
+from mutant import Mutant
+
+LIVE = "Live databases"
+SOURCE, SEGMENTS = "-x tests/node/live/test_database_source.py", "-x tests/node/live/test_segments.py"
+
+LIVE_MUTANTS: tuple[Mutant, ...] = (
+    Mutant(
+        LIVE,
+        "ignores the commit count after a restart of the WAL",
+        "node/ingest/sqlite/wal.py",
+        "        return before == self._count if counted else proven",
+        "        return counted or proven",
+        f"{SOURCE} -k removed",
+    ),
+    Mutant(
+        LIVE,
+        "trusts the end of a WAL that was restarted twice",
+        "node/ingest/sqlite/wal.py",
+        "        return step == 1 and is_older and",
+        "        return is_older and",
+        f"{SOURCE} -k removed",
+    ),
+    Mutant(
+        LIVE,
+        "reads a database that a crash has left with half a transaction",
+        "node/ingest/sqlite/source.py",
+        "            return False  # a crash has left half a transaction in the file",
+        "            pass",
+        f"{SOURCE} -k half",
+    ),
+    Mutant(
+        LIVE,
+        "overlooks the reused leaves of the free list",
+        "node/ingest/sqlite/journal.py",
+        "for page in (number, *_leaves(original, old_pages))",
+        "for page in (number,)",
+        f"{SOURCE} -k outlasts",
+    ),
+    Mutant(
+        LIVE,
+        "assembles a snapshot that lacks a segment",
+        "storage/segments/assembly.py",
+        "len(self._pages) != last.file_pages or self._checksum() != last.checksum",
+        "len(self._pages) != last.file_pages",
+        f"{SEGMENTS} -k lacks",
+    ),
+    Mutant(
+        LIVE,
+        "updates a plain file while a program reads it",
+        "node/live/plain_file.py",
+        "    if not _lock_out_readers(fd):",
+        "    if False:",
+        f"{SEGMENTS} -k open_connection",
+    ),
+    Mutant(
+        LIVE,
+        "deletes a live database together with its whole versions",
+        "protocol/replication/acceptance.py",
+        "self.delete(event.request, current, SPACE_MARK, STREAMED_MARK)",
+        "self.delete(event.request, current, STREAMED_MARK)",
+        "-x tests/e2e/test_live_streams.py -k outlives",
+    ),
+)
