@@ -32,6 +32,7 @@ print("ended", ending.code, "preempted" * ending.preempted + "interrupted" * end
 TRAINER = """
 import os, signal, sys, time
 got = []
+signal.alarm(60)  # do not outlive a failed test
 for name in sys.argv[1:]:
     signal.signal(getattr(signal, name), lambda number, _: got.append(os.write(1, b"got %d\\n" % number) and number))
 print("ready", flush=True)
