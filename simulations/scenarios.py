@@ -39,6 +39,8 @@ SCENARIOS: dict[str, str] = {
     "weights": "slow saves of weights are uploaded speculatively or as deltas, while nodes crash and disks fill",
     "half-upgraded": "as swarm, and every second node still runs the released version; needs the repository's history",
     "safety": "as swarm, with every operator command; nodes are destroyed right after `spore safe` answers yes",
+    "streams": "watched directories and live databases move between nodes, fork and are deleted, under all faults",
+    "streams-half-upgraded": "streams while a third of the nodes runs the released version; needs the history",
     "broadcast": "100 GB from one node to all, over unequal uplinks, while some receivers die",
     "rehearsal": "a what-if run: a normal workload, with only the faults of --kill, --partition and --fill",
 }
@@ -58,6 +60,8 @@ _OPTIONS: dict[str, Callable[[Random, int | None], Options]] = {
     "weights": o.weights,
     "half-upgraded": o.half_upgraded,
     "safety": o.safety,
+    "streams": o.streams,
+    "streams-half-upgraded": o.streams_half_upgraded,
     "broadcast": o.broadcast,
     "rehearsal": o.what_if,
 }

@@ -37,6 +37,7 @@ from simulations.workloads.options import Options
 from simulations.workloads.savers import Savers
 from simulations.workloads.script import Script
 from simulations.workloads.settled import start_settled
+from simulations.workloads.stream_writers import StreamWriters
 from simulations.workloads.trainers import Trainers
 from simulations.workloads.workers import Workers
 
@@ -69,7 +70,7 @@ class World:
         network = Network(self.schedule, links, chance, bites)
         self.env = Environment(fleet, self.schedule, Trace(keep_trace), network, self.oracle, bites)
         self.nodes: dict[NodeId, SimNode] = {}
-        self.env.folders = bool(options.trainers)
+        self.env.folders = bool(options.trainers or options.directories or options.databases)
         self.env.many_rows, self.env.has_bucket = options.many_rows, options.bucket
         self.env.optimizations = OptimizationRules(self.oracle)
         self.env.streams = Streams(network, Random(f"{seed}/streams"), self.nodes)
@@ -79,6 +80,7 @@ class World:
         users = Broadcast if options.broadcast_bytes else Workers if options.what_if else Clients
         self.clients: Clients | Workers | Broadcast = users(self.env, self.nodes, options, seed)
         self.trainers = Trainers(self.clients) if isinstance(self.clients, Clients) else None
+        self.writers = StreamWriters(self.env, self.nodes, options, seed)
         self.faults = Faults(self.env, self.nodes, options, seed)
         self.operators = Operators(self.env, self.nodes, options, seed)
         self.script = Script(self.env, self.nodes, options.script)
@@ -151,6 +153,7 @@ class World:
         if self.trainers is not None:
             self.trainers.schedule()
             Savers(self.trainers.clients).schedule()
+        self.writers.schedule()
         self.faults.schedule()
         self.operators.schedule()
         self.script.schedule()
@@ -161,6 +164,7 @@ class World:
             self.clients.put_once()  # the faults prevented every write, and an empty run proves nothing
             self.settle()
         self.verdict.judge()
+        self.writers.judge(self.verdict.living())
         self.operators.destruction.judge()
         if isinstance(self.clients, Broadcast):
             self.clients.judge()
@@ -190,4 +194,5 @@ class World:
             self.oracle.violation(f"after {self.options.heal_ms_max // 1000} healthy seconds {problem}")
 
     def _unconverged(self) -> list[str]:
-        return self.verdict.unconverged() or self.inspection.membership(self.verdict.living())
+        living = self.verdict.living()
+        return self.verdict.unconverged() or self.inspection.membership(living) or self.writers.unconverged(living)

@@ -17,7 +17,7 @@ from protocol.effects import Answer, Entry, Inline, Publish, Report
 from protocol.fleet import Fleet
 from protocol.gossip.members import REPAIR_GRACE_MS
 from protocol.messages import Message
-from protocol.names import OWN_FOLDER
+from protocol.names import OWN_FOLDER, is_composite
 from protocol.values import (
     NO_DIGEST,
     ROTATED_MARK,
@@ -92,7 +92,7 @@ class Oracle(retention.History):
         self.bucket: dict[RecordKey, Record] = {}  # the versions that are in the bucket now
         self.lost_backups: dict[Digest, int] = {}  # when this content was last deleted from the bucket
         self._salvaged: dict[tuple[int, NodeId], None] = {}  # the stamps and origins of everything in `salvage`
-        self._destroyed: dict[Digest, list[tuple[int, StoreDisk]]] = {}  # when a fault removed it from a store
+        self.destroyed: dict[Digest, list[tuple[int, StoreDisk]]] = {}  # when a fault removed it from a store
         self._request = 0
         self._promised: dict[Digest, list[tuple[str, Digest]]] = {}  # the keys of `promises`, by digest
         self._checked: tuple[NodeId, Rows, int] | None = None  # the sender, rows and time of the last checked message
@@ -274,7 +274,7 @@ class Oracle(retention.History):
             self.violation(f"{node} answered a put of {request.name} with the digest of different content")
         disk, store = self.disks[node], self.stores[node]
         safe = record.key in disk.wal or store.holds(record.digest) or self.copies(record) >= self.needed(record)
-        lost_ms = [at_ms for at_ms, where in self._destroyed.get(record.digest, ()) if where is store]
+        lost_ms = [at_ms for at_ms, where in self.destroyed.get(record.digest, ()) if where is store]
         if not safe and store.gone and self.schedule.now_ms in lost_ms:
             return  # the root vanished in the instant of the answer, which no node can know
         if not safe and record.digest not in store.by_user and not self.superseded(record):  # during the wait
@@ -329,12 +329,12 @@ class Oracle(retention.History):
         """Whether, since `since_ms`, a user destroyed any copy or a fault destroyed one outside the stores `but`."""
         if any(store.by_user.get(digest, -1) >= since_ms for store in self._distinct):
             return True
-        faults = [at_ms for at_ms, store in self._destroyed.get(digest, ()) if store not in but]
+        faults = [at_ms for at_ms, store in self.destroyed.get(digest, ()) if store not in but]
         return max((self.lost_backups.get(digest, -1), *faults)) >= since_ms
 
     def _note_destroyed(self, store: StoreDisk, digests: Iterable[Digest]) -> None:
         for digest in digests:
-            self._destroyed.setdefault(digest, []).append((self.schedule.now_ms, store))
+            self.destroyed.setdefault(digest, []).append((self.schedule.now_ms, store))
 
     def names_with(self, digest: Digest) -> list[str]:
         """Every name under which these bytes were ever accepted."""
@@ -465,6 +465,9 @@ class Oracle(retention.History):
     def publishing(self, node: NodeId, effect: Publish) -> None:
         if self.fleet.host(node).excluded:
             self.violation(f"{node} is excluded from sync and publishes {effect.items[0].record.name}")
+        for item in effect.items:
+            if is_composite(item.record.name) and (item.path or item.beside):
+                self.violation(f"{node} publishes {item.record.name} at {item.path or item.beside}")
 
     def left(self, node: NodeId, unsafe: tuple[Record, ...]) -> None:
         """Check that an exiting node reports every under-replicated version, under its own or conflict name."""

@@ -13,8 +13,10 @@ from collections.abc import Iterable
 from dataclasses import replace
 
 from protocol.clock import SCANNED_MAX, age_ms, modified_ns, saved_stamp
+from protocol.composites import position_of, retirement_name, retirement_of
 from protocol.fleet import Fleet, Kind
 from protocol.maintenance.eviction import ASK_MS
+from protocol.names import called, is_composite
 from protocol.replication.series import WHOLE_SHARE, series_of
 from protocol.values import Digest, NodeId, Record, RecordKey, State
 from simulations.engine.disks import EPOCH_MS, SimFile, StoreDisk
@@ -64,8 +66,12 @@ def superseded(history: History, record: Record, but: Digest) -> bool:
     """Whether retention may drop a version. Newer versions with the digest `but` do not count.
 
     A version that was renamed after a write conflict follows the rules of its new name, unless its writer had already
-    saved newer versions under the old name.
+    saved newer versions under the old name. A part may be dropped once a retirement lists it; `snapshots` checks those.
     """
+    if is_composite(record.name):
+        epoch, number = position_of(record.name)
+        stated = history.by_name.get(retirement_name(called(record.name), epoch), {}).values()
+        return any(retirement.lists(number) for retirement in filter(None, map(retirement_of, stated)))
     known = history.by_name.get(record.name, {}).values()
     if has_expired(history, record) or any(r.order > record.order and r.deletes(record.digest) for r in known):
         return True
@@ -109,7 +115,7 @@ def has_expired(history: History, record: Record) -> bool:
     kind = history.kind(record.name)
     if kind is None or kind.expire_after_seconds is None or record.state is not State.LIVE:
         return False
-    if age_ms(record.hlc, EPOCH_MS + history.schedule.now_ms) <= kind.expire_after_seconds * 1000:
+    if is_composite(record.name) or age_ms(record.hlc, EPOCH_MS + history.schedule.now_ms) <= kind.expire_after_seconds * 1000:
         return False
     name = record.conflict_of or record.name
     later = (r for each in _series_names(history, name) for r in history.by_name[each].values())

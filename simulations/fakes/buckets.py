@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 from protocol.events import BackupLost, BackupVerified
 from protocol.fleet import LIVE, ExternalStorage, Fleet
+from protocol.names import called, is_composite
 from protocol.values import Record, RecordKey
 from simulations.engine.rng import between
 
@@ -39,6 +40,7 @@ class Uploader:
         for record in pending:
             self.accepted(record)
         verified = tuple(record.key for record in pending if record.key in self.verified)
+        verified += tuple(key for key in self.verified if is_composite(key.name))
         return (BackupVerified(BUCKET, verified),) if verified else ()
 
     def accepted(self, record: Record) -> None:
@@ -47,7 +49,12 @@ class Uploader:
 
     def _upload(self, record: Record) -> None:
         node = self.node
-        if node.disk.catalog.record(record.key) is None or not node.reads(record.digest):
+        if node.disk.catalog.record(record.key) is None:
+            return
+        if is_composite(record.name):
+            self._upload_stream(called(record.name))
+            return
+        if not node.reads(record.digest):
             return
         if node.random.random() < FAILURE_CHANCE:
             self.accepted(record)
@@ -58,6 +65,19 @@ class Uploader:
         node.count_hit("backed_up")
         node.handle(BackupVerified(BUCKET, (record.key,)))
 
+    def _upload_stream(self, stream: str) -> None:
+        """Upload each snapshot whose parts are here or in the bucket. Its records count only together."""
+        node, oracle = self.node, self.node.env.oracle
+        for index in node.core.streams.snapshots(stream):
+            records = [] if index.origin != node.name else node.core.streams.whole(index) or []
+            new = [record for record in records if record.key not in self.verified]
+            if new and all(oracle.in_bucket(record.digest) or node.reads(record.digest) for record in new):
+                oracle.bucket |= {record.key: record for record in new}
+                node.crash_point("crash_after_upload")
+                self.verified |= dict.fromkeys(record.key for record in new)
+                node.count_hit("snapshot_backed_up")
+                node.handle(BackupVerified(BUCKET, tuple(record.key for record in new)))
+
     def lose(self, everything: bool) -> None:
         """Delete one or all of this node's objects from the bucket. The node notices at once and uploads again."""
         node, oracle = self.node, self.node.env.oracle
@@ -65,8 +85,11 @@ class Uploader:
         if not keys or not node.up or node.stalled:
             return
         lost = keys if everything else [node.random.choice(keys)]
+        if is_composite(lost[0].name) and not everything:  # parts with the same content share one object
+            lost = [key for key in keys if oracle.bucket[key].digest == oracle.bucket[lost[0]].digest]
         for key in lost:
             del self.verified[key]
             self.accepted(oracle.lose_backup(key))
         node.count_hit("backup_lost")
-        node.handle(BackupLost(BUCKET, None if everything else lost[0]))
+        for each in [None] if everything else lost:
+            node.handle(BackupLost(BUCKET, each))

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from protocol.fleet import Fleet
-from protocol.values import Digest
+from protocol.values import Digest, NodeId, Record
 from simulations.checks.further_failures import Copies
 from simulations.checks.optimizations import OptimizationRules
 from simulations.checks.oracle import Oracle
@@ -31,8 +32,9 @@ class Environment:
     streams: Streams = field(init=False)
     optimizations: OptimizationRules = field(init=False)
     chunks: dict[Digest, Chunks] = field(default_factory=dict)  # the content that has miniature chunks
-    folders: bool = False  # the workload has directory artifacts, so nodes declare their support
+    folders: bool = False  # the workload has directory artifacts or streams, so nodes declare their support
     has_bucket: bool = False
+    heads: Callable[[NodeId], list[Record]] = lambda node: []  # the newest snapshots of a node's own streams
     many_rows: int = 0  # a node that lacks this many rows reads a peer's tables; 0: nobody serves tables
     events: dict[type, None] = field(default_factory=dict)  # the types of all events that any core has handled
     left: Copies | None = None  # the copy counts after the last machines were destroyed, if any were

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from protocol.clock import stamp_ms
-from protocol.names import publication_path, publishable
+from protocol.composites import retired_epoch
+from protocol.names import is_composite, publication_path, publishable
 from protocol.replication.retention import TOMBSTONE_MS
 from protocol.values import NO_DIGEST, ROTATED_MARK, Digest, NodeId, Record, RecordKey, State, StoreId
 from simulations.checks.oracle import Promise
@@ -65,11 +66,13 @@ class Verdict:
     def is_left_over(self, node: SimNode, record: Record) -> bool:
         """Whether a record may legitimately exist on only some nodes at the end of the run.
 
-        An old-release node lists the conflict copy of deleted content until the node is upgraded. A version that
-        expires before it is replicated stays on its origin alone, because the peers reject it.
+        An old-release node lists the conflict copy of deleted content, and retired parts, until it is upgraded. A
+        version that expires before it is replicated stays on its origin alone, because the peers reject it.
         """
         if node.disk.protects(record.digest) and has_expired(self.oracle, record):
             return True
+        if node.name in self.oracle.old_nodes and (is_composite(record.name) or retired_epoch(record.name)):
+            return self.oracle.superseded(record) or not is_composite(record.name)
         return node.name in self.oracle.old_nodes and bool(record.conflict_of) and self._is_void(record)
 
     def _open_in(self, node: SimNode) -> list[str]:
@@ -160,6 +163,7 @@ class Verdict:
         persistent: dict[StoreId, bool] = {}  # whether the record fits
         ephemeral: dict[StoreId, bool] = {}
         taking = [n for n in self.living() if n.blobstore.accepting and not self.env.fleet.host(n.name).excluded]
+        taking = [node for node in taking if node.is_recent or not is_composite(record.name)]
         holding = {node.store.store for node in taking if node.store.holds(record.digest)}
         # Cloned disks have one UUID, and the core offers to only one of them: it may be the full one.
         full = {node.store.store for node in taking if not node.blobstore.has_space(record.size)}
@@ -190,12 +194,14 @@ class Verdict:
         )
 
     def _live_records(self) -> list[Record]:
-        catalog = self.living()[0].disk.catalog
+        living = self.living()
+        catalog = living[0].disk.catalog
+        recent = next((node for node in living if node.is_recent), living[0]).disk.catalog
         names = dict.fromkeys(key.name for key in sorted(self.oracle.records))
         live = []
         for name in names:
-            kind = self.oracle.kind(name)
-            versions = [r for r in catalog.versions(name) if r.state is State.LIVE and r.digest != NO_DIGEST]
+            kind, listed = self.oracle.kind(name), (recent if is_composite(name) else catalog).versions(name)
+            versions = [r for r in listed if r.state is State.LIVE and r.digest != NO_DIGEST]
             live += versions[: kind.versions if kind else 1]
         return [record for record in live if not has_expired(self.oracle, record)]
 
@@ -208,7 +214,8 @@ class Verdict:
         for (name, _), promise in sorted(self.oracle.promises.items()):
             self._judge_promise(name, promise)
         for name in sorted(self.oracle.by_name):
-            self._judge_name(name)
+            if not (is_composite(name) or retired_epoch(name)):  # the rules for snapshots cover those
+                self._judge_name(name)
         for node in self.living():
             self._judge_node(node)
         for request in self.oracle.requests.values():
@@ -233,7 +240,7 @@ class Verdict:
 
     def _handed_on(self, node: NodeId, record: Record) -> bool:
         """Whether a node may drop a replicated version: it stores no replicas, or newer checkpoints rotated it out."""
-        rotated = ROTATED_MARK in record.meta and is_outgrown(self.oracle, record)
+        rotated = ROTATED_MARK in record.meta and (is_composite(record.name) or is_outgrown(self.oracle, record))
         return (rotated or self.env.fleet.host(node).excluded) and self.oracle.copies(record) >= self.oracle.needed(
             record
         )

@@ -10,8 +10,10 @@ from dataclasses import replace
 from hashlib import blake2b
 from random import Random
 
+from protocol.composites import retired_epoch
 from protocol.events import Await, Flush, Put, Remove
 from protocol.fleet import MIB, is_reserved
+from protocol.names import is_composite
 from protocol.values import ROTATED_MARK, Digest, NodeId, Record, State
 from simulations.checks.oracle import Request
 from simulations.checks.retention import is_outgrown
@@ -258,9 +260,12 @@ class Clients:
         referenced = any(promise.referenced for promise in self.env.oracle.promised(file.digest))
         return len(others) >= 2 or bool(protected) or unaccepted or (referenced and self.random.random() < 0.3)
 
+    def _visible_names(self) -> list[str]:
+        return sorted(name for name in self.env.oracle.by_name if not (is_composite(name) or retired_epoch(name)))
+
     def _remove(self) -> None:
         node = self._node()
-        names = sorted(self.env.oracle.by_name)
+        names = self._visible_names()
         if node is None or not names:
             return
         name = self.random.choice(names)
@@ -271,7 +276,7 @@ class Clients:
 
     def _await(self) -> None:
         node = self._node()
-        names = sorted(self.env.oracle.by_name)
+        names = self._visible_names()
         if node is None or not names:
             return
         name = self.random.choice(names)

@@ -1,7 +1,7 @@
 """Simulated users of `spore safe`, who destroy machines and their disks after it answers yes.
 
-A check covers every version that the nodes list and store at that time. After a yes, each of them must be on a disk
-outside the group or in the bucket, both when the machines are destroyed and at the end of the run. The oracle excuses a
+A check covers every version that the nodes list and store at that time, and the newest snapshots of their streams.
+After a yes, each of them must be on a disk outside the group or in the bucket, both when the machines are destroyed and at the end of the run. The oracle excuses a
 version only if a user or another fault destroyed one of its copies after the check.
 """
 
@@ -61,13 +61,16 @@ class Destruction:
         others = [each for each in able if each is not node]
         group = [node, *self.random.sample(others, min(len(others), self.random.choice((0, 0, 1, GROUP_MAX - 1))))]
         scope = list(dict.fromkeys(record for each in group for record in self._stored_on(each)))
+        heads = {each.name: self.env.heads(each.name) for each in group}
+        scope += [record for records in heads.values() for record in records if record not in scope]
         question = Question(group, [each.store for each in group], self.env.schedule.now_ms, scope)
         wait_ms = self.random.randint(*DEADLINE_MS)
         ending = tuple(each.name for each in group) if len(group) > 1 else ()
         for each in group:
             then = partial(self._answered, question, each)
             request = self.oracle.ask(Request(each.name, "safe", "", None, 0, question.asked_ms + wait_ms, then))
-            each.handle(Audit(request, each.clock_ms() + wait_ms, ending))
+            represented = tuple(record.digest for record in heads[each.name])
+            each.handle(Audit(request, each.clock_ms() + wait_ms, ending, represented=represented))
 
     def _stored_on(self, node: SimNode) -> list[Record]:
         catalog = node.disk.catalog

@@ -12,7 +12,8 @@ from functools import partial
 from random import Random
 
 from protocol.effects import Answer, PrivateCopy, Source
-from protocol.events import Adopt, Await, Cancel, FleetChanged, Follow, Sync, Want
+from protocol.events import Adopt, AdoptRecords, Await, Cancel, FleetChanged, Follow, Sync, Want
+from protocol.names import is_composite
 from protocol.values import NO_DIGEST, NodeId, Record, State
 from simulations.checks.oracle import Request
 from simulations.fakes.environment import Environment
@@ -159,6 +160,9 @@ class Operators:
             node.later(self.random.randint(0, 500), self._adopt_one, node, record)
 
     def _adopt_one(self, node: SimNode, record: Record) -> None:
+        if is_composite(record.name) and node.core.adoption.has_content(record):
+            node.handle(AdoptRecords(self._ask(node, "adopt_records", record, lambda answer: None), (record,)))
+            return
         source = node.spool(record.digest, record.size)
         node.handle(
             Adopt(self._ask(node, "adopt", record, partial(self._adopted, node, record, source)), record, source)

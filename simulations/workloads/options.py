@@ -30,6 +30,8 @@ class Options:
     hooks: int = 0  # trainers that put their checkpoints with rotation
     checkpoint_bytes: int = 0  # the checkpoint size of one more trainer, which fills the cluster
     savers: int = 0  # programs that repeatedly save weights, slowly
+    directories: int = 0  # watched directories (see stream_writers.py)
+    databases: int = 0  # live databases that are replicated as streams
     broadcasts: bool = True  # users also write kinds that are replicated to every node
     large_share: float = 0.15  # the share of large artifacts; a fifth of those are ingested by reference
     capacity_bytes: int = 40 * GIB
@@ -211,7 +213,7 @@ def flaky_wan(random: Random, nodes: int | None) -> Options:
 SWARM_WEIGHTS = (*EVERY_FAULT, ("one_way", 2), ("clog", 2), ("stall", 3), ("freeze", 1), ("set_back", 1))
 
 
-STORE_FAULTS = ("replace", "wipe", "lose_backup")  # they destroy persistent copies; only `safety` draws them
+STORE_FAULTS = ("replace", "wipe", "lose_backup")  # they destroy persistent copies; only `safety` and `streams` draw them
 
 
 def swarm(random: Random, nodes: int | None) -> Options:
@@ -273,6 +275,40 @@ def safety(random: Random, nodes: int | None) -> Options:
     )
     variant = random.choice((_with_expiry, _with_full_disks, None, None, None))
     return variant(options) if variant else options
+
+
+def streams(random: Random, nodes: int | None) -> Options:
+    """Watched directories and live databases, under the faults of `swarm` or `safety` or a long partition."""
+    options = random.choice((swarm, safety))(random, nodes)
+    options = replace(
+        options,
+        directories=random.randint(1, 2),
+        databases=random.randint(0, 1),
+        operations=10,
+        large_share=min(options.large_share, 0.15),
+        savers=0,
+        checkpoint_bytes=0,
+        capacity_bytes=max(options.capacity_bytes, 2 * GIB),
+    )
+    variant = random.choice((_with_partition, _with_partition, _with_absence, None, None))
+    return variant(options) if variant and options.nodes > 2 else options
+
+
+def streams_half_upgraded(random: Random, nodes: int | None) -> Options:
+    options = swarm(random, nodes or random.randint(6, 9))
+    return replace(options, directories=1, databases=random.randint(0, 1), operations=10, savers=0, released=0.3)
+
+
+def _with_partition(options: Options) -> Options:
+    """The halves are apart for long enough that each takes the other's writers for dead."""
+    return replace(options, busy_ms=40_000, script=(Action("halve", 8_000, 34_000),))
+
+
+def _with_absence(options: Options) -> Options:
+    """Months pass after the workload, so that incomplete snapshots and retirements expire."""
+    weights = tuple((kind, weight) for kind, weight in options.weights if kind not in ("vanish", *STORE_FAULTS))
+    shape = replace(options.shape, expire_seconds=0)
+    return replace(options, absence=True, storm=False, commands=0, weights=weights, shape=shape)
 
 
 def _with_expiry(options: Options) -> Options:

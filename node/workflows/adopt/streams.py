@@ -17,6 +17,8 @@ from protocol.errors import NO_REASON, Code, Reason
 from protocol.names import called, is_composite
 from protocol.values import Record, RecordKey
 
+INCOMPLETE = Reason(Code.FILE_MISSING, "no snapshot of it is whole yet; also adopt the disks of its other holders")
+
 Group = Sequence[Record]  # the parts of a snapshot followed by its index, or records that belong to no snapshot
 
 
@@ -45,7 +47,10 @@ class StreamAdoption:
             if may_revive and is_last and _is_snapshot(group) and all(map(self._has_content, group)):
                 self._import(_in_new_epoch(group))
                 may_revive = False
-        self._report(groups[0][-1])
+        self._report(groups[0][-1], any(_is_snapshot(group) and all(map(self._is_found, group)) for group in groups))
+
+    def _is_found(self, record: Record) -> bool:
+        return self._standings[record.key] != "missing" or self._has_content(record)
 
     def _import(self, group: Group) -> None:
         """Import the parts, and then the index."""
@@ -65,10 +70,10 @@ class StreamAdoption:
                 if verdict["standing"] == "refused":
                     self._parts.add_row(record, why=Reason(row_code(verdict, Code.INVALID_REQUEST), verdict["why"]))
 
-    def _report(self, newest: Record) -> None:
+    def _report(self, newest: Record, is_whole: bool) -> None:
         rows, delivery = self._parts.rows, self._delivery
         if rows or self._recorded:
-            why = next((row["why"] for row in rows if row["why"]), NO_REASON)
+            why = next((row["why"] for row in rows if row["why"]), NO_REASON if is_whole else INCOMPLETE)
             copies = min((row["copies"] for row in rows), default=1)
             delivery.add_row(replace(newest, size=sum(row["size"] for row in rows)), copies, why)
         elif self._standings[newest.key] == "there":

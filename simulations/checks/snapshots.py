@@ -1,0 +1,173 @@
+"""The oracle's rules for streams. It knows the true content and ancestry of every snapshot, and reads the disks.
+
+A snapshot is *promised* once its writer reports it as durable. It is *released* once a user deletes its stream, or a
+writer that descends from it prunes it and has a replicated snapshot. A promised snapshot that is not released must be
+whole on the disks, unless faults destroyed as many copies of a part as its policy asks for.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+from protocol.composites import Position, position_of, retired_epoch, retirement_name, retirement_of
+from protocol.names import OWN_FOLDER, called, is_composite
+from protocol.values import NO_DIGEST, Digest, NodeId, Record
+from simulations.checks.oracle import Oracle
+from simulations.engine.disks import LocalDisk, StoreDisk
+
+
+@dataclass(slots=True, eq=False)
+class TrueSnapshot:
+    """A snapshot as its writer meant it, whether or not its commit succeeded. The last digest is its index's."""
+
+    name: str
+    writer: NodeId
+    digests: tuple[Digest, ...]
+    parent: TrueSnapshot | None
+    promised: bool = False
+    released: bool = False
+
+    @property
+    def position(self) -> Position:
+        return position_of(self.name)
+
+    def lineage(self) -> Iterator[TrueSnapshot]:
+        """Yield this snapshot and its ancestors, newest first."""
+        each: TrueSnapshot | None = self
+        while each is not None:
+            yield each
+            each = each.parent
+
+
+class SnapshotRules:
+    def __init__(self, oracle: Oracle) -> None:
+        self.oracle = oracle
+        self.snapshots: dict[str, TrueSnapshot] = {}  # by the name of the index
+        self.digests: set[Digest] = set()  # of all parts and indexes
+
+    # --- what writers and users do ---
+
+    def committing(self, name: str, writer: NodeId, digests: tuple[Digest, ...], parent: str) -> None:
+        self.snapshots[name] = TrueSnapshot(name, writer, digests, self.snapshots.get(parent))
+        self.digests.update(digests)
+
+    def reported_durable(self, index: Record) -> None:
+        """Check that every part has its copies now, or had them until a fault that the writer may not know of."""
+        snapshot, oracle = self.snapshots[index.name], self.oracle
+        if snapshot.promised or snapshot.released or self._was_taken_over(snapshot):
+            return
+        snapshot.promised, own = True, oracle.stores[snapshot.writer]
+        for digest in snapshot.digests:
+            holders = {store for store in oracle.distinct_stores() if store is not own and store.holds(digest)}
+            count = len(holders | self._destroyed(digest) - {own})
+            if count < oracle.needed(index) and not self._is_backed_up(digest):
+                oracle.violation(f"{snapshot.writer} reported {index.name} as durable, and a part has {count} copies")
+
+    def pruning(self, head: Record, keep: int) -> None:
+        """Release the ancestors beyond the newest `keep`, if a later snapshot of their line has been replicated."""
+        is_replaced = False
+        for distance, snapshot in enumerate(self.snapshots[head.name].lineage()):
+            snapshot.released |= is_replaced and distance >= keep
+            is_replaced = is_replaced or self._was_replicated(snapshot, head)
+
+    def deleting(self, stream: str, disk: LocalDisk) -> None:
+        """Release the snapshots that a deleting node knew of, and the earlier ones of their epochs."""
+        last: dict[str, int] = {}
+        for name in (name for name in disk.catalog.tables.names if is_composite(name) and called(name) == stream):
+            epoch, number = position_of(name)
+            last[epoch] = max(number, last.get(epoch, -1))
+        for snapshot in self.snapshots.values():
+            snapshot.released |= snapshot.position.number <= last.get(snapshot.position.epoch, -1)
+
+    def _was_replicated(self, snapshot: TrueSnapshot, like: Record) -> bool:
+        oracle, own = self.oracle, self.oracle.stores[snapshot.writer]
+        others = [store for store in oracle.distinct_stores() if store is not own]
+        counts = ((digest, sum(digest in store.held_since for store in others)) for digest in snapshot.digests)
+        index = next(iter(oracle.by_name.get(snapshot.name, {}).values()), like)
+        return all(count >= oracle.needed(index) or self._is_backed_up(digest) for digest, count in counts)
+
+    def _is_backed_up(self, digest: Digest) -> bool:
+        oracle = self.oracle
+        return len(oracle.stores) == 1 and (oracle.in_bucket(digest) or digest in oracle.lost_backups)
+
+    def _destroyed(self, digest: Digest) -> set[StoreDisk]:
+        return {store for _, store in self.oracle.destroyed.get(digest, ())}
+
+    def _was_taken_over(self, snapshot: TrueSnapshot) -> bool:
+        """Whether a node that had not heard of a snapshot has pruned or deleted its epoch.
+
+        The holders on that node's side of a partition may then have deleted parts. The writer adds those again.
+        """
+        epoch, number = snapshot.position
+        stated = self.oracle.by_name.get(retirement_name(called(snapshot.name), epoch), {}).values()
+        return any(r.through is not None and r.through < number for r in filter(None, map(retirement_of, stated)))
+
+    # --- checks ---
+
+    def _kept(self) -> Iterator[tuple[TrueSnapshot, Record]]:
+        for name, snapshot in self.snapshots.items():
+            index = next(iter(self.oracle.by_name.get(name, {}).values()), None)
+            if snapshot.promised and not snapshot.released and index is not None:
+                yield snapshot, index
+
+    def check(self) -> None:
+        """Assemble every snapshot that is promised and kept from the bytes on the disks."""
+        oracle = self.oracle
+        for snapshot, index in self._kept():
+            absent = [digest for digest in snapshot.digests if not oracle.elsewhere(digest)]
+            if absent and not self._is_excused(snapshot, index):
+                snapshot.released = True  # one report is enough
+                oracle.violation(f"{index.name} was durable and is kept, and no disk has its part {absent[0].hex()[:12]}")
+
+    def _is_excused(self, snapshot: TrueSnapshot, index: Record) -> bool:
+        """Whether the faults exceeded the promise. From then on, the snapshot may be retired like an incomplete one."""
+        oracle = self.oracle
+        for digest in snapshot.digests:
+            beyond = len(self._destroyed(digest)) >= oracle.needed(index) or digest in oracle.lost_backups
+            snapshot.released |= beyond and not oracle.elsewhere(digest)
+        snapshot.released |= self._was_taken_over(snapshot)
+        return snapshot.released
+
+    def judge(self, living: dict[NodeId, LocalDisk]) -> None:
+        """At the end, check that nodes list the kept snapshots, and that no part has a path or lacks a record."""
+        self.check()
+        oracle = self.oracle
+        for node, disk in living.items():
+            catalog, store = disk.catalog, oracle.stores[node]
+            listed = {(position_of(r.name).epoch, r.digest) for r in catalog.tables.records.values() if is_composite(r.name)}
+            for snapshot, index in self._kept():
+                whole = all((snapshot.position.epoch, digest) in listed for digest in snapshot.digests)
+                is_forgotten = any(len(self._destroyed(d)) >= oracle.needed(index) for d in snapshot.digests)
+                if not (whole or is_forgotten or self._is_excused(snapshot, index)):
+                    oracle.violation(f"{index.name} was durable and is kept, and {node} lacks some of its records")
+            for path, file in store.files.items():
+                if file.digest in self.digests and not path.startswith(f"{OWN_FOLDER}/"):
+                    oracle.violation(f"{node} has published a part of a stream at {path}")
+
+    def garbage(self, node: NodeId, disk: LocalDisk) -> list[str]:
+        """Describe the retired records and the unreferenced parts that a node of this release still has.
+
+        A node that has rejoined keeps all its files, because it no longer knows their records.
+        """
+        catalog, problems = disk.catalog, []
+        records = [record for record in catalog.tables.records.values() if is_composite(record.name)]
+        if retired := [record for record in records if is_retired_on(disk, record)]:
+            problems.append(f"{node} still lists {len(retired)} retired records, such as {retired[0].name}")
+        places = (place for place in catalog.tables.places.values() if place.digest in self.digests and disk.known)
+        if unreferenced := [place.path for place in places if not catalog.sharers(place.digest)]:
+            problems.append(f"{node} still stores {len(unreferenced)} retired parts, such as {unreferenced[0]}")
+        rows = [r.name for r in catalog.tables.records.values() if r.digest == NO_DIGEST and retired_epoch(r.name)]
+        if len(rows) > len(set(rows)):
+            problems.append(f"{node} still has {len(rows)} retirements of {len(set(rows))} epochs")
+        return problems
+
+
+def is_retired_on(disk: LocalDisk, record: Record) -> bool:
+    """Whether the newest retirement in a manifest applies to a part or an index."""
+    stream, (epoch, number) = called(record.name), position_of(record.name)
+    retirement = retirement_of(next(iter(disk.catalog.versions(retirement_name(stream, epoch))), None))
+    if retirement is None or not retirement.lists(number):
+        return False
+    later = (name for name in disk.catalog.tables.names if name.startswith(f"spore-index/{stream}/{epoch}/"))
+    return retirement.through is None or all(position_of(name).number <= retirement.through for name in later)

@@ -1,0 +1,145 @@
+"""Streams in backups, on real agents: a lone node with a bucket, and recovery from a bucket, an SSH host and a disk."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import signal
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from node.config import HOSTS_FILE_NAME
+from node.demo.local_fleet import LocalFleet
+from node.ipc.errors import CommandError
+from node.workflows.adopt import adopt_stream
+from node.workflows.restore import restore
+from protocol.chunks import digest_of
+from protocol.errors import Code
+from tests.e2e.test_buckets import ALONE, LONG, MIB, fleet_with, readable
+from tests.support.agents import GENEROUS_SECONDS, copies_below, lines, running, signalled, started
+from tests.support.buckets import Store, served_fixture, store_fixture  # noqa: F401 - fixtures
+from tests.support.gates import error
+from tests.support.sshd import sshd_in
+from tests.support.trees import contents, write
+
+pytestmark = pytest.mark.system
+PAIR = {"x": {}, "y": {}}
+
+
+def project(top: Path) -> bytes:
+    """Fill a directory, and return the content of its large file, which never changes."""
+    for number in range(20):
+        write(top / f"samples/{number}.npz", os.urandom(500))
+    write(top / "base.dat", base := os.urandom(17 * MIB))
+    return base
+
+
+def save(fleet: LocalFleet, node: str, top: Path) -> bytes:
+    write(top / "state.dat", state := os.urandom(5 * MIB))
+    taken = fleet.ask(node, "snapshot", name="run", timeout_seconds=GENEROUS_SECONDS)
+    assert taken["durable"], (taken, lines(fleet, node)[-10:])
+    return state
+
+
+def restores(fleet: LocalFleet, node: str, original: Path, target: Path) -> None:
+    restore(fleet.nodes[node].folder, "run", target)
+    assert contents(target) == contents(original)
+
+
+def has_key(store: Store, url: str, ending: str) -> bool:
+    listed = store.sdk.list_objects_v2(Bucket=url.split("/")[2]).get("Contents", ())
+    return any(each["Key"].endswith(ending) for each in listed)
+
+
+def has_part(store: Store, url: str, content: bytes) -> bool:
+    return has_key(store, url, f"/parts/{digest_of(content)[0].hex()}")
+
+
+def adopted(fleet: LocalFleet, node: str, source: object) -> list[dict[str, Any]]:
+    return list(json.loads(fleet.spore(node, "adopt", str(source), "--json").stdout))
+
+
+def test_a_run_moves_between_lone_nodes_through_a_bucket(store: Store, tmp_path: Path) -> None:
+    url, first, second = f"{store.new_bucket()}/runs", tmp_path / "first", tmp_path / "second"
+    base, has = project(first), partial(has_part, store, url)
+    with fleet_with(store, {"url": url}, ALONE) as fleet:
+        assert not adopt_stream(fleet.nodes["a"].folder, "watch/run")
+        fleet.ask("a", "watch", path=str(first), name="run", keep_last=2)
+        old = [save(fleet, "a", first) for _ in range(2)]
+        fleet.until(lambda: not copies_below(fleet, "a", base, *old), "the copies are deleted", GENEROUS_SECONDS)
+        fleet.spore("a", "safe", "--outside", "--deadline", LONG)
+        store.gate.down = True
+        signalled(fleet, "a", signal.SIGKILL)
+        fleet.wait_end("a")
+        fleet.start("a")
+        assert all(row["durable"] for row in fleet.ask("a", "snapshots", name="run"))
+        write(first / "samples/late.npz", b"late")
+        assert fleet.spore("a", "safe", "--deadline", "2", check=False).returncode == 1
+        store.gate.down = False
+        fleet.spore("a", "safe", "--deadline", LONG)
+    assert readable(store, url) == {}
+
+    with fleet_with(store, {"url": url}, {"b": {}}, flush_seconds=GENEROUS_SECONDS) as fleet:
+        store.gate.fail(100, error(403, "AccessDenied"))
+        with pytest.raises(CommandError) as raised:
+            adopt_stream(fleet.nodes["b"].folder, "watch/run")
+        assert raised.value.code == Code.BUCKET_DENIED
+        store.gate.reset()
+        assert adopt_stream(fleet.nodes["b"].folder, "watch/run")
+        restores(fleet, "b", first, second)
+        fleet.ask("b", "watch", path=str(second), name="run", keep_last=1)
+        assert all(map(has, old[1:]))
+        save(fleet, "b", second)
+        assert store.gate.uploaded_bytes(url) < 6 * MIB
+        fleet.until(lambda: not any(map(has, old)), "the bucket is pruned", GENEROUS_SECONDS)
+        write(second / "samples/last.npz", b"written during the notice")
+        signalled(fleet, "b", signal.SIGTERM)
+        assert fleet.wait_end("b") == 0, lines(fleet, "b")[-10:]
+
+    with running(PAIR, env=store.env, min_copies=1) as fleet, pytest.MonkeyPatch.context() as patch:
+        for name, value in store.env.items():
+            patch.setenv(name, value)
+        assert [(row["name"], row["why"]) for row in adopted(fleet, "x", url)] == [("watch/run", "")]
+        restores(fleet, "x", second, tmp_path / "third")
+        assert "1 artifact skipped: live nodes have them" in fleet.spore("x", "adopt", url).stdout
+
+
+def test_a_fleet_backs_up_a_stream_and_another_restores_it_from_ssh_and_from_a_disk(store: Store, tmp_path: Path) -> None:
+    url, here, there, disk = store.new_bucket(), tmp_path / "here", tmp_path / "backup", tmp_path / "disk"
+    project(here)
+    with sshd_in(tmp_path / "sshd") as sshd:
+        over_ssh = {"host": "127.0.0.1", "path": str(there), "schedule": "0 0 1 1 *", "ssh": sshd.section()}
+        live = {"url": url, "schedule": "live"}
+        with running(PAIR, env=store.env, min_copies=1, allowed_external_storage=[live]) as fleet:
+            fleet.ask("x", "watch", path=str(here), name="run")
+            state = save(fleet, "x", here)
+            fleet.until(lambda: has_key(store, url, ".gz"), "it is there", GENEROUS_SECONDS)
+            fleet.stop()
+            for node in fleet.nodes.values():
+                (node.folder / HOSTS_FILE_NAME).write_text(fleet.hosts_file(allowed_external_storage=[live, over_ssh]))
+            started(fleet)
+            fleet.until(lambda: fleet.ask("x", "status")["external"][1]["done_for"], "it is done", GENEROUS_SECONDS)
+            assert has_part(store, url, state)
+            fleet.spore("x", "unwatch", "run")
+            fleet.spore("x", "rm", "watch/run", "--yes")
+            fleet.until(lambda: has_key(store, url, ".removed"), "marked", GENEROUS_SECONDS)
+    assert {path.name for path in there.iterdir()} == {".spore", ".spore-verified"}
+    assert (there / ".spore-verified").read_text() == ""
+
+    with running(PAIR, env=store.env, min_copies=1) as fleet, pytest.MonkeyPatch.context() as patch:
+        for name, value in store.env.items():
+            patch.setenv(name, value)
+        assert adopted(fleet, "x", url) == []
+        assert [(row["name"], row["why"]) for row in adopted(fleet, "x", there)] == [("watch/run", "")]
+        restores(fleet, "x", here, tmp_path / "from ssh")
+        fleet.spore("x", "safe", "--deadline", LONG)
+        fleet.stop()
+        shutil.copytree(fleet.nodes["y"].folder, disk, ignore=shutil.ignore_patterns("*.sock"))
+
+    with running(ALONE) as fleet:
+        assert [(row["name"], row["why"]) for row in adopted(fleet, "a", disk)] == [("watch/run", "")]
+        restores(fleet, "a", here, tmp_path / "from disk")
