@@ -43,6 +43,7 @@ from simulations.workloads.workers import Workers
 
 POLL_MS = 1_000  # the interval of convergence checks
 STEADY_MS = 6_000  # the cluster must stay converged this long
+MIXED_STEADY_MS = 40_000  # older nodes keep retired records, so traffic is averaged over the rare comparisons with them
 
 
 @contextmanager
@@ -178,6 +179,7 @@ class World:
         """Run until the cluster stays converged or time runs out. If it is then idle, check that it sends little."""
         end = self.schedule.now_ms + self.options.heal_ms_max
         steady_since, sent_bytes, given_up = -1, 0, 0
+        steady_ms = MIXED_STEADY_MS if self.oracle.old_nodes and self.writers.jobs else STEADY_MS
         while self.schedule.now_ms < end:
             self.schedule.run_until(self.schedule.now_ms + POLL_MS)
             if self._unconverged():
@@ -185,7 +187,7 @@ class World:
             elif steady_since < 0:
                 steady_since, sent_bytes = self.schedule.now_ms, self.env.network.bytes
                 given_up = self.oracle.reports.get("copy_given_up", 0)
-            elif self.schedule.now_ms - steady_since >= STEADY_MS:
+            elif self.schedule.now_ms - steady_since >= steady_ms:
                 self.settled_ms = steady_since
                 if given_up == self.oracle.reports.get("copy_given_up", 0) and not self.verdict.offers_in_vain():
                     self.inspection.traffic(self.env.network.bytes - sent_bytes, self.schedule.now_ms - steady_since)

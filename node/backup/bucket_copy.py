@@ -76,6 +76,12 @@ class BucketCopy:
         why = "another writer keeps changing it, or the store cannot copy the existing object"
         raise BucketError(f"{self.bucket.named(newest)} cannot be written: {why}")
 
+    def has_since(self, record: Record, path: str) -> bool:
+        """Return whether the key of a name has a version that is at least as new as `record`."""
+        there = self.bucket.stat(self.keys.newest(path, record))
+        version = version_in(there.metadata) if there else None
+        return version is not None and version.hlc >= record.hlc
+
     def record_of(self, info: Info) -> Record | None:
         """Return the artifact record in an object's metadata or side file, or None for a non-artifact object."""
         version = version_in(info.metadata)

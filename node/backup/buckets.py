@@ -6,8 +6,9 @@ The object store client is imported only if the hosts file names a bucket.
 from __future__ import annotations
 
 import asyncio
+import math
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import closing
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -15,7 +16,7 @@ from node.backup.backlog import QUEUED, Item
 from node.backup.outputs import prepare
 from node.backup.verified_cache import VerifiedCache
 from protocol.effects import Entry, Report
-from protocol.errors import NO_REASON, Reason, SporeError, reason_of
+from protocol.errors import NO_REASON, Code, Reason, SporeError, reason_of
 from protocol.events import BackupVerified
 from protocol.fleet import ExternalStorage
 from protocol.maintenance.recommendations import ROWS_MAX, Advice, upload
@@ -148,6 +149,19 @@ class Buckets:
             except (SporeError, OSError) as error:
                 why = reason_of(error) if uploads.has(record) else why
         return why
+
+    async def store_plain_files(self, streams: Collection[str], until: float) -> list[tuple[str, str, Reason]]:
+        """Upload live databases and logs whole by monotonic time `until`. Return (name, bucket, why) for failures."""
+        failed = []
+        for uploads in list(self.each.values()):
+            for stream in (name for name in streams if uploads.takes_stream(name)):
+                try:
+                    async with asyncio.timeout(None if until == math.inf else max(0.0, until - time.monotonic())):
+                        why = await uploads.streams.store_plain_file(stream)
+                except TimeoutError:
+                    why = Reason(Code.TIMEOUT, "its snapshot was not uploaded as a plain file in time; ask again")
+                failed += [(stream, uploads.storage.url, why)] * bool(why)
+        return failed
 
     def advice(self, newest: Sequence[Record]) -> list[Advice]:
         """Return cost advice for uploading these versions to the buckets that are backed up continuously."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import closing
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from protocol import events as e
 from protocol.chunks import CHUNK_BYTES, Hasher, chunk_digest, chunk_length, list_matches
@@ -26,10 +26,17 @@ class NoBytesError(StoreError):
     code = Code.UNAVAILABLE
 
 
+class Readable(Protocol):
+    @property
+    def size(self) -> int: ...
+
+    def read_into(self, view: memoryview, offset: int) -> int: ...
+
+
 class CheckedBytes:
     """A blob that verifies each chunk against the record before returning it, to detect bit rot."""
 
-    def __init__(self, blob: Blob, leaves: Sequence[Digest]) -> None:
+    def __init__(self, blob: Readable, leaves: Sequence[Digest]) -> None:
         self._blob, self._leaves = blob, leaves
         self.size = blob.size
 

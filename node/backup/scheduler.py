@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import TYPE_CHECKING
 
 from node.backup.buckets import Buckets, bring
@@ -26,7 +26,7 @@ from protocol.errors import NO_REASON, Code, Reason
 from protocol.fleet import LIVE, RESERVED_KIND, ExternalStorage, Host
 from protocol.names import is_composite, is_folder
 from protocol.placement.backup import DONE, FAILED, RUNNING, Attempt, attempt_of, key_of, record_name, runner
-from protocol.values import NodeId, Record, State
+from protocol.values import NodeId, Record, RecordKey, State
 from storage.errors import StoreError
 
 if TYPE_CHECKING:
@@ -118,10 +118,11 @@ class BackupScheduler:
             copy = SshBackup(ssh, storage.path, job, limit // EGRESS_SHARE if limit else None)
             notes = await asyncio.to_thread(copy.notes)
             records = await self._records()
-            gone = notes.names.difference(record.name for record in records)
+            gone = notes.names.difference((record.name for record in records), self.context.core.streams.names())
             await asyncio.to_thread(copy.note_removed, await self._removed(gone))
             wanted = [record for record in records if record.key not in notes.noted]
-            return NO_REASON, await self._copy(copy, wanted, outcome) + await self._copy_streams(copy, outcome)
+            left = await self._copy(copy, wanted, outcome) + await self._copy_streams(copy, outcome)
+            return NO_REASON, left + await self._copy_plain_files(copy, notes.noted, outcome)
         except (ProgramFailedError, StreamBrokenError, StoreError, OSError, ValueError) as error:
             return reason_for(error), 0
 
@@ -134,6 +135,9 @@ class BackupScheduler:
             left += sum(not result.url for result in results)
             if uploads.trouble:
                 return uploads.trouble, left
+        for stream in self.context.core.streams.names():
+            left += bool(await uploads.streams.store_plain_file(stream))
+        outcome.files, outcome.size_bytes = uploads.files - files, uploads.size_bytes - size_bytes
         return NO_REASON, left
 
     async def _copy(self, copy: SshBackup, wanted: list[Record], outcome: Outcome) -> int:
@@ -167,6 +171,23 @@ class BackupScheduler:
             except BucketError:  # another node deleted parts meanwhile
                 left += 1
             outcome.files, outcome.size_bytes = outcome.files + copier.files, outcome.size_bytes + copier.size_bytes
+        return left
+
+    async def _copy_plain_files(self, copy: SshBackup, noted: Collection[RecordKey], outcome: Outcome) -> int:
+        """Back up each live database and log as a whole file. Return the failure count."""
+        from node.backup.streams.plain_files import assembled, newest_paged
+
+        left = 0
+        for stream in self.context.core.streams.names():
+            index = newest_paged(self.context, stream)
+            if index is not None and RecordKey(stream, index.hlc, index.origin) not in noted:
+                try:
+                    async with assembled(self.context, index) as plain:
+                        one = await asyncio.to_thread(copy.send, [Item(plain.record, plain.path)], lambda so_far: None)
+                except StoreError:
+                    one = Outcome(failed=[stream])
+                outcome.files, outcome.size_bytes = outcome.files + one.files, outcome.size_bytes + one.size_bytes
+                left += len(one.failed)
         return left
 
     async def _fetch_and_send(self, copy: SshBackup, record: Record) -> Outcome:

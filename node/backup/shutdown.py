@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 # smaller versions are uploaded while they are sent to peers, since they cost little bandwidth
 BESIDE_BYTES_MAX = 1 << 20
 QUICK_SECONDS, SCAN_SHARE = 0.01, 5  # a scan of the backlog that takes longer is limited to a fifth of the time
+PLAIN_MARGIN_SECONDS = 1.0  # optional uploads end this long before the deadline
 NAMED_MAX = 1_000  # missing versions that are logged by name
 
 
@@ -84,6 +85,9 @@ class FinalUploads:
         for uploads, record in self._unreplicated(True)[:NAMED_MAX]:
             if uploads.live or record.key in backlog.open:
                 self._log_missing(uploads, record)
+        if backlog.is_alone and machine_goes and not any(each.trouble for each in self._buckets.each.values()):
+            # no other node will; the snapshots themselves are in the bucket, so a failure loses nothing
+            await self._buckets.store_plain_files(self._context.core.streams.names(), until - PLAIN_MARGIN_SECONDS)
 
     def without_backed_up(self, result: Exit) -> Exit:
         """Remove the versions that a bucket holds from the shutdown result's list of under-replicated versions."""

@@ -6,12 +6,14 @@ import json
 import os
 import shutil
 import signal
+import time
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from node.backup.streams.live import PASS_SECONDS, PASSES_BURST
 from node.config import HOSTS_FILE_NAME
 from node.demo.local_fleet import LocalFleet
 from node.ipc.errors import CommandError
@@ -20,9 +22,11 @@ from node.workflows.restore import restore
 from protocol.chunks import digest_of
 from protocol.errors import Code
 from tests.e2e.test_buckets import ALONE, LONG, MIB, fleet_with, readable
+from tests.e2e.test_live_streams import CREATE, FILL, KINDS, NAME, PATH, PLAY, fetched
 from tests.support.agents import GENEROUS_SECONDS, copies_below, lines, running, signalled, started
 from tests.support.buckets import Store, served_fixture, store_fixture  # noqa: F401 - fixtures
 from tests.support.gates import error
+from tests.support.live_files import dump_of, program
 from tests.support.sshd import sshd_in
 from tests.support.trees import contents, write
 
@@ -143,3 +147,30 @@ def test_a_fleet_backs_up_a_stream_and_another_restores_it_from_ssh_and_from_a_d
     with running(ALONE) as fleet:
         assert [(row["name"], row["why"]) for row in adopted(fleet, "a", disk)] == [("watch/run", "")]
         restores(fleet, "a", here, tmp_path / "from disk")
+
+
+def test_a_live_database_costs_few_requests_and_is_a_plain_file_too(store: Store, tmp_path: Path) -> None:
+    url, commits = store.new_bucket(), 60
+    with (
+        fleet_with(store, {"url": url}, {"a": {}, "b": {}}, sections=KINDS, copy_max="1 MiB", min_copies=1) as fleet,
+        program(fleet.nodes["a"].root / PATH) as writer,
+    ):
+        writer.path.parent.mkdir()
+        writer.run(f"{CREATE}; {FILL}")
+        fleet.until(lambda: has_key(store, url, ".gz"), "the first snapshot is there", GENEROUS_SECONDS)
+        store.gate.reset()
+        began = time.monotonic()
+        for _ in range(commits):
+            writer.run(PLAY)
+            assert fleet.ask("a", "wait", name=NAME, copies=1, timeout_seconds=GENEROUS_SECONDS)["durable"]
+        documents = [asked for asked in list(store.gate.seen) if asked.method == "PUT" and asked.key.endswith(".gz")]
+        assert len(documents) <= 2 * (PASSES_BURST + 1 + (time.monotonic() - began) / PASS_SECONDS)
+        fleet.spore("a", "safe", "--outside", "--deadline", LONG)
+        rows = writer.run("dump")
+        assert dump_of(write(tmp_path / "plain.db", readable(store, url)[NAME])) == rows
+
+    with running(ALONE, KINDS, env=store.env) as fleet, pytest.MonkeyPatch.context() as patch:
+        for name, value in store.env.items():
+            patch.setenv(name, value)
+        assert [(row["name"], row["why"]) for row in adopted(fleet, "a", url)] == [(NAME, "")]
+        assert dump_of(fetched(fleet, "a", NAME)) == rows

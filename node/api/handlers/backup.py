@@ -56,6 +56,9 @@ async def back_up_all(agent: Agent, until: float) -> r.Backups:
     ]
     links = await buckets.broken_links()
     rows: list[r.Obstacle] = [{"name": link, "size": 0, "bucket": "", "why": why} for link, why in links.items()]
+    streams = sorted({called(record.name) for record in written if is_composite(record.name)})
+    plain = await buckets.store_plain_files(streams, until)
+    rows += [{"name": name, "size": 0, "bucket": bucket, "why": why} for name, bucket, why in plain]
     aside = [(each, v) for each, some in taken.items() for v in some if each.has_aside(v) and each.is_newest(v)]
     missing += [UploadResult(v, each.storage.url, why=FOUND_LATE) for each, v in aside if v.hlc < SCANNED_MAX]
     missing = _by_stream(missing)

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Protocol
 
 from node.backup.backlog import Backlog, Item
 from node.backup.sending import BucketIo
-from node.backup.streams import downloads, planning
+from node.backup.streams import downloads, plain_files, planning
 from node.backup.streams.archive import BUNDLED_BYTES_MAX, StreamReader
 from node.backup.streams.copier import StreamCopier
 from node.backup.streams.layout import Snapshot, folder_of
@@ -24,7 +24,7 @@ from node.objectstore.values import BucketError, ObjectMissingError
 from protocol.backoff import backoff
 from protocol.composites import is_index, position_of, retired_epoch
 from protocol.effects import Report
-from protocol.errors import Code, Reason, SporeError, reason_of
+from protocol.errors import NO_REASON, Code, Reason, SporeError, reason_of
 from protocol.events import BackupLost, BackupVerified
 from protocol.fleet import ExternalStorage
 from protocol.gossip.capabilities import STREAMS
@@ -39,6 +39,7 @@ if TYPE_CHECKING:
 
 PASS_SECONDS, PASSES_BURST = 10.0, 4  # a database that commits all the time costs about 30 requests a minute
 POLL_SECONDS, IDLE_POLL_SECONDS = 0.02, 1.0  # between checks whether a pass is due: without peers, and with them
+PLAIN_POLL_SECONDS = 5.0
 PASSES_AT_ONCE = 4  # of different streams; each uses up to four of the bucket's threads
 RETRY_SECONDS_MAX, AWAITED_RETRY_SECONDS_MAX = 300.0, 2.0
 IDLE_MAX, READERS_MAX = 64, 8  # streams whose documents stay in memory; the others' are read again
@@ -58,6 +59,8 @@ class BucketState(Protocol):
     backlog: Backlog
     sending: BucketIo
     uploader_set: UploaderSet
+
+    def path_of(self, record: Record) -> str | None: ...
 
     def count(self, files: int, size_bytes: int) -> None: ...
 
@@ -81,6 +84,7 @@ class Tracked:
     verified: set[RecordKey] | None = None  # None until the first pass
     loose: set[RecordKey] = field(default_factory=set)  # stored, but not part of a complete snapshot
     paced_until: float = 0.0
+    plain: plain_files.Staleness = field(default_factory=plain_files.Staleness)
     running: bool = False
     wake: asyncio.Event = field(default_factory=asyncio.Event)
 
@@ -95,10 +99,12 @@ class BucketStreams:
         self._slots = asyncio.Semaphore(PASSES_AT_ONCE)
         self._readers: dict[str, StreamReader] = {}  # of the streams that were downloaded from
         self._fetching: dict[RecordKey, asyncio.Task[None]] = {}
+        self._assembling = asyncio.Lock()  # one plain file at a time, because each takes its size on the disk
         self.busy = 0  # passes that are uploading
 
     async def run(self) -> None:
         async with asyncio.TaskGroup() as group:
+            group.create_task(self._follow_plain_files())
             while True:
                 group.create_task(self._follow(await self._starting.get()))
 
@@ -158,7 +164,7 @@ class BucketStreams:
                 tracked.changed = changed
                 await self._pause(tracked, failures)
         tracked.running = False
-        for name in [name for name, each in self._streams.items() if not each.running][:-IDLE_MAX]:
+        for name in [name for name, each in self._streams.items() if _is_idle(each)][:-IDLE_MAX]:
             del self._streams[name]
 
     def _is_awaited(self, tracked: Tracked) -> bool:
@@ -234,6 +240,8 @@ class BucketStreams:
         if step is Step.LOOK and not retired_epoch(first.name) and stored and first.order <= max(stored):
             tracked.retirements -= retirements
             return True
+        if uploads.live and tracked.newest is not None and plain_files.is_large(tracked.newest):
+            tracked.plain.changed()
         self.busy, files = self.busy + 1, copier.files
         size_bytes = copier.size_bytes
         try:
@@ -304,6 +312,37 @@ class BucketStreams:
             item.url = f"{self._uploads.storage.url.rstrip('/')}/{folder_of(tracked.name)}"
         self._uploads.backlog.drop(item)
 
+    # --- plain files ---
+
+    async def _follow_plain_files(self) -> None:
+        while True:
+            await asyncio.sleep(PLAIN_POLL_SECONDS)
+            await self._uploads.usable.wait()
+            for tracked in [each for each in self._streams.values() if each.plain.seconds_left() == 0]:
+                tracked.plain.clear()
+                if why := await self.store_plain_file(tracked.name):
+                    tracked.plain.changed()
+                    text = f"{tracked.name} is not in {self._uploads.storage.url} as a plain file yet: {why}"
+                    self._context.report(Report("warning", "external_failed", text))
+
+    async def store_plain_file(self, stream: str) -> Reason:
+        """Upload a database or log whole, unless the bucket has its newest state. Returns why that failed."""
+        uploads, sending = self._uploads, self._uploads.sending
+        async with self._assembling:
+            index = plain_files.newest_paged(self._context, stream)
+            if index is None or (path := uploads.path_of(index)) is None:
+                return NO_REASON
+            try:
+                copy = await sending.open()
+                if not await sending.run(partial(copy.has_since, index, path)):
+                    async with plain_files.assembled(self._context, index) as plain:
+                        await sending.run(partial(plain.read_with, partial(copy.put, plain.record, path, True)))
+                    uploads.count(1, plain.record.size)
+            except (SporeError, OSError) as error:
+                uploads.on_error(error)
+                return reason_of(error)
+        return NO_REASON
+
     # --- reading ---
 
     async def _reader(self, stream: str, fresh: bool) -> StreamReader:
@@ -352,6 +391,10 @@ class BucketStreams:
         except BucketError:
             self._readers.pop(stream, None)  # its listing may be out of date
             raise
+
+
+def _is_idle(tracked: Tracked) -> bool:
+    return not tracked.running and tracked.plain.seconds_left() is None
 
 
 async def _nap(tracked: Tracked, seconds: float) -> None:

@@ -8,6 +8,7 @@ from dataclasses import replace
 from node.backup.ssh_index import note
 from node.backup.streams.archive import StreamReader
 from node.backup.streams.layout import STREAMS, short_hash
+from node.backup.streams.plain_files import is_large
 from node.backup.streams.targets import Readable, Write
 from node.objectstore.values import BucketError, BucketUnavailableError, BucketUnusableError
 from node.workflows.adopt.submit import PAGE_BYTES, Attempt, Content, Delivery, StreamedContent, UnreadableSourceError
@@ -143,14 +144,17 @@ def folders_in(keys: Iterable[str]) -> set[str]:
 def adopt_streams(
     delivery: Delivery, target: Readable, keys: Iterable[str], progress: Callable[[], None] = lambda: None
 ) -> tuple[dict[str, int], list[str]]:
-    """Import the streams that have these keys. Returns each one's newest timestamp, and messages about damage."""
+    """Import the streams that have these keys. Returns a timestamp by name, and messages about damage.
+
+    A plain file up to that timestamp was assembled from its stream, and need not be imported.
+    """
     newest, errors = {}, []
     for folder in sorted(folders_in(keys)):
         reader = StreamReader(target, folder)
         inventory = reader.survey()
         listed = [key for key in (*inventory.snapshots, *inventory.unreadable) if not inventory.is_removed(key)]
         snapshots = [each for key, each in inventory.complete.items() if key in listed]
-        for each in list(inventory.complete.values())[:1]:
+        for each in [each for each in inventory.complete.values() if is_large(each.index)][:1]:
             newest[called(each.index.name)] = each.index.hlc
         if listed and max(listed) not in inventory.complete:
             then = "an older one was used" if snapshots else "nothing was restored from it"
