@@ -115,7 +115,10 @@ def has_expired(history: History, record: Record) -> bool:
     kind = history.kind(record.name)
     if kind is None or kind.expire_after_seconds is None or record.state is not State.LIVE:
         return False
-    if is_composite(record.name) or age_ms(record.hlc, EPOCH_MS + history.schedule.now_ms) <= kind.expire_after_seconds * 1000:
+    if (
+        is_composite(record.name)
+        or age_ms(record.hlc, EPOCH_MS + history.schedule.now_ms) <= kind.expire_after_seconds * 1000
+    ):
         return False
     name = record.conflict_of or record.name
     later = (r for each in _series_names(history, name) for r in history.by_name[each].values())

@@ -118,7 +118,9 @@ class SnapshotRules:
             absent = [digest for digest in snapshot.digests if not oracle.elsewhere(digest)]
             if absent and not self._is_excused(snapshot, index):
                 snapshot.released = True  # one report is enough
-                oracle.violation(f"{index.name} was durable and is kept, and no disk has its part {absent[0].hex()[:12]}")
+                oracle.violation(
+                    f"{index.name} was durable and is kept, and no disk has its part {absent[0].hex()[:12]}"
+                )
 
     def _is_excused(self, snapshot: TrueSnapshot, index: Record) -> bool:
         """Whether the faults exceeded the promise. From then on, the snapshot may be retired like an incomplete one."""
@@ -135,7 +137,9 @@ class SnapshotRules:
         oracle = self.oracle
         for node, disk in living.items():
             catalog, store = disk.catalog, oracle.stores[node]
-            listed = {(position_of(r.name).epoch, r.digest) for r in catalog.tables.records.values() if is_composite(r.name)}
+            listed = {
+                (position_of(r.name).epoch, r.digest) for r in catalog.tables.records.values() if is_composite(r.name)
+            }
             for snapshot, index in self._kept():
                 whole = all((snapshot.position.epoch, digest) in listed for digest in snapshot.digests)
                 is_forgotten = any(len(self._destroyed(d)) >= oracle.needed(index) for d in snapshot.digests)

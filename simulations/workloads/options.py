@@ -213,7 +213,11 @@ def flaky_wan(random: Random, nodes: int | None) -> Options:
 SWARM_WEIGHTS = (*EVERY_FAULT, ("one_way", 2), ("clog", 2), ("stall", 3), ("freeze", 1), ("set_back", 1))
 
 
-STORE_FAULTS = ("replace", "wipe", "lose_backup")  # they destroy persistent copies; only `safety` and `streams` draw them
+STORE_FAULTS = (
+    "replace",
+    "wipe",
+    "lose_backup",
+)  # they destroy persistent copies; only `safety` and `streams` draw them
 
 
 def swarm(random: Random, nodes: int | None) -> Options:

@@ -112,7 +112,9 @@ def test_a_run_moves_between_lone_nodes_through_a_bucket(store: Store, tmp_path:
         assert "1 artifact skipped: live nodes have them" in fleet.spore("x", "adopt", url).stdout
 
 
-def test_a_fleet_backs_up_a_stream_and_another_restores_it_from_ssh_and_from_a_disk(store: Store, tmp_path: Path) -> None:
+def test_a_fleet_backs_up_a_stream_and_another_restores_it_from_ssh_and_from_a_disk(
+    store: Store, tmp_path: Path
+) -> None:
     url, here, there, disk = store.new_bucket(), tmp_path / "here", tmp_path / "backup", tmp_path / "disk"
     project(here)
     with sshd_in(tmp_path / "sshd") as sshd:

@@ -15,6 +15,7 @@ SEEDS = {
     **{"swarm": (3, 8), "first-light": (6,), "crash": (4,)},
     **{"disk-full": (4,), "rolling-restart": (12,), "rehearsal": (4,)},
     "half-upgraded": (4,),
+    "streams": (32,),
 }
 PROGRAM = f"""
 from simulations import run

@@ -28,7 +28,10 @@ def test_no_seed_breaks_a_rule(worlds: list[World]) -> None:
 
 
 def test_the_simulator_emits_every_event_of_the_core(worlds: list[World]) -> None:
-    emitted = {event for world in worlds for event in world.env.events}
+    streams = [build("streams", None, seed) for seed in (1, 2)]  # they inherit and adopt parts
+    for world in streams:
+        world.run()
+    emitted = {event for world in (*worlds, *streams) for event in world.env.events}
     assert [event.__name__ for event in get_args(Event) if event not in emitted] == []
 
 

@@ -27,7 +27,7 @@ from tests.benchmarks import bench_agreement, bench_swim
 
 SEEDS, FIRST = 2_000, 100_001  # far from the seeds that the test suite uses
 CHUNK = 20  # seeds per task
-MAIN_SCENARIOS = ("swarm", "safety")  # each runs all the seeds
+MAIN_SCENARIOS = ("swarm", "safety", "streams")  # each runs all the seeds
 SCENARIOS = (
     "partition",
     "spot-storm",
@@ -38,6 +38,7 @@ SCENARIOS = (
     "checkpoints",
     "weights",
     "half-upgraded",
+    "streams-half-upgraded",
     "first-light",
     "crash",
     "disk-full",

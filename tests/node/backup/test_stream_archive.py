@@ -1,0 +1,178 @@
+"""A stream in a backup: its documents, what is uploaded and pruned, and two nodes that work on it at once."""
+
+from __future__ import annotations
+
+import gzip
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from node.backup.streams import planning
+from node.backup.streams.archive import StreamArchive
+from node.backup.streams.layout import DELETING, Snapshot, decode, folder_of, part_key
+from node.backup.streams.targets import Write
+from node.objectstore.values import BucketError, Info, InMemory, Source
+from node.workflows.adopt.streams import StreamAdoption
+from node.workflows.adopt.submit import Delivery
+from protocol.chunks import digest_of
+from protocol.composites import Numbers, Position, Retirement, index_name, part_name, position_of
+from protocol.streams.view import Epoch
+from protocol.values import Record
+
+STREAM, EPOCH = "watch/run7", "00000000000000be"
+FOLDER = folder_of(STREAM)
+
+
+class Memory:
+    """A target. `before_delete` runs once, between a deleter's last listing and its first deletion of a part."""
+
+    def __init__(self) -> None:
+        self.contents: dict[str, bytes] = {}
+        self.before_delete: Callable[[], None] | None = None
+
+    def objects(self, prefix: str) -> Iterator[Info]:
+        return (Info(key, len(content), "", 1_000) for key, content in sorted(self.contents.items()))
+
+    def read(self, info: Info, write: Write) -> None:
+        write(memoryview(self.contents[info.key]))
+
+    def write(self, key: str, source: Source, path: Path | None = None) -> None:
+        assert isinstance(source, InMemory)
+        self.contents[key] = source.content
+
+    def delete(self, keys: Sequence[str]) -> None:
+        if self.before_delete and "/parts/" in keys[0]:
+            act, self.before_delete = self.before_delete, None
+            act()
+        for key in keys:
+            del self.contents[key]
+
+
+def record(number: int, needs: Sequence[int] | None = None) -> Record:
+    """Return a part, or with `needs` an index, whose content is its number."""
+    name = (part_name if needs is None else index_name)(STREAM, Position(EPOCH, number))
+    meta = () if needs is None else (("needs", str(Numbers.of(needs))),)
+    return Record(name, 100 + number, "a", *digest_of(b"%d" % number), len(b"%d" % number), meta=meta)
+
+
+def snapshot(number: int, *parts: int | Record) -> Snapshot:
+    records = [part if isinstance(part, Record) else record(part) for part in parts]
+    return Snapshot((*records, record(number, [position_of(each.name).number for each in records])))
+
+
+def stored(target: Memory, *snapshots: Snapshot) -> StreamArchive:
+    archive = StreamArchive(target, FOLDER)
+    for each in snapshots:
+        for part in each.records:
+            target.contents[FOLDER + part_key(part.digest)] = b"%d" % position_of(part.name).number
+        archive.add_snapshot(each)
+    return archive
+
+
+def epochs(*snapshots: Snapshot, retirement: Retirement | None = None) -> dict[str, Epoch]:
+    records = {position_of(r.name).number: r for each in snapshots for r in each.records}
+    return {EPOCH: Epoch(EPOCH, records, retirement)}
+
+
+def pruned(archive: StreamArchive, known: dict[str, Epoch], now: float = 1_000) -> list[int]:
+    """Prune, and return the contents that are left."""
+    inventory = archive.survey()
+    documents = planning.surplus_documents(known, inventory)
+    archive.prune(documents, planning.surplus_parts(known, inventory, documents, (), now))
+    assert isinstance(archive.target, Memory)
+    return sorted(int(content) for key, content in archive.target.contents.items() if "/parts/" in key)
+
+
+OLD, NEW = snapshot(2, 0, 1), snapshot(4, 1, 3)
+BY_WRITER = Retirement(5, Numbers.of([1, 3, 4]), author="a")
+
+
+def test_only_a_retirement_deletes_and_never_the_newest_snapshot() -> None:
+    archive = stored(Memory(), OLD, NEW)
+    assert pruned(archive, epochs(NEW)) == [0, 1, 2, 3, 4]
+    assert pruned(archive, epochs(NEW, retirement=replace(BY_WRITER, author="b"))) == [0, 1, 2, 3, 4]
+    assert pruned(archive, epochs(retirement=Retirement(3, through=2))) == [0, 1, 2, 3, 4]  # the backup has a later one
+    assert pruned(archive, epochs(NEW, retirement=BY_WRITER)) == [1, 3, 4]
+    assert pruned(archive, epochs(retirement=Retirement(5, through=4))) == [1, 3, 4]
+
+
+def test_a_part_without_a_snapshot_is_deleted_once_it_is_old_unless_a_document_is_unreadable() -> None:
+    archive = stored(target := Memory(), NEW)
+    target.contents[FOLDER + part_key(record(9).digest)] = b"9"
+    assert pruned(archive, {}) == [1, 3, 4, 9]
+    target.contents[later := f"{FOLDER}snapshots/ff.jsonl.gz"] = gzip.compress(b'{"format": 2, "bundles": {}}\n')
+    assert pruned(archive, {}, now=10_000) == [1, 3, 4, 9]
+    del target.contents[later]
+    assert pruned(archive, {}, now=10_000) == [1, 3, 4]
+
+
+def test_a_snapshot_is_not_verified_while_another_node_deletes_its_parts() -> None:
+    deleter, refused = stored(target := Memory(), OLD, NEW), []
+
+    def upload() -> None:
+        with pytest.raises(BucketError) as raised:
+            stored(target, snapshot(6, 0))
+        refused.append(raised.value)
+
+    target.before_delete = upload
+    pruned(deleter, epochs(NEW, retirement=BY_WRITER))
+    assert len(refused) == 1
+    assert not any(DELETING in key for key in target.contents)
+
+
+def test_a_deleter_spares_the_parts_of_a_snapshot_that_arrived_after_its_plan() -> None:
+    deleter, known = stored(target := Memory(), OLD, NEW), epochs(NEW, retirement=BY_WRITER)
+    documents = planning.surplus_documents(known, inventory := deleter.survey())
+    parts = planning.surplus_parts(known, inventory, documents, (), 1_000)
+    uploader = stored(target, late := snapshot(6, 0))
+    deleter.prune(documents, parts)
+    assert [each.index for each in uploader.survey().verified.values()] == [late.index, NEW.index]
+
+
+def test_a_chain_of_segments_needs_one_document_and_small_parts_share_a_tar() -> None:
+    first = snapshot(1, 0)
+    second = snapshot(2, 0, first.index)
+    third = snapshot(3, 0, first.index, second.index)
+    archive, known = stored(Memory(), first), epochs(third)
+    assert list(planning.lacking(known, archive.inventory, bool)) == [list(third.records)]
+    assert list(planning.lacking(known, archive.inventory, third.index.__ne__)) == [list(second.records)]
+    key = archive.add_bundle(contents := {second.index.digest: b"2", third.index.digest: b"3"})
+    archive.add_snapshot(replace(third, bundles=dict.fromkeys(contents, key)))
+    assert [archive.inventory.snapshots[k] for k in planning.surplus_documents(known, archive.inventory)] == [first]
+    reader, content = StreamArchive(archive.target, FOLDER), bytearray()
+    reader.survey()
+    for each in third.records:
+        reader.read(each, content.extend)
+    assert content == b"0123"
+
+
+def test_a_retired_snapshot_returns_in_a_new_epoch_if_the_cluster_has_lost_its_successors() -> None:
+    class Agent:
+        def __init__(self) -> None:
+            self.recorded: list[str] = []
+
+        def ask(self, command: str, records: list[str], left_ms: int) -> list[dict[str, str]]:
+            self.recorded += [line for line in records if EPOCH not in line]
+            return [{"standing": "retired" if EPOCH in line else "recorded", "why": ""} for line in records]
+
+    delivery = Delivery(agent := Agent())  # type: ignore[arg-type]
+    StreamAdoption(delivery, lambda record: iter(())).run((), [NEW.records, OLD.records])
+    assert len(agent.recorded) == len(NEW.records)
+    assert [(row["name"], row["why"]) for row in delivery.rows] == [(STREAM, "")]
+
+
+@settings(max_examples=150, deadline=None, derandomize=True)
+@given(st.data())
+def test_a_damaged_document_is_rejected_or_lists_a_whole_snapshot(data: st.DataObject) -> None:
+    _, content = NEW.encode()
+    assert decode(content, {}) == NEW
+    assert decode(content[: data.draw(st.integers(0, len(content) - 1))], {}) is None
+    text = gzip.decompress(content)
+    first = data.draw(st.integers(0, len(text)))
+    damaged = text[:first] + data.draw(st.binary(max_size=3)) + text[first + data.draw(st.integers(0, 400)) :]
+    found = decode(gzip.compress(damaged), {})
+    assert found is None or [position_of(r.name).number for r in found.records][:-1] == [1, 3]

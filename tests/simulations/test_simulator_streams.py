@@ -1,0 +1,33 @@
+"""The scenario `streams` keeps its promises, and its writers do everything that it claims to exercise."""
+
+from __future__ import annotations
+
+import pytest
+
+from simulations import run
+from simulations.scenarios import build
+
+pytestmark = pytest.mark.system
+SEEDS = range(1, 9)
+
+
+def test_no_seed_breaks_a_rule_and_writers_move_fork_restart_and_are_deleted() -> None:
+    reports = [run("streams", seed=seed) for seed in SEEDS]
+    assert {report.reproduce: report.violations for report in reports if report.violations} == {}
+    expected = {"stream_continued", "stream_forked", "stream_restarted", "stream_deleted", "parts_inherited"}
+    expected |= {"part_added_again", "snapshot_durable", "snapshot_awaited", "snapshot_backed_up"}
+    assert expected - {hit for report in reports for hit, _ in report.bites} == set()
+
+
+def test_the_oracle_notices_a_part_that_vanishes_from_all_disks() -> None:
+    world = build("streams", 4, 3)
+    world.run()
+    rules = world.writers.rules
+    kept = next(each for each in rules.snapshots.values() if each.promised and not each.released)
+    assert world.oracle.violations == []
+    for store in world.oracle.distinct_stores():
+        for path in store.paths_of(kept.digests[0]):
+            store.remove(path)
+    world.oracle.bucket.clear()
+    rules.check()
+    assert any(f"{kept.name} was durable and is kept" in violation for violation in world.oracle.violations)
