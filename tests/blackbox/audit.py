@@ -10,6 +10,7 @@ from random import Random
 
 from tests.blackbox.cluster import PATIENCE_SECONDS, Cluster, Machine, log, retry
 from tests.blackbox.oracle import Observation, Rule, Violation
+from tests.blackbox.project import judge_restore
 from tests.blackbox.workload import fetch
 
 FETCH_SECONDS = 30  # `get` may wait for a holder that no longer exists; the next observation tries again
@@ -26,6 +27,8 @@ def converge(cluster: Cluster, random: Random) -> list[Violation]:
         last_attempt = time.monotonic() > deadline
         cluster.ensure_running()
         differences = cluster.oracle.judge(_observe(cluster, random))
+        for history in cluster.projects.values():
+            differences += judge_restore(random.choice(list(cluster.machines.values())), history)
         for difference in differences:
             log.info("not converged: %s", difference)
         if not differences or last_attempt or cluster.oracle.violations():
@@ -69,4 +72,4 @@ def _observe(cluster: Cluster, random: Random) -> Observation:
 
 def _listed(machine: Machine) -> set[str]:
     rows = json.loads(retry(lambda: machine.spore("ls", "--json"), f"`ls` fails on {machine.label}").stdout)
-    return {row["name"].rstrip("/") for row in rows if row["state"] == "live"}
+    return {row["name"].rstrip("/") for row in rows if row["state"] == "live" and not row["name"].startswith("watch/")}

@@ -23,6 +23,7 @@ from typing import Any
 from node.demo.local_fleet import FOREIGN
 from tests.blackbox import fingerprints
 from tests.blackbox.oracle import Oracle, Rule
+from tests.blackbox.tree_history import TreeHistory
 from tests.support import forkserver
 from tests.support.netns import Machines, machines
 
@@ -185,6 +186,7 @@ class Cluster:
         self.directory, self.network, self.oracle = directory, network, oracle
         self.machines: dict[str, Machine] = {}  # by slot
         self.all_machines: list[Machine] = []  # including the destroyed ones
+        self.projects: dict[str, TreeHistory] = {}  # the watched directories, by name
         self._settings, self._ephemeral = settings, ephemeral
 
     def start(self) -> None:

@@ -114,6 +114,7 @@ class _Scenario:
             user.check_files()
             user.check_streams()
         self._counts["artifacts"] = len(self._cluster.oracle.required())
+        self._counts["watched files"] = sum(len(each.current) for each in self._cluster.projects.values())
         return differences
 
     def _play_round(self, planned: Round) -> None:
@@ -145,6 +146,7 @@ class _Scenario:
         with user.lock:
             user.append()
             user.save_checkpoint()
+            user.change_project()
             if insist:
                 self._wait_until_safe(user)
             elif not user.ask_safe().ok:

@@ -19,6 +19,7 @@ from random import Random
 from tests.blackbox import fingerprints
 from tests.blackbox.cluster import DATABASE_DIRECTORY, Cluster, Machine, Result, log
 from tests.blackbox.oracle import Rule, Version
+from tests.blackbox.project import Project
 from tests.support.checkpoints import safetensors
 
 KIB = 1 << 10
@@ -65,9 +66,10 @@ class User:
         self._lines = b""
         self._streams: dict[str, Version] = {}  # artifact name -> the current content of the database or the log
         self._open_streams()
+        self.project = Project(cluster, machine, Random(f"{seed}/{machine.label}/project"))
 
     def work(self, operations: int) -> None:
-        """Perform random operations, and extend the database and the log before each."""
+        """Perform random operations, and change the database, the log and the watched directory before each."""
         weights: dict[Callable[[], object], int] = {
             self.save_checkpoint: 6,
             self.save_model: 3,
@@ -80,6 +82,7 @@ class User:
             self.rename_run: 1,
             self.read: 2,
             self.ask_safe: 2,
+            self.wait_for_project: 2,
         }
         for _ in range(operations):
             time.sleep(self._random.uniform(0, 2 * PAUSE_SECONDS))
@@ -87,6 +90,7 @@ class User:
                 if self.machine.destroyed:
                     return
                 self.append()
+                self.change_project()
                 self._random.choices(list(weights), list(weights.values()))[0]()
                 self.check_files()
 
@@ -133,8 +137,16 @@ class User:
             old, self._run = self._run, self._new_path("checkpoints", "")
             self._rename(old, self._run)
 
+    def change_project(self) -> None:
+        with self._tolerating_full_disk():
+            self.project.change()
+
+    def wait_for_project(self) -> None:
+        self.project.wait(WAIT_SECONDS)
+
     def check_files(self) -> None:
         """Report files of this user that changed, and paths that exist again after this user vacated them."""
+        self.project.check()
         for path, version in self._files.items():
             if (found := fingerprints.of_path(self.machine.root / path)) != version.fingerprint:
                 self._oracle.report(Rule.MODIFIED, f"{path} on {self.machine.label} is {found} instead of {version}")
@@ -306,6 +318,7 @@ class User:
                 self._oracle.history_lost(written)
                 self.manifest_lost = False
             self._acknowledge([*written, *self._unconfirmed_puts], "safe")
+            self.project.acknowledge("safe")
             self._unconfirmed_puts, self._unconfirmed_removals = [], []
         return result
 

@@ -16,6 +16,7 @@ def test_a_partition_a_full_disk_and_a_destroyed_machine_lose_no_acknowledged_da
     assert not outcome.violations, str(outcome)
     assert [outcome.counts[fault] for fault in ("isolate", "fill_disk", "destroy")] == [1, 1, 1]
     assert outcome.counts["artifacts"] >= 10  # each of the five machines had a database and a log
+    assert outcome.counts["watched files"] >= 8
 
 
 @pytest.mark.soak

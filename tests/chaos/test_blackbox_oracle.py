@@ -13,6 +13,7 @@ from tests.blackbox import faults, fingerprints
 from tests.blackbox.cluster import ISSUER, SLOTS
 from tests.blackbox.oracle import KEEP, Observation, Oracle, Rule, Version
 from tests.blackbox.scenario import random_plan
+from tests.blackbox.tree_history import TreeHistory
 from tests.support.folders import write_folder
 
 NAME = "model/models/best.pth"
@@ -175,3 +176,15 @@ def test_a_random_plan_depends_only_on_its_seed_and_uses_every_fault() -> None:
     used = {fault for planned in plan for fault, _ in planned.faults}
     assert used == {*faults.PARTITIONS, *faults.OUTAGES, *faults.DAMAGE, faults.fill_disk}
     assert {planned.destroy for planned in plan} == {"", *SLOTS} - {ISSUER}
+
+
+def test_a_restored_directory_must_be_at_least_as_new_as_its_last_acknowledgement() -> None:
+    history = TreeHistory("project")
+    for path, fingerprint in (("kept", "1"), ("kept", "2"), ("deleted", "3"), ("deleted", None)):
+        history.changed(path, fingerprint)
+    history.acknowledged()
+    history.changed("later", "4")
+    assert history.judge({"kept": "2"}) == history.judge({"kept": "2", "later": "4"}) == []
+    restores = ({}, {"kept": "1"}, {"kept": "2", "deleted": "3"}, {"kept": "2", "later": "torn"})
+    rules = [[violation.rule for violation in history.judge(tree)] for tree in restores]
+    assert rules == [[Rule.LOST], [Rule.STALE], [Rule.RESURRECTED], [Rule.WRONG]]
