@@ -1,8 +1,9 @@
 """Simulated users of `spore safe`, who destroy machines and their disks after it answers yes.
 
 A check covers every version that the nodes list and store at that time, and the newest snapshots of their streams.
-After a yes, each of them must be on a disk outside the group or in the bucket, both when the machines are destroyed and at the end of the run. The oracle excuses a
-version only if a user or another fault destroyed one of its copies after the check.
+After a yes, each of them must be on a disk outside the group or in the bucket, both when the machines are destroyed and
+at the end of the run. The oracle excuses a version only if a user or another fault destroyed one of its copies after
+the check.
 """
 
 from __future__ import annotations

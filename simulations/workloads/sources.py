@@ -15,7 +15,7 @@ REMOVED_MAX = 5  # pieces that the user may bring back
 
 
 class Piece(NamedTuple):
-    """The content of a part or an index. Its writer can read a `disposable` one again, and hard-links a `linked` one."""
+    """A part's or an index's content. Its writer can read a `disposable` one again, and hard-links a `linked` one."""
 
     digest: Digest
     size: int
