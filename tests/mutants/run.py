@@ -45,6 +45,7 @@ from safety import SAFETY_MUTANTS
 from simulated_uploads import SIMULATED_UPLOAD_MUTANTS
 from speculative import SPECULATIVE_MUTANTS
 from spot import SPOT_MUTANTS
+from streams import STREAM_MUTANTS
 from swarms import SWARM_MUTANTS
 from transports import TRANSPORT_MUTANTS
 from watches import WATCH_MUTANTS
@@ -72,6 +73,7 @@ ALL = (
     *MIRROR_MUTANTS,
     *TRANSPORT_MUTANTS,
     *WATCH_MUTANTS,
+    *STREAM_MUTANTS,
     *SAFETY_MUTANTS,
     *NAME_MUTANTS,
 )

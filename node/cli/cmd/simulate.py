@@ -75,7 +75,8 @@ def simulate(
     violated. --kill, --partition and --fill select the scenario `rehearsal`.
 
     Scenarios: first-light (the default), convergence, crash, disk-full, partition, spot-storm, nfs-fleet, deletes,
-    rolling-restart, flaky-wan, swarm, checkpoints, weights, half-upgraded, safety, broadcast, `rehearsal`.
+    rolling-restart, flaky-wan, swarm, checkpoints, weights, half-upgraded, safety, streams, streams-half-upgraded,
+    broadcast, `rehearsal`.
     """
     from simulations import Case, Request
 
