@@ -20,7 +20,8 @@ from node.transfer.jobs import NODE_MARK, SHARED, TransferError, TransferJob
 from node.transfer.partition import Entry
 from node.transfer.rpc_client import AgentRpc, ArtifactSource
 from protocol.errors import Code, code_of
-from protocol.names import is_composite
+from protocol.fleet import WATCH_KIND
+from protocol.names import is_composite, kind_in
 
 ASKED_MAX = 32  # up to this many files are checked one by one, because their prefix may list millions
 
@@ -111,7 +112,7 @@ class FromArtifacts(Direction):
         for name, size, digest, record, holders in self._rpc.artifacts(self.order.source):
             found = True
             problem = f"a file and a directory both map to {name}; the second is skipped" * (name in archives)
-            if is_composite(record):
+            if is_composite(record) and kind_in(record) == WATCH_KIND:
                 problem = (
                     f"{name} is stored in parts; `spore get` it and transfer the result, or back it up to a bucket"
                 )

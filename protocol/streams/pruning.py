@@ -119,6 +119,13 @@ def _conditional(stream: str, epoch: Epoch, below: int, kept: Numbers, ended: bo
     return declaration(stream, epoch, Retirement(below, kept, through, ended or before.ended))
 
 
+def delete_snapshot(stream: str, epoch: Epoch, number: int) -> list[Declare]:
+    """Retire one snapshot of an epoch. Returns no event if another snapshot needs its index as a part."""
+    others = {n: index for n, index in complete_indexes(epoch).items() if n != number}
+    kept = needed_by(others, (n for n in epoch.records if n > max(epoch.indexes)))
+    return [] if number in kept else _conditional(stream, epoch, max(epoch.records) + 1, kept)
+
+
 def collect_abandoned(view: StreamView, stream: str, writing: str = "") -> list[Declare]:
     """Retire the parts whose snapshot never came. `writing` is the epoch of this node's own writer, if any."""
     epochs = (epoch for epoch in view.epochs(stream).values() if epoch.name != writing)
