@@ -1,6 +1,8 @@
 """Applies the control records that revoke or remove nodes.
 
     spore/revoked/NODE   meta since=<unix seconds>: the node's earlier certificates are rejected
+                         exposed=<unix seconds>, by default `since`: the tokens that it had used by then are ended
+                         final=<unix seconds>, by default `exposed`: what remains of that if the removal keeps the token
     spore/removed/NODE   meta removed=1: the node is permanently removed; 0: it has rejoined
 
 Revocation affects only certificates, and the handshake enforces it. A removed node is not alive, is not dialled, and
@@ -15,7 +17,7 @@ from protocol.context import Context
 from protocol.effects import Hangup
 from protocol.fleet import RESERVED_KIND
 from protocol.gossip.members import Membership
-from protocol.values import NodeId, Record, State
+from protocol.values import NodeId, Record, State, number_in
 
 _REVOKED = f"{RESERVED_KIND}/revoked/"
 _REMOVED = f"{RESERVED_KIND}/removed/"
@@ -28,6 +30,27 @@ def is_administrative(name: str) -> bool:
 
 def removed_name(node: NodeId) -> str:
     return f"{_REMOVED}{node}"
+
+
+def revoked_name(node: NodeId) -> str:
+    return f"{_REVOKED}{node}"
+
+
+def exposed_until(revocation: Record) -> int:
+    """Return the Unix time up to which the tokens that a revoked node has seen are ended, or 0."""
+    exposed = number_in(revocation.meta, "exposed")
+    return (number_in(revocation.meta, "since") or 0) if exposed is None else exposed
+
+
+def removal_meta(earlier: Record | None, since: int, *, again: bool, keep_token: bool) -> tuple[tuple[str, int], ...]:
+    """Return the metadata of the revocation that goes with a removal. `again` means that the node is removed already.
+
+    A repeated removal can restore a token that the first one ended, but never one that `spore revoke` ended.
+    """
+    final = number_in(earlier.meta, "final") if earlier and again else None
+    if final is None:
+        final = exposed_until(earlier) if earlier else 0
+    return ("since", since), ("exposed", final if keep_token else since), ("final", final)
 
 
 class RemovedNodes:
