@@ -13,6 +13,7 @@ from heapq import heapify, heappop, heappush
 from typing import NamedTuple
 
 from protocol.clock import stamp_ms
+from protocol.composites import INHERITED_MARK
 from protocol.context import Context
 from protocol.gossip.members import REPAIR_GRACE_MS, Membership
 from protocol.placement.ranking import weight
@@ -118,6 +119,9 @@ class Repair:
         for pending in [p for p in self.backlog.open.values() if p.knowing is None]:  # opened by a repair or a drain
             if not self.ctx.places(pending.record.digest):  # our copy is gone: another holder repairs it
                 self.backlog.drop(pending.record.key)
+        for record in [p.record for p in self.backlog.open.values() if not p.receipts and not p.stated]:
+            if INHERITED_MARK in record.meta and self._is_nowhere(record):
+                self.backlog.drop(record.key)
         self._open = {key: None for key in self._open if key in self.backlog.open}
         while self._queue and self._tokens >= 0 and len(self._open) < OPEN_MAX:
             danger = heappop(self._queue)
@@ -128,6 +132,10 @@ class Repair:
             if record.key in self.backlog.open:
                 self._open[record.key] = None
                 self._tokens -= record.size
+
+    def _is_nowhere(self, record: Record) -> bool:
+        backlog, digest = self.backlog, record.digest
+        return not (backlog.has_bytes(digest) or backlog.copies_of(digest) or backlog.is_backed_up(record))
 
     def _still_needed(self, record: Record) -> bool:
         known = self.ctx.knows_record(record) and not self.ctx.deleted(record)
