@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from protocol.composites import is_index
+from protocol.fleet import WATCH_KIND
 from protocol.values import Record, number_in, text_in
 
 CONTENT = "pages"  # "sqlite" or "log"
@@ -13,8 +14,8 @@ LARGE_MARK = ("large", 1)  # the file has no whole versions, so its holders asse
 
 
 def is_paged(record: Record) -> bool:
-    """Whether a record is a snapshot of a live database or log."""
-    return bool(text_in(record.meta, CONTENT)) and is_index(record.name)
+    """Whether a record is a snapshot of a live database or log. A guest's scope assumes that a watch is never one."""
+    return bool(text_in(record.meta, CONTENT)) and is_index(record.name) and record.kind != WATCH_KIND
 
 
 def size_of(index: Record) -> int:

@@ -43,7 +43,7 @@ from protocol.core import NodeCore
 from protocol.effects import Report
 from protocol.errors import NO_REASON, Code, Reason, code_in, reason_of
 from protocol.fleet import RESERVED_KIND, Fleet
-from protocol.gossip.removed_nodes import is_administrative
+from protocol.gossip.removed_nodes import exposed_until, is_administrative
 from protocol.values import NodeId, Record
 from storage.blobstore.blobstore import BlobStore
 from storage.blobstore.disk_space import DiskSpace, DiskState
@@ -116,6 +116,7 @@ class AgentContext:
         self.started = time.monotonic()
         self._wall_ms = time.time_ns() // 1_000_000 - int(self.started * 1000)
         self.revocations: dict[str, int] = {}
+        self.exposures: dict[str, int] = {}  # see `node.pki.token_entries`
         self.contexts = IdentityContexts(identity, clock=time.time, revocations=self.revocations)
         self.refusals = RefusalLog(self.report_from_thread, clock=time.monotonic)
         self.threads = ThreadPoolExecutor(DISK_THREADS, thread_name_prefix="disk")
@@ -353,6 +354,7 @@ class AgentContext:
             for listed in page:
                 since = dict(listed.record.meta).get("since")
                 if isinstance(since, int):
-                    self.revocations[listed.record.name.removeprefix(prefix)] = since
+                    node = listed.record.name.removeprefix(prefix)
+                    self.revocations[node], self.exposures[node] = since, exposed_until(listed.record)
         if self.stage >= Stage.SESSIONS:
             self.sessions.recheck()
