@@ -76,8 +76,10 @@ class OfflineDisk:
     def streams(self) -> list[Record]:
         """Return all parts, indexes and retirements that the node knew, whether or not it stored their content."""
         known = {key: entry.record for key, entry in self._log.items() if is_composite(entry.record.name)}
+        if self._manifest is None:
+            return list(known.values())
         with suppress(sqlite3.Error):  # `held` reports the error
-            for kind in (PART_KIND, INDEX_KIND, RETIRED) if self._manifest is not None else ():
+            for kind in (PART_KIND, INDEX_KIND, RETIRED):
                 rows = self._manifest.execute(_BELOW, (f"{kind}/", f"{kind}0"))
                 known |= {record.key: record for record in map(record_of, rows)}
         return list(known.values())

@@ -77,7 +77,8 @@ async def with_content(
         return results[0]
     answer = await context.ask(lambda number: e.Want(number, record))
     try:
-        if answer.error or not (results := await in_thread(attempt)):
+        results = [] if answer.error else await in_thread(attempt)
+        if not results:
             raise NoBytesError(answer.error or "the artifact was fetched, but evicted before it could be uploaded")
         return results[0]
     finally:

@@ -37,6 +37,7 @@ class BucketIo:
         self.control = RequestControl(self._pace, RETRY_SECONDS)
         self._threads = ThreadPoolExecutor(THREADS_MAX, thread_name_prefix="outside")
         self._copy: BucketCopy | None = None
+        self._opening = asyncio.Lock()
 
     def close(self) -> None:
         self.control.abort()
@@ -46,9 +47,9 @@ class BucketIo:
 
     async def open(self) -> BucketCopy:
         """Open the bucket. Call this or `probe` first."""
-        if self._copy is None:
-            opened = await self.run(self._open)
-            self._copy = self._copy or opened
+        async with self._opening:
+            if self._copy is None:
+                self._copy = await self.run(self._open)
         return self._copy
 
     @property

@@ -59,6 +59,7 @@ class Uploads:
         self.key, self.live = backup.key_of(storage), storage.schedule == LIVE
         self._aside_key = f"{self.key} aside"  # a second key in the verified cache
         self.backlog = Backlog()
+        self._awaited = 0
         self.sending = BucketIo(context, storage, lambda: self._awaited > 0)
         self.uploader_set = UploaderSet(context, storage, self.sending.site)
         self.streams = BucketStreams(self)
@@ -67,7 +68,6 @@ class Uploads:
         self.refused = False  # like `refuses`, but stays set until the next probe has finished
         self.files = self.size_bytes = 0  # uploaded since startup
         self.cache_invalidations = 0  # how often the verified cache proved wrong
-        self._awaited = 0
         self._sent_at = -PUBLISH_SECONDS
         self._in_flight: dict[str, Item] = {}  # by path; one version per path at a time
         self._behind: dict[str, float] = {}  # by path of a local open file: since when the bucket has lagged behind

@@ -158,7 +158,7 @@ class StreamWriters:
         except StopIteration:
             return
         if isinstance(step, int) or not step:
-            node.later(step or 0, self._run, node, program, [])
+            node.later(step if isinstance(step, int) else 0, self._run, node, program, [])
             return
         count, collected = len(step), list[Answer]()
 

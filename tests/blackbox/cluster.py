@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import logging
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -74,6 +75,7 @@ class Machine:
         self.slot, self.node, self.label = slot, node, label
         self.disk = cluster.directory / label
         self.root = self.disk / "files"
+        self.project = cluster.directory / f"{label}.project"  # a watched directory cannot be in the data directory
         self.log_file = cluster.directory / f"{label}.log"  # not on the disk, which fills up and is destroyed
         self.manifest_damaged = False
         self.destroyed = False
@@ -177,6 +179,7 @@ class Machine:
         finally:
             subprocess.run(["umount", "--lazy", self.disk], check=True)
             self.disk.rmdir()
+            shutil.rmtree(self.project, ignore_errors=True)
 
 
 class Cluster:

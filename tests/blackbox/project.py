@@ -1,4 +1,4 @@
-"""A user's project directory under `spore watch`. A replacement machine restores it and goes on with it."""
+"""A user's project directory under `spore watch`. A replacement machine restores it and continues it."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.support.checkpoints import safetensors
 
 SIZES = (200, 200, 30_000, 1_200_000)  # mostly files that travel in packs
 FILES_MAX, CHECKPOINTS_KEPT = 8, 2
-SAMPLE_BYTES = 64  # of a file's random content, by which it is found inside a pack
+SAMPLE_BYTES = 64  # enough random bytes to find a file inside a pack
 RESTORE_SECONDS = 30
 
 
@@ -42,11 +42,11 @@ def judge_restore(machine: Machine, history: TreeHistory) -> list[Violation]:
 
 
 class Project:
-    """Its user's lock must be held during each call. Writes raise OSError if the disk is full."""
+    """Its user's lock must be held during each call."""
 
     def __init__(self, cluster: Cluster, machine: Machine, random: Random) -> None:
         self._cluster, self._machine, self._random = cluster, machine, random
-        self._top, self._outside = machine.disk / "project", machine.disk / "project.tmp"
+        self._top, self._outside = machine.project, machine.project.with_suffix(".tmp")
         name = f"project-{machine.slot}"
         if name in cluster.projects:
             retry(lambda: machine.spore("restore", name, self._top), f"{name} cannot be restored on {machine.label}")
@@ -80,13 +80,9 @@ class Project:
             "config.json": b"{}",
             fingerprints.CHECKPOINT_MARKER: json.dumps({"global_step": step}).encode(),
         }
-        try:
-            folder.mkdir()
-            for name, content in files.items():
-                (folder / name).write_bytes(content)
-        except OSError:
-            shutil.rmtree(folder, ignore_errors=True)
-            raise
+        folder.mkdir()
+        for name, content in files.items():
+            (folder / name).write_bytes(content)
         self._record(folder.name, fingerprints.of_files(files))
         for old in [path for path in self.history.current if path.startswith("checkpoint-")][:-CHECKPOINTS_KEPT]:
             shutil.rmtree(self._top / old)

@@ -146,7 +146,7 @@ class _Scenario:
         with user.lock:
             user.append()
             user.save_checkpoint()
-            user.change_project()
+            user.project.change()
             if insist:
                 self._wait_until_safe(user)
             elif not user.ask_safe().ok:

@@ -1,4 +1,4 @@
-"""The oracle for watched directories: what a restored directory may contain. Like `oracle`, it performs no I/O."""
+"""The oracle for watched directories, which judges their restores. Like `oracle`, it performs no I/O."""
 
 from __future__ import annotations
 

@@ -65,8 +65,8 @@ class User:
         self._rows: list[bytes] = []
         self._lines = b""
         self._streams: dict[str, Version] = {}  # artifact name -> the current content of the database or the log
-        self._open_streams()
         self.project = Project(cluster, machine, Random(f"{seed}/{machine.label}/project"))
+        self._open_streams()
 
     def work(self, operations: int) -> None:
         """Perform random operations, and change the database, the log and the watched directory before each."""
@@ -90,7 +90,7 @@ class User:
                 if self.machine.destroyed:
                     return
                 self.append()
-                self.change_project()
+                self.project.change()
                 self._random.choices(list(weights), list(weights.values()))[0]()
                 self.check_files()
 
@@ -136,10 +136,6 @@ class User:
         if self._checkpoints():
             old, self._run = self._run, self._new_path("checkpoints", "")
             self._rename(old, self._run)
-
-    def change_project(self) -> None:
-        with self._tolerating_full_disk():
-            self.project.change()
 
     def wait_for_project(self) -> None:
         self.project.wait(WAIT_SECONDS)

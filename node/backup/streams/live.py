@@ -115,7 +115,7 @@ class BucketStreams:
         own_part = record.origin == self._context.node and not (retired or is_index(record.name))
         if item is None and own_part and record.size <= BUNDLED_BYTES_MAX:
             return  # its index follows
-        tracked = self._streams[name] = self._streams.pop(name, None) or Tracked(name)
+        tracked = self._streams[name] = self._streams.pop(name) if name in self._streams else Tracked(name)
         tracked.changed = tracked.changed or (time.monotonic(), record)
         if retired:
             tracked.retirements.add(record.key)

@@ -169,8 +169,12 @@ def adopt_streams(
 def _contents_in(reader: StreamReader, progress: Callable[[], None]) -> Callable[[Record], Iterator[Content]]:
     def contents(record: Record) -> Iterator[Content]:
         def stream(write: Write) -> None:
+            def counted(piece: memoryview) -> None:
+                write(piece)
+                progress()
+
             try:
-                reader.read(record, lambda piece: (write(piece), progress()))
+                reader.read(record, counted)
             except (BucketUnavailableError, BucketUnusableError, ConnectionError):
                 raise
             except (BucketError, OSError) as error:
