@@ -27,7 +27,10 @@ HINT = "name one in `allowed_external_storage` of the hosts file, as {url: s3://
 
 
 async def back_up_version(agent: Agent, record: Record, timeout_seconds: float) -> r.BackedUp:
-    """Upload or recheck a version in every backup bucket that is configured for it. Raises ApiError."""
+    """Upload or recheck a version in every backup bucket that is configured for it. Raises ApiError.
+
+    An index stands for its whole snapshot, because a bucket verifies them together.
+    """
     buckets = agent.external.buckets
     if not (taking := buckets.taking(record)):
         raise ApiError(f"no bucket of this node takes {called(record.name)}; {HINT}", EXIT_USAGE)
@@ -37,6 +40,8 @@ async def back_up_version(agent: Agent, record: Record, timeout_seconds: float) 
         raise ApiError(f"{called(record.name)} was deleted before it was in every bucket", code=Code.DELETED)
     if missing := [fate for fate in fates if not fate.url]:
         raise ApiError(f"{called(record.name)} is not in {missing[0].bucket}: {missing[0].why}", code=Code.TIMEOUT)
+    for name, bucket, why in await buckets.store_plain_files([called(record.name)] * is_composite(record.name), until):
+        raise ApiError(f"{name} is not in {bucket} as a plain file: {why}", code=code_in(why))
     return {"name": record.name, "digest": fates[0].record.digest.hex(), "outside": [fate.url for fate in fates]}
 
 
