@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import time
-
 from node.agent.agent import Agent
 from node.api import responses as r
 from node.api.handlers.backup import back_up_version
@@ -16,8 +14,6 @@ from protocol.errors import Code, Reason, reason_of
 from protocol.fleet import WATCH_KIND
 from protocol.names import called, is_composite
 from protocol.values import Record
-
-LAST_SECONDS = 0.5  # for a part's backup, when earlier parts have used up the time
 
 
 async def snapshot_if_watched(agent: Agent, name: str, seconds: float) -> dict[str, Reason]:
@@ -65,8 +61,5 @@ def _whole(agent: Agent, record: Record) -> list[Record]:
 
 
 async def wait_for_backup(agent: Agent, record: Record, timeout_seconds: float) -> r.BackedUp:
-    """Upload or recheck a version in its buckets, and a snapshot's parts before its index. Raises ApiError."""
-    until = time.monotonic() + timeout_seconds
-    for each in _whole(agent, record):
-        result = await back_up_version(agent, each, timeout_seconds and max(LAST_SECONDS, until - time.monotonic()))
-    return result
+    """Upload or recheck a version or a whole snapshot in its buckets. Raises ApiError."""
+    return await back_up_version(agent, _whole(agent, record)[-1], timeout_seconds)

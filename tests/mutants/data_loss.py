@@ -239,7 +239,7 @@ DATA_LOSS_MUTANTS: tuple[Mutant, ...] = (
         LOSING,
         "answers a wait before the copies exist",
         "protocol/replication/pending.py",
-        "        if self.enough(wait.record, wait.copies, wait.domains):\n            self._answer(wait",
+        "        if self._satisfies(wait):\n            self._answer(wait",
         "        if True:\n            self._answer(wait",
         "seeds crash",
     ),
