@@ -15,8 +15,8 @@ from fnmatch import fnmatchcase
 from hashlib import blake2b
 
 from protocol.errors import NO_REASON, Code, Reason, SporeError
-from protocol.fleet import BUILT_IN_KINDS, Fleet, Kind
-from protocol.names import FOLDER_KIND, INDEX_KIND, PART_KIND, RESERVED_KIND, called
+from protocol.fleet import BUILT_IN_KINDS, WATCH_KIND, Fleet, Kind
+from protocol.names import FOLDER_KIND, INDEX_KIND, PART_KIND, RESERVED_KIND, called, is_composite
 from protocol.values import NO_DIGEST, STORE_BYTES, Member, NodeId, Record, StoreId
 
 QUOTA_BYTES_DEFAULT = 100 * 10**9  # a few checkpoints of a model that one rented machine trains
@@ -137,8 +137,8 @@ class Access:
         kind, path = self._split(visible)
         if kind is None or not self._writes(visible):
             return False
-        if kind.namespace == "node" or name not in (visible, f"{FOLDER_KIND}/{visible}"):
-            return True  # holders keep it below `peers/`, or at no path
+        if kind.namespace == "node" or (kind.name == WATCH_KIND and is_composite(name)):
+            return True  # holders keep it below `peers/`, or at no path; they do assemble a live file's stream
         owner = self.fleet.kind_of_path(path)  # `checkpoint/models/best.pth` would be written to a model's path
         return owner is None or owner.name == kind.name or self._writes(f"{owner.name}/{path}")
 

@@ -57,6 +57,8 @@ RIGHTS = {
         "game/gpu2/games/a.db": "r",
         "checkpoint/checkpoints/a": "rw",
         "checkpoint/models/best.pth": "r",  # holders would write it to a model's path
+        f"spore-index/checkpoint/models/best.pth/{POSITION}": "r",  # or assemble it there, as a live file
+        f"spore-index/checkpoint/checkpoints/a.db/{POSITION}": "rw",
     },
     ("", "models/"): {"model/models/best.pth": "rw", "model/best.pth": ""},
     ("*", ""): {"npz/training/a.npz": "r", "spore/tokens/x": "", "spore/calls/a/b": "", "unknown/a": ""},
