@@ -2,7 +2,7 @@
 
 `protocol.gossip.config_history` chooses the version. Until an issuer publishes one, this module changes nothing, so a
 fleet whose files are copied by Ansible behaves as if it did not exist. Each version is installed once: a file that is
-edited or replaced afterwards stays in force until the next version.
+edited or replaced after its publication stays in force until the next version, also on a node that receives it late.
 """
 
 from __future__ import annotations
@@ -18,7 +18,13 @@ from node.config import HOSTS_FILE_NAME, ConfigError, parse_fleet
 from node.config.editing import EditError, value_at, with_value, without_value
 from node.config.local_host import on_this_machine
 from node.enrollment.documents import Follower, SignedFolder
-from node.enrollment.installed_config import read_hosts_file, read_installed, write_hosts_file, write_installed
+from node.enrollment.installed_config import (
+    read_hosts_file,
+    read_installed,
+    replaced_since,
+    write_hosts_file,
+    write_installed,
+)
 from node.host.cloud_detection import Machine
 from node.ipc.errors import EXIT_USAGE, ApiError
 from protocol.effects import Report
@@ -90,7 +96,7 @@ class Configuration(Follower):
         context = self._context
         self.history = await asyncio.to_thread(self._read)
         held_back = ""
-        if (version := self.history.to_install()) is not None:
+        if (version := self.history.to_install()) is not None and not await asyncio.to_thread(self._skip, version):
             try:
                 fleet = await asyncio.to_thread(self._install, version)
             except SporeError as error:
@@ -116,6 +122,21 @@ class Configuration(Follower):
         versions = filter(None, map(version_of, self._folder.read()))
         return ConfigHistory(versions, read_installed(self._context.directory))
 
+    def _skip(self, version: ConfigVersion) -> bool:
+        """Count a version as installed if Ansible or a user has written a newer file, and return whether that is so.
+
+        This happens on a node that was down at the time of the version, or ran a release that does not install it.
+        """
+        directory = self._context.directory
+        published = (known.text for known in self.history.versions)
+        if not replaced_since(directory, version) or read_hosts_file(directory) in published:
+            return False
+        write_installed(directory, version)
+        self.history = self._read()
+        kept = f"configuration {version.number} is not installed here, because {HOSTS_FILE_NAME} was written later"
+        self._context.report_from_thread(Report("info", "config_skipped", kept))
+        return True
+
     def _install(self, version: ConfigVersion) -> Fleet:
         """Write a version to the hosts file, which must precede the note that it is installed. Raises SporeError."""
         directory, before = self._context.directory, self.history.installed
@@ -137,7 +158,8 @@ class Configuration(Follower):
         if fleet.cluster != context.fleet.cluster:
             raise EditError(f"it is for cluster {fleet.cluster}; a cluster cannot be renamed")
         if context.node not in fleet.hosts and not context.contexts.identity.facts.ephemeral:
-            add = f"`spore config set hosts.{context.node} '{{address: HOST:PORT}}'`"
+            entry = value_at(read_hosts_file(context.directory), ("hosts", context.node)) or "{}"
+            add = f"`spore config set hosts.{context.node} {shlex.quote(entry)}`"
             raise EditError(f"it does not list {context.node}; to keep this node, run {add} on an issuer")
         on_this_machine(fleet, context.node, context.env, self._machine)
         return fleet
@@ -250,19 +272,28 @@ class Configuration(Follower):
             "dismiss this with `spore config apply`"
         )
 
+    def _describe_difference(self, differing: list[str]) -> str:
+        older = [node for node in differing if self._context.core.capabilities.lacks_streams(node)]
+        remedies = []
+        if len(older) < len(differing) or self.history.current is None:
+            remedies.append("run `spore config apply` on an issuer to send its file to every node")
+        if older:  # the release that added streams also added this module
+            remedies.append(f"upgrade spore on {_named(older)}, or copy the file there and send the agent SIGHUP")
+        return f"the hosts file differs on {_named(differing)}, so no old version is deleted; {'; '.join(remedies)}"
+
     def facts(self) -> dict[str, Any]:
         """Return the `config` field of `status`."""
         installed, differing = self.history.installed, self.differing()
         alarms = [self._held_back] if self._held_back else []
         if differing and time.monotonic() >= self._settled_at:
-            more = f" and {len(differing) - NAMED_MAX} more" if len(differing) > NAMED_MAX else ""
-            alarms.append(
-                f"the hosts file differs on {', '.join(differing[:NAMED_MAX])}{more}, so no old version is deleted; "
-                "run `spore config apply` on an issuer to send its file to every node"
-            )
+            alarms.append(self._describe_difference(differing))
         alarms += map(self.describe_loss, self.history.lost_changes(self._context.node))
         number, version_id = (installed.number, installed.id) if installed else (0, "")
         return {"version": number, "id": version_id, "differing": differing, "alarms": alarms}
+
+
+def _named(nodes: list[str]) -> str:
+    return ", ".join(nodes[:NAMED_MAX]) + (f" and {len(nodes) - NAMED_MAX} more" if len(nodes) > NAMED_MAX else "")
 
 
 def _adding(node: str, entry: str) -> Callable[[str], str]:

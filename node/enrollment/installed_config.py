@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import time
+from contextlib import suppress
 from pathlib import Path
 
 from node.host.atomic_files import replace_file
@@ -10,6 +12,7 @@ from protocol.gossip.config_history import ConfigVersion, version_of
 
 HOSTS_FILE, INSTALLED_FILE = "distributed_hosts.yaml", "config-version.json"
 HOSTS_FILE_MODE = 0o644  # it has no secrets, and people and Ansible read it
+SKEW_SECONDS = 60  # between the clocks of an issuer and this node
 
 
 def read_installed(directory: Path) -> ConfigVersion | None:
@@ -33,6 +36,13 @@ def read_hosts_file(directory: Path) -> str:
         return (directory / HOSTS_FILE).read_bytes().decode("utf-8-sig")
     except (FileNotFoundError, UnicodeError):
         return ""
+
+
+def replaced_since(directory: Path, version: ConfigVersion) -> bool:
+    """Whether the hosts file was written after a version was published."""
+    with suppress(FileNotFoundError):
+        return version.at + SKEW_SECONDS < (directory / HOSTS_FILE).stat().st_mtime <= time.time() + SKEW_SECONDS
+    return False
 
 
 def write_hosts_file(directory: Path, content: bytes, backup_suffix: str) -> bool:

@@ -15,11 +15,12 @@ from simulations.compat.history import sources
 from simulations.compat.released import COMMIT
 
 PACKAGES = ("protocol", "storage", "node", "simulations")
+LATEST = "7074e55a"  # release 0.2.0
 
 
-def unpacked(folder: Path, *more: str) -> Path:
+def unpacked(folder: Path, *more: str, commit: str = COMMIT) -> Path:
     """Extract the released packages, and the paths in `more`, into this directory."""
-    for name, content in sources(COMMIT, *PACKAGES, *more).items():
+    for name, content in sources(commit, *PACKAGES, *more).items():
         path = folder / name
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_bytes(content)
