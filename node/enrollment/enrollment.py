@@ -39,6 +39,7 @@ class Enrollment:
             context.token_store,
             status_of=self._status_of,
             revocations=context.revocations,
+            exposures=context.exposures,
             clock=time.time,
             prepare=self._prepare_from_thread,
         )

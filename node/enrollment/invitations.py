@@ -67,11 +67,11 @@ def join_command(token: str, node: str = "") -> str:
     return shlex.join(["spore", "join", token, *(["--node", node] if node else []), "--start"])
 
 
-def token_row(token_id: str, entry: TokenEntry, now: float, revocations: Mapping[str, int]) -> dict[str, Any]:
+def token_row(token_id: str, entry: TokenEntry, now: float, exposures: Mapping[str, int]) -> dict[str, Any]:
     """Describe a token for `spore token list`."""
     return {
         "id": token_id,
-        "state": entry.state(now, revocations),
+        "state": entry.state(now, exposures),
         "issuer": entry.issuer,
         "created_at": entry.created_at,
         "expires_at": entry.expires_at,
@@ -83,7 +83,7 @@ def token_row(token_id: str, entry: TokenEntry, now: float, revocations: Mapping
     }
 
 
-def token_rows(store: TokenStore, now: float, revocations: Mapping[str, int]) -> list[dict[str, Any]]:
+def token_rows(store: TokenStore, now: float, exposures: Mapping[str, int]) -> list[dict[str, Any]]:
     """Describe all known tokens, oldest first. Raises TokenStoreDamagedError, OSError."""
     entries = sorted(store.entries().items(), key=lambda item: (item[1].created_at, item[0]))
-    return [token_row(token_id, entry, now, revocations) for token_id, entry in entries]
+    return [token_row(token_id, entry, now, exposures) for token_id, entry in entries]

@@ -84,6 +84,7 @@ class Issuer:
         status_of: Callable[[str], NodeStatus],
         revocations: Mapping[str, int],
         clock: Callable[[], float],
+        exposures: Mapping[str, int] | None = None,
         prepare: Callable[[JoinRequest, TokenGrant], None] = lambda request, grant: None,
     ) -> None:
         """`identity` returns the current identity, which renewals replace. All callbacks run in a thread.
@@ -95,6 +96,7 @@ class Issuer:
         self._tokens = tokens
         self._status_of = status_of
         self._revocations = revocations
+        self._exposures = exposures
         self._clock = clock
 
     @property
@@ -114,7 +116,13 @@ class Issuer:
                 raise JoinRejectedError("issuer", "this node has no CA key yet: run `spore issuer NODE` on an issuer")
             now = self._clock()
             with self._tokens.redeem(
-                request.token_id, request.secret, request.node, key_sha256, now=now, revocations=self._revocations
+                request.token_id,
+                request.secret,
+                request.node,
+                key_sha256,
+                now=now,
+                revocations=self._revocations,
+                exposures=self._exposures,
             ) as grant:
                 self._refuse_taken_name(request.node, self._status_of(request.node))
                 self._prepare(request, grant)

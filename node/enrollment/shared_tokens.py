@@ -15,8 +15,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 from node.enrollment.documents import Follower, SignedFolder
-from node.pki.token_entries import TokenEntry, entry_of
-from node.pki.tokens import TTL_SECONDS_MAX
+from node.pki.token_entries import TTL_SECONDS_MAX, TokenEntry, entry_of
 from protocol.effects import Report
 from protocol.errors import SporeError
 from protocol.gossip.documents import TOKENS

@@ -10,11 +10,13 @@ publishes its CAs in the record `spore/renewed/NODE`, and `spore rotate` lists t
 
 from __future__ import annotations
 
+from contextlib import suppress
 from pathlib import Path
 
 from node.host.atomic_files import fsync_folder, replace_file
 from node.pki.certificates import ca_pin, create_ca, describe_ca, issued_by, key_matches
 from node.pki.identity import CA_CERTIFICATE, CA_KEY, CA_NEXT_KEY, Identity, IdentityError
+from node.pki.tokens import TOKENS_FILE, TokenStore, TokenStoreDamagedError
 from protocol.fleet import RESERVED_KIND
 
 
@@ -30,13 +32,19 @@ def begin(directory: Path, *, now: float) -> Identity:
 
 
 def switch(directory: Path, *, now: float) -> Identity:
-    """Sign with the second CA from now on. Idempotent."""
+    """Sign with the second CA from now on, and revoke all tokens. Idempotent.
+
+    A token's pin of the old CA protects only the joiner. Its secret would still work, and a thief of the old key may
+    have published tokens of its own.
+    """
     identity = _issuer(directory, now)
     following = identity.folder / CA_NEXT_KEY
     if following.exists():
         key = following.read_bytes()
         if not any(key_matches(key, authority) for authority in identity.authorities):
             raise IdentityError("mismatch", f"{following} matches no CA in {CA_CERTIFICATE}: run `spore rotate begin`")
+        with suppress(TokenStoreDamagedError):  # such a store grants no join
+            TokenStore(identity.folder / TOKENS_FILE).revoke_all()
         following.rename(identity.folder / CA_KEY)
         fsync_folder(identity.folder)
     elif len(identity.authorities) == 1:

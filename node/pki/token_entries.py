@@ -1,6 +1,8 @@
 """The stored state of one join token, and the rules that decide whether it admits a node.
 
 Joins and the revocation only accumulate, so issuers merge their entries in any order and reach the same result.
+
+`exposures` maps each revoked node to the Unix time up to which the tokens that it has seen are ended.
 """
 
 from __future__ import annotations
@@ -13,6 +15,7 @@ from typing import Any, NamedTuple
 
 from protocol.errors import Code, SporeError
 
+TTL_SECONDS_MAX = 30 * 24 * 3600  # a token that outlives its planned joins is a security risk
 _NEW_TOKEN = "make a new one with `spore token`"  # noqa: S105 - advice, not a secret
 _TYPES = {"salt": str, "check": str, "uses": int, "expires_at": int, "ephemeral": bool}
 _TYPES |= {"created_at": int, "issuer": str, "scope": str, "revoked": bool}
@@ -55,17 +58,22 @@ class TokenEntry:
     def uses_left(self) -> int:
         return max(0, self.uses - len(self.joins))
 
-    def exposed_by(self, revocations: Mapping[str, int]) -> str:
-        """Return a node that joined with this token and was revoked afterwards, or "". It still knows the secret."""
-        return next((join.node for join in self.joins if revocations.get(join.node, -1) >= join.at), "")
+    @property
+    def earliest(self) -> int:
+        """The time of its creation, or the earliest possible one: release 0.2.0 stores no such times."""
+        return self.created_at or self.expires_at - TTL_SECONDS_MAX
 
-    def state(self, now: float, revocations: Mapping[str, int]) -> str:
+    def exposed_by(self, exposures: Mapping[str, int]) -> str:
+        """Return a node that joined with this token and was revoked afterwards, or "". It still knows the secret."""
+        return next((j.node for j in self.joins if exposures.get(j.node, -1) >= (j.at or self.earliest)), "")
+
+    def state(self, now: float, exposures: Mapping[str, int]) -> str:
         """Return valid, revoked, expired or used_up."""
-        if self.revoked or self.exposed_by(revocations):
+        if self.revoked or self.exposed_by(exposures):
             return "revoked"
         return "expired" if now > self.expires_at else "valid" if self.uses_left else "used_up"
 
-    def admit(self, secret: bytes, node: str, key_sha256: str, now: float, revocations: Mapping[str, int]) -> bool:
+    def admit(self, secret: bytes, node: str, key_sha256: str, now: float, exposures: Mapping[str, int]) -> bool:
         """Return whether this is a retry of an earlier join. Raises TokenRejectedError unless the node may join.
 
         Only the right secret reveals anything about the token.
@@ -76,9 +84,11 @@ class TokenEntry:
             raise TokenRejectedError("expired", f"the token has expired: {_NEW_TOKEN}")
         if self.revoked:
             raise TokenRejectedError("revoked", f"the token was revoked: {_NEW_TOKEN}")
-        if self.exposed_by(revocations):
-            raise TokenRejectedError("revoked", f"a node that joined with the token was revoked: {_NEW_TOKEN}")
-        if revocations.get(node, -1) >= self.created_at:
+        if self.exposed_by(exposures):
+            raise TokenRejectedError(
+                "revoked", f"a node that joined with the token was revoked or removed: {_NEW_TOKEN}"
+            )
+        if exposures.get(node, -1) >= self.earliest:
             raise TokenRejectedError("revoked", f"{node} was revoked after the token was made: {_NEW_TOKEN}")
         repeated = any(join[:2] == (node, key_sha256) for join in self.joins)
         if not (repeated or self.uses_left):

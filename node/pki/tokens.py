@@ -22,7 +22,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from node.host.atomic_files import FILE_MODE, replace_file
-from node.pki.token_entries import Join, TokenEntry, TokenRejectedError, entry_of, merged, secret_check
+from node.pki.token_entries import TTL_SECONDS_MAX, Join, TokenEntry, TokenRejectedError, entry_of, merged, secret_check
 from protocol.errors import Code, SporeError
 from protocol.names import check_node
 
@@ -35,7 +35,6 @@ PIN_BYTES = 32
 CHECKSUM_BYTES = 4  # detects copying mistakes; not a security measure
 ADDRESSES_MAX = 8  # of issuers; a fleet has two or three
 ADDRESS_CHARACTERS_MAX = 262  # a host name of 253, brackets and a port
-TTL_SECONDS_MAX = 30 * 24 * 3600  # a token that outlives its planned joins is a security risk
 USES_MAX = 10_000  # no cluster is larger, and the store keeps one entry per use
 TOKENS_MAX = 1000  # every use reads the whole store; expired tokens are dropped first
 REMEMBERED_SECONDS = 7 * 24 * 3600  # for this long, an expired token is reported as "expired" and not "unknown"
@@ -217,18 +216,27 @@ class TokenStore:
 
     @contextmanager
     def redeem(
-        self, token_id: str, secret: bytes, node: str, key_sha256: str, *, now: float, revocations: Mapping[str, int]
+        self,
+        token_id: str,
+        secret: bytes,
+        node: str,
+        key_sha256: str,
+        *,
+        now: float,
+        revocations: Mapping[str, int],
+        exposures: Mapping[str, int] | None = None,
     ) -> Iterator[TokenGrant]:
         """Validate a token, and durably consume one use if the block succeeds. Send the certificate only afterwards.
 
-        `key_sha256` identifies the joiner's key, so a retry is free. Raises TokenRejectedError.
+        `key_sha256` identifies the joiner's key, so a retry is free. `exposures` differ from `revocations` for the
+        nodes whose removal kept their token. Raises TokenRejectedError.
         """
         with self._locked():
             entries = self.entries()
             if (entry := entries.get(token_id)) is None:
                 why = "this issuer does not know the token: make a new one with `spore token` here"
                 raise TokenRejectedError("unknown", why)
-            repeated = entry.admit(secret, node, key_sha256, now, revocations)
+            repeated = entry.admit(secret, node, key_sha256, now, revocations if exposures is None else exposures)
             join = Join(node, key_sha256, max(int(now), revocations.get(node, 0) + 1))
             yield TokenGrant(entry.ephemeral, repeated, join.at, entry.scope)
             if not repeated:
@@ -245,6 +253,11 @@ class TokenStore:
             entry = replace(entries[meant[0]], revoked=True)
             self._write(entries | {meant[0]: entry})
         return meant[0], entry
+
+    def revoke_all(self) -> None:
+        with self._locked():
+            if entries := self.entries():
+                self._write({token_id: replace(entry, revoked=True) for token_id, entry in entries.items()})
 
     def merge(self, facts: Iterable[tuple[str, TokenEntry]]) -> dict[str, TokenEntry]:
         """Add what other issuers know, and return all entries."""

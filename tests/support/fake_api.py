@@ -365,7 +365,7 @@ class FakeApi:
         self._enter("renew")
         return {"node": NODE, "not_after": 1_700_000_000, "signing": "ab", "certificate": "ab", "authorities": []}
 
-    async def remove(self, node: str) -> JsonObject:
+    async def remove(self, node: str, keep_token: bool = False) -> JsonObject:
         self._enter("remove", node)
         return {"node": node, "removed": True, "revoked_at": 1_700_000_000}
 

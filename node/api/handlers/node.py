@@ -4,18 +4,21 @@ from __future__ import annotations
 
 import asyncio
 import time
+from contextlib import suppress
 from dataclasses import dataclass
 
 from node.agent.agent import Agent
 from node.api.lookup import ask_core
+from node.enrollment.invitations import token_rows
 from node.ipc.errors import EXIT_USAGE, ApiError
 from node.ipc.interface import JsonObject
 from node.pki.identity import IdentityError
 from node.pki.rotation import state
+from node.pki.tokens import TokenStoreDamagedError
 from protocol import events as e
 from protocol.errors import Code, reason_of
-from protocol.fleet import RESERVED_KIND
-from protocol.gossip.removed_nodes import removed_name
+from protocol.gossip.documents import Meta
+from protocol.gossip.removed_nodes import removal_meta, removed_name, revoked_name
 from protocol.names import check_node
 
 
@@ -28,8 +31,23 @@ class NodeHandler:
     async def revoke(self, node: str) -> JsonObject:
         self._check_other(node)
         since = int(time.time())
-        await self._declare(f"{RESERVED_KIND}/revoked/{node}", "since", since)
-        return {"node": node, "revoked_at": since}
+        return {"node": node, "revoked_at": since, "tokens_ended": await self._revoke(node, (("since", since),))}
+
+    async def _revoke(self, node: str, meta: Meta) -> list[str] | None:
+        """Commit a revocation. Returns the ids of the usable tokens that it ended, which only an issuer knows."""
+        before = await self._usable_tokens(node)
+        await self._declare(revoked_name(node), meta)
+        await self.agent.load_revocations()
+        after = await self._usable_tokens(node)
+        return None if before is None or after is None else sorted(before - after)
+
+    async def _usable_tokens(self, node: str) -> set[str] | None:
+        agent = self.agent
+        if agent.contexts.identity.issuer:
+            with suppress(TokenStoreDamagedError, OSError):  # that must not prevent a revocation
+                rows = await asyncio.to_thread(token_rows, agent.token_store, time.time(), agent.exposures)
+                return {row["id"] for row in rows if row["state"] == "valid" and node in row["nodes"]}
+        return None
 
     async def renew(self) -> JsonObject:
         """Reload the identity, which `spore rotate` may have changed, then renew the certificate."""
@@ -43,23 +61,28 @@ class NodeHandler:
         identity = agent.contexts.identity
         return {"node": agent.node, "not_after": identity.facts.not_after} | state(identity)
 
-    async def remove(self, node: str) -> JsonObject:
-        """Remove a node permanently. It is revoked first, so that an agent that still runs there cannot reconnect."""
+    async def remove(self, node: str, keep_token: bool = False) -> JsonObject:
+        """Remove a node permanently. It is revoked first, so that an agent that still runs there cannot reconnect.
+
+        With `keep_token`, the token that it joined with stays usable.
+        """
         self._check_other(node)
         if self.agent.core.members.is_alive(node):
             raise ApiError(
                 f"{node} is alive; drain and stop it first, or revoke it with `spore revoke {node}`",
                 code=Code.CONFLICT,
             )
-        revoked = await self.revoke(node)
-        await self._declare(removed_name(node), "removed", 1)
+        core, since = self.agent.core, int(time.time())
+        earlier, again = core.ctx.current(revoked_name(node)), node in core.members.removed
+        ended = await self._revoke(node, removal_meta(earlier, since, again=again, keep_token=keep_token))
+        await self._declare(removed_name(node), (("removed", 1),))
         listed = not await self.agent.enrollment.configuration.drop_host(node)
-        return {"node": node, "removed": True, "revoked_at": revoked["revoked_at"], "listed": listed}
+        return {"node": node, "removed": True, "revoked_at": since, "listed": listed, "tokens_ended": ended}
 
     def _check_other(self, node: str) -> None:
         check_node(node)
         if node == self.agent.node:
             raise ApiError("a node cannot revoke or remove itself; run it on another node", EXIT_USAGE)
 
-    async def _declare(self, name: str, key: str, value: int) -> None:
-        await ask_core(self.agent, lambda number: e.Declare(number, name, ((key, value),)))
+    async def _declare(self, name: str, meta: Meta) -> None:
+        await ask_core(self.agent, lambda number: e.Declare(number, name, meta))

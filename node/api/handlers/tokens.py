@@ -68,7 +68,7 @@ class TokenHandler:
         require_issuer(self.agent)
         await self.agent.enrollment.tokens.exchange()
         try:
-            return await asyncio.to_thread(token_rows, self.agent.token_store, time.time(), self.agent.revocations)
+            return await asyncio.to_thread(token_rows, self.agent.token_store, time.time(), self.agent.exposures)
         except TokenStoreDamagedError as error:
             raise ApiError(reason_of(error)) from error
 
@@ -82,4 +82,4 @@ class TokenHandler:
         except (TokenError, TokenStoreDamagedError) as error:
             raise ApiError(reason_of(error), EXIT_USAGE) from error
         await agent.enrollment.tokens.exchange()
-        return token_row(token_id, entry, time.time(), agent.revocations)
+        return token_row(token_id, entry, time.time(), agent.exposures)

@@ -4,20 +4,27 @@ from pathlib import Path
 
 import click
 
+from node.cli.cmd.revoke import ended_tokens
 from node.cli.options import ask, command
 from node.render.text import print_result
 
 
-@command("spore remove gpu-3")
+@command("spore remove gpu-3", "spore remove spot-17 --keep-token")
 @click.argument("node")
-def remove(node: str, directory: Path, as_json: bool) -> None:
+@click.option("--keep-token", is_flag=True, help="Keep the token that it joined with, which other machines need.")
+def remove(node: str, keep_token: bool, directory: Path, as_json: bool) -> None:
     """Declare a node permanently lost.
 
     Its copies no longer count, so repair starts immediately. Its certificates and the token that it joined with are
-    revoked, and it can return only with a new token.
+    revoked, and it can return only with a new token. If the machine was destroyed and an autoscaler uses the same
+    token, add --keep-token; this also works after the removal.
     """
-    facts = ask(directory, "remove", node=node)
-    lines = [f"{facts['node']} is removed permanently, and the token that it joined with no longer works"]
+    facts = ask(directory, "remove", node=node, **({"keep_token": True} if keep_token else {}))
+    lines = [f"{facts['node']} is removed permanently"]
+    if not keep_token and (ended := ended_tokens(facts)):
+        lines.append(
+            f"{ended}; if no stranger can have it, restore it with `spore remove {facts['node']} --keep-token`"
+        )
     if facts.get("listed", True):
         lines.append(f"delete it from the hosts file too: run `spore config unset hosts.{facts['node']}` on an issuer")
     print_result(facts, as_json, "\n".join(lines))

@@ -1,6 +1,7 @@
 """`spore revoke`: revoke a node's certificates."""
 
 from pathlib import Path
+from typing import Any
 
 import click
 
@@ -17,8 +18,14 @@ def revoke(node: str, directory: Path, as_json: bool) -> None:
     joined with stops working, for other machines too.
     """
     facts = ask(directory, "revoke", node=node)
-    print_result(
-        facts,
-        as_json,
-        f"{facts['node']} is revoked; the token that it joined with no longer works, and it needs a new one to rejoin",
-    )
+    lines = [f"{facts['node']} is revoked, and needs a new token to rejoin"]
+    if ended := ended_tokens(facts):
+        lines.append(f"{ended}; `spore token` makes a new one")
+    print_result(facts, as_json, "\n".join(lines))
+
+
+def ended_tokens(facts: dict[str, Any]) -> str:
+    """Say which tokens other machines can no longer use. An older agent ends none, and omits the field."""
+    if (ids := facts.get("tokens_ended", [])) is None:
+        return "the token that it joined with no longer admits any machine"
+    return f"the token that it joined with ({', '.join(ids)}) no longer admits any machine" if ids else ""

@@ -37,4 +37,5 @@ def rotate(step: str | None, directory: Path, as_json: bool) -> None:
         print(f"{plain(', '.join(late))} did not run `spore renew` after the last step: {then}", file=sys.stderr)
     print(f"signing CA: {identity.ca_pin[:16]}…; trusted CAs: {len(identity.authorities)}")
     if step:
-        print("run `spore renew` here, then on every other node; then run the next step")
+        following = {"begin": "; then run `spore rotate switch`", "switch": "; then run `spore rotate end`"}
+        print(f"run `spore renew` here, then on every other node{following.get(step, '')}")

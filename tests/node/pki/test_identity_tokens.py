@@ -159,6 +159,16 @@ def test_a_revoked_name_needs_a_token_that_was_made_after_the_revocation(book: T
     assert redeem(book, later, "other", revoked=revoked, now=NOW + 9) == (False, False)
 
 
+def test_a_token_of_an_older_release_survives_a_revocation_that_must_have_preceded_it(
+    tmp_path: Path, book: TokenStore
+) -> None:
+    token, path = create(book, uses=5), tmp_path / TOKENS_FILE
+    redeem(book, token, "b1")
+    path.write_text(json.dumps({"version": 1, "tokens": json.loads(path.read_text())["tokens"]}))
+    assert refusal(book, token, "b2", revoked={"b1": NOW - 86_400}) == "revoked"
+    assert redeem(book, token, "b2", revoked=dict.fromkeys(("b1", "b2"), NOW - 31 * 86_400)) == (False, False)
+
+
 def test_issuers_merge_uses_and_revocations_in_any_order(tmp_path: Path, book: TokenStore) -> None:
     def send(source: TokenStore, target: TokenStore) -> None:
         target.merge(reversed([(i, part) for i, entry in source.entries().items() for _, part in entry.facts()]))
