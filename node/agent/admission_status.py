@@ -13,6 +13,8 @@ def rejection_reason(context: AgentContext) -> str:
     """Return why the other nodes reject this node, with the remedy, or "" if they accept it."""
     facts, now = context.contexts.identity.facts, time.time()
     refusing = _refusing(context)
+    if (twin := context.core.members.twin) is not None:
+        return twin.why
     if facts.joined_at <= context.revocations.get(context.node, -1):
         why = f"{context.node} was revoked"
     elif now > facts.not_after and context.contexts.identity.issuer:

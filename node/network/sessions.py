@@ -50,6 +50,7 @@ from node.pki.tls import IdentityContexts, shown_certificate
 from protocol.effects import Report
 from protocol.events import Challenged, DialFailed, Event, GuestUp, Received, SessionDown, SessionUp
 from protocol.messages import Hello, Message
+from protocol.swim.incarnation import CLONE_ADVICE
 from protocol.values import NodeId
 from protocol.wire import codec as wire
 from protocol.wire.fields import UnknownMessageError, WireError
@@ -297,7 +298,7 @@ class Sessions:
         while message.type in (aiohttp.WSMsgType.PING, aiohttp.WSMsgType.PONG):  # pings overtake messages
             message = await connection.receive()
         if message.type is aiohttp.WSMsgType.CLOSE and message.data == CODE_TWIN:
-            self._refusals.refused("twin", peer, str(message.extra))  # log the duplicate identity on this side too
+            self._refusals.refused("twin", peer, f"{message.extra}. {CLONE_ADVICE}")  # too long for a close frame
         if message.type is not aiohttp.WSMsgType.BINARY:
             raise _RejectedError(CODE_REFUSED, ending(message))
         try:

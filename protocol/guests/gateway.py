@@ -88,14 +88,21 @@ class Gateway:
     def refusal(self, node: NodeId = "", token_id: str = "") -> Reason:
         """Return why an issuer may not admit guests now, or not this one, or `NO_REASON`."""
         if older := self.capabilities.lacking(GUESTS):
-            why = f"{', '.join(older[:10])}: not known to enforce guest scopes; upgrade and start each, or remove it"
-            return Reason(Code.PEER_TOO_OLD, why)
+            why = f"guests need every member to enforce scopes, and {', '.join(older[:10])} may not"
+            return Reason(Code.PEER_TOO_OLD, f"{why}: {self._remedy(older[0])}")
         known = self.members.guests.get(node)
         taken = known is not None and token_of(known) != token_id and node not in self.members.removed
         if node and (taken or self.is_member(node)):
             why = f"the name {node} belongs to {'a guest of another token' if taken else 'a member'}: choose another"
             return Reason(Code.CONFLICT, why)
         return NO_REASON
+
+    def _remedy(self, node: NodeId) -> str:
+        if self.members.row(node) is None:
+            return f"{node} has never connected; start its agent, or run `spore remove {node}`"
+        if self.members.is_alive(node):
+            return f"upgrade spore on {node}"
+        return f"{node} is down; upgrade and start it, or run `spore remove {node}` if it is lost"
 
     def is_member(self, node: NodeId) -> bool:
         """Whether a name is or was a full member's. A guest with that name could pose as the origin of its records."""

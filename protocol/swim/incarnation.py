@@ -19,6 +19,10 @@ RIVAL_STEP = 64  # stale claims about one run differ by less than this: a refuta
 RIVALS_MAX = 8  # instances remembered; more clones than this means that the whole fleet was cloned
 YOUNG_MS = 60_000  # a clone meets its original within seconds of the first session, plus 30 s for dials
 CONTEST_MS = 10_000  # two old twins that meet after a partition outbid each other at most this often
+CLONE_ADVICE = (
+    "To keep both, run `spore token` on an issuer; then run `spore stop`, `spore join TOKEN --anew --node NEW_NAME` "
+    "and `spore start` on the copy"
+)
 
 
 class Incarnation:
@@ -63,14 +67,13 @@ class Incarnation:
         why = f"another machine runs as {self.swim_state.node}: its disk or its identity was copied"
         if self.swim_state.lived_ms < YOUNG_MS:
             self.yielded = True
-            self.swim_state.out.append(Twin(claim.instance, True, f"{why}; this one is the younger and must stop"))
+            why = f"{why}; this one is the younger and must stop. {CLONE_ADVICE}"
+            self.swim_state.out.append(Twin(claim.instance, True, why))
         elif self.swim_state.now_ms - self._contested_ms < CONTEST_MS:
             self._contested = claim
         else:
             self._contest(claim)
-            self.swim_state.out.append(
-                Twin(claim.instance, False, f"{why}; stop it, and join it under a name of its own")
-            )
+            self.swim_state.out.append(Twin(claim.instance, False, f"{why}; stop it. {CLONE_ADVICE}"))
 
     def tick(self) -> None:
         """Raise our incarnation above that of a machine with our identity, if the rate limit had deferred that."""

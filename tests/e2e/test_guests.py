@@ -103,6 +103,7 @@ def test_self_play(tmp_path: Path) -> None:
 
         group = fleet.spore("b", "safe", "--with", "gpu*", "--deadline", "1", "--json", check=False)
         assert (group.returncode != 0, json.loads(group.stdout)["group"]) == (True, ["gpu1"])
+        assert "run `spore safe` on it" in group.stdout
 
         fleet.kill("gpu1")
         fleet.spore("a", "config", "set", "sync_routing.max_disk_usage_percent", "98", "--wait", "0")

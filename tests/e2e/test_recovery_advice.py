@@ -7,19 +7,21 @@ import signal
 import subprocess
 import time
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from node.config import HOSTS_FILE_NAME, load_fleet
 from node.config.editing import with_value, without_value
-from node.demo.local_fleet import LocalFleet
+from node.demo.local_fleet import LocalFleet, Node, free_ports
 from node.pki.certificates import DAY_SECONDS
 from node.pki.identity import Identity
 from node.pki.load_node import load_node
 from node.pki.rotation import STEPS
+from node.pki.tokens import parse_token
 from protocol.errors import SporeError
-from tests.support.agents import GENEROUS_SECONDS, durable, holds, running, signalled, started, written
+from tests.support.agents import GENEROUS_SECONDS, durable, holds, logged, running, signalled, started, written
 from tests.support.command_line import spore
 
 
@@ -157,6 +159,85 @@ def test_a_configuration_that_would_move_a_local_root_waits_for_the_advice(fleet
     fleet.until(lambda: not alarms(), "it has the configuration", GENEROUS_SECONDS)
     assert (load_fleet(hosts).host("rooted").root, load_fleet(hosts).routing.max_relays) == ("my data", 3)
     fleet.terminate("rooted")
+
+
+def test_a_removal_names_the_shared_token_that_it_ends_and_can_restore_it(fleet: LocalFleet) -> None:
+    shared = fleet.ask("a", "token", ttl_seconds=3600, uses=9, ephemeral=True)
+
+    def joins(name: str) -> bool:
+        return spore("join", shared["token"], fleet.folder / name, "--node", name, "--anew").exit_code == 0
+
+    def on_a(*words: str) -> str:
+        return spore(*words, "--dir", fleet.folder / "a").stdout
+
+    assert joins("spot1")
+    advice = on_a("remove", "spot1")
+    assert (shared["id"] in advice, joins("spot2")) == (True, False)
+    follow(fleet, "a", advice)
+    assert (joins("spot2"), joins("spot1")) == (True, True)
+    assert shared["id"] in on_a("revoke", "spot2")
+    for _ in range(2):
+        on_a("remove", "spot2", "--keep-token")
+        assert not joins("spot3")
+
+
+def test_a_clone_an_unlisted_node_and_a_host_that_never_started(monkeypatch: pytest.MonkeyPatch) -> None:
+    with running({"a": {}, "b": {"role": "training"}, "never": {}}, only=("a", "b"), min_copies=1) as fleet:
+        a, guest = fleet.folder / "a", ("token", "--guest", "--read", "model/*", "--dir", fleet.folder / "a")
+        follow(fleet, "a", refused(*guest))
+        assert spore(*guest).exit_code == 0
+
+        (port,), folder = free_ports(1), fleet.folder / "copy"
+        shutil.copytree(fleet.folder / "b", folder, ignore=shutil.ignore_patterns("agent.sock", "agent.log"))
+        fleet.nodes["copy"] = Node("copy", folder, port)
+        with monkeypatch.context() as patch:
+            patch.setenv("SPORE_LISTEN", f"127.0.0.1:{port}")
+            patch.setattr(fleet, "env", {"SPORE_LISTEN": f"127.0.0.1:{port}"})
+            fleet._launch(fleet.nodes["copy"])
+            follow(fleet, "copy", logged(fleet, "copy", "another machine runs as b", "`").replace("NEW_NAME", "copy"))
+        fleet.until(fleet.meshed, "the copy is a third member", GENEROUS_SECONDS)
+
+        entry = load_fleet(a).host("b")
+        fleet.terminate("b")
+        unset = ("config", "unset", "hosts.b", "--wait", "0", "--dir", a)
+        fleet.until(lambda: spore(*unset).exit_code == 0, "b is down", GENEROUS_SECONDS)
+        fleet.start("b")
+        follow(fleet, "b", logged(fleet, "b", "does not list b"))
+        fleet.until(lambda: not fleet.ask("b", "status")["config"]["alarms"], "b has the configuration")
+        assert load_fleet(a).host("b") == entry
+
+        # A node that leaves cleanly does not end the token that it shares with other machines.
+        shared = token(fleet, uses=3)
+        fleet.terminate("copy")
+        assert spore("join", shared, folder, "--anew").exit_code == 0
+        started(fleet, "copy")
+        left = spore("leave", folder)
+        assert left.exit_code == 0, left.output
+        assert spore("join", shared, fleet.folder / "next", "--node", "next").exit_code == 0
+
+
+def test_the_configuration_and_no_token_survives_a_rotation_that_follows_the_advice() -> None:
+    with running({"a": {}, "b": {"issuer": True}, "c": {}}) as fleet:
+        a = fleet.folder / "a"
+        follow(fleet, "a", "`spore issuer b`, `spore config set max_relays 3 --wait 90`")
+        earlier = parse_token(token(fleet, ephemeral=True))
+        result = spore("rotate", "begin", "--dir", a)
+        follow(fleet, "a", result.stderr.replace("NODE", "b"), skip="spore issuer")
+        for relays in "456":
+            for node in "abc":
+                follow(fleet, node, result.stdout, skip="rotate")
+            if step := re.search(r"`spore rotate (\w+)`", result.stdout):
+                result = spore("rotate", step[1], "--dir", a)
+                follow(fleet, "a", f"`spore config set max_relays {relays} --wait 90`")
+        follow(fleet, "a", "`spore config set hosts.b.issuer true --wait 90`, `spore issuer b`")
+        follow(fleet, "b", "`spore config set max_relays 7 --wait 90`", issuer="b")
+        assert load_fleet(fleet.folder / "c").routing.max_relays == 7
+        identity = load_node(fleet.folder / "b")[0]
+        assert (len(identity.authorities), identity.ca_pin == earlier.ca_pin) == (1, False)
+
+        repinned = replace(earlier, ca_pin=identity.ca_pin).encode()
+        assert "was revoked" in refused("join", repinned, fleet.folder / "new", "--node", "new")
+        assert spore("join", token(fleet, "b", ephemeral=True), fleet.folder / "new", "--node", "new").exit_code == 0
 
 
 def test_a_fleet_that_was_off_for_a_hundred_days_starts_again_and_survives_its_first_issuer() -> None:

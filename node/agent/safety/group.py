@@ -48,10 +48,13 @@ async def ask_members(
 
 
 async def _ask(agent: Agent, node: NodeId, body: bytes, seconds: float) -> MemberVerdict:
-    if not agent.core.members.is_alive(node):
-        return _no(
-            Code.PEER_UNREACHABLE, f"it is down; start its agent, or run `spore remove {node}` if it is gone for good"
-        )
+    members = agent.core.members
+    if not members.is_alive(node):
+        remove = f"spore remove {node}{' --keep-token' * members.is_ephemeral(node)}"  # others may share the token
+        return _no(Code.PEER_UNREACHABLE, f"it is down; start its agent, or run `{remove}` if it is gone for good")
+    if node in members.guests:
+        why = "it is a guest, which cannot be asked and holds no replicas"
+        return _no(Code.PEER_UNREACHABLE, f"{why}; run `spore safe` on it, and leave it out of --with")
     address, received = agent.address_of(node), b""
     if not address:
         return _no(Code.PEER_UNREACHABLE, f"it accepts no connections; {ASK_EACH}")
