@@ -223,7 +223,7 @@ class _Process:
         await self.admin.start()
         starting.end()
         self.agent.inspect_for_peer = partial(group.answer, self.agent)
-        self.agent.web.remove_node = self.service.route("remove")
+        self.agent.web.remove_node = partial(self.service.route("remove"), keep_token=True)  # for `spore leave`
         self.agent.start_mirrors()
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT):

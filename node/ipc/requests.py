@@ -159,7 +159,7 @@ ROUTES: Mapping[str, Route] = {
     ),
     "revoke": Route("node", {"node": _TEXT}, owners_only=True),
     "renew": Route("node", {}),
-    "remove": Route("node", {"node": _TEXT}, owners_only=True),
+    "remove": Route("node", {"node": _TEXT, "keep_token": _FLAG}, owners_only=True),
     "drain": Route(
         "safety",
         {"copies": _COPIES, "deadline_seconds": Argument(float, 3600.0, SECONDS_MAX), "undo": _FLAG},
