@@ -58,5 +58,6 @@ def test_the_tutorial_restores_a_checkpoint_on_another_node_and_cleans_up() -> N
         print(done.stdout, done.stderr)
         assert done.returncode == 0
         assert done.stdout.count("\nbest.pth\n") == 2
-        assert done.stdout.endswith("the checkpoint is intact\n")
+        assert "\nstep 2\n" in done.stdout
+        assert "\nthe checkpoint is intact\n" in done.stdout
         assert not (directory / "spore-tutorial").exists()
