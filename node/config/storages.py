@@ -10,7 +10,10 @@ from protocol.fleet import LIVE, OUTPUT_KIND, ExternalStorage, Fleet, Kind, Ssh
 KEY = "allowed_external_storage"
 HIDDEN_DEPTH_MAX = 6  # `**` skips hidden directories, so each depth needs a glob; Hydra uses `DATE/TIME/.hydra`
 OF_SSH = ("host", "path", "ssh")
-OF_BUCKETS = ("kinds", "folder", "link", "endpoint", "region", "profile", "provider")
+OF_BUCKETS = (
+    *("kinds", "folder", "link", "endpoint", "region", "profile", "provider"),
+    *("addressing", "storage_class", "encryption", "kms_key", "requester_pays"),
+)
 
 
 def read_storages(places: list[ExternalSettings], path: Path, findings: Findings) -> tuple[ExternalStorage, ...]:

@@ -7,6 +7,7 @@
 - `opening` and `configured` build a `Bucket` from a URL, the environment and the hosts file.
 - `bucket` is the common interface, which `s3`, `gcs` and `azure` implement. `values` has its types and errors.
 - `uploads` does resumable uploads, `copies` server-side copies, and `comparison` content checks.
+- `features` tests which optional features a store has.
 - `session`, `connections` and `responses` handle retries, connection pooling and HTTP parsing.
 - `credentials` and `signatures` authenticate requests.
 

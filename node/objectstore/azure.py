@@ -8,12 +8,12 @@ call to begin an upload, so a block ID consists of a hash that identifies the up
 from __future__ import annotations
 
 import base64
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from email.utils import formatdate
 from urllib.parse import quote, unquote
 from xml.etree.ElementTree import Element
 
-from node.objectstore.bucket import LABEL_BYTES, MD5, Bucket, Part, document_of, hex_of, md5_header
+from node.objectstore.bucket import LABEL_BYTES, MD5, Bucket, Part, Plan, document_of, hex_of, md5_header
 from node.objectstore.comparison import summed
 from node.objectstore.session import Body, Request, seconds_of
 from node.objectstore.signatures import sign_shared_key
@@ -42,6 +42,9 @@ class Azure(Bucket):
     def _writing(self) -> dict[str, str]:
         return super()._writing() | {"x-ms-blob-type": "BlockBlob"}
 
+    def _storing(self) -> dict[str, str]:
+        return {"x-ms-access-tier": self.location.storage_class.capitalize()} if self.location.storage_class else {}
+
     def _page(self, prefix: str, marker: str) -> tuple[list[Info], str]:
         query = {"restype": "container", "comp": "list", "prefix": prefix, "marker": marker}
         answer = self._ask("GET", "", {name: value for name, value in query.items() if value})
@@ -66,18 +69,18 @@ class Azure(Bucket):
         signature = self._credentials.current().query
         source = f"{self._base.geturl()}/{quote(info.key)}{'?' if signature else ''}{signature}"
         headers = {"x-ms-copy-source": source, "x-ms-source-if-match": f'"{info.etag}"'}
-        answer = self._ask("PUT", key, headers=headers | self._condition(replaces))
+        answer = self._ask("PUT", key, headers=headers | self._storing() | self._condition(replaces))
         while (status := answer.headers.get("x-ms-copy-status")) == "pending":
             self.control.stopped.wait(COPY_POLL_SECONDS)
             answer = self._ask("HEAD", key)
         if status != "success":
             raise BucketError(f"{self.named(info.key)} was not copied: the store aborted the copy")
 
-    def find_upload(self, key: str, label: bytes) -> str | None:
-        return label.hex()
+    def find_upload(self, key: str, plans: Sequence[Plan]) -> tuple[str, Plan] | None:
+        return plans[0].label.hex(), plans[0]
 
-    def begin_upload(self, key: str, label: bytes, metadata: Mapping[str, str]) -> str:
-        return label.hex()
+    def begin_upload(self, key: str, plan: Plan, metadata: Mapping[str, str]) -> str:
+        return plan.label.hex()
 
     def parts(self, key: str, upload: str) -> dict[int, Part]:
         try:
@@ -100,12 +103,13 @@ class Azure(Bucket):
 
     def complete(
         self, key: str, upload: str, parts: list[Part], replaces: Replaces, metadata: Mapping[str, str]
-    ) -> None:
+    ) -> str:
         md5 = summed([_decoded(part.tag)[LABEL_BYTES + NUMBER_BYTES :] for part in parts])
         rows = "".join(f"<Latest>{part.tag}</Latest>" for part in parts)
         body = document_of(f'<?xml version="1.0" encoding="utf-8"?><BlockList>{rows}</BlockList>')
-        headers = self._metadata({**metadata, MD5: md5}) | self._condition(replaces)
-        self._ask("PUT", key, {"comp": "blocklist"}, headers | {"content-type": "application/xml"}, body)
+        headers = self._metadata({**metadata, MD5: md5}) | self._storing() | self._condition(replaces)
+        answer = self._ask("PUT", key, {"comp": "blocklist"}, headers | {"content-type": "application/xml"}, body)
+        return answer.headers.get("etag", "").strip('"')
 
     def drop_uploads(self, key: str) -> None:
         """Do nothing: the commit has discarded all other blocks."""

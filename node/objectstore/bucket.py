@@ -6,7 +6,7 @@ import base64
 import re
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from http.client import HTTPException
@@ -20,6 +20,7 @@ from node.objectstore.responses import Response
 from node.objectstore.session import EXPIRY_CODES, PIECE_BYTES, Body, Reply, Request, Session, seconds_of, unretried
 from node.objectstore.values import (
     ANYTHING,
+    BucketDeniedError,
     BucketError,
     Info,
     InMemory,
@@ -27,6 +28,8 @@ from node.objectstore.values import (
     ObjectMissingError,
     Replaces,
     RequestControl,
+    Source,
+    UnsupportedRequestError,
 )
 
 MD5 = "sporemd5"  # a metadata key, for stores and encryption modes whose ETag is not an MD5
@@ -41,10 +44,39 @@ class Part:
     tag: str  # the store's ID for the part
 
 
+@dataclass(frozen=True, slots=True)
+class Plan:
+    """How an object is cut into parts."""
+
+    label: bytes  # a hash of everything that determines the object
+    ranges: Sequence[tuple[int, int]]  # the offset and size of each part
+    source: Source | None = None  # None for a server-side copy
+
+
+@dataclass(frozen=True, slots=True, order=True)
+class Unfinished:
+    begun: str  # ISO 8601
+    upload: str
+    key: str
+
+
+class TooManyPartsError(BucketError):
+    """The store allows fewer parts than the plan has."""
+
+
+class _RecodedError(BucketError):
+    """A server in front of the store sends an object with another encoding than the stored one."""
+
+
 class Bucket(ABC):
     """One bucket. Keys are absolute, regardless of the prefix of `location`. All methods raise BucketError."""
 
     META: str  # the prefix of metadata headers
+    ACCEPTS_GZIP = False  # whether reads ask for gzip at first; the other form is tried if an object arrives recoded
+    # These are learned from the store's responses.
+    takes_conditions = True  # it accepts conditional writes
+    enforces_conditions = True  # it also obeys them; otherwise `put` checks the condition just before it writes
+    quotes_etags = True  # Ceph 16 rejects every write whose If-Match has quotes
 
     def __init__(
         self, location: Location, base: str, credentials: Credentials, control: RequestControl, env: Mapping[str, str]
@@ -70,9 +102,17 @@ class Bucket(ABC):
     def stat(self, key: str) -> Info | None:
         """Return an object's attributes, or None if it does not exist. S3 also gives None for a missing bucket."""
         try:
-            return self._described(key, self._ask("HEAD", key, headers=self._raw()).headers)
+            headers = self._ask("HEAD", key, headers=_accepting(self.ACCEPTS_GZIP)).headers
+            if not _has_size(headers):
+                headers = self._ask("HEAD", key, headers=_accepting(not self.ACCEPTS_GZIP)).headers
         except ObjectMissingError:
             return None
+        if _has_size(headers):
+            return self._described(key, headers)
+        listed = next((info for info in self._page(key, "")[0] if info.key == key), None)
+        if listed is None or listed.etag != _etag(headers).removeprefix('W/"'):
+            raise BucketError(f"{self.named(key)} cannot be read: the store does not report its size")
+        return self._described(key, {**headers, "content-length": str(listed.size), "etag": listed.etag})
 
     def objects(self, prefix: str) -> Iterator[Info]:
         """Yield the objects under a prefix in the store's order, one page at a time. Any page may be empty."""
@@ -91,16 +131,14 @@ class Bucket(ABC):
         at, last = first, (info.size if end is None else min(end, info.size)) - 1
         buffer = memoryview(bytearray(max(0, min(PIECE_BYTES, last + 1 - first))))
 
+        gzip = self.ACCEPTS_GZIP
+
         def headers() -> dict[str, str]:
-            return {"range": f"bytes={at}-{last}", "if-match": f'"{info.etag}"', **self._raw()}
+            return {"range": f"bytes={at}-{last}", "if-match": f'"{info.etag}"', **_accepting(gzip)}
 
         def receive(response: Response) -> None:
             nonlocal at
-            if response.headers.get("etag", info.etag).strip('"') != info.etag:
-                raise ObjectConflictError(f"{self.named(info.key)} was changed by another writer")
-            whole = response.status == 200 and (at, last + 1) == (0, info.size)
-            if not whole and not response.headers.get("content-range", "").startswith(f"bytes {at}-{last}/"):
-                raise BucketError(f"{self.named(info.key)} cannot be read: the store sent a different range")
+            self._check_range(info, at, last, response, request)
             while at <= last:
                 if not (count := response.read_into(buffer[: last + 1 - at])):
                     raise HTTPException("its response is truncated")
@@ -108,10 +146,34 @@ class Bucket(ABC):
                 self.control.count(received_bytes=count)
                 at += count
                 request.headers = headers()
+            if response.read(0):
+                raise BucketError(f"{self.named(info.key)} cannot be read: the store sent more than the object's size")
 
         request = Request("GET", info.key, headers=headers(), receive=receive)
-        if at <= last:
+        if at > last:
+            return
+        try:
             self._session.ask(request)
+        except _RecodedError:
+            gzip = not gzip
+            request.headers = headers()
+            self._session.ask(request)
+
+    def _check_range(self, info: Info, first: int, last: int, response: Response, request: Request) -> None:
+        """Raise unless a response has these bytes of this object. The target of a redirect has ETags of its own."""
+        headers, failed = response.headers, f"{self.named(info.key)} cannot be read: the store sent"
+        etag = info.etag if request.redirected else _etag(headers) or info.etag
+        if etag.removeprefix('W/"') != info.etag:
+            raise ObjectConflictError(f"{self.named(info.key)} was changed by another writer")
+        if response.status == 200 and "content-range" not in headers:  # rclone sends ranges with status 200
+            length = headers.get("content-length", str(info.size) if "accept-encoding" in request.headers else "")
+            if length != str(info.size) or etag != info.etag:
+                raise _RecodedError(f"{failed} it with another size or encoding than it has")
+            fits = (first, last + 1) == (0, info.size)
+        else:
+            fits = headers.get("content-range") in (f"bytes {first}-{last}/{size}" for size in (info.size, "*"))
+        if not fits:
+            raise BucketError(f"{failed} a different range")
 
     def get(self, key: str) -> tuple[Info, bytes] | None:
         """Read a small object completely, or return None if it does not exist."""
@@ -133,9 +195,9 @@ class Bucket(ABC):
         body = content if isinstance(content, Body) else Body(InMemory(content), 0, len(content))
         md5 = body.md5()
         metadata = {**(metadata or {}), MD5: md5.hex()}
-        headers = {**self._writing(), **self._metadata(metadata), **self._condition(replaces), **md5_header(md5)}
+        headers = {**self._writing(), **self._metadata(metadata), **md5_header(md5)}
         try:
-            answer = self._ask("PUT", key, headers=headers, body=body)
+            answer = self._write(Request("PUT", key, {}, headers, body), replaces)
         except (ObjectConflictError, ObjectMissingError) as error:
             there = self.stat(key)
             if there is not None and there.metadata == metadata:  # this request succeeded, but its response was lost
@@ -145,6 +207,48 @@ class Bucket(ABC):
             raise
         etag, generation = answer.headers.get("etag", "").strip('"'), answer.headers.get("x-goog-generation", "")
         return Info(key, body.size, etag, int(time.time()), md5.hex(), generation, metadata)
+
+    def require(self, key: str, replaces: Replaces) -> None:
+        """Check a write condition with a request of its own. Raises ObjectConflictError."""
+        if replaces == ANYTHING:
+            return
+        try:
+            there = self.stat(key)
+        except BucketDeniedError:  # without the list permission, S3 returns 403 for a missing object
+            there = None
+        if (there and there.etag) != (replaces.etag if isinstance(replaces, Info) else None):
+            raise ObjectConflictError(f"{self.named(key)} was changed by another writer")
+
+    def _write(self, request: Request, replaces: Replaces) -> Reply:
+        """Send a write with its condition in a form that the store accepts, or else check the condition first."""
+
+        def send(condition: Mapping[str, str]) -> Reply:
+            return self._ask(request.method, request.key, request.query, {**request.headers, **condition}, request.body)
+
+        if not self.enforces_conditions:
+            self.require(request.key, replaces)
+        condition = self._condition(replaces) if self.takes_conditions else {}
+        try:
+            return send(condition)
+        except UnsupportedRequestError as error:
+            if not condition or error.status == 405:
+                raise
+            if request.method == "PUT":  # some stores lack conditions only for completing a multipart upload
+                self.takes_conditions = self.enforces_conditions = False
+            self.require(request.key, replaces)
+            answer = send({})
+        except ObjectConflictError:
+            if self.location.scheme != "s3" or not condition.get("if-match", "").startswith('"'):
+                raise
+            self.require(request.key, replaces)
+            try:
+                answer = send({"if-match": condition["if-match"].strip('"')})
+            except ObjectConflictError:
+                self.require(request.key, replaces)
+                why = "the store rejects the write's condition although the object is unchanged"
+                raise BucketError(f"{self.named(request.key)} cannot be replaced: {why}") from None
+            self.quotes_etags = False
+        return answer
 
     def delete(self, key: str) -> None:
         with suppress(ObjectMissingError):
@@ -157,14 +261,18 @@ class Bucket(ABC):
         `info` is from `stat`. Raises ObjectConflictError or ObjectMissingError if the source has changed.
         """
 
-    # --- multipart uploads: `label` is a hash of everything that determines the object ---
+    # --- multipart uploads ---
 
     @abstractmethod
-    def find_upload(self, key: str, label: bytes) -> str | None:
-        """Return the ID of an unfinished upload of the content that `label` hashes. All nodes pick the same one."""
+    def find_upload(self, key: str, plans: Sequence[Plan]) -> tuple[str, Plan] | None:
+        """Return the ID and the plan of an unfinished upload that follows a plan. All nodes pick the same one."""
 
     @abstractmethod
-    def begin_upload(self, key: str, label: bytes, metadata: Mapping[str, str]) -> str: ...
+    def begin_upload(self, key: str, plan: Plan, metadata: Mapping[str, str]) -> str:
+        """Return the ID of a new upload. Its last part must be sent after all others, because it replaces the label.
+
+        Raises TooManyPartsError if the store does not allow as many parts.
+        """
 
     @abstractmethod
     def parts(self, key: str, upload: str) -> dict[int, Part]:
@@ -177,8 +285,12 @@ class Bucket(ABC):
     @abstractmethod
     def complete(
         self, key: str, upload: str, parts: list[Part], replaces: Replaces, metadata: Mapping[str, str]
-    ) -> None:
-        """Commit the uploaded parts, which makes the object visible atomically."""
+    ) -> str:
+        """Commit the parts, which makes the object visible atomically. Return its ETag. Raises UploadDiscardedError."""
+
+    def unfinished(self, prefix: str) -> list[Unfinished] | None:
+        """Return unfinished uploads under a prefix, oldest first, or None if they cannot be listed."""
+        return []
 
     @abstractmethod
     def drop_uploads(self, key: str) -> None:
@@ -199,15 +311,15 @@ class Bucket(ABC):
 
     def _condition(self, replaces: Replaces) -> dict[str, str]:
         if isinstance(replaces, Info):
-            return {"if-match": f'"{replaces.etag}"'}
+            return {"if-match": f'"{replaces.etag}"' if self.quotes_etags else replaces.etag}
         return {} if replaces == ANYTHING else {"if-none-match": "*"}
 
     def _writing(self) -> dict[str, str]:
-        return {"content-type": "application/octet-stream"}
+        return {"content-type": "application/octet-stream", **self._storing()}
 
-    def _raw(self) -> dict[str, str]:
-        """Return the headers that request the bytes exactly as stored."""
-        return {}
+    @abstractmethod
+    def _storing(self) -> dict[str, str]:
+        """Return the headers for the storage class and the encryption of a new object."""
 
     def signed(self, request: Request, now: float) -> tuple[str, str, dict[str, str]]:
         base = self._base
@@ -244,8 +356,8 @@ class Bucket(ABC):
         metadata = {name.removeprefix(self.META): unquote(headers[name]) for name in ours}
         return Info(
             key,
-            self._count(headers.get("x-goog-stored-content-length") or headers.get("content-length", "0")),
-            headers.get("etag", "").strip('"'),
+            self._count(headers.get("x-goog-stored-content-length") or headers.get("content-length")),
+            _etag(headers),
             seconds_of(headers.get("last-modified", "")),
             self._md5(headers) or metadata.get(MD5, ""),
             headers.get("x-goog-generation", ""),
@@ -273,6 +385,22 @@ class Bucket(ABC):
 
     def _malformed(self) -> BucketError:
         return BucketError(f"{self.named('')}: {self._base.netloc} does not respond like an object store")
+
+
+def _accepting(gzip: bool) -> dict[str, str]:
+    """Without gzip, GCS and Cloudflare decompress an object that is stored so. With it, a CDN may compress others."""
+    return {"accept-encoding": "gzip"} if gzip else {}
+
+
+def _has_size(headers: Mapping[str, str]) -> bool:
+    """Whether a response to HEAD describes the stored bytes. A weak ETag marks a recoded object (RFC 9110, 8.8.1)."""
+    return "x-goog-stored-content-length" in headers or (
+        "content-length" in headers and not _etag(headers).startswith("W/")
+    )
+
+
+def _etag(headers: Mapping[str, str]) -> str:
+    return headers.get("etag", "").strip('"')
 
 
 def check_key(key: str) -> None:

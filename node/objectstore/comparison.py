@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 
 from node.objectstore.bucket import Bucket
+from node.objectstore.s3 import COMMON_PARTS_MAX
 from node.objectstore.session import PIECE_BYTES, Body
 from node.objectstore.uploads import VERSION, part_bytes
 from node.objectstore.values import Info, Source
@@ -30,7 +31,9 @@ def has_md5(source: Source, md5: str) -> bool:
     _, dash, count = md5.partition("-")
     if not dash:
         return bool(md5) and Body(source, 0, source.size).md5().hex() == md5
-    steps = dict.fromkeys((part_bytes(source.size), *(mib << 20 for mib in USUAL_PART_MIB)))
+    steps = dict.fromkeys(
+        (part_bytes(source.size), part_bytes(source.size, COMMON_PARTS_MAX), *(mib << 20 for mib in USUAL_PART_MIB))
+    )
     fitting = [step for step in steps if str(-(-source.size // step)) == count]
     return any(md5_of_parts(source, step) == md5 for step in fitting[:2])
 

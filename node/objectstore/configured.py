@@ -8,13 +8,13 @@ from dataclasses import replace
 from pathlib import Path
 
 from node.config import ConfigError, load_fleet
-from node.objectstore.locations import Location, read_location
+from node.objectstore.locations import OPTIONS, Location, read_location
 from protocol.fleet import ExternalStorage, Routing
 from protocol.placement.prices import Site, bucket_site
 
 
 def location_of(url: str, directory: Path) -> Location:
-    """Parse a URL and add the configured endpoint, region and profile of its bucket. Raises ValueError."""
+    """Parse a URL and add the configured settings of its bucket. Raises ValueError."""
     location = read_location(url)
     with suppress(ConfigError, ValueError):
         fleet = load_fleet(directory)
@@ -42,4 +42,10 @@ def _storage_of(routing: Routing, location: Location) -> tuple[Location, Externa
 def configured_buckets(routing: Routing) -> Iterator[tuple[Location, ExternalStorage]]:
     for storage in routing.allowed_external_storage:
         if storage.url:
-            yield read_location(storage.url, storage.endpoint, storage.region, storage.profile), storage
+            yield location_in(storage), storage
+
+
+def location_in(storage: ExternalStorage) -> Location:
+    """Return the location of a bucket's entry in the hosts file. Raises ValueError."""
+    location = read_location(storage.url, storage.endpoint, storage.region, storage.profile)
+    return replace(location, **{name: getattr(storage, name) for name in OPTIONS})

@@ -13,6 +13,8 @@ from contextlib import suppress
 from functools import cached_property
 from http.client import HTTPConnection, HTTPSConnection
 from io import BufferedReader
+from ipaddress import ip_address, ip_network
+from typing import Any
 from urllib.parse import unquote, urlsplit
 
 from node.objectstore.values import BucketUnusableError
@@ -24,9 +26,10 @@ KEPT_SECONDS = 4.0  # servers close idle connections, the quickest (Node.js) aft
 class Connection:
     """A connection to one server. The caller must return it to the pool or close it."""
 
-    def __init__(self, origin: str, http: HTTPConnection) -> None:
+    def __init__(self, origin: str, http: HTTPConnection, to_proxy: Mapping[str, str] | None = None) -> None:
         self.origin = origin
         self.http = http
+        self.to_proxy = to_proxy  # the headers for a proxy that forwards plain HTTP; None without such a proxy
         self.idle_since = 0.0  # 0 until first used
         self._incoming: BufferedReader | None = None
 
@@ -49,7 +52,7 @@ class Connection:
 
 
 class Connections:
-    """The pool of one bucket. Its size is bounded by the number of concurrent threads."""
+    """The pool of one bucket. It has at most one connection per concurrent thread for each recently used server."""
 
     def __init__(self, env: Mapping[str, str]) -> None:
         self._env = env
@@ -58,12 +61,12 @@ class Connections:
 
     def take(self, origin: str) -> Connection:
         with self._lock:
-            while self._idle:
-                kept = self._idle.pop()
-                if kept.origin == origin and time.monotonic() - kept.idle_since < KEPT_SECONDS:
-                    return kept
-                kept.close()
-            return Connection(origin, self._new(origin))
+            while self._idle and time.monotonic() - self._idle[0].idle_since >= KEPT_SECONDS:
+                self._idle.pop(0).close()
+            for at in reversed(range(len(self._idle))):
+                if self._idle[at].origin == origin:
+                    return self._idle.pop(at)
+            return self._new(origin)
 
     def give_back(self, connection: Connection) -> None:
         connection.idle_since = time.monotonic()
@@ -75,31 +78,53 @@ class Connections:
             while self._idle:
                 self._idle.pop().close()
 
-    def _new(self, origin: str) -> HTTPConnection:
+    def _new(self, origin: str) -> Connection:
         parts = urlsplit(origin)
-        host = parts.hostname or ""
-        if parts.scheme == "http":
-            return HTTPConnection(host, parts.port or 80, timeout=STALL_SECONDS)
-        if not (named := self._proxy_for(host)):
-            return HTTPSConnection(host, parts.port or 443, timeout=STALL_SECONDS, context=self._context)
+        host, port = parts.hostname or "", parts.port or (80 if parts.scheme == "http" else 443)
+        named = _proxy_for(self._env, parts.scheme, host, port)
         proxy, headers = urlsplit(named if "://" in named else f"http://{named}"), {}
         if proxy.username:
             login = f"{unquote(proxy.username)}:{unquote(proxy.password or '')}"
             headers["Proxy-Authorization"] = f"Basic {base64.b64encode(login.encode()).decode()}"
-        http = HTTPSConnection(proxy.hostname or "", proxy.port or 80, timeout=STALL_SECONDS, context=self._context)
-        http.set_tunnel(host, parts.port or 443, headers)
-        return http
-
-    def _proxy_for(self, host: str) -> str:
-        spared = (self._env.get("no_proxy") or self._env.get("NO_PROXY", "")).replace(" ", "").split(",")
-        if any(name == "*" or f".{host}".endswith(f".{name.lstrip('.')}") for name in spared if name):
-            return ""
-        return self._env.get("https_proxy") or self._env.get("HTTPS_PROXY", "")
+        peer = (proxy.hostname or "", proxy.port or 80) if named else (host, port)
+        if parts.scheme == "http":
+            return Connection(origin, HTTPConnection(*peer, timeout=STALL_SECONDS), headers if named else None)
+        http = HTTPSConnection(*peer, timeout=STALL_SECONDS, context=self._context)
+        if named:
+            http.set_tunnel(host, port, headers)
+        return Connection(origin, http)
 
     @cached_property
     def _context(self) -> ssl.SSLContext:
-        bundle = self._env.get("AWS_CA_BUNDLE") or self._env.get("SSL_CERT_FILE")
+        """Trust only AWS_CA_BUNDLE, or else the system's authorities and those of REQUESTS_CA_BUNDLE."""
+        only, more = self._env.get("AWS_CA_BUNDLE"), self._env.get("REQUESTS_CA_BUNDLE")
+        bundle = only or self._env.get("SSL_CERT_FILE")
         try:
-            return ssl.create_default_context(cafile=os.path.expanduser(bundle) if bundle else None)
+            context = ssl.create_default_context(**_authorities(bundle))
         except OSError as error:
             raise BucketUnusableError(f"the certificates in {bundle} cannot be read: {error.strerror}") from None
+        if more and not only:
+            with suppress(OSError):  # the variable may be meant for another program
+                context.load_verify_locations(**_authorities(more))
+        return context
+
+
+def _authorities(bundle: str | None) -> dict[str, Any]:
+    if not bundle:
+        return {}
+    path = os.path.expanduser(bundle)
+    return {"capath" if os.path.isdir(path) else "cafile": path}
+
+
+def _proxy_for(env: Mapping[str, str], scheme: str, host: str, port: int) -> str:
+    """Return the proxy's URL or "". NO_PROXY lists domains, with or without a port, and networks such as 10.0.0.0/8."""
+    proxy = env.get(f"{scheme}_proxy") or env.get(f"{scheme.upper()}_PROXY", "")
+    spared = (env.get("no_proxy") or env.get("NO_PROXY", "")).lower().replace(" ", "").split(",")
+    for name in filter(None, spared if proxy else ()):
+        suffix = f".{name.lstrip('*.')}"
+        if name == "*" or f".{host}".endswith(suffix) or f".{host}:{port}".endswith(suffix):
+            return ""
+        with suppress(ValueError):
+            if ip_address(host) in ip_network(name, strict=False):
+                return ""
+    return proxy

@@ -24,9 +24,13 @@ ENDPOINT = "https://storage.googleapis.com"
 class Gcs(S3):
     META = "x-goog-meta-"
     ENCODING: ClassVar[dict[str, str]] = {}  # list keys unencoded, which avoids ambiguity about the encoding
+    ACCEPTS_GZIP = True
+    payer = ""  # the project that pays for requests
 
     def _sign(self, request: Request, path: str, headers: dict[str, str], now: float) -> str:
         identity = self._credentials.current()
+        if self.payer:
+            headers["x-goog-user-project"] = self.payer
         if identity.key:
             sign_v4(
                 request.method, path, request.query_text, headers, identity, ("auto", "storage"), now, dialect="goog"
@@ -42,9 +46,13 @@ class Gcs(S3):
         found = re.search(r"md5=([^,\s]+)", headers.get("x-goog-hash", ""))
         return hex_of(found[1]) if found else ""
 
-    def _raw(self) -> dict[str, str]:
-        """Accept gzip. Otherwise GCS decompresses objects stored with `Content-Encoding: gzip` and ignores ranges."""
-        return {"accept-encoding": "gzip"}
+    def _storing(self) -> dict[str, str]:
+        location = self.location
+        asked = {
+            "x-goog-storage-class": location.storage_class.upper(),
+            "x-goog-encryption-kms-key-name": location.kms_key,
+        }
+        return {name: value for name, value in asked.items() if value}
 
     def _condition(self, replaces: Replaces) -> dict[str, str]:
         if isinstance(replaces, Info):
@@ -54,13 +62,13 @@ class Gcs(S3):
     def copy(self, info: Info, key: str, replaces: Replaces) -> None:
         source = f"/{self.location.bucket}/{quote(info.key)}"
         headers = {"x-goog-copy-source": source, "x-goog-copy-source-if-match": f'"{info.etag}"'}
-        self._ask("PUT", key, headers=headers | self._condition(replaces))
+        self._ask("PUT", key, headers=headers | self._storing() | self._condition(replaces))
 
     def complete(
         self, key: str, upload: str, parts: list[Part], replaces: Replaces, metadata: Mapping[str, str]
-    ) -> None:
+    ) -> str:
         """Complete a multipart upload without a precondition, which GCS lacks. The caller has just checked it."""
-        super().complete(key, upload, parts, ANYTHING, metadata)
+        return super().complete(key, upload, parts, ANYTHING, metadata)
 
     def _generation_of(self, listed: Info) -> str:
         there = self.stat(listed.key)

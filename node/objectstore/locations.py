@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
+from typing import Any
 from urllib.parse import urlsplit
 
 SCHEMES = {"s3": "s3", "s3a": "s3", "gs": "gs", "gcs": "gs", "az": "az", "azure": "az"}
 KEY_BYTES_MAX = 1024  # of UTF-8 on S3 and GCS; Azure counts characters
+OWN_FOLDER = ".spore"  # in a bucket: everything of a backup but the newest versions
+NEWER = "newer"  # in that folder: versions that could not replace the object under their name
+OPTIONS = ("addressing", "storage_class", "encryption", "kms_key", "requester_pays")
+SETTINGS = ("endpoint", "region", "profile", *OPTIONS)  # named alike in the hosts file and on the command line
 
 _URL = re.compile(r"([A-Za-z][A-Za-z0-9+]*)://([^/]*)/?(.*)", re.DOTALL)
 _BUCKET = re.compile(r"[A-Za-z0-9$][A-Za-z0-9._-]{0,254}")
@@ -26,6 +31,11 @@ class Location:
     region: str = ""
     profile: str = ""  # AWS only
     account: str = ""  # Azure only
+    addressing: str = ""  # path or virtual; S3 only
+    storage_class: str = ""
+    encryption: str = ""  # S3 only
+    kms_key: str = ""
+    requester_pays: bool = False
 
     def __str__(self) -> str:
         return self.url(self.prefix).removesuffix("" if self.prefix else "/")
@@ -34,6 +44,10 @@ class Location:
     def folder(self) -> str:
         """The prefix with a trailing slash, or "" for the whole bucket."""
         return self.prefix if self.prefix.endswith("/") or not self.prefix else f"{self.prefix}/"
+
+    def plain(self) -> dict[str, Any]:
+        """Return the fields for JSON. Options that are not set are omitted, because an older command rejects them."""
+        return {name: value for name, value in asdict(self).items() if value or name not in OPTIONS}
 
     def key(self, name: str) -> str:
         return self.folder + name
@@ -46,6 +60,11 @@ class Location:
         """Return whether `other` is at or under this location."""
         same = (self.scheme, self.bucket, self.account) == (other.scheme, other.bucket, other.account)
         return same and other.folder.startswith(self.folder)
+
+
+def settings_of(holder: object) -> dict[str, Any]:
+    """Return the bucket settings that are set in a location, a hosts file entry or a command's options."""
+    return {name: value for name in SETTINGS if (value := getattr(holder, name))}
 
 
 def is_url(text: str) -> bool:

@@ -3,39 +3,60 @@
 The operations follow the API reference in botocore's `data/s3/2006-03-01/service-2.json`.
 
 A listing of unfinished uploads shows neither their metadata nor their content. To find one again, spore uploads a label
-(a hash that identifies the object) as an extra part that is never committed, and recognizes it by its ETag. If
-encryption makes ETags opaque, the sizes of four such parts encode the label.
+(a hash that identifies the object) under the number of the last part, and recognizes it by its ETag. The real last part
+replaces the label when all others are uploaded. From then on, the MD5s of all parts identify the upload.
+
+If encryption makes ETags opaque, the sizes of four extra parts, which are never committed, encode the label. Release
+0.2 labels every upload that way. A store that rejects such parts (Ceph) gets none after its first rejection.
 """
 
 from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Iterator, Mapping
+import threading
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime
 from html import escape
-from typing import ClassVar
+from typing import Any, ClassVar
 from urllib.parse import quote, unquote_plus, urlsplit
 from xml.etree.ElementTree import Element
 
-from node.objectstore.bucket import LABEL_BYTES, Bucket, Part, document_of, md5_header
+from node.objectstore.bucket import (
+    LABEL_BYTES,
+    MD5,
+    Bucket,
+    Part,
+    Plan,
+    TooManyPartsError,
+    Unfinished,
+    document_of,
+    md5_header,
+)
 from node.objectstore.session import Body, Reply, Request
 from node.objectstore.signatures import sign_v4
 from node.objectstore.values import (
     BucketDeniedError,
+    BucketError,
     BucketUnavailableError,
     Info,
     InMemory,
     ObjectMissingError,
     Replaces,
+    UnsupportedRequestError,
+    UploadDiscardedError,
 )
 
-LABEL_PARTS = (10_000, 9_999, 9_998, 9_997)
-PADDING_BYTES_MAX = 4096  # per label part, whose size encodes 12 bits
+LABEL_SIZES = (77, 78)  # of the part with the label: the second if the real last part has the first size
+EXTRA_PARTS = (10_000, 9_999, 9_998, 9_997)
+PADDING_BYTES_MAX = 4096  # per extra part, whose size encodes 12 bits
+COMMON_PARTS_MAX = 1_000  # every store allows as many: https://www.scaleway.com/en/docs/s3-multipart-upload
 COPY_BYTES_MAX = 1 << 30  # per request: the permitted 5 GB would exceed the timeout; 5 TiB needs 5,120 parts
+UPLOAD_PAGES_MAX = 10  # of 1,000 unfinished uploads each; a later one is not resumed
 _MD5 = re.compile(r"[0-9a-f]{32}(-[0-9]+)?")
-_REGION = re.compile(r"[a-z0-9-]{1,64}")
+_REGION = re.compile(r"[A-Za-z0-9-]{1,64}")
+_NAMED_REGION = re.compile(rb"(?:<Region>|is wrong; expecting (?:'|&#39;|&apos;))([A-Za-z0-9-]+)")
 
 
 def url_at_aws(bucket: str, region: str) -> str:
@@ -49,30 +70,56 @@ class S3(Bucket):
     # for keys in listings, since XML cannot hold every key
     ENCODING: ClassVar[dict[str, str]] = {"encoding-type": "url"}
     region = "us-east-1"
+    takes_extra_parts = True
+
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self._signed = threading.local()  # `region`: the one in this thread's last signature
+        self._discovery, self._discovered = threading.RLock(), False
 
     def _sign(self, request: Request, path: str, headers: dict[str, str], now: float) -> str:
-        query = request.query_text
+        query, self._signed.region = request.query_text, self.region
+        if self.location.requester_pays:
+            headers["x-amz-request-payer"] = "requester"
         if (credential := self._credentials.current()).key:
-            sign_v4(request.method, path, query, headers, credential, (self.region, "s3"), now)
+            sign_v4(request.method, path, query, headers, credential, (self._signed.region, "s3"), now)
         return query
 
     def recover(self, answer: Reply) -> bool:
         """Follow a redirect to the bucket's region, like `S3RegionRedirectorv2` in `botocore/utils.py`."""
-        named = re.search(rb"<Region>([a-z0-9-]+)</Region>", answer.content)
+        used, named = self._signed.region, _NAMED_REGION.search(answer.content)
         region = answer.headers.get("x-amz-bucket-region") or (named[1].decode() if named else "")
-        if answer.status not in (301, 307, 400) or not _REGION.fullmatch(region):
-            return super().recover(answer)
-        if self._base.geturl() == url_at_aws(self.location.bucket, self.region):
-            self._base = urlsplit(url_at_aws(self.location.bucket, region))
-        self.region = region
-        super().recover(answer)
-        return True
+        if answer.status in (301, 307, 400) and _REGION.fullmatch(region):
+            if self._base.geturl() == url_at_aws(self.location.bucket, self.region):
+                self._base = urlsplit(url_at_aws(self.location.bucket, region))
+            self.region = region
+        elif answer.status in (301, 400) and not answer.content:
+            self._discover_region()
+        return super().recover(answer) or self.region != used or answer.status == 307
+
+    def _discover_region(self) -> None:
+        """Send one request whose rejection has a body. That names the region, which a rejected HEAD may not."""
+        with self._discovery:
+            if not self._discovered:
+                self._discovered = True
+                with suppress(BucketError):
+                    self._ask("GET", "", {"list-type": "2", "max-keys": "1", "prefix": self.location.prefix})
 
     def _md5(self, headers: Mapping[str, str]) -> str:
-        """Return the ETag if it is an MD5. With KMS or a customer key, it only looks like one."""
-        etag = headers.get("etag", "").strip('"')
-        opaque = "kms" in headers.get("x-amz-server-side-encryption", "")
+        """Return the ETag if it is an MD5. With KMS, and with any encryption on some stores, it only looks like one."""
+        etag, encryption = headers.get("etag", "").strip('"'), headers.get("x-amz-server-side-encryption", "")
+        opaque = "kms" in encryption or (encryption and self.META + MD5 in headers)
         return etag if _MD5.fullmatch(etag) and not opaque else ""
+
+    def _storing(self) -> dict[str, str]:
+        location = self.location
+        asked = {
+            "x-amz-storage-class": location.storage_class.upper(),
+            "x-amz-server-side-encryption": location.encryption.replace("aes", "AES")
+            or "aws:kms" * bool(location.kms_key),
+            "x-amz-server-side-encryption-aws-kms-key-id": location.kms_key,
+        }
+        return {name: value for name, value in asked.items() if value}
 
     def _page(self, prefix: str, marker: str) -> tuple[list[Info], str]:
         query = {"list-type": "2", "prefix": prefix, **self.ENCODING}
@@ -96,36 +143,55 @@ class S3(Bucket):
         source = f"/{self.location.bucket}/{quote(info.key)}"
         headers = {"x-amz-copy-source": source, "x-amz-copy-source-if-match": f'"{info.etag}"'}
         if info.size <= COPY_BYTES_MAX:
-            self._ask("PUT", key, headers=headers)  # many S3-compatible stores reject a condition here
+            self._ask("PUT", key, headers=headers | self._storing())  # many stores reject a condition here
             return
         label = hashlib.sha256(f"{source} {info.etag}".encode()).digest()[:LABEL_BYTES]
-        upload = self.find_upload(key, label) or self.begin_upload(key, label, info.metadata)
-        parts, firsts = self.parts(key, upload), dict(enumerate(range(0, info.size, COPY_BYTES_MAX), 1))
-        for number, first in firsts.items():
-            if number not in parts:
-                end = min(info.size, first + COPY_BYTES_MAX)
-                asked = headers | {"x-amz-copy-source-range": f"bytes={first}-{end - 1}"}
+        plan = Plan(label, [(at, min(COPY_BYTES_MAX, info.size - at)) for at in range(0, info.size, COPY_BYTES_MAX)])
+        found = self.find_upload(key, [plan])
+        upload = found[0] if found else self.begin_upload(key, plan, info.metadata)
+        parts = self.parts(key, upload) if found else {}
+        for number, (first, size) in enumerate(plan.ranges, 1):
+            if number not in parts or parts[number].size != size:
+                asked = headers | {"x-amz-copy-source-range": f"bytes={first}-{first + size - 1}"}
                 answer = self._ask("PUT", key, {"partNumber": str(number), "uploadId": upload}, asked)
-                parts[number] = Part(end - first, self._document(answer, "Copy").findtext("ETag", "").strip('"'))
-        self.complete(key, upload, [parts[number] for number in firsts], replaces, info.metadata)
+                parts[number] = Part(size, self._document(answer, "Copy").findtext("ETag", "").strip('"'))
+        self.complete(key, upload, [parts[at + 1] for at in range(len(plan.ranges))], replaces, info.metadata)
 
-    def find_upload(self, key: str, label: bytes) -> str | None:
-        wanted = _label_parts(label)
-        for upload, found in self._labelled(key):
-            sizes = [found[number].size if number in found else 0 for number in LABEL_PARTS]
-            if _is_md5_of(found[LABEL_PARTS[0]], wanted[0]) or sizes == [len(content) for content in wanted]:
-                return upload
+    def find_upload(self, key: str, plans: Sequence[Plan]) -> tuple[str, Plan] | None:
+        for upload, parts in self._uploads_to(key):
+            if EXTRA_PARTS[0] in parts and not self.takes_extra_parts:
+                continue
+            for plan in plans:
+                if _has_label(parts, plan) or _has_all_content(parts, plan):
+                    return upload, plan
         return None
 
-    def begin_upload(self, key: str, label: bytes, metadata: Mapping[str, str]) -> str:
+    def begin_upload(self, key: str, plan: Plan, metadata: Mapping[str, str]) -> str:
         answer = self._ask("POST", key, {"uploads": ""}, self._writing() | self._metadata(metadata))
         if not (upload := self._document(answer, "Initiate").findtext("UploadId")):
             raise self._malformed()
-        for number, content in zip(LABEL_PARTS, _label_parts(label), strict=True):
-            part = self.put_part(key, upload, number, Body(InMemory(content), 0, len(content), paced=False))
-            if _is_md5_of(part, content):
-                break
+        try:
+            is_opaque = not self._put_label(key, upload, len(plan.ranges), _label_part(plan))
+        except BucketError as error:
+            if error.status:  # rejected: no later attempt would find this upload
+                self._abort(key, upload)
+            if error.status in (400, 416) and len(plan.ranges) > COMMON_PARTS_MAX:
+                raise TooManyPartsError(str(error)) from None
+            raise
+        if is_opaque and self.takes_extra_parts:
+            try:
+                for number, content in zip(EXTRA_PARTS, _extra_parts(plan.label), strict=True):
+                    self._put_label(key, upload, number, content)
+            except BucketError as error:
+                if error.status not in (400, 416):
+                    raise
+                self.takes_extra_parts = False
         return upload
+
+    def _put_label(self, key: str, upload: str, number: int, content: bytes) -> bool:
+        """Upload a part that is not content. Return whether its ETag is its MD5."""
+        body = Body(InMemory(content), 0, len(content), paced=False)
+        return _is_md5_of(self.put_part(key, upload, number, body), content)
 
     def parts(self, key: str, upload: str) -> dict[int, Part]:
         found, after = {}, 0
@@ -147,45 +213,99 @@ class S3(Bucket):
 
     def complete(
         self, key: str, upload: str, parts: list[Part], replaces: Replaces, metadata: Mapping[str, str]
-    ) -> None:
+    ) -> str:
         rows = "".join(
             f'<Part><PartNumber>{number}</PartNumber><ETag>"{escape(part.tag)}"</ETag></Part>'
             for number, part in enumerate(parts, 1)
         )
         body = document_of(f"<CompleteMultipartUpload>{rows}</CompleteMultipartUpload>")
-        headers = {"content-type": "application/xml", **self._condition(replaces)}
+        request = Request("POST", key, {"uploadId": upload}, {"content-type": "application/xml"}, body)
         try:
-            self._document(self._ask("POST", key, {"uploadId": upload}, headers, body), "Complete")
+            return self._document(self._write(request, replaces), "Complete").findtext("ETag", "").strip('"')
         except BucketUnavailableError as error:
             if error.store_code == "ConditionalRequestConflict":  # the upload must be restarted
-                self._ask("DELETE", key, {"uploadId": upload})
+                self._abort(key, upload)
             raise
+        except BucketError as error:
+            if error.store_code not in ("InvalidPart", "InvalidPartOrder"):
+                raise
+            with suppress(UnsupportedRequestError, BucketDeniedError):
+                if EXTRA_PARTS[0] in self.parts(key, upload):
+                    self.takes_extra_parts = False
+            self._abort(key, upload)
+            raise UploadDiscardedError(str(error)) from None
 
     def drop_uploads(self, key: str) -> None:
-        for upload, _ in self._labelled(key):
-            with suppress(ObjectMissingError, BucketDeniedError):
-                self._ask("DELETE", key, {"uploadId": upload})
+        for upload, parts in self._uploads_to(key):
+            number, last = max(parts.items(), key=lambda pair: pair[0], default=(0, Part(0, "")))
+            if last.size in LABEL_SIZES or (number == EXTRA_PARTS[0] and last.size <= PADDING_BYTES_MAX + LABEL_BYTES):
+                self._abort(key, upload)
 
-    def _labelled(self, key: str) -> Iterator[tuple[str, dict[int, Part]]]:
-        """Yield spore's unfinished uploads to a key and their parts, oldest first. Needs the list permission."""
-        with suppress(BucketDeniedError):
-            # The key sorts before all longer keys with that prefix, so its uploads are on the first page.
-            page = self._document(self._ask("GET", "", {"uploads": "", "prefix": key, **self.ENCODING}), "List")
-            decoded = unquote_plus if page.findtext("EncodingType") == "url" else str
-            rows = [row for row in page.iterfind("Upload") if key in (raw := row.findtext("Key", ""), decoded(raw))]
-            for _, upload in sorted((row.findtext("Initiated", ""), row.findtext("UploadId", "")) for row in rows):
-                with suppress(ObjectMissingError):
-                    found = self.parts(key, upload)
-                    if LABEL_PARTS[0] in found and found[LABEL_PARTS[0]].size <= PADDING_BYTES_MAX + LABEL_BYTES:
-                        yield upload, found
+    def unfinished(self, prefix: str) -> list[Unfinished] | None:
+        found: list[Unfinished] = []
+        query = {"uploads": "", "prefix": prefix, **self.ENCODING}
+        for _ in range(UPLOAD_PAGES_MAX):
+            try:
+                page = self._document(self._ask("GET", "", query), "List")
+            except ObjectMissingError:  # rclone's answer if there are none
+                break
+            except (BucketDeniedError, UnsupportedRequestError):
+                return None
+            for row in page.iterfind("Upload"):
+                key = _key_in(page, row.findtext("Key", ""), prefix)
+                found.append(Unfinished(row.findtext("Initiated", ""), row.findtext("UploadId", ""), key))
+            if not _is_truncated(page):
+                break
+            query["key-marker"] = _key_in(page, page.findtext("NextKeyMarker", ""), prefix)
+            query["upload-id-marker"] = page.findtext("NextUploadIdMarker", "")
+        return sorted(set(found))
+
+    def _uploads_to(self, key: str) -> Iterator[tuple[str, dict[int, Part]]]:
+        """Yield the unfinished uploads to a key and their parts, oldest first. Yields none if listing is impossible."""
+        for each in self.unfinished(key) or ():
+            if each.key == key:
+                with suppress(ObjectMissingError, BucketDeniedError, UnsupportedRequestError):
+                    yield each.upload, self.parts(key, each.upload)
+
+    def _abort(self, key: str, upload: str) -> None:
+        with suppress(ObjectMissingError, BucketDeniedError, UnsupportedRequestError):
+            self._ask("DELETE", key, {"uploadId": upload})
+
+
+def _key_in(page: Element, text: str, prefix: str) -> str:
+    """Decode a key in a listing of uploads. Stores differ in whether they encode it, and in whether they say so."""
+    is_encoded = page.findtext("EncodingType") == "url" and text != prefix
+    return unquote_plus(text) if is_encoded or not text.startswith(prefix) else text
 
 
 def _is_truncated(page: Element) -> bool:
     return page.findtext("IsTruncated", "").lower() == "true"
 
 
-def _label_parts(label: bytes) -> list[bytes]:
-    sizes = [int.from_bytes(label[2 * at : 2 * at + 2]) % PADDING_BYTES_MAX for at in range(len(LABEL_PARTS))]
+def _has_label(parts: Mapping[int, Part], plan: Plan) -> bool:
+    absent, extras = Part(0, ""), _extra_parts(plan.label)
+    return (
+        _is_md5_of(parts.get(len(plan.ranges), absent), _label_part(plan))
+        or _is_md5_of(parts.get(EXTRA_PARTS[0], absent), extras[0])
+        or [parts.get(number, absent).size for number in EXTRA_PARTS] == [len(content) for content in extras]
+    )
+
+
+def _has_all_content(parts: Mapping[int, Part], plan: Plan) -> bool:
+    """Whether an upload has exactly the plan's content. Matching only some parts could mix two versions."""
+    ranges = dict(enumerate(plan.ranges, 1))
+    if plan.source is None or {n: part.size for n, part in parts.items()} != {n: at[1] for n, at in ranges.items()}:
+        return False
+    return all(parts[number].tag == Body(plan.source, *at).md5().hex() for number, at in ranges.items())
+
+
+def _label_part(plan: Plan) -> bytes:
+    """Return the label as a part. Its size differs from the last part's, so that it never counts as content."""
+    return plan.label.ljust(next(size for size in LABEL_SIZES if size != plan.ranges[-1][1]), b"\0")
+
+
+def _extra_parts(label: bytes) -> list[bytes]:
+    sizes = [int.from_bytes(label[2 * at : 2 * at + 2]) % PADDING_BYTES_MAX for at in range(len(EXTRA_PARTS))]
     return [label + bytes(size) for size in sizes]
 
 

@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 from email.utils import parsedate_to_datetime
 from http.client import HTTPException
 from typing import Protocol, TypeVar
-from urllib.parse import quote
+from urllib.parse import quote, urljoin, urlsplit
 
 from node.objectstore.connections import Connection, Connections
 from node.objectstore.responses import Response
@@ -32,6 +32,7 @@ from node.objectstore.values import (
     ObjectMissingError,
     RequestControl,
     Source,
+    UnsupportedRequestError,
 )
 from protocol.backoff import backoff
 from protocol.errors import NO_REASON, Code, Reason
@@ -41,8 +42,10 @@ ANSWER_BYTES_MAX = 32 << 20  # a listing of 5,000 escaped names of 1 KiB, with t
 PAUSE_SECONDS_MIN, PAUSE_SECONDS_MAX = 0.05, 10.0
 SKEW_SECONDS = 120  # stores tolerate 15 minutes, so a smaller clock skew cannot explain a rejection
 CORRECTIONS_MAX = 3  # corrections per request: the clock, the region and the credentials
+REDIRECTS_MAX = 5  # per download; a store needs one to reach its CDN
 DAMAGES_MAX = 3  # this many checksum errors are not transient
 
+REDIRECT_STATUSES = {301, 302, 303, 307, 308}
 TRANSIENT_STATUSES = {408, 429, 500, 502, 503, 504}
 TRANSIENT_CODES = {"SlowDown", "RequestTimeout", "InternalError", "ConditionalRequestConflict", "OperationAborted"}
 DAMAGE_CODES = {"BadDigest", "Md5Mismatch", "IncompleteBody"}
@@ -101,6 +104,7 @@ class Request:
     headers: Mapping[str, str] = field(default_factory=dict)  # lower-case names
     body: Body | None = None
     receive: Callable[[Response], None] | None = None  # reads the body of a successful response
+    redirected: bool = False  # the response that `receive` reads comes from the target of a redirect
 
     @property
     def query_text(self) -> str:
@@ -173,7 +177,7 @@ class Session:
                     continue
                 damages += answer.code in DAMAGE_CODES
                 if not _is_transient(answer) or damages >= DAMAGES_MAX:
-                    raise self._error_for(request, answer)
+                    raise _with_answer(self._error_for(request, answer), answer)
                 why, store_code, asked_seconds = (
                     _error_text(answer),
                     answer.code,
@@ -195,10 +199,45 @@ class Session:
 
     def _attempt(self, request: Request) -> Reply:
         origin, target, headers = self._dialect.signed(request, time.time() + self._skew_seconds)
-        lines = [f"{request.method} {target} HTTP/1.1", *(f"{name}: {value}" for name, value in headers.items())]
-        if not "".join(lines).isprintable():
+        request.redirected = False
+        answer = self._send_to(origin, target, headers, request)
+        if request.receive is not None and _is_redirect(answer):
+            return self._follow(request, origin + target.partition("?")[0], answer)
+        return answer
+
+    def _follow(self, request: Request, url: str, answer: Reply) -> Reply:
+        """Download from the target of a redirect. It gets no credentials: its URL must authorize the request."""
+        request.redirected, failed = True, f"{self._dialect.named(request.key)} cannot be read: the store redirects"
+        kept = {name: value for name, value in request.headers.items() if name in ("range", "accept-encoding")}
+        for _ in range(REDIRECTS_MAX):
+            allowed = ("https",) if url.startswith("https:") else ("https", "http")
+            try:
+                parts = urlsplit(url := urljoin(url, answer.headers["location"]))
+                if (
+                    parts.scheme not in allowed
+                    or not parts.hostname
+                    or parts.port == 0
+                    or re.search("[^!-~]|//[^/]*@", url)
+                ):
+                    raise ValueError
+            except ValueError:
+                raise BucketError(f"{failed} to an invalid or unencrypted address") from None
+            target = (parts.path or "/") + f"?{parts.query}" * bool(parts.query)
+            headers = {"host": parts.netloc, "user-agent": "spore", **kept}
+            answer = self._send_to(f"{parts.scheme}://{parts.netloc}", target, headers, request)
+            if answer.is_good or answer.status in TRANSIENT_STATUSES:
+                return answer
+            if not _is_redirect(answer):
+                raise BucketError(f"{failed} to {parts.netloc}, which answers {answer.status}")
+        raise BucketError(f"{failed} more than {REDIRECTS_MAX} times")
+
+    def _send_to(self, origin: str, target: str, headers: dict[str, str], request: Request) -> Reply:
+        if not "".join([target, *headers.values()]).isprintable():
             raise BucketError(f"{self._dialect.named('')}: request not sent: a header has a control character")
         connection, usable = self.connections.take(origin), False
+        if connection.to_proxy is not None:
+            target, headers = origin + target, {**headers, **connection.to_proxy}
+        lines = [f"{request.method} {target} HTTP/1.1", *(f"{name}: {value}" for name, value in headers.items())]
         try:
             self._control.hold(connection.cut)
             answer, usable = self._exchange(connection, request, "\r\n".join([*lines, "", ""]).encode())
@@ -256,6 +295,8 @@ class Session:
             return ObjectConflictError(_printable(f"{name} was changed by another writer"))
         verb = {"GET": "read" if request.key else "listed", "HEAD": "read", "DELETE": "deleted"}.get(request.method)
         kind = BucketDeniedError if answer.status == 403 else BucketError
+        if answer.status in (405, 501) or answer.code == "NotImplemented":
+            kind = UnsupportedRequestError
         return kind(_printable(f"{name} cannot be {verb or 'written'}: {_error_text(answer)}"))
 
 
@@ -273,6 +314,17 @@ def seconds_of(date: str) -> int:
         return int(parsedate_to_datetime(date).timestamp())
     except (ValueError, OverflowError):
         return 0
+
+
+def _with_answer(error: BucketError, answer: Reply) -> BucketError:
+    error.status, error.store_code = answer.status, answer.code
+    return error
+
+
+def _is_redirect(answer: Reply) -> bool:
+    """Whether the answer points to another server. A redirect to the bucket's region needs a signature instead."""
+    to_region = "x-amz-bucket-region" in answer.headers or answer.code in ("PermanentRedirect", "TemporaryRedirect")
+    return answer.status in REDIRECT_STATUSES and "location" in answer.headers and not to_region
 
 
 def _is_transient(answer: Reply) -> bool:

@@ -17,12 +17,22 @@ class BucketError(SporeError):
     """An object store request failed. The message names the object or bucket, and never contains a secret."""
 
     code = Code.BUCKET_ERROR
+    status = 0  # the HTTP status of a rejection
+    store_code = ""  # the error code in the last response, such as `SlowDown`
 
 
 class ObjectMissingError(BucketError):
     """The object or unfinished upload does not exist."""
 
     code = Code.NOT_FOUND
+
+
+class UploadDiscardedError(ObjectMissingError):
+    """The store rejected the parts of an unfinished upload, so it was aborted. A new upload may succeed."""
+
+
+class UnsupportedRequestError(BucketError):
+    """The store does not implement this request, or one of its headers."""
 
 
 class ObjectConflictError(BucketError):
@@ -45,7 +55,6 @@ class BucketUnavailableError(BucketError):
     """The store was unreachable or throttling for the whole retry period. A later attempt may succeed."""
 
     code = Code.BUCKET_UNAVAILABLE
-    store_code = ""  # the error code in the last response, such as `SlowDown`
 
 
 class RequestAbortedError(BucketError):

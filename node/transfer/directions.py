@@ -6,17 +6,19 @@ import os
 import re
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import closing, suppress
 from itertools import chain, islice
 
 from node.mirror.endpoint.access import READ, WRITE, Access
 from node.mirror.endpoint.disk import sync_all
 from node.objectstore.bucket import Bucket
+from node.objectstore.locations import NEWER, OWN_FOLDER
 from node.objectstore.values import BucketDeniedError, Info
 from node.transfer import upload_dir
 from node.transfer.download_dir import DownloadPath, problem_of
 from node.transfer.file_copy import Download, FileCopy, Upload
 from node.transfer.jobs import NODE_MARK, SHARED, TransferError, TransferJob
+from node.transfer.listing import Listing, without_markers
 from node.transfer.partition import Entry
 from node.transfer.rpc_client import AgentRpc, ArtifactSource
 from protocol.errors import Code, code_of
@@ -80,17 +82,15 @@ class FromFolder(Direction):
     def paired(self) -> Iterator[Entry]:
         entries, folder = self.entries(), self.bucket.location.folder
         first = list(islice(entries, ASKED_MAX + 1))
-        objects, listed, there = self.bucket.objects(folder), False, None
-        with suppress(BucketDeniedError):  # write-only credentials cannot list
-            if len(first) > ASKED_MAX:
-                there, listed = next(objects, None), True
-        for entry in chain(first, entries):
-            key = folder + entry.name
-            while there is not None and there.key < key:
-                previous, there = there, next(objects, None)
-                if there is not None and there.key < previous.key:  # S3 directory buckets list in no order
-                    there, listed = None, False
-            yield entry._replace(info=there if there and there.key == key else None, listed=listed)
+        with closing(Listing()) as listing:
+            listed = False
+            with suppress(BucketDeniedError):  # write-only credentials cannot list
+                if len(first) > ASKED_MAX:
+                    for info in self.bucket.objects(folder):
+                        listing.add(info)
+                    listed = True
+            for entry in chain(first, entries):
+                yield entry._replace(info=listing.get(folder + entry.name), listed=listed)
 
     def open(self, entry: Entry) -> FileCopy:
         location = self.bucket.location
@@ -163,10 +163,19 @@ class ToFolder(Direction):
             yield Entry(self._name, self._single.size, self._single, problem=self._problem(self._single, self._name))
             return
         folder = self.bucket.location.folder
-        for info in self.bucket.objects(folder):
-            if info.size or not info.key.endswith("/"):  # skip directory markers
-                name = info.key.removeprefix(folder) or "/"
+        for info in without_markers(self.bucket.objects(folder)):
+            name = info.key.removeprefix(folder) or "/"
+            if f"/{OWN_FOLDER}/" not in f"/{name}":
                 yield Entry(name, info.size, info, problem=self._problem(info, name))
+            elif outdated := self._outdated_by(info):
+                why = f"{self.bucket.named(outdated)} is not the newest version; `spore adopt` restores that"
+                yield Entry(outdated.removeprefix(folder), 0, info, problem=why)
+
+    def _outdated_by(self, info: Info) -> str:
+        """If a backup stored this object because it could not replace an older one, return the key of the older one."""
+        above, found, below = f"/{info.key}".partition(f"/{OWN_FOLDER}/{NEWER}/")
+        there = self.bucket.stat(f"{above}/{below.rpartition('/')[0]}"[1:]) if found else None
+        return there.key if there and there.modified <= info.modified else ""
 
     def _problem(self, info: Info, name: str) -> str:
         problem = problem_of(name)

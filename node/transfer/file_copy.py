@@ -6,6 +6,7 @@ import hashlib
 import os
 import shutil
 import stat
+from collections.abc import Sequence
 from contextlib import closing, suppress
 from typing import Protocol
 
@@ -13,6 +14,7 @@ from node.mirror.endpoint.disk import write_at
 from node.mirror.endpoint.folder import LISTING
 from node.objectstore.bucket import Bucket
 from node.objectstore.comparison import has_md5, is_same, summed
+from node.objectstore.s3 import COMMON_PARTS_MAX
 from node.objectstore.session import PIECE_BYTES
 from node.objectstore.uploads import VERSION, MultipartUpload, ranges, upload
 from node.objectstore.values import BucketDeniedError, Info, ObjectConflictError, ObjectMissingError, Source
@@ -36,6 +38,11 @@ class FileCopy(Protocol):
     size: int
     replaces: bool  # the destination has other content under this name
     kept: str  # the path where the replaced file is kept
+    one_completes: bool  # `complete` sends a part, so only one node may call it
+
+    @property
+    def ranges(self) -> Sequence[tuple[int, int]]:
+        """The offset and size of each part, after `find` or `begin`."""
 
     def is_there(self) -> bool:
         """Return whether the destination already has this content. Call it first."""
@@ -58,13 +65,16 @@ class FileCopy(Protocol):
 
     def send(self, number: int) -> None: ...
 
+    def final_bytes(self) -> int:
+        """Return the number of bytes that `complete` will copy."""
+
     def complete(self) -> None: ...
 
     def close(self) -> None: ...
 
 
 class Upload:
-    kept = ""
+    kept, one_completes = "", True
 
     def __init__(self, bucket: Bucket, key: str, source: Opened, entry: Entry, may_replace: bool) -> None:
         self._bucket, self._key, self._source, self._may_replace = bucket, key, source, may_replace
@@ -95,6 +105,10 @@ class Upload:
         self._parted = MultipartUpload(self._bucket, self._key, self._source, self._source.version)
         return self._parted.find()
 
+    @property
+    def ranges(self) -> Sequence[tuple[int, int]]:
+        return self._parted.ranges
+
     def has_ended(self) -> bool:
         return self._parted.finished() is not None
 
@@ -110,8 +124,15 @@ class Upload:
     def send(self, number: int) -> None:
         self._parted.send(number)
 
+    def final_bytes(self) -> int:
+        return self._parted.final_bytes()
+
     def complete(self) -> None:
-        self._parted.complete(self._there)
+        try:
+            self._parted.complete(self._there)
+        except ObjectConflictError:
+            if not self.is_there():
+                raise
 
     def close(self) -> None:
         self._source.close()
@@ -124,10 +145,12 @@ class Download:
     synced part has an empty marker file, whose name contains the part's MD5.
     """
 
+    one_completes = False
+
     def __init__(self, bucket: Bucket, info: Info, target: DownloadPath, overwrite: bool) -> None:
         self._bucket, self._info, self._target, self._overwrite = bucket, info, target, overwrite
         self.size, self.replaces, self.kept = info.size, False, ""
-        self._ranges = ranges(info.size)
+        self.ranges = ranges(info.size)
         self._partial = PARTIAL + _short(os.fsencode(target.name))
         self._label = _short(f"{info.size} {info.etag}".encode())
         self._folder, self._id = -1, ""
@@ -192,14 +215,14 @@ class Download:
 
     def missing_parts(self) -> list[int]:
         done = self._md5s()
-        return [number for number in range(1, len(self._ranges) + 1) if number not in done]
+        return [number for number in range(1, len(self.ranges) + 1) if number not in done]
 
     def _md5s(self) -> dict[int, bytes]:
         notes = (name.split(".") for name in list(self._noted) if name.startswith(f"{self._id}."))
         return {int(number): bytes.fromhex(md5) for _, number, md5 in notes}
 
     def send(self, number: int) -> None:
-        first, size = self._ranges[number - 1]
+        first, size = self.ranges[number - 1]
         self._target.require_space(size)
         with closing(open(self._open_part_file(), "r+b", buffering=0)) as file:
             md5 = self._fetch(file.fileno(), first, size)
@@ -207,6 +230,9 @@ class Download:
         note = f"{self._id}.{number}.{md5.hex()}"
         os.close(os.open(note, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW, 0o666, dir_fd=self._folder))
         self._noted.add(note)
+
+    def final_bytes(self) -> int:
+        return 0
 
     def complete(self) -> None:
         descriptor = self._open_part_file()
@@ -241,7 +267,8 @@ class Download:
         """Check the download's size and MD5. The MD5 is skipped if another tool chose the object's part sizes."""
         there = self._described()
         # a server-side copy changes the parts
-        cut_by_us = VERSION in there.metadata and there.md5.endswith(f"-{len(self._ranges)}")
+        counts = (f"-{len(self.ranges)}", f"-{len(ranges(self.size, COMMON_PARTS_MAX))}")
+        cut_by_us = VERSION in there.metadata and there.md5.endswith(counts)
         telling = there.md5 and ("-" not in there.md5 or cut_by_us)
         if file.size != self.size or (telling and not has_md5(file, there.md5)):
             self._drop()

@@ -1,7 +1,7 @@
 """One worker's pass over the file listing: copies its assigned files that are not yet at the destination.
 
-If nodes share a large file, the first part's owner starts the multipart copy, and any node that finds no part missing
-completes it. At the end that owner copies any missing parts, so the file completes or fails even if the others died.
+If nodes share a large file, the first part's owner starts the multipart copy. That node completes an upload, and any
+node a download. At the end that owner copies any missing parts, so the file completes or fails even if the others died.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from node.objectstore.values import (
     BucketUnusableError,
     ObjectMissingError,
     RequestAbortedError,
+    UploadDiscardedError,
 )
 from node.transfer.directions import Direction
 from node.transfer.file_copy import FileCopy
@@ -183,9 +184,15 @@ class TransferPass:
 
     def _in_parts(self, move: FileCopy, owners: list[str], left: dict[int, int]) -> bool:
         """Copy this node's parts. Return whether the file is now complete."""
+        try:
+            return self._share_of(move, owners, left)
+        except UploadDiscardedError:
+            return self._share_of(move, [self._node], left)
+
+    def _share_of(self, move: FileCopy, owners: list[str], left: dict[int, int]) -> bool:
         if not self._join(move, owners[0]):
             return move.has_ended()
-        sizes = ranges(move.size)
+        sizes = move.ranges
 
         def send(number: int) -> None:
             with self._in_flight(min(PART_BYTES, size := sizes[number - 1][1])):
@@ -195,13 +202,17 @@ class TransferPass:
 
         try:
             ours = [number for number in move.missing_parts() if owners[(number - 1) % len(owners)] == self._node]
-            self._note(done_bytes=sum(left.pop(number) for number in left.keys() - ours))
+            self._note(done_bytes=sum(left.pop(number) for number in left.keys() - {*ours, len(sizes)}))
             self._all_of([partial(send, number) for number in ours])
+            if move.one_completes and owners[0] != self._node:
+                return False
             if move.missing_parts():
                 move.refresh_parts()
             if move.missing_parts():
                 return False
-            move.complete()
+            with self._in_flight(min(PART_BYTES, final_bytes := move.final_bytes())):
+                move.complete()
+            self._note(size_bytes=final_bytes)
         except ObjectMissingError:  # another node has completed or aborted it
             if not move.is_there():
                 raise

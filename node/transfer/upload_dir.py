@@ -1,4 +1,4 @@
-"""Lists a directory in a bucket's key order, and opens its files as upload sources."""
+"""Lists a directory in S3's key order, and opens its files as upload sources."""
 
 from __future__ import annotations
 

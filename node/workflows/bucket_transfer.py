@@ -19,7 +19,7 @@ from node.ipc.errors import EXIT_USAGE, AgentResponseError, CommandError, NoAgen
 from node.mirror.addresses import read_address
 from node.mirror.endpoint.access import login_access
 from node.mirror.endpoint.channel import ChannelBrokenError, EndpointError, Head, reason
-from node.objectstore.locations import Location, is_url, read_location
+from node.objectstore.locations import Location, is_url, read_location, settings_of
 from node.objectstore.opening import open_bucket
 from node.objectstore.values import ANYTHING, BucketError, BucketUnusableError, RequestControl
 from node.transfer import local
@@ -58,6 +58,11 @@ class Options:
     endpoint: str
     region: str
     profile: str
+    addressing: str | None
+    storage_class: str
+    encryption: str | None
+    kms_key: str
+    requester_pays: bool
     anonymous: bool
     directory: Path
     as_json: bool
@@ -123,7 +128,7 @@ def _job(options: Options) -> TransferJob | None:
         re.compile(order.match)
     except re.error as error:
         raise TransferError(f"--match takes a regular expression, such as '\\.pt$'; this one has {error.msg}") from None
-    if order.nodes and (options.endpoint or options.region or options.profile or options.anonymous):
+    if order.nodes and (settings_of(options) or options.anonymous):
         raise TransferError("nodes use the endpoint and credentials of their own agent and hosts file; set them there")
     if options.background and (not order.nodes or options.report or order.dry):
         raise TransferError("--background needs --nodes, and cannot be combined with --report or --dry-run")
@@ -170,11 +175,11 @@ def _connect(directory: Path, needed: bool) -> AgentRpc | None:
 def _locate(url: str, options: Options, line: AgentRpc | None, down: bool = False) -> tuple[Location, Head]:
     """Resolve a bucket URL. Command-line options override the bucket's settings in the hosts file."""
     typed = read_location(url, options.endpoint, options.region, options.profile)
+    typed = replace(typed, **settings_of(options) | settings_of(typed))
     if line is None:
         return typed, {}
     facts = line.ask("facts", url=url, down=down, endpoint=typed.endpoint, region=typed.region)
-    stated = {name: getattr(typed, name) for name in ("endpoint", "region", "profile") if getattr(typed, name)}
-    return Location(**facts["location"] | stated), facts
+    return Location(**facts["location"] | settings_of(typed)), facts
 
 
 def _with_nodes(order: TransferJob, facts: Head) -> TransferJob:
@@ -294,8 +299,8 @@ def _conclude(
 
 def _retry_command(report: str, options: Options) -> str:
     """Return the retry command with the endpoint options. A report that set them could redirect the credentials."""
-    stated = {"--endpoint": options.endpoint, "--region": options.region, "--profile": options.profile}
-    words = [word for pair in stated.items() if pair[1] for word in pair] + ["--anonymous"] * options.anonymous
+    stated = ((f"--{name.replace('_', '-')}", value) for name, value in settings_of(options).items())
+    words = [word for pair in stated for word in pair if word is not True] + ["--anonymous"] * options.anonymous
     return shlex.join(["spore", "transfer", "--retry", report, *words])
 
 

@@ -42,6 +42,7 @@ CLOSED = {
     "AWS_SHARED_CREDENTIALS_FILE": NOWHERE,
     "NO_GCE_CHECK": "true",
     "CLOUDSDK_CONFIG": NOWHERE,
+    "AZURE_TOKEN_CREDENTIALS": "EnvironmentCredential",
 }
 _MOTO = """
 import logging, os, sys, threading
@@ -102,7 +103,9 @@ class Store:
         from botocore.config import Config
 
         session = boto3.Session(KEY, SECRET, region_name="us-east-1")
-        config = Config(proxies={}, response_checksum_validation="when_required")
+        config = Config(
+            proxies={}, request_checksum_calculation="when_required", response_checksum_validation="when_required"
+        )
         return session.client("s3", endpoint_url=f"http://127.0.0.1:{self.port}", config=config)
 
     def close(self) -> None:

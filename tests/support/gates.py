@@ -21,7 +21,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 from urllib.parse import parse_qsl, unquote, urlsplit
 
-KEY, SECRET = "TESTKEY", "a-secret-of-the-tests"
+KEY, SECRET = "GK" + "7e57" * 6, "5ec2e7" * 10 + "0000"  # Garage accepts only this shape
 SKEW_SECONDS = 900
 
 
@@ -50,6 +50,7 @@ class Reply:
     headers: dict[str, str] = field(default_factory=dict)
     body: bytes = b""
     cut_at: int | None = None  # close the connection after this many body bytes; -1 closes it before the response
+    unsized: bool = False  # add no Content-Length to the response to a HEAD
 
 
 def error(status: int, code: str, **headers: str) -> Reply:
@@ -63,6 +64,7 @@ Rule = Callable[[Asked, Callable[[], Reply]], Reply]  # takes the request and a 
 class Gate:
     def __init__(self, store_port: int, scheme: str, host: str = "127.0.0.1") -> None:
         self.store_port, self.scheme = store_port, scheme
+        self.completes_moto = True  # check the preconditions that moto ignores; off for a real server
         self._lock = threading.Lock()
         self._open: set[socket.socket] = set()
         self.reset()
@@ -142,7 +144,7 @@ class Gate:
     def _passed_on(self, asked: Asked, headers: dict[str, str]) -> Reply:
         # moto ignores preconditions on these requests
         copies_or_completes = "x-amz-copy-source" in headers or asked.method == "POST"
-        if copies_or_completes and headers.keys() & {"if-match", "if-none-match"}:
+        if self.completes_moto and copies_or_completes and headers.keys() & {"if-match", "if-none-match"}:
             look = Asked("HEAD", asked.target.partition("?")[0], {}, b"")
             there = self._passed_on(look, {"authorization": headers["authorization"]})
             etag = there.headers.get("etag", "") if there.status == 200 else ""
@@ -228,7 +230,7 @@ class _Handler(BaseHTTPRequestHandler):
             name: value for name, value in reply.headers.items() if name not in ("connection", "transfer-encoding")
         }
         headers["date"] = formatdate(time.time() + gate.clock_seconds, usegmt=True)
-        if self.command != "HEAD" or "content-length" not in headers:
+        if self.command != "HEAD" or ("content-length" not in headers and not reply.unsized):
             headers["content-length"] = str(len(reply.body))
         self.send_response_only(reply.status)
         for name, value in headers.items():

@@ -26,6 +26,11 @@ from node.cli.options import SECONDS, command
 @click.option("--endpoint", metavar="URL", default="", help="The object store's endpoint (default: the provider's).")
 @click.option("--region", metavar="NAME", default="", help="The bucket's region.")
 @click.option("--profile", metavar="NAME", default="", help="The credentials profile in ~/.aws.")
+@click.option("--addressing", type=click.Choice(["path", "virtual"]), help="Where S3 URLs have the bucket's name.")
+@click.option("--storage-class", metavar="NAME", default="", help="The storage class of uploaded objects.")
+@click.option("--encryption", type=click.Choice(["aes256", "aws:kms"], False), help="S3's server-side encryption.")
+@click.option("--kms-key", metavar="ID", default="", help="The KMS key that encrypts uploaded objects.")
+@click.option("--requester-pays", is_flag=True, help="Accept the charges of a requester-pays bucket.")
 @click.option("--anonymous", is_flag=True, help="Access a public bucket without credentials.")
 def transfer(directory: Path, as_json: bool, **options: Any) -> None:
     """Copy many files to or from a bucket.

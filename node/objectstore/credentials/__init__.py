@@ -1,5 +1,6 @@
-"""Finds credentials in the same places and order as each provider's own tools, and renews them before they expire.
+"""Finds credentials, and renews them before they expire.
 
-`aws`, `google` and `microsoft` each find a `Credential`, `renewal` refreshes it, and `issuers` queries servers and
-programs. Logins that need a browser are delegated to the provider's CLI.
+`aws`, `google` and `microsoft` read plain keys themselves. For every other source they import the provider's library
+(botocore, google-auth, azure-identity), which takes up to a second and reads the environment of the process.
+`renewal` caches the result, and `sources` has what the three share.
 """

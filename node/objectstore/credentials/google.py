@@ -1,27 +1,28 @@
-"""Finds Google Cloud credentials: HMAC keys, an access token, then the application default credentials.
+"""Finds Google Cloud credentials: HMAC keys, an access token, the application default credentials, then `gcloud`.
 
-The last follow `google/auth/_default.py`, with grants as in `google/oauth2/_client.py` and the machine's service
-account as in `google/auth/compute_engine/_metadata.py`.
+google-auth obtains the tokens. The order is that of `google.auth.default`, which is not called because it also looks
+for a project, with further requests and programs.
 """
 
 from __future__ import annotations
 
-import base64
 import json
 import time
-from collections.abc import Mapping
+from datetime import UTC
+from functools import partial
 from pathlib import Path
 from typing import Any
 
-from node.objectstore.credentials import issuers
-from node.objectstore.credentials.issuers import LINK_LOCAL, METADATA_SECONDS, Env, bearer, fields_of, text_of, word
+from node.objectstore.credentials import sources
 from node.objectstore.credentials.renewal import Credential
+from node.objectstore.credentials.sources import ISSUER_SECONDS, Env, from_library, installed, text_of, word
 from node.objectstore.values import BucketError, BucketUnusableError
 
 TOKEN_URL = "https://oauth2.googleapis.com/token"  # noqa: S105
-SCOPE = "https://www.googleapis.com/auth/devstorage.read_write"
-ASSERTION_SECONDS = 3600  # the longest lifetime that Google accepts
-PRINTED_SECONDS = 600  # assumed, because gcloud does not print its token's lifetime
+STORAGE = ["https://www.googleapis.com/auth/devstorage.read_write"]
+EVERYTHING = ["https://www.googleapis.com/auth/cloud-platform"]  # a token exchange requires this scope
+METADATA_HOST = "169.254.169.254"  # a container may be unable to resolve metadata.google.internal
+ASSUMED_SECONDS = 600  # the lifetime of a token that comes without one, as from gcloud
 NONE = (
     "there are no credentials for GCS: set GOOGLE_APPLICATION_CREDENTIALS, or `gcloud auth application-default login`"
 )
@@ -32,57 +33,70 @@ def credential(env: Env) -> Credential:
         return Credential(word(env["GS_ACCESS_KEY_ID"]), env["GS_SECRET_ACCESS_KEY"].strip())
     if token := env.get("GOOGLE_OAUTH_ACCESS_TOKEN"):
         return Credential(token=word(token))
-    folder = Path(env.get("CLOUDSDK_CONFIG") or issuers.home(env) / ".config/gcloud")
+    folder = Path(env.get("CLOUDSDK_CONFIG") or sources.home(env) / ".config/gcloud")
     usual = folder / "application_default_credentials.json"
-    if path := env.get("GOOGLE_APPLICATION_CREDENTIALS") or (str(usual) if usual.exists() else ""):
-        return _of_file(env, path)
+    path = env.get("GOOGLE_APPLICATION_CREDENTIALS") or (str(usual) if usual.exists() else "")
     try:
-        return _of_machine(env)
-    except BucketError:
-        if not issuers.installed(env, "gcloud"):
+        return from_library("GCS", partial(_of_file, env, path) if path else partial(_of_machine, env), _is_transient)
+    except BucketError as error:
+        if path and not (isinstance(error, BucketUnusableError) and installed(env, "gcloud")):
+            raise
+        if not installed(env, "gcloud"):
             raise BucketUnusableError(NONE) from None
-    return _of_gcloud(env)
+    token = sources.output_of(env, ["gcloud", "auth", *["application-default"] * bool(path), "print-access-token"])
+    return Credential(token=word(token), expires=time.time() + ASSUMED_SECONDS)
 
 
 def _of_file(env: Env, path: str) -> Credential:
-    text = text_of(path)
-    values = fields_of(text, path, "type")
-    url = str(values.get("token_uri") or TOKEN_URL)
-    if values["type"] == "service_account":
-        assertion = _assertion(fields_of(text, path, "client_email", "private_key"), url, path)
-        return bearer(env, url, {"grant_type": "urn:ietf:params:oauth:grant-type:jwt-bearer", "assertion": assertion})
-    if values["type"] == "authorized_user":
-        names = ("client_id", "client_secret", "refresh_token")
-        fields_of(text, path, *names)
-        return bearer(env, url, {"grant_type": "refresh_token", **{name: values[name] for name in names}})
-    return _of_gcloud(env, "application-default")  # federated and impersonated accounts
+    from google.auth.transport.requests import Request
+    from requests import Session
 
-
-def _assertion(account: Mapping[str, Any], url: str, path: str) -> str:
-    from node.pki.certificates import sign_rs256
-
-    now = int(time.time())
-    claims = {"iss": account["client_email"], "scope": SCOPE, "aud": url, "iat": now, "exp": now + ASSERTION_SECONDS}
-    text = ".".join(_encoded(json.dumps(part).encode()) for part in ({"alg": "RS256", "typ": "JWT"}, claims))
     try:
-        return f"{text}.{_encoded(sign_rs256(account['private_key'].encode(), text.encode()))}"
-    except ValueError:
-        raise BucketUnusableError(f"{path} has no credentials: its private_key is not an RSA key") from None
+        account = _account(json.loads(text_of(path)))
+    except (ValueError, TypeError, KeyError, AttributeError):  # the message may quote the file
+        raise BucketUnusableError(f"{path} has no credentials: it is incomplete, damaged or of another type") from None
+    with Session() as session:
+        account.refresh(partial(Request(session), timeout=ISSUER_SECONDS, verify=sources.authorities(env) or True))
+    expires = account.expiry.replace(tzinfo=UTC).timestamp() if account.expiry else time.time() + ASSUMED_SECONDS
+    return Credential(token=word(account.token), expires=expires)
 
 
-def _encoded(content: bytes) -> str:
-    return base64.urlsafe_b64encode(content).decode().rstrip("=")
+def _account(info: dict[str, Any]) -> Any:
+    """Return google-auth's object for a credentials file, like `_load_credentials_from_info` in its `_default.py`."""
+    from google.auth import aws, external_account_authorized_user, identity_pool, impersonated_credentials, pluggable
+    from google.oauth2 import credentials, service_account
+
+    url, source = info.get("token_uri") or TOKEN_URL, info.get("credential_source", {})
+    federated: Any = pluggable if "executable" in source else aws if "environment_id" in source else identity_pool
+    loaders: dict[str, Any] = {
+        "service_account": partial(service_account.Credentials.from_service_account_info, scopes=STORAGE),
+        "authorized_user": credentials.Credentials.from_authorized_user_info,
+        "external_account": partial(federated.Credentials.from_info, scopes=EVERYTHING),
+        "external_account_authorized_user": external_account_authorized_user.Credentials.from_info,
+        "impersonated_service_account": partial(
+            impersonated_credentials.Credentials.from_impersonated_service_account_info, scopes=EVERYTHING
+        ),
+    }
+    account = loaders[info["type"]]({**info, "token_uri": url})
+    return account.with_token_uri(url) if info["type"] == "authorized_user" else account
 
 
 def _of_machine(env: Env) -> Credential:
+    """Ask the metadata service once. `compute_engine.Credentials` would retry for half a minute where there is none."""
     if env.get("NO_GCE_CHECK", "").lower() == "true":
         raise BucketUnusableError(NONE)
-    base = f"http://{host}" if (host := env.get("GCE_METADATA_HOST")) else LINK_LOCAL
-    url = f"{base}/computeMetadata/v1/instance/service-accounts/default/token"
-    text = issuers.ask(env, "GET", url, {"metadata-flavor": "Google"}, seconds=METADATA_SECONDS)
-    return issuers.token_of(text, "this machine's service account")
+    from google.auth.compute_engine import _metadata
+    from google.auth.transport.requests import Request
+    from requests import Session
+
+    root, get = f"http://{env.get('GCE_METADATA_HOST') or METADATA_HOST}/computeMetadata/v1/", _metadata.get
+    with Session() as session:
+        session.trust_env = False  # no proxy
+        found = get(Request(session), "instance/service-accounts/default/token", root, retry_count=1)
+    return Credential(token=word(found["access_token"]), expires=time.time() + int(found["expires_in"]))
 
 
-def _of_gcloud(env: Env, *group: str) -> Credential:
-    token = issuers.output_of(env, ["gcloud", "auth", *group, "print-access-token"])
-    return Credential(token=word(token), expires=time.time() + PRINTED_SECONDS)
+def _is_transient(error: Exception) -> bool:
+    from google.auth.exceptions import TransportError
+
+    return isinstance(error, TransportError) or bool(getattr(error, "retryable", False))

@@ -1,25 +1,19 @@
 """Finds the Azure account, endpoint and credentials from the variables of the `az` CLI and `azure-identity`.
 
-The order is: a connection string; an account key; a SAS token; a service principal with a secret or a federated token
-(AKS); the managed identity; the `az` login. Token requests follow `azure/identity/_credentials/imds.py` and
-`_internal/aad_client_base.py`.
+A connection string, an account key and a SAS token are read here. Without them, azure-identity's
+`DefaultAzureCredential` tries a service principal, a workload identity (AKS), the managed identity and the `az` login.
 """
 
 from __future__ import annotations
 
 import base64
-import time
-from urllib.parse import urlencode
+from functools import partial
 
-from node.objectstore.credentials import issuers
-from node.objectstore.credentials.issuers import LINK_LOCAL, METADATA_SECONDS, Env, bearer, fields_of, text_of, word
 from node.objectstore.credentials.renewal import Credential
-from node.objectstore.locations import read_endpoint
-from node.objectstore.values import BucketError, BucketUnusableError
+from node.objectstore.credentials.sources import ISSUER_SECONDS, Env, authorities, from_library, word
+from node.objectstore.values import BucketUnusableError
 
-RESOURCE = "https://storage.azure.com/"
-AUTHORITY = "https://login.microsoftonline.com"
-PRINTED_SECONDS = 300  # the minimum lifetime of a token from `az`
+SCOPE = "https://storage.azure.com/.default"
 NONE = "there are no credentials for Azure: set AZURE_STORAGE_KEY or AZURE_STORAGE_CONNECTION_STRING, or `az login`"
 
 
@@ -53,7 +47,6 @@ class Settings:
         return self._account
 
     def credential(self) -> Credential:
-        env = self._env
         if key := self._settings.get("accountkey"):
             try:
                 base64.b64decode(key, validate=True)
@@ -62,34 +55,32 @@ class Settings:
             return Credential(self._named_account(), key)
         if signature := self._settings.get("sharedaccesssignature"):
             return Credential(query=word(signature).lstrip("?"))
-        if env.get("AZURE_TENANT_ID") and (env.get("AZURE_CLIENT_SECRET") or env.get("AZURE_FEDERATED_TOKEN_FILE")):
-            return self._of_principal()
+        return from_library("Azure", partial(_of_identity, self._env), _is_transient)
+
+
+def _of_identity(env: Env) -> Credential:
+    from azure.core.exceptions import ClientAuthenticationError
+    from azure.identity import DefaultAzureCredential
+
+    with DefaultAzureCredential(
+        exclude_shared_token_cache_credential=True,
+        exclude_visual_studio_code_credential=True,
+        exclude_powershell_credential=True,
+        disable_instance_discovery=bool(env.get("AZURE_AUTHORITY_HOST")),  # a private cloud cannot reach the public one
+        connection_verify=authorities(env) or True,
+        proxies={"http": ""},  # only the metadata service is asked without TLS
+        process_timeout=int(ISSUER_SECONDS),
+        retry_total=1,
+    ) as chain:
         try:
-            return self._of_machine()
-        except BucketError:
-            if not issuers.installed(env, "az"):
-                raise BucketUnusableError(NONE) from None
-        text = issuers.output_of(env, ["az", "account", "get-access-token", "--output", "json", "--resource", RESOURCE])
-        token = fields_of(text, "az", "accessToken")["accessToken"]
-        return Credential(token=word(token), expires=time.time() + PRINTED_SECONDS)
+            token = chain.get_token(SCOPE)
+        except ClientAuthenticationError:
+            if env.get("AZURE_TENANT_ID"):  # the message says why the configured identity failed
+                raise
+            raise BucketUnusableError(NONE) from None
+    return Credential(token=word(token.token), expires=token.expires_on)
 
-    def _of_principal(self) -> Credential:
-        env = self._env
-        form = {"grant_type": "client_credentials", "scope": f"{RESOURCE}.default"}
-        form["client_id"] = env.get("AZURE_CLIENT_ID", "")
-        if env.get("AZURE_CLIENT_SECRET"):
-            form["client_secret"] = env["AZURE_CLIENT_SECRET"]
-        else:
-            form["client_assertion_type"] = "urn:ietf:params:oauth:client-assertion-type:jwt-bearer"
-            form["client_assertion"] = text_of(env["AZURE_FEDERATED_TOKEN_FILE"]).strip()
-        authority = read_endpoint(env.get("AZURE_AUTHORITY_HOST") or AUTHORITY)
-        return bearer(env, f"{authority}/{word(env['AZURE_TENANT_ID'])}/oauth2/v2.0/token", form)
 
-    def _of_machine(self) -> Credential:
-        base = (self._env.get("AZURE_POD_IDENTITY_AUTHORITY_HOST") or LINK_LOCAL).rstrip("/")
-        query = {"api-version": "2018-02-01", "resource": RESOURCE}
-        if client := self._env.get("AZURE_CLIENT_ID"):
-            query["client_id"] = client
-        url = f"{base}/metadata/identity/oauth2/token?{urlencode(query)}"
-        text = issuers.ask(self._env, "GET", url, {"metadata": "true"}, seconds=METADATA_SECONDS)
-        return issuers.token_of(text, "this machine's managed identity")
+def _is_transient(error: Exception) -> bool:
+    """Whether Entra ID was not reached. The chain keeps only the text of the errors of its members."""
+    return any(text in str(error) for text in ("HTTPSConnection", "Connection aborted", "temporarily_unavailable"))

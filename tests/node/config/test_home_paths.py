@@ -13,7 +13,7 @@ from node.cli.options import folder_option
 from node.config import parse_fleet
 from node.config.errors import StartupError
 from node.config.local_host import root_of, unexpanded_root
-from node.objectstore.credentials.issuers import text_of
+from node.objectstore.credentials.sources import text_of
 from node.preemption.monitor import sources_for
 from protocol.fleet import Host
 from tests.support.folders import write_folder

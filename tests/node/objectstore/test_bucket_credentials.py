@@ -2,12 +2,15 @@
 
 import base64
 import json
+import os
 import shlex
+import subprocess
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Mapping
 from datetime import UTC, datetime
 from pathlib import Path
+from unittest.mock import patch
 from urllib.parse import parse_qsl
 
 import pytest
@@ -19,11 +22,17 @@ from node.objectstore.credentials.renewal import Credential
 from node.objectstore.locations import read_location
 from node.objectstore.opening import open_bucket
 from node.objectstore.session import Request
-from node.objectstore.values import BucketUnusableError
+from node.objectstore.values import BucketUnavailableError, BucketUnusableError
 from tests.support.buckets import CLOSED
 from tests.support.gates import KEY, SECRET, Asked, Gate, Reply, error, is_signed
+from tests.support.paths import ROOT
+from tests.support.tls import new_certificate, relay, serving
 
 EMPTY = b"<ListBucketResult/>"
+ROLE = "arn:aws:iam::123456789012:role/a"
+NO_WAY = {"http_proxy": "http://127.0.0.1:0"}  # a metadata service must be asked directly
+# azure-identity and botocore leave their connections to the garbage collector.
+pytestmark = pytest.mark.filterwarnings("ignore::ResourceWarning", "ignore::pytest.PytestUnraisableExceptionWarning")
 
 
 class Issuer:
@@ -35,32 +44,39 @@ class Issuer:
         self.gate.rule = lambda asked, _: self._answer(asked)
         url = self.gate.url
         self.env = {
+            "GCE_METADATA_IP": url.removeprefix("http://"),
             "HOME": str(home),
             "PATH": str(home),
             "AWS_EC2_METADATA_SERVICE_ENDPOINT": url,
             "AWS_ENDPOINT_URL": url,
             "GCE_METADATA_HOST": url.removeprefix("http://"),
             "AZURE_POD_IDENTITY_AUTHORITY_HOST": url,
-            "AZURE_AUTHORITY_HOST": url,
         }
 
     def _answer(self, asked: Asked) -> Reply:
         ends = datetime.fromtimestamp(time.time() + self.lasts_seconds, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
         keys = {"AccessKeyId": KEY, "SecretAccessKey": SECRET, "Token": self.token, "Expiration": ends}
-        bearer = Reply(200, {}, json.dumps({"access_token": self.token, "expires_in": self.lasts_seconds}).encode())
+        token = {"access_token": self.token, "expires_in": self.lasts_seconds, "token_type": "Bearer"}
+        bearer = Reply(200, {"content-type": "application/json"}, json.dumps(token).encode())
         said = asked.headers.get
         self.forms.append(form := dict(parse_qsl(asked.body.decode())))
         match asked.method, asked.key:
             case "PUT", "latest/api/token" if said("x-aws-ec2-metadata-token-ttl-seconds"):
                 return Reply(200, {}, b"session")
             case "GET", "latest/meta-data/iam/security-credentials/" if said("x-aws-ec2-metadata-token") == "session":
-                return Reply(200, {}, b"role\n")
+                return Reply(200, {}, b"role")
             case "GET", "latest/meta-data/iam/security-credentials/role" if said("x-aws-ec2-metadata-token"):
                 return Reply(200, {}, json.dumps(keys).encode())
             case "GET", "container" if said("authorization") == "word":
                 return Reply(200, {}, json.dumps(keys).encode())
             case "POST", "" if form.get("WebIdentityToken") == "word" or is_signed(asked, "sts"):
-                return Reply(200, {}, "".join(f"<{name}>{value}</{name}>" for name, value in keys.items()).encode())
+                rows = "".join(f"<{k}>{v}</{k}>" for k, v in (keys | {"SessionToken": self.token}).items())
+                result = f"<{form['Action']}Result><Credentials>{rows}</Credentials></{form['Action']}Result>"
+                return Reply(200, {}, f"<Response>{result}</Response>".encode())
+            case "GET", "tenant/v2.0/.well-known/openid-configuration":
+                base = f"https://{said('host')}/tenant"
+                urls = {f"{name}_endpoint": f"{base}/oauth2/v2.0/{name}" for name in ("authorization", "token")}
+                return Reply(200, bearer.headers, json.dumps({**urls, "issuer": f"{base}/v2.0"}).encode())
             case "GET", "computeMetadata/v1/instance/service-accounts/default/token" if said("metadata-flavor"):
                 return bearer
             case "GET", "metadata/identity/oauth2/token" if said("metadata") == "true":
@@ -75,8 +91,18 @@ class Issuer:
 @pytest.fixture
 def issuer(tmp_path: Path) -> Iterator[Issuer]:
     made = Issuer(tmp_path)
-    yield made
+    with patch.dict(os.environ, made.env, clear=True):  # the libraries read the environment of the process
+        yield made
     made.gate.close()
+
+
+def within(more: dict[str, str], lookup: Callable[[Mapping[str, str]], Credential]) -> Credential:
+    with patch.dict(os.environ, more):
+        return lookup(os.environ)
+
+
+def of_aws(env: Mapping[str, str]) -> Credential:
+    return aws.credential(aws.Settings(env))
 
 
 def program(folder: Path, name: str, prints: str) -> None:
@@ -87,17 +113,26 @@ def program(folder: Path, name: str, prints: str) -> None:
 PROFILES = f"""\ufeff[default]\r
 region = eu-west-1\r
 [profile role]
-role_arn = arn:aws:iam::1:role/a
+role_arn = {ROLE}
 source_profile = keys
+role_session_name = alice
+duration_seconds = 7200
+[profile "my lab"]
+aws_access_key_id = {KEY}
+aws_secret_access_key = {SECRET}
+[profile virtual]
+endpoint_url = https://store.invalid
+s3 =
+  addressing_style = virtual
 [profile of-machine]
-role_arn = arn:aws:iam::1:role/a
+role_arn = {ROLE}
 credential_source = Ec2InstanceMetadata
 [profile program]
 credential_process = {sys.executable} -c 'print(open("HOME/printed").read())'
-[profile sso]
-sso_session = firm
+[profile login]
+login_session = firm
 [profile circle]
-role_arn = arn:aws:iam::1:role/a
+role_arn = {ROLE}
 source_profile = circle
 [profile minio]
 services = mine
@@ -122,14 +157,15 @@ def home(tmp_path: Path) -> Path:
 @pytest.mark.parametrize(
     ("more", "token"),
     [
-        ({}, "first"),
+        (NO_WAY | {"AWS_PROFILE": ""}, "first"),
+        ({"AWS_PROFILE": "my lab"}, ""),
         ({"AWS_ACCESS_KEY_ID": f"{KEY}\r", "AWS_SECRET_ACCESS_KEY": SECRET, "AWS_SESSION_TOKEN": "own"}, "own"),
         ({"AWS_PROFILE": "keys"}, ""),
         ({"AWS_PROFILE": "role"}, "first"),
         ({"AWS_PROFILE": "of-machine"}, "first"),
         ({"AWS_PROFILE": "program"}, "printed"),
-        ({"AWS_PROFILE": "sso"}, "printed"),
-        ({"AWS_WEB_IDENTITY_TOKEN_FILE": "HOME/word", "AWS_ROLE_ARN": "a", **CLOSED}, "first"),
+        ({"AWS_PROFILE": "login"}, "printed"),
+        ({"AWS_WEB_IDENTITY_TOKEN_FILE": "HOME/word", "AWS_ROLE_ARN": ROLE, **CLOSED}, "first"),
         (
             {
                 "AWS_CONTAINER_CREDENTIALS_FULL_URI": "URL/container",
@@ -142,7 +178,33 @@ def home(tmp_path: Path) -> Path:
 )
 def test_aws_credentials_are_found(issuer: Issuer, home: Path, more: dict[str, str], token: str) -> None:
     given = {name: value.replace("HOME", str(home)).replace("URL", issuer.gate.url) for name, value in more.items()}
-    assert aws.Settings(issuer.env | given).credential() == Credential(KEY, SECRET, token)
+    assert within(given, of_aws) == Credential(KEY, SECRET, token)
+
+
+def test_a_profiles_role_precedes_the_web_identity_and_survives_throttling(issuer: Issuer, home: Path) -> None:
+    throttled = b"<ErrorResponse><Error><Code>Throttling</Code></Error></ErrorResponse>"
+    issuer.gate.fail(1, Reply(400, {}, throttled))
+    pod = {"AWS_WEB_IDENTITY_TOKEN_FILE": str(home / "word"), "AWS_ROLE_ARN": f"{ROLE}-pod"}
+    assert time.time() < within(pod | {"AWS_PROFILE": "role"}, of_aws).expires < time.time() + 7200
+    assert issuer.forms[-1].items() >= {"RoleArn": ROLE, "RoleSessionName": "alice", "DurationSeconds": "7200"}.items()
+
+
+def test_plain_keys_load_no_library(issuer: Issuer, home: Path) -> None:
+    program = """if True:
+        import os, sys
+        from node.objectstore.opening import aws, google, microsoft
+        aws.credential(aws.Settings(os.environ, "keys")), aws.credential(aws.Settings(os.environ))
+        google.credential(os.environ), microsoft.Settings(os.environ, "firm").credential()
+        print(*(name for name in ("botocore", "google.auth", "azure.identity", "requests") if name in sys.modules))"""
+    names = (
+        "AWS_ACCESS_KEY_ID",
+        "AWS_SECRET_ACCESS_KEY",
+        "GS_ACCESS_KEY_ID",
+        "GS_SECRET_ACCESS_KEY",
+        "AZURE_STORAGE_KEY",
+    )
+    env = issuer.env | dict.fromkeys(names, "a2V5")
+    assert subprocess.check_output([sys.executable, "-c", program], env=env, cwd=ROOT) == b"\n"
 
 
 @pytest.mark.parametrize(
@@ -150,7 +212,7 @@ def test_aws_credentials_are_found(issuer: Issuer, home: Path, more: dict[str, s
     [
         (CLOSED, "there are no credentials for S3"),
         ({"AWS_ACCESS_KEY_ID": KEY}, "only one of"),
-        ({"AWS_PROFILE": "circle"}, "names a role, but no credentials"),
+        ({"AWS_PROFILE": "circle"}, "Infinite loop"),
         ({"AWS_SHARED_CREDENTIALS_FILE": "HOME/word"}, "not a valid INI file"),
     ],
 )
@@ -159,7 +221,7 @@ def test_credential_errors_are_reported_without_any_request(
 ) -> None:
     given = {name: value.replace("HOME", str(home)) for name, value in more.items()}
     with pytest.raises(BucketUnusableError, match=words):
-        aws.Settings(issuer.env | given).credential()
+        within(given, of_aws)
     assert issuer.gate.seen == []
 
 
@@ -174,6 +236,9 @@ def test_the_endpoint_follows_from_region_bucket_name_and_profile(home: Path) ->
     assert place("s3://plain") == "https://plain.s3.eu-west-1.amazonaws.com/a%20b"
     assert place("s3://a.b", region="us-west-2") == "https://s3.us-west-2.amazonaws.com/a.b/a%20b"
     assert place("s3://plain", profile="minio") == "http://127.0.0.1:9/plain/a%20b"
+    assert place("s3://plain", profile="virtual") == "https://plain.store.invalid/a%20b"
+    assert place("s3://plain", endpoint="cwobject.com") == "https://plain.cwobject.com/a%20b"
+    assert place("s3://plain", profile="virtual", endpoint="http://127.0.0.1:9") == "http://127.0.0.1:9/plain/a%20b"
     assert place("gs://plain") == "https://storage.googleapis.com/plain/a%20b"
     assert place("az://plain") == "https://firm.blob.core.windows.net/plain/a%20b"
     assert place("https://other.blob.core.windows.net/plain/x") == "https://other.blob.core.windows.net/plain/a%20b"
@@ -181,8 +246,9 @@ def test_the_endpoint_follows_from_region_bucket_name_and_profile(home: Path) ->
 
 def test_credentials_that_expire_during_use_are_renewed(issuer: Issuer, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(renewal, "REST_SECONDS", 0)
+    monkeypatch.setattr(renewal, "EARLY_SECONDS", 2000)
     with open_bucket(read_location("s3://bucket"), env=issuer.env) as bucket:
-        for token, lasts_seconds in (("first", 3600), ("second", 60), ("third", 3600)):
+        for token, lasts_seconds in (("first", 3600), ("second", 1800), ("third", 3600)):
             issuer.token, issuer.gate.token, issuer.lasts_seconds = token, token, lasts_seconds
             assert list(bucket.objects("")) == []
         assert bucket.control.retries == 1  # the second credential was renewed before it expired
@@ -211,40 +277,52 @@ def test_googles_credentials_are_found(issuer: Issuer, tmp_path: Path) -> None:
     key, path, url = rsa.generate_private_key(65537, 2048), tmp_path / "key.json", f"{issuer.gate.url}/token"
     pem = key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
     env = issuer.env | {"GOOGLE_APPLICATION_CREDENTIALS": str(path)}
-    assert google.credential(issuer.env).token == "first"
+    assert within(NO_WAY, google.credential).token == "first"
 
     account = {"type": "service_account", "client_email": "a@b", "private_key": pem.decode(), "token_uri": url}
     path.write_text(json.dumps(account))
     assert google.credential(env).token == "first"
     text, _, proof = issuer.forms[-1]["assertion"].rpartition(".")
     key.public_key().verify(base64.urlsafe_b64decode(proof + "=="), text.encode(), padding.PKCS1v15(), hashes.SHA256())
-    assert json.loads(base64.urlsafe_b64decode(text.split(".")[1] + "==")).items() >= {"iss": "a@b", "aud": url}.items()
+    assert json.loads(base64.urlsafe_b64decode(text.split(".")[1] + "=="))["iss"] == "a@b"
 
     user = {"client_id": "i", "client_secret": "s", "refresh_token": "r"}
     path.write_text(json.dumps({"type": "authorized_user", "token_uri": url, **user}))
     assert (google.credential(env).token, issuer.forms[-1]) == ("first", {"grant_type": "refresh_token", **user})
 
-    program(tmp_path, "gcloud", "printed")
-    path.write_text(json.dumps({"type": "external_account"}))
-    assert google.credential(env).token == "printed"
+    (tmp_path / "subject").write_text("word")
+    pool = {"type": "external_account", "audience": "pool", "subject_token_type": "jwt", "token_url": url}
+    path.write_text(json.dumps(pool | {"credential_source": {"file": str(tmp_path / "subject")}}))
+    assert (google.credential(env).token, issuer.forms[-1]["subject_token"]) == ("first", "word")
+
     path.write_text(json.dumps(account | {"private_key": "cut off"}))
-    with pytest.raises(BucketUnusableError, match="not an RSA key"):
+    with pytest.raises(BucketUnusableError, match="incomplete, damaged"):
         google.credential(env)
+    program(tmp_path, "gcloud", "printed")
+    path.write_text(json.dumps({"type": "a later type"}))
+    assert google.credential(env).token == google.credential(issuer.env | CLOSED).token == "printed"
 
 
 def test_azures_credentials_are_found(issuer: Issuer, home: Path) -> None:
     def found(account: str = "", **more: str) -> Credential:
-        return microsoft.Settings(issuer.env | {"AZURE_STORAGE_ACCOUNT": "firm"} | more, account).credential()
+        more |= {"AZURE_STORAGE_ACCOUNT": "firm"}
+        return within(more, lambda env: microsoft.Settings(env, account).credential())
 
-    principal = {"AZURE_TENANT_ID": "tenant", "AZURE_CLIENT_ID": "i"}
     assert found(AZURE_STORAGE_KEY="a2V5") == Credential("firm", "a2V5")
-    assert found("other", AZURE_STORAGE_KEY="a2V5") == found() == Credential(token="first")
+    assert found("other", AZURE_STORAGE_KEY="a2V5") == found(**NO_WAY) == Credential(token="first")
     assert found(AZURE_STORAGE_SAS_TOKEN="?sv=1&sig=a%2B") == Credential(query="sv=1&sig=a%2B")
-    assert (found(**principal, AZURE_CLIENT_SECRET="s").token, issuer.forms[-1]["client_secret"]) == ("first", "s")
-    assert found(**principal, AZURE_FEDERATED_TOKEN_FILE=str(home / "word")).token == "first"
-    assert issuer.forms[-1]["client_assertion"] == "word"
-    issuer.gate.down = True
+    with patch.dict(os.environ, PATH=os.defpath):
+        certificate = new_certificate(home)
+    with serving(lambda client: relay(client, int(issuer.gate.url.rpartition(":")[2])), certificate) as port:
+        principal = {"AZURE_TENANT_ID": "tenant", "AZURE_CLIENT_ID": "i", "SSL_CERT_FILE": str(certificate)}
+        principal["AZURE_AUTHORITY_HOST"] = f"https://127.0.0.1:{port}"
+        assert (found(**principal, AZURE_CLIENT_SECRET="s").token, issuer.forms[-1]["client_secret"]) == ("first", "s")
+        assert found(**principal, AZURE_FEDERATED_TOKEN_FILE=str(home / "word")).token == "first"
+        assert issuer.forms[-1]["client_assertion"].strip() == "word"
+        issuer.gate.down = True
+        with pytest.raises(BucketUnavailableError):
+            found(**principal, AZURE_CLIENT_SECRET="s")
     with pytest.raises(BucketUnusableError, match="no credentials for Azure"):
         found()
-    program(home, "az", json.dumps({"accessToken": "printed"}))
+    program(home, "az", json.dumps({"accessToken": "printed", "expires_on": int(time.time()) + 3600}))
     assert found().token == "printed"

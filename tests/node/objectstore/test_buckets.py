@@ -140,16 +140,16 @@ def test_an_upload_is_found_where_encryption_hides_the_md5s(store: Store, bucket
     store.gate.rule = encrypted
     first, same, other = (MultipartUpload(bucket, "a", InMemory(LARGE), version) for version in ("v1", "v1", "v2"))
     first.begin()
-    first.send(3)
+    first.send(2)
     same.find()
     other.find()
-    assert (same.missing_parts(), other.missing_parts()) == ([1, 2], [1, 2, 3])
+    assert (same.missing_parts(), other.missing_parts()) == ([1], [1, 2])
 
 
 def test_parts_of_another_version_are_not_reused_and_are_cleaned_up(store: Store, url: str, bucket: Bucket) -> None:
     old = MultipartUpload(bucket, "a", InMemory(LARGE), "v1")
     old.begin()
-    old.send(3)
+    old.send(2)
     upload(bucket, "a", InMemory(OTHER), "v2")
     assert store.contents(url) == {"a": OTHER}
     assert store.unfinished(url) == []
@@ -159,9 +159,8 @@ def test_a_shared_upload_does_not_replace_an_object_written_meanwhile(store: Sto
     one, two = (MultipartUpload(bucket, "a", InMemory(LARGE), "v1") for _ in range(2))
     one.begin()
     one.send(1)
-    assert (two.find(), two.missing_parts()) == (True, [2, 3])
+    assert (two.find(), two.missing_parts()) == (True, [2])
     two.send(2)
-    one.send(3)
     two.refresh_parts()
     store.write(f"{url}/a", b"somebody else's")
     with pytest.raises(ObjectConflictError):

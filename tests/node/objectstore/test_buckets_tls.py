@@ -1,13 +1,7 @@
 """Object stores over TLS, with a test certificate, and through a proxy."""
 
 import socket
-import ssl
-import subprocess
-import threading
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
 from pathlib import Path
-from select import select
 
 import pytest
 
@@ -15,47 +9,13 @@ from node.objectstore.locations import read_location
 from node.objectstore.opening import open_bucket
 from node.objectstore.values import BucketDeniedError, RequestControl
 from tests.support.buckets import CLOSED, s3_store
+from tests.support.tls import new_certificate, relay, serving
 from tests.support.transfers import MIB, Command, contents_of, fill, some_files
 
 
 @pytest.fixture
 def certificate(tmp_path: Path) -> Path:
-    """Return a file with a certificate and its key."""
-    made = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -keyout - -subj /CN=store"
-    path = tmp_path / "store.pem"
-    path.write_bytes(subprocess.check_output([*made.split(), "-addext", "subjectAltName=IP:127.0.0.1"]))
-    return path
-
-
-@contextmanager
-def serving(answer: Callable[[socket.socket], None], certificate: Path | None = None) -> Iterator[int]:
-    """Serve with one thread per connection, and yield the port."""
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    if certificate:
-        context.load_cert_chain(certificate)
-
-    def one(plain: socket.socket) -> None:
-        plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # closing discards unsent data
-        with suppress(OSError), context.wrap_socket(plain, server_side=True) if certificate else plain as client:
-            answer(client)
-
-    def accept() -> None:
-        with suppress(OSError):
-            while True:
-                threading.Thread(target=one, args=(server.accept()[0],), daemon=True).start()
-
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        threading.Thread(target=accept, daemon=True).start()
-        try:
-            yield server.getsockname()[1]
-        finally:
-            server.shutdown(socket.SHUT_RDWR)
-
-
-def relay(client: socket.socket, port: int) -> None:
-    with socket.create_connection(("127.0.0.1", port)) as behind:
-        while piece := (ready := select([client, behind], [], [])[0][0]).recv(MIB):
-            (behind if ready is client else client).sendall(piece)
+    return new_certificate(tmp_path)
 
 
 def test_transfers_work_over_tls_and_a_proxy_and_only_with_trusted_servers(tmp_path: Path, certificate: Path) -> None:
@@ -79,8 +39,10 @@ def test_transfers_work_over_tls_and_a_proxy_and_only_with_trusted_servers(tmp_p
         env |= {"https_proxy": f"http://me:p%40ss@127.0.0.1:{proxy}", "no_proxy": "127.0.0.1"}
         assert "its server is not trusted" in Command(env, source, url).ended().stderr
         assert store.gate.seen == []
-        env["AWS_CA_BUNDLE"] = str(certificate)
-        Command(env, source, url, "--json").report()
+        trusting = {"REQUESTS_CA_BUNDLE": str(certificate), "no_proxy": f"127.0.0.1:{port}"}
+        Command(env | trusting, source, url, "--json").report()
+        (tmp_path / "config").write_text(f"[profile default]\nca_bundle = {certificate}\n")
+        env["AWS_CONFIG_FILE"] = str(tmp_path / "config")
         assert (store.contents(url), heads) == (files, [])
         Command(env | {"no_proxy": "other.invalid"}, url, tmp_path / "copy", "--json").report()
     assert contents_of(tmp_path / "copy") == files

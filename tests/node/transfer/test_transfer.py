@@ -122,11 +122,11 @@ def test_a_killed_transfer_exposes_no_partial_file_and_resumes(
 
 
 def test_keys_stay_inside_the_folder(store: Store, url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    odd = ["../out", "a/../../out", "/etc/x", "a//b", "link/x", "file/x", ".spore/x", "x" * 300, "folder"]
+    odd = ["../out", "a/../../out", "/etc/x", "a//b", "link/x", "file/x", "a.spore-mirror", "x" * 300, "folder"]
     rows = "".join(
         f"<Contents><Key>data/{name}</Key><Size>0</Size><ETag>d41d8cd98f00b204e9800998ecf8427e</ETag>"
         "<LastModified>2026-01-01T00:00:00Z</LastModified></Contents>"
-        for name in [*odd, "good", "marker/", "pointer"]
+        for name in [*odd, "good", "marker/", "pointer", ".spore/x"]
     )
     store.gate.fail(
         9, Reply(200, {}, f"<ListBucketResult>{rows}</ListBucketResult>".encode()), lambda asked: asked.query
