@@ -2,7 +2,7 @@
 
 The checks are external: boto3 reads the objects, and the proxy records the requests. If MinIO is installed, it is the
 object store and is killed with SIGKILL. Otherwise the test uses moto, which keeps no data across restarts, and closes
-the proxy instead.
+the proxy instead. A soak form uses Ceph and Garage.
 """
 
 import json
@@ -19,9 +19,11 @@ import psutil
 import pytest
 
 from node.demo.local_fleet import LocalFleet
+from node.objectstore.s3 import LABEL_SIZES
 from tests.support.buckets import Store, s3_store
 from tests.support.gates import Asked
 from tests.support.minio import minio
+from tests.support.s3_servers import real_store
 from tests.support.transfers import MIB, Command, contents_of, fill, fleet_for, some_files, workers_of
 
 pytestmark = pytest.mark.processes
@@ -34,8 +36,12 @@ KILLS = ("agent", "worker", "server", "network")
 
 
 @contextmanager
-def killable_store(folder: Path) -> Iterator[tuple[Store, Callable[[float], None]]]:
+def killable_store(folder: Path, name: str = "") -> Iterator[tuple[Store, Callable[[float], None]]]:
     """Yield an object store, and a function that takes it down for a number of seconds."""
+    if name:
+        with real_store(name, folder) as (store, real):
+            yield store, real.crash
+        return
     if not shutil.which("minio"):
         with s3_store() as store:
 
@@ -134,15 +140,16 @@ def stored_twice(seen: list[Asked]) -> int:
     """Return the bytes of files and parts that were uploaded again after the object store had accepted them."""
     taken, twice = set(), 0
     for asked in seen:
-        if asked.method == "PUT" and int((what := (asked.key, asked.query.get("partNumber", "0")))[1]) < 9_990:
+        what = asked.key, asked.query.get("partNumber", "")
+        if asked.method == "PUT" and not (what[1] and asked.size in LABEL_SIZES):
             twice += asked.size * (what in taken)
             taken |= {what} if asked.status == 200 else set()
     return twice
 
 
-def storm(folder: Path, kills: int, seed: int) -> None:
+def storm(folder: Path, kills: int, seed: int, server: str = "") -> None:
     source = fill(folder / "shared/source", FILES)
-    with killable_store(folder / "store") as (store, kill_server):
+    with killable_store(folder / "store", server) as (store, kill_server):
         bucket = store.new_bucket()
         with fleet_for(store, folder / "shared", [bucket], HOSTS) as fleet:
             weather = Storm(store, kill_server, fleet, seed)
@@ -161,3 +168,11 @@ def test_everything_arrives_intact_after_four_kills(tmp_path: Path) -> None:
 @pytest.mark.timeout(3600)
 def test_everything_arrives_intact_after_two_hundred_kills(tmp_path: Path) -> None:
     storm(tmp_path, kills=200, seed=2)
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(3600)
+@pytest.mark.parametrize("server", ["ceph", "garage"])
+def test_everything_arrives_intact_on_a_real_store(tmp_path: Path, server: str) -> None:
+    """The variable KILLS sets the number of kills."""
+    storm(tmp_path, kills=int(os.environ.get("KILLS", "48")), seed=3, server=server)
