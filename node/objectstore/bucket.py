@@ -171,7 +171,7 @@ class Bucket(ABC):
                 raise _RecodedError(f"{failed} it with another size or encoding than it has")
             fits = (first, last + 1) == (0, info.size)
         else:
-            fits = headers.get("content-range") in (f"bytes {first}-{last}/{size}" for size in (info.size, "*"))
+            fits = headers.get("content-range") in [f"bytes {first}-{last}/{size}" for size in (info.size, "*")]
         if not fits:
             raise BucketError(f"{failed} a different range")
 

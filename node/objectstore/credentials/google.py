@@ -89,7 +89,8 @@ def _of_machine(env: Env) -> Credential:
     from google.auth.transport.requests import Request
     from requests import Session
 
-    root, get = f"http://{env.get('GCE_METADATA_HOST') or METADATA_HOST}/computeMetadata/v1/", _metadata.get
+    root = f"http://{env.get('GCE_METADATA_HOST') or METADATA_HOST}/computeMetadata/v1/"
+    get: Any = _metadata.get  # it has no type hints
     with Session() as session:
         session.trust_env = False  # no proxy
         found = get(Request(session), "instance/service-accounts/default/token", root, retry_count=1)
