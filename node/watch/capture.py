@@ -83,6 +83,7 @@ class Capture:
         self.settings = Settings(0, 0, 0)
         self.live: dict[str, float] = {}  # open files and live databases, and when each may be copied again
         self.lost: Collection[int] = ()  # parts that no new entry may use
+        self.linked: dict[str, os.stat_result] = {}  # large files with hard links; the caller removes written ones
         self._open_since: dict[str, float] = {}
         self._inodes: dict[str, int] = {}
 
@@ -123,7 +124,11 @@ class Capture:
     def _take_file(self, fd: int, path: str, status: os.stat_result, checked: bool) -> Taken:
         old, mode, size = self._reusable(path), stat.S_IMODE(status.st_mode), status.st_size
         is_alike = old is not None and (old.size, old.mtime_ns) == (size, status.st_mtime_ns)
-        if old is not None and is_alike and status.st_ctime_ns <= self._restored_ns:
+        if (
+            old is not None
+            and is_alike
+            and (status.st_ctime_ns <= self._restored_ns or self._was_unlinked(old, status))
+        ):
             return Taken(old._replace(stamp=stamp_of(status), mode=mode), path in self._listing.index.incomplete)
         age_ns, log = time.time_ns() - status.st_ctime_ns, is_log(path)
         is_recent = age_ns < RECENT_NS or size > PACKED_BYTES_MAX or log or path in self.live
@@ -148,7 +153,16 @@ class Capture:
             raise FileChangingError("it changed while it was read")
         is_coarse = not status.st_mtime_ns % SECOND_NS and not status.st_ctime_ns % SECOND_NS and age_ns < 2 * SECOND_NS
         stamp = 0 if end < size or (is_open and not log) or is_coarse else stamp_of(status)
+        if stamp and size > PACKED_BYTES_MAX and not has_grown and after.st_nlink > status.st_nlink:
+            stamp, self.linked[path] = stamp_of(after), after
         return Taken(Entry(path, stamp, "f", mode, status.st_mtime_ns, text, extents), incomplete, is_open and not log)
+
+    def _was_unlinked(self, old: Entry, status: os.stat_result) -> bool:
+        """Whether the agent's deletion of its hard link explains a new ctime, so that the file need not be reread."""
+        linked = self.linked.pop(old.path, None)
+        if linked is None or stamp_of(linked) != old.stamp:
+            return False
+        return status.st_ino == linked.st_ino and status.st_nlink < linked.st_nlink
 
     def _reusable(self, path: str) -> Entry | None:
         old = self._listing.get(path)
@@ -176,6 +190,7 @@ class Capture:
         self._open_since = {path: since for path, since in self._open_since.items() if path in pending}
         if len(self._inodes) > INODES_MAX:
             self._inodes.clear()
+            self.linked.clear()
 
     def _is_abandoned(self, path: str, status: os.stat_result) -> bool:
         """Whether a checkpoint file was cut off long ago. Raises Deferred if it is cut off and may yet be finished."""

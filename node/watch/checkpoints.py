@@ -2,24 +2,35 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import re
+from array import array
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
 
 from node.ingest.checkpoints.contents import save_time_ns
-from node.ingest.checkpoints.formats import CHECKED, damage_of
-from node.ingest.checkpoints.frameworks import Checkpoint, Framework, framework_of, will_be_renamed
+from node.ingest.checkpoints.formats import CHECKED, UNREADABLE, damage_of
+from node.ingest.checkpoints.frameworks import (
+    Checkpoint,
+    Framework,
+    IncompleteError,
+    framework_of,
+    whole,
+    will_be_renamed,
+)
 from node.ingest.open_logs import stays_open
 from node.watch.access import FILE_FLAGS, FOLDER_FLAGS
 from node.watch.exclusions import Scope, exclusion, scope_in
+from node.watch.namesakes import has_only_results, is_foreign
 from protocol.names import INCOMPLETE
 from storage.archive.tree import Tree, read_tree, with_link_targets
 from storage.blobstore.leases import OpenState, writer_of
 from storage.portable.sqlite_files import SIDECARS
+from storage.snapshots.entries import ASIDE, RESTORING
 from storage.snapshots.listing import joined
 
 NAMES_MAX = 1_000  # entries read per directory; a framework's own files are among the first thousand
@@ -51,6 +62,8 @@ class Inspection:
     mark: int  # changes with every write
     saved_ns: int
     changed_ns: int
+    is_results: bool  # it has the samples or scores of a step, from which no trainer resumes
+    is_empty: bool
 
 
 def is_log(path: str) -> bool:
@@ -90,24 +103,54 @@ def framework_at(root: str, folder: str) -> Framework | None:
 
 
 def inspect(folder: Path, framework: Framework) -> Inspection:
-    """Check whether a checkpoint directory is whole. Raises OSError."""
-    tree = with_link_targets(folder, read_tree(folder))
+    """Check whether a checkpoint directory is whole. Raises OSError, also if an unreadable file leaves that open."""
+    tree = _tree_of(folder)
     stamps = _stamps(tree)
     newest_ns = max((stamp[2] for stamp in stamps.values()), default=0)
     recent = (path for path, (inode, _, mtime_ns) in stamps.items() if inode and mtime_ns > newest_ns - RECENT_NS)
     writing = next((path for path in recent if has_writer(folder / path)), "")
     checkpoint = Checkpoint(folder, tree)
-    lacks = f"a program is writing {writing}" if writing else framework.lacks(checkpoint)
+    is_results = bool(framework.rules) and has_only_results(checkpoint)
+    lacks = f"a program is writing {writing}" if writing else _lacks(checkpoint, framework, is_results)
+    if lacks.endswith(UNREADABLE):
+        raise PermissionError(errno.EACCES, f"{lacks.removesuffix(UNREADABLE)}is not readable")
     if not framework.rules:
         lacks = "its name is temporary"
     changed_ns = max(newest_ns, folder.lstat().st_mtime_ns)
-    marked = framework.has_ended(checkpoint)
-    return Inspection(lacks, bool(writing), marked, hash(tuple(stamps.items())), save_time_ns(tree), changed_ns)
+    marked, mark = framework.has_ended(checkpoint), hash(tuple(stamps.items()))
+    return Inspection(
+        lacks, bool(writing), marked, mark, save_time_ns(tree), changed_ns, is_results, not checkpoint.folders
+    )
+
+
+def _lacks(checkpoint: Checkpoint, framework: Framework, is_results: bool) -> str:
+    """Apply a framework's rules, or only those for all checkpoints if another program uses the framework's names."""
+    lacks = framework.lacks(checkpoint)
+    if not lacks or not (is_results or is_foreign(checkpoint)):
+        return lacks
+    try:
+        whole(checkpoint)
+    except IncompleteError as error:
+        return str(error) if str(error).isprintable() else lacks
+    return ""
+
+
+def _tree_of(folder: Path) -> Tree:
+    """List a checkpoint without the directories of `spore restore`, which may have its torn files."""
+    tree = with_link_targets(folder, read_tree(folder))
+    entries = tree.listing.entries
+    kept = [at for at, entry in enumerate(entries) if {ASIDE, RESTORING}.isdisjoint(entry.path.split("/"))]
+    return replace(
+        tree,
+        listing=replace(tree.listing, entries=tuple(entries[at] for at in kept)),
+        inodes=array("Q", (tree.inodes[at] for at in kept)),
+        mtimes_ns=array("q", (tree.mtimes_ns[at] for at in kept)),
+    )
 
 
 def mark_of(folder: Path) -> int:
     """Return the `mark` that `inspect` would find now. Raises OSError."""
-    return hash(tuple(_stamps(with_link_targets(folder, read_tree(folder))).items()))
+    return hash(tuple(_stamps(_tree_of(folder)).items()))
 
 
 def _stamps(tree: Tree) -> dict[str, tuple[int, int, int]]:
@@ -138,7 +181,8 @@ def checkpoints_in(directory: Path) -> list[Found]:
         with suppress(OSError):
             if (framework := framework_at(root, folder)) is not None:
                 state = inspect(Path(root, folder), framework)
-                found.append(Found(folder, step_of(folder), not state.lacks, state.saved_ns or state.changed_ns))
+                if not state.is_results:
+                    found.append(Found(folder, step_of(folder), not state.lacks, state.saved_ns or state.changed_ns))
             elif not folder.endswith(NEVER_FINISHED):
                 stack += _list_folder(root, folder, outer, found)
     return sorted(found, key=lambda each: (each.saved_ns, each.step or 0, each.path))
@@ -158,8 +202,8 @@ def _list_folder(root: str, folder: str, outer: Scope, found: list[Found]) -> li
                 below.append((path, scope))
             else:
                 status, full = entry.stat(follow_symlinks=False), Path(root, path)
-                whole = not file_damage(full, status.st_size) and not has_writer(full)
-                found.append(Found(path, step_of(path), whole, status.st_mtime_ns))
+                if (damage := file_damage(full, status.st_size)) != UNREADABLE:
+                    found.append(Found(path, step_of(path), not damage and not has_writer(full), status.st_mtime_ns))
     finally:
         os.close(fd)
     return below

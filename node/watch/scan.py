@@ -15,7 +15,6 @@ from protocol.errors import Code, Reason, code_of
 from storage.portable.sqlite_files import SIDECARS, SQLITE_LOGS
 from storage.snapshots.entries import Entry, path_problem
 from storage.snapshots.listing import Listing, joined
-from storage.snapshots.packs import PACKED_BYTES_MAX
 
 STAMP_MASK = (1 << 53) - 1  # every JSON parser keeps such an integer exact
 MOUNT_POINT = 1  # the stamp of a directory that is on another device than its parent
@@ -30,10 +29,9 @@ Hints = Mapping[str, bool]  # directories to scan, and whether with all their su
 def stamp_of(status: os.stat_result) -> int:
     """Hash the stat fields that change with a file's content or mode. The device number changes across reboots.
 
-    The ctime reveals a write that restored the mtime. It is left out for large files, whose hard links change it.
+    The ctime reveals a write that restored the mtime.
     """
-    other = status.st_ctime_ns if status.st_size <= PACKED_BYTES_MAX else status.st_mode
-    return hash((status.st_ino, status.st_size, status.st_mtime_ns, other)) & STAMP_MASK | 2
+    return hash((status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns)) & STAMP_MASK | 2
 
 
 @dataclass(slots=True)

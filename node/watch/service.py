@@ -197,6 +197,11 @@ class Watches:
             for index in newest
         )
 
+    def superseded(self, name: str, index: Record) -> list[str]:
+        """Return the directories here that had a stream before the directory of this snapshot continued it."""
+        generation, ours = Summary.of(index).generation, (r for r in self._registrations if r.name == short_name(name))
+        return [path for path, last in {r.path: r.generation for r in ours}.items() if last < generation]
+
     async def unwatch(self, name_or_path: str, user: int) -> Watch:
         """Stop a watch and keep its snapshots. Raises ApiError and StoreError."""
         async with self._changing:

@@ -29,11 +29,13 @@ from storage.snapshots.packs import to_rewrite
 
 UPDATE_SECONDS = 10.0  # then the files read so far become a snapshot, so that a large first scan protects them early
 ROTATION_SECONDS = 5.0  # a trainer that deletes its checkpoint first starts the next one within this time
+CLEARED_FILES_MIN = 3  # a trainer deletes one or two, such as `latest`, together with its checkpoint
 CHECKPOINTS_MAX = 256  # named in the index, which is rewritten for every snapshot; older ones are protected as well
 REWRITE_BYTES, URGENT_REWRITE_BYTES = 64 << 20, 1 << 20  # packs rewritten per update: under a second, or 10 ms
 LINKS_MAX = 100  # named to the user
 
 QUEUED = Reason(Code.QUEUED, "waits for the next snapshot")
+NO_FILES = Reason(Code.CHECKPOINT_INCOMPLETE, "is incomplete: it has no files")  # so nothing in it can be lost
 UNFINISHED = Reason(
     Code.IN_PROGRESS, f"is being restored; if that was interrupted, run `spore restore` again or delete {RESTORING}"
 )
@@ -68,6 +70,7 @@ class _Batch:
     removed: list[str] = field(default_factory=list)
     checkpoint: str | None = None
     saved_ns: int = 0  # 0 for a checkpoint that was never finished
+    is_results: bool = False  # it is only named like a checkpoint
 
 
 class _OutOfTime(Exception):
@@ -98,6 +101,7 @@ class Snapshotter:
         self._quiet: dict[str, tuple[int, float]] = {}  # each unsettled checkpoint's mark, and since when it has it
         self._missed: dict[str, float] = {}  # when each deleted checkpoint that is still listed was first missed
         self._stranded_since = 0.0
+        self._is_replaced = self._was_cleared = False  # by another directory in this update; since the last save
 
     def update(self, hints: Hints, settings: Settings, only_for_checkpoints: bool = False) -> Update:
         """Scan the hinted directories and read what changed. Call `Listing.seal` afterwards, unless there is trouble.
@@ -109,6 +113,7 @@ class Snapshotter:
         try:
             with self._access.opened() as status:
                 update.trouble = self._trouble(status)
+                self._is_replaced = self.identity not in ((), (status.st_dev, status.st_ino))
                 if not update.trouble:
                     self._run(hints, only_for_checkpoints)
                     self._finish(status)
@@ -248,7 +253,9 @@ class Snapshotter:
         if unit and unit.rpartition("/")[0] not in self.listing.folders:
             raise Deferred(CHANGING, 0.05)
         self._require_ready(unit, before, has_new_files=any(found.changed for found in changes.folders.values()))
-        batch = _Batch(checkpoint=unit, saved_ns=0 if before.lacks else before.saved_ns or 1)
+        batch = _Batch(
+            checkpoint=unit, saved_ns=0 if before.lacks else before.saved_ns or 1, is_results=before.is_results
+        )
         for inside, found in changes.folders.items():
             batch.taken += [Taken(found.entry)] if found.entry is not None else []
             batch.removed += [joined(inside, name) for name in found.removed]
@@ -283,6 +290,8 @@ class Snapshotter:
         if state.lacks:
             replaces_whole = unit in self.listing.index.checkpoints and has_new_files
             if state.has_writer or replaces_whole or quiet_seconds < INCOMPLETE_SECONDS:
+                if state.is_empty and unit not in self.listing.index.checkpoints:
+                    raise Deferred(NO_FILES, min(10.0, max(1.0, quiet_seconds / 4)))
                 code = Code.FILE_IN_USE if state.has_writer else Code.CHECKPOINT_INCOMPLETE
                 raise Deferred(Reason(code, f"is incomplete: {state.lacks}"), min(10.0, max(1.0, quiet_seconds / 4)))
         elif quiet_seconds < settle and not (state.marked and unit not in self.listing.index.checkpoints):
@@ -323,6 +332,10 @@ class Snapshotter:
         if batch.checkpoint is None:
             return
         path = batch.checkpoint
+        if batch.is_results:
+            index.checkpoints.pop(path, None)
+            index.incomplete.discard(path)
+            return
         listing.changed |= (path in index.incomplete) == bool(batch.saved_ns)
         if batch.saved_ns:
             self._update.saved |= index.checkpoints.get(path) != batch.saved_ns
@@ -346,10 +359,11 @@ class Snapshotter:
         gone = {each for each in checkpoints if not removed.isdisjoint(with_parents(each))}
         newest = max(checkpoints, key=lambda each: (checkpoints[each], each not in gone), default=None)
         self._missed = {newest: self._missed.get(newest, now)} if newest in gone else {}
+        self._was_cleared = bool(self._missed) and (self._was_cleared or self._clears(paths))
         kept = ""
         if newest is not None and newest in gone:
             is_saving = any(path in self._update.units or path.endswith(FILE_ENDINGS) for path in self._update.pending)
-            wait = INCOMPLETE_SECONDS if len(gone) == len(checkpoints) else ROTATION_SECONDS
+            wait = INCOMPLETE_SECONDS if len(gone) == len(checkpoints) and not self._was_cleared else ROTATION_SECONDS
             wait = 0 if self.capture.settings.urgent and wait == ROTATION_SECONDS else wait
             if is_saving or now < self._missed[newest] + wait:
                 kept = newest
@@ -361,6 +375,15 @@ class Snapshotter:
             elif path != kept:
                 paths += [joined(path, name) for name in listing.folders[path]]
         self.links_out = set(filter(self._is_listed, self.links_out))
+
+    def _clears(self, removed: list[str]) -> bool:
+        """Whether these removals look like a user who starts over, and not like a trainer that makes space."""
+        listing = self.listing
+        saved = sum(map(listing.files_in, filter(self._is_listed, listing.index.checkpoints)))
+        others = sum(map(listing.files_in, removed)) - saved
+        return (self._is_replaced and others > 0) or (
+            others >= CLEARED_FILES_MIN and 2 * others > listing.files - saved
+        )
 
     def rescans(self) -> dict[str, bool]:
         """Return the directories that must be scanned again even if no event mentions them."""

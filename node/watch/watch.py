@@ -27,7 +27,7 @@ from node.watch.checkpoints import step_of
 from node.watch.history import Summary, owners_text, shortened, snapshot_id, snapshots_of, stream_of
 from node.watch.parts import MODE, Parts
 from node.watch.registry import Registration
-from node.watch.snapshotter import Snapshotter, Update, with_parents
+from node.watch.snapshotter import NO_FILES, Snapshotter, Update, with_parents
 from protocol.chunks import digest_of
 from protocol.effects import Report
 from protocol.errors import NO_REASON, Code, Reason, SporeError, reason_of
@@ -171,7 +171,11 @@ class Watch:
             events = list(self._events.wait(0))
             if not events:
                 return batch > 0
+            linked = self._snapshotter.capture.linked
             for path, is_folder in events:
+                linked.pop(path, None)
+                if not path:  # events were lost
+                    linked.clear()
                 self._hints.setdefault(path.rpartition("/")[0], False)
                 if is_folder:
                     self._hints[path] = True
@@ -220,7 +224,8 @@ class Watch:
     def _schedule(self, update: Update, was_full: bool, interval_seconds: float) -> None:
         now, snapshotter, path = time.monotonic(), self._snapshotter, self.registration.path
         self.trouble = update.trouble
-        self.pending = update.pending | ({"": update.trouble} if update.trouble else {})
+        self.pending = {path: why for path, why in update.pending.items() if why is not NO_FILES}
+        self.pending |= {"": update.trouble} if update.trouble else {}
         if any(why.code in (Code.FILE_IN_USE, Code.FILE_CHANGING) for why in self.pending.values()):
             self.written_at = time.time()
         polls = [max(1.0, snapshotter.capture.settings.live_seconds)] if snapshotter.capture.live else []

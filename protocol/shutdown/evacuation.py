@@ -62,6 +62,7 @@ class Evacuation:
         self._take_ms = TAKE_MS_MAX
         self._began: tuple[int, int] = (0, 0)  # all artifacts and bytes that were at risk during the evacuation
         self._saved: dict[NodeId, tuple[int, int]] = {}  # artifacts and bytes acknowledged by each peer
+        self._counted: set[tuple[NodeId, str]] = set()  # the streams in `_saved` by peer, and in `_began` under ""
         self._order: list[tuple[int, int, int, RecordKey]] = []  # a heap: safety, priority, size
         self._queued: dict[RecordKey, int] = {}  # each key's current safety; other heap entries are stale
         self._late: list[tuple[int, RecordKey]] = []  # a heap by size of the artifacts that do not fit the time left
@@ -80,7 +81,8 @@ class Evacuation:
         self.active = True
         self.flights.begin(self.ctx.now_ms)
         own = [pending for pending in self.backlog.own_open() if not pending.withheld]
-        self._began = (count_artifacts(p.record for p in own), sum(pending.record.size for pending in own))
+        self._counted = set()
+        self._began = (self._count("", (p.record for p in own)), sum(pending.record.size for pending in own))
         self._tell_records(own)
         self.outbound.hold()
         self._adopt()
@@ -100,8 +102,14 @@ class Evacuation:
     def enqueue(self, pending: PendingReplication) -> None:
         """Add a pending replication that was opened during the evacuation."""
         if self.active and pending.own:
-            self._began = (self._began[0] + 1, self._began[1] + pending.record.size)
+            self._began = (self._began[0] + self._count("", [pending.record]), self._began[1] + pending.record.size)
             self._enqueue(pending)
+
+    def _count(self, peer: NodeId, records: Iterable[Record]) -> int:
+        """Return how many artifacts these records add to a total, in which a stream counts once."""
+        names, before = [record.name for record in records], len(self._counted)
+        self._counted.update((peer, called(name)) for name in names if is_composite(name))
+        return len(self._counted) - before + sum(not is_composite(name) for name in names)
 
     def on_more_copies(self, pending: PendingReplication) -> None:
         """Requeue an artifact that gained a receipt and is still at risk."""
@@ -164,9 +172,10 @@ class Evacuation:
         if offer is None or offer.asked:
             return
         got = {holding.digest for holding in receipt.holdings}
-        sizes = [record.size for record in offer.records if record.digest in got]
+        records = [record for record in offer.records if record.digest in got]
+        sizes = [record.size for record in records]
         count, size = self._saved.get(peer, (0, 0))
-        self._saved[peer] = (count + len(sizes), size + sum(sizes))
+        self._saved[peer] = (count + self._count(peer, records), size + sum(sizes))
         self.flights.on_receipt(receipt.transfer, sum(sizes), self.ctx.now_ms)
 
     def _update_flights(self) -> None:

@@ -8,6 +8,7 @@ import shutil
 import sqlite3
 import subprocess
 import sys
+import tempfile
 from contextlib import closing
 from pathlib import Path
 from typing import Any
@@ -228,3 +229,31 @@ def test_a_user_neither_watches_nor_restores_the_private_files_of_another(tmp_pa
         fleet.spore("a", "put", str(write(tmp_path / "other", "other")))
         digest = fleet.rows("a", "ls", glob="file/*")[0]["digest"]
         assert asked_by(owner, fleet, "part", **wanted, digest=digest)["code"] == Code.UNAVAILABLE
+
+
+def test_a_directory_on_another_file_system_is_rewritten_recreated_and_taken_back(tmp_path: Path) -> None:
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as other, running(copy_max="1MB") as fleet:
+        here, there = write(tmp_path / "run/table/old.parquet").parents[1], Path(other, "run")
+        large = write(here / "array.npy", os.urandom(LARGE))
+        fleet.ask("a", "watch", path=str(here))
+        snapshot(fleet, "a")
+        fleet.until(lambda: large.stat().st_nlink == 1, "a deletes its hard link", GENEROUS_SECONDS)
+        before = large.stat()
+        os.utime(write(large, os.urandom(LARGE)), ns=(before.st_atime_ns, before.st_mtime_ns))
+        restored(fleet, "b", there, snapshot(fleet, "a"))
+        assert contents(there) == contents(here)
+        fleet.ask("a", "unwatch", name="run")
+
+        fleet.ask("b", "watch", path=str(there))
+        (there / "epoch_2").mkdir()  # named like a checkpoint, but nothing in it can be lost
+        assert snapshot(fleet, "b")["pending"] == []
+        shutil.rmtree(there)
+        write(there / "table/new.parquet")
+        write(there / "array.npy/now-a-directory")
+        newest = snapshot(fleet, "b")
+
+        # As `spore run` does on its first machine: files that were deleted meanwhile go, and new local ones stay.
+        write(here / "notes/today.txt")
+        result = restored(fleet, "a", here, newest, keep_newer=True)
+        assert (sorted(result.set_aside), result.kept) == (["array.npy", "table/old.parquet"], ["notes"])
+        assert contents(here, "notes") == contents(there)

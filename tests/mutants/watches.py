@@ -35,8 +35,8 @@ WATCH_MUTANTS: tuple[Mutant, ...] = (
         LOSING,
         "overwrites a local file that differs from the snapshot",
         "node/workflows/restore/publication.py",
-        '            _move(f"{self._root}/{path}", f"{self.directory}/{path}")\n',
-        "",
+        '                _move(f"{self._root}/{path}", f"{self.directory}/{path}")\n',
+        "                pass\n",
         f"{RESTORES} local_data_is_set_aside",
     ),
     Mutant(
@@ -62,6 +62,22 @@ WATCH_MUTANTS: tuple[Mutant, ...] = (
         "    if problem := path_problem(path):\n",
         '    if problem := "":\n',
         f"{RESTORES} hostile",
+    ),
+    Mutant(
+        LOSING,
+        "takes a checkpoint that it cannot read for a torn one, which a preempted run may leave out",
+        "node/watch/checkpoints.py",
+        "    if lacks.endswith(UNREADABLE):\n",
+        "    if False:\n",
+        "tests/node/watch/test_real_directories.py -k unreadable",
+    ),
+    Mutant(
+        LOSING,
+        "misses a write that keeps a file's size and time",
+        "node/watch/capture.py",
+        "status.st_nlink < linked.st_nlink",
+        "True",
+        "tests/node/watch/test_real_directories.py -k keeps_its_size",
     ),
     Mutant(
         FILLING,

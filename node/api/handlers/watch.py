@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from dataclasses import dataclass
-from itertools import islice
 from typing import TYPE_CHECKING
 
 from node.agent.agent import Agent
@@ -86,6 +85,7 @@ class WatchHandler:
             "bytes": summary.size,
             "checkpoint": summary.checkpoint,
             "step": summary.step if summary.step >= 0 else None,
+            "save": summary.save,
             "partial": bool(summary.partial),
             "keep_last": summary.keep_last or KEEP_LAST,
             "copies": view.remote_copies(index) if index else 0,
@@ -125,7 +125,9 @@ class WatchHandler:
             path: each for path, each in behind.items() if each.code not in _ABOUT_ONE_FILE or each is watch.trouble
         }
         why = _first_reason(stalled) or why
-        pending = [{"path": path, "why": each} for path, each in islice(behind.items(), PENDING_MAX)]
+        # `spore run` excuses incomplete checkpoints, so they must not displace the other paths.
+        ranked = sorted(behind.items(), key=lambda item: item[1].code is Code.CHECKPOINT_INCOMPLETE)
+        pending = [{"path": path, "why": each} for path, each in ranked[:PENDING_MAX]]
         facts = {"name": watch.registration.name, **self._described(index), "excluded": watch.excluded}
         return facts | {"durable": not why, "why": why, "pending": pending}
 
@@ -167,7 +169,9 @@ class WatchHandler:
         index = self._readable(name, snapshot, user)
         record = self._part_of(stream_of(name), index, digest) if digest else index
         own = [str(self.agent.directory.absolute()), str(self.agent.store.root)]
-        facts = {"size": record.size} | ({} if digest else {"agent_directories": own})
+        facts: JsonObject = {"size": record.size}
+        if not digest:
+            facts |= {"agent_directories": own, "superseded_directories": self.agent.watches.superseded(name, index)}
         return facts, _blocks(await open_copy(self.agent, record), record.size)
 
     def _readable(self, name: str, snapshot: str, user: int) -> Record:

@@ -86,7 +86,7 @@ def _print_risk(facts: dict[str, Any]) -> None:
         print(f"         if this node died now you would lose {loss(risk, facts['survival'])}")
     if facts.get("unprotected", {}).get("files"):
         left = facts["unprotected"]
-        print(f"not safe {counted(left['files'], 'file')} in the root, {in_bytes(left['bytes'])}  (see `spore risk`)")
+        print(f"not safe {counted(left['files'], 'file')}, {in_bytes(left['bytes'])}  (see `spore risk`)")
     if facts.get("ephemeral") and facts.get("ephemeral_by"):
         print(f"spot     {plain(facts['ephemeral_by'])}")
     for coming in facts.get("notices", {}).get("coming", ()):

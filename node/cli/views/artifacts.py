@@ -17,7 +17,7 @@ def print_unprotected(facts: dict[str, Any]) -> None:
             print("the scan of the root is incomplete: there may be unprotected files")
         return
     least = "" if facts["complete"] else "at least "
-    print(f"not protected: {least}{counted(facts['files'], 'file')} in the root, {in_bytes(facts['bytes'])}")
+    print(f"not protected: {least}{counted(facts['files'], 'file')}, {in_bytes(facts['bytes'])}")
     shown = groups[:LISTED_MAX]
     cells = [(_where(group), f"{group['files']:,}", in_bytes(group["bytes"]), _why(group)) for group in shown]
     print_table(["where", "files", "size", "why"], cells, right=["files", "size"])

@@ -6,6 +6,7 @@ The comparison descends only into real directories, so no symlink in the destina
 from __future__ import annotations
 
 import os
+import re
 import stat
 from collections.abc import Collection
 from dataclasses import dataclass, field
@@ -19,6 +20,8 @@ from storage.errors import FileChangingError
 from storage.portable.sqlite_files import SIDECARS
 from storage.snapshots.entries import NAME_BYTES_MAX, Entry, decode
 from storage.snapshots.listing import Listing, joined
+
+_NUMBERED = re.compile(r"(.*?(?:checkpoint|ckpt|step|iter|iteration|epoch)s?[-_=]?)(\d{1,18})[^/]*")
 
 
 @dataclass(slots=True)
@@ -55,15 +58,22 @@ class Planner:
     """Plans the restore of a listing into `root`. `own` has the agent's directories, relative to `root`.
 
     With `keep_newer`, local files stay unless the snapshot has a later version. `checkpoints` are then the local ones:
-    a whole checkpoint stays or is replaced as a unit, and a torn one is always replaced.
+    a whole checkpoint stays or is replaced as a unit, and a torn one is always replaced. If the run has moved on
+    since it wrote this directory, `stale_ns` is the snapshot's time: older files that it lacks were deleted elsewhere.
     """
 
     def __init__(
-        self, root: str, listing: Listing, own: Collection[str], keep_newer: bool, checkpoints: Collection[Found]
+        self,
+        root: str,
+        listing: Listing,
+        own: Collection[str],
+        keep_newer: bool,
+        checkpoints: Collection[Found],
+        stale_ns: int,
     ) -> None:
         self._root, self._listing, self._own, self._keep_newer = root, listing, own, keep_newer
         self._checkpoints = {found.path: found for found in checkpoints}
-        self._plan = Plan()
+        self._stale_ns, self._plan = stale_ns, Plan()
 
     def plan(self) -> Plan:
         """Raises OSError."""
@@ -84,8 +94,16 @@ class Planner:
         return self._plan
 
     def _is_newer_checkpoint(self, found: Found) -> bool:
-        """Whether a local checkpoint is whole and was saved after those that the snapshot has in its place."""
+        """Whether a local checkpoint is whole and was saved after those that the snapshot has in its place.
+
+        `cp` and `scp` give an old checkpoint a new time, so one with a lower number than the last save is not newer.
+        """
         known = self._listing.index.checkpoints
+        if ours := _NUMBERED.fullmatch(found.path):
+            alike = (match for match in map(_NUMBERED.fullmatch, known) if match and match[1] == ours[1])
+            last = max(alike, key=lambda match: (known[match[0]], int(match[2])), default=ours)
+            if int(ours[2]) < int(last[2]):
+                return False
         return found.whole and found.saved_ns > known.get(found.path, max(known.values(), default=0))
 
     def _compare(self, folder: str, fd: int, scope: Scope, may_keep: bool) -> list[str]:
@@ -130,12 +148,20 @@ class Planner:
         if stat.S_ISDIR(status.st_mode) and entry is not None and entry.type == "d":
             return False  # its contents decide
         if entry is None:
-            return True
+            return not self._stale_ns or _has_changed_since(f"{self._root}/{path}", self._stale_ns)
         return max(each.st_mtime_ns for each in (status, *logs)) > entry.mtime_ns
 
     def _create(self, entry: Entry) -> None:
         self._plan.moves.append(entry.path)
         self._plan.staged += [entry, *self._listing.below(entry.path)]
+
+
+def _has_changed_since(path: str, time_ns: int) -> bool:
+    """Whether a file, or anything in a directory, was written or moved there after a time."""
+    status = os.lstat(path)
+    tree = os.walk(path) if stat.S_ISDIR(status.st_mode) else ()
+    inside = (os.lstat(f"{folder}/{name}") for folder, folders, files in tree for name in (*folders, *files))
+    return status.st_ctime_ns > time_ns or any(each.st_ctime_ns > time_ns for each in inside)
 
 
 def _has_attributes(entry: Entry, status: os.stat_result) -> bool:

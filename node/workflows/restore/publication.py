@@ -8,8 +8,8 @@ import shutil
 import stat
 import tempfile
 import time
-from collections.abc import Iterable
-from contextlib import suppress
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from node.host.atomic_files import fsync_folder
@@ -35,8 +35,23 @@ class Aside:
                 top = private_folder(self._root, ASIDE)
                 self.directory = tempfile.mkdtemp(prefix=time.strftime("%Y%m%d-%H%M%S-"), dir=top)
             os.makedirs(os.path.dirname(f"{self.directory}/{path}"), exist_ok=True)
-            _move(f"{self._root}/{path}", f"{self.directory}/{path}")
+            with _writable(f"{self._root}/{path}", f"{self.directory}/{path}"):
+                _move(f"{self._root}/{path}", f"{self.directory}/{path}")
             self.paths.append(path)
+
+
+@contextmanager
+def _writable(source: str, target: str) -> Iterator[None]:
+    """Let a read-only directory be moved, which rewrites its `..` entry (rename(2))."""
+    mode = os.lstat(source).st_mode
+    if not stat.S_ISDIR(mode) or os.access(source, os.W_OK):
+        yield
+        return
+    os.chmod(source, stat.S_IMODE(mode) | stat.S_IWUSR)
+    try:
+        yield
+    finally:
+        os.chmod(source if os.path.lexists(source) else target, stat.S_IMODE(mode))
 
 
 def private_folder(root: str, name: str) -> str:

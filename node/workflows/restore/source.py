@@ -23,13 +23,16 @@ class Source:
     name: str
     snapshot: str
     agent_directories: list[str] = field(default_factory=list)  # known after `listing`
+    superseded_directories: list[str] = field(default_factory=list)  # likewise; the stream has moved on from them
 
     def blocks(self, part: Part | None) -> Generator[bytes, None, None]:
         """Yield the content of a part, or of the index."""
         with Client(self.directory) as client:
             digest = part.digest.hex() if part else ""
             client.send("part", {"name": self.name, "snapshot": self.snapshot, "digest": digest})
-            self.agent_directories += client.receive()["answer"].get("agent_directories", ())
+            facts = client.receive()["answer"]
+            self.agent_directories += facts.get("agent_directories", ())
+            self.superseded_directories += facts.get("superseded_directories", ())
             while (line := client.receive()).get("more"):
                 yield client.read_block(line["bytes"])
 

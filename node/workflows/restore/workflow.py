@@ -176,7 +176,9 @@ class _Job:
         unfinished = rename_unfinished(listing)
         own = {os.path.relpath(os.path.realpath(each), self.root) for each in source.agent_directories}
         checkpoints = checkpoints_in(Path(self.root)) if self.keep_newer else []
-        plan = Planner(self.root, listing, own, self.keep_newer, checkpoints).plan()
+        is_stale = self.root in source.superseded_directories and not row["partial"]
+        stale_ns = int(row["time"] * 1e9) if is_stale else 0
+        plan = Planner(self.root, listing, own, self.keep_newer, checkpoints, stale_ns).plan()
         torn = [found.path for found in checkpoints if found.path and not found.whole]
         plan.aside += [*self._extra(plan), *(path for path in torn if listing.get(path) is None)]
         fetched_bytes = Staging(f"{work}/tree", source, listing.index).fill(plan.staged)

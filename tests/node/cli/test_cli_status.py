@@ -108,7 +108,7 @@ def test_risk_lists_unprotected_files_after_artifacts_at_risk(agent: Agent) -> N
     agent.api.unprotected_groups = [group("data", files=30_000), group("models", files=3, **opened)]
     assert spore("risk").stdout == told_alone + "\n".join(
         [
-            "not protected: 30,003 files in the root, 4.0 KiB",
+            "not protected: 30,003 files, 4.0 KiB",
             "where                           files     size  why",
             "data/                          30,000  2.0 KiB  no kind takes it",
             "models/x.bin and 2 more there       3  2.0 KiB  is open for writing, since 12-01 09:05:00",
@@ -123,7 +123,7 @@ def test_risk_warns_while_the_scan_is_incomplete(agent: Agent) -> None:
     agent.api.looked_at_all = False
     assert "there may be unprotected files" in spore("risk").stdout
     agent.api.unprotected_groups = [group("data")]
-    assert "not protected: at least 1 file in the root" in spore("risk").stdout
+    assert "not protected: at least 1 file, " in spore("risk").stdout
 
 
 def test_risk_shows_the_largest_unprotected_directories_and_json_has_all(agent: Agent) -> None:
@@ -148,7 +148,7 @@ def test_risk_works_with_an_agent_that_lacks_the_unprotected_request(agent: Agen
 
 def test_status_shows_the_total_of_unprotected_files(agent: Agent) -> None:
     shown = told(agent, unprotected={"files": 2, "bytes": 2048, "complete": True})
-    assert "not safe 2 files in the root, 2.0 KiB  (see `spore risk`)" in shown
+    assert "not safe 2 files, 2.0 KiB  (see `spore risk`)" in shown
     assert "not safe" not in told(agent, unprotected={"files": 0, "bytes": 0, "complete": True})
 
 

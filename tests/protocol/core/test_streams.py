@@ -6,6 +6,7 @@ from random import Random
 import pytest
 
 from protocol import effects as f
+from protocol import events as e
 from protocol import messages as m
 from protocol.composites import Numbers, Position, Retirement, index_name, part_name, position_of, retirement_name
 from protocol.gossip.capabilities import STREAMS, folders_name
@@ -261,3 +262,14 @@ def test_a_member_lacks_a_feature_until_it_declares_it_and_again_after_a_downgra
     assert any(
         folders_name("beta") in [r.name for r in told.rows.records] for _, told in sent(alpha.effects, m.RowsMessage)
     )
+
+
+def test_the_final_flush_reports_a_stream_as_one_artifact():
+    alpha = Writing()
+    records = [alpha.add(1), alpha.add(2)]
+    alpha.bench.done(e.Notice(alpha.bench.now_ms + 60_000, "preempted"))
+    records += [alpha.add(3), alpha.commit(101, 1, 2, 3)]
+    evacuation = alpha.bench.core.shutdown.evacuation
+    alpha.replicate(*records)
+    report = evacuation.farewell()
+    assert (report.artifacts, {saved.artifacts for saved in report.saved}) == (1, {1})

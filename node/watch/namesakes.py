@@ -1,0 +1,68 @@
+"""Recognizes directories that are named like a framework's checkpoints, but that other programs wrote.
+
+The framework's rules would call them incomplete forever, so a run would leave them out and start again without them.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from contextlib import suppress
+from itertools import islice
+
+from node.ingest.checkpoints.frameworks import Checkpoint
+
+SIBLINGS_MAX = 100  # directories listed to learn which program writes them; one program writes them all alike
+
+_MEDIA = (".png", ".jpg", ".jpeg", ".gif", ".webp", ".svg", ".pdf", ".html", ".mp4", ".wav", ".mp3", ".flac")
+_TEXT = (".json", ".jsonl", ".csv", ".tsv", ".txt", ".log", ".md", ".yaml", ".yml", ".parquet")
+_RESULT = re.compile(r"result|metric|eval|score|pred|sample|rollout|generations|report")
+_STATE = re.compile(r"state|model|weight|param|checkpoint|ckpt|config")
+
+# The files of the Hugging Face Trainer (transformers/trainer.py, _save_checkpoint) and of Accelerate, which diffusers
+# uses with the Trainer's names. `save_pretrained` writes the first ones too, but never the later ones.
+_TRAINER_NAME = re.compile(r"checkpoint-\d+")
+_WEIGHTS = re.compile(r".*\.(?:safetensors|bin)")
+_FIRST = re.compile(rf"{_WEIGHTS.pattern}|.*config.*\.json|README\.md|modules\.json|\.tmp.*")
+_LATER = re.compile(
+    r"training_args\.bin|trainer_state\.json|rng_state(?:_\d+)?\.pth|random_states_\d+\.pkl|global_step\d+"
+    r"|pytorch_model_fsdp.*"
+)
+_OTHER_WEIGHTS = re.compile(r"(?!(?:optimizer|scheduler|scaler)\.pt$).*\.(?:pt|pth|ckpt)")
+
+
+def has_only_results(checkpoint: Checkpoint) -> bool:
+    """Whether a directory such as `samples/step_500` has images or scores, and no file that may be a model's state."""
+    names = [name.lower() for files in checkpoint.folders.values() for name in files]
+    texts = [name for name in names if not name.endswith(_MEDIA)]
+    if any(not name.endswith(_TEXT) or (_STATE.search(name) and not _RESULT.search(name)) for name in texts):
+        return False
+    return len(texts) < len(names) or any(map(_RESULT.search, texts))
+
+
+def is_foreign(checkpoint: Checkpoint) -> bool:
+    """Whether a directory `checkpoint-N` is certainly not a save of the Trainer that was cut off.
+
+    A single directory from `save_pretrained` looks like such a save. Two do not, because the Trainer finishes one
+    before it begins the next.
+    """
+    if not _TRAINER_NAME.fullmatch(checkpoint.path.name) or not checkpoint.folders:
+        return False
+    everywhere, beside = {name for files in checkpoint.folders.values() for name in files}, _beside(checkpoint)
+    if any(map(_LATER.fullmatch, checkpoint.names | beside)):
+        return False
+    if any(map(_OTHER_WEIGHTS.fullmatch, checkpoint.names)) or not any(map(_FIRST.fullmatch, everywhere)):
+        return True
+    weights = set(filter(_WEIGHTS.fullmatch, beside))
+    return bool(weights) and weights <= checkpoint.names
+
+
+def _beside(checkpoint: Checkpoint) -> set[str]:
+    """Return the names in the other `checkpoint-N` directories of the same parent."""
+    names: set[str] = set()
+    with suppress(OSError), os.scandir(checkpoint.path.parent) as entries:
+        others = (each for each in entries if _TRAINER_NAME.fullmatch(each.name) and each.name != checkpoint.path.name)
+        for other in islice(others, SIBLINGS_MAX):
+            with suppress(OSError):
+                names.update(os.listdir(other))
+    return names

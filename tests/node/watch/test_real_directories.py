@@ -1,0 +1,172 @@
+"""Tests snapshots and restores of directories that mislead: by their names, their times or their permissions."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import tempfile
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from node.watch import content
+from node.watch.checkpoints import checkpoints_in
+from node.workflows.restore import set_aside_torn
+from node.workflows.run.resume import newest_checkpoint
+from protocol.errors import Code
+from storage.snapshots.packs import PACKED_BYTES_MAX
+from tests.support.snapshots import Watched
+from tests.support.trees import contents, safetensors, save_checkpoint, write
+
+USER = 54_321
+
+
+@pytest.fixture
+def watched(tmp_path: Path) -> Watched:
+    return Watched(tmp_path)
+
+
+@contextmanager
+def without_privileges() -> Iterator[Path]:
+    """Yield a directory, as a user to whom permissions apply."""
+    is_root = os.geteuid() == 0
+    base = Path(tempfile.mkdtemp())
+    try:
+        if is_root:
+            os.chown(base, USER, USER)
+            os.setresuid(USER, USER, 0)
+        yield base
+    finally:
+        if is_root:
+            os.setresuid(0, 0, 0)
+        shutil.rmtree(base, ignore_errors=True)
+
+
+def test_a_large_file_that_keeps_its_size_and_time_is_read_again(watched: Watched, tmp_path: Path) -> None:
+    path = write(watched.top / "array.npy", os.urandom(PACKED_BYTES_MAX + 1))
+    before = path.stat()
+    watched.snapshot()
+    os.utime(write(path, os.urandom(before.st_size)), ns=(before.st_atime_ns, before.st_mtime_ns))
+    watched.snapshot()
+    watched.restore(tmp_path / "back")
+    assert contents(tmp_path / "back") == contents(watched.top)
+
+
+def test_the_agents_own_hard_link_costs_no_second_read(watched: Watched, monkeypatch: pytest.MonkeyPatch) -> None:
+    path = write(watched.top / "array.npy", os.urandom(PACKED_BYTES_MAX + 1))
+    watched.snapshot()
+    link = watched.store.root / watched.added[0].source.place.path
+    assert link.samefile(path)
+    monkeypatch.setattr(content, "has_content", lambda *_: pytest.fail("the file was read again"))
+    watched.snapshot()
+    link.unlink()
+    assert not watched.snapshot().pending
+    assert len(watched.indexes) == 1
+
+
+@pytest.mark.parametrize(
+    ("steps", "names"),
+    [
+        ((100,), ("model.pt", "optimizer.pt", "config.json")),
+        ((100,), ("state.pkl",)),
+        ((100, 200), ("adapter_config.json", "adapter_model.safetensors")),
+    ],
+)
+def test_a_script_may_use_the_trainers_names(watched: Watched, steps: tuple[int, ...], names: tuple[str, ...]) -> None:
+    for step in steps:
+        for name in names:
+            write(watched.top / f"checkpoint-{step}" / name, safetensors(b"weights"))
+    assert not watched.snapshot().pending
+    assert set_aside_torn(watched.top) == []
+    assert newest_checkpoint(watched.top).step == steps[-1]
+    write(watched.top / "checkpoint-300" / names[-1].replace("json", "pt").replace("pkl", "pt"), b"")
+    assert set_aside_torn(watched.top) == ["checkpoint-300"]
+
+
+@pytest.mark.parametrize(
+    "name", ["config.json", "README.md", "model.safetensors", "unet/config.json", "rng_state_1.pth"]
+)
+def test_the_trainers_first_save_is_still_torn(tmp_path: Path, name: str) -> None:
+    write(tmp_path / "checkpoint-5" / name, safetensors(b"weights"))
+    assert set_aside_torn(tmp_path) == ["checkpoint-5"]
+
+
+def test_samples_and_scores_are_protected_but_are_no_saves(watched: Watched) -> None:
+    save_checkpoint(watched.top, 5)
+    watched.snapshot()
+    results = {"samples/step_7/0.png", "eval/checkpoint-5/results.json", "eval/global_step5/predictions.jsonl"}
+    for path in results:
+        write(watched.top / path)
+    update = watched.snapshot()
+    assert (update.pending, update.saved, list(watched.listing.index.checkpoints)) == ({}, False, ["checkpoint-5"])
+    assert results <= watched.paths()
+    assert [found.path for found in checkpoints_in(watched.top)] == ["checkpoint-5"]
+
+
+def test_torn_files_that_were_set_aside_do_not_tear_the_directory(watched: Watched) -> None:
+    """Accelerate saves into the run's directory itself."""
+    write(watched.top / "model.safetensors", safetensors(b"weights"))
+    write(watched.top / "random_states_0.pkl")
+    watched.snapshot()
+    write(watched.top / "model.safetensors", "cut")
+    assert watched.restore(watched.top, keep_newer=True).set_aside == ["model.safetensors"]
+    assert newest_checkpoint(watched.top) is not None
+    write(watched.top / "model.safetensors", safetensors(b"better weights"))
+    assert watched.snapshot().saved
+
+
+def test_a_fresh_copy_of_an_old_checkpoint_is_not_the_newest(watched: Watched, tmp_path: Path) -> None:
+    back = tmp_path / "back"
+    for step in (400, 500):
+        for path in save_checkpoint(watched.top, step).iterdir():
+            os.utime(path, (time.time() - 10_000 + step,) * 2)
+    watched.snapshot()
+    save_checkpoint(back, 100)
+    shutil.copytree(watched.top / "checkpoint-400", back / "checkpoint-400", copy_function=shutil.copy)
+    assert watched.restore(back, keep_newer=True).set_aside == ["checkpoint-100"]
+    assert newest_checkpoint(back).step == 500
+
+
+@pytest.mark.parametrize(
+    ("files", "is_replaced", "stays"), [(0, True, True), (2, False, True), (1, True, False), (5, False, False)]
+)
+def test_starting_over_drops_the_old_checkpoint(
+    watched: Watched, tmp_path: Path, files: int, is_replaced: bool, stays: bool
+) -> None:
+    save_checkpoint(watched.top, 5)
+    for number in range(files):
+        write(watched.top / f"old-{number}")
+    watched.snapshot()
+    if is_replaced:
+        watched.top.rename(tmp_path / "before")
+    for path in list(watched.top.glob("*")):
+        path.rename(tmp_path / path.name)
+    write(watched.top / "train.log")
+    watched.snapshot()
+    assert bool(watched.listing.index.checkpoints) == stays
+
+
+def test_an_unreadable_checkpoint_is_not_taken_for_a_torn_one() -> None:
+    """`spore run` excuses a torn checkpoint when it exits with 75."""
+    with without_privileges() as base:
+        watched = Watched(base)
+        (save_checkpoint(watched.top, 5) / "model.safetensors").chmod(0)
+        write(watched.top / "last.pt").chmod(0)
+        codes = {path: why.code for path, why in watched.snapshot().pending.items()}
+        assert codes == dict.fromkeys(("checkpoint-5", "last.pt"), Code.PERMISSION_DENIED)
+        assert set_aside_torn(watched.top) == []
+
+
+def test_a_read_only_directory_is_set_aside() -> None:
+    with without_privileges() as base:
+        watched = Watched(base)
+        write(watched.top / "data/new").parent.chmod(0o555)
+        watched.snapshot()
+        write(base / "back/data/old").parent.chmod(0o555)
+        write(base / "back/frozen/old").parent.chmod(0o555)
+        result = watched.restore(base / "back")
+        assert contents(base / "back") == contents(watched.top)
+        assert Path(result.aside, "frozen").stat().st_mode & 0o777 == 0o555
