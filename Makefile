@@ -43,11 +43,13 @@ $(DEV): pyproject.toml requirements-dev.txt | $(BIN)/pip
 	@$(INSTALL) '.[dev]'
 	@touch $(RUNTIME) $@
 
-$(SYSTEM): tests/setup/system.sh $(DEV)
+$(SYSTEM): tests/setup/system.sh tests/setup/stores.sh $(DEV)
 	@PYTHON=$(PYTHON) sh tests/setup/system.sh
 	@echo "installing Ansible, moto, Azurite, JAX, Orbax and wandb into $(VENV)"
 	@$(INSTALL) '.[dev,system-test]'
 	@sh tests/setup/azurite.sh $(VENV)
+	@echo "installing Ceph, Garage, SeaweedFS and rclone into $(VENV)"
+	@sh tests/setup/stores.sh $(VENV)/stores
 	@touch $@
 
 $(TRAINERS): tests/setup/trainers.sh | $(SYSTEM)

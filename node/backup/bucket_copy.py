@@ -2,19 +2,21 @@
 
 The key named after an artifact holds its newest uploaded version. That key is overwritten only by a conditional write,
 and only after the old object was copied to a versioned key. So with any number of writers, an older version never
-replaces a newer one and no version is lost.
+replaces a newer one and no version is lost. If the old object cannot be copied, it stays, and the new version is stored
+under `.spore/newer/`.
 """
 
 from __future__ import annotations
 
 import json
-import secrets
 from contextlib import suppress
 
 from node.backup.objects import Keys, has_record, metadata_of, record_in, version_in, version_of
 from node.backup.ssh_index import note, noted
+from node.backup.store_limits import require_metadata, require_readable
 from node.objectstore.bucket import Bucket
-from node.objectstore.copies import copy
+from node.objectstore.copies import copy, preserve
+from node.objectstore.features import Features, check_access, probe
 from node.objectstore.uploads import WHOLE_BYTES_MAX, upload
 from node.objectstore.values import BucketError, Info, InMemory, ObjectConflictError, ObjectMissingError, Source
 from protocol.names import is_composite, is_folder
@@ -25,6 +27,7 @@ RACES_MAX = 5  # consecutive races lost to other writers of a key; then the call
 STREAMS = 4  # per large version: enough for a fast link, and a crash loses only 32 MiB
 README = b"""Written by spore. Every object beside this folder is the newest version of its name; a folder is a tar.
 versions/ has the older ones, and may be emptied. `spore adopt` with the address of the folder above brings all back.
+newer/ has versions that could not replace the object under their name. Do not delete them.
 streams/ has the snapshots of watched directories and live databases. Do not delete single objects there.
 """
 
@@ -38,15 +41,19 @@ class BucketCopy:
     def __init__(self, bucket: Bucket) -> None:
         self.bucket = bucket
         self.keys = Keys(bucket.location.prefix.rstrip("/"))
+        self._features: Features | None = None
 
-    def probe(self) -> bool:
-        """Raise unless the bucket is readable and writable. Return False if it ignores write conditions."""
+    def probe(self) -> Features:
+        """Raise unless the bucket can hold a backup. The first successful call also tests the store's features."""
+        require_readable(self.bucket.location)
         self.bucket.stat(f"{self.keys.readme}.absent")  # S3 denies this without the list permission
-        there = self.bucket.stat(self.keys.readme)
-        with suppress(ObjectConflictError):
-            self.bucket.put(self.keys.readme, README, metadata={"probe": secrets.token_hex(4)})
-            return there is None
-        return True
+        if self._features is None:
+            features = probe(self.bucket, self.keys.readme, README)
+            require_metadata(self.bucket.location, features)
+            self._features = features
+        else:
+            check_access(self.bucket, self.keys.readme, README)
+        return self._features
 
     def find(self, record: Record, path: str, is_newest: bool) -> str | None:
         """Return the URL of this version, or of a later one with the same content, or None if there is neither."""
@@ -54,11 +61,15 @@ class BucketCopy:
         if record.state is not State.LIVE:
             return self._url(self.bucket.stat(self.keys.removed(newest, record)), record)
         there = self.bucket.stat(newest)
-        if (url := self._url(there, record)) or (is_newest and _may_overwrite(there, record)):
+        if (url := self._url(there, record)) or (is_newest and there is None):
             return url
+        newer = self.keys.newer(newest, version_of(record))
+        if is_newest and _may_overwrite(there, record):
+            return self._url(self.bucket.stat(newer), record)
         if is_newest and there is not None and _is_like(there, record):
             return self.bucket.named(there.key)
-        return self._url(self.bucket.stat(self.keys.kept(newest, version_of(record))), record)
+        kept = self.keys.kept(newest, version_of(record))
+        return self._url(self.bucket.stat(kept), record) or self._url(self.bucket.stat(newer), record)
 
     def put(self, record: Record, path: str, is_newest: bool, source: Source) -> str:
         """Upload a version. Return its URL once the bucket has verified the bytes and a lookup finds the version."""
@@ -69,11 +80,22 @@ class BucketCopy:
         if is_folder(record.name) and record.state is State.LIVE:
             self._create(self.keys.listing(newest, record), _listing(source))
         for _ in range(RACES_MAX):
-            with suppress(ObjectConflictError, ObjectMissingError):
-                self._write(record, newest, is_newest, source)
+            before, problem = self.bucket.stat(newest), None
+            try:
+                self._write(record, newest, before, is_newest, source)
+            except (ObjectConflictError, ObjectMissingError) as error:
+                problem = error
             if url := self.find(record, path, is_newest):
                 return url
-        why = "another writer keeps changing it, or the store cannot copy the existing object"
+            after = self.bucket.stat(newest)
+            is_raced = after != before and (
+                problem or (after and version_in(after.metadata) not in (None, version_of(record)))
+            )
+            if not is_raced:
+                raise problem or BucketError(
+                    f"{self.bucket.named(newest)} was written, but the store does not report it"
+                )
+        why = "another writer keeps changing it"
         raise BucketError(f"{self.bucket.named(newest)} cannot be written: {why}")
 
     def has_since(self, record: Record, path: str) -> bool:
@@ -90,30 +112,27 @@ class BucketCopy:
         found = self.bucket.get(self.keys.record(version))
         return noted(found[1].decode(errors="replace")) if found else None
 
-    def _write(self, record: Record, newest: str, is_newest: bool, source: Source) -> None:
+    def _write(self, record: Record, newest: str, there: Info | None, is_newest: bool, source: Source) -> None:
         if record.state is not State.LIVE:
             self._upload(self.keys.removed(newest, record), record, InMemory(b""))
             return
-        there = self.bucket.stat(newest)
         if self._url(there, record):
             return
         if not (is_newest and _may_overwrite(there, record)):
             self._upload(self.keys.kept(newest, version_of(record)), record, source)
             return
-        if there is not None:
-            self._keep(there)
-        if self.bucket.location.scheme == "gs" and source.size > WHOLE_BYTES_MAX:
+        if there is not None and not self._keep(there):
+            self._upload(self.keys.newer(newest, version_of(record)), record, source)
+        elif self.bucket.location.scheme == "gs" and source.size > WHOLE_BYTES_MAX:
             self._by_temp_file(newest, record, source, there)
         else:
             self._upload(newest, record, source, there)
 
-    def _keep(self, there: Info) -> None:
-        """Copy an object to a key under `versions/`, so that overwriting the original loses nothing."""
+    def _keep(self, there: Info) -> bool:
+        """Copy an object to `versions/`, so that overwriting it loses nothing. Return False if that is impossible."""
         version = version_in(there.metadata)
         key = self.keys.kept(there.key, version) if version else self.keys.found(there.key, there.etag)
-        kept = self.bucket.stat(key)
-        if kept is None or kept.size != there.size:  # an interrupted copy may have left an empty object
-            copy(self.bucket, there, key, kept)
+        return preserve(self.bucket, there, key)
 
     def _by_temp_file(self, key: str, record: Record, source: Source, replaces: Info | None) -> None:
         """Upload to a temp key and copy it: GCS supports conditions on copies, but not on multipart uploads."""

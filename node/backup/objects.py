@@ -13,6 +13,7 @@ from hashlib import blake2b
 from typing import NamedTuple
 
 from node.backup.ssh_index import DIGEST_CHARACTERS, note, noted
+from node.objectstore.locations import NEWER
 from protocol.clock import written_ms
 from protocol.names import is_folder
 from protocol.placement.backup import mark_of
@@ -86,6 +87,11 @@ class Keys:
         """Return the key of a version that is not the newest."""
         moment = time.gmtime(min(written_ms(version.hlc) // 1000, _YEAR_9999_SECONDS))
         return f"{self._versions(newest)}/{time.strftime('%Y%m%dT%H%M%SZ', moment)}-{version.origin}-{version.mark}"
+
+    def newer(self, newest: str, version: Version) -> str:
+        """Return the key of a version that cannot replace an older object. No lifecycle rule should expire it."""
+        name = self.kept(newest, version).rpartition("/")[2]
+        return f"{self.prefix}{OURS}/{NEWER}/{newest.removeprefix(self.prefix)}/{name}"
 
     def found(self, newest: str, etag: str) -> str:
         """Return the key under which an object that another program wrote is saved before spore overwrites it."""

@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING, TypeVar
 from node.backup.bucket_copy import BucketCopy
 from node.backup.contents import with_content
 from node.backup.streams.targets import BucketTarget
-from node.objectstore.locations import read_location
+from node.objectstore.configured import location_in
+from node.objectstore.features import Features
 from node.objectstore.opening import open_bucket
 from node.objectstore.values import BucketUnusableError, InMemory, RequestControl
 from protocol.fleet import ExternalStorage
@@ -57,8 +58,8 @@ class BucketIo:
         assert self._copy is not None
         return BucketTarget(self._copy.bucket)
 
-    async def probe(self) -> bool:
-        """Check access to the bucket. Return False if it ignores conditional writes."""
+    async def probe(self) -> Features:
+        """Check access to the bucket, and return the store's features."""
         return await self.run((await self.open()).probe)
 
     async def find(self, record: Record, path: str, is_newest: bool) -> str | None:
@@ -80,9 +81,8 @@ class BucketIo:
     # The methods below run in threads.
 
     def _open(self) -> BucketCopy:
-        storage = self._storage
         try:
-            location = read_location(storage.url, storage.endpoint, storage.region, storage.profile)
+            location = location_in(self._storage)
         except ValueError as error:
             raise BucketUnusableError(str(error)) from None
         return BucketCopy(open_bucket(location, self.control, self._context.env))

@@ -17,6 +17,7 @@ from node.backup.backlog import QUEUED, Backlog, Item, QueueKey
 from node.backup.contents import NoBytesError
 from node.backup.objects import is_aside
 from node.backup.sending import BucketIo
+from node.backup.store_limits import displaced, weaknesses
 from node.backup.streams.live import BucketStreams
 from node.backup.uploaders import PUBLISH_SECONDS, UploaderSet
 from node.backup.verified_cache import LAST, VerifiedCache
@@ -43,6 +44,7 @@ WORKERS: dict[QueueKey, int] = {(False, False): 8, (False, True): 2, (True, Fals
 TICK_SECONDS = 1.0
 SOON_SECONDS = 0.2  # between checks of a version that a user waits for, and before the first check of a new one
 PAUSE_SECONDS_MAX, AWAITED_PAUSE_SECONDS_MAX = 300.0, 2.0  # backoff caps
+REJECTED_SECONDS, REJECTED_LARGE_SECONDS_MAX = 2.0, 3600.0  # backoff after a rejection, since each try sends the data
 PROBE_SECONDS_MAX = 30.0  # backoff cap for an unreachable bucket
 FAILURES_MAX = 5  # for a version that no node can deliver; the next manifest scan retries it
 SCAN_SECONDS, SCAN_SECONDS_MIN = 3600.0, 60.0  # usual and minimum interval of manifest scans
@@ -315,6 +317,8 @@ class Uploads:
         finally:
             del self._in_flight[item.path]
         self.count(1, record.size)
+        for report in displaced(called(record.name), url):
+            self.context.report(report)
         if is_newest and is_aside(url) and self.is_newest(record):
             text = f"{called(record.name)} was uploaded to {url}, because the bucket already has a newer version"
             self.context.report(Report("warning", "external_older", text))
@@ -335,6 +339,9 @@ class Uploads:
             return None
         if item.failures == FAILURES_MAX and not isinstance(problem, BucketUnavailableError | BucketUnusableError):
             self.context.report(Report("error", "external_failed", f"{name} is not in {url}: {problem}"))
+        if isinstance(problem, BucketError) and not (self.trouble or isinstance(problem, BucketDeniedError)):
+            cap_seconds = REJECTED_LARGE_SECONDS_MAX if item.is_large else PAUSE_SECONDS_MAX
+            return backoff(REJECTED_SECONDS, cap_seconds, item.failures)
         given_up = isinstance(problem, NoBytesError) and item.failures >= FAILURES_MAX and not item.waiters
         return None if given_up else self._pause(item, item.failures + 1)
 
@@ -363,10 +370,10 @@ class Uploads:
         pause_seconds, warned = TICK_SECONDS, False
         while True:
             try:
-                if not await self.sending.probe() and not warned:
-                    text = "ignores conditions on writes: if two versions of a name arrive at once, one may be lost"
-                    self.context.report(Report("warning", "external_unconditional", f"{self.storage.url} {text}"))
-                    warned = True
+                features = await self.sending.probe()
+                for report in () if warned else weaknesses(self.storage.url, features):
+                    self.context.report(report)
+                warned = True
                 self._mark_usable()
                 pause_seconds = TICK_SECONDS
             except BucketError as error:

@@ -25,7 +25,7 @@ from urllib.parse import quote, unquote
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes, serialization
-from cryptography.hazmat.primitives.asymmetric import ec, padding, rsa
+from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from protocol.errors import Code, SporeError
@@ -358,17 +358,6 @@ def is_signed_by(certificate: bytes, content: bytes, signature: bytes) -> bool:
     except (ValueError, InvalidSignature, UnsupportedAlgorithm):
         return False
     return True
-
-
-def sign_rs256(key_pem: bytes, content: bytes) -> bytes:
-    """Sign with RS256, for Google service accounts. Raises ValueError if the key is not an RSA key."""
-    try:
-        key = serialization.load_pem_private_key(key_pem, None)
-    except TypeError as error:  # the key is encrypted
-        raise ValueError(error) from None
-    if not isinstance(key, rsa.RSAPrivateKey):
-        raise ValueError("the PEM data contains no RSA key")
-    return key.sign(content, padding.PKCS1v15(), hashes.SHA256())
 
 
 def _key_pem(key: ec.EllipticCurvePrivateKey) -> bytes:

@@ -205,7 +205,11 @@ class PutHandler:
         core = self.agent.core
         core.ctx.catalog.expect([record.name for record in known], [record.digest for record in known])
         verdicts = [core.adoption.judge(record, left_ms) for record in known]
-        return [{"standing": str(verdict.standing), "why": verdict.why} for verdict in verdicts]
+        newest = [next(iter(core.ctx.versions(record.name)), record) for record in known]
+        pairs = zip(known, newest, strict=True)
+        newer = [new.origin if new.order > old.order and new.digest != old.digest else "" for old, new in pairs]
+        rows = zip(verdicts, newer, strict=True)
+        return [{"standing": str(verdict.standing), "why": verdict.why, "newer": origin} for verdict, origin in rows]
 
 
 async def apply_back_pressure(agent: Agent, timeout_seconds: float) -> None:

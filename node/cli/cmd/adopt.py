@@ -40,6 +40,9 @@ def adopt(left: Path | str, root: Path | None, directory: Path, as_json: bool) -
         print_json(delivery.rows)
     else:
         _print_summary(delivery, complete=not errors)
+    if stale := [row for row in delivery.rows if row["newer"] and not row["why"]]:
+        more = f", and so may {len(stale) - 1:,} more" * (len(stale) > 1)
+        click.echo(plain(f"warning: {stale[0]['name']} may be outdated{more}: {stale[0]['newer']}"), err=True)
     failed = [plain(f"{row['name']}: {row['why']}") for row in delivery.rows if row["why"]]
     if failed:
         errors.append(f"{counted(len(failed), 'artifact')} not adopted: {failed[0]}")

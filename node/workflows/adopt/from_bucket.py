@@ -20,6 +20,7 @@ from node.ipc.errors import EXIT_USAGE, CommandError
 from node.objectstore.configured import location_of
 from node.objectstore.opening import open_bucket
 from node.objectstore.values import BucketError, BucketUnavailableError, BucketUnusableError, Info, RequestControl
+from node.workflows.adopt.newer import interrupted_uploads
 from node.workflows.adopt.streams import adopt_streams, folders_in
 from node.workflows.adopt.submit import Attempt, Delivery, StreamedContent, UnreadableSourceError
 from node.workflows.progress import Position, ProgressLine
@@ -80,6 +81,7 @@ class _Restoration:
         self._newest = {name: pair for name, pair in self._newest.items() if pair[0].hlc > snapshots.get(name, -1)}
         records = [record for _, (record, _) in sorted(self._newest.items()) if record.state is State.LIVE]
         delivery.gone += len(self._newest) - len(records)
+        delivery.newer |= interrupted_uploads(self._copy.bucket, self._newest.values())
         for first in range(0, len(records), PAGE):
             missing = delivery.missing(records[first : first + PAGE])
             small = [record for record in missing if record.size <= SMALL_BYTES]

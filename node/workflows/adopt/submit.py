@@ -59,6 +59,7 @@ class Delivery:
     there: int = 0  # stored on live nodes
     gone: int = 0  # deleted or superseded
     foreign: int = 0  # bucket objects that no agent wrote
+    newer: dict[str, str] = field(default_factory=dict)  # by name: what is known of a version that the source lacks
 
     def submit_missing(
         self, records: Iterable[Record], contents: Callable[[Record], Iterator[Content]], left_ms: int = 0
@@ -78,6 +79,8 @@ class Delivery:
                 self.gone += verdict["standing"] == "gone"
                 if verdict["standing"] == "missing":
                     missing.append(record)
+                    if origin := verdict.get("newer"):
+                        self.newer[record.name] = f"{origin} wrote a newer version"
                 elif verdict["standing"] == "refused":
                     self.add_row(record, why=Reason(row_code(verdict, Code.INVALID_REQUEST), verdict["why"]))
         return missing
@@ -119,7 +122,7 @@ class Delivery:
 
     def add_row(self, record: Record, copies: int = 0, why: Reason = NO_REASON) -> None:
         facts = {"name": called(record.name), "origin": record.origin, "size": record.size}
-        self.rows.append({**facts, "copies": copies, "why": why})
+        self.rows.append({**facts, "copies": copies, "why": why, "newer": self.newer.get(record.name, "")})
 
 
 def _pages(records: Iterable[Record]) -> Iterator[list[Record]]:

@@ -22,7 +22,7 @@ from node.config import ConfigError, load_fleet
 from node.host.atomic_files import make_node_folder, replace_file
 from node.ipc.errors import CommandError
 from node.ipc.runs import RUNNING
-from node.objectstore.locations import Location
+from node.objectstore.locations import Location, settings_of
 from node.objectstore.opening import open_bucket
 from node.objectstore.values import BucketError, Info, ObjectConflictError
 from node.pki.identity import IdentityError, init_identity
@@ -49,8 +49,7 @@ def private_node(data: Path, location: Location, run: str) -> Path:
             return directory
         # Each machine's records need an origin of their own.
         node = next(iter(load_fleet(directory).hosts)) if has_identity(directory) else f"run-{secrets.token_hex(4)}"
-        settings = {"endpoint": location.endpoint, "region": location.region, "profile": location.profile}
-        storage = {"url": str(location), "schedule": "live", **{key: text for key, text in settings.items() if text}}
+        storage = {"url": str(location), "schedule": "live", **settings_of(location)}
         routing = {"allowed_external_storage": [storage], "bandwidth_limit": "none", **DISK_LIMITS}
         with socket.create_server(("127.0.0.1", 0)) as probe:  # an agent must listen, although it has no peer
             hosts = {node: {"listen": f"127.0.0.1:{probe.getsockname()[1]}", "issuer": True}}

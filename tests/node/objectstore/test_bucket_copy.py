@@ -14,7 +14,7 @@ from node.backup.contents import CheckedBytes
 from node.backup.objects import Keys, metadata_of, record_in, version_in, version_of
 from node.backup.verified_cache import FILE, LAST, VerifiedCache
 from node.objectstore.uploads import WHOLE_BYTES_MAX
-from node.objectstore.values import BucketError, InMemory
+from node.objectstore.values import InMemory
 from protocol.chunks import CHUNK_BYTES, Hasher, digest_of
 from protocol.values import NO_DIGEST, Record, RecordKey, State
 from storage.blobstore.blobs import InlineBlob
@@ -95,9 +95,8 @@ def test_an_object_is_not_replaced_unless_it_was_copied_first(place: Place) -> N
     place.put(b"1", 1)
     said_so = Reply(200, {"x-ms-copy-status": "success"})
     place.store.gate.fail(9, said_so, lambda asked: any(name.endswith("copy-source") for name in asked.headers))
-    with pytest.raises(BucketError):
-        place.put(b"2", 2)
-    assert place.holds(b"1")
+    place.put(b"2", 2)
+    assert place.holds(b"2", b"1")
 
 
 def test_records_of_any_length_are_restored_and_a_delete_removes_no_object(place: Place) -> None:
@@ -116,10 +115,10 @@ def test_a_store_that_ignores_conditions_is_detected(place: Place) -> None:
     def heedless(asked: Asked, store: Callable[[], Reply]) -> Reply:
         return Reply(200) if asked.method == "PUT" else store()
 
-    assert place.copy.probe()
-    assert place.copy.probe()
+    assert place.copy.probe().conditions
+    assert BucketCopy(place.copy.bucket).probe().conditions
     place.store.gate.rule = heedless
-    assert not place.copy.probe()
+    assert not BucketCopy(place.copy.bucket).probe().conditions
 
 
 def test_keys_and_metadata_fit_every_name() -> None:
