@@ -17,6 +17,7 @@ from protocol.composites import (
     Position,
     Retirement,
     needs_of,
+    position_of,
     retirement_name,
 )
 from protocol.events import Declare
@@ -92,10 +93,22 @@ def retire_foreign(
     staying = {n: index for n, index in indexes.items() if n > continued or index.key in kept}
     below = continued + 1
     if _idle_ms(view, epoch) > GRACE_MS and not _may_resume(view, epoch, continued):
-        staying = {n: index for n, index in staying.items() if n <= continued or view.is_recoverable(index)}
+        last = _last_in_use(view, stream, epoch)
+        staying = {n: i for n, i in staying.items() if n <= continued or view.is_recoverable(i, n <= last)}
         below = max(epoch.records) + 1
     sources = (number for number, record in epoch.records.items() if record.digest in spared)
     return _conditional(stream, epoch, below, needed_by(staying, sources), ended=epoch.origin == view.ctx.node)
+
+
+def _last_in_use(view: StreamView, stream: str, epoch: Epoch) -> int:
+    """Return the number of the epoch's index from which the newest available snapshot descends, or else its last one.
+
+    No node knows what another node's backup has, but a stream that has gone on without the later indexes needs none.
+    """
+    newest = next(filter(view.is_available, view.snapshots(stream)), None)
+    epochs, last = view.epochs(stream), max(epoch.records)
+    current = epochs.get(position_of(newest.name).epoch) if newest else None
+    return ancestors(epochs, current.after).get(epoch.name, last) if current else last
 
 
 def _may_resume(view: StreamView, epoch: Epoch, continued: int) -> bool:

@@ -119,11 +119,11 @@ class StreamView:
         holders = (held.node for held in self.backlog.copies_of(digest) if self.members.counts(held.node, held.store))
         return self.backlog.has_bytes(digest) or any(map(self.members.is_alive, holders))
 
-    def is_recoverable(self, index: Record) -> bool:
+    def is_recoverable(self, index: Record, from_backups: bool = True) -> bool:
         """Whether a snapshot could be assembled if every persistent node came back, or a backup may have it."""
         records, fleet = self.whole(index), self.ctx.fleet
         routings = (self.ctx.routing, fleet.routing, *map(fleet.routing_for, fleet.hosts))
-        has_backups = any(routing.allowed_external_storage for routing in routings)
+        has_backups = from_backups and any(routing.allowed_external_storage for routing in routings)
         return records is not None and (has_backups or all(map(self._may_return, records)))
 
     def _may_return(self, record: Record) -> bool:

@@ -29,7 +29,7 @@ def _signal_name(_context: click.Context, _option: click.Parameter, text: str) -
 @click.option(
     "--dir", "outputs", metavar="DIR", required=True, type=UserPath(file_okay=False), help="Where the command saves."
 )
-@click.option("--keep-last", metavar="N", type=click.IntRange(1, 1000), help="Keep N earlier saves (default: 3).")
+@click.option("--keep-last", metavar="N", type=click.IntRange(1, 1000), help="Keep the last N saves (default: 3).")
 @click.option("--to", metavar="URL", help="Keep the run in this bucket instead of a cluster.")
 @click.option(
     "--notice-signal",

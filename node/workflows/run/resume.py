@@ -14,6 +14,7 @@ from node.ipc.errors import CommandError
 from node.watch.checkpoints import Found, checkpoints_in
 from node.workflows.restore import restore, set_aside_torn
 from protocol.errors import Code
+from storage.snapshots.entries import PUBLISHING
 
 ASK_SECONDS = 3.0  # per request, so that the user soon learns why the start is delayed
 RETRY_SECONDS = 0.5
@@ -88,6 +89,8 @@ class Resumption:
         return bool(self._snapshots())
 
     def _has(self, checkpoint: str) -> bool:
+        if (self.folder / PUBLISHING).exists():  # an interrupted restore left only a part of the directory
+            return False
         return any(found.whole and found.path == checkpoint for found in checkpoints_in(self.folder))
 
     def _snapshots(self) -> list[dict[str, Any]]:
@@ -110,7 +113,7 @@ class Resumption:
             return "the nodes that hold its newest snapshot do not deliver it; see `spore peers`"
         if len(absent) > 1 or (absent and not resumable):  # one absent node cannot have all copies of durable data
             return f"{_listed(absent)} may hold its newest snapshot; start them"
-        if not resumable and len({row["checkpoint"] for row in skipped} - {""}) > 1:
+        if not resumable and len({row["save"] for row in skipped if row["checkpoint"]}) > 1:
             return "every copy of its checkpoints is on a node that is gone; recover one with `spore adopt`"
         return ""
 

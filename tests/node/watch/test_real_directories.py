@@ -15,7 +15,7 @@ import pytest
 from node.watch import content
 from node.watch.checkpoints import checkpoints_in
 from node.workflows.restore import set_aside_torn
-from node.workflows.run.resume import newest_checkpoint
+from node.workflows.run.resume import Resumption, newest_checkpoint
 from protocol.errors import Code
 from storage.snapshots.packs import PACKED_BYTES_MAX
 from tests.support.snapshots import Watched
@@ -158,6 +158,17 @@ def test_an_unreadable_checkpoint_is_not_taken_for_a_torn_one() -> None:
         codes = {path: why.code for path, why in watched.snapshot().pending.items()}
         assert codes == dict.fromkeys(("checkpoint-5", "last.pt"), Code.PERMISSION_DENIED)
         assert set_aside_torn(watched.top) == []
+
+
+def test_a_run_starts_neither_without_saves_of_one_name_nor_in_half_a_restore(tmp_path: Path) -> None:
+    resumption = Resumption(tmp_path, "run", tmp_path, 0, False, print)
+    rows = [{"snapshot": str(save), "save": save, "checkpoint": "last.ckpt", "available": False} for save in (2, 1)]
+    assert "spore adopt" in resumption._doubt(rows, "", [])
+    assert not resumption._doubt(rows[1:], "", [])  # the first save died with its machine
+    write(tmp_path / "last.ckpt")
+    assert resumption._has("last.ckpt")
+    write(tmp_path / ".spore-restore/publishing")
+    assert not resumption._has("last.ckpt")
 
 
 def test_a_read_only_directory_is_set_aside() -> None:

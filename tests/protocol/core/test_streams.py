@@ -9,10 +9,11 @@ from protocol import effects as f
 from protocol import events as e
 from protocol import messages as m
 from protocol.composites import Numbers, Position, Retirement, index_name, part_name, position_of, retirement_name
+from protocol.fleet import ExternalStorage, Routing
 from protocol.gossip.capabilities import STREAMS, folders_name
 from protocol.streams import pruning
 from protocol.streams.writer import EpochWriter, MissingPartsError
-from tests.support.cores import NOW, Bench, digest, holding, offered_to, only, private, record, refusal, sent
+from tests.support.cores import NOW, Bench, digest, fleet, holding, offered_to, only, private, record, refusal, sent
 
 STREAM = "watch/run7"
 THEIRS = "00000000000000be"
@@ -240,6 +241,20 @@ def test_unreferenced_parts_of_a_lost_ephemeral_writer_are_retired_after_the_gra
     bench.tick(pruning.GRACE_MS + 1_000)
     alpha.apply(pruning.collect_abandoned(alpha.view, STREAM))
     assert alpha.contents() == [1, 101]
+
+
+def test_a_backup_keeps_an_incomplete_snapshot_only_until_the_stream_has_gone_on():
+    routing = Routing(allowed_external_storage=(ExternalStorage("s3://bucket", "", "live"),))
+    bench = Bench(of=fleet(routing=routing)).boot().connect("gamma", "delta")
+    records = [replace(r, origin="spot-1") for r in (their_index(1, 101, "0"), their_index(3, 102, "0 2"))]
+    records += [replace(their_part(number, content), origin="spot-1") for number, content in ((0, 1), (2, 2))]
+    bench.told("gamma", *records, *(holding(node, n) for node in ("gamma", "delta") for n in (1, 101, 102)))
+    alpha = Writing(bench, records[0])
+    bench.tick(pruning.GRACE_MS + 1_000)
+    assert pruning.collect_abandoned(alpha.view, STREAM) == []
+    alpha.commit(103, 1)
+    alpha.apply(pruning.collect_abandoned(alpha.view, STREAM, alpha.writer.epoch))
+    assert [index.size - 1_000 for index in alpha.view.snapshots(STREAM)] == [103, 101]
 
 
 def test_after_a_deletion_the_writer_starts_a_new_epoch():
