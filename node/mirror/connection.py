@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shlex
 import socket
 import subprocess
@@ -27,7 +28,9 @@ Pace = Callable[[int], int]
 # ssh uses the first value of a repeated option (ssh_config(5)), so the user's options precede these.
 SSH_OPTIONS = ("-T", "-oBatchMode=yes", "-oConnectTimeout=10", "-oServerAliveInterval=10", "-oClearAllForwardings=yes")
 END_SECONDS = 2.0  # how long ssh may take to exit after its input is closed
-NOT_FOUND = 127  # a shell's exit status for an unknown command
+NOT_STARTED = (126, 127)  # a shell's exit statuses for a command that is not executable, or unknown
+REMOTE_COMMAND_SINCE = (7, 6)  # older releases of OpenSSH reject the option
+VERSION_SECONDS_MAX = 10  # `ssh -V` answers at once
 # One line without quotes, so that every login shell passes it on unchanged.
 _BOOT = "import os,zlib;b=bytearray();[b.extend(os.read(0,{0}-len(b))) for i in range({0}) if len(b)<{0}];exec(zlib.decompress(b))"  # noqa: E501
 _LOADER = """import json, sys
@@ -39,7 +42,9 @@ for name, source in json.loads({!r}):
 module.main()"""
 
 
+@cache
 def this_login() -> str:
+    """Return USER@HOST. It is cached, so that a running mirror keeps its name when the host name changes."""
     return f"{user_name(os.geteuid())}@{socket.gethostname().partition('.')[0]}"
 
 
@@ -83,7 +88,8 @@ def _program() -> bytes:
 def _over_ssh(address: Address, pace: Pace) -> Iterator[Channel]:
     near, far = socket.socketpair()
     with near, far, TemporaryDirectory(prefix="spore-ssh-") as scratch, open(f"{scratch}/said", "w+b") as stderr:
-        command = [*_login(address, Path(scratch)), f"python3 -I -S -c {shlex.quote(_BOOT.format(len(_program())))}"]
+        boot = shlex.quote(_BOOT.format(len(_program())))
+        command = [*_login(address, Path(scratch)), f"{address.python} -I -S -c {boot}"]
         try:
             where = scratch if address.pinned else None
             process = subprocess.Popen(command, stdin=far.fileno(), stdout=far.fileno(), stderr=stderr, cwd=where)
@@ -102,18 +108,32 @@ def _over_ssh(address: Address, pace: Pace) -> Iterator[Channel]:
                 process.kill()
                 process.wait()
         except ChannelBrokenError:
-            if process.returncode == NOT_FOUND:
-                message = f"{address.host} has no python3; install Python 3.8 or later there"
-                raise MirrorError(message, Code.PROGRAM_FAILED) from None
+            if process.returncode in NOT_STARTED:
+                remedy = "name a Python 3.8 or later there with --remote-python, or install one"
+                raise MirrorError(f"{address.host} has no {address.python}; {remedy}", Code.PROGRAM_FAILED) from None
             stderr.seek(0)
             if process.returncode > 0 and (lines := stderr.read().decode(errors="replace").strip().splitlines()):
                 raise ChannelBrokenError(lines[-1][:400]) from None
             raise
 
 
+@cache
+def _without_remote_command(program: str) -> tuple[str, ...]:
+    """Return the option that overrides a configured `RemoteCommand`, with which ssh runs no other command."""
+    said = b""
+    if os.path.basename(program) == "ssh":
+        with suppress(OSError, subprocess.SubprocessError):
+            asked = [program, "-V"]
+            said = subprocess.run(
+                asked, input=b"", capture_output=True, check=False, timeout=VERSION_SECONDS_MAX
+            ).stderr
+    version = re.match(rb"OpenSSH_(\d+)\.(\d+)", said)
+    return () if version and (int(version[1]), int(version[2])) < REMOTE_COMMAND_SINCE else ("-oRemoteCommand=none",)
+
+
 def _login(address: Address, scratch: Path) -> list[str]:
     if address.pinned is None:
-        return [*address.ssh, *SSH_OPTIONS, "--", address.host]
+        return [*address.ssh, *SSH_OPTIONS, *_without_remote_command(address.ssh[0]), "--", address.host]
     from node.transports.ssh import ALIAS, CONFIG, configure
 
     configure(address.pinned, scratch)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import threading
 import time
 from collections.abc import Callable, Iterable
@@ -18,7 +19,7 @@ from node.mirror.endpoint.sender import Outcome, Sender, SyncOptions
 from node.mirror.endpoint.service import describe_source
 from node.mirror.endpoint.source_file import BEING_WRITTEN
 from node.mirror.endpoint.staging import DAMAGED
-from node.mirror.endpoint.tree import Tree
+from node.mirror.endpoint.tree import FOLDER, LINK_LEAVES, Tree
 from node.mirror.errors import MirrorError, mirror_reason, skip_reason
 from protocol.errors import NO_REASON, Code, Reason
 
@@ -29,6 +30,9 @@ CHECK_SECONDS = 1.0  # between checks that an idle connection is still open
 WRITTEN_TRIES = 3  # how often `once` retries a file that is being written
 NAMED_MAX = 100  # paths listed in a status
 PENDING_MAX = 200_000  # changed paths queued per destination; beyond that, the whole tree is offered
+PLACEHOLDERS = (".gitkeep", ".keep", ".gitignore", ".gitattributes")  # they keep an otherwise ignored directory in git
+PLACEHOLDERS_MAX = 100  # a tree with more entries is not checked, because a live mirror checks twice a second
+HARMLESS_LINK = "logs/debug-core.log"  # every wandb run has this link into the user's cache
 
 Connect = Callable[[Address], AbstractContextManager[Channel]]
 JsonObject = dict[str, Any]
@@ -55,6 +59,8 @@ class DestinationSync:
         self._sending = self._past_bytes = 0
         self._rate, self._changed_at = 0.0, 0.0
         self._began = 0.0, 0
+        self._claimed = False
+        self._warned: dict[str, str] = {}
 
     def offer(self, paths: Iterable[str], reconcile: bool = False, everything: bool = False) -> None:
         with self._changed:
@@ -105,13 +111,15 @@ class DestinationSync:
         try:
             shape = describe_source(self.tree, self._typed)
             request = {"do": "receive", "path": self.address.path, "who": this_login(), **shape}
+            if not self._claimed:  # identifies the source after a change of the host name
+                request["inode"] = os.stat(self.tree.root).st_ino
             with self._connect(self.address) as channel:
                 opened = channel.open(request | self._options._asdict())
                 self.path = opened["path"]
                 if is_within(self.path, self.tree.path) and owner_of(self.path) == opened["owner"]:
                     raise MirrorError(f"the destination {self.path} is the source itself, or is inside it")
                 # otherwise two mirrors would keep taking over from each other
-                self._options = self._options._replace(take_over=False)
+                self._options, self._claimed = self._options._replace(take_over=False), True
                 self.sender, self._everything, self.why = Sender(channel, self.tree, self._options), True, NO_REASON
                 self.state = "connecting"
                 self.scanned.wait()
@@ -164,6 +172,11 @@ class DestinationSync:
     def _rate_now(self) -> float:
         return (self._moved_bytes() - self._began[1]) / max(time.monotonic() - self._began[0], 0.001)
 
+    def new_warnings(self) -> dict[str, str]:
+        """Return the warnings that were added since the last call."""
+        before, self._warned = self._warned, self.tree.warnings()
+        return {path: text for path, text in self._warned.items() if path not in before}
+
     def facts(self, named_max: int | None = NAMED_MAX) -> JsonObject:
         left, state, why = {**self.tree.left, **self.outcome.left}, self.state, self.why
         if state == "equal" and (left or self._pending):
@@ -173,6 +186,9 @@ class DestinationSync:
             )
         elif state == "equal" and not self.tree.entries:
             state, why = "behind", Reason(Code.IGNORED, "the source is empty, or all its files are ignored")
+        elif state == "equal" and self._options.mirror and _has_only_placeholders(self.tree):
+            remedy = "pass --exclude '!*' to copy them"
+            state, why = "behind", Reason(Code.IGNORED, f"all files of the source are ignored; {remedy}")
         return {
             "source": self.tree.path,
             "host": self.address.host,
@@ -186,7 +202,26 @@ class DestinationSync:
             "bytes_per_second": round(self._rate_now() if state == "sending" else self._rate),
             "changed_at": self._changed_at or None,
             **listed(self.outcome._replace(left=left), named_max),
+            "warnings": warnings_of(self.tree.warnings(), named_max),
         }
+
+
+def _has_only_placeholders(tree: Tree) -> bool:
+    if not tree.ignored or len(tree.entries) > PLACEHOLDERS_MAX:
+        return False
+    sent = (path for path, entry in tree.entries.copy().items() if entry.kind != FOLDER)
+    return all(os.path.basename(path) in PLACEHOLDERS for path in sent) and any(
+        not os.path.basename(path).startswith(".") for path in tree.ignored.copy()
+    )
+
+
+def warnings_of(found: dict[str, str], named_max: int | None = None) -> list[JsonObject]:
+    """Format the paths that can make an exact copy useless for `--json`."""
+    named = ((path, text) for path, text in found.items() if not path.endswith(HARMLESS_LINK))
+    return [
+        {"path": path, "why": Reason(Code.FILE_MISSING if text == LINK_LEAVES else Code.IGNORED, text)}
+        for path, text in islice(named, named_max)
+    ]
 
 
 def listed(outcome: Outcome, named_max: int | None = None) -> JsonObject:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from node.mirror.endpoint.channel import ChannelBrokenError, EndpointError, reason
 from node.mirror.endpoint.commit import DATABASE_IN_USE
-from node.mirror.endpoint.receiver import CHANGED_THERE
+from node.mirror.endpoint.receiver import KEPT_THERE
 from node.mirror.endpoint.source_file import BEING_WRITTEN, BUSY
 from node.mirror.endpoint.staging import DAMAGED
 from protocol.errors import Code, Reason, SporeError, code_of
@@ -13,7 +13,7 @@ from protocol.errors import Code, Reason, SporeError, code_of
 _SKIP_CODES = {
     **dict.fromkeys((BEING_WRITTEN, DAMAGED), Code.FILE_CHANGING),
     **dict.fromkeys((BUSY, DATABASE_IN_USE), Code.FILE_IN_USE),
-    CHANGED_THERE: Code.CONFLICT,
+    **dict.fromkeys(KEPT_THERE, Code.CONFLICT),
 }
 
 

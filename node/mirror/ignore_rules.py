@@ -7,6 +7,7 @@ only to get its configuration and the files that it tracks despite a rule.
 from __future__ import annotations
 
 import os
+import re
 import stat
 import subprocess
 from collections.abc import Sequence
@@ -20,27 +21,50 @@ from node.mirror.gitignore import Patterns, lines_of
 EDITORS = (".*.sw[a-px]", ".#*")  # swap files of Vim and lock files of Emacs
 GIT_SECONDS_MAX = 60
 FILE_BYTES_MAX = 1 << 20  # per ignore file: 20,000 lines, each of which is tried on every name
+INHERITED = "an ignore rule from above the source excludes it; pass --exclude '!PATTERN' to copy it"
+_CLUTTER = Patterns((".*", "__pycache__", "*.py[co]", "*.egg-info", "*~"))  # no warning if these are ignored
+_NAMES_GIT = re.compile(r"(?:^!?|/)\.git(?:/| *$)")
+_ALL_CONTENTS = re.compile(r"(?!!)(?=.*[^*/ ]).+/\*\*?/? *")  # such as `data/*`, but not `/*`
+
+
+class IgnoreFile(NamedTuple):
+    cut: int  # the length of its directory's path, with the slash
+    lines: tuple[str, ...]
+    patterns: Patterns
 
 
 class Scope(NamedTuple):
     """The ignore rules in effect in one directory. Paths are absolute."""
 
-    files: tuple[tuple[int, Patterns], ...] = ()  # highest precedence first, with its directory's path length
+    files: tuple[IgnoreFile, ...] = ()  # highest precedence first
     tracked: frozenset[str] = frozenset()  # files tracked despite a rule, and their ancestors
     any_case: bool = False
     shut: bool = False  # the directory is ignored, and was entered only for its tracked files
     in_git: bool = False
+    for_git: tuple[IgnoreFile, ...] = ()  # only the lines that name `.git`; they reach into nested repositories
 
     def ignores(self, path: str, is_folder: bool) -> bool:
-        for cut, patterns in () if self.shut else self.files:
-            verdict = patterns.ignores(path[cut:], is_folder)
-            if verdict is not None:
-                return verdict
-        return self.shut
+        return self.shut or _ignoring(self.files, path, is_folder) is not None
 
     def adding(self, folder: str, file: str) -> Scope:
-        patterns = _compiled(_lines(file), self.any_case)
-        return self._replace(files=((len(folder.rstrip("/")) + 1, patterns), *self.files)) if patterns else self
+        cut, lines = len(folder.rstrip("/")) + 1, _lines(file)
+        for_git = tuple(filter(_NAMES_GIT.search, lines))
+        return self._replace(
+            files=self.parsed(cut, lines) + self.files, for_git=self.parsed(cut, for_git) + self.for_git
+        )
+
+    def parsed(self, cut: int, lines: tuple[str, ...]) -> tuple[IgnoreFile, ...]:
+        patterns = _compiled(lines, self.any_case)
+        return (IgnoreFile(cut, lines, patterns),) if patterns else ()
+
+
+def _ignoring(files: tuple[IgnoreFile, ...], path: str, is_folder: bool) -> IgnoreFile | None:
+    """Return the file that ignores a path, if there is one."""
+    for file in files:
+        verdict = file.patterns.ignores(path[file.cut :], is_folder)
+        if verdict is not None:
+            return file if verdict else None
+    return None
 
 
 class Rules:
@@ -63,7 +87,7 @@ class Rules:
         above, _, name = folder.rpartition("/")
         scope = self._scopes[above]
         if name == ".git" or scope.in_git:
-            self._scopes[folder] = Scope(in_git=True)
+            self._scopes[folder] = Scope(in_git=True, for_git=scope.for_git)
         else:
             self._scopes[folder] = scope if self._sky else _inside(scope, full)
 
@@ -79,7 +103,17 @@ class Rules:
         if stated is not None:
             return stated
         full = f"{self._root}/{path}"
-        return name != ".git" and scope.ignores(full, is_folder) and full not in scope.tracked
+        if name == ".git" or scope.in_git:
+            return _ignoring(scope.for_git, full, is_folder) is not None
+        return scope.ignores(full, is_folder) and full not in scope.tracked
+
+    def warning_of(self, path: str, status: os.stat_result) -> str:
+        """Return a warning if a path is ignored only by a rule from above the source, which the user may not expect."""
+        scope, is_folder = self._scopes.get(path.rpartition("/")[0], Scope()), stat.S_ISDIR(status.st_mode)
+        file = _ignoring(scope.files, f"{self._root}/{path}", is_folder)
+        if file is None or file.cut > len(self._root):
+            return ""
+        return "" if self._stated.ignores(path, is_folder) or _CLUTTER.ignores(path, is_folder) else INHERITED
 
     def concerns(self, path: str) -> str:
         """Return the path to rescan after `path` changed: the path itself, or the directory whose rules it affects."""
@@ -98,30 +132,46 @@ def is_rule(name: str) -> bool:
 
 
 def _from_above(folder: str) -> Scope:
-    """Load the rules of a repository that encloses the source. Drop them if they ignore the source itself."""
+    """Load the rules of a repository that encloses the source.
+
+    The user has named the source. So all rules are dropped if they ignore the source itself, and so is a line such as
+    `data/*` that ignores all of its contents.
+    """
     chain = [folder, *map(str, Path(folder).parents)]
     top = next((at for at, each in enumerate(chain) if os.path.lexists(f"{each}/.git")), 0)
     scope = Scope()
     for each in chain[top::-1]:
         scope = _inside(scope, each)
-    return _inside(Scope(), folder) if scope.shut else scope
+    if scope.shut:
+        return _inside(Scope(), folder)
+    files: list[IgnoreFile] = []
+    for file in scope.files:
+        inside = folder[file.cut :]  # empty for the source's own files
+        lines = (line for line in file.lines if not (inside and _ignores_all_in(inside, line, scope.any_case)))
+        files += scope.parsed(file.cut, tuple(lines))
+    return scope._replace(files=tuple(files))
+
+
+def _ignores_all_in(folder: str, line: str, any_case: bool) -> bool:
+    return bool(_ALL_CONTENTS.fullmatch(line) and _compiled((line,), any_case).ignores(f"{folder}/name", True))
 
 
 def _inside(scope: Scope, folder: str) -> Scope:
     if os.path.lexists(f"{folder}/.git"):
-        scope = _repository(folder)
+        scope = _repository(folder, scope.for_git)
     elif scope.ignores(folder, True):
         return scope._replace(shut=True)
     file = f"{folder}/.gitignore"
     return scope if os.path.islink(file) else scope.adding(folder, file)  # gitignore(5), "Notes"
 
 
-def _repository(top: str) -> Scope:
+def _repository(top: str, for_git: tuple[IgnoreFile, ...]) -> Scope:
     text = _git(top, "config", "-z", "--get-regexp", r"^core\.(excludesfile|ignorecase)$").split("\0")
     settings = dict(line.partition("\n")[::2] for line in text)
     usual = f"{os.environ.get('XDG_CONFIG_HOME') or '~/.config'}/git/ignore"
     own = ".git" if os.path.isdir(f"{top}/.git") else _git(top, "rev-parse", "--git-common-dir").rstrip("\n") or ".git"
     scope = Scope((), _tracked(top), settings.get("core.ignorecase", "no").lower() in ("", "true", "yes", "on", "1"))
+    scope = scope._replace(for_git=for_git)
     for file in (os.path.expanduser(settings.get("core.excludesfile", usual)), joined(own, "info/exclude")):
         scope = scope.adding(top, os.path.join(top, file))
     return scope

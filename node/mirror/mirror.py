@@ -57,11 +57,13 @@ class Source:
 
     def __init__(self, typed: str, plan: Plan) -> None:
         self.typed, self._plan = typed, plan
-        self.addresses = [read_address(text, tuple(plan.ssh)) for text in plan.pairs[typed]]
+        self.addresses = [read_address(text, tuple(plan.ssh), plan.python) for text in plan.pairs[typed]]
         real = os.path.realpath(typed)
         self._rules = Rules(real, plan.excludes)
         self.tree = Tree(real) if os.path.isfile(real) else Tree(real, self._rules.skips)
-        self.tree.entering = self._enter
+        self.tree.entering, self.tree.warning_of = self._enter, self._rules.warning_of
+        if plan.follow_links:
+            self.tree.following = lambda target: None
         self.destinations: dict[Address, DestinationSync] = {}
         self.scanned = threading.Event()
         self.trouble = NO_REASON

@@ -12,7 +12,7 @@ from node.ingest.unprotected import Group
 from node.mirror.endpoint.access import STATE
 from node.mirror.endpoint.commit import FOUND
 from node.mirror.endpoint.destination import beside
-from node.mirror.endpoint.folder import Folder, descend
+from node.mirror.endpoint.folder import Folder, descend, is_git_index
 from node.mirror.endpoint.generations import EARLIER, identity
 from node.mirror.endpoint.index import SyncIndex
 from protocol.errors import Code, Reason
@@ -20,7 +20,6 @@ from protocol.errors import Code, Reason
 WHY = Reason(
     Code.NO_MATCHING_KIND, "no mirror sent it; move it under the root, or fetch it and pass --ignore 'workspace/*'"
 )
-REGENERATED = ("/__pycache__", "/.git/index")
 
 WasSent = Callable[[str, os.stat_result], bool]
 
@@ -43,7 +42,7 @@ def _unsent(workspace: str, but: Collection[str], until_seconds: float) -> Itera
         if time.monotonic() > until_seconds:
             raise TimeoutError
         path, sent_checks = waiting.pop()
-        if path in but or path.endswith(REGENERATED):
+        if path in but or path.endswith("/__pycache__") or is_git_index(path):
             continue
         try:
             status = os.lstat(path)

@@ -6,7 +6,7 @@ import os
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from node.mirror.addresses import unescaped
+from node.mirror.addresses import PYTHON, unescaped
 from node.mirror.errors import MirrorError
 from protocol.errors import Code
 
@@ -25,6 +25,8 @@ class Plan(NamedTuple):
     bytes_per_second: int | None = None
     ssh: Sequence[str] = ("ssh",)
     background: bool = False
+    python: str = PYTHON
+    follow_links: bool = False
 
 
 def local_path(typed: str) -> str:

@@ -149,11 +149,20 @@ def _size_of(path: Path) -> int:
 class Selection(Tree):
     """The files that `spore send` copies from one directory. With `series`, only the newest numbered versions."""
 
-    def __init__(self, load: SendGroup, names: set[str], series: re.Pattern[str] | None, depth_max: int) -> None:
+    def __init__(
+        self,
+        load: SendGroup,
+        names: set[str],
+        series: re.Pattern[str] | None,
+        depth_max: int,
+        follow_links: bool = False,
+    ) -> None:
         super().__init__(str(load.folder), self._skips_path, names)
         self._load, self._series, self._depth_max = load, series, depth_max or math.inf
         self._superseded: set[str] = set()
         self.entering = self._enter
+        if follow_links:
+            self.following = lambda target: None
 
     def _enter(self, folder: str) -> None:
         if self._series and folder:

@@ -1,6 +1,7 @@
 """Builds mirror plans from other tools' files: a SkyPilot task, and the rsync settings of OSMO.
 
 SkyPilot: docs/source/examples/syncing-code-artifacts.rst, and "Task YAML" and "Environment Variables" in its manual.
+Also "Volumes" there, `_parse_env_var` of its CLI, and sky/data/storage.py for lists of sources.
 OSMO: the page "Rsync Configuration" in its manual.
 """
 
@@ -8,16 +9,15 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Callable, Sequence
-from contextlib import suppress
-from functools import partial
+import shlex
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from node.config import foreign_documents
 from node.mirror.endpoint.channel import reason
 from node.mirror.errors import MirrorError
-from node.mirror.plans import Plan, source_path
+from node.mirror.plans import Plan, local_path, source_path
 from node.objectstore.locations import is_url, read_location
 from protocol.errors import Code, SporeError
 
@@ -25,6 +25,7 @@ COPY, MODES = "COPY", ("MOUNT", "MOUNT_CACHED", "COPY")
 SCHEME_OF_STORE = {"s3": "s3", "gcs": "gs", "azure": "az"}
 
 SKY_WORKDIR = "~/sky_workdir"
+_VARIABLE = re.compile(r"\$(?:(\w+)|\{(\w+)\})")
 OSMO_WORKSPACE = re.compile(r"(?<=:)/osmo/run/workspace(?=/|$)")
 OSMO_LIMITS = ("client_upload_rate_limit", "write_bandwidth_limit")
 OSMO_TIMES = {"daemon_debounce_delay": "debounce_seconds", "daemon_reconcile_interval": "reconcile_seconds"}
@@ -59,48 +60,112 @@ def flag(settings: dict[str, Any], key: str, file: Path) -> bool:
     return text in ("true", "yes", "on", "1")
 
 
+def read_envs(words: Sequence[str]) -> dict[str, str]:
+    """Parse the values of `--env`: NAME=VALUE, or NAME for the value in this process's environment."""
+    envs = {}
+    for name, equals, value in (word.partition("=") for word in words):
+        if not re.fullmatch(r"[A-Za-z_]\w*", name):
+            raise MirrorError(f"--env takes NAME=VALUE or NAME, and {name[:40]!r} is not a name")
+        if not equals and name not in os.environ:
+            raise MirrorError(f"{name} is not set here; pass --env {name}=VALUE")
+        envs[name] = value if equals else os.environ[name]
+    return envs
+
+
 def sky_pairs(
-    file: Path, hosts: Sequence[str], from_bucket: Callable[[BucketMount, str], str | None]
+    file: Path,
+    hosts: Sequence[str],
+    from_bucket: Callable[[BucketMount, str], str | None],
+    envs: Mapping[str, str] | None = None,
+    note: Callable[[str], None] = lambda _: None,
 ) -> tuple[dict[str, list[str]], list[str]]:
     """Map a SkyPilot task's sources to destinations, and explain skipped mounts. `from_bucket` downloads a bucket."""
-    mounts = _mounts(file)
+    mounts = _mounts(file, envs or {})
     if not mounts:
         raise MirrorError(f"{file} has no `workdir` and no `file_mounts`")
     pairs: dict[str, list[str]] = {}
     left = []
-    for there, here in mounts.items():
+    for there, mount in mounts.items():
         place = there if there.startswith(("/", "~")) else f"{SKY_WORKDIR}/{there}"
         try:
-            if here is None:
-                raise UnsupportedMountError("its source is neither a local path nor a bucket on S3, GCS or Azure")
-            path = here if isinstance(here, str) else from_bucket(here, place)
+            copies = _copies(mount, place, from_bucket, note)
         except UnsupportedMountError as error:
             left.append(f"{there} is skipped: {error}")
             continue
-        if path is not None:
+        for target, path in copies.items():
             source = source_path(path).rstrip("/")
-            pairs.setdefault(source + "/" * os.path.isdir(source), []).extend(f"{host}:{place}" for host in hosts)
+            pairs.setdefault(source + "/" * os.path.isdir(source), []).extend(f"{host}:{target}" for host in hosts)
     if left and len(left) == len(mounts):
-        raise MirrorError(f"nothing in {file} can be mirrored; {left[0]}")
+        raise MirrorError(f"nothing in {file} can be mirrored; {'; '.join(left)}")
     return pairs, left
 
 
-def _mounts(file: Path) -> dict[str, str | BucketMount | None]:
-    mounts: dict[str, str | BucketMount | None] = {}
+def _copies(
+    mount: Mount, place: str, from_bucket: Callable[[BucketMount, str], str | None], note: Callable[[str], None]
+) -> dict[str, str]:
+    """Return a mount's local sources by destination. Raises UnsupportedMountError."""
+    if mount.problem:
+        raise UnsupportedMountError(mount.problem)
+    copies = {os.path.join(place, name) if name else place: path for name, path in mount.sources}
+    if mount.bucket is None:
+        return copies
+    try:
+        fetched = from_bucket(mount.bucket, place)
+    except UnsupportedMountError as error:
+        remedy = f"{error}" + f", with the `endpoint` of {mount.other_store}" * bool(mount.other_store)
+        if not copies:
+            raise UnsupportedMountError(remedy) from None
+        note(f"{place} is a copy, not a mount, so what jobs write there is not protected; {remedy}")
+        return copies
+    if copies:
+        raise UnsupportedMountError(
+            "a mirror cannot write where job output is stored; mount its source at another path"
+        )
+    return {} if fetched is None else {place: fetched}
+
+
+def _mounts(file: Path, overrides: Mapping[str, str]) -> dict[str, Mount]:
+    mounts: dict[str, Mount] = {}
     for task in documents(file):
-        workdir = task.get("workdir")
-        stated = {SKY_WORKDIR: workdir if isinstance(workdir, str) else None} if workdir else {}
-        for there, here in (stated | section(task.get("file_mounts"), f"{file}, file_mounts", lower=False)).items():
-            source = read_mount(here, partial(_filled, task=task), f"{file}, {there}")
-            if mounts.setdefault(_filled(there, task), source) != source:
+        envs = section(task.get("envs"), f"{file}, envs", lower=False) | dict(overrides)
+        for there, mount in _stated_mounts(task, envs, file):
+            if mounts.setdefault(there, mount) != mount:
                 raise MirrorError(f"{file} has tasks with different sources for {there}; use one file per task")
     return mounts
 
 
-def _filled(text: str, task: dict[str, Any]) -> str:
-    """Replace `$NAME` and `${NAME}` with values from the task's `envs`."""
-    envs = {name: value for name, value in section(task.get("envs"), "envs", False).items() if value is not None}
-    return re.sub(r"\$(?:(\w+)|\{(\w+)\})", lambda found: str(envs.get(found[1] or found[2], found[0])), text.strip())
+def _stated_mounts(task: dict[str, Any], envs: dict[str, Any], file: Path) -> Iterator[tuple[str, Mount]]:
+    workdir = task.get("workdir")
+    if isinstance(workdir, dict):
+        yield SKY_WORKDIR, Mount(problem="it is a git repository; clone it, and set `workdir` to the clone")
+    stated = {SKY_WORKDIR: workdir} if workdir and not isinstance(workdir, dict) else {}
+    for there, here in (stated | section(task.get("file_mounts"), f"{file}, file_mounts", lower=False)).items():
+        try:
+            yield _filled(there, envs), _read_mount(here, envs, f"{file}, {there}")
+        except UnsupportedMountError as error:
+            yield there, Mount(problem=str(error))
+    for there in section(task.get("volumes"), f"{file}, volumes", lower=False):
+        path = _VARIABLE.sub(lambda found: str(envs.get(found[1] or found[2]) or found[0]), there)
+        remedy = f"run `spore watch {shlex.quote(path)}` on the nodes to replicate it"
+        yield path, Mount(problem=f"it is a volume, so what jobs write there is not protected; {remedy}")
+
+
+def _filled(text: str, envs: dict[str, Any]) -> str:
+    """Replace `$NAME` and `${NAME}` with their values. Raises UnsupportedMountError if a declared one has none."""
+
+    def value(found: re.Match[str]) -> str:
+        name = found[1] or found[2]
+        stated = envs.get(name, found[0])
+        # an empty `$DATA` or `$DATA/` would name the working directory or the root directory
+        if stated is None or (stated == "" and found[0] == text.strip().rstrip("/")):
+            raise _unset(name)
+        return str(stated)
+
+    return _VARIABLE.sub(value, text.strip())
+
+
+def _unset(name: str) -> UnsupportedMountError:
+    return UnsupportedMountError(f"{name} has no value; pass --env {name}=VALUE")
 
 
 def with_osmo(plan: Plan, file: Path) -> tuple[Plan, list[str]]:
@@ -135,18 +200,52 @@ class BucketMount(NamedTuple):
     exists: bool = True
 
 
-def read_mount(mount: object, filled: Callable[[str], str], where: str) -> str | BucketMount | None:
-    """Parse a mount into a local path or a bucket, or None for a volume or an unknown store. Raises MirrorError."""
-    entry = mount if isinstance(mount, dict) else {"source": mount, "mode": COPY}
-    source, name, store, mode = (filled(str(entry.get(key) or "")) for key in ("source", "name", "store", "mode"))
-    if isinstance(entry.get("source"), list) or (store and store.lower() not in SCHEME_OF_STORE):
-        return None
+class Mount(NamedTuple):
+    """One path of a SkyPilot task on the nodes. With both `sources` and `bucket`, SkyPilot would upload and mount."""
+
+    sources: tuple[tuple[str, str], ...] = ()  # a name below the mount, or "" for the mount itself, and a local path
+    bucket: BucketMount | None = None
+    other_store: str = ""  # a provider for which spore needs an endpoint
+    problem: str = ""  # why it cannot be mirrored, with the remedy
+
+
+def _read_mount(stated: object, envs: dict[str, Any], where: str) -> Mount:
+    """Parse an entry of `file_mounts`. Raises MirrorError if it is invalid, and UnsupportedMountError."""
+    entry: dict[str, Any] = stated if isinstance(stated, dict) else {"source": stated, "mode": COPY}
+    store, mode = (_filled(str(entry.get(key) or ""), envs) for key in ("store", "mode"))
     if mode and mode.upper() not in MODES:
         raise MirrorError(f"{where}: the mode is one of {', '.join(MODES)}, not {mode[:40]!r}")
-    if is_url(source):
-        with suppress(ValueError):
-            return BucketMount(str(read_location(source)), mode.upper() or MODES[0])
-        return None
-    if name and not source:
-        return BucketMount(f"{SCHEME_OF_STORE.get(store.lower(), '')}://{name}", MODES[0], exists=False)
-    return source or None
+    mode, is_list = mode.upper() or MODES[0], isinstance(entry.get("source"), list)
+    paths = [_filled(str(each), envs) for each in (entry["source"] if is_list else [entry.get("source")]) if each]
+    for path in paths:
+        if (unknown := _VARIABLE.search(path)) and not (is_url(path) or os.path.exists(os.path.expanduser(path))):
+            raise _unset(unknown[1] or unknown[2])
+    if any(map(is_url, paths)):
+        if is_list:
+            raise UnsupportedMountError("a list of sources takes only local paths; give each bucket its own mount")
+        return Mount(bucket=BucketMount(_bucket_url(paths[0]), mode))
+    sources = {os.path.basename(local_path(path).rstrip("/")) if is_list else "": path for path in paths}
+    if len(sources) < len(paths):
+        raise MirrorError(f"{where}: two sources have the same name; give one of them its own mount")
+    if sources and mode == COPY:
+        return Mount(tuple(sources.items()))
+    name = str(entry.get("name") or "")
+    if not (sources or name):
+        raise UnsupportedMountError("it has no source; add `source`, or the `name` of a bucket")
+    try:
+        name = _filled(name, envs)
+    except UnsupportedMountError:
+        if not sources:  # a local source can be mirrored without the bucket's name
+            raise
+    bucket = BucketMount(f"{SCHEME_OF_STORE.get(store.lower(), '')}://{name or 'BUCKET'}", MODES[0], exists=False)
+    return Mount(tuple(sources.items()), bucket, "" if store.lower() in SCHEME_OF_STORE else store)
+
+
+def _bucket_url(source: str) -> str:
+    try:
+        return str(read_location(source))
+    except ValueError:
+        if unknown := _VARIABLE.search(source):
+            raise _unset(unknown[1] or unknown[2]) from None
+        remedy = "if the store speaks S3, write s3://BUCKET/PREFIX and set AWS_ENDPOINT_URL, or else download it first"
+        raise UnsupportedMountError(f"its source is not a bucket on S3, GCS or Azure; {remedy}") from None

@@ -12,7 +12,7 @@ from itertools import count
 from pathlib import Path
 
 from node.ipc.errors import CommandError
-from node.mirror.destination import DestinationSync, listed
+from node.mirror.destination import DestinationSync, listed, warnings_of
 from node.mirror.endpoint.sender import Outcome
 from node.mirror.mirror import Mirror
 from node.mirror.registry import Registered
@@ -69,7 +69,7 @@ def _log_batch(destination: DestinationSync, outcome: Outcome | None) -> None:
     if outcome is None:
         _log(f"{place}  {destination.state}: {destination.why}")
         return
-    facts = listed(outcome)
+    facts = listed(outcome) | {"warnings": warnings_of(destination.new_warnings())}
     one = "{change}: {path}".format(**facts["changes"][0]) if len(facts["changes"]) == 1 else ""
     _log(f"{place}  {one or summed(facts['changes'])}", *remarks(facts))
 

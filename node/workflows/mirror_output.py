@@ -27,9 +27,12 @@ def summed(changes: list[Fields]) -> str:
 
 
 def remarks(row: Fields) -> Iterator[str]:
-    """Yield a line for each conflict and for each skipped file."""
+    """Yield a line for each conflict, skipped file and warning."""
     conflicts = [_conflict(**each) for each in row["conflicts"]]
-    for lines in (conflicts, [f"  left out: {each['path']}: {each['why']}" for each in row["left_out"]]):
+    skipped = [f"  left out: {each['path']}: {each['why']}" for each in row["left_out"]]
+    # a mirror that an older release started has no warnings in its status
+    warnings = [f"  warning: {each['path']}: {each['why']}" for each in row.get("warnings", ())]
+    for lines in (conflicts, skipped, warnings):
         yield from map(plain, lines[:LISTED_MAX])
         if len(lines) > LISTED_MAX:
             yield f"  and {len(lines) - LISTED_MAX:,} more"
@@ -37,6 +40,6 @@ def remarks(row: Fields) -> Iterator[str]:
 
 def _conflict(path: str, kept: str) -> str:
     if f"{STATE}/" in kept:
-        return f"  kept: the existing {path} did not come from this source, so it was saved as {kept}"
+        return f"  kept: the existing {path} may not have come from this source, so it was saved as {kept}"
     stays = "and is not deleted" if kept == path else f"whose version is kept as {kept}"
     return f"  conflict: {path} was changed at the destination, {stays}"

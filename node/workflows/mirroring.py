@@ -18,13 +18,14 @@ from node.ipc.client import Client
 from node.ipc.errors import EXIT_USAGE, CommandError
 from node.mirror.addresses import Address, read_address
 from node.mirror.connection import connect, paced
-from node.mirror.destination import DestinationSync, listed
+from node.mirror.destination import DestinationSync, listed, warnings_of
 from node.mirror.endpoint.access import login_access
-from node.mirror.endpoint.channel import ChannelBrokenError, EndpointError, reason
-from node.mirror.endpoint.destination import Destination
+from node.mirror.endpoint.channel import Channel, ChannelBrokenError, EndpointError, Head, reason
+from node.mirror.endpoint.destination import A_LINK, Destination
+from node.mirror.endpoint.globs import WILDCARD
 from node.mirror.endpoint.receiver import Receiver
 from node.mirror.endpoint.sender import Outcome, SyncOptions
-from node.mirror.endpoint.tree import LINK, Tree
+from node.mirror.endpoint.tree import LINK_LEAVES
 from node.mirror.errors import MirrorError, mirror_reason, skip_reason
 from node.mirror.mirror import Mirror
 from node.mirror.plans import Plan, local_path, source_path
@@ -92,6 +93,7 @@ def _plan(
     dry: bool,
     places: Sequence[str],
     task: Path | None,
+    envs: Sequence[str],
     osmo: Path | None,
     limit: str | None,
     ssh: str,
@@ -101,14 +103,16 @@ def _plan(
     """Build a mirror's configuration from the options. Also count the unsupported mounts of a SkyPilot task."""
     left, notes = list[str](), list[str]()
     if task:
-        from node.mirror.task_files import sky_pairs
+        from node.mirror.task_files import read_envs, sky_pairs
         from node.workflows.bucket_mounts import BucketMounts
 
         hosts = [place.removesuffix(":") for place in places]
         if any(read_address(f"{host}:").path for host in hosts):
             raise MirrorError("with --task the paths come from the task; pass only NODE, GLOB or USER@HOST")
-        pairs, left = sky_pairs(task, hosts, BucketMounts(hosts, directory, dry, note).source)
+        pairs, left = sky_pairs(task, hosts, BucketMounts(hosts, directory, dry, note).source, read_envs(envs), note)
         note("unlike SkyPilot, spore propagates deletions, and ~ on a node means its workspace")
+    elif envs:
+        raise MirrorError("--env sets the variables of a SkyPilot task; pass --task too")
     elif len(places) < 2:
         raise MirrorError("missing destination; use `spore mirror SRC NODE:PATH`")
     else:
@@ -221,17 +225,15 @@ def _status(mirror: Registered) -> Fields:
 
 
 @_command_errors()
-def run_fetch(remote: str, local: str, dry: bool, ssh: str, directory: Path) -> Fields:
+def run_fetch(remote: str, local: str, dry: bool, follow_links: bool, ssh: str, python: str, directory: Path) -> Fields:
     """Copy a remote path to this machine, and return the same result fields as a mirror does for a destination."""
-    address = read_address(remote, _ssh_command(ssh))
+    address = read_address(remote, _ssh_command(ssh), python)
     if address.is_glob:
         raise MirrorError(f"{address.host} may match several nodes; name one")
     _require_agent([address], directory)
     began = time.monotonic()
     with connect(address, directory) as channel:
-        said = channel.open({"do": "send", "path": address.path, "dry": dry})
-        if said["name"] not in {"", os.path.basename(address.path)} - {".."}:
-            raise MirrorError(f"{address.host} offered a different file than the one requested")
+        said = _request_files(channel, address, dry, follow_links)
         shape = {key: said[key] for key in ("source", "name", "file", "mode")}
         place = Destination(shape | {"path": local_path(local), "who": address.host, "dry": dry}, login_access())
         receiver = Receiver(channel, place)
@@ -244,7 +246,34 @@ def run_fetch(remote: str, local: str, dry: bool, ssh: str, directory: Path) -> 
     facts |= {"ignored": end["ignored"], "pending": len(end["left"]), "bytes": channel.moved_bytes}
     facts |= {"bytes_per_second": round(channel.moved_bytes / (time.monotonic() - began))}
     facts |= {"changed_at": time.time() if end["changes"] and not dry else None}
+    facts |= {"warnings": warnings_of({} if dry else dict.fromkeys(_dangling(place), LINK_LEAVES))}
     return row | facts | listed(Outcome(end["changes"], end["kept"], end["left"]))
+
+
+def _request_files(channel: Channel, address: Address, dry: bool, follow_links: bool) -> Head:
+    try:
+        said = channel.open({"do": "send", "path": address.path, "dry": dry, "follow": follow_links})
+    except EndpointError as error:
+        if address.ssh or not WILDCARD.search(address.path):
+            raise
+        raise EndpointError(f"{error} (a node with spore 0.2.0 or older does not expand wildcards)") from None
+    if said.get("unmatched"):
+        raise MirrorError(f"nothing matches {address}; check the pattern", Code.FILE_MISSING)
+    if follow_links and not said.get("follow"):
+        message = f"{address.host} runs a release without --follow-links; upgrade it, or fetch over SSH"
+        raise MirrorError(message, Code.UNSUPPORTED_REQUEST)
+    if said["name"] not in {"", os.path.basename(address.path)} - {".."}:
+        raise MirrorError(f"{address.host} offered a different file than the one requested")
+    return said
+
+
+def _dangling(place: Destination) -> Iterator[str]:
+    """Yield the fetched symlinks that lead nowhere on this machine."""
+    for path, row in place.index.rows.items():
+        if row.writer == place.writer and row.digest.startswith(A_LINK):
+            link = os.path.join(place.root, path)
+            if os.path.islink(link) and not os.path.exists(link):
+                yield path
 
 
 @_command_errors()
@@ -255,8 +284,10 @@ def run_send(
     newest_only: bool | None,
     metadata_only: bool,
     runs_only: bool,
+    follow_links: bool,
     limit: str | None,
     ssh: str,
+    python: str,
     directory: Path,
 ) -> list[Fields]:
     from node.mirror.runs import SERIES, VERSIONS, Selection, send_groups
@@ -275,9 +306,9 @@ def run_send(
         series = SERIES if newest_only else VERSIONS if newest_only is None and target.latest_only else None
         destinations[target.name] = [
             DestinationSync(
-                Selection(load, names, series, target.depth_max),
+                Selection(load, names, series, target.depth_max, follow_links),
                 "",
-                target.place_of(load.there),
+                target.place_of(load.there)._replace(python=python),
                 SyncOptions(dry=dry),
                 way,
             )
@@ -288,21 +319,10 @@ def run_send(
             message = plain(f"these options leave nothing to send to {target.name}")
             raise CommandError(message, code=Code.INVALID_REQUEST)
     _run_once([each[at::CONNECTIONS_MAX] for each in destinations.values() for at in range(CONNECTIONS_MAX)], "send")
-    if links := sorted(
-        {path for each in destinations.values() for destination in each for path in _links_out(destination.tree)}
-    ):
-        note(f"{counted(len(links), 'symlink')} such as {links[0]} point outside the run; their targets are not sent")
     ignored = {path for each in destinations.values() for destination in each for path in destination.tree.ignored}
     if weights := sorted(path for path in ignored if path.endswith((".ckpt", ".pth"))):
         note(f"not sent: {counted(len(weights), 'checkpoint')} such as {weights[0]}; pass its path to send one")
     return [{"target": name} | destination.facts(None) for name in destinations for destination in destinations[name]]
-
-
-def _links_out(tree: Tree) -> Iterator[str]:
-    """Yield the symlinks that point outside the tree, as `wandb.save` creates them, except wandb's debug log link."""
-    for path, entry in tree.entries.items():
-        if entry.kind == LINK and not path.endswith("/logs/debug-core.log"):
-            yield from [path] * (os.path.normpath(os.path.join(os.path.dirname(path), entry.mark)) not in tree.entries)
 
 
 def _run_once(queues: list[list[DestinationSync]], label: str) -> None:

@@ -6,6 +6,7 @@ import os
 import shutil
 import signal
 import socket
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -258,6 +259,10 @@ def test_over_ssh_neither_side_needs_an_agent(source: Path) -> None:
         assert read(there) == read(back) == read(source)
         (sshd.folder / "authorized").write_text(f'command="PATH=/none; eval $SSH_ORIGINAL_COMMAND" {key}')
         assert "has no python3" in one_sentence(spore("fetch", place, back, *options).stderr)
+        config = write(source.parent, {"config": b"RemoteCommand tmux attach\nRequestTTY force\n"}) / "config"
+        ssh = ssh_command(sshd).replace("/dev/null", str(config))
+        done = spore("fetch", f"{place}*.py", back / "globbed", "--ssh", ssh, "--remote-python", sys.executable)
+        assert read(back / "globbed") == {"train.py": b"one"}, done.stderr
     away = spore("mirror", source, place, "--once", *options)
     assert (away.returncode, "Connection refused" in one_sentence(away.stderr)) == (1, True)
 

@@ -1,24 +1,28 @@
 """`spore fetch`: copy a file or directory from another machine."""
 
 from pathlib import Path
+from typing import Any
 
 import click
 
-from node.cli.cmd.mirror import dry_option, ssh_option
+from node.cli.cmd.mirror import dry_option, follow_option, python_option, ssh_option
 from node.cli.options import command
 
 
-@command("spore fetch gpu-1:project/results results")
+@command("spore fetch gpu-1:project/results results", "spore fetch 'gpu-1:project/runs/*/best.pt' best")
 @click.argument("remote", metavar="NODE:PATH")
 @click.argument("local", metavar="[LOCAL]", default=".")
 @dry_option
+@follow_option
 @ssh_option
-def fetch(remote: str, local: str, dry: bool, ssh: str, directory: Path, as_json: bool) -> None:
+@python_option
+def fetch(directory: Path, as_json: bool, **options: Any) -> None:
     """Copy a file or directory here from another machine.
 
-    USER@HOST:PATH uses SSH. Running the command again resumes an interrupted copy and transfers only the changes.
+    USER@HOST:PATH uses SSH. PATH may have wildcards. Running the command again resumes an interrupted copy and
+    transfers only the changes.
     """
     from node.cli.views.mirror import finish
     from node.workflows.mirroring import run_fetch
 
-    finish([run_fetch(remote, local, dry, ssh, directory)], dry, as_json)
+    finish([run_fetch(directory=directory, **options)], options["dry"], as_json)

@@ -13,6 +13,10 @@ from protocol.errors import Code
 _FILE = UserPath()
 dry_option = click.option("--dry-run", "dry", is_flag=True, help="List the changes without making them.")
 ssh_option = click.option("--ssh", metavar="COMMAND", default="ssh", help="The SSH command, such as 'ssh -p 2222'.")
+python_option = click.option(
+    "--remote-python", "python", metavar="COMMAND", default="python3", help="The command that starts Python over SSH."
+)
+follow_option = click.option("--follow-links", is_flag=True, help="Copy the targets of symlinks that leave the source.")
 limit_option = click.option("--limit", metavar="RATE", help="Upload rate limit, such as 50 (MB/s) or '400 Mbit/s'.")
 
 
@@ -23,6 +27,7 @@ limit_option = click.option("--limit", metavar="RATE", help="Upload rate limit, 
 @dry_option
 @click.option("--delete/--no-delete", default=True, help="Propagate deletions of mirrored files (default: on).")
 @click.option("--exclude", "excludes", metavar="PATTERN", multiple=True, help="Skip a .gitignore pattern (repeatable).")
+@follow_option
 @click.option("--whole", is_flag=True, help="Switch the whole destination atomically on each change.")
 @click.option("--take-over", is_flag=True, help="Take over another mirror's destination. Differing files are kept.")
 @click.option("--debounce", "debounce_seconds", metavar="S", type=SECONDS, help="Send after S without writes (0.05).")
@@ -32,8 +37,10 @@ limit_option = click.option("--limit", metavar="RATE", help="Upload rate limit, 
 @click.option("--reconcile", "reconcile_seconds", metavar="S", type=SECONDS, help="Compare both sides every S (60).")
 @limit_option
 @click.option("--task", metavar="FILE", type=_FILE, help="Mirror a SkyPilot task's directories; pass only machines.")
+@click.option("--env", "envs", metavar="NAME[=VALUE]", multiple=True, help="Set a variable of the task (repeatable).")
 @click.option("--osmo", metavar="FILE", type=_FILE, help="Read timing and rate limit from OSMO's rsync settings.")
 @ssh_option
+@python_option
 def mirror(directory: Path, as_json: bool, **options: Any) -> None:
     """Keep a directory synchronized to other machines.
 

@@ -5,7 +5,7 @@ from typing import Any
 
 import click
 
-from node.cli.cmd.mirror import dry_option, limit_option, ssh_option
+from node.cli.cmd.mirror import dry_option, follow_option, limit_option, python_option, ssh_option
 from node.cli.options import command
 
 
@@ -16,8 +16,10 @@ from node.cli.options import command
 @click.option("--newest-only/--all-versions", default=None, help="Send only the newest of each series (default: all).")
 @click.option("--metadata-only", is_flag=True, help="Send only a sweep's configuration and logs.")
 @click.option("--runs-only", is_flag=True, help="Send only a sweep's wandb runs.")
+@follow_option
 @limit_option
 @ssh_option
+@python_option
 def send(directory: Path, as_json: bool, **options: Any) -> None:
     """Copy finished runs to named targets.
 

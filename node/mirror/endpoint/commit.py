@@ -85,7 +85,7 @@ class Commit:
     def _preserve_existing(self, path: str, status: os.stat_result, coming: str) -> str:
         """Move or save the existing file, so that a rename to `path` loses nothing. Return the kind of change."""
         there = self._place.digest(self._folder, path, status)
-        if self._folder.has_log(path):
+        if self._folder.is_database_in_use(path):
             raise OSError(DATABASE_IN_USE)
         if there == coming:
             return CHANGED
@@ -146,7 +146,7 @@ class Commit:
         status = self._folder.status(path)
         if status and not self._is_case_rename(path, status):
             there = self._place.digest(self._folder, path, status)
-            if not self._is_expendable(path, status, there) or self._folder.has_log(path):
+            if not self._is_expendable(path, status, there) or self._folder.is_database_in_use(path):
                 self._outcome.changes[path], self._outcome.kept[path] = (CONFLICT, 0), path
             else:
                 self._save(path, status)

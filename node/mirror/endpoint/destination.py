@@ -13,7 +13,7 @@ from hashlib import sha256
 from node.mirror.endpoint.access import STATE, WRITE, Access
 from node.mirror.endpoint.channel import ChannelBrokenError, EndpointError, Head
 from node.mirror.endpoint.disk import digest_of
-from node.mirror.endpoint.folder import READING, Folder, descend
+from node.mirror.endpoint.folder import READING, Folder, descend, is_git_index
 from node.mirror.endpoint.index import Row, SyncIndex
 from node.mirror.endpoint.sender import SyncOptions
 
@@ -75,7 +75,8 @@ class Destination:
         self.who = access.who or str(request["who"])
         self.owner = f"{self.who}:{request['source']}"
         shared = request.get("shared") and not access.guest
-        self.writer = sha256(os.fsencode(request["source"] if shared else self.owner)).hexdigest()[:12]
+        self.writer = _writer_of(request["source"] if shared else self.owner)
+        self._source, self._source_inode = request["source"], request.get("inode")
         self._mode = request["mode"] & 0o777 | 0o700
         self._entered = False
         self._free: set[str] = set()  # directories known not to be inside another user's mirror
@@ -102,10 +103,10 @@ class Destination:
             if not dry:
                 raise ChannelBrokenError(f"{self.path} was removed at the destination and will be recreated") from None
             self.exists = False
-        if self.options.mirror:
-            self._claim(first)
         if self.index.coming and not dry:
             self._recover()
+        if self.options.mirror and (first or not dry):  # a dry run does not record its takeover
+            self._claim(first)
 
     def _make(self) -> None:
         above, name = os.path.split(self.path)
@@ -129,12 +130,27 @@ class Destination:
 
     def _claim(self, first: bool) -> None:
         owner = _owner_in(self.state_path)
-        if owner not in ("", self.owner) and not (first and self.options.take_over):
-            raise EndpointError(
-                f"{self.path} is the mirror of {owner}; choose another destination, or pass --take-over"
-            )
+        if owner not in ("", self.owner):
+            login = owner[: -len(self._source) - 1] if owner.endswith(f":{self._source}") else ""
+            only_host_differs = bool(login) and login.rpartition("@")[0] == self.who.rpartition("@")[0]
+            # Node names do not change by themselves, but the host name of an SSH client does.
+            same_folder = not self.access.who and self.index.disks.get("", -1) == self._source_inode
+            if not (first and (self.options.take_over or (only_host_differs and same_folder))):
+                raise EndpointError(
+                    f"{self.path} is the mirror of {owner}; choose another destination, or pass --take-over"
+                )
+            if only_host_differs:
+                self._inherit(_writer_of(owner))
         if owner != self.owner and not self.options.dry:
             _write(self.state, OWNER, os.fsencode(self.owner))
+
+    def _inherit(self, writer: str) -> None:
+        """Take over the files sent under another host name. They are `found`, because that may be another machine."""
+        if self.options.dry:
+            self.writer = writer
+            return
+        rows = {path: row for path, row in self.index.rows.items() if row.writer == writer}
+        self.index.note(self.state, {path: row._replace(writer=self.writer, found=True) for path, row in rows.items()})
 
     def _recover(self) -> None:
         """After a crash during a commit, find out by digest which files were renamed into place."""
@@ -190,9 +206,13 @@ class Destination:
         return ""
 
     def is_replaceable(self, path: str, digest: str) -> bool:
-        """Return whether the file is as this sender wrote it, or is .git/index, which `git status` rewrites."""
+        """Return whether the file is as this sender wrote it, or is an index of git, which `git status` rewrites."""
         row = self.own_row(path)
-        return row is not None and (row.digest == digest or f"/{path}".endswith("/.git/index"))
+        return row is not None and (row.digest == digest or is_git_index(path))
+
+
+def _writer_of(owner: str) -> str:
+    return sha256(os.fsencode(owner)).hexdigest()[:12]
 
 
 def _write(folder: int, name: str, content: bytes) -> None:

@@ -3,20 +3,39 @@
 from __future__ import annotations
 
 import errno
+import fcntl
 import os
+import re
 import stat
+import struct
 from contextlib import suppress
+from typing import Callable, Iterator
 
-from node.mirror.endpoint.sqlite_files import SQLITE_LOGS, SQLITE_MAGIC
+from node.mirror.endpoint.disk import LINUX, has_writer
+from node.mirror.endpoint.sqlite_files import SIDECARS, SQLITE_LOGS, SQLITE_MAGIC
 
 LISTING = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
 READING = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK  # opening a FIFO must not block
 _PASSING = LISTING | getattr(os, "O_PATH", 0)  # ancestors may be unreadable
 ABSENT = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
+# gitrepository-layout(5): submodules and linked work trees have an index each. A branch may be named `index`, too.
+_GIT_INDEX = re.compile(r"/\.git/(?:(?:modules|worktrees)/[^/]+/(?:(?!refs/)[^/]+/)*)?index\Z")
 
 
 def joined(folder: str, name: str) -> str:
     return f"{folder}/{name}" if folder else name
+
+
+def ancestors(path: str) -> Iterator[str]:
+    """Yield a relative path, and then each directory above it."""
+    while path:
+        yield path
+        path = path.rpartition("/")[0]
+
+
+def is_git_index(path: str) -> bool:
+    """Return whether a path is an index file of git, which even `git status` rewrites."""
+    return _GIT_INDEX.search(f"/{path}") is not None
 
 
 def is_git_metadata(path: str) -> bool:
@@ -115,3 +134,58 @@ class Folder:
         """Return whether the path is an SQLite database with a WAL or journal beside it."""
         above, name = self.at(path)
         return any(os.access(name + log, os.F_OK, dir_fd=above) for log in SQLITE_LOGS) and self.is_database(path)
+
+    def is_database_in_use(self, path: str) -> bool:
+        """Return whether a database has a log with content, or an empty log and an open connection.
+
+        A read-only connection leaves an empty WAL behind. SQLite replays nothing from it, and rebuilds the `-shm` file.
+        """
+        if not self.has_log(path):
+            return False
+        above, name = self.at(path)
+        for suffix in ("", *SIDECARS):
+            try:
+                with open(os.open(name + suffix, READING, dir_fd=above), "rb", buffering=0) as file:
+                    has_content = suffix in SQLITE_LOGS and os.fstat(file.fileno()).st_size
+                    if has_content or has_writer(file.fileno()) or _is_locked(file.fileno()):
+                        return True
+            except FileNotFoundError:
+                continue
+            except OSError:
+                return True
+        return False
+
+
+class LinkedFolder(Folder):
+    """A source in which some symlinks are followed. `real` maps a path to an absolute one without those symlinks.
+
+    Paths below a skipped one raise OSError, so that a link to an unmounted disk does not look like a deletion.
+    """
+
+    def __init__(self, descriptor: int, real: Callable[[str], str], is_skipped: Callable[[str], bool]) -> None:
+        super().__init__(descriptor)
+        self._real, self._is_skipped = real, is_skipped
+
+    def inner(self, path: str) -> int:
+        return self._opened(self._real(path))
+
+    def at(self, path: str) -> tuple[int, str]:
+        if any(map(self._is_skipped, ancestors(path.rpartition("/")[0]))):
+            raise OSError("a directory above it is skipped")
+        above, name = os.path.split(self._real(path))
+        return self._opened(above), name
+
+    def _opened(self, real: str) -> int:
+        if self._last is None or self._last[0] != real:
+            self.forget()
+            self._last = real, descend(None, real)
+        return self._last[1]
+
+
+def _is_locked(descriptor: int) -> bool:
+    """Return whether another process holds a POSIX lock on the file, as every connection to a WAL database does."""
+    layout, type_at = ("hhqqi", 0) if LINUX else ("qqihh", 3)  # struct flock of Linux, and of macOS and the BSDs
+    whole_file = struct.pack(layout, *(fcntl.F_WRLCK * (at == type_at) for at in range(5))).ljust(32, b"\0")
+    return bool(
+        struct.unpack_from(layout, fcntl.fcntl(descriptor, fcntl.F_GETLK, whole_file))[type_at] != fcntl.F_UNLCK
+    )

@@ -19,6 +19,9 @@ from node.mirror.endpoint.tree import ENTRIES_MAX, FILE, FOLDER, Entry
 
 SILENT_SECONDS_MAX = 120.0  # read timeout during a batch: a suspended laptop must not keep the destination locked
 CHANGED_THERE = "it was changed at the destination only; save it again at the source to replace it"
+REPLACED_THERE = "it was replaced at the destination only; remove it there to get it again, or --exclude it"
+BELOW_REPLACED = "a directory above it was replaced at the destination"
+KEPT_THERE = (CHANGED_THERE, REPLACED_THERE, BELOW_REPLACED)
 MOVING = "the file was renamed at the source; the old path is kept until the new one has arrived"
 
 
@@ -61,7 +64,7 @@ class Receiver:
         """Handle one message. Return whether the batch continues."""
         do, send = head["do"], self._channel.send
         if do == "offer":
-            send(batch.consider(head["entries"]))
+            send(batch.consider(head["entries"], head.get("sparse", {})))
         elif do == "files":
             batch.take_files(head["files"], body)
         elif do == "hints":
@@ -92,6 +95,8 @@ class Batch:
             self._staging = Staging(place, stack)
         self._offered: set[str] = set()
         self._absent: set[str] = set() if place.exists else {""}  # missing directories, whose contents need no stat
+        self._replaced: set[str] = set()  # directories that are now something else here, and those below them
+        self._sparse: dict[str, int] = {}  # see `Tree.sparse`
         self._wanted: dict[str, tuple[int, str, str]] = {}  # reserved bytes, delta base path, its stat signature
         self._moves: dict[str, str] = {}  # old path -> new path
         self._rows: dict[str, Row | None] = {}
@@ -101,8 +106,9 @@ class Batch:
         stack.callback(self._end_assembly)
         self.done_bytes = self.total_bytes = 0
 
-    def consider(self, entries: dict[str, list[object]]) -> Head:
+    def consider(self, entries: dict[str, list[object]], sparse: dict[str, int]) -> Head:
         self._offered.update(entries)
+        self._sparse = sparse
         if len(self._offered) > ENTRIES_MAX:
             raise EndpointError(f"more than {ENTRIES_MAX:,} files were offered")
         wants, left = {}, {}
@@ -114,12 +120,16 @@ class Batch:
                     wants[path] = want
             except OSError as error:
                 left[path] = reason(error)
-                self._complete &= left[path] == CHANGED_THERE
+                self._complete &= left[path] in KEPT_THERE
         return {"wants": wants, "left": left}
 
     def _want(self, path: str, entry: Entry) -> Want | None:
         place, row = self._place, self._place.own_row(path)
-        status = None if path.rpartition("/")[0] in self._absent else place.folder.status(path)
+        above = path.rpartition("/")[0]
+        if above in self._replaced:
+            self._replaced.add(path)
+            raise OSError(BELOW_REPLACED)
+        status = None if above in self._absent else place.folder.status(path)
         if status is None:
             if entry.kind == FOLDER:
                 self._absent.add(path)
@@ -128,11 +138,13 @@ class Batch:
             raise OSError("another user's file has this name; only root and the agent's user may replace it")
         there = place.digest(place.folder, path, status)
         ours = place.is_replaceable(path, there)
+        if row and not ours and entry.kind != FILE and row.digest == _digest_substitute(entry):
+            self._replaced.add(path)
+            raise OSError(REPLACED_THERE)
         if row and row[2:4] == entry[2:4]:
             if not ours and row.mark in (entry.mark, "") and entry.kind == FILE:
                 raise OSError(CHANGED_THERE)
-            mode_matches = status.st_mode & 0o777 == entry.mode or row.stamp == place.stamp(status)
-            same = mode_matches if entry.kind == FILE else there == _digest_substitute(entry)
+            same = entry.kind == FILE or there == _digest_substitute(entry)  # a `chmod` here stays, too
             if ours and same and row.mark == entry.mark != "":
                 if row.stamp != place.stamp(status) and is_settled(status):
                     self._rows[path] = row._replace(digest=there, stamp=place.stamp(status))
@@ -141,7 +153,7 @@ class Batch:
             if not place.access.guest:
                 self._rows[path] = Row(place.writer, there, *entry[2:], place.stamp(status))
             return None
-        if place.folder.has_log(path):
+        if place.folder.is_database_in_use(path):
             raise OSError(DATABASE_IN_USE)
         return self._expect(path, entry, CHANGED if ours else CONFLICT, (path, status, there))
 
@@ -167,9 +179,11 @@ class Batch:
             want = Want(change, digest * (status.st_size == entry.size), max(partial_bytes, status.st_size))
             stamp = self._place.stamp(status)
         # a file that may be identical needs no space yet
-        taken = partial_bytes if like == path and want.digest else max(partial_bytes, entry.size)
+        taken = (
+            partial_bytes if like == path and want.digest else max(partial_bytes, self._sparse.get(path, entry.size))
+        )
         if taken > partial_bytes:
-            self._space.take(taken - partial_bytes)
+            self._space.take(taken - partial_bytes, entry.size)
         self._wanted[path] = taken, like, stamp
         self.total_bytes += entry.size
         return want
@@ -207,18 +221,16 @@ class Batch:
     def _make_space(self, path: str, size: int) -> None:
         taken, like, stamp = self._wanted[path]
         if size > taken:
-            self._space.take(size - taken)
+            self._space.take(size - taken, size)
             self._wanted[path] = size, like, stamp
 
     def _take_own(self, path: str, entry: Entry, digest: str) -> None:
         """Accept a file whose content is already here, at this path or at its path before a move."""
         _, like, stamp = self._wanted[path]
         if like != path:
-            self._make_space(path, entry.size)
-            assembly = self._assembly_of(path)
             for at in range(0, entry.size, PIECE_BYTES):
-                assembly.add(min(PIECE_BYTES, entry.size - at), [], b"")
-            assembly.finish(entry, digest)
+                self._add_piece(path, min(PIECE_BYTES, entry.size - at), [], b"")
+            self._assembly_of(path).finish(entry, digest)
             return
         with open(self._place.folder.open(path), "rb", buffering=0) as file:
             status = os.fstat(file.fileno())
@@ -242,11 +254,14 @@ class Batch:
         self.done_bytes += size
         if path not in self._outcome.left:
             try:
-                assembly = self._assembly_of(path)
-                self._make_space(path, assembly.size + size)
-                assembly.add(size, head["runs"], body)
+                self._add_piece(path, size, head["runs"], body)
             except OSError as error:
                 self._fail(path, error)
+
+    def _add_piece(self, path: str, size: int, runs: list[list[int]], sent: bytes) -> None:
+        assembly = self._assembly_of(path)
+        self._make_space(path, assembly.size - assembly.hole_bytes + size)
+        assembly.add(size, runs, sent)
 
     def _assembly_of(self, path: str) -> Assembly:
         if self._assembly is None or self._assembly.path != path:

@@ -101,7 +101,9 @@ class Sender:
     def _offer(self, entries: dict[str, Entry], outcome: Outcome) -> dict[str, Want]:
         wants, rows = {}, list(entries.items())
         for at in range(0, len(rows), OFFER_ENTRIES):
-            answer = self.channel.ask({"do": "offer", "entries": dict(rows[at : at + OFFER_ENTRIES])})
+            offered = dict(rows[at : at + OFFER_ENTRIES])
+            sparse = {path: size for path in offered if (size := self._tree.sparse.get(path)) is not None}
+            answer = self.channel.ask({"do": "offer", "entries": offered, "sparse": sparse})
             wants.update({path: Want(*want[:3]) for path, want in answer["wants"].items() if path in entries})
             outcome.left.update(answer["left"])
         return wants

@@ -15,6 +15,7 @@ from functools import partial
 from node.mirror.endpoint.access import CLOSED, READ, Access, login_access
 from node.mirror.endpoint.channel import GREETING, VERSION, Channel, ChannelBrokenError, EndpointError, Head, reason
 from node.mirror.endpoint.destination import Destination, options_of
+from node.mirror.endpoint.globs import Matches, split_glob
 from node.mirror.endpoint.receiver import SILENT_SECONDS_MAX, Receiver
 from node.mirror.endpoint.sender import Outcome, Sender
 from node.mirror.endpoint.tree import Tree
@@ -71,24 +72,45 @@ def _receive(channel: Channel, request: Head, access: Access) -> None:
 
 
 def _send(channel: Channel, request: Head, access: Access) -> None:
-    path = access.resolve(request["path"], READ)
-    narrows = access.narrows_below(path, READ)
+    access.resolve(request["path"], READ)  # before anything reveals whether the path exists
+    typed, pattern = split_glob(request["path"], access)
+    path, follow = access.resolve(typed, READ), bool(request.get("follow"))
+    narrows = follow or access.narrows_below(path, READ)
 
     def skips(below: str, status: os.stat_result) -> bool:
         if access.guest and not status.st_mode & CLOSED:
             raise OSError(PRIVATE)
-        return narrows and access.right(os.path.join(path, below)) < READ
+        return narrows and access.right(tree.real(below)) < READ
 
-    tree = Tree(path, skips)
-    shape = describe_source(tree, request["path"])
-    if access.guest and not all(os.stat(each).st_mode & CLOSED for each in access.folders_to(path)):
+    tree: Tree = Matches(path, pattern, skips) if pattern else Tree(path, skips)
+    tree.following = partial(_require_readable, access) if follow else None
+    shape = {**describe_source(tree, "" if pattern else typed), "follow": follow}
+    if _is_private(access, path):
         raise EndpointError(f"{path}: {PRIVATE}")
-    channel.send(shape)
-    tree.scan()
+    if isinstance(tree, Matches):
+        tree.find()
+        channel.send({**shape, "unmatched": not (tree.entries or tree.left)})
+    else:
+        channel.send(shape)
+        tree.scan()
     _log_event(access, "info", "mirror_read", f"fetches {path}")
     outcome = Sender(channel, tree, options_of({"dry": request.get("dry")})).batch()
     outcome.left.update(tree.left)
     channel.send({"do": "end", "files": len(tree.entries), "ignored": len(tree.ignored), **outcome._asdict()})
+
+
+def _is_private(access: Access, path: str) -> bool:
+    return access.guest and not all(os.stat(each).st_mode & CLOSED for each in access.folders_to(path))
+
+
+def _require_readable(access: Access, target: str) -> None:
+    """Raise OSError unless the requester could fetch a symlink's target by its own path."""
+    try:
+        access.resolve(target, READ)
+    except EndpointError as error:
+        raise OSError(str(error)) from None
+    if os.path.exists(target) and _is_private(access, target):
+        raise OSError(PRIVATE)
 
 
 def _log_commit(place: Destination, outcome: Outcome) -> None:

@@ -47,8 +47,8 @@ class SpaceBudget:
         self._floor = access.free_bytes_min
         self._floor_of_large = max(self._floor, int((self._free + used) * share))
 
-    def take(self, size: int) -> None:
-        floor = self._floor_of_large if size > SMALL_BYTES else self._floor
+    def take(self, size: int, file_bytes: int) -> None:
+        floor = self._floor_of_large if file_bytes > SMALL_BYTES else self._floor
         if self._free - size < floor:
             raise OSError(errno.ENOSPC, f"there is no space for it: {floor >> 20:,} MiB of that disk must stay free")
         self._free -= size + -size % BLOCK_BYTES
@@ -124,7 +124,7 @@ class Assembly:
             raise
         self._earlier_bytes = os.fstat(self._descriptor).st_size
         self._digest = sha256()
-        self.size = 0
+        self.size = self.hole_bytes = 0
 
     def close(self) -> None:
         os.close(self._descriptor)
@@ -150,10 +150,12 @@ class Assembly:
                 piece[start:end] = sent[taken : taken + end - start]
                 taken += end - start
         if self.size >= self._earlier_bytes:  # unwritten blocks read as zeros, so a sparse file keeps its holes
-            for start, end in data_runs(piece):
-                write_at(self._descriptor, memoryview(piece)[start:end], self.size + start)
-        elif sent:
-            write_at(self._descriptor, piece, self.size)
+            written = data_runs(piece)
+            self.hole_bytes += size - sum(end - start for start, end in written)
+        else:  # the interrupted copy has the unsent blocks already
+            written = [(start, end) for start, end in runs]
+        for start, end in written:
+            write_at(self._descriptor, memoryview(piece)[start:end], self.size + start)
         self._digest.update(piece)
         self.size += size
 

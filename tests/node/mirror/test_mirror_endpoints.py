@@ -84,7 +84,8 @@ def test_no_edit_at_the_destination_is_lost_under_random_changes(here: Path, the
         left = mirrored(here, there).outcome.left
         found = read(there)
         assert theirs <= set(found.values())
-        assert {path for path, content in read(here).items() if content and found.get(path) != content} == set(left)
+        differing = {path for path, content in read(here).items() if content and found.get(path) != content}
+        assert differing == {path for path in left if not (here / path).is_dir()}
 
 
 @pytest.mark.parametrize("whole", [False, True])

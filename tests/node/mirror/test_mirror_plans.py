@@ -12,7 +12,7 @@ from node.mirror.addresses import Address, read_address
 from node.mirror.endpoint.channel import EndpointError
 from node.mirror.mirror import Debounce
 from node.mirror.plans import Plan, source_path
-from node.mirror.task_files import sky_pairs, with_osmo
+from node.mirror.task_files import BucketMount, UnsupportedMountError, read_envs, sky_pairs, with_osmo
 from tests.support.mirrors import write
 
 TASK = """name: pipeline
@@ -87,12 +87,52 @@ def test_a_skypilot_task_gives_its_workdir_and_mounts_and_names_its_buckets(home
         (b"workdir: caf\xe9", "UTF-8"),
         (b"file_mounts: [a]", "key: value"),
         (b"file_mounts: {/a: {name: b, mode: FUSE}}", "the mode is one of"),
-        (b"file_mounts: {/a: 'cos://eu/b'}", "/a is skipped"),
+        (b"file_mounts: {/a: 'cos://eu/b'}", "/a is skipped.*AWS_ENDPOINT_URL"),
+        (b"file_mounts: {/a: {source: [project, ~/project/]}}", "the same name"),
+        (b"file_mounts: {/a: {source: ['s3://b']}}", "only local paths"),
+        (b"workdir: {url: 'https://example.org/r.git'}", "clone it"),
+        (b"volumes: {/a: one, /b: {size: 1Gi}}", "spore watch /a.*spore watch /b"),
+        (b"envs: {D: }\nworkdir: $D/x", "--env D=VALUE"),
+        (b"envs: {D: ''}\nworkdir: $D/", "--env D=VALUE"),
+        (b"file_mounts: {/a: 's3://${B}/x'}", "--env B=VALUE"),
+        (b"file_mounts: {/a: ~/$D}", "--env D=VALUE"),
     ],
 )
 def test_an_invalid_task_gives_an_error_with_the_cause(home: Path, text: bytes, says: str) -> None:
     with pytest.raises(EndpointError, match=says):
         sky_pairs(write(home, {"task.yaml": text}) / "task.yaml", ["a"], lambda mount, place: None)
+
+
+def test_variables_and_lists_are_read_and_every_unprotected_output_is_named(
+    home: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    task = b"""envs: {CODE: missing, DATA: null, BUCKET: null}
+workdir: $CODE
+volumes: {/mnt/$CODE: disk}
+file_mounts:
+  /list: {name: $BUCKET, source: ["~/${DATA}", ~/.vimrc], mode: COPY}
+  /seeded: {name: b, store: gcs, source: project}
+  /out: {name: o, store: r2}
+"""
+
+    def unconfigured(mount: BucketMount, place: str) -> str:
+        raise UnsupportedMountError(f"add {mount.url}")
+
+    monkeypatch.setenv("DATA", "my data")
+    file, notes = write(home, {"task.yaml": task}) / "task.yaml", list[str]()
+    pairs, left = sky_pairs(file, ["n"], unconfigured, read_envs(["CODE=project", "DATA", "X=a=b"]), notes.append)
+    assert pairs == {
+        f"{home}/project/": ["n:~/sky_workdir", "n:/seeded"],
+        f"{home}/my data/": ["n:/list/my data"],
+        f"{home}/.vimrc": ["n:/list/.vimrc"],
+    }
+    assert notes == ["/seeded is a copy, not a mount, so what jobs write there is not protected; add gs://b"]
+    assert [line.partition(" ")[0] for line in left] == ["/out", "/mnt/project"]
+    assert "`endpoint` of r2" in left[0]
+    assert "`spore watch /mnt/project`" in left[1]
+    for word in ("SPORE_TEST_UNSET", "=1", "a b=1"):
+        with pytest.raises(EndpointError, match="--env"):
+            read_envs([word])
 
 
 def test_osmos_settings_give_timing_and_the_lower_rate(home: Path) -> None:

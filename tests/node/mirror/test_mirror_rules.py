@@ -10,7 +10,7 @@ import pytest
 from node.mirror.gitignore import Patterns
 from node.mirror.mirror import Source
 from node.mirror.plans import Plan
-from tests.support.mirrors import git, write
+from tests.support.mirrors import git, mirrored, read, write
 
 NAMES = ["a", "b", "ab", "A", "a.py", "b.o", "1", "a b", "a ", "#a", "!a", "[a]", "*", "é", "-", "]", ".a", "a\\"]
 WILD = [
@@ -112,6 +112,50 @@ def test_the_git_directory_is_sent_without_locks_unless_it_is_excluded(tmp_path:
     assert travelling(tmp_path, "logs") == {".git", ".git/logs", ".git/logs/HEAD", "uv.lock"}
     assert travelling(tmp_path, ".git/logs") == {".git", "uv.lock"}
     assert travelling(tmp_path, ".git") == {"uv.lock"}
+
+
+@pytest.mark.parametrize("file", [".gitignore", ".git/info/exclude"])
+@pytest.mark.parametrize(
+    ("lines", "sent"),
+    [
+        (b".git", set()),
+        (b"**/.git \r\n", set()),
+        (b".git/", {"sub/.git"}),
+        (b"/.git", {"sub/.git"}),
+        (b".git/lfs", {".git/HEAD", "sub/.git"}),
+        (b".git\n!.git", {".git/HEAD", ".git/lfs/1", "sub/.git"}),
+        (b".git*\n#.git\nlfs\n.github", {".git/HEAD", ".git/lfs/1", "sub/.git"}),
+    ],
+)
+def test_only_a_line_that_names_the_git_directory_applies_to_it(
+    tmp_path: Path, file: str, lines: bytes, sent: set[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PATH", os.devnull)
+    own = dict.fromkeys([".git/HEAD", ".git/lfs/1", "sub/.git"], b"")
+    assert travelling(write(tmp_path, {**own, file: lines})) & own.keys() == sent
+
+
+@pytest.mark.parametrize(
+    ("lines", "sent", "warned", "state"),
+    [
+        (b"data/*\n!data/.gitkeep", {"a.csv", "raw/b.bin"}, set(), "equal"),
+        (b"/data/**\n!.gitkeep", {"a.csv", "raw/b.bin"}, set(), "equal"),
+        (b"**/data/*/", {"a.csv", "raw/b.bin"}, set(), "equal"),
+        (b"*.bin", {"a.csv"}, {"raw/b.bin"}, "equal"),
+        (b"*.bin\n*.csv", set(), {"a.csv", "raw/b.bin"}, "behind"),
+        (b"*\n!*/\n!.gitkeep", set(), {"a.csv", "raw/b.bin"}, "behind"),
+    ],
+)
+def test_rules_from_above_never_empty_a_named_source_silently(
+    tmp_path: Path, lines: bytes, sent: set[str], warned: set[str], state: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PATH", os.devnull)
+    data = write(tmp_path / "data", dict.fromkeys(["a.csv", "raw/b.bin", ".gitkeep", ".env", "a.pyc"], b"1"))
+    write(tmp_path, {".git": None, ".gitignore": lines + b"\n.env\n*.pyc"})
+    facts = mirrored(Source(str(data), Plan({str(data): []}, "")).tree, tmp_path / "there").facts()
+    assert {path for path, content in read(tmp_path / "there").items() if content} == {".gitkeep", *sent}
+    assert ({each["path"] for each in facts["warnings"]}, facts["state"]) == (warned, state)
+    assert files(data, "!*") == {"a.csv", "raw/b.bin", "a.pyc"}
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
