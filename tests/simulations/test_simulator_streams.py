@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from simulations import run
-from simulations.scenarios import build
+from simulations import Case, run
+from simulations.scenarios import build_case
 
 pytestmark = pytest.mark.system
 SEEDS = range(1, 9)
@@ -20,14 +20,16 @@ def test_no_seed_breaks_a_rule_and_writers_move_fork_restart_and_are_deleted() -
 
 
 def test_the_oracle_notices_a_part_that_vanishes_from_all_disks() -> None:
-    world = build("streams", 4, 3)
-    world.run()
-    rules = world.writers.rules
-    kept = next(each for each in rules.snapshots.values() if each.promised and not each.released)
+    for seed in SEEDS:  # the first one that ends with a kept snapshot
+        world = build_case(Case("streams", seed, nodes=4, faults=()))
+        world.run()
+        rules = world.writers.rules
+        if kept := [each for each in rules.snapshots.values() if each.promised and not each.released]:
+            break
     assert world.oracle.violations == []
     for store in world.oracle.distinct_stores():
-        for path in store.paths_of(kept.digests[0]):
+        for path in store.paths_of(kept[-1].digests[0]):
             store.remove(path)
     world.oracle.bucket.clear()
     rules.check()
-    assert any(f"{kept.name} was durable and is kept" in violation for violation in world.oracle.violations)
+    assert any(f"{kept[-1].name} was durable and is kept" in violation for violation in world.oracle.violations)
