@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, replace
 from random import Random
 
 from protocol.effects import Answer, Referenced, Source
-from protocol.events import Await, Declare, Inherit, Put
+from protocol.events import Await, CatchUp, Declare, Inherit, Put
 from protocol.names import held_path
 from protocol.streams import pruning
 from protocol.streams.writer import EpochWriter, MissingPartsError
@@ -100,6 +100,7 @@ class StreamWriters:
             job.closing = bool(free) or job.closing
         if free:
             node = self.random.choice(free)
+            node.handle(CatchUp())
             node.later(self.random.choice((0, 1_500)), self._restore, stream, node)
 
     def _restore(self, stream: str, node: SimNode) -> None:

@@ -6,7 +6,7 @@ from typing import get_args
 
 import pytest
 
-from protocol.events import Event
+from protocol.events import Event, GuestUp
 from simulations import run
 from simulations.scenarios import build
 from simulations.world import World
@@ -28,11 +28,14 @@ def test_no_seed_breaks_a_rule(worlds: list[World]) -> None:
 
 
 def test_the_simulator_emits_every_event_of_the_core(worlds: list[World]) -> None:
-    streams = [build("streams", None, seed) for seed in (1, 2)]  # they inherit and adopt parts
-    for world in streams:
-        world.run()
-    emitted = {event for world in (*worlds, *streams) for event in world.env.events}
-    assert [event.__name__ for event in get_args(Event) if event not in emitted] == []
+    """The events of streams need that scenario. Guests are not simulated; tests/e2e/test_guests.py covers them."""
+    absent = set(get_args(Event)) - {GuestUp} - {event for world in worlds for event in world.env.events}
+    for seed in SEEDS:
+        if absent:
+            world = build("streams", None, seed)
+            world.run()
+            absent -= world.env.events.keys()
+    assert absent == set()
 
 
 def test_every_command_succeeds_in_some_seed(worlds: list[World]) -> None:
