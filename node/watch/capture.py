@@ -73,6 +73,7 @@ class Settings:
     copy_max_bytes: int
     urgent: bool = False  # somebody waits for the snapshot, so nothing is paced
     stop: Callable[[], bool] = lambda: False
+    incomplete_seconds: float = INCOMPLETE_SECONDS  # then a checkpoint that seems incomplete is stored as it is
 
 
 class Capture:
@@ -195,7 +196,8 @@ class Capture:
     def _is_abandoned(self, path: str, status: os.stat_result) -> bool:
         """Whether a checkpoint file was cut off long ago. Raises Deferred if it is cut off and may yet be finished."""
         damage = file_damage(Path(self._access.root, path), status.st_size)
-        if damage and (time.time() - status.st_mtime < INCOMPLETE_SECONDS or path in self._listing.index.checkpoints):
+        is_recent = max(0.0, time.time() - status.st_mtime) < self.settings.incomplete_seconds
+        if damage and (is_recent or path in self._listing.index.checkpoints):
             raise Deferred(Reason(Code.CHECKPOINT_INCOMPLETE, f"is incomplete: it {damage}"), 2.0)
         return bool(damage)
 

@@ -41,10 +41,10 @@ def has_only_results(checkpoint: Checkpoint) -> bool:
 
 
 def is_foreign(checkpoint: Checkpoint) -> bool:
-    """Whether a directory `checkpoint-N` is certainly not a save of the Trainer that was cut off.
+    """Whether a directory `checkpoint-N` is something other than a save of the Trainer that was cut off.
 
-    A single directory from `save_pretrained` looks like such a save. Two do not, because the Trainer finishes one
-    before it begins the next.
+    The Trainer writes `training_args.bin` right after `save_pretrained`, and finishes one save before the next begins.
+    Only a first save that was killed between those two writes is mistaken for another program's.
     """
     if not _TRAINER_NAME.fullmatch(checkpoint.path.name) or not checkpoint.folders:
         return False
@@ -53,8 +53,9 @@ def is_foreign(checkpoint: Checkpoint) -> bool:
         return False
     if any(map(_OTHER_WEIGHTS.fullmatch, checkpoint.names)) or not any(map(_FIRST.fullmatch, everywhere)):
         return True
-    weights = set(filter(_WEIGHTS.fullmatch, beside))
-    return bool(weights) and weights <= checkpoint.names
+    weights = set(filter(_WEIGHTS.fullmatch, checkpoint.names))
+    is_pretrained = bool(weights) and not checkpoint.names.isdisjoint(("config.json", "adapter_config.json"))
+    return is_pretrained or "model_index.json" in checkpoint.names or not weights.isdisjoint(beside)
 
 
 def _beside(checkpoint: Checkpoint) -> set[str]:

@@ -283,13 +283,15 @@ class Snapshotter:
 
     def _require_ready(self, unit: str, state: Inspection, has_new_files: bool) -> None:
         """Raise Deferred unless a checkpoint directory is whole and at rest, or was abandoned long ago."""
-        now, settle = time.monotonic(), self.capture.settings.settle_seconds
+        now, settings = time.monotonic(), self.capture.settings
+        settle = settings.settle_seconds
         if self._quiet.get(unit, (None,))[0] != state.mark:
             self._quiet[unit] = state.mark, now
         quiet_seconds = max(now - self._quiet[unit][1], time.time() - state.changed_ns / SECOND_NS)
         if state.lacks:
             replaces_whole = unit in self.listing.index.checkpoints and has_new_files
-            if state.has_writer or replaces_whole or quiet_seconds < INCOMPLETE_SECONDS:
+            is_recent = quiet_seconds < (INCOMPLETE_SECONDS if state.is_empty else settings.incomplete_seconds)
+            if state.has_writer or replaces_whole or is_recent:
                 if state.is_empty and unit not in self.listing.index.checkpoints:
                     raise Deferred(NO_FILES, min(10.0, max(1.0, quiet_seconds / 4)))
                 code = Code.FILE_IN_USE if state.has_writer else Code.CHECKPOINT_INCOMPLETE

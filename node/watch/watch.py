@@ -13,7 +13,7 @@ import time
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TypeVar
 
@@ -59,6 +59,7 @@ class _Request:
 
     full: bool
     ended: bool
+    succeeded: bool
     done: asyncio.Event = field(default_factory=asyncio.Event)
 
 
@@ -88,16 +89,19 @@ class Watch:
 
     # --- requests ---
 
-    async def snapshot_now(self, until: float, patience: dict[Code, float], ended: bool = False) -> dict[str, Reason]:
+    async def snapshot_now(
+        self, until: float, patience: dict[Code, float], ended: bool = False, succeeded: bool = False
+    ) -> dict[str, Reason]:
         """Commit what was written before this call, by loop time `until`. Return what the snapshot lacks, and why.
 
-        `patience` says until when to wait for a path that is pending with a given code.
+        `patience` says until when to wait for a path that is pending with a given code. After the writer has
+        `succeeded`, nothing will complete a checkpoint that seems incomplete, so it is stored as it is.
         """
         behind, first = {"": LATE}, True
         with suppress(TimeoutError):
             async with asyncio.timeout_at(until):
                 while not self._ended.is_set():
-                    self._requests.append(request := _Request(first, ended))
+                    self._requests.append(request := _Request(first, ended, succeeded))
                     self._wake.set()
                     await request.done.wait()
                     behind = _still_pending(self.pending, behind)
@@ -190,6 +194,8 @@ class Watch:
         settle_seconds = 0.0 if any(request.ended for request in requests) else routing.settle_seconds
         stop = lambda: self._stopping  # noqa: E731
         settings = Settings(settle_seconds, routing.snapshot_seconds_min, routing.copy_max_bytes, bool(requests), stop)
+        if any(request.succeeded for request in requests):
+            settings = replace(settings, incomplete_seconds=0.0)
         try:
             if is_full:
                 self._find_lost()

@@ -112,13 +112,15 @@ class WatchHandler:
             await asyncio.sleep(0)
         return rows
 
-    async def snapshot(self, name: str, timeout_seconds: float, ended: bool, user: int) -> JsonObject:
+    async def snapshot(
+        self, name: str, timeout_seconds: float, ended: bool, user: int, succeeded: bool = False
+    ) -> JsonObject:
         """Commit what a watched directory has now, and wait until that snapshot or a later one is durable."""
         agent, watch = self.agent, self.agent.watches.find(name, user)
         now, seconds = agent.loop.time(), timeout_seconds or SECONDS_MAX
         settled = now + min(seconds / 2, agent.fleet.routing_for(agent.node).settle_seconds + 1)
         behind = await watch.snapshot_now(
-            now + seconds, {Code.QUEUED: now + seconds, Code.FILE_CHANGING: settled}, ended
+            now + seconds, {Code.QUEUED: now + seconds, Code.FILE_CHANGING: settled}, ended, succeeded
         )
         index, why = await self._wait(watch, now + seconds)
         stalled = {

@@ -72,7 +72,8 @@ def test_the_agents_own_hard_link_costs_no_second_read(watched: Watched, monkeyp
     [
         ((100,), ("model.pt", "optimizer.pt", "config.json")),
         ((100,), ("state.pkl",)),
-        ((100, 200), ("adapter_config.json", "adapter_model.safetensors")),
+        ((100,), ("adapter_config.json", "adapter_model.safetensors")),
+        ((100, 200), ("model.safetensors",)),
     ],
 )
 def test_a_script_may_use_the_trainers_names(watched: Watched, steps: tuple[int, ...], names: tuple[str, ...]) -> None:
