@@ -90,7 +90,9 @@ ROUTES: Mapping[str, Route] = {
     ),
     "unwatch": Route("watch", {"name": _TEXT}, takes_user=True),
     "watches": Route("watch", {}, takes_user=True),
-    "snapshot": Route("watch", {"name": _TEXT, "timeout_seconds": _SECONDS, "ended": _FLAG}, takes_user=True),
+    "snapshot": Route(
+        "watch", {"name": _TEXT, "timeout_seconds": _SECONDS, "ended": _FLAG, "succeeded": _FLAG}, takes_user=True
+    ),
     "snapshots": Route("watch", {"name": _TEXT}),
     "part": Route("watch", {"name": _TEXT, "snapshot": _TEXT, "digest": _WORD}, takes_user=True),
     "restored": Route("watch", {"name": _TEXT, "path": _TEXT, "snapshot": _TEXT}, takes_user=True),

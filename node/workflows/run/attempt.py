@@ -220,7 +220,8 @@ class _Attempt:
             left = min(until - time.monotonic(), lease.notice.deadline - time.time() if lease.notice else float("inf"))
             seconds = max(FLUSH_SECONDS_MIN, min(FLUSH_STEP_SECONDS, left))
             began = time.monotonic()
-            taken = self._ask("snapshot", name=self._name, timeout_seconds=seconds, ended=True)
+            succeeded = not (ending.code or ending.preempted or ending.interrupted)
+            taken = self._ask("snapshot", name=self._name, timeout_seconds=seconds, ended=True, succeeded=succeeded)
             why = _unsafe(taken, ending)
             if not why:
                 for torn in taken["pending"]:
