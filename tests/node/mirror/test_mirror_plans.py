@@ -2,10 +2,13 @@
 
 import json
 import math
+from contextlib import suppress
 from pathlib import Path
 from random import Random
 
 import pytest
+from hypothesis import HealthCheck, given, settings
+from hypothesis import strategies as st
 
 from node.config import inspect_fleet, parse_fleet
 from node.mirror.addresses import Address, read_address
@@ -133,6 +136,22 @@ file_mounts:
     for word in ("SPORE_TEST_UNSET", "=1", "a b=1"):
         with pytest.raises(EndpointError, match="--env"):
             read_envs([word])
+
+
+WORDS = st.sampled_from(["", "project", "$A", "${B}/", "s3://b", "r2://", "COPY", "gcs", "~", "a\0", None, 1, True])
+VALUES = WORDS | st.lists(WORDS, max_size=2) | st.dictionaries(st.just("A"), WORDS)
+MOUNTS = VALUES | st.dictionaries(st.sampled_from(["source", "name", "store", "mode"]), VALUES)
+
+
+@settings(max_examples=100, derandomize=True, deadline=None, suppress_health_check=list(HealthCheck))
+@given(mount=MOUNTS, value=WORDS)
+def test_no_mount_is_dropped_silently_or_becomes_the_root_directory(home: Path, mount: object, value: object) -> None:
+    task = {"workdir": "my data", "envs": {"A": value, "B": value}, "file_mounts": {"/m": mount}}
+    file, buckets = write(home, {"task.json": json.dumps(task).encode()}) / "task.json", list[str]()
+    with suppress(EndpointError):
+        pairs, left = sky_pairs(file, ["n"], lambda _, place: buckets.append(place))
+        assert len(pairs) > 1 or left or buckets
+        assert "/" not in pairs
 
 
 def test_osmos_settings_give_timing_and_the_lower_rate(home: Path) -> None:
