@@ -114,6 +114,24 @@ class Segments:
             release_blob(self._agent, *self._opened.pop())
 
 
+class SnapshotCopy:
+    """A snapshot that is opened for reading ranges, like a `reader.Copy`."""
+
+    def __init__(self, segments: Segments, assembly: Assembly) -> None:
+        self._assembly, self.close = assembly, segments.close
+
+    @staticmethod
+    async def open(agent: Agent, index: Record) -> SnapshotCopy:
+        segments = Segments(agent, index)
+        return SnapshotCopy(segments, await segments.open())
+
+    async def read_into(self, view: memoryview, offset: int) -> int:
+        try:
+            return await asyncio.to_thread(self._assembly.read_into, view, offset)
+        except StoreError as error:
+            raise ApiError(reason_of(error)) from error
+
+
 async def read_snapshot(agent: Agent, index: Record) -> tuple[r.Get, AsyncIterator[bytes]]:
     """Return the metadata and the content of a snapshot. Raises ApiError."""
     for _ in range(READS_MAX - 1):

@@ -12,6 +12,7 @@ from node.api import responses as r
 from node.api.resumable import FILE, NEVER, suitability
 from node.api.snapshots import in_one_piece, newest_record, visible_artifacts
 from node.ipc.errors import EXIT_USAGE, ApiError
+from node.live import marks
 from protocol import effects as f
 from protocol import events as e
 from protocol.composites import artifact_name
@@ -54,6 +55,12 @@ def newest_of(agent: Agent, name: str) -> Record:
 def newest_version(agent: Agent, name: str) -> Record:
     """Return the newest version that is stored in one piece. Raises ApiError if a name has only snapshots, or none."""
     return require_plain(in_one_piece(agent, newest_of(agent, name)))
+
+
+def newest_file(agent: Agent, name: str) -> Record:
+    """Like `newest_version`, but return the newest snapshot of a database or log that has no whole version."""
+    record = in_one_piece(agent, newest_of(agent, name))
+    return record if marks.is_paged(record) else require_plain(record)
 
 
 def require_plain(record: Record) -> Record:

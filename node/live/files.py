@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 WHOLE_BYTES_MAX = (
     8 << 20
 )  # a smaller file is also copied whole, which is cheap and gives its holders an ordinary replica
-OVERDUE_SECONDS = 10.0  # longer than the usual interval between snapshots, even with 64 busy databases
+OVERDUE_SECONDS = 2.0  # a change to a database in WAL mode is in a snapshot well before this
 MEETING_SECONDS = 15.0  # after a start; a session with every member that is up takes about one
 QUICK_THREADS, SLOW_THREADS = 2, 2
 
@@ -210,7 +210,7 @@ class LiveFiles(LiveStreams):
             seconds = follower.lag.unread_seconds(now)
             if follower.head is None and follower.is_large:
                 found[follower.name] = Reason(Code.QUEUED, "it has had no snapshot yet")
-            elif seconds > OVERDUE_SECONDS:
+            elif seconds > OVERDUE_SECONDS and not follower.is_log:
                 found[follower.name] = Reason(Code.FILE_CHANGING, f"its last {seconds:.0f} s are in no snapshot yet")
         return found
 

@@ -19,9 +19,10 @@ from node.streams.registry import Streams
 from protocol.clock import age_ms
 from protocol.composites import retired_epoch
 from protocol.effects import Report
-from protocol.errors import SporeError
+from protocol.errors import Code, Reason, SporeError
 from protocol.names import PEERS_FOLDER, InvalidNameError, beside_path, called, is_hidden, publication_path
 from protocol.values import Batch, Record, State
+from storage.errors import StoreError
 
 WANTED_SECONDS = 1.0  # between updates on a node whose role or pin wants the file
 HELD_SECONDS = 5.0  # on other holders
@@ -30,6 +31,7 @@ SWEEP_SECONDS = 300.0  # between passes over all streams, which find repairs, ev
 SHARE_MAX = 0.2  # of the time that one file may keep a thread busy
 SNAPSHOTS_TRIED = 16  # the newest may still be on their way
 THREADS = 2
+PLACE_SECONDS_MAX = 600.0  # for `get --here`, whose parts are already in staging
 
 T = TypeVar("T")
 
@@ -119,6 +121,9 @@ class Replicas:
             if stream in self.files.notes and core.policy.receives_for_store():
                 await self._in_thread(partial(self.files.remove, stream, to_trash=not (snapshots or whole)))
             return HELD_SECONDS
+        note = self.files.notes.get(stream)
+        if note is not None and note.hlc > snapshots[0].hlc:  # a user has deleted the snapshot that the file has
+            await self._in_thread(partial(self.files.remove, stream, to_trash=True))
         records = next(filter(None, map(self.held, snapshots[:SNAPSHOTS_TRIED])), None)
         path = await self._in_thread(self.updater(records)) if records else None
         if records is None or records[-1] != snapshots[0] or path is None:
@@ -157,19 +162,41 @@ class Replicas:
             return lambda: None
         return partial(self.files.update, records, self._paths(index))
 
-    def _paths(self, index: Record) -> list[str]:
-        """Return the paths that an ordinary replica would take, best first. Only `peers/` is safe on a shared root."""
-        context, stream = self._context, called(index.name)
-        kind = context.fleet.kind(index.kind)
+    def normal_path(self, index: Record) -> str | None:
+        """Return the path that a stream's name maps to, or None if this node must not assemble the file there."""
+        context, kind = self._context, self._context.fleet.kind(index.kind)
+        per_node = kind is not None and kind.namespace == "node"
         try:
-            own = publication_path(stream, index.origin, context.node, kind is not None and kind.namespace == "node")
+            path = publication_path(called(index.name), index.origin, context.node, per_node)
         except InvalidNameError:
-            return []
-        there = context.core.ctx.place(own)
+            return None
+        is_watched = not path.startswith(f"{PEERS_FOLDER}/")  # the other nodes of a shared root would ingest it
+        is_ours = context.core.ctx.writer(index.origin) == context.core.ctx.writer(context.node)
+        return None if is_ours or is_hidden(path) or (is_watched and context.store.shared) else path
+
+    async def place_at(self, stream: str, path: str) -> None:
+        """Wait until a pinned stream's replica is at its normal path, which must be free. Raises StoreError."""
+        until = self._context.loop.time() + PLACE_SECONDS_MAX
+        while True:
+            note = self.files.notes.get(stream)
+            if note is not None and note.path != path:
+                await self._in_thread(partial(self.files.remove, stream, to_trash=False))
+            snapshots = self._context.core.streams.snapshots(stream)[:SNAPSHOTS_TRIED]
+            if records := next(filter(None, map(self.held, snapshots)), None):
+                placed = await self._in_thread(partial(self.files.update, records, [path]))
+                if placed == self._context.store.root / path:
+                    return
+            if self._context.loop.time() > until:
+                raise StoreError(Reason(Code.TIMEOUT, f"{stream} is pinned here, but is not at {path} yet"))
+            await asyncio.sleep(TICK_SECONDS)
+
+    def _paths(self, index: Record) -> list[str]:
+        """Return the paths that an ordinary replica would take, best first."""
+        context, stream = self._context, called(index.name)
+        own = self.normal_path(index)
+        there = context.core.ctx.place(own) if own else None
         if there is not None and any(version.digest == there.digest for version in context.core.ctx.versions(stream)):
             is_leaving = there.published and age_ms(index.hlc, context.now_ms()) < 60_000
             if is_leaving:
                 return []  # the writer is about to delete the whole version that has this path
-        is_watched = not own.startswith(f"{PEERS_FOLDER}/")
-        usable = not (is_hidden(own) or (is_watched and context.store.shared))
-        return [path for path in (own if usable else None, beside_path(stream)) if path]
+        return [path for path in (own, beside_path(stream)) if path]

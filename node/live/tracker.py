@@ -27,7 +27,7 @@ from storage.blobstore.blobstore import BlobStore
 from storage.blobstore.ingest import Accepted
 from storage.portable.sqlite_files import remove_database
 
-SHARE_MAX = 0.07  # of a core for all laps of a node, which leaves room for the rest within a tenth
+SHARE_MAX = 0.05  # of a core for all laps of a node, which leaves room for the rest within a tenth
 UNASKED_SECONDS = 0.25  # for an attempt that nobody waits for
 LOCKED_SECONDS_MAX = 5.0  # a database that stays locked longer is in exclusive mode, or its writer has crashed
 VERIFY_SECONDS = 3600.0  # between laps of a changing file, which find writes that bypassed SQLite

@@ -53,24 +53,36 @@ class Assembly:
             total += int((hashes[self._slots[its]] * (2 * self._pages[its].astype(np.uint64) + 1)).sum())
         return total % (1 << 64)
 
-    def runs(self) -> Iterator[tuple[int, bytearray]]:
+    def runs(self, start: int = 0, count: int | None = None) -> Iterator[tuple[int, bytearray]]:
         """Yield the verified content in file order, as pairs of an offset and consecutive pages.
 
-        A database's header says that it has a rollback journal, so that its readers create no files beside it.
+        `start` and `count` select some of the pages. A database's header says that it has a rollback journal, so that its
+        readers create no files beside it.
         """
         page_bytes = self.description.page_bytes
         step = RUN_BYTES_MAX // page_bytes
-        for first in range(0, len(self._pages), step):
-            pages, owners, slots = (each[first : first + step] for each in (self._pages, self._owners, self._slots))
+        stop = len(self._pages) if count is None else min(len(self._pages), start + count)
+        for first in range(start, stop, step):
+            pages, owners, slots = (
+                each[first : min(stop, first + step)] for each in (self._pages, self._owners, self._slots)
+            )
             breaks = np.flatnonzero((np.diff(pages) != 1) | (np.diff(owners) != 0) | (np.diff(slots) != 1)) + 1
             edges = [0, *breaks.tolist(), len(pages)]
-            for start, end in pairwise(edges):
-                content = self._segments[owners[start]].verified(int(slots[start]), end - start)
-                offset = int(pages[start]) * page_bytes
+            for at, end in pairwise(edges):
+                content = self._segments[owners[at]].verified(int(slots[at]), end - at)
+                offset = int(pages[at]) * page_bytes
                 del content[self.size - offset :]  # the last page of a log is padded
                 if not offset and self.description.content == SQLITE:
                     content[FORMAT_VERSIONS] = b"\1\1"
                 yield offset, content
+
+    def read_into(self, view: memoryview, offset: int) -> int:
+        """Fill a view, up to the end of the file, and return the byte count."""
+        first, skipped = divmod(offset, self.description.page_bytes)
+        runs = self.runs(first, -(-(skipped + len(view)) // self.description.page_bytes))
+        content = b"".join(each for _, each in runs)[skipped : skipped + len(view)]
+        view[: len(content)] = content
+        return len(content)
 
     def blocks(self) -> Iterator[bytes]:
         """Yield the whole file in blocks of one or two MiB."""

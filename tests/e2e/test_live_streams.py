@@ -12,6 +12,7 @@ import pytest
 
 from node.demo.local_fleet import LocalFleet
 from tests.support.agents import GENEROUS_SECONDS, HOSTS, lines, logged, running, started, stopped
+from tests.support.buckets import Store, served_fixture, store_fixture  # noqa: F401 - fixtures
 from tests.support.live_files import dump_of, program
 
 pytestmark = pytest.mark.processes
@@ -34,8 +35,10 @@ def acknowledged(fleet: LocalFleet, name: str = NAME) -> None:
 
 def shows(fleet: LocalFleet, node: str, path: str, dump: str) -> None:
     def is_current() -> bool:
-        with suppress(sqlite3.OperationalError):  # it does not exist yet
-            return dump_of(fleet.nodes[node].root / path) == dump
+        replica = fleet.nodes[node].root / path
+        with suppress(FileNotFoundError, sqlite3.OperationalError):  # it does not exist yet
+            # Opening an earlier replica in WAL mode would leave files beside it, which then keep its path.
+            return replica.read_bytes()[18] == 1 and dump_of(replica) == dump
         return False
 
     fleet.until(is_current, f"{node} has the current rows in {path}", GENEROUS_SECONDS)
@@ -163,3 +166,41 @@ def test_a_database_is_copied_whole_until_every_host_has_streams_and_its_file_ou
         assert writer.path.exists()
         assert dump_of(fetched(fleet, "c", name)) == writer.run("dump")
         no_faults(fleet)
+
+
+def test_the_commands_for_whole_versions_apply_to_a_stream(store: Store) -> None:
+    name, url, hosts = "run/runs/study", store.new_bucket(), {**HOSTS, "d": {"provider": "four", "ephemeral": True}}
+    backups = [{"url": f"{url}/backup", "schedule": "live"}]
+    with (
+        running(hosts, KINDS, env=store.env, copy_max="1 MiB", allowed_external_storage=backups) as fleet,
+        program(fleet.nodes["a"].root / "runs/study") as writer,
+    ):
+        writer.path.parent.mkdir()
+        writer.run(f"{CREATE}; {FILL}")
+        acknowledged(fleet, name)
+        fleet.until(lambda: not fleet.ask("b", "where", name=name)["blake3"], "it is a stream", GENEROUS_SECONDS)
+        earlier = writer.run("dump")
+        fleet.spore("a", "broadcast", name)
+        shows(fleet, "d", "runs/study", earlier)
+
+        (fleet.nodes["c"].root / "runs/mine").write_bytes(b"mine")
+        shows(fleet, "c", "runs/study", earlier)
+        (fleet.nodes["c"].root / "runs/mine").rename(fleet.nodes["c"].root / "runs/study")
+        fleet.ask("c", "wait", name=name, copies=2, timeout_seconds=GENEROUS_SECONDS)
+        writer.run(PLAY)
+        acknowledged(fleet, name)
+        earlier = writer.run("dump")
+        assert fetched(fleet, "b", fleet.ask("c", "here", name=name)["set_aside"]).read_bytes() == b"mine"
+        assert dump_of(fleet.nodes["c"].root / "runs/study") == earlier
+
+        assert fleet.ask("a", "outside", name=name, timeout_seconds=GENEROUS_SECONDS)["outside"]
+        fleet.spore("b", "transfer", "--artifacts", name, f"{url}/export")
+        (fleet.folder / "exported").write_bytes(*store.contents(f"{url}/export").values())
+        assert dump_of(fleet.folder / "exported") == earlier
+
+        writer.run("DELETE FROM games WHERE id = 1")
+        newest = fleet.ask("a", "wait", name=name, copies=2, timeout_seconds=GENEROUS_SECONDS)["digest"]
+        shows(fleet, "d", "runs/study", writer.run("dump"))
+        fleet.spore("b", "rm", name, "--version", newest)
+        assert dump_of(fetched(fleet, "b", name)) == earlier
+        shows(fleet, "d", "runs/study", earlier)

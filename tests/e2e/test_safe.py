@@ -62,8 +62,7 @@ def test_the_result_covers_every_game_committed_before_the_request(fleet: LocalF
         fleet.spore("a", "flush")
         writer.tell("play")
         played = committed(fleet, GAMES)
-        (risk,) = [row for row in fleet.ask("a", "risk") if row["name"] == f"game/a/{GAMES}"]
-        assert "changed since its snapshot of" in risk["why"]
+        assert f"game/a/{GAMES}" in fleet.ask("a", "status")["lag_seconds"]
         fleet.spore("a", *command)
         assert [copied_games(fleet, node) for node in ("b", "c")] == [played] * 2
         writer.end("leave")

@@ -7,16 +7,21 @@ from dataclasses import dataclass, replace
 from node.agent.agent import Agent
 from node.api import responses as r
 from node.api.handlers.policy import PolicyHandler
-from node.api.lookup import ask_core, newest_version
-from node.api.responses import version_of
+from node.api.lookup import ask_core, newest_file
+from node.api.snapshots import described, holdings_of, split_holders
 from node.ipc.errors import ApiError
+from node.live import marks
 from protocol import events as e
 from protocol.clock import stamp_ms
+from protocol.composites import artifact_name
 from protocol.errors import NO_REASON, Code, Reason
 from protocol.fleet import Kind
+from protocol.names import called
 from protocol.replication.broadcast_time import bound
 from protocol.replication.control_records import broadcast_name, version_meta
 from protocol.values import Holding, NodeId, Record
+
+SNAPSHOTS_MAX = 4  # the newest of a live database may still be on their way
 
 
 @dataclass(frozen=True)
@@ -28,13 +33,17 @@ class BroadcastHandler:
 
     async def broadcast(self, name: str) -> r.Delivery:
         """Declare that every eligible node must hold the newest version of this name."""
-        record = newest_version(self.agent, name)
+        record, kind = newest_file(self.agent, name), self.agent.fleet.kind_of(name)
         await ask_core(self.agent, lambda number: e.Declare(number, broadcast_name(name), version_meta(record)))
+        if marks.is_paged(record) and kind is not None:  # one snapshot would be pruned within a minute
+            for holder in self.policy.plan_of(record, replace(kind, strategy="broadcast")).holders:
+                if holder.node != record.origin:
+                    await self.policy.pin(name, holder.node, True)
         return await self.delivery(name)
 
     async def delivery(self, name: str) -> r.Delivery:
         """Report which nodes have the newest version of a name, which are fetching it, and why others are skipped."""
-        record = newest_version(self.agent, name)
+        record = newest_file(self.agent, name)
         kind = self.agent.fleet.kind_of(name)
         if kind is None:
             raise ApiError(
@@ -43,7 +52,8 @@ class BroadcastHandler:
             )
         plan = self.policy.plan_of(record, replace(kind, strategy="broadcast"))
         began_ms = self._began_ms(record, kind)
-        held = {holding.node: holding for holding in self.agent.manifest.holdings(record.digest) if holding.present}
+        held = {holding.node: holding for holding in self._holdings(record) if holding.present}
+        record = replace(record, size=described(self.agent, record)["size"])
         stores = {holding.store: holding for holding in held.values()}
         rows = [
             self._row(record, holder.node, stores.get(holder.store), began_ms)
@@ -63,7 +73,7 @@ class BroadcastHandler:
         done = len(delivered) == len(rows)
         spent = max((row["seconds"] or 0.0 for row in delivered), default=0.0)
         return {
-            **version_of(record),
+            **described(self.agent, record),
             "receivers": len(rows),
             "delivered": len(delivered),
             "done": done,
@@ -73,6 +83,15 @@ class BroadcastHandler:
             "last": "" if done else min(rows, key=lambda row: (row["bytes_done"], row["node"]))["node"],
             "nodes": [*rows, *skipped],
         }
+
+    def _holdings(self, record: Record) -> list[Holding]:
+        """Return who has a version or, for a stream, a whole snapshot that is no older than the one broadcast."""
+        if not marks.is_paged(record):
+            return list(self.agent.manifest.holdings(record.digest))
+        declared = self.agent.manifest.versions(broadcast_name(called(record.name)))
+        recent = self.agent.core.streams.snapshots(called(record.name))[:SNAPSHOTS_MAX]
+        later = sum(index.hlc > declared[0].hlc for index in recent) if declared else 0
+        return [held for index in recent[: later + 1] for held in split_holders(holdings_of(self.agent, index))[0]]
 
     def _downlinks(self, rows: list[r.Receiver]) -> dict[NodeId, int]:
         """Return the download rates of the receivers for which the hosts file sets one."""
@@ -94,7 +113,7 @@ class BroadcastHandler:
 
     def _began_ms(self, record: Record, kind: Kind) -> int:
         """Return when the broadcast was requested, or when the version was created if its kind always broadcasts."""
-        declared = next(iter(self.agent.manifest.versions(broadcast_name(record.name))), None)
-        asked = declared is not None and dict(declared.meta) == dict(version_meta(record))
+        declared = next(iter(self.agent.manifest.versions(broadcast_name(artifact_name(record.name)))), None)
+        asked = declared is not None and (marks.is_paged(record) or dict(declared.meta) == dict(version_meta(record)))
         stamp = declared.hlc if declared is not None and asked and kind.strategy != "broadcast" else record.hlc
         return stamp_ms(stamp)

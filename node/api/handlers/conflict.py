@@ -4,22 +4,27 @@ from __future__ import annotations
 
 import asyncio
 import os
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from node.agent.agent import Agent
 from node.api import responses as r
-from node.api.lookup import ask_core, newest_version
+from node.api.live_reader import Segments
+from node.api.lookup import ask_core, newest_file
 from node.api.put_source import Meta
 from node.api.responses import version_of
+from node.api.snapshots import described
 from node.ingest.stability import has_log, probe_file
 from node.ipc.errors import EXIT_USAGE, ApiError
 from node.ipc.interface import JsonObject
+from node.live import marks
 from protocol import effects as f
 from protocol import events as e
-from protocol.errors import Code
+from protocol.errors import Code, reason_of
 from protocol.names import PEERS_FOLDER, is_folder_path, is_hidden, name_apart
+from protocol.replication.control_records import pin_name
 from protocol.values import CONFLICT_OF, Place, Record
+from storage.blobstore.ingest import INLINE_BYTES_MAX
 from storage.blobstore.leases import OpenState
 from storage.blobstore.safe_paths import same_file, signature_of
 from storage.errors import StoreError
@@ -70,7 +75,9 @@ class ConflictHandler:
 
     async def here(self, name: str) -> r.Here:
         """Write an artifact's newest version to its normal path. A user's file there is kept under another name."""
-        record = newest_version(self.agent, name)
+        record = newest_file(self.agent, name)
+        if marks.is_paged(record):
+            return await self._follow_stream(name, record)
         path = self.agent.core.policy.wished_path(record)
         if path is None or self.agent.core.ctx.excluded:
             raise ApiError(f"{name} has no path in the root of this node; use `spore get -o PATH` instead", EXIT_USAGE)
@@ -80,6 +87,36 @@ class ConflictHandler:
         await self.agent.in_thread(self.agent.blobstore.revalidator.links.allow, path, record.digest)
         await ask_core(self.agent, lambda number: e.Follow(number, name))
         return {**version_of(record), "path": str(self.agent.store.root / path), "set_aside": aside}
+
+    async def _follow_stream(self, name: str, index: Record) -> r.Here:
+        """Pin a large database or log here, and wait until its plain file is at its normal path."""
+        agent, replicas = self.agent, self.agent.live.replicas
+        path, aside = replicas.normal_path(index), ""
+        if path is None or agent.core.ctx.excluded:
+            raise ApiError(f"{name} has no path in the root of this node; use `spore get -o PATH` instead", EXIT_USAGE)
+        await ask_core(agent, lambda number: e.Declare(number, pin_name(agent.node, name), (("pinned", 1),)))
+        segments = Segments(agent, index)
+        await segments.open()  # fails, before the user's file is touched, if a part cannot be fetched
+        segments.close()
+        status = await asyncio.to_thread(_status, agent.store.root / path)
+        if status is not None and not replicas.owns(path, status):
+            aside = await self._set_aside(replace(index, name=name), path)
+            await self._remove_saved(path, aside, status)
+        try:
+            await replicas.place_at(name, path)
+        except StoreError as error:
+            raise ApiError(reason_of(error)) from error
+        return {**described(agent, index), "path": str(agent.store.root / path), "set_aside": aside}
+
+    async def _remove_saved(self, path: str, aside: str, status: os.stat_result) -> None:
+        """Delete a user's file whose content the agent has stored as the artifact `aside`."""
+        agent, file = self.agent, self.agent.store.root / path
+        digest = agent.manifest.versions(aside)[0].digest
+        is_kept = any(place.private for place in agent.core.ctx.places(digest)) or status.st_size <= INLINE_BYTES_MAX
+        now = await asyncio.to_thread(_status, file)
+        if not is_kept or now is None or signature_of(now) != signature_of(status):
+            raise ApiError(f"your file {path} was not replaced; move it away and try again", code=Code.CONFLICT)
+        await asyncio.to_thread(file.unlink)
 
     async def _set_aside(self, record: Record, path: str) -> str:
         """Save the user's file at `path` as a separate artifact. Returns its name, or "" if no copy is needed."""

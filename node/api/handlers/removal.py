@@ -16,13 +16,15 @@ from node.api.lookup import ask_core, conflict_copies, live_versions, not_found,
 from node.api.snapshots import described, is_plain, newest_record, newest_snapshot, visible_artifacts
 from node.ipc.errors import EXIT_USAGE, ApiError
 from node.ipc.folder_names import record_names
-from node.streams.writer import StreamError
+from node.live import marks
+from node.streams.writer import StreamError, ask_all
 from protocol import events as e
 from protocol.clock import age_ms
+from protocol.composites import position_of
 from protocol.errors import NO_REASON, Code, Reason, reason_of
 from protocol.fleet import WATCH_KIND
 from protocol.names import called, folder_name, is_composite, is_folder, kind_in
-from protocol.streams.pruning import is_active
+from protocol.streams.pruning import delete_snapshot, is_active
 from protocol.values import Record, State
 from storage.blobstore.trash import TrashReason
 
@@ -52,8 +54,7 @@ class RemovalHandler:
         """Delete one version. If it was the newest, the previous version becomes the newest."""
         removed = await version_by_digest(self.agent, name, beginning)
         if is_composite(removed.name):
-            message = f"later snapshots of {name} build on this one, so it cannot be deleted alone"
-            raise ApiError(f"{message}; `spore rm {name}` deletes all", EXIT_USAGE, code=Code.UNSUPPORTED_FILE)
+            return await self._rm_snapshot(name, removed)
         if removed.name != name:
             raise ApiError(
                 f"this version is the conflict copy {removed.name}: `spore rm '{removed.name}'` removes it", EXIT_USAGE
@@ -67,6 +68,24 @@ class RemovalHandler:
             "newest": newest.digest.hex(),
             "set_apart": await conflict_copies(self.agent, name),
         }
+
+    async def _rm_snapshot(self, name: str, index: Record) -> r.Removed:
+        """Delete one snapshot of a database or log, unless it is the only one or a later one needs its pages."""
+        agent, position = self.agent, position_of(index.name)
+        others = [each for each in agent.core.streams.snapshots(name) if each != index]
+        may_go = marks.is_paged(index) and any(map(agent.core.streams.whole, others))
+        epoch = agent.core.streams.epochs(name)[position.epoch]
+        if not (may_go and (events := delete_snapshot(name, epoch, position.number))):
+            message = (
+                f"this snapshot of {name} is its only one or later ones build on it, so it cannot be deleted alone"
+            )
+            raise ApiError(f"{message}; `spore rm {name}` deletes all", EXIT_USAGE, code=Code.UNSUPPORTED_FILE)
+        try:
+            await ask_all(agent, events)
+        except StreamError as error:
+            raise ApiError(reason_of(error)) from error
+        newest = (newest_record(agent, name) or index).digest.hex()
+        return {"name": name, "state": "expired", "digest": index.digest.hex(), "newest": newest, "set_apart": []}
 
     async def expire(self, glob: str, older_seconds: float) -> r.RemovedMany:
         """Delete the matching artifacts not written for `older_seconds`, unless they are rewritten meanwhile."""

@@ -15,11 +15,13 @@ from dataclasses import replace
 from typing import Any, TypeVar
 
 from node.agent.agent import Agent
+from node.api.live_reader import SnapshotCopy
 from node.api.permissions import require_readable
 from node.api.reader import Copy, open_copy
-from node.api.snapshots import in_one_piece, visible_artifacts
+from node.api.snapshots import described, in_one_piece, visible_artifacts
 from node.ipc.address import peer_user, user_name
 from node.ipc.errors import EXIT_USAGE, ApiError
+from node.live import marks
 from node.mirror.endpoint.channel import Channel, ChannelBrokenError, EndpointError, Head
 from node.objectstore.configured import site_of_bucket, with_settings
 from node.objectstore.locations import read_location
@@ -55,7 +57,7 @@ class RpcConnection:
     def __init__(self, agent: Agent, user: int, sock: socket.socket) -> None:
         self._context, self._user, self._sock = agent, user, sock
         self._pages: AsyncIterator[list[Listed]] | None = None
-        self._copy: Copy | None = None
+        self._copy: Copy | SnapshotCopy | None = None
         self._flow: Flow | None = None
         self._seen: dict[str, JobStatus] = {}  # by slot; a record's pages may arrive after the record
 
@@ -149,7 +151,7 @@ class RpcConnection:
             for record in (in_one_piece(self._context, listed.record) for listed in page):
                 holders = sorted({held.node for held in manifest.holdings(record.digest) if held.present})
                 name = called(record.name) + ".tar" * is_folder(record.name)
-                rows.append([name, record.size, record.digest.hex(), record.name, holders])
+                rows.append([name, described(self._context, record)["size"], record.digest.hex(), record.name, holders])
         return {"page": rows}
 
     async def _read(self, record: str, digest: str, offset: int, size: int) -> bytes:
@@ -160,7 +162,7 @@ class RpcConnection:
                 raise ApiError(f"{called(record)} was replaced or deleted meanwhile", code=Code.SUPERSEDED)
             if self._user:
                 await require_readable(self._context, found[0], self._user)
-            self._copy = await open_copy(self._context, found[0])
+            self._copy = await (SnapshotCopy.open if marks.is_paged(found[0]) else open_copy)(self._context, found[0])
         buffer = bytearray(min(size, READ_BYTES_MAX))
         return bytes(buffer[: await self._copy.read_into(memoryview(buffer), offset)])
 
