@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from node.api import responses as r
 from node.api.resumable import FILE, NEVER, suitability
-from node.api.snapshots import in_one_piece, newest_record, visible_artifacts
+from node.api.snapshots import as_file, in_one_piece, newest_record, visible_artifacts
 from node.ipc.errors import EXIT_USAGE, ApiError
 from node.live import marks
 from protocol import effects as f
@@ -58,8 +58,8 @@ def newest_version(agent: Agent, name: str) -> Record:
 
 
 def newest_file(agent: Agent, name: str) -> Record:
-    """Like `newest_version`, but return the newest snapshot of a database or log that has no whole version."""
-    record = in_one_piece(agent, newest_of(agent, name))
+    """Like `newest_version`, but return the newest snapshot of a database or log that is too large for those."""
+    record = as_file(agent, newest_of(agent, name))
     return record if marks.is_paged(record) else require_plain(record)
 
 

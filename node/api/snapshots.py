@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING
 
 from node.api import responses as r
+from node.live.marks import LARGE_MARK
 from node.watch.history import snapshots_of
 from protocol.composites import artifact_name, is_index
 from protocol.fleet import RESERVED_KIND, WATCH_KIND
@@ -45,6 +46,11 @@ def in_one_piece(agent: Agent, record: Record) -> Record:
     """Return the newest plain version in place of a snapshot, if there is one. A small database has both."""
     plain = agent.manifest.versions(called(record.name))[:1] if is_composite(record.name) else ()
     return plain[0] if plain and plain[0].state is State.LIVE else record
+
+
+def as_file(agent: Agent, record: Record) -> Record:
+    """Like `in_one_piece`, but keep the snapshot of a large database or log, whose plain versions are outdated."""
+    return record if LARGE_MARK in record.meta else in_one_piece(agent, record)
 
 
 def records_of(agent: Agent, record: Record) -> list[Record]:

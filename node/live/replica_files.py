@@ -97,7 +97,7 @@ class ReplicaFiles:
     def owns(self, path: str, status: os.stat_result) -> bool:
         """Whether a stat, possibly taken during an earlier update, is of one of our replicas."""
         note = self._by_path.get(path)
-        earlier = note is not None and status.st_ino == note.inode and status.st_mtime_ns <= note.mtime_ns
+        earlier = note is not None and status.st_ino == note.inode and status.st_ctime_ns <= note.mtime_ns
         return earlier or (note is not None and note.matches(status))
 
     def _save(self, note: Note) -> None:

@@ -56,8 +56,8 @@ class Assembly:
     def runs(self, start: int = 0, count: int | None = None) -> Iterator[tuple[int, bytearray]]:
         """Yield the verified content in file order, as pairs of an offset and consecutive pages.
 
-        `start` and `count` select some of the pages. A database's header says that it has a rollback journal, so that its
-        readers create no files beside it.
+        `start` and `count` select some of the pages. A database's header says that it has a rollback journal, so that
+        its readers create no files beside it.
         """
         page_bytes = self.description.page_bytes
         step = RUN_BYTES_MAX // page_bytes

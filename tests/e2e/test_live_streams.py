@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import os
 import sqlite3
+import subprocess
 import time
 from contextlib import closing, suppress
 from pathlib import Path
@@ -190,11 +192,14 @@ def test_the_commands_for_whole_versions_apply_to_a_stream(store: Store) -> None
         writer.run(PLAY)
         acknowledged(fleet, name)
         earlier = writer.run("dump")
-        assert fetched(fleet, "b", fleet.ask("c", "here", name=name)["set_aside"]).read_bytes() == b"mine"
+        fleet.until(lambda: not fleet.ask("c", "where", name=name)["blake3"], "c knows the snapshot", GENEROUS_SECONDS)
+        assert fetched(fleet, "c", fleet.ask("c", "here", name=name)["set_aside"]).read_bytes() == b"mine"
         assert dump_of(fleet.nodes["c"].root / "runs/study") == earlier
 
         assert fleet.ask("a", "outside", name=name, timeout_seconds=GENEROUS_SECONDS)["outside"]
-        fleet.spore("b", "transfer", "--artifacts", name, f"{url}/export")
+        fleet.until(lambda: not fleet.ask("b", "where", name=name)["blake3"], "b knows the snapshot", GENEROUS_SECONDS)
+        export = fleet.command("b", "transfer", "--artifacts", name, f"{url}/export")
+        subprocess.run(export, env={**os.environ, **store.env}, check=True, capture_output=True)
         (fleet.folder / "exported").write_bytes(*store.contents(f"{url}/export").values())
         assert dump_of(fleet.folder / "exported") == earlier
 

@@ -18,7 +18,7 @@ from node.agent.agent import Agent
 from node.api.live_reader import SnapshotCopy
 from node.api.permissions import require_readable
 from node.api.reader import Copy, open_copy
-from node.api.snapshots import described, in_one_piece, visible_artifacts
+from node.api.snapshots import as_file, described, visible_artifacts
 from node.ipc.address import peer_user, user_name
 from node.ipc.errors import EXIT_USAGE, ApiError
 from node.live import marks
@@ -148,7 +148,7 @@ class RpcConnection:
         manifest, rows = self._context.manifest, list[list[Any]]()
         self._pages = self._pages or visible_artifacts(self._context, glob)
         while not rows and (page := await anext(self._pages, None)) is not None:
-            for record in (in_one_piece(self._context, listed.record) for listed in page):
+            for record in (as_file(self._context, listed.record) for listed in page):
                 holders = sorted({held.node for held in manifest.holdings(record.digest) if held.present})
                 name = called(record.name) + ".tar" * is_folder(record.name)
                 rows.append([name, described(self._context, record)["size"], record.digest.hex(), record.name, holders])
