@@ -61,7 +61,8 @@ class GetHandler:
             return await self._get_from_folder(*around)
         if not self.agent.ingestor.live.newest(called(record.name)):
             return await self._read(record, user)
-        return await self._read_first(await versions_until(self.agent, name, math.inf), user)
+        kept = await versions_until(self.agent, name, math.inf)
+        return await self._read_first([each for each in kept if not each.conflict_of] or [record], user)
 
     async def _read_first(self, records: list[Record], user: int) -> tuple[r.Get, AsyncIterator[bytes]]:
         """Read the first version that can be fetched whole. A writer that is lost leaves its last ones unfinished."""
