@@ -110,7 +110,7 @@ class PageReader:
 
     def __init__(self, source: Source, sink: Sink) -> None:
         self.source, self._sink = source, sink
-        self.size = 0  # of the file in the sink, after an attempt that is DONE
+        self.size = 0  # the size of the file in the sink, after an attempt that is DONE
         self.gaps = 0  # so far
         self._next = self._left = self._blocks = (
             0  # the lap's next block, the blocks it has yet to read, and all blocks

@@ -39,7 +39,7 @@ from storage.errors import FileGoneError
 
 BATCH_SECONDS = 0.7  # between snapshots of a database: half of this, and the transfer, is its typical lag
 LOG_BATCH_SECONDS = 5.0
-SNAPSHOTS_PER_SECOND = 8.0  # of all files of a node together: each costs the fleet about 40 ms of processor time
+SNAPSHOTS_PER_SECOND = 8.0  # for all files of a node together: each costs the fleet about 40 ms of CPU time
 POLL_FRAMES = 200  # the WAL is read about this often, well before the writer restarts it after 1,000 frames
 POLL_SECONDS_MIN = 0.01
 IDLE_SECONDS = 30.0  # after this long without a change, the follower closes the file and waits for the watcher
@@ -53,7 +53,7 @@ T = TypeVar("T")
 
 @dataclass(slots=True)
 class Shared:
-    """What the followers of one node share."""
+    """The resources that the followers of one node share."""
 
     context: AgentContext
     streams: Streams

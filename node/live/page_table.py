@@ -26,7 +26,7 @@ NO_HASH = bytes(HASH_BYTES)
 
 @dataclass(slots=True, eq=False)
 class Layer:
-    """One segment of the stream. Of its `stored` pages, `live` have not been replaced by a later segment."""
+    """One segment of the stream. `live` counts the `stored` pages that no later segment has replaced."""
 
     sequence: int  # from 1
     digest: Digest = b""  # empty while the segment is being written

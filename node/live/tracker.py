@@ -27,7 +27,7 @@ from storage.blobstore.blobstore import BlobStore
 from storage.blobstore.ingest import Accepted
 from storage.portable.sqlite_files import remove_database
 
-SHARE_MAX = 0.05  # of a core for all laps of a node, which leaves room for the rest within a tenth
+SHARE_MAX = 0.05  # the share of a core for all laps of a node; the agent then stays within a tenth
 UNASKED_SECONDS = 0.25  # for an attempt that nobody waits for
 LOCKED_SECONDS_MAX = 5.0  # a database that stays locked longer is in exclusive mode, or its writer has crashed
 VERIFY_SECONDS = 3600.0  # between laps of a changing file, which find writes that bypassed SQLite
@@ -37,7 +37,7 @@ READ_TRIES, READ_AGAIN_SECONDS = 3, 0.05  # a query of the live file fails if it
 
 @dataclass(frozen=True, slots=True)
 class Surroundings:
-    """What a tracker needs from the agent. The callbacks are thread-safe."""
+    """The agent's services that a tracker uses. The callbacks are thread-safe."""
 
     blobstore: BlobStore
     folder: Path  # on a local disk, for the page table
@@ -58,10 +58,10 @@ class Tracker:
         self.capture = Capture(self.source.content, around.blobstore, around.folder, around.on_part)
         self._reader = PageReader(self.source, self.capture)
         self.saved_bytes = 0  # the size of the file in the last snapshot
-        self._copied: SnapshotFacts | None = None  # of the copy that the last snapshot was read from, if any
+        self._copied: SnapshotFacts | None = None  # set if the last snapshot was read from a whole copy
         self._failing_since: float | None = None
         self._lapped_at = self._opened_at = -float("inf")
-        self.lap_seconds: float | None = None  # the processor time of the last attempt, if it had a lap
+        self.lap_seconds: float | None = None  # the CPU time of the last attempt, if it had a lap
 
     def close(self) -> None:
         self.source.close()

@@ -236,7 +236,7 @@ class DatabaseSource:
 
 
 class _WalNews:
-    """What one poll has found out about the WAL."""
+    """The state of the WAL at one poll."""
 
     present = opened = ended = False
     proven: bool | None = False  # as `WalFollower.poll` returns it

@@ -39,7 +39,7 @@ class Header:
     page_bytes: int
     salts: bytes
     checksum: tuple[int, int]
-    order: str  # of the words in a checksum, as numpy spells it
+    order: str  # the byte order of the checksums, as numpy spells it
 
     @staticmethod
     def parse(raw: bytes) -> Header | None:
