@@ -21,12 +21,12 @@ _STATE = re.compile(r"state|model|weight|param|checkpoint|ckpt|config")
 
 # The files of the Hugging Face Trainer (transformers/trainer.py, _save_checkpoint) and of Accelerate, which diffusers
 # uses with the Trainer's names. `save_pretrained` writes the first ones too, but never the later ones.
-_TRAINER_NAME = re.compile(r"checkpoint-\d+")
+_TRAINER_NAME = re.compile(r"checkpoint[-_]\d+")
 _WEIGHTS = re.compile(r".*\.(?:safetensors|bin)")
 _FIRST = re.compile(rf"{_WEIGHTS.pattern}|.*config.*\.json|README\.md|modules\.json|\.tmp.*")
 _LATER = re.compile(
     r"training_args\.bin|trainer_state\.json|rng_state(?:_\d+)?\.pth|random_states_\d+\.pkl|global_step\d+"
-    r"|pytorch_model_fsdp.*"
+    r"|pytorch_model(?:_fsdp.*)?"
 )
 _OTHER_WEIGHTS = re.compile(r"(?!(?:optimizer|scheduler|scaler)\.pt$).*\.(?:pt|pth|ckpt)")
 
@@ -41,7 +41,7 @@ def has_only_results(checkpoint: Checkpoint) -> bool:
 
 
 def is_foreign(checkpoint: Checkpoint) -> bool:
-    """Whether a directory `checkpoint-N` is something other than a save of the Trainer that was cut off.
+    """Whether a directory `checkpoint-N` or `checkpoint_N` is not a cut-off save of the Trainer or Accelerate.
 
     The Trainer writes `training_args.bin` right after `save_pretrained`, and finishes one save before the next begins.
     Only a first save that was killed between those two writes is mistaken for another program's.

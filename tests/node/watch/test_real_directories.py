@@ -88,11 +88,20 @@ def test_a_script_may_use_the_trainers_names(watched: Watched, steps: tuple[int,
 
 
 @pytest.mark.parametrize(
-    "name", ["config.json", "README.md", "model.safetensors", "unet/config.json", "rng_state_1.pth"]
+    "name",
+    ["config.json", "README.md", "model.safetensors", "unet/config.json", "rng_state_1.pth", "pytorch_model/a.pt"],
 )
 def test_the_trainers_first_save_is_still_torn(tmp_path: Path, name: str) -> None:
     write(tmp_path / "checkpoint-5" / name, safetensors(b"weights"))
     assert set_aside_torn(tmp_path) == ["checkpoint-5"]
+
+
+def test_a_script_may_use_accelerates_names(tmp_path: Path) -> None:
+    for step in (1, 2):
+        write(tmp_path / f"checkpoint_{step}/model.safetensors", safetensors(b"weights"))
+    assert set_aside_torn(tmp_path) == []
+    write(tmp_path / "checkpoint_1/random_states_0.pkl")
+    assert set_aside_torn(tmp_path) == ["checkpoint_2"]
 
 
 def test_samples_and_scores_are_protected_but_are_no_saves(watched: Watched) -> None:
