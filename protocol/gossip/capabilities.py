@@ -42,7 +42,8 @@ def older_name(node: NodeId) -> str:
     return f"{RESERVED_KIND}/older/{node}"
 
 
-def _declared(node: NodeId, features: tuple[str, ...]) -> Declare:
+def declared(node: NodeId, features: tuple[str, ...]) -> Declare:
+    """Return the event that records a node's features. An issuer also does this for a node that joins."""
     return Declare(0, folders_name(node), (("features", " ".join(features)),))
 
 
@@ -59,7 +60,7 @@ class Capabilities:
     def declaration(self) -> Declare | None:
         """Return the event that declares what this node supports, or None if its record already says that."""
         known = self.ctx.current(folders_name(self.ctx.node)) is not None
-        return None if known and self.features_of(self.ctx.node) == FEATURES else _declared(self.ctx.node, FEATURES)
+        return None if known and self.features_of(self.ctx.node) == FEATURES else declared(self.ctx.node, FEATURES)
 
     def on_record(self, record: Record) -> Declare | None:
         """Return the event that corrects a peer's outdated statement about this node's features, if this is one."""
@@ -70,7 +71,7 @@ class Capabilities:
         """Return the event that corrects a peer's record if its `Hello` lacks some of the recorded features."""
         stated = tuple(features.split())
         self._stated = {n: its for n, its in {**self._stated, node: stated}.items() if not self.features_of(n)}
-        return _declared(node, stated) if any(feature not in stated for feature in self.features_of(node)) else None
+        return declared(node, stated) if any(feature not in stated for feature in self.features_of(node)) else None
 
     def features_of(self, node: NodeId) -> tuple[str, ...]:
         record = self.ctx.current(folders_name(node))
