@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import json
 import os
+import socket
 import subprocess
 import sys
 import time
@@ -44,12 +45,18 @@ class Server:
         raise NotImplementedError
 
     def crash(self, seconds: float) -> None:
-        """Kill the process that serves S3, and start it again after a pause."""
+        """Kill the process that serves S3, and start it again after a pause. Return when it listens."""
         process = self._processes.pop()
         process.kill()
         process.wait()
         time.sleep(seconds)
         self._spawn(*process.args)
+        _retried(self._connect)
+
+    def _connect(self) -> None:
+        if self._processes[-1].poll() is not None:
+            pytest.fail(f"the server has exited: {(self.folder / 'server.log').read_text(errors='replace')[-1000:]}")
+        socket.create_connection(("127.0.0.1", self.port)).close()
 
     def stop(self) -> None:
         for process in reversed(self._processes):

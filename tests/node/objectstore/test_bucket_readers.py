@@ -10,14 +10,18 @@ from http.client import HTTPException
 from pathlib import Path
 
 import pytest
+from hypothesis import given, seed
+from hypothesis import strategies as st
 
 from node.mirror.endpoint.access import login_access
+from node.objectstore.connections import Connections
 from node.objectstore.locations import Location, read_location
 from node.objectstore.opening import open_bucket
 from node.objectstore.responses import Response
-from node.objectstore.values import BucketError
+from node.objectstore.values import BucketError, Info
 from node.transfer import upload_dir
 from node.transfer.jobs import Chunk, State, TransferJob
+from node.transfer.listing import without_markers
 from node.transfer.partition import Entry, Partition
 from node.transfer.reports import report_of
 from node.workflows.transfer_progress import progress_lines
@@ -174,3 +178,30 @@ def test_the_rate_in_a_report_is_computed_as_in_osmos_example() -> None:
 def test_an_invalid_job_is_rejected(said: object) -> None:
     with pytest.raises(ValueError, match=r"\w"):
         TransferJob.read(said)
+
+
+@seed(1)
+@given(st.lists(st.tuples(st.text("a./0", min_size=1, max_size=4), st.integers(0, 1)), unique_by=lambda row: row[0]))
+def test_directory_markers_are_recognized_in_any_order(rows: list[tuple[str, int]]) -> None:
+    def is_marker(key: str) -> bool:
+        return key.endswith("/") or any(other.startswith(f"{key}/") for other, _ in rows)
+
+    found = [info.key for info in without_markers(Info(key, size, "") for key, size in rows)]
+    assert sorted(found) == sorted(key for key, size in rows if size or not is_marker(key))
+
+
+@pytest.mark.parametrize(
+    ("spared", "host", "is_direct"),
+    [
+        ("a.test, b.test", "s3.b.test", True),
+        ("b.test", "ab.test", False),
+        ("b.test:9000", "b.test", True),
+        ("b.test:9001", "b.test", False),
+        ("10.0.0.0/8", "10.1.2.3", True),
+        ("10.0.0.0/8,", "11.1.2.3", False),
+    ],
+)
+def test_no_proxy_lists_domains_ports_and_networks(spared: str, host: str, is_direct: bool) -> None:
+    """The connection is built but not opened."""
+    connection = Connections({"HTTP_PROXY": "proxy.test:3128", "NO_PROXY": spared}).take(f"http://{host}:9000")
+    assert connection.http.host == (host if is_direct else "proxy.test")

@@ -1,4 +1,4 @@
-"""What spore needs from every S3 store, checked with boto3 on four real servers and on imitations of others.
+"""The contract for every S3 store, checked with boto3 on four real servers and on imitations of others.
 
 Each real server has one test, so that it starts once however the tests are distributed.
 """

@@ -1,0 +1,50 @@
+"""Mutants of the object store client and of backups in buckets."""
+
+from __future__ import annotations
+
+from mutant import LOSING, Mutant
+
+CONTRACT = "-x tests/node/objectstore/test_store_contract.py -k "
+
+OBJECT_STORE_MUTANTS: tuple[Mutant, ...] = (
+    Mutant(
+        LOSING,
+        "commits an upload's label as its last part",
+        "node/objectstore/s3.py",
+        "if size != plan.ranges[-1][1])",
+        "if size)",
+        CONTRACT + "label_is_never",
+    ),
+    Mutant(
+        LOSING,
+        "resumes an upload of other content with the same part sizes",
+        "node/objectstore/s3.py",
+        "    return all(parts[number].tag == ",
+        "    return any(parts[number].tag == ",
+        CONTRACT + "garage",
+    ),
+    Mutant(
+        LOSING,
+        "does not check a condition that the store ignores",
+        "node/objectstore/bucket.py",
+        "        if not self.enforces_conditions:\n",
+        "        if False:\n",
+        CONTRACT + "garage",
+    ),
+    Mutant(
+        LOSING,
+        "replaces an object that it could not copy",
+        "node/backup/bucket_copy.py",
+        "        if there is not None and not self._keep(there):\n",
+        "        if there is not None and self._keep(there) is None:\n",
+        CONTRACT + "archived",
+    ),
+    Mutant(
+        LOSING,
+        "sends the credentials to the target of a redirect",
+        "node/objectstore/session.py",
+        'headers = {"host": parts.netloc, "user-agent": "spore", **kept}',
+        'headers = {**self._dialect.signed(request, 0)[2], "host": parts.netloc}',
+        CONTRACT + "redirect",
+    ),
+)
