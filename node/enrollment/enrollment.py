@@ -17,6 +17,7 @@ from node.enrollment.issuer import REQUEST_SECONDS, Issuer, JoinRejectedError, J
 from node.enrollment.shared_tokens import SharedTokens
 from node.ipc.errors import ApiError
 from protocol.events import Declare
+from protocol.gossip.capabilities import declared
 from protocol.gossip.documents import CONFIGS
 from protocol.gossip.removed_nodes import removed_name
 
@@ -80,6 +81,8 @@ class Enrollment:
         context = self._context
         if grant.scope and (refusal := context.core.guests.refusal(request.node, request.token_id)):
             raise JoinRejectedError("guest", refusal)
+        if request.features and not grant.scope:  # or guests would be refused until the new member's agent has started
+            context.post(declared(request.node, request.features))
         if grant.ephemeral or request.node in context.fleet.hosts:
             return
         entry = entry_for(request.whereabouts, {host.dial_address for host in context.fleet.hosts.values()})

@@ -30,6 +30,7 @@ from node.pki.token_entries import TokenRejectedError
 from node.pki.tokens import TokenGrant, TokenStore, TokenStoreDamagedError
 from protocol.effects import Report
 from protocol.errors import Code, SporeError
+from protocol.gossip.capabilities import FEATURES
 from protocol.gossip.config_history import ConfigVersion
 from protocol.names import InvalidNameError, check_node
 from protocol.scope import ScopeError, parse_scope
@@ -62,6 +63,7 @@ class JoinRequest:
     node: str
     csr_pem: bytes
     whereabouts: Whereabouts = field(default_factory=Whereabouts)
+    features: tuple[str, ...] = ()  # those that this release knows too
 
 
 @dataclass(frozen=True, slots=True)
@@ -287,6 +289,8 @@ def _read_request(body: bytes, remote: str) -> JoinRequest:
         if not all(isinstance(text, str) for text in texts.values()):
             raise TypeError
         secret, csr = bytes.fromhex(texts["secret"]), texts["csr"].encode()
-        return JoinRequest(texts["token_id"], secret, texts["node"], csr, whereabouts_of(fields, remote))
+        stated = str(fields.get("features", "")).split()
+        features = tuple(feature for feature in FEATURES if feature in stated)
+        return JoinRequest(texts["token_id"], secret, texts["node"], csr, whereabouts_of(fields, remote), features)
     except (ValueError, TypeError, KeyError, RecursionError) as error:
         raise JoinRejectedError("unusable", "the join request cannot be read: use the same version of spore") from error

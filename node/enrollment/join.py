@@ -30,6 +30,7 @@ from node.pki.tls import pinned_join_context, unverified_join_context
 from node.pki.tokens import Token, TokenError, parse_token
 from protocol.errors import Code, SporeError, code_of
 from protocol.fleet import PORT_DEFAULT, split_address
+from protocol.gossip.capabilities import FEATURES
 from protocol.gossip.config_history import ConfigVersion, version_of
 from storage.manifest.migrations import SchemaTooNewError
 from storage.manifest.rejoining import forget_cluster
@@ -137,7 +138,8 @@ def _question(token: Token, node: str, csr: bytes, stated: Whereabouts) -> dict[
         "ports": stated.ports or [*filter(is_free_port, usual)],
         "laptop": stated.laptop,
     }
-    return {"token_id": token.token_id, "secret": token.secret.hex(), "node": node, "csr": csr.decode(), **where}
+    asked = {"token_id": token.token_id, "secret": token.secret.hex(), "node": node, "csr": csr.decode()}
+    return {**asked, **where, "features": " ".join(FEATURES)}
 
 
 def _ask_issuers(

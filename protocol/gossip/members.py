@@ -361,7 +361,8 @@ class Membership:
         if self.is_alive(node):
             return False
         member = self.row(node)
-        left = node in self.removed or node in self.guests or self.standing(node) is Standing.LEFT
+        is_safe_guest = node in self.guests and not self.guests[node].at_risk_count  # guests often just disconnect
+        left = node in self.removed or is_safe_guest or self.standing(node) is Standing.LEFT
         return left or (member is not None and member.presence is Presence.LEFT)
 
     def take_changes(self) -> list[NodeId]:
@@ -482,7 +483,8 @@ class Membership:
 
     def down(self) -> int:
         """Return the number of expected nodes that are not alive."""
-        return sum(node not in self.alive and self.is_expected(node) for node in self.peers)
+        guests = sum(not self.is_alive(node) and self.is_expected(node) for node in self.guests)
+        return guests + sum(node not in self.alive and self.is_expected(node) for node in self.peers)
 
     def is_expected(self, node: NodeId) -> bool:
         """Whether a node should be up. An ephemeral one need not be, if it left or last reported nothing at risk."""

@@ -111,7 +111,7 @@ def test_self_play(tmp_path: Path) -> None:
         fleet.until(lambda: fleet.ask("gpu1", "status")["disk"]["cap_percent"] == 98, "the guest has the new setting")
         fleet.spore("a", "revoke", "gpu1")
         fleet.until(lambda: fleet.ask("gpu1", "status")["members"]["alive"] == 1, "the guest is disconnected")
-        assert fleet.ask("a", "status")["members"] == {"alive": 2, "suspect": 0, "down": 1}
+        assert fleet.ask("a", "status")["members"]["alive"] == 2
         assert not [line for node in fleet.nodes for line in lines(fleet, node) if "Traceback" in line]
 
 

@@ -214,6 +214,7 @@ def test_a_clone_an_unlisted_node_and_a_host_that_never_started(monkeypatch: pyt
         left = spore("leave", folder)
         assert left.exit_code == 0, left.output
         assert spore("join", shared, fleet.folder / "next", "--node", "next").exit_code == 0
+        assert spore(*guest).exit_code == 0  # although the new member has not started
 
 
 def test_the_configuration_and_no_token_survives_a_rotation_that_follows_the_advice() -> None:

@@ -33,8 +33,8 @@ ROLLOUT_MUTANTS: tuple[Mutant, ...] = (
         LOSING,
         "counts a removed node's copies for another minute",
         "protocol/gossip/members.py",
-        "        left = node in self.removed or node in self.guests or self.standing(node) is Standing.LEFT",
-        "        left = node in self.guests or self.standing(node) is Standing.LEFT",
+        "        left = node in self.removed or is_safe_guest or self.standing(node) is Standing.LEFT",
+        "        left = is_safe_guest or self.standing(node) is Standing.LEFT",
         "tests/protocol/core/test_removing.py",
     ),
     Mutant(

@@ -22,9 +22,7 @@ def remove(node: str, keep_token: bool, directory: Path, as_json: bool) -> None:
     facts = ask(directory, "remove", node=node, **({"keep_token": True} if keep_token else {}))
     lines = [f"{facts['node']} is removed permanently"]
     if not keep_token and (ended := ended_tokens(facts)):
-        lines.append(
-            f"{ended}; if no stranger can have it, restore it with `spore remove {facts['node']} --keep-token`"
-        )
+        lines.append(f"{ended} (if no stranger has it, `spore remove {facts['node']} --keep-token` restores it)")
     if facts.get("listed", True):
         lines.append(f"delete it from the hosts file too: run `spore config unset hosts.{facts['node']}` on an issuer")
-    print_result(facts, as_json, "\n".join(lines))
+    print_result(facts, as_json, "; ".join(lines))

@@ -21,7 +21,7 @@ def revoke(node: str, directory: Path, as_json: bool) -> None:
     lines = [f"{facts['node']} is revoked, and needs a new token to rejoin"]
     if ended := ended_tokens(facts):
         lines.append(f"{ended}; `spore token` makes a new one")
-    print_result(facts, as_json, "\n".join(lines))
+    print_result(facts, as_json, "; ".join(lines))
 
 
 def ended_tokens(facts: dict[str, Any]) -> str:

@@ -185,7 +185,7 @@ def test_rm_and_revoke(agent: Agent) -> None:
 
 def test_remove_prints_the_next_step(agent: Agent) -> None:
     assert printed("remove", "node-b") == {"node": "node-b", "removed": True, "revoked_at": 1_700_000_000}
-    assert spore("remove", "node-b").stdout.startswith("node-b is removed permanently\ndelete it from")
+    assert spore("remove", "node-b").stdout.startswith("node-b is removed permanently; delete it from")
 
 
 def test_a_broadcast_is_watched_until_every_node_has_it(agent: Agent) -> None:

@@ -51,13 +51,23 @@ def test_guests_are_admitted_only_if_every_member_enforces_scopes_and_only_under
         record(f"spore/folders/{node}", 0, node, meta=(("features", "guests"),)) for node in ("spot", *NAMES[1:])
     ]
     alpha.connect("beta").told("beta", *features[:-1])
-    assert (alpha.core.guests.refusal().code, alpha.core.guests.refusal()[:5]) == (Code.PEER_TOO_OLD, "zeta:")
+    assert alpha.core.guests.refusal().code is Code.PEER_TOO_OLD
+    assert "`spore remove zeta`" in alpha.core.guests.refusal()
     alpha.told("beta", features[-1], member("spot"))
     visit(alpha, "gpu1")
     asked = [("gpu1", "aa"), ("gpu2", "bb"), ("gpu1", "bb"), ("zeta", "aa"), ("spot", "aa"), ("alpha", "aa")]
     assert [bool(alpha.core.guests.refusal(*each)) for each in asked] == [False, False, True, True, True, True]
     assert [hangup.peer for hangup in only(visit(alpha, "zeta"), f.Hangup)] == ["zeta"]
     assert not alpha.offer("zeta", sized(1, "zeta", 1))
+
+
+def test_a_guest_that_vanishes_with_data_at_risk_counts_as_down() -> None:
+    alpha = Bench().boot().connect("beta")
+    members, before = alpha.core.members, alpha.core.members.down()
+    for node, count in (("safe", 0), ("unsafe", 2)):
+        alpha.told("beta", member(node, role="guest:aa", ephemeral=True, at_risk_count=count))
+        members.guest_down(node)
+    assert (members.has_left("safe"), members.has_left("unsafe"), members.down()) == (True, False, before + 1)
 
 
 def test_the_guests_of_a_token_share_a_quota_that_counts_stored_and_offered_bytes() -> None:
