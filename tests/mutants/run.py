@@ -38,6 +38,7 @@ from live import LIVE_MUTANTS
 from mirrors import MIRROR_MUTANTS
 from mutant import Mutant
 from names import NAME_MUTANTS
+from object_stores import OBJECT_STORE_MUTANTS
 from resources import RESOURCE_MUTANTS
 from rollout import ROLLOUT_MUTANTS
 from runs import RUN_MUTANTS
@@ -64,6 +65,7 @@ ALL = (
     *LIVE_MUTANTS,
     *SPOT_MUTANTS,
     *RUN_MUTANTS,
+    *OBJECT_STORE_MUTANTS,
     *SWARM_MUTANTS,
     *SPECULATIVE_MUTANTS,
     *DATAPATH_MUTANTS,
