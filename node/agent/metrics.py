@@ -26,7 +26,7 @@ GAUGES = {
     "spore_draining": "1 while this node is drained: it accepts no replicas",
     "spore_certificate_seconds": "seconds until this node's certificate expires",
     "spore_members_alive": "nodes that this one believes alive, itself included",
-    "spore_members_known": "nodes this one knows of, itself included",
+    "spore_members_known": "nodes that should be up, this one included",
     "spore_wal_bytes": "bytes of the write-ahead log on disk",
     "spore_wal_entries": "entries of the write-ahead log that are not released",
     "spore_wal_waits_seconds": "for how long puts and files have been waiting for space in the write-ahead log",

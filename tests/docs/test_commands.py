@@ -96,7 +96,7 @@ def test_commands_in_the_manual_use_options_that_exist() -> None:
         (name, option)
         for name, arguments in re.findall(r"(?:^|[$#|] |`|sudo )spore ([a-z]+) ([^`|#\n]*)", manual, re.MULTILINE)
         if name in spore.commands
-        for option in re.findall(r"(?<!\S)--?[a-z][a-z-]*", arguments)
+        for option in re.findall(r"(?<!\S)--?[a-z][a-z-]*", arguments.partition(" -- ")[0])
     }
     assert len(used) > 50
     assert {(name, option) for name, option in used if option not in options_of(spore.commands[name])} == set()

@@ -2,9 +2,10 @@
 
 import re
 
-from node.agent.metrics import GAUGES
+from node.agent.metrics import GAUGES, LAG
 from tests.docs.pages import read
 
+METRICS = dict([*GAUGES.items(), LAG])
 PAGE = read("reference/metrics-and-events.md")
 UNITS = {"tasks", "artifacts", "bytes", "files", "nodes", "entries", "commits", "effects", "seconds", "0 or 1"}
 
@@ -17,11 +18,11 @@ def rows() -> dict[str, list[str]]:
 
 
 def test_every_metric_is_documented_and_every_documented_metric_exists() -> None:
-    assert sorted(rows()) == sorted(GAUGES)
+    assert sorted(rows()) == sorted(METRICS)
 
 
 def test_each_meaning_is_the_help_text_of_the_metric() -> None:
-    assert {name: cells[1] for name, cells in rows().items()} == GAUGES
+    assert {name: cells[1] for name, cells in rows().items()} == METRICS
 
 
 def test_every_metric_has_a_unit_and_says_when_to_investigate() -> None:
@@ -37,4 +38,4 @@ def test_a_name_ends_in_its_unit_where_it_has_one() -> None:
 
 
 def test_every_metric_that_the_page_mentions_exists() -> None:
-    assert set(re.findall(r"spore_[a-z_]+", PAGE)) <= set(GAUGES)
+    assert set(re.findall(r"spore_[a-z_]+", PAGE)) <= set(METRICS)

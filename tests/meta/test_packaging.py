@@ -119,7 +119,7 @@ def test_every_requirement_has_a_lower_bound_and_no_upper_one() -> None:
     """spore is an application with its own environment. Newer versions are allowed, and older ones are untested."""
     extras = [requirement for group in PROJECT["project"]["optional-dependencies"].values() for requirement in group]
     for requirement in [*PROJECT["project"]["dependencies"], *extras]:
-        assert re.fullmatch(r"[A-Za-z0-9._-]+>=[0-9.]+(; .+)?", requirement), requirement
+        assert re.fullmatch(r"[A-Za-z0-9._-]+(\[\w+\])?>=[0-9.]+(; .+)?", requirement), requirement
 
 
 def test_the_licence_and_the_readme_named_in_the_metadata_exist() -> None:

@@ -12,7 +12,7 @@ from node.api.connection import CONTENT_BYTES_MAX, REQUESTS_MAX
 from node.api.server import ApiServer
 from node.ipc.address import INLINE_BYTES_MAX
 from node.ipc.errors import ApiError
-from node.ipc.requests import COMMANDS
+from node.ipc.requests import COMMANDS, ROUTES
 from tests.support.api_world import LARGE, Talk, World, put, run, until
 from tests.support.fake_api import FakeApi
 
@@ -241,6 +241,8 @@ def test_every_command_is_answered(tmp_path: Path) -> None:
             "find",
             "counts",
         }
+        # The end-to-end tests of watched directories, runs, the configuration and tokens send these.
+        elsewhere |= {name for name, route in ROUTES.items() if route.handler in ("watch", "runs", "config", "tokens")}
         assert set(asked) | elsewhere | {"take", "latest", "transfer", "matching", "trash", "undelete"} == set(COMMANDS)
 
     run(tmp_path, body)
