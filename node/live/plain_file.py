@@ -24,6 +24,7 @@ from storage.segments.format import SQLITE
 READERS_SECONDS = 0.5  # how long new readers are held up while the current ones finish
 READERS_POLL_SECONDS = 0.002
 SCHEMA_COOKIE, SIZE_IN_PAGES, VALID_FOR = slice(40, 44), slice(28, 32), slice(92, 96)
+COUNTER_STEP = 0x9E3779B1  # SQLite adds 1 to the change counter, so the counter tells our update from a user's commits
 
 
 def write_new(assembly: Assembly, fd: int, stop: Callable[[], bool]) -> None:
@@ -35,6 +36,20 @@ def write_new(assembly: Assembly, fd: int, stop: Callable[[], bool]) -> None:
 def page_bytes_of(fd: int) -> int:
     stated = int.from_bytes(os.pread(fd, 2, 16))
     return 1 << 16 if stated == 1 else stated
+
+
+def counter_of(fd: int) -> int:
+    return int.from_bytes(os.pread(fd, HEADER_BYTES, 0)[journal.CHANGE_COUNTER])
+
+
+def has_no_commit_since(fd: int, counter: int) -> bool:
+    """Whether a database that had this change counter has had at most one update since, and no other commit."""
+    return (counter_of(fd) - counter) & 0xFFFFFFFF in (0, COUNTER_STEP)
+
+
+def reserve(fd: int) -> bool:
+    """Keep other writers out of a database until `fd` is closed. Return False if one has begun a transaction."""
+    return locks.try_lock(fd, locks.RESERVED)
 
 
 def recover(path: Path) -> None:
@@ -53,7 +68,7 @@ def update(assembly: Assembly, path: Path, fd: int, stop: Callable[[], bool]) ->
         os.ftruncate(fd, assembly.size)
         os.fsync(fd)
         return True
-    if not locks.try_lock(fd, locks.RESERVED) or _is_hot(path):
+    if not reserve(fd) or _is_hot(path):
         return False
     page_bytes = assembly.description.page_bytes
     changed, first = array("I"), os.pread(fd, page_bytes, 0)
@@ -138,12 +153,12 @@ def _lock_out_readers(fd: int) -> bool:
 def _first_page(new: bytes, old: bytes, file_pages: int) -> bytearray:
     """Return the first page, with counters that make open connections drop their cached pages and schema."""
     page = bytearray(new)
-    page[journal.CHANGE_COUNTER] = page[VALID_FOR] = _next(old[journal.CHANGE_COUNTER])
+    page[journal.CHANGE_COUNTER] = page[VALID_FOR] = _next(old[journal.CHANGE_COUNTER], COUNTER_STEP)
     page[SIZE_IN_PAGES] = file_pages.to_bytes(4)
     if new[HEADER_BYTES:] != old[HEADER_BYTES:] and new[SCHEMA_COOKIE] == old[SCHEMA_COOKIE]:
         page[SCHEMA_COOKIE] = _next(old[SCHEMA_COOKIE])  # a recreated database can have the same cookie
     return page
 
 
-def _next(counter: bytes) -> bytes:
-    return ((int.from_bytes(counter) + 1) & 0xFFFFFFFF).to_bytes(4)
+def _next(counter: bytes, step: int = 1) -> bytes:
+    return ((int.from_bytes(counter) + step) & 0xFFFFFFFF).to_bytes(4)

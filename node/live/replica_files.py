@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from node.host.atomic_files import fsync_folder, replace_file
+from node.ingest.sqlite.snapshot import untouched
 from node.live import marks
 from protocol.composites import position_of
 from protocol.names import called, path_key
@@ -26,7 +27,7 @@ from storage.blobstore.blobstore import BlobStore
 from storage.blobstore.file_io import hash_file
 from storage.blobstore.safe_paths import checked_parts, walk
 from storage.blobstore.trash import Dropped, OtherFileSystemError, TrashReason
-from storage.errors import FileGoneError, NoSpaceError, storage_errors
+from storage.errors import FileGoneError, NoSpaceError, StoreError, storage_errors
 from storage.files import FileLayer, opened
 from storage.portable.sqlite_files import SIDECARS
 from storage.segments.format import SQLITE, SegmentError
@@ -50,6 +51,8 @@ class Note:
     size: int = 0
     mtime_ns: int = 0
     updating: bool = True  # the file may have any size and mtime, and an earlier snapshot
+    counter: int = 0  # while updating: a database's change counter before the update
+    size_max: int = 0  # while updating: the larger of the sizes before and after
 
     def matches(self, status: os.stat_result) -> bool:
         if self.updating:
@@ -93,6 +96,9 @@ class ReplicaFiles:
             with suppress(OSError, ValueError, TypeError):
                 note = Note(**json.loads(file.read_bytes()))
                 self.notes[note.stream] = self._by_path[note.path] = note
+        for stream in [stream for stream, note in self.notes.items() if note.updating]:
+            with suppress(OSError, StoreError):
+                self._ours(stream)
 
     def owns(self, path: str, status: os.stat_result) -> bool:
         """Whether a stat, possibly taken during an earlier update, is of one of our replicas."""
@@ -119,10 +125,21 @@ class ReplicaFiles:
         note = self.notes.get(stream)
         if note is not None:
             with suppress(FileNotFoundError):
-                if note.matches(os.lstat(self._located(note.path))):
+                path = self._located(note.path)
+                if note.matches(os.lstat(path)) and not (note.updating and self._was_taken_over(note, path)):
                     return note
             self._forget(note)
         return None
+
+    @staticmethod
+    def _was_taken_over(note: Note, path: Path) -> bool:
+        """Whether a user has written to a file since its update was interrupted."""
+        from node.live import plain_file
+
+        with opened(FileLayer(), path, os.O_RDONLY | os.O_NOFOLLOW) as fd:
+            if note.content == SQLITE:
+                return not plain_file.has_no_commit_since(fd, note.counter)
+            return os.fstat(fd).st_size > note.size_max
 
     def update(self, records: Sequence[Record], paths: Sequence[str]) -> Path | None:
         """Bring the replica up to a snapshot, whose index is the last record, or create it at the first free path.
@@ -135,7 +152,11 @@ class ReplicaFiles:
             note = self._ours(stream)
             if note is not None and not note.updating and (note.hlc, note.origin) >= index.order:
                 return self._root / note.path
-            path = self._in_place(note, index, digests) if note else self._create(index, digests, paths, None)
+            if note is None:
+                path = self._create(index, digests, paths, None)
+            else:
+                with untouched(os.lstat(self._located(note.path))) as free:  # of this process's own queries
+                    path = self._in_place(note, index, digests) if free else None
             if path is not None:
                 self._applied[stream] = position_of(index.name).epoch, frozenset(digests)
             return path
@@ -151,12 +172,15 @@ class ReplicaFiles:
             plain_file.recover(path)
         with assembled(self._blobstore, new, partial=partial) as assembly, opened(FileLayer(), path, _READ_WRITE) as fd:
             said = assembly.description
+            if (note.content == SQLITE and not plain_file.reserve(fd)) or not note.matches(os.fstat(fd)):
+                return None  # a user has begun to write since `_ours`
             resized = said.content == SQLITE and said.page_bytes != plain_file.page_bytes_of(fd)
             if resized or said.content != note.content:
                 return self._create(index, digests, [note.path], note)
             if not self._blobstore.space.can_spare(max(0, assembly.size - note.size)):
                 raise NoSpaceError(f"the disk is too full to keep {note.path} up to date")
-            self._save(replace(note, updating=True))
+            size_max = max(assembly.size, os.fstat(fd).st_size)
+            self._save(replace(note, updating=True, counter=plain_file.counter_of(fd), size_max=size_max))
             self._applied.pop(note.stream, None)  # until the update has ended
             if not plain_file.update(assembly, path, fd, self._stop):
                 self._applied[note.stream] = epoch, applied
