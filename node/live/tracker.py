@@ -12,7 +12,13 @@ from pathlib import Path
 
 from node.ingest.log_source import LogSource
 from node.ingest.pages import Outcome, PageReader
-from node.ingest.sqlite.offline_copy import LOCAL_QUIET_SECONDS, QUIET_SECONDS, copy_in_use, copy_quiet
+from node.ingest.sqlite.offline_copy import (
+    LOCAL_QUIET_SECONDS,
+    QUIET_SECONDS,
+    InUseElsewhereError,
+    copy_in_use,
+    copy_quiet,
+)
 from node.ingest.sqlite.reset_detection import ResetCheck, ResetDetector, noted_sample
 from node.ingest.sqlite.row_sample import continues
 from node.ingest.sqlite.snapshot import OUTPACED_SECONDS_MAX, SnapshotFacts, SourceBusyError
@@ -108,7 +114,11 @@ class Tracker:
         self._failing_since = self._failing_since or now
         failing_seconds = now - self._failing_since
         if outcome is Outcome.LOCKED and (asked or failing_seconds > LOCKED_SECONDS_MAX):
-            return self._read_copy(lambda *paths: copy_quiet(*paths, quiet_seconds=LOCAL_QUIET_SECONDS, stop=stop))
+            try:
+                return self._read_copy(lambda *paths: copy_quiet(*paths, quiet_seconds=LOCAL_QUIET_SECONDS, stop=stop))
+            except InUseElsewhereError:  # its advice is for a writer on another host
+                why = "stays locked and keeps changing; `PRAGMA journal_mode=WAL` avoids that"
+                raise InUseElsewhereError(f"{self._path} {why}") from None
         is_overdue = last_chance or failing_seconds > OUTPACED_SECONDS_MAX
         if outcome is Outcome.OUTPACED and is_overdue and isinstance(self.source, DatabaseSource):
             self._around.on_lock()

@@ -34,6 +34,11 @@ def is_active(fd: int) -> bool:
     return os.pread(fd, len(MAGIC), 0) == MAGIC
 
 
+def nonce_of(fd: int) -> int:
+    """Return the random number that tells a journal from the next one in the same file, or 0 if it has ended."""
+    return int.from_bytes(os.pread(fd, 4, len(MAGIC) + 4))
+
+
 def read_journal(fd: int) -> Transaction | None:
     """Read a journal that is complete. Returns None if it is not valid or too long."""
     first, size = os.pread(fd, _HEADER.size, 0), os.fstat(fd).st_size

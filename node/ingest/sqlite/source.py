@@ -18,10 +18,12 @@ from contextlib import contextmanager, suppress
 from node.ingest.pages import BLOCK_PAGES, Pages, PageSet
 from node.ingest.sqlite import journal, locks
 from node.ingest.sqlite.activity import Activity
-from node.ingest.sqlite.snapshot import HEADER_BYTES, TICK_NS, NotADatabaseError
-from node.ingest.sqlite.wal import OPEN_FLAGS, WORD, WalFollower
+from node.ingest.sqlite.snapshot import HEADER_BYTES, TICK_NS, NotADatabaseError, close_between_copies
+from node.ingest.sqlite.wal import OPEN_FLAGS, WORD, WalFollower, is_at
 from storage.portable.sqlite_files import SQLITE_MAGIC
 from storage.segments.format import PAGE_SIZES, SQLITE
+
+FORMAT_VERSIONS, WAL_MODE = slice(18, 20), 2  # in the database header
 
 
 class DatabaseSource:
@@ -50,12 +52,17 @@ class DatabaseSource:
         self._written = False  # since then
         self._missed = False  # a log, since then
         self._had_wal = False
+        # With `locking_mode=EXCLUSIVE`, only the first of a series of commits raises the change counter.
+        self._unread: set[int] = set()  # the nonces of journals that were seen under a lock and not read, since then
+        self._read_nonce = 0
+        self._uncounted = False  # such a series may have ended unseen, since then
 
     def close(self) -> None:
+        if self._fd >= 0:
+            close_between_copies(self._fd, os.fstat(self._fd))
         self.wal.close()
-        for fd in (self._fd, self._journal):
-            if fd >= 0:
-                os.close(fd)
+        if self._journal >= 0:
+            os.close(self._journal)
         self._fd = self._journal = -1
 
     @contextmanager
@@ -68,6 +75,8 @@ class DatabaseSource:
             if self._activity is not None:
                 self._activity.close()
                 self._activity, self._settled = None, self._aged
+            self._uncounted = True
+            self._unread.clear()
 
     def read_block(self, block: int) -> bytes:
         start = block * BLOCK_PAGES * self.page_bytes
@@ -98,19 +107,23 @@ class DatabaseSource:
         # The logs are read between two checks for writes. A write in between counts for this poll and for the next.
         written = self._was_written() | self._overlapped
         news = self._follow_wal()
-        self._count_logs(news.opened + self._follow_journal(header))
+        self._count_logs(news.opened + self._follow_journal(header, locked))
         latest, file_bytes = os.pread(self._fd, HEADER_BYTES, 0), os.fstat(self._fd).st_size
         self._overlapped = self._was_written()
         written |= self._overlapped
         self._written |= written
-        if news.present or news.ended:
+        self._had_wal |= news.ended
+        # SQLite ignores an empty WAL beside a database with a rollback journal, and never deletes it.
+        if (news.present or news.ended) and (self.wal.header is not None or WAL_MODE in latest[FORMAT_VERSIONS]):
             stable = self._with_wal(news)
             intact = generation == self.wal.generation
         else:
             stable, intact = not locked and header == latest and self._without_wal(header), not written
         if stable:
             self.intact = self._measure(latest, file_bytes) and intact and same_file
-            self._written, self._missed = False, self._activity is None
+            self._written = False
+            self._missed = self._uncounted = self._activity is None
+            self._unread.clear()
             self.changed.update(self.wal.pages() if self.gap else ())
         return stable
 
@@ -151,7 +164,7 @@ class DatabaseSource:
     def _follow_wal(self) -> _WalNews:
         """Read the rest of a WAL that was deleted, and then the one at the path."""
         news, wal = _WalNews(), self.wal
-        if wal.fd >= 0 and not os.fstat(wal.fd).st_nlink:
+        if wal.fd >= 0 and not is_at(wal.fd, f"{self.path}-wal"):
             news.ended, news.proven = True, bool(wal.poll(deleted=True))
             wal.close()
             wal.forget()
@@ -177,26 +190,32 @@ class DatabaseSource:
 
     # --- rollback journals ---
 
-    def _follow_journal(self, header: bytes) -> bool:
+    def _follow_journal(self, header: bytes, locked: bool) -> bool:
         """Note the pages of the journal that is being committed or was just deleted. Return whether it is new."""
-        if self._journal >= 0 and not os.fstat(self._journal).st_nlink:
+        if self._journal >= 0 and not is_at(self._journal, f"{self.path}-journal"):
             if not self.gap and (ended := journal.read_journal(self._journal)) is not None:
                 self.changed.update(ended.pages)
                 self._deleted += 1
             elif not self.gap:
-                self._missed = True
+                self._missed = self._uncounted = True
             os.close(self._journal)
             self._journal = -1
         opened = False
         if self._journal < 0:
             with suppress(FileNotFoundError):
                 self._journal, opened = os.open(f"{self.path}-journal", OPEN_FLAGS), True
+        if self._journal < 0 or self.gap or self._uncounted:
+            return opened
+        nonce = journal.nonce_of(self._journal)
+        if locked and nonce not in (0, self._read_nonce):
+            self._unread.add(nonce)
         # SQLite completes the journal before it writes the new change counter.
-        if self._journal >= 0 and not self.gap and _counter_in(header) == (self._known + 1) & WORD:
+        if _counter_in(header) == (self._known + 1) & WORD:
             committing = journal.read_journal(self._journal)
             if committing is not None and committing.counter == self._known:
                 self.changed.update(committing.pages)
-                self._known = _counter_in(header)
+                self._known, self._read_nonce = _counter_in(header), nonce
+                self._unread.discard(nonce)
         return opened
 
     def _without_wal(self, header: bytes) -> bool:
@@ -207,7 +226,8 @@ class DatabaseSource:
             return False
         counter = _counter_in(header)
         commits = (counter - self._counter) & WORD
-        explained = commits > 0 and (counter == self._known or (not self._missed and self._deleted >= commits))
+        all_read = counter == self._known and not (self._uncounted or self._unread)
+        explained = commits > 0 and (all_read or (not self._missed and self._deleted >= commits))
         if (self._written or commits) and (self._had_wal or not explained):
             self.gap = True
         self._deleted, self._had_wal = 0, False

@@ -72,6 +72,14 @@ class Index:
     salts: bytes
 
 
+def is_at(fd: int, path: str) -> bool:
+    """Whether an open file has not been deleted. Its link count does not tell, because NFS only renames it."""
+    try:
+        return os.lstat(path).st_ino == os.fstat(fd).st_ino
+    except FileNotFoundError:
+        return False
+
+
 def _checksum(words: tuple[int, ...]) -> tuple[int, int]:
     first = second = 0
     for at in range(0, len(words), 2):
@@ -114,7 +122,7 @@ class WalFollower:
 
     def __init__(self, database: str, changed: PageSet) -> None:
         self._shm, self._changed = f"{database}-shm", changed
-        self.fd = -1
+        self.fd = self._shm_fd = -1
         self.inode = 0
         self.total_frames = 0  # in all generations
         self.generation = self._polled = 0  # counts the restarts, now and at the last complete poll
@@ -144,9 +152,16 @@ class WalFollower:
             self._begin(None)
 
     def close(self) -> None:
+        self._close_index()
         if self.fd >= 0:
             os.close(self.fd)
             self.fd = -1
+
+    def _close_index(self) -> None:
+        self._count = None  # a later index may have the same inode, process and count
+        if self._shm_fd >= 0:
+            os.close(self._shm_fd)
+            self._shm_fd = -1
 
     def pages(self) -> Iterator[int]:
         """Yield the pages whose newest version is in the log."""
@@ -197,15 +212,14 @@ class WalFollower:
 
     def _index(self) -> Index | None:
         """Read the wal-index, unless it is missing, is being changed, or may be left over from a crash."""
-        try:
-            fd = os.open(self._shm, OPEN_FLAGS)
-        except (FileNotFoundError, PermissionError):
-            return None
-        try:
-            kind, process = locks.holder(fd, locks.CONNECTED)
-            raw = os.pread(fd, 2 * INDEX_BYTES, 0)
-        finally:
-            os.close(fd)
+        if self._shm_fd < 0 or not is_at(self._shm_fd, self._shm):
+            self._close_index()
+            try:  # it stays open, because closing it would release the locks of this process's own copy through SQLite
+                self._shm_fd = os.open(self._shm, OPEN_FLAGS)
+            except (FileNotFoundError, PermissionError):
+                return None
+        kind, process = locks.holder(self._shm_fd, locks.CONNECTED)
+        raw = os.pread(self._shm_fd, 2 * INDEX_BYTES, 0)
         if kind != fcntl.F_RDLCK or len(raw) < 2 * INDEX_BYTES or raw[:INDEX_BYTES] != raw[INDEX_BYTES:]:
             return None
         version, _, commits, ready, _, _, frames, _, _, salts, _ = _INDEX.unpack(raw[:INDEX_BYTES])
