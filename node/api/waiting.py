@@ -34,6 +34,7 @@ async def wait_for_version(agent: Agent, record: Record, copies: int, domains: i
             return await _wait_for_snapshot(agent, record, copies, domains, until_ms)
         except StreamError as error:
             newest = newest_of(agent, called(record.name))  # its writer may have pruned it in favor of a later one
+            newest = agent.live.written_here(newest) if record.origin == agent.node else newest
             if newest.order <= record.order or 0 < until_ms <= agent.now_ms():
                 raise ApiError(reason_of(error)) from error
             record = newest

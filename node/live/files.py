@@ -22,7 +22,7 @@ from node.runtime.context import AgentContext
 from node.streams.registry import Streams
 from protocol.errors import Code, Reason
 from protocol.gossip.capabilities import STREAMS
-from protocol.names import InvalidNameError
+from protocol.names import InvalidNameError, called
 from protocol.values import Batch, Digest, Record, State, text_in
 from storage.segments.format import LOG
 
@@ -177,6 +177,13 @@ class LiveFiles(LiveStreams):
 
     def newest(self, name: str) -> list[Record]:
         return [index for index in self._context.core.streams.snapshots(name)[:1] if marks.is_paged(index)]
+
+    def written_here(self, newest: Record) -> Record:
+        """Return this node's own snapshot in place of a name's newest record, if another node writes that name too."""
+        name, view = called(newest.name), self._context.core.streams
+        followers = self._followers.values() if newest.origin != self._context.node else ()
+        heads = (each.head for each in followers if each.name == name and each.head is not None)
+        return next(filter(view.whole, heads), newest)
 
     def _at(self, path: str) -> list[Follower]:
         return list(self._followers.values()) if not path else [self._followers[path]] if self.follows(path) else []

@@ -147,11 +147,11 @@ class Follower:
                 await self._wake.wait()
 
     async def _attempt(self, began: float) -> None:
-        asked = self.looked_at < self.asked_at
+        asked, ending = self.looked_at < self.asked_at, (self.final, self.closed)
         is_asleep = self._tracker is None and self._is_idle
         if asked or not (is_asleep or began < self._retry_at):
             await self._guarded(partial(self._step, began, asked))
-        if asked:
+        if asked and ending == (self.final, self.closed):  # or the attempt may have left out a log's partial line
             self.looked_at = began
 
     async def _guarded(self, work: Callable[[], Awaitable[None]]) -> None:

@@ -209,3 +209,21 @@ def test_the_commands_for_whole_versions_apply_to_a_stream(store: Store) -> None
         fleet.spore("b", "rm", name, "--version", newest)
         assert dump_of(fetched(fleet, "b", name)) == earlier
         shows(fleet, "d", "runs/study", earlier)
+
+
+def test_wait_is_about_this_nodes_commits_when_another_node_writes_the_same_name() -> None:
+    name = "run/runs/study"
+    with running(sections=KINDS, copy_max="1 MiB") as fleet, program(Path()) as writer:
+        digests = []
+        for node in ("a", "b"):
+            writer.path = fleet.nodes[node].root / "runs/study"
+            writer.path.parent.mkdir(exist_ok=True)
+            writer.run(f"{CREATE}; {PLAY}")
+        for node in ("a", "b"):
+            writer.path = fleet.nodes[node].root / "runs/study"
+            writer.run(FILL)
+            digests.append(fleet.ask(node, "wait", name=name, copies=2, timeout_seconds=GENEROUS_SECONDS)["digest"])
+        fleet.until(
+            lambda: fleet.ask("a", "where", name=name)["digest"] == digests[1], "b's is the newest", GENEROUS_SECONDS
+        )
+        assert fleet.ask("a", "wait", name=name, copies=2, timeout_seconds=GENEROUS_SECONDS)["digest"] == digests[0]

@@ -59,6 +59,8 @@ class SafetyHandler:
             )
         until_ms = deadline_ms(self.agent, timeout_seconds)
         answer = await wait_for_version(self.agent, record, copies, domains, until_ms)
+        if (own := self.agent.live.written_here(record)) != record:
+            answer = await wait_for_version(self.agent, own, copies, domains, until_ms)
         _require_ingested(record, late)
         return answer
 
@@ -68,7 +70,7 @@ class SafetyHandler:
         _require_ingested(record, late)
         own = self.agent.core.acceptance.own_pending(record.name)
         left_seconds = timeout_seconds and max(SURVEY_SECONDS_MIN, began + timeout_seconds - time.monotonic())
-        return await wait_for_backup(self.agent, own or record, left_seconds)
+        return await wait_for_backup(self.agent, own or self.agent.live.written_here(record), left_seconds)
 
     async def _just_written(self, name: str, seconds: float) -> tuple[Record, dict[str, Reason]]:
         """Ingest an artifact's file. Return its newest version, and why a later write is pending. Raises ApiError."""

@@ -95,6 +95,7 @@ class TakeHandler:
         if late and database:  # a put would bypass the watcher, which alone detects a reset database
             raise ApiError(late_reason(late))
         if database and agent.ingestor.live.replaces(below) and (index := newest_snapshot(agent, name)) is not None:
+            index = agent.live.written_here(index)
             copies, needed = agent.core.streams.remote_copies(index) + 1, agent.core.ctx.min_copies(index)
             return r.Taken(
                 **described(agent, index), kind=kind.name, copies=copies, held=1, needed=needed, database=True
