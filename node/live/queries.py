@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import sqlite3
+import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from node.ingest.sqlite.snapshot import NotADatabaseError, SnapshotStoppedError, connect_at_rest
+from node.ingest.sqlite.snapshot import NotADatabaseError, SnapshotStoppedError, connect_at_rest, untouched
 from node.live import marks
 from node.live.replica_files import assembled
 from protocol.values import Record, text_in
@@ -18,6 +19,8 @@ from storage.segments.format import SQLITE
 
 if TYPE_CHECKING:
     from storage.segments.assembly import Assembly
+
+TURN_POLL_SECONDS = 0.01
 
 
 @contextmanager
@@ -33,12 +36,24 @@ def open_snapshot(
     with suppress(NoSpaceError):
         replica = update()
     if replica is not None:
-        with closing(connect_at_rest(replica, stop, locks=True)) as connection:
+        with _turn(replica, stop), closing(connect_at_rest(replica, stop, locks=True)) as connection:
             yield connection
         return
     digests = [record.digest for record in records]
     with assembled(blobstore, digests) as assembly, open_copy_of(blobstore, assembly, stop) as connection:
         yield connection
+
+
+@contextmanager
+def _turn(replica: Path, stop: Callable[[], bool]) -> Iterator[None]:
+    """Keep updates away from a replica. One that failed would close the file, which releases our query's POSIX lock."""
+    while not stop():
+        with untouched(replica.stat()) as free:
+            if free:
+                yield
+                return
+        time.sleep(TURN_POLL_SECONDS)
+    raise SnapshotStoppedError("the search was cancelled")
 
 
 @contextmanager

@@ -6,8 +6,41 @@ from mutant import Mutant
 
 LIVE = "Live databases"
 SOURCE, SEGMENTS = "-x tests/node/live/test_database_source.py", "-x tests/node/live/test_segments.py"
+USERS = "-x tests/node/live/test_other_users.py"
 
 LIVE_MUTANTS: tuple[Mutant, ...] = (
+    Mutant(
+        LIVE,
+        "trusts the commit count of a wal-index that it had closed",
+        "node/ingest/sqlite/wal.py",
+        "        self._count = None  # a later index may have the same inode, process and count",
+        "        pass",
+        f"{USERS} -k inode",
+    ),
+    Mutant(
+        LIVE,
+        "takes an empty WAL for WAL mode",
+        "node/ingest/sqlite/source.py",
+        "(self.wal.header is not None or WAL_MODE in latest[FORMAT_VERSIONS])",
+        "True",
+        f"{USERS} -k empty",
+    ),
+    Mutant(
+        LIVE,
+        "trusts the change counter in exclusive mode",
+        "node/ingest/sqlite/source.py",
+        " and not (self._uncounted or self._unread)",
+        "",
+        f"{USERS} -k exclusive",
+    ),
+    Mutant(
+        LIVE,
+        "overwrites a user's commit after an interrupted update",
+        "node/live/replica_files.py",
+        "return not plain_file.has_no_commit_since(fd, note.counter)",
+        "return False",
+        f"{USERS} -k interrupted",
+    ),
     Mutant(
         LIVE,
         "ignores the commit count after a restart of the WAL",

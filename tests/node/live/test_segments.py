@@ -135,7 +135,7 @@ def test_a_damaged_segment_never_gives_wrong_pages(segment: bytes, back: int, ne
 
 def _index(number: int, seconds: int, size: int, *meta: tuple[str, str | int]) -> Record:
     name = index_name("game/a/x.db", Position("0" * 16, number))
-    return Record(name, seconds * 1000 << 16, "a", number.to_bytes(32), b"", size, meta=(("bytes", 1 << 30), *meta))
+    return Record(name, seconds * 1000 << 16, "a", number.to_bytes(32), b"", size, meta=(("size", 1 << 30), *meta))
 
 
 def test_history_is_thinned_with_age_and_limited_in_size() -> None:
