@@ -194,13 +194,15 @@ class S3(Bucket):
         return _is_md5_of(self.put_part(key, upload, number, body), content)
 
     def parts(self, key: str, upload: str) -> dict[int, Part]:
-        found, after = {}, 0
+        found, after = dict[int, Part](), 0
         while True:
             query = {"uploadId": upload} | ({"part-number-marker": str(after)} if after else {})
             page = self._document(self._ask("GET", key, query), "ListParts")
             for row in page.iterfind("Part"):
                 part = Part(self._count(row.findtext("Size")), row.findtext("ETag", "").strip('"'))
-                found[self._count(row.findtext("PartNumber"))] = part
+                number = self._count(row.findtext("PartNumber"))
+                if number not in found or part.size not in LABEL_SIZES:  # SeaweedFS also lists a replaced label
+                    found[number] = part
             if not _is_truncated(page):
                 return found
             if (following := self._count(page.findtext("NextPartNumberMarker"))) <= after:

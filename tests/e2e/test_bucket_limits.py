@@ -7,7 +7,7 @@ from unittest.mock import patch
 
 import pytest
 
-from tests.e2e.test_buckets import ALONE, LONG, fleet_with
+from tests.e2e.test_buckets import ALONE, LONG, bucket_of, fleet_with
 from tests.support import imitations
 from tests.support.agents import GENEROUS_SECONDS, logged, written
 from tests.support.buckets import Store, served_fixture, store_fixture  # noqa: F401 - fixtures
@@ -45,19 +45,21 @@ def test_a_rejected_version_is_not_sent_in_a_loop_and_adopt_tells_that_it_is_new
         reply = passed_on()
         return replace(reply, body=reply.body.replace(b"<Initiated>2010", b"<Initiated>2210"))  # moto's fixed date
 
-    url, hosts = store.new_bucket(), {"a": {}, "b": {"receive": {"model": False}}}
+    url, hosts = store.new_bucket(), {"a": {}, "b": {"excluded": True}}
     store.gate.fail(10**6, error(400, "Broken"), is_second)
     with fleet_with(store, {"url": url}, hosts) as fleet:
         for name in ("known", "unfinished"):
             written(fleet, "a", f"models/{name}.pt", name.encode() * 3)
         fleet.spore("a", "safe", "--outside", "--deadline", LONG)
         written(fleet, "a", "models/known.pt", b"the second")
-        refused = fleet.spore("a", "safe", "--outside", "--deadline", "5", check=False)
-        assert (refused.returncode, "400 Broken" in refused.stdout + refused.stderr) == (1, True)
+        fleet.until(lambda: any("400 Broken" in bucket_of(fleet, n)["why"] for n in hosts), "told", GENEROUS_SECONDS)
+        store.gate.seen.clear()
+        assert fleet.spore("a", "safe", "--outside", "--deadline", "5", check=False).returncode == 1
         assert sum(map(is_second, store.gate.seen)) <= 2 * 4  # pauses of 2, 4 and 8 s on both nodes
         store.sdk.create_multipart_upload(Bucket=url[5:], Key="model/models/unfinished.pt")
         store.gate.fail(9, begun_later, lambda asked: "uploads" in asked.query)
         fleet.kill("a")
+        fleet.until(lambda: fleet.ask("b", "status")["members"]["alive"] == 1, "a is dead", GENEROUS_SECONDS)
         with patch.dict(os.environ, store.env):
             done = fleet.spore("b", "adopt", url, "--json")
     assert [row["newer"] for row in json.loads(done.stdout)] == [

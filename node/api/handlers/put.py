@@ -205,11 +205,18 @@ class PutHandler:
         core = self.agent.core
         core.ctx.catalog.expect([record.name for record in known], [record.digest for record in known])
         verdicts = [core.adoption.judge(record, left_ms) for record in known]
-        newest = [next(iter(core.ctx.versions(record.name)), record) for record in known]
-        pairs = zip(known, newest, strict=True)
-        newer = [new.origin if new.order > old.order and new.digest != old.digest else "" for old, new in pairs]
-        rows = zip(verdicts, newer, strict=True)
+        rows = zip(verdicts, map(self._lost_successor, known), strict=True)
         return [{"standing": str(verdict.standing), "why": verdict.why, "newer": origin} for verdict, origin in rows]
+
+    def _lost_successor(self, record: Record) -> str:
+        """Return the origin of a later version whose other content no live node has, or ""."""
+        core = self.agent.core
+        for newest in core.ctx.versions(record.name)[:1]:
+            holders = (each.node for each in core.backlog.copies_of(newest.digest))
+            is_held = any(map(core.members.is_alive, holders))
+            if newest.order > record.order and newest.digest != record.digest and not is_held:
+                return newest.origin
+        return ""
 
 
 async def apply_back_pressure(agent: Agent, timeout_seconds: float) -> None:

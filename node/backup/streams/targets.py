@@ -11,6 +11,7 @@ import tempfile
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
+from itertools import pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
@@ -55,7 +56,11 @@ class BucketTarget:
         self.bucket, self._prefix = bucket, Keys(bucket.location.prefix.rstrip("/")).prefix
 
     def objects(self, prefix: str) -> Iterator[Info]:
-        for info in self.bucket.objects(self._prefix + prefix):
+        folder = self._prefix + prefix
+        listed = list(self.bucket.objects(folder))
+        if any(first.key > second.key for first, second in pairwise(listed)):  # markers may have come last
+            listed = [*self.bucket.objects(folder + DELETING), *self.bucket.objects(folder)]
+        for info in listed:
             yield Info(info.key.removeprefix(self._prefix), info.size, info.etag, info.modified)
 
     def read(self, info: Info, write: Write, first: int = 0, end: int | None = None) -> None:

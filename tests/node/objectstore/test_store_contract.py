@@ -8,6 +8,7 @@ import hashlib
 import json
 import os
 import random
+import time
 from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import replace
@@ -17,6 +18,10 @@ from unittest.mock import patch
 import pytest
 
 from node.backup.bucket_copy import BucketCopy
+from node.backup.streams import planning
+from node.backup.streams.archive import StreamArchive, StreamReader
+from node.backup.streams.layout import part_key
+from node.backup.streams.targets import BucketTarget
 from node.mirror.endpoint.access import login_access
 from node.objectstore import s3, uploads
 from node.objectstore.bucket import LABEL_BYTES
@@ -29,7 +34,9 @@ from node.transfer import local
 from node.transfer.jobs import State, TransferJob
 from node.transfer.upload_dir import opened
 from protocol.chunks import digest_of
+from protocol.composites import position_of
 from protocol.values import Record
+from tests.node.backup.test_stream_archive import BY_WRITER, FOLDER, NEW, OLD, epochs
 from tests.support import imitations
 from tests.support.buckets import Store, s3_store
 from tests.support.gates import Gate, Reply, error
@@ -117,6 +124,24 @@ def check_versions(store: Store, url: str) -> None:
     assert (found.pop(record.name), sorted(found.values())) == (b"version 3", [b"version 1", b"version 2"])
 
 
+def check_streams(store: Store, url: str) -> None:
+    """Upload two snapshots, prune the older one, and read the newer one."""
+    with store.open(f"{url}/streams") as bucket:
+        archive = StreamArchive(target := BucketTarget(bucket), FOLDER)
+        for snapshot in (OLD, NEW):
+            for part in snapshot.records:
+                target.write(FOLDER + part_key(part.digest), InMemory(b"%d" % position_of(part.name).number))
+            archive.add_snapshot(snapshot)
+        known, inventory = epochs(NEW, retirement=BY_WRITER), archive.survey()
+        documents = planning.surplus_documents(known, inventory)
+        archive.prune(documents, planning.surplus_parts(known, inventory, documents, (), time.time()))
+        reader, restored = StreamReader(target, FOLDER), bytearray()
+        assert list(reader.survey().verified.values()) == [NEW]
+        for part in NEW.records:
+            reader.read(part, restored.extend)
+    assert (restored, len(store.contents(f"{url}/streams"))) == (b"134", len(NEW.records) + 1)
+
+
 def check_resumption(store: Store, url: str) -> None:
     """An upload resumes before its last part, and after it, when the label is gone. Other content is not mixed in."""
     with store.open(url) as bucket:
@@ -156,6 +181,7 @@ def test_a_real_server_keeps_the_contract(name: str, tmp_path: Path) -> None:
         check_conditions(store, url, FEATURES.get(name, ALL))
         check_transfers(store, url, tmp_path)
         check_versions(store, url)
+        check_streams(store, url)
         check_resumption(store, url)
         check_uploads_of_the_release(store, url, tmp_path / "released")
         with open_bucket(read_location(url, region="eu-west-9"), env=store.env) as bucket:
@@ -169,6 +195,7 @@ def test_an_imitated_store_keeps_the_contract(name: str, store: Store, tmp_path:
     check_transfers(store, url, tmp_path)
     if name != "no metadata":
         check_versions(store, url)
+        check_streams(store, url)
         return
     with store.open(url) as bucket, pytest.raises(BucketUnusableError, match="keeps no object metadata"):
         BucketCopy(bucket).probe()
