@@ -11,6 +11,7 @@ from __future__ import annotations
 import argparse
 import os
 import shutil
+import signal
 import statistics
 import subprocess
 import sys
@@ -76,6 +77,7 @@ def main() -> None:
     parser.add_argument("--files", type=int, default=1000, help="the number of files of 10 KiB")
     parser.add_argument("--server", choices=SERVERS, default="garage", help="release 0.2 cannot upload to Ceph")
     arguments = parser.parse_args()
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that agents and files are removed
     local_fleet.POLL_SECONDS = 0.01  # the resolution of an agent's start time
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
     with tempfile.TemporaryDirectory(prefix="spore-buckets-") as folder:
