@@ -90,7 +90,8 @@ def main() -> None:
             with Machine(folder / "disk", {"SPORE_TOKEN": token}) as machine:
                 times["spore run on a new machine"].append(with_spore(machine, 2 * number + 2, asked.megabytes))
     rsync = times.pop("rsync")[1:]
-    print(f"rsync without its logins: {statistics.median(rsync):.2f} s for {asked.megabytes:g} MB down, and up to two holders")
+    moved = f"{asked.megabytes:g} MB down, and up to two holders"
+    print(f"rsync without its logins: {statistics.median(rsync):.2f} s for {moved}")
     for label, seconds in times.items():
         added = sorted(ours - theirs for ours, theirs in zip(seconds[1:], rsync, strict=True))
         spread = f"{added[0]:+.2f} to {added[-1]:+.2f}"

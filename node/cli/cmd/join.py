@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 @command("spore join TOKEN --node gpu-2 --start")
 @click.argument("word", metavar="TOKEN")
 @folder_argument
-@click.option("--node", metavar="NAME", help="This node's name (default: the hostname; with --anew, its old name).")
+@click.option("--node", metavar="NAME", help="This node's name (default: the hostname; with `--anew`, its old name).")
 @click.option("--address", metavar="HOST:PORT", help="Where peers dial an unlisted node, or none (default: detected).")
 @click.option("--issuer", metavar="NAME=HOST:PORT", help="An issuer that the token does not name.")
 @click.option("--anew", is_flag=True, help="Replace an identity that expired, was revoked or was copied.")

@@ -280,6 +280,7 @@ def looking(bench: Bench) -> tuple[SpeculativeUploader, Callable[..., list[Growi
     context: Any = SimpleNamespace(
         env={}, node="alpha", fleet=cores.fleet(), blobstore=bench.blobstore, store=bench.store, manifest=manifest
     )
+    context.contexts = SimpleNamespace(identity=SimpleNamespace(facts=SimpleNamespace(scope=None)))
     guessing = SpeculativeUploader(context)
 
     def look(top: str, kind: str = "model") -> list[GrowingFile]:
