@@ -27,10 +27,11 @@ SCHEMA_COOKIE, SIZE_IN_PAGES, VALID_FOR = slice(40, 44), slice(28, 32), slice(92
 COUNTER_STEP = 0x9E3779B1  # SQLite adds 1 to the change counter, so the counter tells our update from a user's commits
 
 
-def write_new(assembly: Assembly, fd: int, stop: Callable[[], bool]) -> None:
-    for offset, content in _runs(assembly, stop):
+def write_runs(runs: Iterator[tuple[int, bytearray]], fd: int, stop: Callable[[], bool]) -> None:
+    for offset, content in runs:
+        if stop():
+            raise SnapshotStoppedError("the assembly was cancelled")
         _write(fd, content, offset)
-    os.fsync(fd)
 
 
 def page_bytes_of(fd: int) -> int:

@@ -30,12 +30,14 @@ from storage.blobstore.trash import Dropped, OtherFileSystemError, TrashReason
 from storage.errors import FileGoneError, NoSpaceError, StoreError, storage_errors
 from storage.files import FileLayer, opened
 from storage.portable.sqlite_files import SIDECARS
-from storage.segments.format import SQLITE, SegmentError
+from storage.segments.format import SQLITE, Segment, SegmentError
 
 if TYPE_CHECKING:
+    from node.live.new_file import NewFile
     from storage.segments.assembly import Assembly
 
 _READ_WRITE = os.O_RDWR | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
+BEGUN_SEGMENTS_MAX = 1024  # three times those of a snapshot; with more, the file changes faster than it arrives
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,6 +92,7 @@ class ReplicaFiles:
         self._by_path: dict[str, Note] = {}
         self._applied: dict[str, tuple[str, frozenset[Digest]]] = {}  # the epoch and segments of each file
         self._locks: dict[str, threading.Lock] = {}
+        self.begun: dict[str, NewFile] = {}  # by stream: the temp files of `prepare`
 
     def load(self) -> None:
         for file in self._folder.glob("*.json"):
@@ -190,29 +193,72 @@ class ReplicaFiles:
         return path
 
     def _create(self, index: Record, digests: list[Digest], paths: Sequence[str], old: Note | None) -> Path | None:
-        from node.live import plain_file
-
+        stream, size = called(index.name), marks.size_of(index)
         free = paths[0] if old else next(filter(self._is_free, paths), None)
         if free is None:
             return None
-        if not self._blobstore.space.can_spare(marks.size_of(index)):
-            raise NoSpaceError(f"the disk is too full for {free}; `spore get` still assembles it")
-        temp_file = self._blobstore.temp_file()
-        try:
-            with opened(FileLayer(), temp_file, _READ_WRITE | os.O_CREAT | os.O_EXCL) as fd:
-                os.fchmod(fd, marks.mode_of(index) & ~umask_of(index) | 0o600)
-                with assembled(self._blobstore, digests) as assembly:
-                    plain_file.write_new(assembly, fd, self._stop)
-                note = Note(called(index.name), free, text_in(index.meta, marks.CONTENT), "", 0, os.fstat(fd).st_ino)
-                self._save(self._finished(note, index, fd))  # first, so that a scan never ingests the file
+        if not self._blobstore.space.can_spare(size):
+            self._discard(stream)
+            if not self._blobstore.space.can_spare(size):
+                raise NoSpaceError(f"the disk is too full for {free}; `spore get` still assembles it")
+        new = self.begun.pop(stream) if stream in self.begun else self._new_file()
+        with closing(new):
+            with assembled(self._blobstore, digests) as assembly:
+                new.finish(assembly, digests)
+            os.fchmod(new.fd, marks.mode_of(index) & ~umask_of(index) | 0o600)
+            os.fsync(new.fd)
+            note = Note(stream, free, text_in(index.meta, marks.CONTENT), "", 0, os.fstat(new.fd).st_ino)
+            self._save(self._finished(note, index, new.fd))  # first, so that a scan never ingests the file
             path = self._located(free, make=True)
             if not (old or self._is_free(free)):
                 return None
-            os.rename(temp_file, path)
+            os.rename(new.path, path)
             fsync_folder(path.parent)
             return path
-        finally:
-            temp_file.unlink(missing_ok=True)
+
+    def _new_file(self) -> NewFile:
+        from node.live.new_file import NewFile
+
+        return NewFile(self._blobstore.temp_file(), self._stop)
+
+    def prepare(self, stream: str, segments: Sequence[Digest], size: int, paths: Sequence[str]) -> bool:
+        """Write local segments into the temp file from which `update` will create a replica of at least this size.
+
+        Returns False, and deletes the temp file, if the stream has a replica or cannot get one now. `update` then
+        starts afresh and reports the cause. The disk must have `size` to spare at every call, so that the temp file
+        never takes the space of parts that are still to come.
+        """
+        with self._locks.setdefault(stream, threading.Lock()):
+            is_going_on = False
+            try:
+                with suppress(OSError, StoreError):
+                    is_wanted = stream not in self.notes and any(map(self._is_free, paths))
+                    if is_wanted and self._blobstore.space.can_spare(size):
+                        for digest in segments:
+                            self._add(stream, digest)
+                        new = self.begun.get(stream)
+                        is_going_on = new is None or len(new.written) <= BEGUN_SEGMENTS_MAX
+            finally:
+                if not is_going_on:
+                    self._discard(stream)
+            return is_going_on
+
+    def _add(self, stream: str, digest: Digest) -> None:
+        new = self.begun.get(stream)
+        if (new is None or digest not in new.written) and (blob := self._blobstore.open_blob(digest)) is not None:
+            with closing(blob):
+                self.begun[stream] = new = new or self._new_file()
+                new.add(digest, Segment(blob))
+
+    def discard(self, stream: str) -> None:
+        """Delete the temp file of `prepare`."""
+        with self._locks.setdefault(stream, threading.Lock()):
+            self._discard(stream)
+
+    def _discard(self, stream: str) -> None:
+        if (new := self.begun.pop(stream, None)) is not None:
+            with suppress(OSError):  # the next start deletes it
+                new.close()
 
     def _is_free(self, path: str) -> bool:
         return not any(os.path.lexists(self._root / f"{path}{suffix}") for suffix in ("", *SIDECARS))

@@ -13,6 +13,7 @@ from typing import TypeVar
 
 from node.ingest.sqlite.snapshot import SnapshotStoppedError
 from node.live import marks
+from node.live.arrivals import Arrival, arriving, is_new_part
 from node.live.replica_files import ReplicaFiles
 from node.runtime.context import AgentContext
 from node.streams.registry import Streams
@@ -31,6 +32,8 @@ SWEEP_SECONDS = 300.0  # between passes over all streams, which find repairs, ev
 SHARE_MAX = 0.2  # of the time that one file may keep a thread busy
 SNAPSHOTS_TRIED = 16  # the newest may still be on their way
 THREADS = 2
+STALLED_SECONDS = 3600.0  # without a new segment, a first file is given up; a part takes 9 minutes at 1 Mbit/s
+EARLY_BYTES_MIN = 1 << 20  # smaller segments wait for the complete snapshot, because they are soon replaced
 PLACE_SECONDS_MAX = 600.0  # for `get --here`, whose parts are already in staging
 
 T = TypeVar("T")
@@ -45,6 +48,7 @@ class Replicas:
         self._running: set[str] = set()
         self._due_at: dict[str, float] = {}
         self._troubles: dict[str, str] = {}
+        self._arrivals: dict[str, Arrival] = {}  # the streams whose first file is being built, or was given up
         self._wake = asyncio.Event()
         self._threads = ThreadPoolExecutor(THREADS, "replicas")
 
@@ -61,7 +65,8 @@ class Replicas:
     def on_committed(self, batches: Iterable[Batch]) -> None:
         for record in (record for batch in batches for record in batch.rows.records):
             stream = (retired_epoch(record.name) or (called(record.name),))[0]
-            if stream in self.files.notes or (marks.LARGE_MARK in record.meta and marks.is_paged(record)):
+            is_large = is_new_part(record) or (marks.LARGE_MARK in record.meta and marks.is_paged(record))
+            if is_large or stream in self.files.notes:
                 self._stale.add(stream)
                 self._wake.set()
 
@@ -72,7 +77,7 @@ class Replicas:
             now = loop.time()
             if now >= sweep_at:
                 sweep_at = now + (SWEEP_SECONDS if sweep_at else 2 * HELD_SECONDS)  # a new node first catches up
-                self._stale.update(self.files.notes, self._context.core.streams.names())
+                self._stale.update(self.files.notes, self._arrivals, self._context.core.streams.names())
                 self._due_at = {stream: at for stream, at in self._due_at.items() if at > now}
             for stream in [each for each in self._stale - self._running if self._due_at.get(each, 0) <= now]:
                 self._stale.remove(stream)
@@ -120,7 +125,7 @@ class Replicas:
         if not (is_current and marks.LARGE_MARK in snapshots[0].meta and self._is_holder(snapshots)):
             if stream in self.files.notes and core.policy.receives_for_store():
                 await self._in_thread(partial(self.files.remove, stream, to_trash=not (snapshots or whole)))
-            return HELD_SECONDS
+            return await self._prepare(stream, whole)
         note = self.files.notes.get(stream)
         if note is not None and note.hlc > snapshots[0].hlc:  # a user has deleted the snapshot that the file has
             await self._in_thread(partial(self.files.remove, stream, to_trash=True))
@@ -128,10 +133,35 @@ class Replicas:
         path = await self._in_thread(self.updater(records)) if records else None
         if records is None or records[-1] != snapshots[0] or path is None:
             self._stale.add(stream)
+        seconds = await self._prepare(stream, whole)
         if path is None and stream not in self.files.notes:
-            return WANTED_SECONDS if age_ms(snapshots[0].hlc, context.now_ms()) < 60_000 else HELD_SECONDS
+            return min(seconds, WANTED_SECONDS if age_ms(snapshots[0].hlc, context.now_ms()) < 60_000 else HELD_SECONDS)
         interval = context.fleet.routing_for(context.node).auto_sync_interval_seconds
         return WANTED_SECONDS if core.policy.wants(snapshots[0]) else min(HELD_SECONDS, interval)
+
+    async def _prepare(self, stream: str, whole: Record | None) -> float:
+        """Build a stream's first file from the segments that are here. Return the seconds until the next attempt."""
+        core, now = self._context.core, self._context.loop.time()
+        records = [] if stream in self.files.notes else arriving(core.streams, stream, whole)
+        if not (records and self._expects(records)):
+            if self._arrivals.pop(stream, None):
+                await self._in_thread(partial(self.files.discard, stream))
+            return HELD_SECONDS
+        arrival = self._arrivals.setdefault(stream, Arrival(now))
+        if arrival.is_given_up:
+            return HELD_SECONDS
+        large = (record.digest for record in reversed(records) if record.size >= EARLY_BYTES_MIN)
+        segments = [digest for digest in large if core.backlog.has_bytes(digest)]
+        idle_seconds = arrival.idle_seconds(segments, now)
+        if idle_seconds > STALLED_SECONDS:
+            arrival.is_given_up = True
+            await self._in_thread(partial(self.files.discard, stream))
+            return HELD_SECONDS
+        size = max(map(marks.size_of, records)) or sum(record.size for record in records)
+        paths = [path for path in (self.normal_path(records[0]), beside_path(stream)) if path]
+        arrival.is_given_up = not await self._in_thread(partial(self.files.prepare, stream, segments, size, paths))
+        self._stale.add(stream)
+        return TICK_SECONDS if idle_seconds < HELD_SECONDS else WANTED_SECONDS if idle_seconds < 60 else HELD_SECONDS
 
     def _has_expired(self, newest: Record) -> bool:
         core, kind = self._context.core, self._context.fleet.kind(newest.kind)
@@ -148,6 +178,14 @@ class Replicas:
         if core.policy.wants(newest) or core.policy.is_target(newest):
             return True
         return any(core.ctx.places(index.digest) for index in snapshots[:SNAPSHOTS_TRIED])
+
+    def _expects(self, records: list[Record]) -> bool:
+        """Whether this node will have the content of all these records. It fetches no unwanted part that is durable."""
+        core, policy = self._context.core, self._context.core.policy
+        if not (self._is_holder(records[:1]) and policy.receives_for_store()):
+            return False
+        lacking = (record for record in records if not core.backlog.has_bytes(record.digest))
+        return policy.wants(records[0]) or (policy.is_target(records[0]) and not any(map(policy.enough, lacking)))
 
     def held(self, index: Record) -> list[Record] | None:
         """Return a snapshot's records if this node has the content of all."""

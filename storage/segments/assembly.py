@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from array import array
 from collections.abc import Iterable, Iterator
 from itertools import pairwise
 
@@ -13,6 +14,16 @@ RUN_BYTES_MAX = 1 << 20  # read and verified at once
 FORMAT_VERSIONS = slice(18, 20)  # in SQLite's header: 1 for a rollback journal, 2 for a WAL
 
 
+def runs_of(segment: Segment, pages: array[int]) -> Iterator[tuple[int, bytearray]]:
+    """Yield the verified content of a segment with these page numbers, as pairs of an offset and consecutive pages."""
+    page_bytes = segment.description.page_bytes
+    step = RUN_BYTES_MAX // page_bytes
+    breaks = np.flatnonzero(np.diff(np.frombuffer(pages, np.uint32).astype(np.int64)) != 1) + 1
+    for first, end in pairwise([0, *breaks.tolist(), len(pages)]):
+        for slot in range(first, end, step):
+            yield pages[slot] * page_bytes, segment.verified(slot, min(step, end - slot))
+
+
 class Assembly:
     """The file that a snapshot describes. Every method blocks, and raises SegmentError or the errors of the blobs.
 
@@ -20,7 +31,9 @@ class Assembly:
     """
 
     def __init__(self, blobs: Iterable[Readable], *, partial: bool = False) -> None:
-        self._segments = sorted(map(Segment, blobs), key=lambda segment: segment.description.sequence)
+        given = list(map(Segment, blobs))
+        self._positions = sorted(range(len(given)), key=lambda position: given[position].description.sequence)
+        self._segments = [given[position] for position in self._positions]
         if not self._segments:
             raise SegmentError("a snapshot has no segments")
         self.description = last = self._segments[-1].description
@@ -52,6 +65,19 @@ class Assembly:
             hashes = np.frombuffer(segment.hashes(0, segment.description.count), "<u8")[:: HASH_BYTES // 8]
             total += int((hashes[self._slots[its]] * (2 * self._pages[its].astype(np.uint64) + 1)).sum())
         return total % (1 << 64)
+
+    def omit(self, written: Iterable[tuple[int | None, array[int]]]) -> None:
+        """Make `runs` leave out the pages that a file already has, except the first, whose header `runs` changes.
+
+        `written` has the segments that were written to the file, in that order. Each is given as its position among
+        the blobs, or None if it is not among them, and its page numbers.
+        """
+        sources = np.full(self.description.file_pages, -1, np.int32)
+        for position, numbers in written:
+            pages = np.frombuffer(numbers, np.uint32)
+            sources[pages[pages < len(sources)]] = -1 if position is None else position
+        lacking = (sources[self._pages] != np.array(self._positions, np.int32)[self._owners]) | (self._pages == 0)
+        self._pages, self._owners, self._slots = self._pages[lacking], self._owners[lacking], self._slots[lacking]
 
     def runs(self, start: int = 0, count: int | None = None) -> Iterator[tuple[int, bytearray]]:
         """Yield the verified content in file order, as pairs of an offset and consecutive pages.

@@ -83,6 +83,22 @@ LIVE_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         LIVE,
+        "keeps the pages that a late part has written over newer ones",
+        "storage/segments/assembly.py",
+        "sources[self._pages] != np.array(self._positions, np.int32)[self._owners]",
+        "sources[self._pages] < 0",
+        "-x tests/node/live/test_first_file.py -k late",
+    ),
+    Mutant(
+        LIVE,
+        "builds a first plain file in the space that its parts need",
+        "node/live/replica_files.py",
+        "if is_wanted and self._blobstore.space.can_spare(size):",
+        "if is_wanted:",
+        "-x tests/node/live/test_first_file.py -k abandoned",
+    ),
+    Mutant(
+        LIVE,
         "updates a plain file while a program reads it",
         "node/live/plain_file.py",
         "    if not _lock_out_readers(fd):",

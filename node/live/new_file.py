@@ -1,0 +1,54 @@
+"""Builds a holder's plain file in a temp file, beginning while the segments of its first snapshot arrive. Blocks."""
+
+from __future__ import annotations
+
+import os
+from array import array
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+from node.live import plain_file
+from protocol.values import Digest
+from storage.blobstore.file_io import TEMP_FILE_FLAGS
+from storage.segments.assembly import Assembly, runs_of
+from storage.segments.format import Segment
+
+
+class NewFile:
+    """A temp file that takes segments in any order, in 4 bytes of memory per page. Close it after any exception.
+
+    Only `finish` decides the content: it replaces every page that did not come from the segment which the snapshot
+    takes it from. A segment that is late, or that no snapshot needs, therefore costs only some writes.
+    """
+
+    def __init__(self, path: Path, stop: Callable[[], bool]) -> None:
+        self.path, self._stop = path, stop
+        self.fd = os.open(path, TEMP_FILE_FLAGS | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
+        self.written: dict[Digest, array[int]] = {}  # the pages of each segment, in the order of writing
+        self._page_bytes = 0
+
+    def close(self) -> None:
+        """Delete the file, unless it was renamed."""
+        try:
+            self.path.unlink(missing_ok=True)
+        finally:
+            os.close(self.fd)
+
+    def add(self, digest: Digest, segment: Segment) -> None:
+        """Write the pages of a segment that is not in `written`."""
+        self._use_page_size(segment.description.page_bytes)
+        pages = segment.pages()
+        plain_file.write_runs(runs_of(segment, pages), self.fd, self._stop)
+        self.written[digest] = pages
+
+    def finish(self, assembly: Assembly, digests: Sequence[Digest]) -> None:
+        """Make the file equal to a snapshot. `digests` are those of the assembly's blobs, in order."""
+        self._use_page_size(assembly.description.page_bytes)
+        positions = {digest: position for position, digest in enumerate(digests)}
+        assembly.omit((positions.get(digest), pages) for digest, pages in self.written.items())
+        plain_file.write_runs(assembly.runs(), self.fd, self._stop)
+        os.ftruncate(self.fd, assembly.size)
+
+    def _use_page_size(self, page_bytes: int) -> None:
+        if page_bytes != self._page_bytes:
+            self._page_bytes, self.written = page_bytes, {}

@@ -1,0 +1,160 @@
+"""Tests that a holder builds its first plain file while the parts of a snapshot arrive."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Iterator
+from contextlib import closing
+from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+
+from node.ingest.sqlite.source import DatabaseSource
+from node.live import capture, marks, plain_file, replicas
+from node.live.replicas import Replicas
+from protocol.composites import NEEDS, Numbers, Position, index_name, part_name
+from protocol.fleet import Fleet, Host
+from protocol.values import Digest, Place, Record, State
+from storage.errors import NoSpaceError
+from storage.segments.format import SQLITE, SegmentError
+from tests.support.cores import NOW, Bench, commits, record
+from tests.support.live_files import MemoryStore, Program, Replicator, dump_of, program
+
+STREAM, EPOCH = "game/beta/games/live.db", "0" * 16
+PART_BYTES = 256 << 10
+FILL = "WITH RECURSIVE n(k) AS (SELECT 1 UNION ALL SELECT k + 1 FROM n WHERE k < 500) "
+FILL += "INSERT INTO games SELECT randomblob(2000) FROM n; PRAGMA wal_checkpoint"
+
+
+class Holder:
+    """The node alpha, to which the test delivers the segments of beta's database one by one."""
+
+    def __init__(self, writer: Program, folder: Path) -> None:
+        self.writer, self.path, self.staging = writer, folder / "peers/beta/games/live.db", folder / "staging"
+        self.staging.mkdir(parents=True)
+        writer.run(f"PRAGMA journal_mode=WAL; CREATE TABLE games(moves); {FILL}")
+        self.copy = Replicator(DatabaseSource(str(writer.path)), writer.path.parent)
+        self.numbers: dict[Digest, int] = {}
+        self.now, self.has_space, self.written_bytes = 0.0, True, 0
+        hosts = {name: Host(name, address=f"{name}:7946") for name in ("alpha", "beta")}
+        self.bench = Bench(of=Fleet("test", hosts=hosts)).boot().connect("beta")
+        self.store: Any = MemoryStore(self.staging)
+        self.store.store = SimpleNamespace(root=folder, own=folder, shared=False)
+        self.store.space = SimpleNamespace(can_spare=lambda size: self.has_space)
+        self.context = SimpleNamespace(node="alpha", core=self.bench.core, fleet=self.bench.fleet, now_ms=lambda: NOW)
+        self.context.blobstore, self.context.store = self.store, self.store.store
+        self.context.ingestor = SimpleNamespace(stopping=False)
+        self.replicas = Replicas(cast(Any, self.context), cast(Any, None))
+
+    def snapshot(self) -> list[Record]:
+        """Return the records of the next snapshot, which alpha does not know yet."""
+        self.copy.snapshot()
+        records = []
+        for digest in self.copy.digests:
+            number = self.numbers.setdefault(digest, len(self.numbers))
+            part = record(part_name(STREAM, Position(EPOCH, number)), number, at_ms=NOW + number)
+            records.append(replace(part, digest=digest, size=len(self.copy.store.blobs[digest])))
+        needs = str(Numbers.of(self.numbers[digest] for digest in self.copy.digests[:-1]))
+        meta = ((marks.CONTENT, SQLITE), (marks.BYTES, self.copy.reader.size), marks.LARGE_MARK, (NEEDS, needs))
+        return [*records[:-1], replace(records[-1], name=index_name(STREAM, Position(EPOCH, number)), meta=meta)]
+
+    def receive(self, *records: Record) -> None:
+        for each in records:
+            self.replicas.on_committed(commits(self.bench.told("beta", each)))
+            self.store.blobs[each.digest] = self.copy.store.blobs[each.digest]
+            self.bench.has(
+                places=[Place(f".spore/versions/{each.digest.hex()}", each.digest, 1, 1, each.size, 1, True)]
+            )
+            if STREAM in self.replicas._stale:
+                self.refresh()
+
+    def refresh(self) -> None:
+        async def run() -> None:
+            in_thread = asyncio.get_running_loop().run_in_executor
+            self.context.loop = SimpleNamespace(time=lambda: self.now, run_in_executor=in_thread)
+            self.replicas._stale.discard(STREAM)
+            await self.replicas._refresh(STREAM)
+
+        asyncio.run(run())
+
+    def temp_bytes(self) -> int:
+        return sum(path.stat().st_size for path in self.staging.iterdir())
+
+    def has_the_snapshot(self) -> bool:
+        is_equal = self.path.read_bytes() == self.copy.content() and dump_of(self.path) == self.writer.run("dump")
+        return is_equal and not any(self.staging.iterdir())
+
+
+@pytest.fixture
+def holder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Holder]:
+    def write(fd: int, content: bytes, offset: int) -> None:
+        made.written_bytes += os.pwrite(fd, content, offset)
+
+    monkeypatch.setattr(capture, "PART_BYTES", PART_BYTES)
+    monkeypatch.setattr(replicas, "EARLY_BYTES_MIN", 1)
+    monkeypatch.setattr(plain_file, "_write", write)
+    with program(tmp_path / "live.db") as writer:
+        made = Holder(writer, tmp_path / "alpha")
+        with closing(made.copy), closing(made.replicas):
+            yield made
+
+
+def test_each_part_is_written_once_as_it_arrives(holder: Holder) -> None:
+    *parts, index = holder.snapshot()
+    assert len(parts) == 3
+    for count, part in enumerate(parts, 1):
+        holder.receive(part)
+        assert (holder.written_bytes, holder.path.exists()) == (count * PART_BYTES, False)
+    holder.receive(index)
+    assert holder.has_the_snapshot()
+    assert holder.written_bytes == holder.path.stat().st_size + 4096, "only the header's page is written again"
+
+
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "DELETE FROM games WHERE rowid > 100; VACUUM",
+        "PRAGMA journal_mode=DELETE; PRAGMA page_size=1024; VACUUM",
+    ],
+)
+def test_outdated_parts_leave_nothing_in_the_file(holder: Holder, sql: str) -> None:
+    first = holder.snapshot()
+    holder.writer.run(sql)
+    second = [each for each in holder.snapshot() if each.digest not in {old.digest for old in first}]
+    holder.receive(first[2], first[1], *reversed(second), first[3], first[0])
+    assert holder.has_the_snapshot()
+
+
+def test_a_late_part_does_not_undo_a_later_one(holder: Holder) -> None:
+    first = holder.snapshot()
+    holder.writer.run("UPDATE games SET moves = randomblob(2000) WHERE rowid % 40 = 0")
+    index = holder.snapshot()[-1]
+    holder.receive(index, *first)
+    assert holder.has_the_snapshot()
+
+
+@pytest.mark.parametrize("cause", ["space", "stall", "whole version", "damage"])
+def test_an_abandoned_temp_file_is_deleted(holder: Holder, cause: str) -> None:
+    records = holder.snapshot()
+    holder.receive(records[0])
+    assert holder.temp_bytes() == PART_BYTES
+    if cause == "damage":
+        blobs, digest = holder.copy.store.blobs, records[1].digest
+        blobs[digest] = b"?" * 9 + blobs[digest][9:]
+        holder.receive(records[1])
+    if cause == "whole version":
+        holder.bench.told("beta", record(STREAM, 99, at_ms=NOW + 99, state=State.LIVE))
+    holder.has_space, holder.now = cause != "space", (cause == "stall") * (replicas.STALLED_SECONDS + 1)
+    holder.refresh()
+    assert not any(holder.staging.iterdir())
+    if cause in ("space", "damage"):
+        with pytest.raises(NoSpaceError if cause == "space" else SegmentError):
+            holder.receive(*records[1:])
+        assert not holder.path.exists()
+    elif cause == "stall":
+        holder.receive(*records[1:])
+        assert holder.has_the_snapshot()
