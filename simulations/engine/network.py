@@ -194,7 +194,8 @@ class Network:
         session = Session(node, peer, self._sessions_made)
         answer, back = self.nodes[peer].hello(), self.latency_ms(node, peer)
         session.busy_until_ms[node] = self.schedule.now_ms + back
-        self.schedule.after(back, self._answered, session, node, peer, answer)  # precedes the acceptor's messages
+        # The answer precedes the acceptor's messages.
+        self.schedule.after(back, self._answered, session, node, peer, answer, hello.instance)
         self._install(session, peer, node, hello)
 
     def _keeps_its_own(self, node: NodeId, peer: NodeId) -> bool:
@@ -205,11 +206,12 @@ class Network:
         since = self._dialling[peer].get(node)
         return peer < node and since is not None and self.schedule.now_ms - since < CONTEST_MS
 
-    def _answered(self, session: Session, node: NodeId, peer: NodeId, answer: Hello) -> None:
-        self._dialling[node].pop(peer, None)
-        if not self.nodes[node].up:
+    def _answered(self, session: Session, node: NodeId, peer: NodeId, answer: Hello, instance: int) -> None:
+        """Deliver the acceptor's hello to the process that dialled. A restarted agent inherits no connection."""
+        if not self.nodes[node].up or self.nodes[node].hello().instance != instance:
             self._break(session, "the dialler was lost", quick=True)
             return
+        self._dialling[node].pop(peer, None)
         if session.broken:
             self._fail_dial(node, peer, 0)
             return

@@ -6,9 +6,11 @@ from typing import get_args
 
 import pytest
 
+from protocol.effects import Answer
 from protocol.events import Event, GuestUp
 from simulations import run
-from simulations.scenarios import build
+from simulations.checks.oracle import Request
+from simulations.scenarios import Case, build, build_case
 from simulations.world import World
 
 SEEDS = range(1, 25)
@@ -78,6 +80,41 @@ def test_a_trainer_does_not_continue_an_older_save_from_a_restored_image() -> No
 
 
 def test_a_root_may_vanish_in_the_instant_in_which_a_put_is_answered() -> None:
+    world = build_case(Case("first-light", seed=1, nodes=3, faults=()))
+    node, oracle = next(iter(world.nodes.values())), world.oracle
+    node.start()  # alone, so that no other copy is made
+    world.clients.ask_put(node, "model/a", bytes(range(32)), 1 << 20)
+    world.schedule.run_until(5_000)
+    (record,) = oracle.by_name["model/a"].values()
+
+    def answer_a_put() -> None:
+        request = oracle.ask(Request(node.name, "put", record.name, record.digest, 0, 10_000))
+        oracle.answered(node.name, Answer(request, record=record))
+
+    del node.disk.wal[record.key]  # only the file backs the answer
+    node.lose_root()
+    answer_a_put()
+    assert oracle.violations == []
+    world.schedule.run_until(5_001)
+    answer_a_put()
+    assert any("is accepted, and its disk does not have it" in each for each in oracle.violations)
+
+
+def test_an_agent_that_restarts_during_a_handshake_does_not_inherit_the_connection() -> None:
+    world = build_case(Case("first-light", seed=1, nodes=3, faults=()))
+    world.start()
+    first, second, _ = world.nodes.values()
+    while not world.env.network.connected(first.name, second.name):
+        world.schedule.run_until(world.schedule.now_ms + 1)
+    dialler, acceptor = (first, second) if first.name in second.core.members.sessions else (second, first)
+    assert acceptor.name not in dialler.core.members.sessions
+    dialler.crash(power=False)
+    dialler.start()
+    world.schedule.run_until(world.schedule.now_ms + 30_000)
+    assert acceptor.core.members.peers[dialler.name].boot == dialler.disk.boots == 2
+
+
+def test_a_replication_settles_on_a_node_whose_root_was_replaced() -> None:
     assert run("safety", seed=103322).passed
 
 
