@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from protocol.maintenance.eviction import Candidate, Eviction
+from protocol.maintenance.eviction import PROMISE_MS, Candidate, Eviction
 from protocol.replication.deletion import Deletions
 from protocol.values import ROTATED_MARK, Record
 from simulations.scenarios import Case, build_case, run_case
@@ -15,6 +15,9 @@ CASE = Case("checkpoints", seed=1, nodes=4, operations=10)
 def test_origins_evict_rotated_puts_and_nothing_is_lost() -> None:
     world = build_case(CASE)
     world.run()
+    # An origin that confirmed its copy to an evicting holder keeps it for a while, even after the fleet has converged.
+    world.schedule.run_until(world.schedule.now_ms + PROMISE_MS)
+    world.settle()
     oracle = world.env.oracle
     rotated = [each for each in oracle.records.values() if ROTATED_MARK in each.meta and each.origin not in oracle.gone]
     assert oracle.violations == []
