@@ -42,9 +42,10 @@ def test_sync_copies_an_artifact_to_a_node_or_explains_why_not(fleet: LocalFleet
     refused = fleet.spore("a", "sync", "checkpoint/*", "--to", "c", check=False)
     assert (refused.returncode, "c is excluded from sync" in refused.stdout) == (1, True)
     assert fleet.spore("b", "sync").returncode == 0
-    # this is the name of the directory, not of the kind
-    nothing = fleet.spore("a", "sync", "checkpoints/*", check=False)
-    assert (nothing.returncode, "no artifact is named like checkpoints/*" in nothing.stderr) == (1, True)
+    suffix = json.loads(fleet.spore("a", "sync", "checkpoints/*", "--to", "b", "--json").stdout)  # without the kind
+    assert (suffix["there"], suffix["left_count"]) == (1, 0)
+    nothing = fleet.spore("a", "sync", "weights/*", check=False)
+    assert (nothing.returncode, "no artifact is named like weights/*" in nothing.stderr) == (1, True)
 
 
 def test_a_limit_applies_at_once_and_a_reload_restores_the_configured_one(fleet: LocalFleet) -> None:
