@@ -18,8 +18,8 @@ from tests.support.paths import ROOT
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
 PACKAGES = ("node", "protocol", "simulations", "storage")
 # Import names that differ from the distribution's name in lower case with underscores.
-IMPORTED_AS = {"pyyaml": "yaml"}
-BROUGHT_ALONG = {"pydantic_core"}  # installed by pydantic, which pins its exact version
+IMPORTED_AS = {"azure-identity": "azure", "google-auth": "google", "pyyaml": "yaml"}
+BROUGHT_ALONG = {"requests", "pydantic_core"}  # installed by pydantic, which pins its exact version
 
 
 def folders() -> list[str]:
