@@ -161,8 +161,8 @@ class Web(AppServer):
             return hung_up(request)
 
     async def _is_in_scope(self, guest: CertificateFacts, request: web.Request) -> bool:
-        resource = request.match_info.route.resource
-        if resource is None or resource.canonical not in GUEST_ROUTES:
+        matched = request.match_info.route.resource
+        if matched is None or matched.canonical not in GUEST_ROUTES:
             return False
         return "digest" not in request.match_info or await self._blocking(self.may_read, guest, _digest(request))
 

@@ -35,6 +35,8 @@ def lost(before: Any, after: Any, at: str = "") -> list[str]:
     # fewer requirements are fine: `wait --outside` needs no `--copies`
     if at.endswith("/needs") and {*after} <= {*before}:
         return []
+    if at.endswith("/arguments") and after[: len(before)] == before:  # `needs` shows whether a new one is required
+        return []
     return [] if None in (before, after) or before == after else [f"{at} was {before} and is {after}"]
 
 

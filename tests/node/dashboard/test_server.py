@@ -182,7 +182,9 @@ def test_the_verdict_matches_spore_safe_even_for_a_last_copy() -> None:
         fleet.kill("b")
         fleet.kill("c")
         verdict = stream.until("verdict", lambda verdict: verdict["state"] == "no")
-        assert verdict["lost"] == fleet.ask("a", "safe", deadline_seconds=30)["lost"] != []
+        lost = (verdict["lost"], fleet.ask("a", "safe", deadline_seconds=30)["lost"])
+        shown, answered = ([{**row, "why": ""} for row in rows] for rows in lost)  # it names whoever was asked so far
+        assert shown == answered != []
         assert fleet.ask("a", "status")["at_risk"]["artifacts"] == 0  # the status alone would suggest yes
 
 
