@@ -75,6 +75,7 @@ def test_the_start_command_continues_a_run_on_the_next_rented_machine(tmp_path: 
                 shutil.rmtree(tmp_path / lost)
 
 
+@pytest.mark.soak
 def test_the_image_is_installed_from_a_bundle_without_a_package_index(tmp_path: Path) -> None:
     """Runs the Dockerfile's install command locally."""
     build(ROOT, tmp_path / "dist")

@@ -40,7 +40,8 @@ def test_a_pickle_that_exceeds_the_resource_limits_is_refused(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, content: bytes
 ) -> None:
     reader = Path(pickles.__file__).read_text()
-    (tmp_path / "impatient.py").write_text(reader.replace("PROCESSOR_SECONDS_MAX = 60", "PROCESSOR_SECONDS_MAX = 2"))
+    assert "CPU_SECONDS_MAX = 60" in reader
+    (tmp_path / "impatient.py").write_text(reader.replace("CPU_SECONDS_MAX = 60", "CPU_SECONDS_MAX = 2"))
     monkeypatch.setattr(pickles, "__file__", str(tmp_path / "impatient.py"))
     folder = write_checkpoint(tmp_path, "torch.distributed.checkpoint")
     (folder / ".metadata").write_bytes(content)
