@@ -6,6 +6,7 @@ import asyncio
 import time
 from collections.abc import AsyncIterator, Iterator
 from contextlib import suppress
+from itertools import islice
 from typing import TYPE_CHECKING
 
 from blake3 import blake3
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
     from storage.segments.assembly import Assembly
 
 FETCHES_AT_ONCE = 8
+FALLBACKS_MAX = 4  # each may wait for a writer that is not yet known to be down
 READS_MAX = 2  # the second follows the retraction of a damaged part, and fetches it again
 
 
@@ -47,6 +49,24 @@ def is_reachable(agent: Agent, record: Record) -> bool:
     if is_composite(record.name):
         return view.is_available(record) or (is_alive(record.origin) and view.whole(record) is not None)
     return any(map(is_alive, (record.origin, *(held.node for held in agent.manifest.holdings(record.digest)))))
+
+
+def versions_to_try(agent: Agent, records: list[Record]) -> list[Record]:
+    """Return the newest versions that may be reachable, and then the newest that need nothing from their writer.
+
+    A writer that has just died still counts as alive, and may have been many snapshots ahead of its holders.
+    """
+    hopeful = islice((each for each in records if is_reachable(agent, each)), FALLBACKS_MAX)
+    replicated = islice((each for each in records if _is_replicated(agent, each)), FALLBACKS_MAX)
+    return list(dict.fromkeys([*hopeful, *replicated])) or records[:1]
+
+
+def _is_replicated(agent: Agent, record: Record) -> bool:
+    """Whether every piece of a version is on a live node other than its writer."""
+    core = agent.core
+    pieces = core.streams.whole(record) if is_composite(record.name) else [record]
+    holders = ((held.node for held in core.backlog.copies_of(piece.digest)) for piece in pieces or ())
+    return bool(pieces) and all(any(n != record.origin and core.members.is_alive(n) for n in some) for some in holders)
 
 
 def is_skipped(agent: Agent, newest: Record, served: Record) -> bool:

@@ -8,14 +8,13 @@ import os
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from glob import escape
-from itertools import islice
 from typing import BinaryIO
 
 from blake3 import blake3
 
 from node.agent.agent import Agent
 from node.api import responses as r
-from node.api.live_reader import is_reachable, is_skipped, read_snapshot, skipped_warning, versions_until
+from node.api.live_reader import is_skipped, read_snapshot, skipped_warning, versions_to_try, versions_until
 from node.api.lookup import newest_matching, newest_of, newest_version, require_plain, version_by_digest
 from node.api.permissions import require_readable
 from node.api.reader import Copy, open_copy, other_holders
@@ -32,8 +31,6 @@ from storage.archive.layout import Layout, read_listing
 from storage.blobstore.blobs import Blob
 from storage.errors import StoreError
 from storage.portable.headers import Entry
-
-FALLBACKS_MAX = 4  # each may wait for a writer that is not yet known to be down
 
 
 @dataclass(frozen=True)
@@ -67,8 +64,7 @@ class GetHandler:
     async def _read_first(self, records: list[Record], user: int) -> tuple[r.Get, AsyncIterator[bytes]]:
         """Read the first version that can be fetched whole. A writer that is lost leaves its last ones unfinished."""
         failure = None
-        reachable = list(islice((each for each in records if is_reachable(self.agent, each)), FALLBACKS_MAX))
-        for record in reachable or records[:1]:
+        for record in versions_to_try(self.agent, records):
             try:
                 facts, content = await self._read(record, user)
             except ApiError as error:
