@@ -14,6 +14,7 @@ import re
 import sqlite3
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from itertools import chain, islice
 from pathlib import Path
 from typing import Any, TypeVar
@@ -145,5 +146,12 @@ class RowWriter:
             meanwhile()
             return await asyncio.shield(running)
         except BaseException:
-            await asyncio.wait([running])
+            await wait_out(running)
             raise
+
+
+async def wait_out(running: asyncio.Future[Any]) -> None:
+    """Wait for work on the connection, even if the caller is cancelled again, as by a halt and then a stop."""
+    while not running.done():
+        with suppress(asyncio.CancelledError):
+            await asyncio.wait([running])

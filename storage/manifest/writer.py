@@ -22,7 +22,7 @@ from protocol.values import Batch, Hlc
 from storage.manifest.counters import CLEAR_NOTES, READ_NOTES, SCHEMA, ChangeCounter
 from storage.manifest.file import REBUILD, SET_FACT
 from storage.manifest.lookups import ThreadLookups
-from storage.manifest.row_writer import RowWriter
+from storage.manifest.row_writer import RowWriter, wait_out
 from storage.manifest.rows import same_digest
 from storage.manifest.sketch_store import CLEAR_TAIL, LAST_NOTE, NOTE, SAVE, SketchStore
 from storage.manifest.snapshot_pages import sift
@@ -194,7 +194,8 @@ class Writer:
                 await self._connection.executemany(_PUT_CHUNKS, leaves.items())
             await self._connection.execute("COMMIT")
         except BaseException as error:
-            await asyncio.shield(self._roll_back())
+            await wait_out(rolling_back := asyncio.ensure_future(self._roll_back()))
+            rolling_back.result()
             await self._sync_sketch(saving)
             if isinstance(error, sqlite3.Error) and not isinstance(error, _POISON):
                 self.needs_check = True
