@@ -62,6 +62,11 @@ class FakeApi:
             fault, self.fault = self.fault, None
             raise fault
 
+    async def resolve(self, text: str, path: str, exists: bool) -> JsonObject:
+        """Know exact names only."""
+        name = text if text.rstrip("/") in self.held else ""
+        return {"name": name, "match": name and "name", "stream": False, "names": [], "message": ""}
+
     def _named(self, name: str) -> bytes:
         if name not in self.held:
             raise ApiError(f"there is no artifact {name}; `spore ls` shows what there is", code=Code.NOT_FOUND)

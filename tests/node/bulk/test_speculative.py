@@ -33,6 +33,7 @@ from tests.support.blobstores import Bench, chunks_of, hashed, record_of, some_b
 CONTENT = some_bytes(6 * CHUNK_BYTES + 1234)
 RECORD = record_of(CONTENT)
 ORIGIN = RECORD.origin
+MEMBER = SimpleNamespace(identity=SimpleNamespace(facts=SimpleNamespace(scope=None)))  # not a guest
 
 
 def guess(bench: Bench, content: bytes = CONTENT, origin: str = ORIGIN, number: int = 1) -> None:
@@ -245,7 +246,9 @@ def test_waste_suspends_speculative_uploads_for_a_while() -> None:
 
 def test_speculative_uploads_of_a_repeatedly_rewritten_file_are_limited(tmp_path: Path) -> None:
     blobstore, fleet = Bench(tmp_path).blobstore, cores.fleet()
-    context: Any = SimpleNamespace(env={}, node="alpha", fleet=fleet, blobstore=blobstore, store=blobstore.store)
+    context: Any = SimpleNamespace(
+        env={}, contexts=MEMBER, node="alpha", fleet=fleet, blobstore=blobstore, store=blobstore.store
+    )
     guessing, sent_chunks = SpeculativeUploader(context), 0
     for _ in range(20):
         for size_bytes in (20 * MIB, 300 * MIB):
@@ -259,7 +262,7 @@ def test_speculative_uploads_of_a_repeatedly_rewritten_file_are_limited(tmp_path
 def test_a_save_similar_to_the_previous_one_is_not_sent_speculatively(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     context: Any = SimpleNamespace(
-        env={}, node="alpha", fleet=cores.fleet(), blobstore=bench.blobstore, store=bench.store
+        env={}, contexts=MEMBER, node="alpha", fleet=cores.fleet(), blobstore=bench.blobstore, store=bench.store
     )
     guessing, nudged = SpeculativeUploader(context), bytearray(CONTENT * 3)
     nudged[::100] = bytes(len(nudged[::100]))
@@ -278,9 +281,14 @@ def looking(bench: Bench) -> tuple[SpeculativeUploader, Callable[..., list[Growi
     """Return an uploader, and a function that scans one path and returns the unfinished files."""
     manifest = SimpleNamespace(versions=lambda name: [])
     context: Any = SimpleNamespace(
-        env={}, node="alpha", fleet=cores.fleet(), blobstore=bench.blobstore, store=bench.store, manifest=manifest
+        env={},
+        contexts=MEMBER,
+        node="alpha",
+        fleet=cores.fleet(),
+        blobstore=bench.blobstore,
+        store=bench.store,
+        manifest=manifest,
     )
-    context.contexts = SimpleNamespace(identity=SimpleNamespace(facts=SimpleNamespace(scope=None)))
     guessing = SpeculativeUploader(context)
 
     def look(top: str, kind: str = "model") -> list[GrowingFile]:
@@ -423,6 +431,7 @@ def test_nothing_is_polled_until_a_file_is_written_or_speculative_data_arrives(
     core = cores.Bench().boot().core
     context: Any = SimpleNamespace(
         env={},
+        contexts=MEMBER,
         node="alpha",
         blobstore=blobstore,
         store=blobstore.store,
