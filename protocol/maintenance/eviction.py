@@ -21,12 +21,12 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from heapq import nsmallest
 
+from protocol.composites import artifact_name
 from protocol.context import Context
 from protocol.effects import CheckHeld
 from protocol.events import HeldChecked
 from protocol.gossip.members import Membership
 from protocol.messages import Confirm, Confirmed
-from protocol.names import called, is_composite
 from protocol.placement.ranking import PlacementCandidate, candidate_of, durable, unranked
 from protocol.replication.deletion import Deletions
 from protocol.replication.pending import ReplicationBacklog
@@ -156,7 +156,7 @@ class Eviction:
 
     def _ours(self, record: Record) -> bool:
         kind, declarations = self.ctx.kind(record.name), self.inbound.policy.declarations
-        kept = declarations.is_pinned(self.ctx.node, called(record.name) if is_composite(record.name) else record.name)
+        kept = declarations.is_pinned(self.ctx.node, artifact_name(record.name))
         kept = kept or (kind is not None and declarations.is_broadcast(record, kind, self.ctx.host.role))
         own = record.origin == self.ctx.node and not (ROTATED_MARK in record.meta and self.series.is_outgrown(record))
         return own or kept or self.ctx.is_naming(record)

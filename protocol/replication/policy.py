@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from protocol.clock import SCANNED_MAX
+from protocol.composites import artifact_name
 from protocol.context import Context
 from protocol.effects import Publication
 from protocol.errors import NO_REASON, Code, Reason
 from protocol.fleet import RESERVED_KIND, Kind
 from protocol.gossip.members import Membership
-from protocol.names import PEERS_FOLDER, beside_path, called, is_composite, is_hidden, publication_path, publishable
+from protocol.names import PEERS_FOLDER, beside_path, is_composite, is_hidden, publication_path, publishable
 from protocol.placement.ranking import is_target, wanted_by_role
 from protocol.replication.conflicts import continues
 from protocol.replication.control_records import ControlRecords
@@ -82,8 +83,7 @@ class Policy:
         if kind is None or not self.receives(record.kind):
             return False
         role = self.ctx.host.role
-        name = called(record.name) if is_composite(record.name) else record.name
-        if self.declarations.is_pinned(self.ctx.node, name) or self.replaces_file(record):
+        if self.declarations.is_pinned(self.ctx.node, artifact_name(record.name)) or self.replaces_file(record):
             return True
         if not (wanted_by_role(kind, role) or self.declarations.is_broadcast(record, kind, role)):
             return False
