@@ -1,7 +1,7 @@
 """Follows the commits in a SQLite write-ahead log without taking a lock (sqlite.org/fileformat2.html, section 4).
 
-Nothing stops the writer from restarting the log, so after a restart the follower has to prove that it saw every commit
-of the previous *generation*. It has three proofs, and reports a gap if none applies:
+The writer can restart the log at any time, which begins a new *generation* of frames. The follower must then prove that
+it read every earlier commit. It reports a gap unless one of these conditions holds:
 
 - The wal-index counts commits (`iChange`, sqlite.org/walformat.html, section 2.1). The count matches the commits that
   were read, and the same process has kept the index open, so no recovery has reset the count.
