@@ -15,8 +15,11 @@ from __future__ import annotations
 import io
 import sys
 
+from node.host.fast_start import prepare_process
+
 
 def main() -> None:
+    prepare_process()
     from node.cli.app import spore
 
     if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.encoding != "utf-8":

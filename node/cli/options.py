@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import os
+import re
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -60,6 +61,8 @@ class Seconds(click.ParamType):  # type: ignore[type-arg]  # generic since click
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
         if isinstance(value, int | float):
+            return float(value)
+        if re.fullmatch(r"[0-9]{1,7}", value):  # below a year; importing the parser takes longer than most commands
             return float(value)
         from node.config.errors import BadValueError
         from node.config.values import DURATION_UNITS, read_quantity

@@ -9,8 +9,9 @@ import resource
 import sys
 from contextlib import suppress
 
+from node.host.fast_start import YOUNG_OBJECTS_MAX
+
 SWITCH_SECONDS = 0.0005  # the event loop releases the GIL at each lookup; a thread must not keep it for 5 ms
-YOUNG_OBJECTS_MAX = 20_000  # between garbage collections: a burst creates 50 objects per artifact, and no cycles
 ARENAS_MAX = 2  # by default glibc has one arena per thread, which wastes about 20 MiB after bursts
 M_ARENA_MAX = -8  # glibc's malloc.h
 OPEN_FILES = 65_536  # as in the systemd unit; a shell allows 1,024, and each arriving shard needs one
@@ -21,7 +22,6 @@ def tune() -> None:
     # Keep numpy from starting an unused thread per core. `os.environ` stays unchanged, since users' commands inherit
     # it.
     os.putenv("OPENBLAS_NUM_THREADS", "1")
-    gc.freeze()  # imported objects are permanent, so the collector can skip them
     gc.set_threshold(YOUNG_OBJECTS_MAX, 20, 50)
     with suppress(AttributeError):  # not glibc
         ctypes.CDLL(None).mallopt(M_ARENA_MAX, ARENAS_MAX)

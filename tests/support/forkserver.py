@@ -11,7 +11,6 @@ server. For each request it forks a monitor, which forks the requested program a
 from __future__ import annotations
 
 import atexit
-import gc
 import json
 import os
 import select
@@ -26,6 +25,7 @@ from pkgutil import walk_packages
 from typing import IO, Any
 
 from node import cli
+from node.host.fast_start import importing_agent, prepare_process
 from tests.support.orphans import die_with_the_parent
 from tests.support.paths import ROOT
 
@@ -136,9 +136,10 @@ def _end() -> None:
 if __name__ == "__main__":
     code = 1  # the exit code after an exception
     atexit.register(_end)  # registered first, so it runs last
-    for module in PRELOADED:
-        __import__(module)
-    gc.freeze()
+    prepare_process()
+    with importing_agent():
+        for module in PRELOADED:
+            __import__(module)
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C stops the tests, and the server exits with them
     if _serve(socket.socket(fileno=int(sys.argv[1]))):
         signal.signal(signal.SIGINT, signal.default_int_handler)

@@ -3,6 +3,7 @@
 from pathlib import Path
 
 from node.cli.options import command, folder_argument
+from node.host.fast_start import importing_agent
 
 
 @command("spore agent ~/.spore")
@@ -17,6 +18,7 @@ def agent(folder: Path | None, directory: Path) -> int:
     from node.ipc.startup import Starting
 
     with Starting(place) as starting:
-        from node.daemon import run
+        with importing_agent():
+            from node.daemon import run
 
         return run(place, starting)
