@@ -34,6 +34,7 @@ SNAPSHOTS_TRIED = 16  # the newest may still be on their way
 THREADS = 2
 STALLED_SECONDS = 3600.0  # without a new segment, a first file is given up; a part takes 9 minutes at 1 Mbit/s
 EARLY_BYTES_MIN = 1 << 20  # smaller segments wait for the complete snapshot, because they are soon replaced
+VACATED_MS = 60_000  # a first file waits this long for the replica of a whole version to leave its path
 PLACE_SECONDS_MAX = 600.0  # for `get --here`, whose parts are already in staging
 
 T = TypeVar("T")
@@ -230,11 +231,18 @@ class Replicas:
 
     def _paths(self, index: Record) -> list[str]:
         """Return the paths that an ordinary replica would take, best first."""
-        context, stream = self._context, called(index.name)
         own = self.normal_path(index)
-        there = context.core.ctx.place(own) if own else None
-        if there is not None and any(version.digest == there.digest for version in context.core.ctx.versions(stream)):
-            is_leaving = there.published and age_ms(index.hlc, context.now_ms()) < 60_000
-            if is_leaving:
-                return []  # the writer is about to delete the whole version that has this path
-        return [path for path in (own, beside_path(stream)) if path]
+        if own and self._is_being_vacated(own, index):
+            return [own]
+        return [path for path in (own, beside_path(called(index.name))) if path]
+
+    def _is_being_vacated(self, path: str, index: Record) -> bool:
+        """Whether the replica of a whole version may be at a path, and will soon be deleted in favor of the stream."""
+        ctx = self._context.core.ctx
+        whole, there = ctx.current(called(index.name)), ctx.place(path)
+        if whole is None or ctx.writer(whole.origin) != ctx.writer(index.origin) or (there and not there.published):
+            return False
+        # The file leaves the disk some time after its tombstone has arrived.
+        is_live = whole.state is State.LIVE
+        is_recent = age_ms((index if is_live else whole).hlc, self._context.now_ms()) < VACATED_MS
+        return is_recent and (there is not None or not is_live)

@@ -158,3 +158,19 @@ def test_an_abandoned_temp_file_is_deleted(holder: Holder, cause: str) -> None:
     elif cause == "stall":
         holder.receive(*records[1:])
         assert holder.has_the_snapshot()
+
+
+@pytest.mark.parametrize("stays", [False, True])
+def test_the_file_waits_for_a_deleted_whole_version_to_leave_its_path(holder: Holder, stays: bool) -> None:
+    holder.path.parent.mkdir(parents=True)
+    holder.path.write_bytes(b"the whole version")
+    holder.bench.told("beta", record(STREAM, 99, state=State.DELETED))
+    holder.receive(*holder.snapshot())
+    assert not holder.replicas.files.notes
+    if stays:
+        holder.context.now_ms = lambda: NOW + replicas.VACATED_MS
+    else:
+        holder.path.unlink()
+    holder.refresh()
+    assert holder.replicas.files.notes[STREAM].path == (f"peers/{STREAM}" if stays else "peers/beta/games/live.db")
+    assert holder.path.read_bytes() == (b"the whole version" if stays else holder.copy.content())
