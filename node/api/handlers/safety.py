@@ -19,7 +19,7 @@ from node.api import responses as r
 from node.api.handlers.backup import back_up_all, require_bucket
 from node.api.handlers.policy import PolicyHandler
 from node.api.handlers.unprotected import ROWS_MAX, UnprotectedHandler
-from node.api.lookup import deadline_ms, newest_of
+from node.api.lookup import as_file, deadline_ms, newest_of
 from node.api.responses import totals
 from node.api.waiting import snapshot_if_watched, wait_for_backup, wait_for_version
 from node.ingest.barrier import ingest_barrier
@@ -59,8 +59,10 @@ class SafetyHandler:
             )
         until_ms = deadline_ms(self.agent, timeout_seconds)
         answer = await wait_for_version(self.agent, record, copies, domains, until_ms)
-        if (own := self.agent.live.written_here(record)) != record:
-            answer = await wait_for_version(self.agent, own, copies, domains, until_ms)
+        # A small database also has whole versions, which are the files that programs read on its holders.
+        for also in (as_file(self.agent, record), self.agent.live.written_here(record)):
+            if also != record and also.origin == self.agent.node:
+                answer = await wait_for_version(self.agent, also, copies, domains, until_ms)
         _require_ingested(record, late)
         return answer
 
