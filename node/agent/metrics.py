@@ -5,9 +5,6 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING
 
-import psutil
-from prometheus_client import CollectorRegistry, Gauge, generate_latest
-
 from protocol.composites import count_artifacts
 
 if TYPE_CHECKING:
@@ -48,23 +45,23 @@ GAUGES = {
 
 
 class Metrics:
-    """A registry of gauges, filled at each scrape."""
-
-    def __init__(self) -> None:
-        self._process = psutil.Process()
-        self._registry = CollectorRegistry()
-        self._gauges = {name: Gauge(name, text, registry=self._registry) for name, text in GAUGES.items()}
-        self._lags = Gauge(*LAG, labelnames=["name"], registry=self._registry)
+    """Reads the gauges at each scrape. The first scrape imports the libraries, since most agents are never scraped."""
 
     def render(self, context: AgentContext) -> bytes:
-        for name, value in self._read(context).items():
-            self._gauges[name].set(value)
-        self._lags.clear()
+        from prometheus_client import CollectorRegistry, Gauge, generate_latest
+
+        registry, values = CollectorRegistry(), self._read(context)
+        for name, text in GAUGES.items():
+            Gauge(name, text, registry=registry).set(values[name])
+        lags = Gauge(*LAG, labelnames=["name"], registry=registry)
         for name, seconds in context.ingestor.live.lags().items():
-            self._lags.labels(name).set(seconds)
-        return generate_latest(self._registry)
+            lags.labels(name).set(seconds)
+        return generate_latest(registry)
 
     def _read(self, context: AgentContext) -> dict[str, float]:
+        import psutil
+
+        process = psutil.Process()
         members, backlog = context.core.members, context.core.backlog.own_open()
         usage = context.wal.usage()
         return {
@@ -93,8 +90,8 @@ class Metrics:
             "spore_relayed_bytes": context.relay_server.carried_bytes,
             "spore_not_running": len(context.not_running()),
             "spore_uptime_seconds": context.loop.time() - context.started,
-            "spore_resident_bytes": self._process.memory_info().rss,
-            "spore_cpu_seconds": sum(self._process.cpu_times()[:2]),
+            "spore_resident_bytes": process.memory_info().rss,
+            "spore_cpu_seconds": sum(process.cpu_times()[:2]),
         }
 
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from functools import cache
 from importlib import import_module
 from itertools import chain
 from pathlib import Path
@@ -38,6 +39,32 @@ COMPLETED = {
     **dict.fromkeys(("files", "places", "local", "runs", "left"), PATH_TEXT),
     **dict.fromkeys(("get --output", "transfer --report", "transfer --retry"), PATH_TEXT),
 }
+
+
+@cache
+def _load(name: str) -> click.Command:
+    command: click.Command = getattr(import_module(f"node.cli.cmd.{name}"), name)
+    for parameter in command.params:
+        key = parameter.name if isinstance(parameter, click.Argument) else f"{name} --{parameter.name}"
+        parameter.type = COMPLETED.get(key or "", parameter.type)
+    return command
+
+
+class _Commands(Mapping[str, click.Command]):
+    """The commands in the order of `GROUPS`. Each is imported when it is first looked up."""
+
+    names = tuple(chain.from_iterable(GROUPS.values()))
+
+    def __getitem__(self, name: str) -> click.Command:
+        if name not in self.names:
+            raise KeyError(name)
+        return _load(name)
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self.names)
+
+    def __len__(self) -> int:
+        return len(self.names)
 
 
 class Spore(click.Group):
@@ -133,7 +160,9 @@ def _debug(ctx: click.Context, _: click.Parameter, value: bool) -> None:
         ctx.command.debug = value
 
 
-@click.group(cls=Spore, context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100})
+@click.group(
+    cls=Spore, commands=_Commands(), context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100}
+)
 @click.version_option(package_name="spore-agent", prog_name="spore")
 @click.option(
     "--debug", is_flag=True, expose_value=False, callback=_debug, help="Show the traceback of an unexpected error."
@@ -143,11 +172,3 @@ def spore() -> None:
 
     A failing command ends its message with an error code, such as [disk_full]: see docs/reference/error-codes.md.
     """
-
-
-for _name in chain.from_iterable(GROUPS.values()):
-    _command = getattr(import_module(f"node.cli.cmd.{_name}"), _name)
-    for _parameter in _command.params:
-        _key = _parameter.name if isinstance(_parameter, click.Argument) else f"{_name} --{_parameter.name}"
-        _parameter.type = COMPLETED.get(_key, _parameter.type)
-    spore.add_command(_command)
