@@ -28,6 +28,7 @@ CONFLICT_OF = "sibling"  # a meta field: see `Record.conflict_of`
 ROTATED_MARK = ("rotated", 1)  # likewise: the user has the original elsewhere, so the origin may evict its copy
 MODIFIED = "mtime"  # a meta field: see `clock.modified_ns`
 STAND_IN = "rank"  # a meta field: see `Record.ranked_by`
+LANE, MATES = "lane", "mates"  # meta fields of a multi-host checkpoint's records: see placement/lanes.py
 SAVED = "saved"  # a meta field: see `clock.saved_stamp`
 SAVED_NS = "saved_ns"  # a meta field of a put, never stored: the save time, where it is not the modification time
 SPACE_MARK = ("room", 1)  # in a tombstone's meta: a full fleet deleted the checkpoint (see replication/rotation.py)
