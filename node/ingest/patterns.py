@@ -8,8 +8,9 @@ are not ingested by accident. Dotfiles that checkpoints need are exempt. `.spore
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import reduce
+from itertools import pairwise
 
 from protocol.errors import Code, SporeError
 from protocol.names import OWN_FOLDER, PEERS_FOLDER
@@ -36,15 +37,11 @@ class KindPatterns:
 
     def __init__(self, patterns: Mapping[str, Sequence[str]], usual: Mapping[str, Sequence[str]] = NO_GLOBS) -> None:
         self._stated, self._usual = (
-            [
-                (kind, re.compile("|".join(f"(?:{_file_expression(_parts(glob))})" for glob in globs), flags))
-                for kind, globs in some.items()
-                if globs
-            ]
+            [(kind, re.compile(_files_expression(globs), flags)) for kind, globs in some.items() if globs]
             for some, flags in ((patterns, re.NOFLAG), (usual, re.IGNORECASE))
         )
         stated, others = (
-            "|".join(f"(?:{_folder_expression(_parts(glob))})" for globs in some.values() for glob in globs) or "(?!)"
+            _either(_folder_expression(_parts(glob)) for globs in some.values() for glob in globs)
             for some in (patterns, usual)
         )
         self._folders = re.compile(f"{stated}|(?i:{others})")
@@ -92,18 +89,33 @@ def _parts(glob: str) -> list[str]:
     return parts
 
 
-def _file_expression(parts: Sequence[str]) -> str:
-    """Translate a glob to a regex. Each `**` includes its trailing slash, so that it can match zero directories."""
+def _either(expressions: Iterable[str]) -> str:
+    return "|".join(f"(?:{expression})" for expression in dict.fromkeys(expressions)) or "(?!)"
+
+
+def _files_expression(globs: Iterable[str]) -> str:
+    """Translate globs to one regex. Those that differ only in the file's name share the rest, which compiles slowly."""
+    endings: dict[str, list[str]] = {}
+    for glob in globs:
+        start, ending = _file_expression(_parts(glob))
+        endings.setdefault(start, []).append(ending)
+    return _either(f"{start}(?:{_either(each)})" for start, each in endings.items())
+
+
+def _file_expression(parts: Sequence[str]) -> tuple[str, str]:
+    """Translate a glob to a regex, split before the file's name.
+
+    Each `**` includes its trailing slash, so that it can match zero directories.
+    """
     pieces: list[str] = []
-    for index, part in enumerate(parts):
-        last = index == len(parts) - 1
+    for part, following in pairwise(parts):
         if part != "**":
-            pieces.append(_part_expression(part) + ("" if last else "/"))
-        elif last:
-            pieces.append(f"(?:{_VISIBLE}/)*{_VISIBLE}")
-        elif parts[index + 1] != "**":  # collapse repeated `**`, which would backtrack exponentially
+            pieces.append(f"{_part_expression(part)}/")
+        elif following != "**":  # collapse repeated `**`, which would backtrack exponentially
             pieces.append(f"(?:{_VISIBLE}/)*")
-    return "".join(pieces)
+    name = f"(?:{_VISIBLE}/)*{_VISIBLE}" if parts[-1] == "**" else _part_expression(parts[-1])
+    guard = _UNHIDDEN if name.startswith(_UNHIDDEN) else ""
+    return "".join(pieces) + guard, name.removeprefix(guard)
 
 
 def _folder_expression(parts: Sequence[str]) -> str:
