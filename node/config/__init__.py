@@ -1,6 +1,6 @@
 """Loads and validates `distributed_hosts.yaml` and the environment. Only this package imports the YAML library.
 
-The package needs only PyYAML and pydantic, so the Ansible inventory and the simulator can import it. The result is a
+The package needs only PyYAML, so the Ansible inventory and the simulator can import it. The result is a
 `protocol.fleet.Fleet`, or a `ConfigError` that lists every problem with its line. Add a new setting to `schema` and
 `protocol.fleet`, its cross-checks to `checks`, and an example to `template.EXAMPLES` if it has no default.
 """

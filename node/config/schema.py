@@ -1,4 +1,4 @@
-"""The settings of a hosts file as pydantic models, with their units, bounds and descriptions.
+"""The settings of a hosts file as sections, with their units, bounds and descriptions.
 
 An unset field is None here, because the defaults are defined only in `protocol/fleet.py`. `all_settings` combines both.
 """
@@ -8,40 +8,38 @@ from dataclasses import dataclass, fields
 from functools import partial
 from typing import Annotated, Any, TypeVar
 
-from pydantic import BaseModel, ConfigDict, Field, PlainValidator, ValidationError, model_validator
-from pydantic_core import ErrorDetails
-
 from node.config import values
-from node.config.errors import PROBLEMS_MAX, BadValueError, Findings, Path, did_you_mean, shown
+from node.config.errors import PROBLEMS_MAX, Findings, Path, did_you_mean
+from node.config.sections import NOT_A_SECTION, UNKNOWN_KEY, Field, Parser, Section
 from protocol.fleet import GIB, MIB, Bandwidth, Host, Kind, Priority, Routing, Ssh, Target
 
 DAY_SECONDS = 86400.0  # every timer of an agent fires at least daily
 LIST_MAX = 1000  # a longer list is a mistake, and each pattern is matched against every host
 
 
-def _reads(read: Callable[[str], object]) -> PlainValidator:
-    return PlainValidator(values.scalar(read))
+def _reads(read: Callable[[str], object]) -> Parser:
+    return Parser(values.scalar(read))
 
 
-def _seconds(least: float, most: float) -> PlainValidator:
+def _seconds(least: float, most: float) -> Parser:
     return _reads(partial(values.read_seconds, least=least, most=most))
 
 
-def _count(least: int, most: int) -> PlainValidator:
+def _count(least: int, most: int) -> Parser:
     return _reads(partial(values.read_count, least=least, most=most))
 
 
-def _choice(*choices: str) -> PlainValidator:
+def _choice(*choices: str) -> Parser:
     return _reads(partial(values.read_choice, choices=choices))
 
 
-def _bytes(least: int) -> PlainValidator:
+def _bytes(least: int) -> Parser:
     return _reads(partial(values.read_bytes, least=least))
 
 
 def _setting(unit: str, meaning: str, **more: Any) -> Any:
-    """Declare an optional setting."""
-    return Field(None, description=meaning, json_schema_extra={"unit": unit}, **more)
+    """Declare a setting, which is optional unless `required` is given."""
+    return Field(unit, meaning, **more)
 
 
 Node = Annotated[str, _reads(values.read_node)]
@@ -61,12 +59,6 @@ FileName = Annotated[str, _reads(values.read_file_name)]
 Percent = Annotated[float | None, _reads(values.read_percent)]
 
 
-class Section(BaseModel):
-    """The base class of all sections. Unknown keys are errors."""
-
-    model_config = ConfigDict(extra="forbid", frozen=True, arbitrary_types_allowed=True)
-
-
 class ExternalSettings(Section):
     """The settings of one backup destination, an SSH host or a bucket (`allowed_external_storage`)."""
 
@@ -74,10 +66,8 @@ class ExternalSettings(Section):
         "host name", "the backup host, outside the cluster"
     )
     path: FilePath = _setting("path", "the backup directory on that host")
-    schedule: Annotated[str, _reads(values.read_schedule)] = Field(
-        "0 */6 * * *",
-        description="when to back up, in UTC; `live` uploads every version to a bucket immediately",
-        json_schema_extra={"unit": "cron"},
+    schedule: Annotated[str, _reads(values.read_schedule)] = _setting(
+        "cron", "when to back up, in UTC; `live` uploads every version to a bucket immediately", default="0 */6 * * *"
     )
     ssh: "SshSettings | None" = _setting("section", "SSH settings; `key` and `host_key` are required")
     url: Annotated[str | None, _reads(values.read_bucket_url)] = _setting(
@@ -106,16 +96,15 @@ class ExternalSettings(Section):
     kms_key: Text = _setting("ID", "the KMS key that encrypts new S3 or GCS objects")
     requester_pays: Flag = _setting("true, false", "accept the charges of a requester-pays bucket")
 
-    @model_validator(mode="before")
     @classmethod
-    def _url_alone(cls, entry: object) -> object:
+    def expanded(cls, entry: object) -> object:
         return {"url": entry} if isinstance(entry, str) and "://" in entry else entry
 
 
 class AllowedSettings(Section):
     """A directory that other nodes may read or write with mirrors (an entry of `allowed_paths`)."""
 
-    path: Folder = Field(description="a directory that other nodes may read", json_schema_extra={"unit": "path"})
+    path: Folder = _setting("path", "a directory that other nodes may read", required=True)
     writable: Flag = _setting("true, false", "whether other nodes may also write to it")
 
 
@@ -412,12 +401,10 @@ def _settings(section: str, model: type[Section], defaults: object, skip: frozen
     """Return the settings of one section, with their defaults from `protocol/fleet.py`."""
     listed = []
     for name, info in model.model_fields.items():
-        extra = info.json_schema_extra
-        unit = str(extra["unit"]) if isinstance(extra, dict) else ""
         stated = getattr(defaults, FIELD_NAMES.get(name, name), None)
-        value = stated if stated is not None or info.is_required() else info.default
+        value = stated if stated is not None else info.default
         if name not in skip:
-            listed.append(Setting(section, name, unit, default_text(value, unit), info.description or ""))
+            listed.append(Setting(section, name, info.unit, default_text(value, info.unit), info.meaning))
     return listed
 
 
@@ -456,44 +443,23 @@ def read_section(model: type[M], content: object, path: Path, findings: Findings
     """Validate a section, recording and omitting invalid fields. All fields of `model` must be optional."""
     if not isinstance(content, dict):
         if content is not None:  # a section whose lines are all commented out is empty
-            findings.error(path, "expected a section of `key: value` lines", "Indent the settings below it.", content)
+            findings.error(path, NOT_A_SECTION, "Indent the settings below it.", content)
         content = {}
-    try:
-        return model.model_validate(content)
-    except ValidationError as error:
-        problems = error.errors(include_url=False)
-    for problem in problems[:PROBLEMS_MAX]:
-        _note(problem, model, path, findings)
-    unusable = {str(problem["loc"][0]) for problem in problems}
-    return model.model_validate({key: value for key, value in content.items() if key not in unusable})
+    section, faults = model.read(content)
+    for fault in faults[:PROBLEMS_MAX]:
+        suggestion = _instead(model, fault.path) if fault.message == UNKNOWN_KEY else fault.suggestion
+        findings.error((*path, *fault.path), fault.message, suggestion, fault.value)
+    return section
 
 
-def _note(problem: ErrorDetails, model: type[Section], path: Path, findings: Findings) -> None:
-    """Record a pydantic error with spore's wording."""
-    where, value = (*path, *problem["loc"]), problem.get("input")
-    cause = problem.get("ctx", {}).get("error")
-    key = str(problem["loc"][-1])
-    if isinstance(cause, BadValueError):
-        findings.error(where, cause.message, cause.suggestion, value)
-    elif problem["type"] == "extra_forbidden":
-        findings.error(where, "this key is unknown", _instead(key, model, problem["loc"], path), value)
-    elif problem["type"] == "missing":
-        findings.error(where, "this key is missing", f"Add {key}.")
-    elif problem["type"] == "too_long":
-        findings.error(where, "this list is too long", "Use patterns instead of single names.")
-    elif problem["type"] == "list_type":
-        findings.error(where, f"expected a list, found {shown(value)}", f"Write {key}: [first, second].", value)
-    else:
-        findings.error(where, "expected a section of `key: value` lines", "Indent its settings.", value)
-
-
-def _instead(key: str, model: type[Section], loc: tuple[int | str, ...], path: Path) -> str:
+def _instead(model: type[Section], loc: Path) -> str:
     """Suggest a fix for an unknown key: a similar key, or the section that it belongs in."""
     inner: Mapping[str, type[Section]] = {
         "ssh": SshSettings,
         "allowed_external_storage": ExternalSettings,
         "allowed_paths": AllowedSettings,
     }
+    key = str(loc[-1])
     here = inner.get(str(loc[0]), model) if len(loc) > 1 else model
     if here is HostSettings and key in FORM_IN_A_HOST:
         return FORM_IN_A_HOST[key]

@@ -132,14 +132,11 @@ def test_a_large_cluster_takes_about_ten_batches() -> None:
     assert 10 <= len(made) <= 15
 
 
-@pytest.mark.parametrize("has_pydantic", [True, False])
-def test_ansible_in_a_separate_environment_reads_the_file_or_says_what_to_install(
-    tmp_path: Path, has_pydantic: bool
-) -> None:
+def test_ansible_in_a_separate_environment_reads_the_file(tmp_path: Path) -> None:
     """`pipx install ansible-core` creates such an environment, without this project's dependencies."""
     site = tmp_path / "site"
     site.mkdir()
-    absent = ("__editable__", "spore_agent") + ("pydantic",) * (not has_pydantic)
+    absent = ("__editable__", "spore_agent", "pydantic")
     for path in Path(sysconfig.get_path("purelib")).iterdir():
         if not path.name.startswith(absent):
             (site / path.name).symlink_to(path)
@@ -151,8 +148,4 @@ def test_ansible_in_a_separate_environment_reads_the_file_or_says_what_to_instal
         env={"PATH": os.environ["PATH"], "HOME": str(tmp_path), "LC_ALL": "C.UTF-8"},
     )  # fmt: skip
     assert "Traceback" not in done.stderr
-    if has_pydantic:
-        assert "vast-1" in json.loads(done.stdout)["ephemeral"]["hosts"], done.stderr
-    else:
-        assert done.returncode != 0
-        assert "-m pip install pydantic" in " ".join(done.stderr.split())
+    assert "vast-1" in json.loads(done.stdout)["ephemeral"]["hosts"], done.stderr

@@ -1,7 +1,7 @@
 """Ansible inventory plugin that reads `distributed_hosts.yaml`, so that there is only one list of hosts.
 
-If Ansible runs in a separate environment, the plugin imports this project from its own checkout and needs only pydantic
-there. An invalid file is rejected with all of its errors, as in `spore check`.
+If Ansible runs in a separate environment, the plugin imports this project from its own checkout. An invalid file
+is rejected with all of its errors, as in `spore check`.
 """
 
 from __future__ import annotations
