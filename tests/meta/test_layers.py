@@ -99,7 +99,6 @@ ONLY = {
     "cryptography": "node/pki/certificates.py",
     "yaml": "node/config/__init__.py node/config/editing.py",
     "prometheus_client": "node/agent/metrics.py",
-    "pydantic": "node/config/schema.py",
     # one for the agent's event loop, one for a user's thread
     "asyncinotify": "node/ingest/inotify.py node/mirror/inotify.py node/ingest/sqlite/activity.py",
     "zstandard": "node/bulk/xor_delta.py",

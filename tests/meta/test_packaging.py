@@ -19,7 +19,7 @@ PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
 PACKAGES = ("node", "protocol", "simulations", "storage")
 # Import names that differ from the distribution's name in lower case with underscores.
 IMPORTED_AS = {"azure-identity": "azure", "google-auth": "google", "pyyaml": "yaml"}
-BROUGHT_ALONG = {"requests", "pydantic_core"}  # installed by google-auth[requests], and by pydantic, which pins it
+BROUGHT_ALONG = {"requests"}  # installed by google-auth[requests]
 
 
 def folders() -> list[str]:
