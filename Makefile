@@ -143,7 +143,7 @@ soak: $(SYSTEM)   ## the long tests: 200 kills, 50 database versions, many seeds
 	$(BIN)/pytest -n $(WORKERS) -q -m soak
 
 nightly: $(DEV) ## simulate thousands of seeds and clusters of 1,000 and 10,000 nodes
-	from=$$($(BIN)/python tests/tools/compiled.py) && $(BIN)/python "$$from/tests/nightly.py"
+	from=$$($(BIN)/python tests/tools/compiled.py) && $(BIN)/python "$$from/tests/tools/nightly.py"
 
 clean:           ## remove everything that the other targets created here
 	rm -rf $(VENV) build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis .benchmarks
