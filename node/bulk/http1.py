@@ -15,6 +15,7 @@ from protocol.errors import Code, SporeError
 
 BULK_ALPN = "spore-bulk"
 MIRROR_PATH = "/v1/mirror"
+HASH_ONLY_HEADER = "spore-hash-only"  # in a GET of at most a chunk, and in its response: the body is the range's hash
 LINE_BYTES_MAX = 4096  # spore's longest line is a blob path of 90 bytes; other tools add a few headers
 HEADERS_MAX = 32
 MESSAGE_BYTES_MAX = 16 << 10  # the JSON body of an error

@@ -31,6 +31,7 @@ from typing import Protocol
 from node.bulk.block_delta import hints_length, read_runs, runs_length, send_hints, send_runs
 from node.bulk.http1 import (
     BULK_ALPN,
+    HASH_ONLY_HEADER,
     MIRROR_PATH,
     BadHeadError,
     ChunkedBody,
@@ -54,7 +55,7 @@ from node.bulk.xor_delta import XorDeltaWriter
 from node.pki.admission import PeerRejectedError, explain_handshake_error, outside_scope
 from node.pki.certificates import CertificateFacts
 from node.pki.tls import IdentityContexts
-from protocol.chunks import CHUNK_BYTES, LIST_PAGE_CHUNKS, chunk_count
+from protocol.chunks import CHUNK_BYTES, LIST_PAGE_CHUNKS, chunk_count, chunk_digest
 from protocol.effects import Report
 from protocol.events import Arrived
 from protocol.values import ChunkRange, Digest, NodeId
@@ -297,6 +298,12 @@ class _Connection:
         headers: dict[str, str | int] = {"ETag": f'"{digest.hex()}"', "Accept-Ranges": "bytes"}
         if part:
             headers["Content-Range"] = f"bytes {first}-{end - 1}/{blob.size}"
+        if HASH_ONLY_HEADER in head.headers and end - first <= CHUNK_BYTES:
+            read_checked(blob, view := self._chunk_buffer()[: end - first], first)
+            hashed = chunk_digest(view)
+            self._head(200, len(hashed), "application/octet-stream", keep, {**headers, HASH_ONLY_HEADER: 1})
+            self._stream.send(hashed)
+            return keep
         self._head(206 if part else 200, end - first, "application/octet-stream", keep, headers)
         allow, buffer = self._pace(head, digest), self._chunk_buffer()
         while first < end:
