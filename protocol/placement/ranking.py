@@ -68,6 +68,8 @@ class CandidateTable:
 class PlacementCandidates:
     """An unordered view of the eligible stores that may omit one: the store of an artifact's origin."""
 
+    has_lanes = False  # see lanes.py, whose subclass overrides the last three methods
+
     def __init__(self, table: CandidateTable, but: PlacementCandidate | None = None) -> None:
         self._table, self._but = table, but
 
@@ -98,6 +100,20 @@ class PlacementCandidates:
     def roles(self) -> Collection[str]:
         """The roles that occur, including that of the omitted store."""
         return self._table.roles
+
+    def admitted(self, holder: PlacementCandidate) -> PlacementCandidate | None:
+        """Return what a holder's copy counts as, or None if it does not count."""
+        return holder
+
+    def countable(self, receipts: Iterable[PlacementCandidate], copies: int) -> Iterable[PlacementCandidate]:
+        """Return the receipts that may count together towards a number of copies."""
+        return receipts
+
+    def arranged(
+        self, ranked: list[PlacementCandidate], tier: Callable[[PlacementCandidate], object], copies: int
+    ) -> list[PlacementCandidate]:
+        """Return the final order of ranked stores. Those with the same `tier` are equally suitable."""
+        return ranked
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,9 +160,9 @@ def pool(
 ) -> Pool:
     """Rank the candidates for one artifact. If `domains` is 0, require min(copies, existing domains)."""
     counted = counting_candidates(candidates, copies)
-    return Pool(
-        tuple(sorted(counted, key=_order(digest, counted, kind))), copies, domains or domains_needed(counted, copies)
-    )
+    order = _order(digest, counted, kind)
+    ranked = candidates.arranged(sorted(counted, key=order), lambda candidate: order(candidate)[:2], copies)
+    return Pool(tuple(ranked), copies, domains or domains_needed(counted, copies))
 
 
 def unranked(candidates: PlacementCandidates, copies: int, domains: int = 0) -> Pool:
@@ -175,7 +191,7 @@ def is_target(
         return False
     order, domains = _order(digest, counted, kind), domains_needed(counted, copies)
     rank, better, used = order(own), 0, dict[str, None]()
-    for candidate in counted:
+    for candidate in () if candidates.has_lanes else counted:
         if order(candidate) < rank:
             better += 1
             used[candidate.domain] = None
@@ -246,9 +262,10 @@ def counted(
     receipts: Mapping[StoreId, PlacementCandidate], around: Pool, candidates: PlacementCandidates
 ) -> list[PlacementCandidate]:
     """Return the receipts that count: ephemeral nodes' only if there are too few persistent stores for all copies."""
-    others = [r for r in receipts.values() if not r.ephemeral and candidates.persistent.at(r.store) is None]
+    countable = list(candidates.countable(receipts.values(), around.copies))
+    others = [r for r in countable if not r.ephemeral and candidates.persistent.at(r.store) is None]
     all_count = len(candidates.persistent) + len({receipt.store for receipt in others}) < around.copies
-    return [candidate for candidate in receipts.values() if all_count or not candidate.ephemeral]
+    return [candidate for candidate in countable if all_count or not candidate.ephemeral]
 
 
 def weight(digest: Digest, store: StoreId | NodeId) -> bytes:

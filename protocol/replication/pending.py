@@ -20,10 +20,12 @@ from protocol.errors import NO_REASON, Code, Reason, code_in
 from protocol.gossip.members import Membership
 from protocol.multimap import Multimap
 from protocol.names import called, is_composite
+from protocol.placement.lanes import in_lane
 from protocol.placement.ranking import PlacementCandidate, PlacementCandidates, Pool, durable, pool, unranked
 from protocol.replication.backups import Backups
 from protocol.replication.conflicts import logged_as
-from protocol.values import Digest, Holding, NodeId, Place, Record, RecordKey, StoreId
+from protocol.shares.records import is_shared
+from protocol.values import LANE, MATES, Digest, Holding, NodeId, Place, Record, RecordKey, StoreId, number_in, text_in
 
 RECOUNTS_PER_TICK = 1_000  # digests recounted per event: 30 ms of work
 NOT_RECORDED = Reason(Code.MANIFEST_ERROR, "its record could not be written to the manifest")
@@ -199,9 +201,9 @@ class ReplicationBacklog:
             self._answer_waits(digest)
 
     def _update_origin_store(self, pending: PendingReplication) -> None:
-        """Recount the receipts if the origin's store has changed, because the origin's own copy does not count."""
+        """Recount the receipts if the stores that do not count may have changed: the origin's, and its job's."""
         store = self.origin_store(pending.record)
-        if store != pending.origin_store:
+        if store != pending.origin_store or is_shared(pending.record):
             pending.origin_store, pending.receipts = store, {}
             for holding in self.copies_of(pending.record.digest):
                 self._count(pending, holding)
@@ -212,7 +214,11 @@ class ReplicationBacklog:
 
     def candidates_of(self, record: Record) -> PlacementCandidates:
         """Return the stores whose receipts count for a record: all eligible ones except the origin's."""
-        return self.members.candidates(self.origin_store(record), record.kind, is_composite(record.name))
+        eligible = self.members.candidates(self.origin_store(record), record.kind, is_composite(record.name))
+        if not is_shared(record):
+            return eligible
+        lane = number_in(record.meta, LANE) or 0
+        return in_lane(eligible, text_in(record.meta, MATES), lane, self.ctx.min_copies(record))
 
     def own_bytes(self) -> int:
         """Return the total size of the artifacts accepted here that have no remote copy."""
@@ -285,10 +291,15 @@ class ReplicationBacklog:
     def _count(self, pending: PendingReplication, holding: Holding) -> None:
         if holding.store in (pending.origin_store, self.without) or holding.node == pending.record.origin:
             return  # the node is checked too, because a new origin's store may be unknown
-        if holding.present and pending.knowing is not None and holding.store not in pending.knowing:
+        holder = self._candidate(holding) if holding.present else None
+        if holder is not None and is_shared(pending.record):
+            holder = self.candidates_of(pending.record).admitted(holder)
+            if holder is None:
+                return
+        if holder is not None and pending.knowing is not None and holding.store not in pending.knowing:
             self._doubt(pending, holding)
-        elif holding.present:
-            pending.receipts[holding.store] = self._candidate(holding)
+        elif holder is not None:
+            pending.receipts[holding.store] = holder
         else:
             pending.stated = tuple(node for node in pending.stated if node != holding.node)
             if not any(h.store == holding.store for h in self.copies_of(holding.digest)):

@@ -113,7 +113,7 @@ class Rotation:
 
     # --- which nodes are full ---
 
-    def _full_nodes(self, pending: PendingReplication, checkpoints: Sequence[Record]) -> list[NodeId]:
+    def full_nodes(self, pending: PendingReplication, checkpoints: Sequence[Record]) -> list[NodeId]:
         """Return the nodes that could store a pending checkpoint if they had space. Empty while it is being sent."""
         if pending.asked:
             return []
@@ -152,7 +152,7 @@ class Rotation:
         missing_bytes: dict[NodeId, int] = {}
         wanted: list[Record] = []
         for pending in backlog:
-            full = self._full_nodes(pending, checkpoints)
+            full = self.full_nodes(pending, checkpoints)
             if full and self._is_expendable(pending.record):
                 self._abandon(pending)
             elif full:

@@ -23,8 +23,10 @@ from protocol.fleet import PRIORITIES
 from protocol.gossip.members import Membership
 from protocol.messages import Farewell, Receipt, RowsMessage, Saved, Unsafe
 from protocol.names import called, is_composite
+from protocol.placement.lanes import JOB_DOMAIN
 from protocol.placement.ranking import PlacementCandidate
 from protocol.replication.pending import NOT_RECORDED, PendingReplication, ReplicationBacklog
+from protocol.shares.records import is_shared
 from protocol.shutdown.in_flight import InFlightOffer, InFlightOffers
 from protocol.transfers.outbound import BATCH_BYTES, BATCH_COUNT, OFFERS_PER_PEER, SMALL_BYTES, Outbound, Outgoing
 from protocol.values import NodeId, Record, RecordKey, Rows
@@ -65,6 +67,7 @@ class Evacuation:
         self._counted: set[tuple[NodeId, str]] = set()  # the streams in `_saved` by peer, and in `_began` under ""
         self._order: list[tuple[int, int, int, RecordKey]] = []  # a heap: safety, priority, size
         self._queued: dict[RecordKey, int] = {}  # each key's current safety; other heap entries are stale
+        self._share: Record | None = None  # a pending part of a multi-host checkpoint
         self._late: list[tuple[int, RecordKey]] = []  # a heap by size of the artifacts that do not fit the time left
         self._avoided_until_ms: dict[NodeId, int] = {}
         self._unconfirmed: dict[RecordKey, NodeId] = {}  # the receiver of an abandoned upload, which may have it
@@ -362,6 +365,8 @@ class Evacuation:
 
     def _enqueue(self, pending: PendingReplication) -> None:
         safety, key = self._safety(pending), pending.record.key
+        if is_shared(pending.record):
+            self._share = pending.record
         if self._wants(pending) and self._queued.get(key) != safety:
             self._queued[key] = safety
             heappush(self._order, (safety, *self._worth(pending), key))
@@ -390,9 +395,12 @@ class Evacuation:
         Peers that recently timed out are included only if no other peer answers, so that the uplink does not idle.
         """
         candidates = [c for c in self.members.candidates(self.ctx.store) if c.node != self.ctx.node]
+        if self._share is not None:  # the other hosts of its job may be about to end as well
+            candidates = list(filter(None, map(self.backlog.candidates_of(self._share).admitted, candidates)))
         persistent = [candidate for candidate in candidates if not candidate.ephemeral]
         chosen = persistent if len(persistent) >= self.ctx.routing.min_copies else candidates
         ranked = sorted(chosen, key=lambda candidate: blake2b(self.ctx.store + candidate.store, digest_size=8).digest())
+        ranked.sort(key=lambda candidate: candidate.domain == JOB_DOMAIN)
         now = self.ctx.now_ms
         fit = [candidate for candidate in ranked if self._avoided_until_ms.get(candidate.node, 0) <= now]
         fit = fit if any(self._answers(candidate.node) for candidate in fit) else ranked
@@ -403,6 +411,9 @@ class Evacuation:
     ) -> bool:
         """Whether this peer may have the next copy. The second copy goes to another domain, if there is one."""
         if not self._may_have(candidate, pending):
+            return False
+        outside = (other for other in peers if other.domain != JOB_DOMAIN)
+        if candidate.domain == JOB_DOMAIN and any(self._may_have(other, pending) for other in outside):
             return False
         begun = self._begun.get(pending.record.key, (candidate.node, 0))[0]
         if begun != candidate.node and any(other.node == begun and self._may_have(other, pending) for other in peers):

@@ -33,6 +33,7 @@ from protocol.messages import (
 from protocol.placement.ranking import counted, counting_candidates, lacking, pool, targets, unranked
 from protocol.replication.exposure import Exposure, is_urgent, measure
 from protocol.replication.pending import PendingReplication, ReplicationBacklog
+from protocol.shares.records import is_shared
 from protocol.transfers.egress_capacity import EgressCapacity
 from protocol.transfers.indirect_queries import IndirectQueries
 from protocol.transfers.pieces import Layout
@@ -125,14 +126,18 @@ class Outbound:
         receipts = counted(self.backlog.counting(pending.receipts), needed, candidates)
         have = receipts + [c for c in counting_candidates(candidates, copies) if c.node in pending.asked]
         can_send = INHERITED_MARK not in pending.record.meta or self.backlog.has_bytes(pending.record.digest)
+        awaited = set[NodeId]()
         if can_send and lacking(copies, needed.domains, have):  # if enough stores are asked, skip the ranking
             busy = {node for node, (until, _) in pending.refused.items() if until > now}
             kind = self.ctx.kind(pending.record.name)
             around = pool(pending.record.ranked_by, candidates, copies, needed.domains, kind)
-            ranked = [c for c in around.candidates if c.node not in busy and c.store != self.ctx.store]
+            if is_shared(pending.record):  # a busy store may be receiving the same file from another host
+                awaited = {node for node in busy if pending.refused[node][1] == BUSY}
+            ranked = [c for c in around.candidates if c.node not in busy - awaited and c.store != self.ctx.store]
             for candidate in targets(ranked, copies, needed.domains, have):
-                self._queue(pending, candidate.node)
-        if not pending.asked:
+                if candidate.node not in awaited:
+                    self._queue(pending, candidate.node)
+        if awaited or not pending.asked:
             self._unplanned[pending.record.key] = None
 
     def _ask_holders(self, pending: PendingReplication) -> None:

@@ -1,0 +1,127 @@
+"""Decides from records alone whether the shares of one save make a whole checkpoint."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from functools import cached_property
+
+from protocol.clock import stamp_ms
+from protocol.composites import Numbers, is_index, needs_of, position_of
+from protocol.names import called
+from protocol.shares.records import SUM_MODULUS, Share, host_of
+from protocol.values import Digest, Record
+
+RANGES_NAMED_MAX = 8
+
+
+@dataclass(frozen=True)
+class Save:
+    """The known records of one epoch of a checkpoint's stream, by number. There is at least one."""
+
+    known: Mapping[int, Record]
+
+    @staticmethod
+    def of(records: Iterable[Record]) -> Save:
+        return Save(dict(sorted((position_of(record.name).number, record) for record in _newest_of_each(records))))
+
+    @property
+    def name(self) -> str:
+        return called(next(iter(self.known.values())).name)
+
+    @property
+    def epoch(self) -> str:
+        return position_of(next(iter(self.known.values())).name).epoch
+
+    @cached_property
+    def indexes(self) -> dict[int, Record]:
+        """The last index of each host. A host adds another when it finds more files."""
+        return {host_of(record): record for record in self.known.values() if is_index(record.name)}
+
+    @cached_property
+    def shares(self) -> dict[int, Share]:
+        """The shares whose parts are all recorded, by host."""
+        known, parsed = Numbers.of(self.known), ((host, Share.of(index)) for host, index in self.indexes.items())
+        return {h: share for h, share in parsed if share and (needs_of(self.indexes[h]) or Numbers()) <= known}
+
+    @cached_property
+    def terms(self) -> Share:
+        """The first share that can be parsed, for the fields that are the same in all."""
+        return next(filter(None, map(Share.of, self.indexes.values())), Share())
+
+    @property
+    def head(self) -> Record | None:
+        """The index of the first host, which represents the save."""
+        return next(iter(self.indexes.values()), None)
+
+    @property
+    def digest(self) -> Digest:
+        return self.head.digest if self.head else b""
+
+    @cached_property
+    def order(self) -> tuple[int, int, str]:
+        """The sort key among the saves of a series. A host that catches up records its older saves last."""
+        first = min(record.hlc for record in self.known.values())
+        saved_ms = min((share.saved_ms for share in self.shares.values()), default=stamp_ms(first))
+        return min(saved_ms, stamp_ms(first)), first, self.epoch
+
+    @cached_property
+    def missing_ranks(self) -> Numbers:
+        have = Numbers.union(share.rank_numbers for share in self.shares.values()).ranges
+        edges = zip((-1, *(last for _, last in have)), (*(first for first, _ in have), self.terms.world), strict=True)
+        return Numbers.merged((before + 1, after - 1) for before, after in edges if after - before > 1)
+
+    @cached_property
+    def lacks(self) -> str:
+        """Why the save is not whole, as text to follow "is incomplete: ", or ""."""
+        shares, terms = self.shares.values(), self.terms
+        if not terms.world:
+            return "no host has finished its share"
+        if any((share.job, share.hosts, share.world) != (terms.job, terms.hosts, terms.world) for share in shares):
+            return "its shares belong to different jobs"
+        if self.missing_ranks:
+            return f"{ranks_text(self.missing_ranks)} of {terms.world} {_verb(self.missing_ranks)} missing"
+        if len(shares) != terms.hosts or sum(len(share.rank_numbers) for share in shares) != terms.world:
+            return "its hosts disagree about their ranks"
+        if sum(share.listed - share.present for share in shares) % SUM_MODULUS:
+            return "the files of its hosts are not those that its metadata lists"
+        slack_ms = max(share.slack_ms for share in shares)
+        if slack_ms and max(share.began_ms for share in shares) > min(share.saved_ms for share in shares) + slack_ms:
+            return "its hosts saved at different times; check their clocks"
+        return ""
+
+    @property
+    def is_whole(self) -> bool:
+        return not self.lacks
+
+    def records_of(self, host: int) -> list[Record]:
+        """Return the parts of a host in `shares`, followed by its index."""
+        return [*(self.known[number] for number in needs_of(self.indexes[host]) or ()), self.indexes[host]]
+
+    @cached_property
+    def records(self) -> list[Record]:
+        """The parts and indexes of all `shares`, ending in the first host's index."""
+        return [record for host in reversed(self.shares) for record in self.records_of(host)]
+
+    @property
+    def size(self) -> int:
+        """The bytes of all hosts' files. A part that several hosts have counts once."""
+        parts = [record for record in self.records if not is_index(record.name)]
+        repeated = sum(part.size for part in parts) - sum({part.digest: part.size for part in parts}.values())
+        return max(0, sum(share.size for share in self.shares.values()) - repeated)
+
+
+def _newest_of_each(records: Iterable[Record]) -> Iterable[Record]:
+    ordered = sorted(records, key=lambda record: record.order)
+    return {position_of(record.name).number: record for record in ordered}.values()
+
+
+def ranks_text(ranks: Numbers) -> str:
+    """Return text such as "ranks 2, 8-15"."""
+    named = [f"{first}-{last}" if first < last else str(first) for first, last in ranks.ranges[:RANGES_NAMED_MAX]]
+    more = " and others" * (len(ranks.ranges) > RANGES_NAMED_MAX)
+    return f"{'rank' if len(ranks) == 1 else 'ranks'} {', '.join(named)}{more}"
+
+
+def _verb(ranks: Numbers) -> str:
+    return "is" if len(ranks) == 1 else "are"
