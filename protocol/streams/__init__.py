@@ -1,5 +1,6 @@
 """Streams: the successive snapshots of a composite artifact, such as a watched directory or a live database.
 
 `view` reads a stream from the manifest, `writer` builds the events that add to it, and `pruning` builds the events
-that retire what is no longer needed. None of them changes the core: their caller posts the events.
+that retire what is no longer needed. `sharing` and `save_retention` do the same for checkpoints that several
+hosts write. None of them changes the core: their caller posts the events.
 """

@@ -25,6 +25,7 @@ from protocol.streams.view import Epoch, StreamView
 from protocol.values import Digest, Record, RecordKey
 
 GRACE_MS = 24 * 3600 * 1000  # a stopped machine that returns within a day still finds the parts that it had sent
+NUMBERS = 1 << 32  # above every number in a name
 
 
 def ancestors(epochs: Mapping[str, Epoch], parent: Position | None) -> dict[str, int]:
@@ -69,7 +70,7 @@ def declaration(stream: str, epoch: Epoch, retirement: Retirement) -> list[Decla
 
 def is_active(view: StreamView, epoch: Epoch) -> bool:
     """Whether another node may still be writing an epoch. Such a writer prunes the epoch itself."""
-    if epoch.origin == view.ctx.node or (epoch.retirement is not None and epoch.retirement.ended):
+    if epoch.is_shared or epoch.origin == view.ctx.node or (epoch.retirement is not None and epoch.retirement.ended):
         return False
     return view.members.is_alive(epoch.origin)
 
@@ -87,7 +88,7 @@ def retire_foreign(
     The caller descends from its indexes up to the number `continued`, and needs those of them that are in `kept`.
     Records with a digest in `spared` stay too.
     """
-    if not epoch.records or is_active(view, epoch):
+    if not epoch.records or epoch.is_shared or is_active(view, epoch):
         return []
     indexes = epoch.indexes
     staying = {n: index for n, index in indexes.items() if n > continued or index.key in kept}
@@ -132,6 +133,11 @@ def _conditional(stream: str, epoch: Epoch, below: int, kept: Numbers, ended: bo
     return declaration(stream, epoch, Retirement(below, kept, through, ended or before.ended))
 
 
+def retire_save(stream: str, epoch: str, is_replaced: bool = False) -> Declare:
+    """Retire all shares of a save, including those that are still to come. `ended` says that newer saves exist."""
+    return Declare(0, retirement_name(stream, epoch), Retirement(NUMBERS, through=NUMBERS, ended=is_replaced).meta())
+
+
 def delete_snapshot(stream: str, epoch: Epoch, number: int) -> list[Declare]:
     """Retire one snapshot of an epoch. Returns no event if another snapshot needs its index as a part."""
     others = {n: index for n, index in complete_indexes(epoch).items() if n != number}
@@ -147,5 +153,10 @@ def collect_abandoned(view: StreamView, stream: str, writing: str = "") -> list[
 
 def delete_stream(view: StreamView, stream: str) -> list[Declare]:
     """Retire every known snapshot of a stream. A writer that adds a later one keeps that one."""
-    epochs = (epoch for epoch in view.epochs(stream).values() if epoch.records)
-    return [event for epoch in epochs for event in _conditional(stream, epoch, max(epoch.records) + 1, Numbers())]
+    events = []
+    for epoch in view.epochs(stream).values():
+        if epoch.is_shared:
+            events.append(retire_save(stream, epoch.name))
+        elif epoch.records:
+            events += _conditional(stream, epoch, max(epoch.records) + 1, Numbers())
+    return events

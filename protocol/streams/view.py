@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
 from protocol.composites import (
@@ -20,6 +21,8 @@ from protocol.composites import (
 )
 from protocol.names import INDEX_KIND, PART_KIND, called, is_composite
 from protocol.replication.policy import Policy
+from protocol.shares.records import is_shared
+from protocol.shares.saves import Save
 from protocol.values import Digest, NodeId, Record, State, StoreId
 
 
@@ -45,6 +48,11 @@ class Epoch:
     def origin(self) -> NodeId:
         return next((record.origin for record in self.records.values()), "")
 
+    @property
+    def is_shared(self) -> bool:
+        """Whether this is a save of several hosts, and not one writer's session."""
+        return any(map(is_shared, self.records.values()))
+
     def unreferenced(self) -> list[Record]:
         """Return the parts that were added after the last index: their snapshot has not come, and may never."""
         last = max(self.indexes, default=-1)
@@ -52,25 +60,43 @@ class Epoch:
 
 
 class StreamView:
-    """Answers questions about streams. A snapshot is identified by the record of its index."""
+    """Answers questions about streams. A snapshot is identified by the record of its index.
+
+    A save of several hosts is one snapshot, and the index of any of its shares identifies it.
+    """
 
     def __init__(self, policy: Policy) -> None:
         self.ctx, self.members, self.backlog = policy.ctx, policy.members, policy.backlog
-        self.retirements = policy.retirements
+        self.retirements, self.is_declared = policy.retirements, policy.declarations.is_declared
 
     def _below(self, kind: str, prefix: str) -> list[Record]:
         known = self.ctx.catalog.below(f"{kind}/{prefix}".rstrip("/"), EPOCH_RECORDS_MAX)
         live = (record for record in known if record.state is State.LIVE and is_composite(record.name))
         return [record for record in live if not self.retirements.covers(record)]
 
-    def names(self, prefix: str = "") -> list[str]:
+    def names(self, prefix: str = "", shared: bool = True) -> list[str]:
         """Return the streams that have a snapshot, optionally only those below a prefix such as a kind."""
-        return sorted({called(record.name) for record in self._below(INDEX_KIND, prefix)})
+        return sorted({called(r.name) for r in self._below(INDEX_KIND, prefix) if shared or not is_shared(r)})
 
     def snapshots(self, stream: str) -> list[Record]:
         """Return the indexes of a stream, newest first. Some may lack parts; see `is_available`."""
-        indexes = (record for record in self._below(INDEX_KIND, stream) if called(record.name) == stream)
-        return sorted(indexes, key=lambda record: record.order, reverse=True)
+        indexes = [record for record in self._below(INDEX_KIND, stream) if called(record.name) == stream]
+        heads = (save.head for save in _saves(indexes) if save.head is not None)
+        return sorted([*heads, *(r for r in indexes if not is_shared(r))], key=lambda r: r.order, reverse=True)
+
+    def saves_below(self, prefix: str) -> list[Save]:
+        """Return the saves of a name and of the names below it, newest first."""
+        return _saves([*self._below(INDEX_KIND, prefix), *self._below(PART_KIND, prefix)])
+
+    def saves(self, stream: str) -> list[Save]:
+        return [save for save in self.saves_below(stream) if save.name == stream]
+
+    def save(self, stream: str, epoch: str) -> Save | None:
+        return next((save for save in self.saves_below(f"{stream}/{epoch}") if save.name == stream), None)
+
+    def save_of(self, record: Record) -> Save | None:
+        """Return the save that a record belongs to, unless it is retired or the record is not part of a share."""
+        return self.save(called(record.name), position_of(record.name).epoch) if is_shared(record) else None
 
     def epochs(self, stream: str) -> dict[str, Epoch]:
         """Return all epochs of a stream that have records or a retirement."""
@@ -92,6 +118,9 @@ class StreamView:
 
     def whole(self, index: Record) -> list[Record] | None:
         """Return the records of a snapshot's parts, followed by its index. None if a record is missing or retired."""
+        if is_shared(index):
+            save = self.save_of(index)
+            return save.records if save is not None and save.is_whole else None
         stream, position, needs = called(index.name), position_of(index.name), needs_of(index)
         if needs is None:
             return None
@@ -136,7 +165,10 @@ class StreamView:
     def is_durable(self, index: Record) -> bool:
         """Whether the index and every part have their remote copies, or a bucket has them if the node has no peers."""
         records = self.whole(index) if self._has_copies(index) else None
-        return records is not None and all(map(self._has_copies, reversed(records)))
+        return records is not None and self.has_copies(records)
+
+    def has_copies(self, records: Sequence[Record]) -> bool:
+        return all(map(self._has_copies, reversed(records)))
 
     def _has_copies(self, record: Record) -> bool:
         return self.backlog.enough(record, 0, 0) or self.backlog.is_backed_up(record)
@@ -144,3 +176,10 @@ class StreamView:
     def remote_copies(self, index: Record) -> int:
         """Return the remote copies of a snapshot: those of the part that has the fewest."""
         return min((len(self.backlog.receipts(record)) for record in self.whole(index) or ()), default=0)
+
+
+def _saves(records: Iterable[Record]) -> list[Save]:
+    epochs: dict[tuple[str, str], list[Record]] = {}
+    for record in filter(is_shared, records):
+        epochs.setdefault((called(record.name), position_of(record.name).epoch), []).append(record)
+    return sorted(map(Save.of, epochs.values()), key=lambda save: save.order, reverse=True)
