@@ -1,8 +1,9 @@
 """Uploads the chunks of a large file while a trainer still writes it, so that little remains when it is closed.
 
 This module follows growing files, asks the core for their likely receivers, and runs one sender for each receiver
-(`node.bulk.speculative_sender`). Correctness does not depend on it: the artifact is accepted, offered, verified and
-acknowledged as usual, and its receivers find that they already have most chunks.
+(`node.bulk.speculative_sender`). It also runs the senders that forward other nodes' uploads. Correctness does not
+depend on it: the artifact is accepted, offered, verified and acknowledged as usual, and its receivers find that they
+already have most chunks.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from typing import TYPE_CHECKING
 
 from node.bulk.client import Connections
 from node.bulk.speculative_receiver import SpeculativeReceiver
-from node.bulk.speculative_sender import SpeculativeSender
+from node.bulk.speculative_sender import SpeculativeSender, UnfinishedFile
 from node.bulk.stream import Timeouts
 from node.config.errors import ConfigError, Findings
 from node.ingest.checkpoints.frameworks import is_temp_file
@@ -28,7 +29,7 @@ from protocol.effects import Report
 from protocol.fleet import MIB
 from protocol.names import InvalidNameError, folder_name, name_of
 from protocol.placement.ranking import wanted_by_role
-from protocol.replication.speculative import Waste, are_alike, rank_alias, receivers
+from protocol.replication.speculative import Waste, are_alike, followers, rank_alias, receivers
 from protocol.values import STAND_IN, Digest, NodeId
 
 if TYPE_CHECKING:
@@ -40,9 +41,12 @@ POLL_SHARE = 20  # polling takes at most 1/20 of the time
 GROWING_SECONDS = 2.0  # a file that has not grown for this long is polled at the idle rate
 GONE_SECONDS = 10.0  # a missing file may have been renamed, and may be found again within this time
 STILL_SECONDS = 600.0  # a file that neither grows nor is closed is dropped; hashing 500 GB takes no longer
+FOLLOW_SECONDS = 10.0  # followers keep their chunks this long after the close, since they learn of it only by gossip
 FILES_MAX = 32  # uploaded at once: four files for each rank of a large machine
 PATHS_MAX = 256  # open files, and unfinished directories, that are polled
 HELD_CHUNKS_MAX = 1 << 17  # stored chunks to skip: 128 GiB of artifacts in 12 MB of memory
+
+Lane = tuple[NodeId, NodeId]  # a receiver, and the origin of the files if this node forwards them, else ""
 
 
 def is_switched_on(env: Mapping[str, str]) -> bool:
@@ -70,13 +74,14 @@ def _series_of(file: GrowingFile) -> str:
 
 
 class SpeculativeUploader:
-    """Uploads chunks of files that are still being written. All methods except `_take` run on the event loop."""
+    """Uploads chunks of files that are still being written. Only `_take` and `_steer_soon` run off the event loop."""
 
     def __init__(self, context: AgentContext) -> None:
         self._context = context
         self._on = is_switched_on(context.env) and context.contexts.identity.facts.scope is None
         self.files: dict[int, GrowingFile] = {}
-        self._lanes: dict[NodeId, SpeculativeSender] = {}
+        self._lanes: dict[Lane, SpeculativeSender] = {}
+        self._receiver: SpeculativeReceiver | None = None
         self._connections: Connections | None = None
         self._seen: dict[Identity, Sighting] = {}  # found by the last poll
         self._tops: set[str] = set()  # the files and directories that the last poll covered
@@ -86,11 +91,13 @@ class SpeculativeUploader:
 
     def start(self) -> None:
         if self._on:
-            self._context.bulk.speculative_uploads = SpeculativeReceiver(self._context.blobstore, self._take).answer
+            self._receiver = SpeculativeReceiver(self._context.blobstore, self._take, self._steer_soon)
+            self._context.bulk.speculative_uploads = self._receiver.answer
             self._context.ingestor.rank_alias = self._finished
             self._context.spawn(self._context.persist(self._follow), permanent="periodic: speculative upload")
 
     def stop(self) -> None:
+        self._on = False
         for lane in self._lanes.values():
             lane.stop()
         if self._connections is not None:
@@ -106,6 +113,11 @@ class SpeculativeUploader:
             )
             with suppress(RuntimeError):  # the event loop has closed
                 context.loop.call_soon_threadsafe(self._watch, kind_name)
+
+    def _steer_soon(self) -> None:
+        """Start forwarding without waiting for the next poll. Server threads call this."""
+        with suppress(RuntimeError):  # the event loop has closed
+            self._context.loop.call_soon_threadsafe(self._steer)
 
     def _watch(self, kind_name: str) -> None:
         self._taken.add(kind_name)
@@ -171,7 +183,9 @@ class SpeculativeUploader:
         for file in list(self.files.values()):
             file.in_sight = file.seen_seconds == now
             gone = not file.finished and now - file.seen_seconds > GONE_SECONDS
-            if gone or now - file.grown_seconds > STILL_SECONDS or (file.finished and self._is_safe(file)):
+            awaited = bool(file.chain.followers) and now - file.grown_seconds < FOLLOW_SECONDS
+            done = file.finished and not awaited and self._is_safe(file)
+            if gone or done or now - file.grown_seconds > STILL_SECONDS:
                 self._give_up(file)
 
     def _followed(self, seen: Sighting, kind_name: str) -> GrowingFile | None:
@@ -237,21 +251,33 @@ class SpeculativeUploader:
             self._context.report(Report("info", "sent_ahead", said))
         return ((STAND_IN, ranked_by),) if ranked_by else ()
 
-    def _steer(self) -> None:
-        """Assign each growing file to the senders for its likely receivers, and start or stop senders as needed."""
-        context, wanted = self._context, dict[NodeId, list[GrowingFile]]()
-        for file in () if context.core.outbound.held else self.files.values():
+    def _wanted(self) -> dict[Lane, list[UnfinishedFile]]:
+        """Assign each growing file to its likely receivers, and each forwarded one to its successor."""
+        context, core, wanted = self._context, self._context.core, dict[Lane, list[UnfinishedFile]]()
+        for file in self.files.values():
             kind = context.fleet.kind(file.kind.name)
-            for peer in receivers(context.core.ctx, context.core.members, kind, file.name) if kind else ():
-                if not file.barred and context.core.capabilities.is_recent(peer) and context.address_of(peer):
-                    wanted.setdefault(peer, []).append(file)
-        for peer in wanted.keys() - self._lanes.keys():
+            if kind is None or file.barred:
+                continue
+            needed = receivers(core.ctx, core.members, kind, file.name)
+            file.chain.followers = followers(core.ctx, core.members, kind, needed)
+            for peer in (*needed, *file.chain.followers):
+                if core.capabilities.is_recent(peer) and context.address_of(peer):
+                    wanted.setdefault((peer, ""), []).append(file)
+        for forwarded in self._receiver.forwarded() if self._receiver else ():
+            wanted.setdefault((forwarded.successor, forwarded.origin), []).append(forwarded)
+        return wanted
+
+    def _steer(self) -> None:
+        """Give each sender its files, and start or stop senders as needed."""
+        context = self._context
+        wanted = self._wanted() if self._on and not context.core.outbound.held else {}
+        for peer, origin in wanted.keys() - self._lanes.keys():
             self._connections = self._connections or Connections(context.contexts, context.address_of, Timeouts())
-            self._lanes[peer] = SpeculativeSender(peer, self._connections, context.throttle)
-        for peer, lane in list(self._lanes.items()):
-            lane.want(tuple(wanted.get(peer, ())))
+            self._lanes[peer, origin] = SpeculativeSender(peer, self._connections, context.throttle, origin)
+        for key, lane in list(self._lanes.items()):
+            lane.want(tuple(wanted.get(key, ())))
             if not lane.running:
-                del self._lanes[peer]
+                del self._lanes[key]
         if self._connections is not None and not self._lanes:
-            self.stop()
+            self._connections.close()
             self._connections = None

@@ -5,7 +5,7 @@
     GET, POST /v1/blocks/{digest}                checksums and bytes of 4 KiB blocks (see `block_delta`)
     GET  /v1/difference/{digest}?…               compressed XOR against an older version (see `xor_delta`)
     POST /v1/push/{transfer}                     an expected upload (see `inbox` and `upload_frames`)
-    POST /v1/guess                               a speculative upload (see `speculative_receiver`)
+    POST /v1/guess, /v1/guess/forwarded          a speculative upload (see `speculative_receiver`)
     POST /v1/mirror                              turns the connection into a tunnel (see `node.mirror.tunnels`)
 
 The listener passes on sockets whose ClientHello asks for ALPN `spore-bulk`, and `serve` runs in a thread for each. The
@@ -45,7 +45,7 @@ from node.bulk.inbox import Expected, Inbox
 from node.bulk.possession import Possession
 from node.bulk.progress import Progress
 from node.bulk.receiver import Receiver, WrongBytesHook
-from node.bulk.speculative_receiver import GUESS_PATH
+from node.bulk.speculative_receiver import FORWARDED_PATH, GUESS_PATH
 from node.bulk.store import BulkBlobStore, read_checked
 from node.bulk.stream import ConnectionClosedError, Stream, StreamBrokenError, Timeouts, sentence_of
 from node.bulk.throttle import PRIORITY_HEADER, Throttle
@@ -249,7 +249,7 @@ class _Connection:
         if (method, path) == ("POST", MIRROR_PATH) and self._server.tunnel:
             refusal = self._server.tunnel(self._stream, head)
             return bool(refusal) and self._refuse(503, refusal, keep=False)
-        if (method, path) == ("POST", GUESS_PATH) and self._server.speculative_uploads:
+        if method == "POST" and path in (GUESS_PATH, FORWARDED_PATH) and self._server.speculative_uploads:
             return self._json(200, self._server.speculative_uploads(self._stream, head), keep)
         if method == "POST":
             push = _PUSH.fullmatch(path)

@@ -2,6 +2,9 @@
 
 Each chunk is sent at most once, within the rate limits, and only while this node sends nothing else. The sender has its
 own connections and circuit breakers, so a failure affects no other transfer. `speculative_receiver` has the protocol.
+
+The origin starts and renews the upload at every receiver, but sends chunks only where the file's `chain` says so. The
+other receivers get them from their predecessors, which use this sender too.
 """
 
 from __future__ import annotations
@@ -10,22 +13,24 @@ import json
 import threading
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from typing import Protocol
 from urllib.parse import quote
 
 from node.bulk.client import Connection, Connections, Job
 from node.bulk.http1 import MESSAGE_BYTES_MAX, BadHeadError
-from node.bulk.speculative_receiver import GUESS, GUESS_PATH, KEEP, NAME, PROBED_CHUNKS
+from node.bulk.speculative_receiver import FORWARD, FORWARDED_PATH, GUESS, GUESS_PATH, KEEP, NAME, ORIGIN, PROBED_CHUNKS
 from node.bulk.stream import StreamBrokenError
 from node.bulk.throttle import SPECULATIVE, Throttle
 from node.bulk.upload_frames import FrameWriter
-from node.ingest.open_files import GrowingFile
 from protocol.chunks import CHUNK_BYTES
+from protocol.links.chain import Chain
 from protocol.values import NodeId
 
 REQUEST_CHUNKS = 32  # per request: 640 MB/s at a 50 ms round trip, and little is wasted after a rejection
 REQUEST_SECONDS = 2.0  # after this long, no more chunks are added to a request
 RENEW_SECONDS = 5.0  # between keepalive requests: well within the receiver's lease and idle timeout
+CHECK_SECONDS = 1.0  # between requests to a receiver that another one feeds, to notice soon that it has left the chain
 # poll interval for file growth, and pause after a little regular traffic, whose pieces come faster
 PAUSE_SECONDS = 0.05
 # longer pause after more regular traffic, which may be blocked on a full socket
@@ -36,29 +41,57 @@ FAILURES_MAX = 3  # consecutive failures
 NAME_CHARS_MAX = 300  # fits into a header line when quoted
 
 
+class UnfinishedFile(Protocol):
+    """A file that grows on this node, or another node's upload that this node forwards."""
+
+    number: int
+    name: str
+    chain: Chain
+
+    @property
+    def settled(self) -> int:
+        """The number of leading chunks that may be read."""
+
+    def read(self, index: int, view: memoryview) -> bool:
+        """Read a chunk into `view`, and return whether to send it."""
+
+
 @dataclass(slots=True)
 class _Sent:
     """The progress of one speculative upload to one receiver."""
 
-    file: GrowingFile
+    file: UnfinishedFile
     next_index: int = 0
     chunks: int = 0
     begun: bool = False
-    over: bool = False  # rejected, discarded, or completed as an artifact by the receiver
+    direct: bool = False  # at the last request, no other node fed the receiver, so `next_index` is current
+    successor: NodeId = ""  # as the receiver was last told
+
+
+@dataclass(frozen=True, slots=True)
+class _Answer:
+    reached: dict[int, int] = field(default_factory=dict)  # the next chunk of each upload that the receiver keeps
+    cut: tuple[int, ...] = ()  # the uploads that it failed to forward
+    forwards: bool = False  # its release can forward
+    wait: bool = False
+    reusable: bool = False  # the connection
 
 
 class SpeculativeSender:
-    """Sends files that are still being written to one peer. Call `want` and `stop` on the event loop."""
+    """Sends files that are still being written to one peer. Call `want` and `stop` on the event loop.
 
-    def __init__(self, peer: NodeId, connections: Connections, throttle: Throttle) -> None:
-        self._peer, self._connections, self._throttle = peer, connections, throttle
-        self._wanted: tuple[GrowingFile, ...] = ()
-        self._sent: dict[int, _Sent] = {}  # used only by the sender thread
+    With `origin`, the files are uploads of that node, which this node forwards.
+    """
+
+    def __init__(self, peer: NodeId, connections: Connections, throttle: Throttle, origin: NodeId = "") -> None:
+        self._peer, self._connections, self._throttle, self._origin = peer, connections, throttle, origin
+        self._wanted: tuple[UnfinishedFile, ...] = ()
+        self._sent: dict[UnfinishedFile, _Sent] = {}  # used only by the sender thread
         self._job = Job()
         self._regular_bytes = throttle.regular_bytes
         self._thread: threading.Thread | None = None
 
-    def want(self, files: tuple[GrowingFile, ...]) -> None:
+    def want(self, files: tuple[UnfinishedFile, ...]) -> None:
         """Replace the set of files to upload to this receiver."""
         self._wanted = files
         if files and not self.running:
@@ -78,32 +111,43 @@ class SpeculativeSender:
         while (self._wanted or listed) and not self._job.cancelled:
             live = self._follow()
             numbers = [sent.file.number for sent in live]
-            due = next((sent for sent in live if not sent.begun or sent.next_index < sent.file.settled), None)
+            due = next(filter(self._is_due, live), None)
             if self._yielded() or wait:
                 due = None
-            renew = bool(numbers) and (wait or time.monotonic() - listed_seconds > RENEW_SECONDS)
-            if due is None and not renew and set(listed) <= set(numbers):
+            period_seconds = RENEW_SECONDS if all(sent.direct for sent in live) else CHECK_SECONDS
+            renew = bool(numbers) and (wait or time.monotonic() - listed_seconds > period_seconds)
+            if due is None and not renew and set(listed) <= set(numbers) and not any(map(self._is_rerouted, live)):
                 time.sleep(PAUSE_SECONDS)
                 continue
             try:
-                listed, wait = self._request(live, due)
-                listed_seconds, failures = time.monotonic(), 0
+                answer = self._request(live, due)
+                listed, wait, listed_seconds, failures = list(answer.reached), answer.wait, time.monotonic(), 0
             except StreamBrokenError:
                 failures += 1
             if failures >= FAILURES_MAX:
                 listed, failures = [], 0
                 for sent in live:
-                    sent.over = True
+                    sent.file.chain.leave(self._peer)
             time.sleep(BUSY_SECONDS if wait or failures else 0)
+        self._follow()
 
     def _follow(self) -> list[_Sent]:
         """Sync the active uploads with the requested files and return them. An ended upload is never restarted."""
-        wanted = {file.number: file for file in self._wanted}
-        for number, file in wanted.items():
-            if number not in self._sent and file.first_time_to(self._peer):
-                self._sent[number] = _Sent(file)
-        self._sent = {number: sent for number, sent in self._sent.items() if number in wanted and not sent.over}
+        wanted = self._wanted
+        for file in self._sent.keys() - wanted:
+            file.chain.leave(self._peer)
+        self._sent = {
+            file: self._sent.get(file) or _Sent(file) for file in wanted if not file.chain.has_left(self._peer)
+        }
         return list(self._sent.values())
+
+    def _is_due(self, sent: _Sent) -> bool:
+        return not sent.begun or (sent.direct and sent.next_index < sent.file.settled)
+
+    def _is_rerouted(self, sent: _Sent) -> bool:
+        """Whether the chain has changed for this receiver since the last request."""
+        chain, peer = sent.file.chain, self._peer
+        return sent.begun and (sent.direct, sent.successor) != (chain.is_direct(peer), chain.successor(peer))
 
     def _yielded(self) -> bool:
         """Pause and return True if regular traffic was sent since the last call."""
@@ -112,25 +156,45 @@ class SpeculativeSender:
             time.sleep(BUSY_SECONDS if self._regular_bytes - before >= BUSY_BYTES else PAUSE_SECONDS)
         return self._regular_bytes != before
 
-    def _request(self, live: list[_Sent], due: _Sent | None) -> tuple[list[int], bool]:
-        """Send one request. Return the uploads that the receiver keeps, and whether it asks this node to pause."""
-        headers = {"Transfer-Encoding": "chunked", KEEP: ",".join(str(sent.file.number) for sent in live)}
+    def _request(self, live: list[_Sent], due: _Sent | None) -> _Answer:
+        """Send one request, and update the uploads and their chains from the response."""
+        successors = {sent.file.number: sent.file.chain.successor(self._peer) for sent in live}
+        connection, answer = self._connections.take(self._peer, self._job), _Answer()
+        try:
+            path = FORWARDED_PATH if self._origin else GUESS_PATH
+            connection.send_request("POST", path, self._headers(successors, due))
+            self._send(connection, due)
+            answer = _answer(connection)
+        finally:
+            (self._connections.give_back if answer.reusable else self._connections.drop)(connection, self._job)
+        for sent in live:
+            sent.begun |= sent is due
+            if sent.begun:
+                self._note(sent, successors[sent.file.number], answer)
+        return answer
+
+    def _headers(self, successors: dict[int, NodeId], due: _Sent | None) -> dict[str, str]:
+        headers = {"Transfer-Encoding": "chunked", KEEP: ",".join(map(str, successors))}
+        if self._origin:
+            headers[ORIGIN] = self._origin
+        elif any(successors.values()):
+            headers[FORWARD] = ",".join(f"{number}={node}" for number, node in successors.items() if node)
         if due is not None:
             headers[GUESS] = str(due.file.number)
         if due is not None and (not due.begun or due.chunks < PROBED_CHUNKS):
             headers[NAME] = quote(due.file.name[:NAME_CHARS_MAX])
-        connection, keep = self._connections.take(self._peer, self._job), False
-        try:
-            connection.send_request("POST", GUESS_PATH, headers)
-            self._send(connection, due)
-            kept, wait, keep = _answer(connection)
-        finally:
-            (self._connections.give_back if keep else self._connections.drop)(connection, self._job)
-        if due is not None:
-            due.begun = True
-        for sent in live:
-            sent.over |= sent.begun and sent.file.number not in kept
-        return kept, wait
+        return headers
+
+    def _note(self, sent: _Sent, successor: NodeId, answer: _Answer) -> None:
+        chain, number = sent.file.chain, sent.file.number
+        if number not in answer.reached:  # rejected, discarded, or completed as an artifact by the receiver
+            chain.leave(self._peer)
+            return
+        chain.join(self._peer, answer.forwards)
+        if number in answer.cut:
+            chain.cut(self._peer, successor)
+        sent.next_index = max(sent.next_index, answer.reached[number])
+        sent.direct, sent.successor = chain.is_direct(self._peer), successor
 
     def _send(self, connection: Connection, due: _Sent | None) -> None:
         """Send the body. The request that starts an upload has no chunks, because it may be rejected."""
@@ -171,13 +235,15 @@ class SpeculativeSender:
         return pace
 
 
-def _answer(connection: Connection) -> tuple[list[int], bool, bool]:
-    """Parse the response: (upload numbers kept, whether to pause, connection reusable). Old peers keep none."""
+def _answer(connection: Connection) -> _Answer:
+    """Parse the response. A peer without speculative uploads keeps none."""
     head = connection.read_response(connection.stream.timeouts.answer_seconds)
     try:
         if head.status != 200 or head.length > MESSAGE_BYTES_MAX:
-            return [], False, False
-        answer = json.loads(connection.stream.read(head.length))
-        return [int(number) for number in answer["kept"]], bool(answer["wait"]), not head.closes
+            return _Answer()
+        fields = json.loads(connection.stream.read(head.length))
+        kept, forwards = list(map(int, fields["kept"])), "reached" in fields
+        reached = dict(zip(kept, map(int, fields["reached"]), strict=True)) if forwards else dict.fromkeys(kept, 0)
+        return _Answer(reached, tuple(fields.get("cut", ())), forwards, bool(fields["wait"]), not head.closes)
     except (BadHeadError, ValueError, KeyError, TypeError) as error:
         raise StreamBrokenError(f"{connection.peer} sent a malformed response to a speculative upload") from error

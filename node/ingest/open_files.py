@@ -22,8 +22,9 @@ from node.ingest.sqlite.snapshot import close_between_copies
 from node.ingest.stability import has_log, is_database
 from protocol.chunks import CHUNK_BYTES, chunk_digest
 from protocol.fleet import Kind
+from protocol.links.chain import Chain
 from protocol.replication.speculative import SAMPLE_BYTES
-from protocol.values import Digest, NodeId
+from protocol.values import Digest
 from storage.archive.layout import ALIGNED_BYTES
 from storage.blobstore.partials import BLANK, WRITE_BACK_CHUNKS
 from storage.blobstore.safe_paths import open_below
@@ -75,7 +76,7 @@ class GrowingFile:
     barred: bool = False  # it is a database, or is similar enough to the previous save for a delta
     leaves: dict[int, Digest] = field(default_factory=dict)  # each chunk's digest when it was first read
     sent: dict[int, int] = field(default_factory=dict)  # how often each chunk was sent
-    _receivers: set[NodeId] = field(default_factory=set)
+    chain: Chain = field(default_factory=Chain)
     _lock: threading.Lock = field(default_factory=threading.Lock)
 
     @property
@@ -92,11 +93,6 @@ class GrowingFile:
         self.grown_seconds = now_seconds if seen.is_beyond(self.seen) else self.grown_seconds
         self.appended |= seen.size_bytes > self.seen.size_bytes
         self.seen, self.seen_seconds = seen, now_seconds
-
-    def first_time_to(self, peer: NodeId) -> bool:
-        first = peer not in self._receivers
-        self._receivers.add(peer)
-        return first
 
     def account(self, final: Collection[Digest] = ()) -> tuple[int, int]:
         """Return how many bytes sent early were useful (their chunks are in `final`, the finished file) and wasted."""

@@ -15,13 +15,16 @@ from hashlib import blake2b
 from protocol.context import Context
 from protocol.fleet import GIB, Kind
 from protocol.gossip.members import Membership
-from protocol.placement.ranking import pool, targets
+from protocol.placement.ranking import pool, targets, wanted_by_role
 from protocol.values import Digest, NodeId
 
 LEASE_SECONDS = 60.0  # a receiver keeps the chunks this long without contact; one takes 16 s at the lowest limit
 SAMPLE_CHUNKS = 32  # compared to match a speculative upload to a file of an artifact
 SAMPLE_BYTES = 4096  # from the middle of a chunk
 ALIKE_SHARE = 0.75  # share of equal bytes; fully retrained weights keep about half (their exponents)
+FOLLOWERS_MAX = (
+    6  # each costs the origin a connection; further nodes fetch from nine holders, so little from the origin
+)
 WASTE_BYTES_MAX = GIB  # no speculative upload starts while this many wasted bytes are outstanding
 FORGIVEN_BYTES_PER_SECOND = GIB / 3600  # so a program that never finishes a file wastes 1 GiB per hour
 
@@ -57,6 +60,18 @@ def receivers(ctx: Context, members: Membership, kind: Kind, name: str) -> list[
     copies = ctx.fleet.min_copies(kind, ctx.node)
     around = pool(rank_alias(name).encode(), members.candidates(ctx.store, kind.name), copies, 0, kind)
     return [candidate.node for candidate in targets(around.candidates, copies, around.domains)]
+
+
+def followers(ctx: Context, members: Membership, kind: Kind, needed: Sequence[NodeId]) -> list[NodeId]:
+    """Return other nodes that will fetch the file because of their role, and to which `needed` receivers may forward.
+
+    They are sorted by domain, so that the chunks enter each domain once.
+    """
+    if not needed or not (kind.roles or kind.strategy == "broadcast"):
+        return []
+    others = (each for each in members.candidates(ctx.store, kind.name) if each.node not in needed)
+    wanting = sorted((each.domain, each.node) for each in others if wanted_by_role(kind, each.role))
+    return [node for _, node in wanting[:FOLLOWERS_MAX]]
 
 
 @dataclass(slots=True)

@@ -1,7 +1,9 @@
 """Receives speculative uploads: chunks of files that other nodes are still writing.
 
-Each upload is a temp file whose chunk digests are kept in memory only. It is never served or listed, and a restart
-discards it. When a matching artifact from the same origin arrives, the temp file becomes its staging file. Chunks that
+Each upload is a temp file whose chunk digests are kept in memory only. It is never listed, it is read only to
+forward it, and a restart discards it.
+
+When a matching artifact from the same origin arrives, the temp file becomes its staging file. Chunks that
 match the chunk list count as written, and the others are fetched normally.
 
 Uploads use only spare disk space (see `DiskSpace.register_caches`), and expire unless their origin renews them. Only
@@ -41,6 +43,8 @@ class _Upload:
     direct: DirectWrites
     heard_seconds: float
     leaves: dict[int, Digest] = field(default_factory=dict)  # the digests of the received chunks, by index
+    forwarded: bool = False
+    reached: int = 0  # the index after the highest one received
 
 
 class SpeculativeStaging:
@@ -77,13 +81,36 @@ class SpeculativeStaging:
         leaf, fits = chunk_digest(chunk), len(chunk) == CHUNK_BYTES and index < INDEX_MAX and self._has_space()
         with self._lock:
             upload = self._kept.get((origin, number))
-            if upload is None:
+            if upload is None or index in upload.leaves:  # two nodes send the same chunk when the chain changes
                 return
-            if not fits or index in upload.leaves or not self._written(upload, index, chunk):
+            if not fits or not self._written(upload, index, chunk):
                 self._drop(upload)
                 return
             upload.leaves[index], upload.heard_seconds = leaf, self.clock()
+            upload.reached = max(upload.reached, index + 1)
             self.size_bytes += CHUNK_BYTES
+
+    def reached(self, origin: NodeId, number: int) -> int | None:
+        """Return the index after an upload's highest chunk, or None if the upload does not exist. Never blocks."""
+        upload = self._kept.get((origin, number))
+        return None if upload is None else upload.reached
+
+    def read(self, origin: NodeId, number: int, index: int, view: memoryview) -> bool:
+        """Read a received chunk, to forward it. Return False if it is not here."""
+        upload = self._kept.get((origin, number))
+        if upload is None or index not in upload.leaves:
+            return False
+        if not upload.forwarded:
+            with self._lock:
+                upload.forwarded = True
+                upload.direct.end()  # or every chunk would be read back from the disk
+        with suppress(OSError):  # the file was dropped, or has become a staging file
+            fd = self._files.open(upload.path, os.O_RDONLY)  # not `upload.fd`, which needs the writers' lock
+            try:
+                return os.preadv(fd, [view], index * CHUNK_BYTES) == CHUNK_BYTES
+            finally:
+                self._files.close(fd)
+        return False
 
     def keep(self, origin: NodeId, numbers: Collection[int]) -> list[int]:
         """Renew an origin's listed uploads and drop its others. Return the listed ones that exist here."""
@@ -93,6 +120,11 @@ class SpeculativeStaging:
                 if upload.number not in numbers:
                     self._drop(upload)
             return [number for number in numbers if (origin, number) in self._kept]
+
+    def drop(self, origin: NodeId, number: int) -> None:
+        with self._lock:
+            if upload := self._kept.get((origin, number)):
+                self._drop(upload)
 
     def are_kept(self) -> bool:
         """Return whether any upload exists, even an empty one."""

@@ -1,7 +1,8 @@
 """Measures the time from closing a file until it has two receipts, with and without speculative upload.
 
-Each run starts three agents on loopback, writes a watched file at a steady rate, rewrites its header and closes it.
-Prints every run and the medians, and asserts only that the copies match the file.
+Each run starts agents on loopback, writes a watched file at a steady rate, rewrites its header and closes it.
+Prints every run and the medians, with the bytes that the origin has sent as a multiple of the file. Asserts only that
+the copies match the file.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
 from node.demo.local_fleet import LocalFleet
-from tests.support.agents import running
+from tests.support.agents import holders, running
 
 MIB = 1 << 20
 KINDS = ("checkpoint", "model")
@@ -43,20 +44,25 @@ def seconds_until_safe(fleet: LocalFleet, name: str) -> float:
     return time.monotonic() - closed
 
 
-def one_run(speculative: bool, mib: int, bytes_per_second: float, kind: str = "checkpoint") -> float:
-    with running(env={"SPORE_GUESSES": str(speculative)}, auto_sync_interval_seconds=None, min_copies=2) as fleet:
+def one_run(
+    speculative: bool, mib: int, bytes_per_second: float, kind: str = "checkpoint", nodes: int = 3
+) -> tuple[float, float]:
+    """Return the seconds from the close to two receipts, and the origin's egress once every copy exists."""
+    hosts, env = {name: {"provider": name} for name in "abcdefgh"[:nodes]}, {"SPORE_GUESSES": str(speculative)}
+    with running(hosts, env=env, auto_sync_interval_seconds=None, min_copies=2) as fleet:
         relpath = f"{kind}s/big.pth"
-        path = fleet.nodes["a"].root / relpath
+        path, name = fleet.nodes["a"].root / relpath, f"{kind}/{relpath}"
         write(path, mib, bytes_per_second)
-        seconds = seconds_until_safe(fleet, f"{kind}/{relpath}")
-        for node in "bc":
+        seconds = seconds_until_safe(fleet, name)
+        fleet.until(lambda: kind != "model" or len(holders(fleet, "a", name)) == nodes, "every node has the model", 300)
+        for node in holders(fleet, "a", name) - {"a"}:
             assert filecmp.cmp(path, fleet.nodes[node].root / relpath, shallow=False)
-        return seconds
+        return seconds, fleet.ask("a", "status")["sent_bytes"] / (mib * MIB)
 
 
 def safe_after_close(rounds: int) -> list[tuple[str, str, str]]:
     """Return the `bench_targets` rows. Receivers write checkpoints with direct I/O, and models through the cache."""
-    runs = [{kind: one_run(True, 1024, 100e6, kind) for kind in KINDS} for _ in range(rounds)]
+    runs = [{kind: one_run(True, 1024, 100e6, kind)[0] for kind in KINDS} for _ in range(rounds)]
     whats = ("1 GiB written at 100 MB/s, then closed → two receipts: a checkpoint", "the same: a model")
     taken = ([run[kind] for run in runs] for kind in KINDS)
     return [
@@ -71,18 +77,21 @@ def main() -> None:
     parser.add_argument("--mb-per-second", type=float, default=100.0)
     parser.add_argument("--runs", type=int, default=5)
     parser.add_argument("--kind", choices=KINDS, default=KINDS[0])
+    parser.add_argument("--nodes", type=int, choices=range(3, 9), default=3)
     given = parser.parse_args()
-    seconds: dict[bool, list[float]] = {True: [], False: []}
+    runs: dict[str, list[tuple[float, float]]] = {"on": [], "off": []}
     for _ in range(given.runs):
-        for speculative, taken in seconds.items():
-            taken.append(one_run(speculative, given.mib, given.mb_per_second * 1e6, given.kind))
+        for mode, taken in runs.items():
+            taken.append(one_run(mode == "on", given.mib, given.mb_per_second * 1e6, given.kind, given.nodes))
+            seconds, egress = taken[-1]
             print(
-                f"speculative {'on ' if speculative else 'off'}  {taken[-1]:6.2f} s  load {os.getloadavg()[0]:.1f}",
+                f"speculative {mode:3} {seconds:6.2f} s  egress {egress:.2f} x  load {os.getloadavg()[0]:.1f}",
                 flush=True,
             )
-    on, off = (statistics.median(taken) for taken in seconds.values())
-    print(f"{given.mib} MiB at {given.mb_per_second:g} MB/s, from the close to two receipts, medians of {given.runs}:")
-    print(f"{on:.2f} s with speculative upload, {off:.2f} s without: {on / off:.2f} of the time")
+    print(f"{given.mib} MiB at {given.mb_per_second:g} MB/s, medians of {given.runs}:")
+    for mode, taken in runs.items():
+        seconds, egress = map(statistics.median, zip(*taken, strict=True))
+        print(f"speculative {mode:3} {seconds:.2f} s from the close to two receipts; the origin sent {egress:.2f} x")
 
 
 if __name__ == "__main__":

@@ -95,9 +95,11 @@ def nothing_is_left(fleet: LocalFleet) -> None:
 
 
 def test_after_the_close_only_the_header_and_the_tail_are_sent_to_the_speculative_receivers(fleet: LocalFleet) -> None:
+    at_first = fleet.ask("a", "status")["sent_bytes"]
     file = begun(fleet, "training/set.npz")
     grow(fleet, lambda: len(receivers(fleet, SIZE_BYTES_MIN)) == 2, file)
     assert fleet.where("a", "npz/training/set.npz") is None
+    assert fleet.ask("a", "status")["sent_bytes"] - at_first < 1.1 * file.tell()  # one receiver forwards to the other
     ahead, before = receivers(fleet), sent_bytes(fleet)
     content = closed(file)
     durable(fleet, "a", "npz/training/set.npz")
@@ -154,6 +156,17 @@ def test_a_preallocated_file_that_is_filled_through_mmap_is_uploaded_speculative
     nothing_is_left(fleet)
 
 
+def test_a_model_is_forwarded_to_every_node_that_wants_it(fleet: LocalFleet) -> None:
+    before = fleet.ask("a", "status")["sent_bytes"]
+    file = begun(fleet, "models/everywhere.pth")
+    grow(fleet, lambda: len(receivers(fleet, SIZE_BYTES_MIN)) == 4, file)
+    assert fleet.ask("a", "status")["sent_bytes"] - before < 1.1 * file.tell()
+    content = closed(file)
+    for node in "bcde":
+        holds(fleet, node, "models/everywhere.pth", content)
+    nothing_is_left(fleet)
+
+
 def test_a_node_that_stops_receiving_a_kind_drops_its_speculative_data_before_the_origin_knows() -> None:
     with running(min_copies=2) as fleet, begun(fleet, "models/big.pth") as file:
         grow(fleet, lambda: receivers(fleet) == {"b", "c"}, file)
@@ -162,6 +175,8 @@ def test_a_node_that_stops_receiving_a_kind_drops_its_speculative_data_before_th
         signalled(fleet, "c", signal.SIGHUP)
         logged(fleet, "c", " reloaded: ")
         grow(fleet, lambda: receivers(fleet) == {"b"}, file)
+        file.write(os.urandom(2 * MIB))  # the origin sends these to b, even if c has forwarded the earlier ones
+        grow(fleet, lambda: receivers(fleet, SIZE_BYTES_MIN + 2 * MIB), file)
 
 
 def test_a_deleted_file_leaves_no_speculative_data_and_an_unwatched_one_is_never_sent(fleet: LocalFleet) -> None:
@@ -184,9 +199,9 @@ def test_a_new_version_similar_to_the_old_one_is_not_uploaded_speculatively() ->
         before = sent_bytes(fleet)
         os.unlink(fleet.nodes["a"].root / "models/best.pth")
         file = begun(fleet, "models/best.pth", bytes(content))
-        grow(fleet, lambda: sent_bytes(fleet) - before >= 16 * MIB, file)
+        grow(fleet, lambda: sent_bytes(fleet) - before >= 9 * MIB, file)
         nothing_is_left(fleet)
-        assert sent_bytes(fleet) - before < 17 * MIB  # each receiver needs eight chunks to detect the similarity
+        assert sent_bytes(fleet) - before < 25 * MIB  # each sender offers at most eight chunks to detect the similarity
         holds(fleet, "b", "models/best.pth", closed(file))
 
 

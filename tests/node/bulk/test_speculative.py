@@ -16,12 +16,14 @@ from typing import Any
 import pytest
 
 from node.agent.speculative_upload import SpeculativeUploader, is_switched_on
+from node.bulk.speculative_receiver import SpeculativeReceiver
 from node.bulk.speculative_sender import SpeculativeSender, _Sent
 from node.bulk.throttle import Throttle
 from node.config.errors import ConfigError
 from node.ingest.open_files import SIZE_BYTES_MIN, GrowingFile, Sighting, sightings
 from protocol.chunks import CHUNK_BYTES, chunk_digest
 from protocol.fleet import MIB, Kind
+from protocol.links.chain import Chain
 from protocol.replication.speculative import LEASE_SECONDS, WASTE_BYTES_MAX, Waste, rank_alias, receivers
 from protocol.values import STAND_IN, OfferItem, Record
 from storage.blobstore.disk_space import DiskLimits, DiskUsage
@@ -29,6 +31,7 @@ from storage.blobstore.speculative import ORIGINS_MAX
 from storage.files import FileLayer
 from tests.support import cores
 from tests.support.blobstores import Bench, chunks_of, hashed, record_of, some_bytes
+from tests.support.bulk_world import GENEROUS_SECONDS, Node, World
 
 CONTENT = some_bytes(6 * CHUNK_BYTES + 1234)
 RECORD = record_of(CONTENT)
@@ -460,3 +463,82 @@ def test_nothing_is_polled_until_a_file_is_written_or_speculative_data_arrives(
         task.cancel()
 
     asyncio.run(follow())
+
+
+# Forwarding
+
+
+def test_receivers_form_a_chain_that_closes_its_gaps() -> None:
+    chain = Chain()
+    chain.followers = ("f", "g")
+    for node in ("g", "f", "c", "old", "b", "d"):
+        chain.join(node, forwards=node != "old")
+
+    def routes() -> tuple[list[str], str]:
+        nodes = [node for node in ("c", "b", "d", "f", "g", "old") if not chain.has_left(node)]
+        return [node for node in nodes if chain.is_direct(node)], "".join(map(chain.successor, nodes))
+
+    assert routes() == (["c", "old"], "bdfg")
+    chain.leave("b")
+    assert routes() == (["c", "old"], "dfg")
+    chain.cut("c", "d")
+    chain.cut("d", "f")
+    assert routes() == (["c", "d", "old"], "g")  # the origin does not pay for a follower
+
+
+class Relay:
+    """A receiver of speculative uploads that forwards them as the agent does."""
+
+    def __init__(self, node: Node) -> None:
+        self.node, self.staging = node, node.blobs.blobstore.speculative_uploads
+        self.receiver = SpeculativeReceiver(
+            node.blobs.blobstore, lambda *told: self.staging.begin(*told[:2]), self.steer
+        )
+        self.lanes: list[SpeculativeSender] = []
+        node.server.speculative_uploads = self.receiver.answer
+
+    def steer(self) -> None:
+        for file in self.receiver.forwarded():
+            self.lanes.append(SpeculativeSender(file.successor, self.node.connections, self.node.throttle, file.origin))
+            self.lanes[-1].want((file,))
+
+
+@pytest.mark.parametrize("reachable", [True, False])
+def test_the_origin_sends_once_unless_its_receivers_cannot_reach_each_other(
+    world: World, a: Node, tmp_path: Path, reachable: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("node.bulk.speculative_sender.RENEW_SECONDS", 0.1)
+    monkeypatch.setattr("node.bulk.speculative_sender.BUSY_SECONDS", 0.01)
+    (tmp_path / "x.pth").write_bytes(CONTENT * 3)
+    file, relays = followed(tmp_path, "x.pth"), [Relay(world.node(name)) for name in "bc"]
+    for relay in () if reachable else relays:
+        relay.node.addresses.clear()
+    lanes = [SpeculativeSender(name, a.connections, a.throttle) for name in "bc"]
+
+    def until(true: Callable[[], object]) -> None:
+        deadline = time.monotonic() + GENEROUS_SECONDS
+        while not true():
+            assert time.monotonic() < deadline
+            time.sleep(0.01)
+
+    try:
+        file.in_sight = False
+        for lane in lanes:
+            lane.want((file,))
+        until(lambda: any(map(file.chain.successor, "bc")) and all(lane._sent[file].begun for lane in lanes))
+        file.in_sight = True
+        until(lambda: all(relay.staging.size_bytes == 18 * MIB for relay in relays))
+        assert a.throttle.sent_bytes // MIB == (18 if reachable else 36)
+        view = memoryview(bytearray(MIB))
+        assert all(relay.staging.read("a", 1, 5, view) and view == CONTENT[5 * MIB : 6 * MIB] for relay in relays)
+    finally:
+        for lane in (*lanes, *(lane for relay in relays for lane in relay.lanes)):
+            lane.stop()
+
+
+def test_a_chunk_that_arrives_from_two_nodes_is_stored_once(tmp_path: Path) -> None:
+    bench = Bench(tmp_path)
+    guess(bench)
+    guess(bench)
+    assert bench.blobstore.speculative_uploads.size_bytes == 6 * MIB
+    assert fetched(bench) == [6]
