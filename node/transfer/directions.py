@@ -6,7 +6,6 @@ import os
 import re
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
-from contextlib import closing, suppress
 from itertools import chain, islice
 
 from node.mirror.endpoint.access import READ, WRITE, Access
@@ -18,12 +17,10 @@ from node.transfer import upload_dir
 from node.transfer.download_dir import DownloadPath, problem_of
 from node.transfer.file_copy import Download, FileCopy, Upload
 from node.transfer.jobs import NODE_MARK, SHARED, TransferError, TransferJob
-from node.transfer.listing import Listing, without_markers
+from node.transfer.listing import Listing
 from node.transfer.partition import Entry
 from node.transfer.rpc_client import AgentRpc, ArtifactSource
 from protocol.errors import Code, code_of
-from protocol.fleet import WATCH_KIND
-from protocol.names import is_composite, kind_in
 
 ASKED_MAX = 32  # up to this many files are checked one by one, because their prefix may list millions
 
@@ -82,15 +79,13 @@ class FromFolder(Direction):
     def paired(self) -> Iterator[Entry]:
         entries, folder = self.entries(), self.bucket.location.folder
         first = list(islice(entries, ASKED_MAX + 1))
-        with closing(Listing()) as listing:
-            listed = False
-            with suppress(BucketDeniedError):  # write-only credentials cannot list
-                if len(first) > ASKED_MAX:
-                    for info in self.bucket.objects(folder):
-                        listing.add(info)
-                    listed = True
-            for entry in chain(first, entries):
-                yield entry._replace(info=listing.get(folder + entry.name), listed=listed)
+        if len(first) <= ASKED_MAX:
+            yield from first
+            return
+        listing = Listing(self.bucket.objects(folder))
+        for entry in chain(first, entries):
+            info, listed = listing.take(folder + entry.name)
+            yield entry._replace(info=info, listed=listed)
 
     def open(self, entry: Entry) -> FileCopy:
         location = self.bucket.location
@@ -108,6 +103,9 @@ class FromArtifacts(Direction):
         self._rpc = rpc
 
     def _all(self) -> Iterator[Entry]:
+        from protocol.fleet import WATCH_KIND
+        from protocol.names import is_composite, kind_in
+
         found, archives = False, set[str]()
         for name, size, digest, record, holders in self._rpc.artifacts(self.order.source):
             found = True
@@ -162,6 +160,8 @@ class ToFolder(Direction):
         if self._single is not None:
             yield Entry(self._name, self._single.size, self._single, problem=self._problem(self._single, self._name))
             return
+        from node.transfer.markers import without_markers
+
         folder = self.bucket.location.folder
         for info in without_markers(self.bucket.objects(folder)):
             name = info.key.removeprefix(folder) or "/"

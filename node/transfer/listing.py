@@ -2,79 +2,44 @@
 
 from __future__ import annotations
 
-import sqlite3
-from collections.abc import Iterable, Iterator
-from contextlib import closing, contextmanager
+from collections import OrderedDict
+from collections.abc import Iterator
 
-from node.objectstore.values import Info
-from node.transfer.jobs import TransferError
-from protocol.errors import Code
+from node.objectstore.values import BucketDeniedError, Info
 
-_COLUMNS = "key, size, etag, modified, md5, generation"
+AHEAD_MAX = 100  # objects read per lookup, so that a few files do not cause the listing of millions
+KEPT_MAX = 50_000  # objects that were read and not yet looked up: 25 MB
 
 
 class Listing:
-    """Objects by key, in a temporary database that moves to disk above 2 MB. One thread at a time may use it.
+    """Reads a listing as far as the lookups need it. Each key may be looked up once, by one thread at a time."""
 
-    Raises TransferError.
-    """
+    def __init__(self, objects: Iterator[Info]) -> None:
+        self._objects = objects
+        self._kept: OrderedDict[str, Info] = OrderedDict()
+        self._has_ended = self._is_denied = False
+        self._forgotten = ""  # the greatest key that was dropped for lack of space
 
-    def __init__(self) -> None:
-        self._database = sqlite3.connect("", check_same_thread=False)
-        self._database.execute(f"CREATE TABLE objects ({_COLUMNS}, PRIMARY KEY (key)) WITHOUT ROWID")
-        self._is_empty = True
+    def take(self, key: str) -> tuple[Info | None, bool]:
+        """Return the object, and whether the listing is conclusive. If it is not, the caller must ask the store."""
+        for _ in range(AHEAD_MAX):
+            if key in self._kept or self._has_ended or self._is_denied or not self._make_space(key):
+                break
+            self._read_one()
+        info = self._kept.pop(key, None)
+        return info, info is not None or (self._has_ended and key > self._forgotten)
 
-    def close(self) -> None:
-        self._database.close()
+    def _make_space(self, key: str) -> bool:
+        """If the memory is full, forget the oldest object unless it is still needed. Lookups are in ascending order."""
+        if len(self._kept) >= KEPT_MAX and next(iter(self._kept)) < key:
+            self._forgotten = max(self._forgotten, self._kept.popitem(last=False)[0])
+        return len(self._kept) < KEPT_MAX
 
-    def add(self, info: Info) -> None:
-        row = info.key, info.size, info.etag, info.modified, info.md5, info.generation
-        with _on_disk():
-            self._database.execute("INSERT OR REPLACE INTO objects VALUES (?, ?, ?, ?, ?, ?)", row)
-        self._is_empty = False
-
-    def get(self, key: str) -> Info | None:
-        if self._is_empty:
-            return None
+    def _read_one(self) -> None:
         try:
-            return next(self._select("key = ?", key), None)
-        except UnicodeEncodeError:  # no object has such a name
-            return None
-
-    def has_below(self, key: str) -> bool:
-        return next(self._select("key >= ? AND key < ?", f"{key}/", f"{key}0"), None) is not None
-
-    def __iter__(self) -> Iterator[Info]:
-        return self._select("1")
-
-    def _select(self, condition: str, *values: str) -> Iterator[Info]:
-        with _on_disk():
-            for row in self._database.execute(f"SELECT * FROM objects WHERE {condition}", values):  # noqa: S608
-                yield Info(*row)
-
-
-def without_markers(objects: Iterable[Info]) -> Iterator[Info]:
-    """Omit directory markers: empty objects whose key ends in a slash, or is the directory of another object.
-
-    Empty objects come last, because only the whole listing shows which of them are markers.
-    """
-    with closing(Listing()) as empty, closing(Listing()) as folders:
-        previous = ""
-        for info in objects:
-            if (folder := info.key.rpartition("/")[0]) != previous:
-                folders.add(Info(f"{folder}/", 0, ""))
-                previous = folder
-            if info.size:
-                yield info
-            elif not info.key.endswith("/"):
-                empty.add(info)
-        yield from (info for info in empty if not folders.has_below(info.key))
-
-
-@contextmanager
-def _on_disk() -> Iterator[None]:
-    try:
-        yield
-    except sqlite3.OperationalError as error:
-        message = f"the bucket's listing cannot be stored: {error}; set TMPDIR to a directory with free space"
-        raise TransferError(message, Code.IO_ERROR) from None
+            info = next(self._objects)
+            self._kept[info.key] = info
+        except StopIteration:
+            self._has_ended = True
+        except BucketDeniedError:  # write-only credentials cannot list
+            self._is_denied = True

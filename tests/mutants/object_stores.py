@@ -47,4 +47,12 @@ OBJECT_STORE_MUTANTS: tuple[Mutant, ...] = (
         'headers = {**self._dialect.signed(request, 0)[2], "host": parts.netloc}',
         CONTRACT + "redirect",
     ),
+    Mutant(
+        LOSING,
+        "takes an object that was dropped from a long listing for absent",
+        "node/transfer/listing.py",
+        "(self._has_ended and key > self._forgotten)",
+        "self._has_ended",
+        "-x tests/node/objectstore/test_bucket_readers.py -k never_hides",
+    ),
 )

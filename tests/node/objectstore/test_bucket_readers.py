@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from http.client import HTTPException
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 from hypothesis import given, seed
@@ -18,10 +19,11 @@ from node.objectstore.connections import Connections
 from node.objectstore.locations import Location, read_location
 from node.objectstore.opening import open_bucket
 from node.objectstore.responses import Response
-from node.objectstore.values import BucketError, Info
-from node.transfer import upload_dir
+from node.objectstore.session import Request
+from node.objectstore.values import BucketDeniedError, BucketError, Info
+from node.transfer import listing, upload_dir
 from node.transfer.jobs import Chunk, State, TransferJob
-from node.transfer.listing import without_markers
+from node.transfer.markers import without_markers
 from node.transfer.partition import Entry, Partition
 from node.transfer.reports import report_of
 from node.workflows.transfer_progress import progress_lines
@@ -205,3 +207,35 @@ def test_no_proxy_lists_domains_ports_and_networks(spared: str, host: str, is_di
     """The connection is built but not opened."""
     connection = Connections({"HTTP_PROXY": "proxy.test:3128", "NO_PROXY": spared}).take(f"http://{host}:9000")
     assert connection.http.host == (host if is_direct else "proxy.test")
+
+
+@seed(1)
+@given(st.lists(st.sampled_from("abcdefgh"), unique=True), st.integers(1, 9), st.integers(1, 9), st.booleans())
+def test_a_listing_in_any_order_never_hides_an_object(keys: list[str], ahead: int, kept: int, is_denied: bool) -> None:
+    def objects() -> Iterator[Info]:
+        yield from (Info(key, 1, "") for key in keys[: -1 if is_denied else None])
+        if is_denied:
+            raise BucketDeniedError("no")
+
+    with patch.multiple(listing, AHEAD_MAX=ahead, KEPT_MAX=kept):
+        found = listing.Listing(objects())
+        for key in "aceghi":
+            info, is_conclusive = found.take(key)
+            assert info == (Info(key, 1, "") if is_conclusive and key in keys else None)
+            assert is_conclusive or is_denied or min(ahead, kept) <= len(keys)
+
+
+def test_an_upload_lists_no_more_than_its_files_justify() -> None:
+    objects = (Info(f"{number:06}", 1, "") for number in range(10**6))
+    found = listing.Listing(objects)
+    assert all(found.take(f"{number:06}")[0] for number in range(0, 1000, 10))
+    assert [found.take(f"new{number}") for number in range(40)] == [(None, False)] * 40
+    assert int(next(objects).key) <= 1000 + 40 * listing.AHEAD_MAX
+
+
+def test_a_bucket_with_a_dot_is_not_addressed_as_a_host_unasked() -> None:
+    """The request is signed but not sent."""
+    for name, origin in (("ab", "https://ab.t3.storage.dev"), ("a.b", "https://t3.storage.dev")):
+        location = read_location(f"s3://{name}", "t3.storage.dev")
+        with open_bucket(location, env={"HOME": "/nonexistent"}, anonymous=True) as bucket:
+            assert bucket.signed(Request("GET", "key"), 0)[0] == origin
