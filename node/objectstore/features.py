@@ -11,6 +11,7 @@ from node.objectstore.bucket import Bucket
 from node.objectstore.copies import is_passing
 from node.objectstore.values import (
     ANYTHING,
+    BucketDeniedError,
     BucketError,
     Info,
     ObjectConflictError,
@@ -41,8 +42,12 @@ def probe(bucket: Bucket, key: str, content: bytes) -> Features:
     if there is None:
         raise BucketError(f"{bucket.named(key)} is missing although the store has accepted it")
     other = replace(there, etag="0" * 32, generation="1")
-    if is_written(None) or (bucket.location.scheme == "s3" and is_written(other)):
+    if is_written(None):
         bucket.enforces_conditions = False
+    elif bucket.location.scheme == "s3":
+        with suppress(BucketDeniedError):  # the policy of an append-only bucket allows only `If-None-Match`
+            if is_written(other):
+                bucket.enforces_conditions = False
     if not bucket.enforces_conditions:
         check_access(bucket, key, content)
     copies = _copies(bucket, bucket.stat(key) or there, f"{key}.copy")

@@ -7,12 +7,10 @@ import re
 from collections.abc import Mapping
 from urllib.parse import urlsplit
 
-from node.objectstore.azure import Azure
 from node.objectstore.bucket import Bucket
-from node.objectstore.credentials import aws, google, microsoft
+from node.objectstore.credentials import aws
 from node.objectstore.credentials.aws_settings import Settings
 from node.objectstore.credentials.renewal import Credential, Credentials
-from node.objectstore.gcs import ENDPOINT, Gcs
 from node.objectstore.locations import OPTIONS, Location, read_endpoint
 from node.objectstore.s3 import S3, url_at_aws
 from node.objectstore.values import BucketUnusableError, RequestControl
@@ -53,13 +51,17 @@ def _s3(location: Location, control: RequestControl, env: Mapping[str, str], ove
 def _url_at(endpoint: str, bucket: str, style: str) -> str:
     """Return a bucket's URL. As in botocore, an IP address or a name that DNS cannot have requires path style."""
     parts = urlsplit(endpoint)
-    is_virtual = style == "virtual" or (style != "path" and parts.hostname in VIRTUAL_HOSTS)
+    is_usual = parts.hostname in VIRTUAL_HOSTS and "." not in bucket  # a wildcard certificate covers no further dot
+    is_virtual = style == "virtual" or (style != "path" and is_usual)
     if is_virtual and re.fullmatch(r"[a-z0-9.-]+", bucket) and not re.fullmatch(r"[0-9.]+|.*:.*", parts.hostname or ""):
         return f"{parts.scheme}://{bucket}.{parts.netloc}{parts.path}"
     return f"{endpoint}/{bucket}"
 
 
 def _gcs(location: Location, control: RequestControl, env: Mapping[str, str], override: Credentials | None) -> Bucket:
+    from node.objectstore.credentials import google
+    from node.objectstore.gcs import ENDPOINT, Gcs
+
     emulator = env.get("STORAGE_EMULATOR_HOST", "")
     if emulator and not location.endpoint:  # like Google's own libraries, send no credentials to an emulator
         endpoint, override = emulator if "://" in emulator else f"http://{emulator}", Credentials(Credential)
@@ -75,6 +77,9 @@ def _gcs(location: Location, control: RequestControl, env: Mapping[str, str], ov
 
 
 def _azure(location: Location, control: RequestControl, env: Mapping[str, str], override: Credentials | None) -> Bucket:
+    from node.objectstore.azure import Azure
+    from node.objectstore.credentials import microsoft
+
     settings = microsoft.Settings(env, location.account)
     base = f"{read_endpoint(location.endpoint or settings.endpoint)}/{location.bucket}"
     return Azure(location, base, override or Credentials(settings.credential), control, env)

@@ -105,6 +105,7 @@ class Request:
     body: Body | None = None
     receive: Callable[[Response], None] | None = None  # reads the body of a successful response
     redirected: bool = False  # the response that `receive` reads comes from the target of a redirect
+    proxy: str = ""  # the host that forwarded the last attempt over plain HTTP
 
     @property
     def query_text(self) -> str:
@@ -188,6 +189,7 @@ class Session:
                 failing_since, failures = time.monotonic(), 0
             failures += 1
             left_seconds = failing_since + control.patience_seconds - time.monotonic()
+            why += _proxy_hint(request, store_code)
             control.trouble = Reason(Code.BUCKET_UNAVAILABLE, _printable(f"{bucket} is not available: {why}"))
             if left_seconds <= 0:
                 failure = BucketUnavailableError(f"{control.trouble} (tried {failures} times)")
@@ -199,7 +201,7 @@ class Session:
 
     def _attempt(self, request: Request) -> Reply:
         origin, target, headers = self._dialect.signed(request, time.time() + self._skew_seconds)
-        request.redirected = False
+        request.redirected, request.proxy = False, ""
         answer = self._send_to(origin, target, headers, request)
         if request.receive is not None and _is_redirect(answer):
             return self._follow(request, origin + target.partition("?")[0], answer)
@@ -237,6 +239,7 @@ class Session:
         connection, usable = self.connections.take(origin), False
         if connection.to_proxy is not None:
             target, headers = origin + target, {**headers, **connection.to_proxy}
+            request.proxy = connection.http.host
         lines = [f"{request.method} {target} HTTP/1.1", *(f"{name}: {value}" for name, value in headers.items())]
         try:
             self._control.hold(connection.cut)
@@ -297,7 +300,8 @@ class Session:
         kind = BucketDeniedError if answer.status == 403 else BucketError
         if answer.status in (405, 501) or answer.code == "NotImplemented":
             kind = UnsupportedRequestError
-        return kind(_printable(f"{name} cannot be {verb or 'written'}: {_error_text(answer)}"))
+        why = _error_text(answer) + _proxy_hint(request, answer.code)
+        return kind(_printable(f"{name} cannot be {verb or 'written'}: {why}"))
 
 
 def unretried(work: Callable[..., Result], *arguments: object) -> Result:
@@ -335,6 +339,12 @@ def _error_text(answer: Reply) -> str:
     found = _MESSAGE.search(answer.content)
     message = f": {found[1].decode(errors='replace').strip().rstrip('.')}" if found else ""
     return _printable(f"{answer.status} {answer.code}".strip() + message)
+
+
+def _proxy_hint(request: Request, store_code: str) -> str:
+    """Name the proxy if it may have caused a failure. HTTP_PROXY is often set for other programs."""
+    hint = f" (through the proxy {request.proxy}; list the store in NO_PROXY to connect directly)"
+    return hint if request.proxy and not store_code else ""
 
 
 def _number(text: str) -> float:

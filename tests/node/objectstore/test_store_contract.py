@@ -9,7 +9,7 @@ import json
 import os
 import random
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
@@ -39,7 +39,7 @@ from protocol.values import Record
 from tests.node.backup.test_stream_archive import BY_WRITER, FOLDER, NEW, OLD, epochs
 from tests.support import imitations
 from tests.support.buckets import Store, s3_store
-from tests.support.gates import Gate, Reply, error
+from tests.support.gates import Asked, Gate, Reply, error
 from tests.support.s3_servers import SERVERS, real_store
 from tests.support.transfers import Command, contents_of, fill
 
@@ -292,3 +292,28 @@ def test_the_options_reach_the_store_through_a_plain_proxy(store: Store, tmp_pat
     assert [written.headers[f"x-amz-{name}"] for name in names] == ["STANDARD_IA", "aws:kms", "k"]
     with pytest.raises(BucketUnusableError, match="addressing does not apply to gs"):
         open_bucket(replace(read_location("gs://b"), addressing="path"), RequestControl(), store.env)
+
+
+@pytest.mark.parametrize("status", [403, 503])
+def test_a_failure_of_a_plain_proxy_names_the_proxy(store: Store, status: int) -> None:
+    env = store.env | {"http_proxy": store.gate.url, "no_proxy": "", "NO_PROXY": ""}
+    store.gate.rule = lambda asked, _: Reply(status)
+    bucket = open_bucket(read_location("s3://b", store.gate.url), RequestControl(patience_seconds=0), env)
+    with bucket, pytest.raises(BucketError, match=r"proxy 127\.0\.0\.1; list the store in NO_PROXY"):
+        bucket.stat("a")
+
+
+def test_an_append_only_bucket_holds_a_backup(store: Store) -> None:
+    """https://docs.aws.amazon.com/AmazonS3/latest/userguide/conditional-writes-enforce.html"""
+
+    def append_only(asked: Asked, forward: Callable[[], Reply]) -> Reply:
+        may_replace = asked.method == "PUT" and "if-none-match" not in asked.headers
+        return error(403, "AccessDenied") if may_replace else forward()
+
+    url, store.gate.rule = store.new_bucket(), append_only
+    for second in (1, 2):
+        with store.open(url) as bucket:
+            copy = BucketCopy(bucket)
+            assert copy.probe() == replace(ALL, copies=False)
+            copy.put(record_of(b"content", second), f"file{second}", True, InMemory(b"content"))
+    assert store.contents(url).keys() == {".spore/README.txt", "file1", "file2"}
