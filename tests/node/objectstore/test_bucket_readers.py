@@ -7,8 +7,8 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import suppress
 from http.client import HTTPException
+from itertools import permutations, product
 from pathlib import Path
-from unittest.mock import patch
 
 import pytest
 from hypothesis import given, seed
@@ -209,17 +209,18 @@ def test_no_proxy_lists_domains_ports_and_networks(spared: str, host: str, is_di
     assert connection.http.host == (host if is_direct else "proxy.test")
 
 
-@seed(1)
-@given(st.lists(st.sampled_from("abcdefgh"), unique=True), st.integers(1, 9), st.integers(1, 9), st.booleans())
-def test_a_listing_in_any_order_never_hides_an_object(keys: list[str], ahead: int, kept: int, is_denied: bool) -> None:
-    def objects() -> Iterator[Info]:
+@pytest.mark.parametrize("is_denied", [False, True])
+def test_a_listing_in_any_order_never_hides_an_object(is_denied: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    def objects(keys: tuple[str, ...]) -> Iterator[Info]:
         yield from (Info(key, 1, "") for key in keys[: -1 if is_denied else None])
         if is_denied:
             raise BucketDeniedError("no")
 
-    with patch.multiple(listing, AHEAD_MAX=ahead, KEPT_MAX=kept):
-        found = listing.Listing(objects())
-        for key in "aceghi":
+    for keys, lookups, ahead, kept in product(permutations("abcd", 3), permutations("abcd"), (1, 4), (1, 2, 4)):
+        monkeypatch.setattr(listing, "AHEAD_MAX", ahead)
+        monkeypatch.setattr(listing, "KEPT_MAX", kept)
+        found = listing.Listing(objects(keys))
+        for key in lookups:
             info, is_conclusive = found.take(key)
             assert info == (Info(key, 1, "") if is_conclusive and key in keys else None)
             assert is_conclusive or is_denied or min(ahead, kept) <= len(keys)
