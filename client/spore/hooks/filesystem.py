@@ -1,28 +1,33 @@
 """A read-only fsspec file system, so that pandas, pyarrow or torch.distributed.checkpoint can open `spore://<name>`.
 
-Artifact names are paths, kinds are the top-level directories, and directory artifacts can be listed and read by file.
+Artifact names are paths, kinds are the top-level directories, and a directory artifact, a watched directory or a
+multi-host checkpoint can be listed and read by file.
 """
 
 from __future__ import annotations
 
 import errno
+import io
 import os
-import tempfile
 from contextlib import suppress
 from glob import escape
 from typing import IO, Any
 
 from fsspec import AbstractFileSystem
 
-from spore.connection import Connection, Deadline, Location, call
-from spore.download import Incoming
-from spore.errors import NotFound
+from spore.connection import Connection, Location, call
+from spore.errors import NotFound, OldAgent
+from spore.local_socket import BLOCK_BYTES
 from spore.queries import listed
+from spore.ranges import Reader
 from spore.values import JsonObject
+
+AHEAD_BYTES_MIN = 32 << 10  # a header and what follows it usually take one request
+FETCH_BYTES_MAX = 32 << 20  # an open file keeps this much in memory; enough to keep several holders busy
 
 
 class SporeFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has no types
-    """Reads through the agent at `directory`. Opening a file downloads and verifies all of it into a temp file."""
+    """Reads through the agent at `directory`. An open file downloads and verifies the ranges that are read."""
 
     protocol = "spore"
 
@@ -57,24 +62,15 @@ class SporeFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
         if mode != "rb":
             self._refuse(path)
 
-        def work(agent: Connection) -> None:
-            incoming = Incoming(agent, path)
-            if incoming.header.get("folder"):
-                raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR), path)
-            file.seek(0)
-            file.truncate()
-            file.writelines(incoming.blocks())
-            file.seek(0)
-            file.size = incoming.header["size"]  # type: ignore[attr-defined]  # as fsspec's own files have it
-
-        file = tempfile.TemporaryFile(prefix="spore-")  # noqa: SIM115 - its user closes it
         try:
-            call(self.directory, work, Deadline(None))
-        except BaseException as error:
-            file.close()
-            if isinstance(error, NotFound):
-                raise _missing(path) from None
-            raise
+            reader = Reader(path, directory=self.directory)
+        except NotFound:
+            raise _missing(path) from None
+        if reader.type != "file":
+            code = errno.EISDIR if reader.type == "folder" else errno.ELOOP
+            raise OSError(code, os.strerror(code), path)
+        file = io.BufferedReader(_RangeFile(reader))
+        file.size = reader.size  # type: ignore[attr-defined]  # as fsspec's own files have it
         return file
 
     def _refuse(self, path: str, *_: Any, **__: Any) -> None:
@@ -83,19 +79,80 @@ class SporeFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
     mkdir = makedirs = rmdir = rm_file = _rm = cp_file = _refuse
 
 
+class _RangeFile(io.RawIOBase):
+    """One version of a file. It reads further ahead the longer it is read in sequence."""
+
+    def __init__(self, reader: Reader) -> None:
+        self._reader, self.name = reader, reader.name
+        self._position = self._start = self._sequence_bytes = 0
+        self._held = memoryview(b"")  # the bytes from `_start` on
+
+    def readable(self) -> bool:
+        return True
+
+    def seekable(self) -> bool:
+        return True
+
+    def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
+        position = offset + {os.SEEK_SET: 0, os.SEEK_CUR: self._position, os.SEEK_END: self._reader.size}[whence]
+        if position < 0:
+            raise OSError(errno.EINVAL, os.strerror(errno.EINVAL), self.name)
+        self._position = position
+        return position
+
+    def readall(self) -> bytes:
+        content = self._download(self._position, self._reader.size) if self._position < self._reader.size else b""
+        self._position += len(content)
+        return content
+
+    def readinto(self, buffer: Any) -> int:
+        view, position = memoryview(buffer).cast("B"), self._position
+        if position >= self._reader.size or not view:
+            return 0
+        if not self._start <= position < self._start + len(self._held):
+            is_next = position == self._start + len(self._held)
+            self._sequence_bytes = self._sequence_bytes + len(self._held) if is_next else 0
+            end = position + min(FETCH_BYTES_MAX, max(len(view), self._sequence_bytes) + AHEAD_BYTES_MIN)
+            end += -end % BLOCK_BYTES if self._sequence_bytes >= BLOCK_BYTES else 0  # the agent verifies whole MiB
+            self._held, self._start = memoryview(self._download(position, min(end, self._reader.size))), position
+        piece = self._held[position - self._start :][: len(view)]
+        view[: len(piece)] = piece
+        self._position += len(piece)
+        return len(piece)
+
+    def _download(self, start: int, end: int) -> bytes:
+        try:
+            return self._reader.read([("", start, end - start)])[0]
+        except NotFound:
+            raise OSError(errno.ESTALE, "this version was deleted while it was open", self.name) from None
+
+    def close(self) -> None:
+        self._held = memoryview(b"")
+        self._reader.close()
+        super().close()
+
+
 def _known(agent: Connection, path: str) -> dict[str, JsonObject]:
     """Return the fsspec entries at and below a path, including the files of a directory artifact that contains it."""
     rows = [*listed(agent, escape(path)), *listed(agent, f"{escape(path)}/*")] if path else listed(agent, None)
     found = {row["name"]: _folder(row["name"]) if row.get("folder") else _file(row["name"], row) for row in rows}
     around = path if any(row["name"] == path and row.get("folder") for row in rows) else ""
     above = path
-    while not rows and not around and "/" in (above := above.rpartition("/")[0]):
+    while path not in found and not around and "/" in (above := above.rpartition("/")[0]):
         around = above if any(row.get("folder") for row in listed(agent, escape(above))) else ""
-    with suppress(NotFound):  # it was just deleted
-        for entry in agent.rows("contents", name=f"{around}/") if around else ():
-            name = f"{around}/{entry['path']}"
-            found[name] = _folder(name) if entry["type"] == "folder" else _file(name, entry)
+    with suppress(NotFound):  # it was just deleted, or lacks the path
+        for name, entry in _entries(agent, around, path) if around else ():
+            found.setdefault(name, _folder(name) if entry["type"] == "folder" else _file(name, entry))
     return found
+
+
+def _entries(agent: Connection, artifact: str, path: str) -> list[tuple[str, JsonObject]]:
+    """List a path in a directory artifact and its children. An older agent lists the whole artifact."""
+    try:
+        itself, *children = agent.rows("files", name=f"{path}/" if path == artifact else path)
+    except OldAgent:
+        return [(f"{artifact}/{row['path']}", row) for row in agent.rows("contents", name=f"{artifact}/")]
+    return [(path, itself), *((f"{path}/{row['path']}", {**row, "digest": itself["digest"]}) for row in children)]
 
 
 def _file(name: str, row: JsonObject) -> JsonObject:
