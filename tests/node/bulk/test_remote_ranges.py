@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
 
 import pytest
 
+from node.bulk.holder_reads import ChunkLists
 from node.bulk.range_reader import SourceFailedError
 from tests.support.bulk_world import MIB, Node, World, content_of
 
@@ -62,3 +64,47 @@ def test_empty_corrupt_and_unreachable_sources_are_skipped(world: World) -> None
         b.transfers.elsewhere(record, [d.name]).read(1, 0)
     with pytest.raises(SourceFailedError, match="no node that holds"):
         b.transfers.elsewhere(record, []).read(1, 0)
+
+
+def test_a_span_counts_only_if_a_holder_with_another_store_confirms_it(world: World) -> None:
+    a, b, c, d = (world.node(name) for name in "abcd")
+    record, span = a.blobs.hold(CONTENT), (MIB + 5, MIB + 100_005)
+    for node in (c, d):
+        node.blobs.hold(CONTENT)
+    lies(d)
+    wires = [world.wire(b, node) for node in (a, c)]
+
+    def confirmed(**stores: bytes) -> bytearray | None:
+        return b.transfers.holder_reads(ChunkLists()).confirmed(record, stores, span)
+
+    assert confirmed(a=b"1", c=b"2") == CONTENT[span[0] : span[1]]
+    assert sum(wire.came_bytes for wire in wires) < 110_000
+    assert confirmed(d=b"1", a=b"2") is confirmed(a=b"1", d=b"2") is None
+    assert confirmed(a=b"1") is confirmed(a=b"1", c=b"1") is confirmed(a=b"1", nobody=b"2") is None
+
+
+def test_parallel_reads_use_all_holders_and_leave_one_that_went_silent(world: World) -> None:
+    a, b, c = (world.node(name) for name in "abc")
+    record, reads = a.blobs.hold(CONTENT), b.transfers.holder_reads(ChunkLists())
+    c.blobs.hold(CONTENT)
+    wire = world.wire(b, a)
+    assert reads.chunks(record, ["a"], (0, MIB)) == CONTENT[:MIB]
+    wire.silent, sent = True, wire.sent_bytes
+    with ThreadPoolExecutor(1) as threads:
+        stuck = threads.submit(reads.chunks, record, ["a", "c"], (MIB, 2 * MIB))
+        while wire.sent_bytes == sent and not stuck.done():
+            wait([stuck], 0.01)
+        assert reads.chunks(record, ["a", "c"], (5 * MIB, record.size)) == CONTENT[5 * MIB :]
+        assert not stuck.done()
+        reads.drop_dead(lambda node: node != "a")
+        assert stuck.result(10) == CONTENT[MIB : 2 * MIB]  # well before the connection counts as stalled
+    assert not b.heard.wrong
+
+
+def test_an_artifact_of_one_chunk_is_verified_without_a_chunk_list(world: World) -> None:
+    a, b = world.node("a"), world.node("b")
+    record = a.blobs.hold(CONTENT[:1000])
+    assert b.transfers.elsewhere(record, ["a"]).read(10, 5) == CONTENT[5:15]
+    lies(a)
+    with pytest.raises(SourceFailedError, match="wrong bytes"):
+        b.transfers.elsewhere(record, ["a"]).read(10, 5)
