@@ -218,7 +218,7 @@ class Connection:
                 arguments["name"] = self._api.record_name(arguments["name"])
             if command == "get":
                 await self._get(request.id, **arguments)
-            elif command == "part":
+            elif command in ("part", "read"):
                 await self._stream_out(request.id, *await self._api.route(command)(**arguments))
             elif isinstance(result := self._api.route(command)(**arguments), AsyncIterator):
                 await self._rows(request.id, result)

@@ -18,6 +18,7 @@ from node.api.handlers.node import NodeHandler
 from node.api.handlers.policy import PolicyHandler
 from node.api.handlers.progress import ProgressHandler
 from node.api.handlers.put import PutHandler
+from node.api.handlers.ranges import RangesHandler
 from node.api.handlers.removal import RemovalHandler
 from node.api.handlers.resolve import ResolveHandler
 from node.api.handlers.risk import RiskHandler
@@ -62,6 +63,7 @@ class Service(AgentApi):
             "policy": policy,
             "progress": progress,
             "put": self._put,
+            "ranges": RangesHandler(agent),
             "removal": RemovalHandler(agent),
             "resolve": ResolveHandler(agent),
             "risk": risk,

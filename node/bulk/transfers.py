@@ -16,6 +16,7 @@ from typing import Protocol
 from node.bulk.breakers import CircuitBreakers
 from node.bulk.client import CircuitOpenError, Connections, Job, UnreachableError
 from node.bulk.fetcher import Fetcher
+from node.bulk.holder_reads import ChunkLists, HolderReads
 from node.bulk.inbox import asked_bytes
 from node.bulk.progress import LOGGED_BYTES_MIN, Meter, Progress
 from node.bulk.puller import Puller
@@ -96,6 +97,10 @@ class Transfers:
     def elsewhere(self, record: Record, sources: Sequence[NodeId]) -> RemoteReader:
         """Return a reader for ranges of an artifact on other nodes."""
         return RemoteReader(record, sources, self._connections, self._hooks.on_wrong_bytes)
+
+    def holder_reads(self, lists: ChunkLists) -> HolderReads:
+        """Return the downloads of one reader of byte ranges."""
+        return HolderReads(self._connections, self._hooks.on_wrong_bytes, lists)
 
     def cancel(self, transfer: int, why: str = "it was cancelled") -> None:
         """Cancel the transfers with this number. Each still reports its result."""

@@ -101,6 +101,8 @@ ROUTES: Mapping[str, Route] = {
     "here": Route("conflict", {"name": _TEXT}),
     "ls": Route("listing", {"glob": _GLOB}),
     "browse": Route("listing", {"glob": _GLOB, "after": _WORD, "limit": Argument(int, 100, 1_000)}),
+    "read": Route("ranges", {"name": _TEXT, "version": _WORD, "ranges": Argument(list, None)}, takes_user=True),
+    "files": Route("ranges", {"name": _TEXT, "version": _WORD}, takes_user=True),
     "contents": Route("get", {"name": _TEXT}),
     "where": Route("listing", {"name": _TEXT}),
     "versions": Route("listing", {"name": _TEXT}),

@@ -241,6 +241,7 @@ def test_every_command_is_answered(tmp_path: Path) -> None:
             "find",
             "counts",
         }
+        elsewhere |= {"read", "files"}  # tests/e2e/test_ranges.py
         # The end-to-end tests of watched directories, runs, the configuration and tokens send these.
         elsewhere |= {name for name, route in ROUTES.items() if route.handler in ("watch", "runs", "config", "tokens")}
         assert set(asked) | elsewhere | {"take", "latest", "transfer", "matching", "trash", "undelete"} == set(COMMANDS)
