@@ -133,6 +133,14 @@ def read_shards(path: Path) -> dict[str, int]:
     return shards
 
 
+def read_rank_metadata(path: Path) -> tuple[dict[str, int], dict[str, tuple[int, dict[str, int]]]]:
+    """Return the results of `pickles.shards` and `pickles.tensors` for a `__R.metadata`. Raises DamagedError."""
+    extracted = _read_pickle(path, "tensors")
+    if "tensors" not in extracted:
+        raise DamagedError(GARBLED)
+    return extracted["shards"], extracted["tensors"]
+
+
 def read_ranks(path: Path) -> tuple[int, int]:
     """Return DeepSpeed's optimizer and model partition counts, or 0 for a count that this file does not state."""
     try:
@@ -142,12 +150,12 @@ def read_ranks(path: Path) -> tuple[int, int]:
     return extracted.get("optimizer_ranks", 0), extracted.get("model_ranks", 0)
 
 
-def _read_pickle(path: Path) -> dict[str, Any]:
+def _read_pickle(path: Path, *options: str) -> dict[str, Any]:
     """Parse an untrusted pickle file in a resource-limited subprocess (`pickles.py`). Raises DamagedError."""
     with opened(path) as file:
         if not os.fstat(file.fileno()).st_size:
             raise DamagedError("is empty")
-        reader = [sys.executable, "-I", "-S", pickles.__file__]
+        reader = [sys.executable, "-I", "-S", pickles.__file__, *options]
         done = subprocess.run(reader, stdin=file, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, check=False)
     if done.returncode:
         limits = f"{pickles.MEMORY_BYTES_MAX >> 30} GiB of memory or {pickles.CPU_SECONDS_MAX} seconds"

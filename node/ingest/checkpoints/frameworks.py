@@ -23,6 +23,7 @@ from node.ingest.checkpoints.formats import (
     damage_of,
     has_exit_record,
     parse_json,
+    read_rank_metadata,
     read_ranks,
     read_shards,
     read_whole,
@@ -142,8 +143,8 @@ SHARDS_READ_MAX = 32 << 20  # about 250,000 tensor chunks; shard sizes are not c
 _MARKERS = (".incomplete", "checkpoint-is-incomplete.txt")  # NeMo Automodel; Kubeflow Trainer
 _WEIGHTS = r"(?:\w+_)?model(?:-\d+-of-\d+)?\.(?:safetensors|bin)"
 _WEIGHTS_PART = re.compile(r"((?:\w+_)?model)-\d{5}-of-\d{5}(\.safetensors|\.bin)")
-_OPTIMIZER = re.compile(r"((?:bf16_)?zero_pp_rank_)\d+(_mp_rank_\d+_optim_states\.pt)")
-_MODEL = re.compile(r"(?:zero_pp_rank_\d+_)?mp_rank_(\d+)_model_states\.pt")
+OPTIMIZER = re.compile(r"((?:bf16_)?zero_pp_rank_)\d+(_mp_rank_\d+_optim_states\.pt)")
+MODEL = re.compile(r"(?:zero_pp_rank_\d+_)?mp_rank_(\d+)_model_states\.pt")
 _PARTS = (  # file names that state the total number of parts
     # save_pretrained; datasets
     re.compile(r"(?P<before>.*)-\d{5}-of-(?P<all>\d{5})(?P<after>\..*)"),
@@ -153,7 +154,26 @@ _PARTS = (  # file names that state the total number of parts
 
 
 def whole(checkpoint: Checkpoint) -> None:
-    """Check that every file of a known format is intact, and that every file named by an index exists."""
+    """Check that every file of a known format is intact, and that the files of all ranks are there."""
+    _check_marks(checkpoint)
+    for folder, files in checkpoint.folders.items():
+        above = f"{folder}/" if folder else ""
+        _check_parts(above, files)
+        _check_index(checkpoint, above, files)
+        _check_shards(checkpoint, above, files)
+        _check_partitions(checkpoint, above, files)
+    _check_formats(checkpoint)
+
+
+def intact(checkpoint: Checkpoint) -> None:
+    """Apply those checks of `whole` that also hold for one host's share of a checkpoint."""
+    _check_marks(checkpoint)
+    for folder, files in checkpoint.folders.items():
+        _check_index(checkpoint, f"{folder}/" if folder else "", files)
+    _check_formats(checkpoint)
+
+
+def _check_marks(checkpoint: Checkpoint) -> None:
     marker = next((name for name in _MARKERS if checkpoint.has(name)), "")
     if marker:
         raise IncompleteError(f"{marker} is still in it")
@@ -161,12 +181,9 @@ def whole(checkpoint: Checkpoint) -> None:
     if checkpoint.has_sibling(unfinished):  # nemo/lightning/pytorch/callbacks/model_checkpoint.py
         raise IncompleteError(f"{unfinished} is still beside it")
     _check_last(checkpoint)
-    for folder, files in checkpoint.folders.items():
-        above = f"{folder}/" if folder else ""
-        _check_parts(above, files)
-        _check_index(checkpoint, above, files)
-        _check_shards(checkpoint, above, files)
-        _check_partitions(checkpoint, above, files)
+
+
+def _check_formats(checkpoint: Checkpoint) -> None:
     for entry in checkpoint.tree.listing.entries:
         if entry.type == "file" and entry.path.endswith(CHECKED):
             damage = damage_of(checkpoint.file(entry.path), entry.size, Path(entry.path).suffix)
@@ -220,28 +237,52 @@ def _check_shards(checkpoint: Checkpoint, above: str, files: Files) -> None:
     if ".metadata" not in files:
         for name in sorted(shards):
             checkpoint.size_of(f"{above}{name.rpartition('_')[0]}.metadata")
-    for index in indexes:
-        if checkpoint.size_of(above + index) <= SHARDS_READ_MAX:
-            with named(above + index):
-                ends = read_shards(checkpoint.file(above + index))
-            for name, end in ends.items():
-                if checkpoint.size_of(above + name) < end:
-                    raise IncompleteError(f"{above + name} is cut off")
-    times = checkpoint.tree.mtimes_ns
-    saved_ns = max(times[files[index]] for index in indexes)
+        _check_tensors(checkpoint, above, indexes)
+    elif checkpoint.size_of(f"{above}.metadata") <= SHARDS_READ_MAX:
+        with named(f"{above}.metadata"):
+            check_sizes(checkpoint, above, read_shards(checkpoint.file(f"{above}.metadata")))
+    check_order(checkpoint, above, shards, indexes)
+
+
+def check_sizes(checkpoint: Checkpoint, above: str, ends: dict[str, int]) -> None:
+    for name, end in ends.items():
+        if checkpoint.size_of(above + name) < end:
+            raise IncompleteError(f"{above + name} is cut off")
+
+
+def check_order(checkpoint: Checkpoint, above: str, shards: Collection[str], indexes: Collection[str]) -> None:
+    saved_ns = max(checkpoint.mtime_ns(above + index) for index in indexes)
     for name in sorted(shards):
-        if times[files[name]] > saved_ns + CLOCKS_DIFFER_NS:
+        if checkpoint.mtime_ns(above + name) > saved_ns + CLOCKS_DIFFER_NS:
             raise IncompleteError(f"{above}{name} was written after .metadata")
+
+
+def _check_tensors(checkpoint: Checkpoint, above: str, indexes: list[str]) -> None:
+    """Ranks that save independently record no world size, but together their chunks must cover each tensor."""
+    elements: dict[str, int] = {}
+    chunks: dict[str, dict[str, int]] = defaultdict(dict)
+    for rank in range(len(indexes)):
+        index = f"{above}__{rank}.metadata"
+        if checkpoint.size_of(index) > SHARDS_READ_MAX:
+            return
+        with named(index):
+            ends, tensors = read_rank_metadata(checkpoint.file(index))
+        check_sizes(checkpoint, above, ends)
+        for name, (elements[name], own) in tensors.items():
+            chunks[name] |= own
+    for name, count in elements.items():
+        if sum(chunks[name].values()) < count:
+            raise IncompleteError(f"{above}__{len(indexes)}.metadata is missing, with a part of {name[:80]}")
 
 
 def _check_partitions(checkpoint: Checkpoint, above: str, files: Files) -> None:
     """DeepSpeed: each rank writes model and optimizer partitions, which state the partition count."""
-    models = {match[1]: name for name in sorted(files) if (match := _MODEL.fullmatch(name))}
+    models = {match[1]: name for name in sorted(files) if (match := MODEL.fullmatch(name))}
     if models and len(models) < (ranks := read_ranks(checkpoint.file(above + min(models.values())))[1]):
         raise IncompleteError(f"only {len(models)} of {ranks} files {above}mp_rank_*_model_states.pt are there")
     there: dict[str, list[str]] = defaultdict(list)
     for name in files:
-        if match := _OPTIMIZER.fullmatch(name):
+        if match := OPTIMIZER.fullmatch(name):
             there[match[1] + "*" + match[2]].append(name)
     if not there:
         return
@@ -254,13 +295,13 @@ def _check_partitions(checkpoint: Checkpoint, above: str, files: Files) -> None:
 # Rules for specific frameworks
 
 
-def numbered(template: str) -> Rule:
-    """Return a rule that per-rank files are numbered without gaps."""
+def numbered(template: str, fewest: int = 1) -> Rule:
+    """Return a rule that per-rank files are numbered without gaps, and are at least `fewest` if there is any."""
     pattern = re.compile(re.escape(template).replace(r"\{\}", r"(\d+)"))
 
     def rule(checkpoint: Checkpoint) -> None:
         there = {int(match[1]) for match in map(pattern.fullmatch, checkpoint.names) if match}
-        for rank in range(len(there)):
+        for rank in range(max(len(there), fewest) if there else 0):
             if rank not in there:
                 raise IncompleteError(f"{template.format(rank)} is missing")
 
@@ -370,12 +411,10 @@ def megatron(checkpoint: Checkpoint) -> None:
         checkpoint.json("metadata.json")
 
 
-def needs(*paths: str) -> Rule:
-    def rule(checkpoint: Checkpoint) -> None:
-        for path in paths:
-            checkpoint.size_of(path)
-
-    return rule
+def olmo_core(checkpoint: Checkpoint) -> None:
+    """Require the files by which OLMo-core recognizes a checkpoint (train/checkpoint.py, dir_is_checkpoint)."""
+    for path in ("train/rank0.pt", "model_and_optim/.metadata", ".metadata.json"):
+        checkpoint.size_of(path)
 
 
 @dataclass(frozen=True)
@@ -431,8 +470,8 @@ FRAMEWORKS = (
         last=r"_CHECKPOINT_METADATA|commit_success\.txt",
     ),
     Framework(
-        "OLMo-core",  # train/checkpoint.py: dir_is_checkpoint
-        (needs("train/rank0.pt", "model_and_optim/.metadata", ".metadata.json"), whole),
+        "OLMo-core",
+        (olmo_core, whole),
         holds=("model_and_optim",),
         last=r"\.metadata\.json",
     ),
@@ -447,7 +486,7 @@ FRAMEWORKS = (
         "DeepSpeed",
         (tracked("latest"), whole),
         folder=r"global_step\d+",
-        holds=(r"(?:zero_pp_rank_\d+_)?mp_rank_\d+_model_states\.pt",),
+        holds=(r"(?:(?:bf16_)?zero_pp_rank_\d+_)?mp_rank_\d+_(?:model|optim)_states\.pt",),
     ),
     Framework(
         "PyTorch Lightning",
@@ -459,7 +498,7 @@ FRAMEWORKS = (
     Framework("torch.distributed.checkpoint", (whole,), holds=(r".*\.distcp|\.metadata",), last=r"\.metadata"),
     Framework(
         "Hugging Face Trainer",
-        (trainer_state, numbered("rng_state_{}.pth"), whole),
+        (trainer_state, numbered("rng_state_{}.pth", fewest=2), whole),  # one process writes `rng_state.pth`
         folder=r"checkpoint-\d+",
         last=r"rng_state\.pth",  # single process only; with several, one may write after `trainer_state.json`
     ),

@@ -7,6 +7,7 @@ process therefore has resource limits, and the agent survives its death. It prin
 from __future__ import annotations
 
 import json
+import math
 import pickle
 import resource
 import sys
@@ -75,6 +76,28 @@ def shards(content: bytes) -> dict[str, int]:
     return ends
 
 
+def tensors(content: bytes) -> dict[str, Any]:
+    """Return, for each tensor that one rank's `__R.metadata` has only a part of, its elements and those of each chunk.
+
+    See `TensorStorageMetadata` in torch/distributed/checkpoint/metadata.py.
+    """
+
+    class Fields(_Stub):
+        def __setstate__(self, state: Any) -> None:
+            self.state = state
+
+    classes = dict.fromkeys(("Metadata", "TensorStorageMetadata", "ChunkStorageMetadata"), Fields)
+    found, top = {}, _Reader(content, {**classes}).load()
+    for name, tensor in top.state["state_dict_metadata"].items() if isinstance(top, Fields) else ():
+        if isinstance(tensor, Fields):
+            chunks = {
+                str(each.state["offsets"]): int(math.prod(each.state["sizes"])) for each in tensor.state["chunks"]
+            }
+            if sum(chunks.values()) < (elements := int(math.prod(tensor.state["size"]))):
+                found[str(name)] = [elements, chunks]
+    return found
+
+
 def ranks(content: bytes) -> Extracted:
     """Return DeepSpeed's optimizer and model partition counts, or 0 for a count that the file does not state.
 
@@ -86,7 +109,7 @@ def ranks(content: bytes) -> Extracted:
         return {}
     state = saved.get("optimizer_state_dict")
     count = state.get("partition_count") if isinstance(state, dict) else None
-    counts = count if isinstance(count, list) else [count]
+    counts = count if isinstance(count, list) else [saved.get("dp_world_size") if count is None else count]
     models = saved.get("mp_world_size")
     return {
         "optimizer_ranks": max((each for each in counts if isinstance(each, int)), default=0),
@@ -94,23 +117,24 @@ def ranks(content: bytes) -> Extracted:
     }
 
 
-def extract(file: BinaryIO) -> Extracted:
+def extract(file: BinaryIO, with_tensors: bool = False) -> Extracted:
     """Read shard sizes from a `.metadata`, or partition counts from a `torch.save` file. Bad input may raise
     anything.
     """
     if not zipfile.is_zipfile(file):
         file.seek(0)
-        return {"shards": shards(file.read())}
+        content = file.read()
+        return {"shards": shards(content)} | ({"tensors": tensors(content)} if with_tensors else {})
     with zipfile.ZipFile(file) as archive:
         inside = next((each for each in archive.infolist() if each.filename.endswith("/data.pkl")), None)
         readable = inside is not None and inside.file_size <= SAVED_BYTES_MAX
         return ranks(archive.read(inside)) if inside is not None and readable else {}
 
 
-def answer(file: BinaryIO) -> str:
+def answer(file: BinaryIO, with_tensors: bool = False) -> str:
     """Return a checkpoint pickle's shard sizes or partition counts as JSON, or null if invalid. Raises MemoryError."""
     try:
-        text = json.dumps(extract(file))
+        text = json.dumps(extract(file, with_tensors))
     except MemoryError:
         raise
     except Exception:
@@ -124,7 +148,7 @@ def main() -> None:
     resource.setrlimit(resource.RLIMIT_AS, (MEMORY_BYTES_MAX, MEMORY_BYTES_MAX))
     resource.setrlimit(resource.RLIMIT_CPU, (CPU_SECONDS_MAX, CPU_SECONDS_MAX))
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
-    sys.stdout.write(answer(sys.stdin.buffer))
+    sys.stdout.write(answer(sys.stdin.buffer, "tensors" in sys.argv[1:]))
 
 
 if __name__ == "__main__":
