@@ -40,6 +40,15 @@ class Boot:
 
 
 @dataclass(frozen=True, slots=True)
+class PutsAhead:
+    """A hint that puts with these names, digests and paths follow, so that their rows can be looked up together."""
+
+    names: tuple[str, ...]
+    digests: tuple[Digest, ...]
+    paths: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
 class Put:
     """A new artifact whose data is already safe in `source`. The core decides whether it is a new version.
 
@@ -485,6 +494,7 @@ Event = (
     | MarkSeen
     | Indexed
     | RootKnown
+    | PutsAhead
     | BackupVerified
     | BackupLost
     | DiskChanged

@@ -42,6 +42,13 @@ def umask_meta(root: Path, original: Path, listing: Listing | None = None) -> tu
     return ((UMASK, f"{umask:03o}"),) if umask else ()
 
 
+def umask_meta_in(root: Path, folder: Path) -> tuple[tuple[str, str], ...]:
+    """Return `umask_meta` for every regular file in a directory."""
+    folder = Path(os.path.realpath(folder))
+    umask = _denied_by({folder, *folder.parents}.difference(real_root(root).parents))
+    return ((UMASK, f"{umask:03o}"),) if umask else ()
+
+
 @cache
 def real_root(root: Path) -> Path:
     """Resolve the root's symlinks and cache the result, so that a hung mount cannot block puts from other paths."""
