@@ -30,6 +30,7 @@ from node.ingest.checkpoints.formats import (
 )
 from protocol.errors import Code, SporeError
 from storage.archive.tree import Tree
+from storage.portable.shares import PARTIAL
 
 CLOCKS_DIFFER_NS = 2_000_000_000  # clock skew between nodes that write one directory on a shared file system
 SILENT_SECONDS = 600  # a wandb run that is silent this long is assumed dead; a live one writes every 15 seconds
@@ -140,7 +141,7 @@ Rule = Callable[[Checkpoint], None]  # raises IncompleteError
 Files = dict[str, int]  # the file names in one directory, and their indexes in the listing
 
 SHARDS_READ_MAX = 32 << 20  # about 250,000 tensor chunks; shard sizes are not checked against a larger `.metadata`
-_MARKERS = (".incomplete", "checkpoint-is-incomplete.txt")  # NeMo Automodel; Kubeflow Trainer
+_MARKERS = (".incomplete", "checkpoint-is-incomplete.txt", PARTIAL)  # NeMo Automodel; Kubeflow Trainer; spore
 _WEIGHTS = r"(?:\w+_)?model(?:-\d+-of-\d+)?\.(?:safetensors|bin)"
 _WEIGHTS_PART = re.compile(r"((?:\w+_)?model)-\d{5}-of-\d{5}(\.safetensors|\.bin)")
 OPTIMIZER = re.compile(r"((?:bf16_)?zero_pp_rank_)\d+(_mp_rank_\d+_optim_states\.pt)")

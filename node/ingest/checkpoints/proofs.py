@@ -34,7 +34,7 @@ _RANK_METADATA = re.compile(r"(__)(\d+)(\.metadata)")
 _VERL = re.compile(r"(.*_world_size_(\d+)_rank_)(\d+)(\..*)")  # verl/utils/checkpoint/fsdp_checkpoint_manager.py
 _EACH_RANK = re.compile(r"(rng_state_|random_states_)(\d+)(\.pth|\.pkl)")  # Hugging Face Trainer; Accelerate
 _ANY_RANK = re.compile(r"(\D*(?<!mp_)(?<![a-z])rank[-_=]?)\d+(\D*)")
-_NAMES_A_RANK = re.compile(r"(?<!mp_)(?<![a-z])rank[-_=]?\d|^__\d+[_.]|^(?:rng_state|random_states)_\d")
+NAMES_A_RANK = re.compile(r"(?<!mp_)(?<![a-z])rank[-_=]?\d|^__\d+[_.]|^(?:rng_state|random_states)_\d")
 # The rules about files that only the host of rank 0 writes.
 _OF_FIRST_HOST = (
     *(frameworks.trainer_state, frameworks.random_states, frameworks.lightning_metadata),
@@ -44,7 +44,7 @@ _OF_FIRST_HOST = (
 
 def is_share(checkpoint: Checkpoint) -> bool:
     """Whether every host writes a directory. Without files named after ranks, the first host may write it alone."""
-    return any(_NAMES_A_RANK.search(name) for files in checkpoint.folders.values() for name in files)
+    return any(NAMES_A_RANK.search(name) for files in checkpoint.folders.values() for name in files)
 
 
 def proof_of(checkpoint: Checkpoint, job: Job) -> Proof:
