@@ -13,6 +13,7 @@ from protocol.values import ChunkRange, NodeId
 
 PIECES = 512  # the maximum for an artifact of up to 32 GiB, so a bit set has 64 bytes
 PIECE_CHUNKS_MAX = 64  # larger artifacts have pieces of 64 MiB, which a slow uplink forwards within seconds
+STRIPES_PER_OWNER = 32  # a stripe is at most 1/64 of the artifact, so four fit into a downloader's unshared sixteenth
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,7 +54,8 @@ class PieceOwners:
     """Assigns each piece to one downloader per failure domain (`owned`), and to one that fetches it `first`.
 
     Only dialable downloaders get pieces. Those in the domain of a seed (a node with the whole artifact) fetch first,
-    and other domains download from them, which spares the seed's uplink.
+    and other domains download from them, which spares the seed's uplink. Few downloaders own stripes of consecutive
+    pieces, so that one request can cover several.
     """
 
     owned: dict[NodeId, int]
@@ -67,10 +69,11 @@ class PieceOwners:
             by_domain.setdefault(domains[node], []).append(node)
         first_in = sorted({*seeded} & by_domain.keys()) or sorted(by_domain)
         owned, first = dict.fromkeys(domains, 0), dict.fromkeys(domains, 0)
+        width = stripe_pieces(pieces, len(domains))
         for domain, nodes in by_domain.items():
             period = len(first_in) * len(nodes)
             for at in range(period):
-                pieces_of_one = _every(period, at, pieces)
+                pieces_of_one = _every(period, at, pieces, width)
                 owned[nodes[at // len(first_in)]] |= pieces_of_one
                 if first_in[at % len(first_in)] == domain:
                     first[nodes[at // len(first_in)]] |= pieces_of_one
@@ -125,10 +128,16 @@ class PieceCounts:
         return pieces
 
 
-def _every(period: int, at: int, pieces: int) -> int:
-    """The pieces whose number is `at` modulo `period`."""
-    times = max(0, -(-(pieces - at) // period))
-    return (((1 << period * times) - 1) // ((1 << period) - 1)) << at if times else 0
+def stripe_pieces(pieces: int, downloaders: int) -> int:
+    """Return how many consecutive pieces have the same owner."""
+    return max(1, pieces // (STRIPES_PER_OWNER * max(2, downloaders)))
+
+
+def _every(period: int, at: int, pieces: int, width: int) -> int:
+    """The pieces of the stripes whose number is `at` modulo `period`. A stripe has `width` pieces."""
+    step = period * width
+    firsts = ((1 << step * (pieces // step + 1)) - 1) // ((1 << step) - 1)
+    return (firsts * ((1 << width) - 1) << at * width) & (1 << pieces) - 1
 
 
 def ring_neighbours(own: NodeId, others: list[NodeId]) -> list[NodeId]:

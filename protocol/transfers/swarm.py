@@ -22,13 +22,13 @@ from dataclasses import dataclass
 from random import Random
 
 from protocol.backoff import backoff
-from protocol.transfers.pieces import PIECE_CHUNKS_MAX, Layout, PieceCounts, PieceOwners, ring_neighbours
+from protocol.transfers.pieces import PIECE_CHUNKS_MAX, Layout, PieceCounts, PieceOwners, ring_neighbours, stripe_pieces
 from protocol.values import ChunkRange, NodeId
 
 ALONE_SHARE = 16  # fetch new pieces while less than this fraction is only with us: the most that a death loses
 ASKS_MAX = 12  # concurrent requests: enough to fill any link, few enough for a thread each
 ASKS_PER_SOURCE = 2  # the next piece is requested before the previous one has arrived
-RUN_MS = 200  # a lone fetcher requests as many pieces at once as arrive in this time, to save overhead
+RUN_MS = 200  # a fetcher requests as many pieces at once as arrive in this time, to save overhead
 SOURCES_FEW = 4  # with more sources than this, one request per source is enough
 REST_MS = 1_000  # the first backoff after a source fails
 REST_MS_MAX = 30_000
@@ -37,9 +37,10 @@ UNREACHED_FAILURES = 3  # a failed dial counts as this many failures, since it h
 SLOW_MS_MIN = 500  # a request is slow after this time and three times the usual time
 SILENT_MS_MIN = 2_000  # a fetcher that is silent for longer is not relied on; it reports at least every 1.5 s
 STALL_MS = 3_000  # after this long without a request that the rules allow, any piece from any source is allowed
-ANNOUNCE_MS_MIN = 200  # the minimum interval between reports, and so the longest that a new piece goes unannounced
+ANNOUNCE_MS_MIN = 200  # the interval between regular reports, and so the longest that a new piece goes unannounced
 ANNOUNCE_MS_MAX = 10_000
 ANNOUNCE_SHARE = 50  # a long download is reported less often: at this fraction of its duration so far
+NEWS_PER_SHARE = 4  # early reports per `ALONE_SHARE` of the artifact, so about 64 for a whole download
 NEIGHBOURS_MAX = 16  # up to this many fetchers all exchange reports; more use `ring_neighbours`
 SEEDS_MAX = 8  # in our domain, and as many elsewhere; more would only share the same link
 
@@ -68,7 +69,7 @@ class Source:
 
 @dataclass(slots=True)
 class PieceRequest:
-    """A request for one piece, or for several consecutive ones if no other node is downloading the artifact."""
+    """A request for one piece, or for several consecutive ones if the source is fast."""
 
     number: int
     piece: int  # the first
@@ -182,6 +183,11 @@ class Swarm:
     def announce_ms(self, now_ms: int) -> int:
         return min(ANNOUNCE_MS_MAX, max(ANNOUNCE_MS_MIN, (now_ms - self._since_ms) // ANNOUNCE_SHARE))
 
+    def has_news(self, announced: int) -> bool:
+        """Whether to report at once. On fast links, few downloaders would otherwise wait for each other's reports."""
+        gained = (self.have & ~max(0, announced)).bit_count()
+        return 0 < len(self.fetchers) < SOURCES_FEW and gained >= max(1, self._alone_max() // NEWS_PER_SHARE)
+
     def _lately_ms(self, now_ms: int) -> int:
         """Return the cutoff time: a downloader whose last progress report is older counts as unresponsive."""
         return now_ms - 3 * self.announce_ms(now_ms) - SILENT_MS_MIN
@@ -245,9 +251,8 @@ class Swarm:
                 if len(self.asks) >= self._asks_max(now_ms):
                     break
                 spread = spread or self._spread(now_ms)
-                piece = self._choose(source, spread, now_ms)
-                if piece is not None:
-                    asks.append(self._ask(source, piece, now_ms))
+                if pieces := self._choose(source, spread, now_ms):
+                    asks.append(self._ask(source, pieces, now_ms))
         if self.asks or not usable:
             self._idle_since_ms = now_ms
         return asks
@@ -262,20 +267,25 @@ class Swarm:
         """Return the limit of open requests. Without the chunk list it is one, or one more if the others are slow."""
         return ASKS_MAX if self.listed else len(self.asks) + 1 if self._is_slow(now_ms) or not self.asks else 1
 
-    def _ask(self, source: Source, piece: int, now_ms: int) -> PieceRequest:
-        ask = PieceRequest(next(self._numbers), piece, source.node, now_ms, self._count(source, piece))
+    def _ask(self, source: Source, pieces: int, now_ms: int) -> PieceRequest:
+        """Request one of these pieces, and some of those that directly follow it."""
+        piece = self._pick(pieces)
+        ask = PieceRequest(next(self._numbers), piece, source.node, now_ms, self._count(source, pieces >> piece))
         self.asks[ask.number] = ask
         self.asked |= ask.pieces
         source.running += 1
         return ask
 
-    def _count(self, source: Source, piece: int) -> int:
-        """Return how many consecutive pieces to request at once: only one if other nodes are downloading too."""
-        if self.fetchers or not self.listed:
+    def _count(self, source: Source, following: int) -> int:
+        """Return how many consecutive pieces to request: at most a stripe if other nodes are downloading too."""
+        if not self.listed:
             return 1
         most = min(source.reach, PIECE_CHUNKS_MAX // self.layout.piece_chunks)
-        open_now = (source.have & ~self.have & ~self.asked) >> piece
-        return next((count for count in range(1, most) if not open_now >> count & 1), max(1, most))
+        most = min(most, self._stripe()) if self.fetchers else most
+        return next((count for count in range(1, most) if not following >> count & 1), max(1, most))
+
+    def _stripe(self) -> int:
+        return stripe_pieces(self.layout.pieces, len(self.fetchers) + 1)
 
     def _usable(self, now_ms: int) -> list[Source]:
         return [s for s in self.sources.values() if s.have and s.is_usable(now_ms)]
@@ -293,15 +303,16 @@ class Swarm:
         shuffled = self.random.sample(usable, len(usable))
         return sorted(shuffled, key=lambda s: (s.seed is self.listed, s.domain != self.domain, s.running))
 
-    def _choose(self, source: Source, spread: PieceCounts, now_ms: int) -> int | None:
+    def _choose(self, source: Source, spread: PieceCounts, now_ms: int) -> int:
+        """Return the set of the best pieces to request from a source."""
         lacking = self.layout.full & ~self.have & ~self.asked
         if open_now := source.have & lacking:
             for allowed in self._allowed(source, spread, lacking, now_ms):
                 if open_now & allowed:
-                    return self._pick(spread.rarest(open_now & allowed))
+                    return spread.rarest(open_now & allowed)
             if self._is_slow(now_ms, one_counts=not lacking & ~spread.near):
-                return self._pick(spread.rarest(open_now))
-        return None if lacking else self._once_more(source, now_ms)
+                return spread.rarest(open_now)
+        return 0 if lacking else self._once_more(source, now_ms)
 
     def _allowed(self, source: Source, spread: PieceCounts, lacking: int, now_ms: int) -> Sequence[int]:
         """Return the sets of pieces that may be requested from a source, best first."""
@@ -387,7 +398,7 @@ class Swarm:
         """Return the fastest source's time per piece."""
         return min((s.piece_ms for s in self.sources.values() if s.piece_ms), default=0)
 
-    def _once_more(self, source: Source, now_ms: int) -> int | None:
+    def _once_more(self, source: Source, now_ms: int) -> int:
         """Near the end of a download, choose a slow piece to request from a second source. The first response wins."""
         usual_ms, once, several = self._usual_ms(), 0, 0
         for ask in self.asks.values():
@@ -395,8 +406,8 @@ class Swarm:
         for ask in self.asks.values():
             pieces = ask.pieces & source.have & ~self.have & ~several
             if pieces and ask.source != source.node and ask.is_slow(now_ms, usual_ms):
-                return _lowest(pieces)
-        return None
+                return pieces & -pieces
+        return 0
 
     def _pick(self, pieces: int) -> int:
         """Choose the first of these pieces at or after a random offset.
@@ -405,6 +416,7 @@ class Swarm:
         """
         if self.fetchers or not self._start:
             self._start = self.random.randrange(self.layout.pieces)
+            self._start -= self._start % self._stripe() if self.fetchers else 0
         return _lowest(pieces >> self._start << self._start or pieces)
 
     def _share(self) -> PieceOwners:

@@ -130,6 +130,8 @@ class Swarms:
             self._end(under_way, "")
         else:
             self._pump(under_way)
+            if swarm.has_news(under_way.announced):
+                self._announce(under_way)
 
     def _pump(self, under_way: UnderWay) -> None:
         swarm = under_way.swarm
@@ -212,7 +214,9 @@ class Swarms:
         under_way = self.under_way.get(message.digest)
         if under_way is not None:
             self._add_fetcher(under_way, peer)
-            if under_way.swarm.on_pieces(peer, message.have, message.asked, self.ctx.now_ms):
+            swarm = under_way.swarm
+            fresh = swarm.on_pieces(peer, message.have, message.asked, self.ctx.now_ms)
+            if fresh or not swarm.asks:  # an idle download may be waiting for the peer to copy its pieces
                 self._pump(under_way)
         if under_way is not None or self.ctx.holds(message.digest):
             self._note(peer, message, introduce=under_way is None)

@@ -462,3 +462,10 @@ def test_neighbours_are_symmetric() -> None:
         near[name] = set(one.neighbours())
         assert 4 <= len(near[name]) <= NEIGHBOURS_MAX
     assert all(name in near[other] for name in names for other in near[name])
+
+
+@pytest.mark.parametrize("domains", [1, 2])
+def test_two_receivers_on_a_fast_link_request_whole_stripes(domains: int) -> None:
+    world = World(2, 1024 * MIB, domains, uplinks=dict.fromkeys([SOURCE, "n000", "n001"], 200 * MIB)).run()
+    assert world.sent[SOURCE] <= 1.1 * world.size
+    assert all(next(swarm._numbers) <= swarm.layout.pieces // 4 for swarm in world.swarms.values())

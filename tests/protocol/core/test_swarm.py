@@ -100,8 +100,9 @@ def test_fetchers_of_one_artifact_report_their_pieces_to_each_other() -> None:
     out = alpha.hears("beta", m.Fetchers(made.digest, ("gamma",)))
     asked = 1 << pull.run.first
     assert ("gamma", m.Pieces(made.digest, 0, asked)) in sent(out, m.Pieces)
-    alpha.handle(e.Pulled(pull.number))
-    alpha.now_ms += 1_000
+    early = dict(sent(alpha.handle(e.Pulled(pull.number)), m.Pieces))
+    assert (set(early), early["gamma"].have) == ({"gamma"}, asked)  # gamma need not wait for the timer
+    alpha.now_ms += 2_000
     told = dict(sent(alpha.handle(e.Timer("swarm")), m.Pieces))
     assert told["gamma"].have == asked
     assert set(told) == {"beta", "gamma"}  # the source gets reports too, so it keeps waiting
