@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+from collections import deque
+from collections.abc import AsyncIterator
 from contextlib import suppress
 
 from node.agent.agent import Agent
@@ -10,21 +12,65 @@ from node.api.verified_chunks import VerifiedChunks
 from node.bulk.range_reader import SourceFailedError
 from node.bulk.remote_ranges import RemoteReader
 from node.ipc.errors import ApiError
-from protocol.chunks import CHUNK_BYTES
+from protocol.chunks import CHUNK_BYTES, chunk_count
 from protocol.errors import Code, Reason, reason_of
 from protocol.names import called
 from protocol.values import Record
-from storage.blobstore.blobs import Blob, FileBlob
+from storage.blobstore.blobs import Blob, FileBlob, PartialBlob
 from storage.blobstore.folder_blob import FolderBlob
 from storage.errors import BlobChangedError, StoreError
 
 PUBLISH_POLLS, PUBLISH_POLL_SECONDS = 100, 0.1  # publishing a directory of many files takes seconds
 OTHER_COPIES_MAX = 4  # each copy may be evicted while it is read
+AHEAD_CHUNKS = 3  # one is sent while two threads read and verify the next ones
+EARLY_BYTES_MIN = 32 << 20  # a smaller download ends too soon to gain from being read while it runs
+ARRIVAL_POLL_SECONDS = (0.005, 0.1)  # the first and the longest pause while a reader waits for the download
 
 
-async def open_copy(agent: Agent, record: Record) -> Copy:
-    """Open an artifact for reading, fetching it if necessary. Raises ApiError."""
+async def open_copy(agent: Agent, record: Record, early: bool = False) -> Copy:
+    """Open an artifact for reading, fetching it if necessary. Raises ApiError.
+
+    With `early`, this returns as soon as the first chunk has arrived. A download that fails later then fails a read.
+    """
+    if early and record.size >= EARLY_BYTES_MIN and (copy := await _open_arriving(agent, record)):
+        return copy
     return Copy(agent, record, *await open_blob(agent, record))
+
+
+async def _open_arriving(agent: Agent, record: Record) -> Copy | None:
+    """Open a stored copy, or start a download and open its staging files. None if the download ended first."""
+    try:
+        if (stored := await asyncio.to_thread(agent.blobstore.open_blob, record.digest)) is not None:
+            return Copy(agent, record, stored, staged=False)
+    except StoreError as error:
+        raise ApiError(reason_of(error)) from error
+    download, pause, copy = asyncio.ensure_future(agent.want(record)), ARRIVAL_POLL_SECONDS[0], None
+    try:
+        while not download.done():
+            if blob := await asyncio.to_thread(_open_begun, agent, record):
+                copy = Copy(agent, record, blob, staged=True, download=download)
+                return copy
+            pause = await _pause(download, pause)
+    finally:
+        if copy is None:
+            download.cancel()
+    if why := download.result():
+        raise ApiError(why)
+    return None
+
+
+def _open_begun(agent: Agent, record: Record) -> PartialBlob | None:
+    blob = agent.blobstore.open_partial(record.digest)
+    if blob is None or blob.covers(0, CHUNK_BYTES):
+        return blob
+    blob.close()
+    return None
+
+
+async def _pause(download: asyncio.Future[Reason], seconds: float) -> float:
+    """Wait this long or until the download ends, and return the length of the next pause."""
+    await asyncio.wait([download], timeout=seconds)
+    return min(2 * seconds, ARRIVAL_POLL_SECONDS[1])
 
 
 async def open_blob(agent: Agent, record: Record) -> tuple[Blob, bool]:
@@ -72,12 +118,16 @@ class Copy:
     from other holders, and the agent then verifies the copy, which retracts it and starts a repair.
     """
 
-    def __init__(self, agent: Agent, record: Record, blob: Blob, staged: bool) -> None:
-        self._agent, self._record = agent, record
+    def __init__(
+        self, agent: Agent, record: Record, blob: Blob, staged: bool, download: asyncio.Future[Reason] | None = None
+    ) -> None:
+        """`download` is the running fetch that fills `blob`. Closing the copy cancels it."""
+        self._agent, self._record, self._download = agent, record, download
+        self._ahead: deque[asyncio.Future[memoryview | None]] = deque()
         self._use(blob, staged)
         self._others = OTHER_COPIES_MAX
         self._elsewhere: RemoteReader | None = None
-        self._last: tuple[int, bytes | bytearray] = (-1, b"")  # files in a directory do not start at chunk borders
+        self._last: tuple[int, bytes | memoryview] = (-1, b"")  # files in a directory do not start at chunk borders
 
     def _use(self, blob: Blob, staged: bool) -> None:
         self.blob, self._staged, self._is_suspect = blob, staged, False
@@ -95,7 +145,55 @@ class Copy:
             done += len(piece)
         return done
 
-    async def _chunk(self, index: int) -> bytes | bytearray:
+    async def chunks(self) -> AsyncIterator[bytes | memoryview]:
+        """Yield the whole artifact, then close the copy. A chunk is valid only until the next one is requested."""
+        total, loop = chunk_count(self._record.size), asyncio.get_running_loop()
+        try:
+            buffers = [memoryview(bytearray(CHUNK_BYTES)) for _ in range(AHEAD_CHUNKS if total > 1 else 0)]
+            for index in range(total):
+                if index:  # the first chunk loads the chunk list, which one thread should do alone
+                    for at in range(index + len(self._ahead), min(total, index + AHEAD_CHUNKS)):
+                        self._ahead.append(loop.run_in_executor(None, self._try, at, buffers[at % AHEAD_CHUNKS]))
+                    chunk = await asyncio.shield(self._ahead[0])
+                    self._ahead.popleft()
+                    if chunk is not None:
+                        yield chunk
+                        continue
+                    await self._settle()
+                yield await self._chunk(index)
+        finally:
+            self.close()
+
+    def _try(self, index: int, buffer: memoryview) -> memoryview | None:
+        """Read a chunk ahead, in a thread. On None, the caller uses `_chunk`, which waits and handles errors."""
+        with suppress(StoreError):
+            return self._chunks.read(index, buffer) if self._has(index, index) else None
+        return None
+
+    def _has(self, first: int, last: int) -> bool:
+        return not isinstance(self.blob, PartialBlob) or self.blob.covers(first * CHUNK_BYTES, last * CHUNK_BYTES + 1)
+
+    async def _settle(self) -> None:
+        """Wait until no thread reads ahead, so that the blob may be closed."""
+        if self._ahead:
+            await asyncio.wait(self._ahead)
+        self._ahead.clear()
+
+    async def _await_chunk(self, index: int) -> None:
+        """Wait until the download has stored a chunk, and a few more so that the next reads do not wait again."""
+        pause, later = ARRIVAL_POLL_SECONDS[0], min(index + 4 * AHEAD_CHUNKS, chunk_count(self._record.size) - 1)
+        while self._download is not None and not self._download.done():
+            if await asyncio.to_thread(self._has, index, later):
+                return
+            pause, later = await _pause(self._download, pause), later if pause < ARRIVAL_POLL_SECONDS[1] else index
+        if self._download is not None and not await asyncio.to_thread(self._has, index, index):
+            if why := self._download.result():
+                raise ApiError(why)
+            self._download = None
+            await self._replace(Reason(Code.UNAVAILABLE, "the download was removed before it was read; try again"))
+
+    async def _chunk(self, index: int) -> bytes | memoryview:
+        await self._await_chunk(index)
         while True:
             try:
                 return await asyncio.to_thread(self._chunks.read, index)
@@ -129,7 +227,16 @@ class Copy:
         if isinstance(blob, FileBlob | FolderBlob) and not self._staged:
             await asyncio.to_thread(self._agent.blobstore.verify, blob.place)
 
+    async def _close_settled(self) -> None:
+        await self._settle()
+        self.close()
+
     def close(self) -> None:
+        if self._download is not None:
+            self._download.cancel()
+        if self._ahead:
+            self._agent.spawn(self._close_settled())
+            return
         if self._is_suspect:
             self._agent.spawn(self._verify(self.blob))
         release_blob(self._agent, self._record, self.blob, self._staged)

@@ -18,10 +18,11 @@ class VerifiedChunks:
         self._blobstore, self._record, self._blob, self._staged = blobstore, record, blob, staged
         self._leaves: Sequence[Digest] | None = None
 
-    def read(self, index: int) -> bytearray:
+    def read(self, index: int, buffer: memoryview | None = None) -> memoryview:
         """Read and verify a chunk. Blocks. Raises BlobChangedError, StorageFailedError or WrongBytesError."""
-        chunk = bytearray(chunk_length(self._record.size, index))
-        count = self._blob.read_into(memoryview(chunk), index * CHUNK_BYTES)
+        length = chunk_length(self._record.size, index)
+        chunk = memoryview(bytearray(length)) if buffer is None else buffer[:length]
+        count = self._blob.read_into(chunk, index * CHUNK_BYTES)
         self._blob.check()
         if count < len(chunk):
             raise BlobChangedError("the local copy is shorter than recorded and is being rechecked; try again")

@@ -26,6 +26,7 @@ from node.transports.selection import ARIA2, P2P_HTTP, RELAY, RSYNC, Route, Situ
 from protocol.chunks import chunk_count
 from protocol.effects import Fetch, Report
 from protocol.errors import Code, Reason
+from protocol.names import is_folder
 from protocol.values import Digest, NodeId, Record
 from storage.errors import StoreError
 
@@ -136,7 +137,7 @@ class Failover:
             for node in effect.sources
         )
         relays = () if effect.direct else self._relays()
-        return Situation(self._wanted_bytes(effect), sources, relays, self.missing())
+        return Situation(self._wanted_bytes(effect), sources, relays, self.missing(), is_folder(effect.record.name))
 
     def _port(self, node: NodeId) -> str:
         if not self._context.address_of(node):

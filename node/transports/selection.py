@@ -35,6 +35,7 @@ class Situation:
     sources: tuple[Source, ...]
     relays: tuple[NodeId, ...] = ()
     missing: Mapping[str, str] | None = None
+    is_folder: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,6 +57,8 @@ def routes(situation: Situation) -> tuple[Route, ...]:
         found.append(_selected(ARIA2, reached, f"{situation.wanted_bytes} bytes are on {len(reached)} reachable nodes"))
     if reached:
         found.append(_selected(P2P_HTTP, reached, f"the port of {', '.join(reached)} is reachable"))
+    if situation.is_folder:  # the bulk protocol stores its files in place, and `get` unpacks them meanwhile
+        found.reverse()
     if RSYNC not in missing:
         found += [_selected(RSYNC, (s.node,), _by_ssh(s)) for s in sources if not s.ssh]
     if situation.relays and RELAY not in missing:

@@ -17,6 +17,7 @@ from .sqlite_files import SIDECARS, SQLITE_MAGIC
 
 Block = Union[bytes, bytearray, memoryview]
 HOLE_BYTES_MIN = 4096  # a shorter run of zeros saves no disk block
+WRITE_BACK_BYTES = 16 << 20
 
 
 def verified(blocks: Iterable[Block], header: dict[str, Any], hasher: Any) -> Iterator[Block]:
@@ -41,14 +42,30 @@ def verified(blocks: Iterable[Block], header: dict[str, Any], hasher: Any) -> It
 def write_file(path: Path, blocks: Iterable[Block], mode: int, *, sync: bool = False) -> None:
     """Create a file, with holes for blocks of zeros. The mode loses special bits, and the owner can always read."""
     with open(path, "xb", opener=lambda name, flags: os.open(name, flags, mode & 0o777 | 0o400)) as file:
+        written = started = 0
         for block in blocks:
+            written += len(block)
             if len(block) >= HOLE_BYTES_MIN and bytes(len(block)).startswith(block):
                 file.truncate(file.seek(len(block), os.SEEK_CUR))
             else:
                 file.write(block)
+            if written - started >= WRITE_BACK_BYTES:
+                _start_write_back(file.fileno(), started, written - started)
+                started = written
         if sync:
             file.flush()
             os.fsync(file.fileno())
+
+
+def _start_write_back(descriptor: int, offset: int, size: int) -> None:
+    """Let the disk work during the download, so that the final sync is short.
+
+    The standard library lacks sync_file_range. On Linux this advice starts the write-back of dirty pages, and drops
+    only those that are clean already (posix_fadvise(2)), so the file stays cached for its reader.
+    """
+    if hasattr(os, "posix_fadvise"):
+        with suppress(OSError):
+            os.posix_fadvise(descriptor, offset, size, os.POSIX_FADV_DONTNEED)
 
 
 def save_file(target: Path, blocks: Iterator[Block], mode: int, *, any_sidecar: bool = False) -> None:

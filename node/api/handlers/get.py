@@ -32,6 +32,8 @@ from storage.blobstore.blobs import Blob
 from storage.errors import StoreError
 from storage.portable.headers import Entry
 
+Blocks = AsyncIterator[bytes | memoryview]  # a block is valid only until the next one is requested
+
 
 @dataclass(frozen=True)
 class GetHandler:
@@ -39,10 +41,9 @@ class GetHandler:
 
     agent: Agent
 
-    async def get(
-        self, name: str, version: str, newest: bool, user: int, at: float = 0.0
-    ) -> tuple[r.Get, AsyncIterator[bytes]]:
-        if newest or (name.endswith("/latest") and not self.agent.manifest.versions(name)):
+    async def get(self, name: str, version: str, newest: bool, user: int, at: float = 0.0) -> tuple[r.Get, Blocks]:
+        is_chosen = newest or (name.endswith("/latest") and not self.agent.manifest.versions(name))
+        if is_chosen:
             name = await newest_matching(self.agent, name if newest else f"{escape(name.rpartition('/')[0])}/*")
         if version:
             return await self._read(await version_by_digest(self.agent, name, version), user)
@@ -57,11 +58,11 @@ class GetHandler:
                 await require_readable(self.agent, around[0], user, around[1])
             return await self._get_from_folder(*around)
         if not self.agent.ingestor.live.newest(called(record.name)):
-            return await self._read(record, user)
+            return await self._read(record, user, early=not is_chosen)  # a failed choice is retried before any byte
         kept = await versions_until(self.agent, name, math.inf)
         return await self._read_first([each for each in kept if not each.conflict_of] or [record], user)
 
-    async def _read_first(self, records: list[Record], user: int) -> tuple[r.Get, AsyncIterator[bytes]]:
+    async def _read_first(self, records: list[Record], user: int) -> tuple[r.Get, Blocks]:
         """Read the first version that can be fetched whole. A writer that is lost leaves its last ones unfinished."""
         failure = None
         for record in versions_to_try(self.agent, records):
@@ -78,13 +79,13 @@ class GetHandler:
         assert failure is not None, "there is at least one version"
         raise failure
 
-    async def _read(self, record: Record, user: int) -> tuple[r.Get, AsyncIterator[bytes]]:
+    async def _read(self, record: Record, user: int, early: bool = False) -> tuple[r.Get, Blocks]:
         if marks.is_paged(record):
             return await read_snapshot(self.agent, record)
         require_plain(record)
         if user:
             await require_readable(self.agent, record, user)
-        copy = await open_copy(self.agent, record)
+        copy = await open_copy(self.agent, record, early)
         facts: r.Get = {
             "name": record.name,
             "digest": record.digest.hex(),
@@ -93,7 +94,7 @@ class GetHandler:
             "mode": record.mode,
             "folder": is_folder(record.name),
         }
-        return facts, _pieces(copy, record.size, 0)
+        return facts, copy.chunks()
 
     async def contents(self, name: str) -> AsyncIterator[JsonObject]:
         """List the entries of a directory artifact, sorted by path."""
@@ -121,7 +122,7 @@ class GetHandler:
                 return known[0], "/".join(parts[count:])
         return None
 
-    async def _get_from_folder(self, record: Record, path: str) -> tuple[r.Get, AsyncIterator[bytes]]:
+    async def _get_from_folder(self, record: Record, path: str) -> tuple[r.Get, Blocks]:
         """Return the metadata and the content of one file in a directory artifact."""
         if (away := await self._remote_listing(record)) is not None:
             entry, offset = _file_in(away[0], record, path)
@@ -167,7 +168,7 @@ class GetHandler:
 
     async def _file_facts(
         self, record: Record, entry: Entry, source: Copy | Downloaded, offset: int
-    ) -> tuple[r.Get, AsyncIterator[bytes]]:
+    ) -> tuple[r.Get, Blocks]:
         hasher = blake3()
         try:
             async for piece in _blocks(source, entry.size, offset):
