@@ -17,7 +17,7 @@ from pathlib import Path
 from spore import databases
 from spore.connection import Connection, Deadline, Location, call
 from spore.errors import OldAgent, Refused
-from spore.local_socket import BLOCK_BYTES
+from spore.local_socket import BLOCK_BYTES, widen
 from spore.portable.sources import SOURCE_PATH_MAX, Archive, encode_source_path, file_blocks, signature
 from spore.safety import reporting, wait_for_copies
 from spore.values import JsonObject, OnProgress, Progress, Saved, parse
@@ -168,6 +168,7 @@ def _stream(agent: Connection, request: JsonObject, content: Content, progress: 
     name, done = f"{request['kind']}/{request['name']}", 0
     answers = select.poll()
     answers.register(agent.sock, select.POLLIN)
+    widen(agent.sock)
     agent.request("put", request)
     for block in content.blocks():
         if done and not content.snapshot and answers.poll(0):

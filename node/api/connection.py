@@ -12,12 +12,13 @@ import logging
 import select
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Any, cast
 
 from blake3 import blake3
 
 from node.api.content import Content
-from node.ipc.address import BLOCK_BYTES, INLINE_BYTES_MAX, LINE_BYTES_MAX
+from node.ipc.address import BLOCK_BYTES, INLINE_BYTES_MAX, LINE_BYTES_MAX, widen
 from node.ipc.errors import EXIT_USAGE, ApiError, CommandError
 from node.ipc.folder_names import names_folder, shown
 from node.ipc.interface import AgentApi, JsonObject, PutRequest
@@ -27,7 +28,7 @@ from protocol.names import InvalidNameError
 from storage.manifest.queries import InvalidQueryError
 
 REQUESTS_MAX = 1024  # in flight; allows 3,000 puts per second if receipts take 0.3 s
-CONTENT_BYTES_MAX = 16 << 20  # for small puts in flight, 1,024 of 16 KiB; a large put buffers four blocks
+CONTENT_BYTES_MAX = 16 << 20  # for small puts in flight, 1,024 of 16 KiB; a large put stays in the socket
 READ_BUFFER_BYTES = 256 << 10  # asyncio receives at most this much at once, and buffers twice as much
 UNREAD_BYTES_MAX = 1 << 20  # with more unread response bytes, no further request is read
 ROWS_BETWEEN_TURNS = 200  # rows sent before yielding to the event loop
@@ -53,7 +54,6 @@ class Connection:
         self._halted = halted
         self._reader, self._writer, self._api, self._user = reader, writer, api, user
         self._tasks: set[asyncio.Task[None]] = set()
-        self._contents: set[Content] = set()
         self._content_bytes = 0
         self._ended = asyncio.Event()  # set whenever a request finishes
         self._outgoing: list[bytes] = []
@@ -74,8 +74,6 @@ class Connection:
             await self._close()
 
     async def _close(self) -> None:
-        for content in self._contents:
-            content.cut("the client left before it had sent all bytes")
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
@@ -164,24 +162,27 @@ class Connection:
             await self._stream_in(request.id, put)
 
     async def _stream_in(self, request_id: Id, put: PutRequest) -> None:
-        content = Content()
-        self._contents.add(content)
+        """Start a large put, and leave the socket to its thread until the content has arrived or the put has failed."""
+        transport, loop = cast(asyncio.Transport, self._writer.transport), asyncio.get_running_loop()
+        head = await self._reader.read(put.size)  # takes all that is buffered, unless it includes the next request
+        if not head:
+            raise ConnectionResetError
+        sock, wake = self._writer.get_extra_info("socket"), partial(loop.call_soon_threadsafe, self._ended.set)
+        content = Content(head, put.size - len(head), sock, wake)
         task = self._begin(self._put(request_id, put, content), 0)
-        task.add_done_callback(lambda _: content.abandon())
+        if not content.left:
+            return
+        transport.pause_reading()
         try:
-            left = put.size
-            while left:
-                block = await self._reader.read(min(BLOCK_BYTES, left))
-                if not block:
-                    raise ConnectionResetError
-                left -= len(block)
-                await content.feed(block)
-            content.end()
+            await self._until(lambda: not content.left or content.is_cut or task.done())
         except BaseException:
-            content.cut("the client left before it had sent all bytes")
+            task.cancel()
             raise
         finally:
-            self._contents.discard(content)
+            if content.left:
+                await content.cut()
+        transport.resume_reading()
+        await self._skip(content.left)
 
     async def _skip(self, size: int) -> None:
         while size:
@@ -251,9 +252,14 @@ class Connection:
     async def _stream_out(self, request_id: Id, facts: JsonObject, blocks: AsyncIterator[bytes]) -> None:
         """Send the metadata line, then each block preceded by a line with its size, then a final line."""
         try:
+            widen(self._writer.get_extra_info("socket"))
+            self._writer.transport.set_write_buffer_limits(0)  # a drain then sends all, so a block may be reused
             self._send({"id": request_id, "more": True, "answer": facts})
             async for block in blocks:
-                self._send({"id": request_id, "more": True, "bytes": len(block)}, block)
+                self._send({"id": request_id, "more": True, "bytes": len(block)})
+                self._flush()
+                if not self._writer.is_closing():
+                    self._writer.write(memoryview(block))  # a view, so that only what does not fit is copied
                 await self._drain()
             self._send({"id": request_id})
         finally:
@@ -289,15 +295,13 @@ class Connection:
             message = f"the agent failed to handle this request ({type(error).__name__}: {error}); see the agent's log"
             self._refuse(request_id, ApiError(message, code=code_of(error)))
 
-    def _send(self, line: JsonObject, block: bytes = b"") -> None:
+    def _send(self, line: JsonObject) -> None:
         """Queue a line. The lines of one loop iteration are written together, with one system call."""
         encoded = _ENCODE(line)
         if '"why":' in encoded or names_folder(encoded):  # most lines need neither change, and are not copied
             line = with_codes(line)
             encoded = _ENCODE(shown(line) if names_folder(encoded) else line)
         self._outgoing.append(encoded.encode() + b"\n")
-        if block:
-            self._outgoing.append(block)
         if not self._flushing:
             self._flushing = True
             asyncio.get_running_loop().call_soon(self._flush)

@@ -1,65 +1,83 @@
-"""Buffers a few blocks of a large put between the socket and its handler."""
+"""Lets a thread read the content of a large put straight from the client's socket, bypassing the event loop."""
 
 from __future__ import annotations
 
 import asyncio
-from collections import deque
+import select
+import socket
+import threading
+from collections.abc import Callable
+from contextlib import suppress
 
+from node.ipc.address import BLOCK_BYTES
 from node.ipc.errors import ApiError
 from protocol.errors import Code
 
-BLOCKS_MAX = 4  # one being written, one being hashed, and two to hide wake-up latency
+POLL_MS = 100  # between checks whether the put was cancelled while its client sends nothing
+CLIENT_LEFT = "the client left before it had sent all bytes"
 
 
 class Content:
-    """An asynchronous iterator that the connection feeds. A slow reader applies back-pressure to the client."""
+    """The bytes of one put: `head`, which the connection has already read, then `left` more from the socket.
 
-    def __init__(self) -> None:
-        self._blocks: deque[bytes] = deque()
-        self._changed = asyncio.Event()
-        self._ended = False
-        self._cut = ""
-        self._abandoned = False
+    The connection must not read the socket until `left` is 0 or `cut` has returned. `on_end` runs in the reading thread
+    when the last byte has arrived or the client has left.
+    """
 
-    async def feed(self, block: bytes) -> None:
-        """Queue a block, then wait until the queue has space or the reader has stopped."""
-        if self._abandoned:
-            return
-        self._blocks.append(block)
-        self._changed.set()
-        while len(self._blocks) >= BLOCKS_MAX and not self._abandoned:
-            await self._wait()
+    def __init__(self, head: bytes, left: int, sock: socket.socket, on_end: Callable[[], object]) -> None:
+        self._head, self._on_end = memoryview(head), on_end
+        self.left = left
+        self._sock = sock.dup() if left else None  # non-blocking, and valid even after the connection has closed
+        self._reading = threading.Lock()
+        self.is_cut = False
 
-    def end(self) -> None:
-        self._ended = True
-        self._changed.set()
+    def read_into(self, view: memoryview) -> int:
+        """Fill the view and return the byte count, which is short only at the end. Blocks. Raises ApiError."""
+        with self._reading:
+            done = min(len(view), len(self._head))
+            view[:done], self._head = self._head[:done], self._head[done:]
+            while self._sock is not None and done < len(view) and not self.is_cut:
+                done += self._receive(self._sock, view[done : done + self.left])
+            if self.is_cut:
+                raise ApiError(CLIENT_LEFT, code=Code.CANCELLED)
+            return done
 
-    def cut(self, why: str) -> None:
-        """Abort the stream. The reader gets an error, even if it is blocked in another thread."""
-        self._cut = why
-        self._blocks.clear()
-        self._changed.set()
+    def _receive(self, sock: socket.socket, view: memoryview) -> int:
+        try:
+            count = sock.recv_into(view)
+        except BlockingIOError:
+            waiting = select.poll()
+            waiting.register(sock, select.POLLIN)
+            waiting.poll(POLL_MS)
+            return 0
+        except OSError:
+            count = 0
+        self.left -= count
+        self.is_cut |= not count
+        if not count or not self.left:
+            self._close()
+            with suppress(RuntimeError):  # the event loop has closed
+                self._on_end()
+        return count
 
-    def abandon(self) -> None:
-        """Discard the queued blocks and all later ones, because the reader has stopped."""
-        self._abandoned = True
-        self._blocks.clear()
-        self._changed.set()
+    async def cut(self) -> None:
+        """Make reads fail, and wait until no thread uses the socket. `left` is then final."""
+        self.is_cut = True
+        while not self._reading.acquire(blocking=False):  # noqa: ASYNC110 - the reader leaves within POLL_MS
+            await asyncio.sleep(0.005)
+        self._close()
+        self._reading.release()
 
-    async def _wait(self) -> None:
-        self._changed.clear()
-        await self._changed.wait()
+    def _close(self) -> None:
+        if self._sock is not None:
+            self._sock.close()
+            self._sock = None
 
     def __aiter__(self) -> Content:
         return self
 
     async def __anext__(self) -> bytes:
-        while not (self._blocks or self._ended or self._cut):
-            await self._wait()
-        if self._cut:
-            raise ApiError(self._cut, code=Code.CANCELLED)
-        if not self._blocks:
+        block = memoryview(bytearray(BLOCK_BYTES))
+        if not (count := await asyncio.to_thread(self.read_into, block)):
             raise StopAsyncIteration
-        block = self._blocks.popleft()
-        self._changed.set()
-        return block
+        return bytes(block[:count])

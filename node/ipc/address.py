@@ -10,7 +10,7 @@ import pwd
 import socket
 import struct
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 FOLDER_VARIABLE = "SPORE_DIR"
@@ -41,6 +41,12 @@ def peer_user(sock: socket.socket) -> int:
     """Return the user id of the socket's peer, from the kernel (SO_PEERCRED)."""
     credentials = sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("3i"))
     return int(struct.unpack("3i", credentials)[1])
+
+
+def widen(sock: socket.socket) -> None:
+    """Let whole blocks fit into the send buffer, so that both sides wake less often. net.core.wmem_max caps it."""
+    with suppress(OSError):
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, BLOCK_BYTES)  # the kernel doubles it (socket(7))
 
 
 def user_name(user: int) -> str:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import closing, suppress
 from pathlib import Path
 
@@ -40,6 +40,7 @@ from storage.blobstore.revalidation import Confidence, Revalidator
 from storage.blobstore.safe_paths import StatSignature, entry_status, place_of, remove_if_there, same_file, signature_of
 from storage.blobstore.shared_root import SharedRoot
 from storage.blobstore.speculative import SpeculativeStaging
+from storage.blobstore.spooling import Stream
 from storage.blobstore.staged_bytes import parts_of
 from storage.blobstore.staging import NOTHING_MISSING, Reservation, Staging
 from storage.blobstore.store import Store
@@ -406,7 +407,7 @@ class BlobStore:
         """Ingest a directory below the root as one artifact. `found` is the scanner's listing of it, if any."""
         return self._remember_leaves(self._folder_spool.accept(relpath, found, take_over))
 
-    def accept_archive(self, blocks: Iterable[bytes]) -> Accepted:
+    def accept_archive(self, blocks: Stream) -> Accepted:
         """Ingest a directory that the CLI sends in the format of `storage.archive`."""
         return self._remember_leaves(self._folder_spool.accept_archive(blocks))
 
@@ -414,8 +415,8 @@ class BlobStore:
         """Ingest bytes from the CLI: inline up to 64 KiB, else as a private copy."""
         return self._remember_leaves(self._spool.accept_bytes(content, mode))
 
-    def accept_stream(self, blocks: Iterable[bytes], mode: int = 0o644) -> Accepted:
-        """Ingest a stream: into the WAL up to 64 KiB, else into a file. Only one block is in memory at a time."""
+    def accept_stream(self, blocks: Stream, mode: int = 0o644) -> Accepted:
+        """Ingest a stream: into the WAL up to 64 KiB, else into a file. At most three chunks are in memory."""
         return self._remember_leaves(self._spool.accept_stream(blocks, mode))
 
     def temp_file(self, size_bytes: int = 0) -> Path:

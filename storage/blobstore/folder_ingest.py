@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -17,14 +17,16 @@ from pathlib import Path
 from protocol.effects import PrivateCopy, Referenced, Source
 from protocol.names import held_path
 from storage.archive.layout import Layout, read_listing
-from storage.archive.tree import ArchiveFile, Tree, make_parents, make_tree, read_tree, sync_tree
+from storage.archive.tree import Tree, make_parents, make_tree, read_tree, sync_tree
 from storage.blobstore.access import umask_meta
 from storage.blobstore.claims import Claims
 from storage.blobstore.disk_space import DiskSpace
-from storage.blobstore.file_io import TEMP_FILE_FLAGS, Hashed, copy_hashed, finish, try_reflink
-from storage.blobstore.ingest import Accepted, TempFileWriter
+from storage.blobstore.file_io import TEMP_FILE_FLAGS, Hashed, copy_hashed, try_reflink
+from storage.blobstore.folder_publication import StagedSource
+from storage.blobstore.ingest import Accepted
 from storage.blobstore.private import NO_LINK, PrivateFiles
 from storage.blobstore.safe_paths import FILE_FLAGS, refuse_own
+from storage.blobstore.spooling import SpooledStream, Stream
 from storage.blobstore.staged_bytes import parts_meta
 from storage.blobstore.staging import Staging
 from storage.blobstore.trees import Trees, without_modes
@@ -175,15 +177,15 @@ class FolderSpool:
             hashed.digest, hashed.blake3, hashed.size, tree.listing.mode, source, place, hashed.leaves, meta
         )
 
-    def accept_archive(self, blocks: Iterable[bytes]) -> Accepted:
+    def accept_archive(self, stream: Stream) -> Accepted:
         """Ingest a directory that arrives as an archive. Raises StoreError, and then leaves nothing behind."""
-        writer = TempFileWriter(self.trees.files, self.staging, self.space, in_memory_max=0)
+        spooled = SpooledStream(self.trees.files, self.staging, self.space, is_archive=True)
         temp_file = self.trees.temp_file()
         try:
-            for block in blocks:
-                writer.write(block)
-            hashed = finish(writer.hasher)
-            source = ArchiveFile(self.trees.files, writer.fd)
+            hashed = spooled.fill(stream)
+            assert spooled.temp_file is not None, "an archive is never kept in memory"
+            assert spooled.staged is not None
+            source = StagedSource(self.trees.files, spooled.temp_file, spooled.staged)
             with storage_errors("store the directory of a put"):
                 layout = Layout(read_listing(hashed.size, source.read))
                 make_tree(self.trees.files, source, layout, temp_file, time.time_ns())
@@ -194,7 +196,7 @@ class FolderSpool:
             mode, meta = layout.listing.mode, parts_meta(layout.large_files())
             return Accepted(hashed.digest, hashed.blake3, hashed.size, mode, kept, None, hashed.leaves, meta)
         finally:
-            writer.discard()
+            spooled.discard()
             self.trees.discard(temp_file)
 
     def _keep(self, temp_file: Path, hashed: Hashed, tree: Tree) -> PrivateCopy:

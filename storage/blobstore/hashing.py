@@ -1,11 +1,12 @@
 """Hashes large files on several cores, which shortens the delay between closing a file and ingesting it.
 
-Threads take chunks round-robin. Each thread reads its chunk once, computes the chunk digest, and adds the chunk to the
-whole-file hash in order. Both hashes thus see the same bytes while these are still in the core's cache.
+Each thread takes the next chunk, reads it once, computes the chunk digest, and adds the chunk to the whole-file hash in
+order. Both hashes, and a copy if one is made, thus see the same bytes while these are still in the core's cache.
 """
 
 from __future__ import annotations
 
+import mmap
 import os
 import threading
 from collections.abc import Callable
@@ -16,20 +17,27 @@ THREADS_MAX = 3  # the whole-file hash is sequential and is over a third of the 
 ALONE_CHUNKS = 8  # hashed before any thread starts; most files are smaller
 
 Read = Callable[[int], bytes | bytearray | memoryview]  # reads the chunk at an offset; short or empty at EOF
+Write = Callable[[bytes | bytearray | memoryview, int], None]  # stores the chunk at an offset
 
 
-def hashed_in_turns(read: Read) -> Hasher:
-    """Hash a file in several threads. `read(offset)` must be thread-safe and may be called past EOF; it may raise."""
-    turns = _Turns(read)
-    turns.take(0, 1, ALONE_CHUNKS)
+def hashed_in_turns(read: Read, write: Write | None = None) -> Hasher:
+    """Hash a file in several threads. `read(offset)` must be thread-safe and may be called past EOF; it may raise.
+
+    With `write`, each chunk is also copied, in any order. `read` may then be a stream: it is called in order, by one
+    thread at a time, and never after a short chunk or an error.
+    """
+    turns = _Turns(read, write)
+    turns.take(ALONE_CHUNKS)
     count = 1 if turns.ended else min(THREADS_MAX, _cores())
     others: list[threading.Thread] = []
     try:
-        for number in range(1, count):
-            thread = threading.Thread(target=turns.take, args=(ALONE_CHUNKS + number, count), name="hash", daemon=True)
+        for _ in range(1, count):
+            thread = threading.Thread(target=turns.take, name="hash", daemon=True)
             thread.start()
             others.append(thread)
-        turns.take(ALONE_CHUNKS, count)
+        turns.take()
+        for thread in others:
+            thread.join()  # another thread may still have the last chunks
     finally:
         turns.end()
         for thread in others:
@@ -45,7 +53,7 @@ def read_by(read_into: Callable[[memoryview, int], int]) -> Read:
 
     def read(offset: int) -> memoryview:
         if not hasattr(own, "buffer"):
-            own.buffer = memoryview(bytearray(CHUNK_BYTES))
+            own.buffer = memoryview(mmap.mmap(-1, CHUNK_BYTES, mmap.MAP_PRIVATE))  # a small file touches few pages
         buffer: memoryview = own.buffer
         return buffer[: read_into(buffer, offset)]
 
@@ -53,23 +61,40 @@ def read_by(read_into: Callable[[memoryview, int], int]) -> Read:
 
 
 class _Turns:
-    def __init__(self, read: Read) -> None:
-        self._read = read
+    def __init__(self, read: Read, write: Write | None) -> None:
+        self._read, self._write = read, write
+        self._taking = threading.Lock()
+        self._taken = 0
+        self._drained = False  # the stream has ended or failed
         self._changed = threading.Condition()
         self._next = 0
         self.hasher = Hasher()
         self.ended = False
         self.problem: BaseException | None = None
 
-    def take(self, index: int, step: int, until: float = float("inf")) -> None:
-        """Hash every `step`-th chunk, starting at `index`."""
+    def take(self, until: float = float("inf")) -> None:
+        """Hash chunks until the file ends, or `until` chunks are taken."""
         try:
-            while index < until and not self.ended:
-                self._add(index, self._read(index * CHUNK_BYTES))
-                index += step
+            while self._taken < until and not self.ended and (taken := self._take_one()):
+                self._add(*taken)
         except BaseException as problem:  # re-raised in the caller's thread
             self.problem = self.problem or problem
             self.end()
+
+    def _take_one(self) -> tuple[int, bytes | bytearray | memoryview] | None:
+        with self._taking:
+            if self._drained:
+                return None
+            index, self._taken = self._taken, self._taken + 1
+            if self._write is not None:
+                self._drained = True  # stays set if the read fails
+                chunk = self._read(index * CHUNK_BYTES)
+                self._drained = len(chunk) < CHUNK_BYTES
+        if self._write is None:
+            return index, self._read(index * CHUNK_BYTES)
+        if len(chunk):
+            self._write(chunk, index * CHUNK_BYTES)
+        return index, chunk
 
     def _add(self, index: int, chunk: bytes | bytearray | memoryview) -> None:
         leaf = chunk_digest(chunk)

@@ -12,11 +12,10 @@ from __future__ import annotations
 
 import os
 import stat
-from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from protocol.chunks import CHUNK_BYTES, Hasher
+from protocol.chunks import Hasher
 from protocol.effects import Inline, PrivateCopy, Referenced, Source
 from protocol.names import is_held, is_rescued
 from protocol.values import Digest, Place
@@ -45,13 +44,13 @@ from storage.blobstore.safe_paths import (
     refuse_own,
     signature_of,
 )
+from storage.blobstore.spooling import SpooledStream, Stream
 from storage.blobstore.staging import Staging
 from storage.blobstore.store import Store
 from storage.errors import FileChangingError, NoSpaceError, storage_errors
 from storage.files import FileLayer, opened
 
 INLINE_BYTES_MAX = 64 << 10  # above this, a separate file is cheaper than copying the entry in WAL compaction
-SPACE_CHECK_BYTES = 64 << 20  # a stream of unknown length checks the free space this often
 
 
 @dataclass(frozen=True, slots=True)
@@ -141,15 +140,17 @@ class Spool:
     def accept_bytes(self, content: bytes, mode: int = 0o644) -> Accepted:
         return self.accept_stream([content], mode)
 
-    def accept_stream(self, blocks: Iterable[bytes], mode: int = 0o644) -> Accepted:
+    def accept_stream(self, stream: Stream, mode: int = 0o644) -> Accepted:
         """Ingest a stream. Raises NoSpaceError or StorageFailedError, and then leaves nothing behind."""
-        writer = TempFileWriter(self._files, self._staging, self._space)
+        spooled = SpooledStream(self._files, self._staging, self._space, INLINE_BYTES_MAX)
         try:
-            for block in blocks:
-                writer.write(block)
-            return self._finish_stream(writer, mode)
+            hashed = spooled.fill(stream)
+            if spooled.temp_file is None or spooled.staged is None:
+                return _accepted(hashed, mode, Inline(spooled.inline), None)
+            with storage_errors("store the content of a put"):
+                return _accepted(hashed, mode, self._keep(spooled.temp_file, spooled.staged.locate(0)[0], hashed), None)
         finally:
-            writer.discard()
+            spooled.discard()
 
     def accept_temp_file(self, temp_file: Path, mode: int = 0o644) -> Accepted:
         """Ingest a file, such as a snapshot, at a path from `Staging.temp_file`. The temp file is removed."""
@@ -162,13 +163,6 @@ class Spool:
                 return _accepted(hashed, mode, source, None)
         finally:
             discard_temp_file(self._files, temp_file)
-
-    def _finish_stream(self, writer: TempFileWriter, mode: int) -> Accepted:
-        with storage_errors("store the content of a put"):
-            hashed = finish(writer.hasher)
-            if writer.temp_file is None:
-                return _accepted(hashed, mode, Inline(bytes(writer.inline)), None)
-            return _accepted(hashed, mode, self._keep(writer.temp_file, writer.fd, hashed), None)
 
     def _secure(self, fd: int, relpath: str, stamp: StatSignature, copy_max_bytes: int) -> Accepted:
         if stamp.size <= INLINE_BYTES_MAX:
@@ -250,50 +244,6 @@ class Spool:
         same = not named or (entry is not None and stat.S_ISREG(entry.st_mode) and signature_of(entry) == stamp)
         if not same or signature_of(self._files.fstat(fd)) != stamp or hashed.size != stamp.size:
             raise FileChangingError(f"{relpath} changed while it was read; it is retried when it stops changing")
-
-
-class TempFileWriter:
-    """Buffers a stream of unknown length: in memory up to 64 KiB, then in a temp file."""
-
-    def __init__(
-        self, files: FileLayer, staging: Staging, space: DiskSpace, in_memory_max: int = INLINE_BYTES_MAX
-    ) -> None:
-        self._in_memory_max = in_memory_max
-        self._files = files
-        self._staging = staging
-        self._space = space
-        self._checked_bytes = 0
-        self.hasher = Hasher()
-        self.inline = bytearray()
-        self.temp_file: Path | None = None
-        self.fd = -1
-        space.require_local(0)
-
-    def write(self, block: bytes) -> None:
-        with storage_errors("store the content of a put"):
-            if self.temp_file is None and len(self.inline) + len(block) > self._in_memory_max:
-                self._begin_temp_file()
-            if self.temp_file is None:
-                self.inline += block
-            else:
-                self._files.pwrite(self.fd, block, self.hasher.size)
-        self.hasher.update(block)
-        if self.hasher.size - self._checked_bytes >= SPACE_CHECK_BYTES:
-            self._space.require_local(CHUNK_BYTES)
-            self._checked_bytes = self.hasher.size
-
-    def discard(self) -> None:
-        """Close and remove the temp file. Always call this."""
-        if self.temp_file is not None:
-            self._files.close(self.fd)
-            discard_temp_file(self._files, self.temp_file)
-            self.temp_file = None
-
-    def _begin_temp_file(self) -> None:
-        temp_file = self._staging.temp_file()
-        self.fd = self._files.open(temp_file, TEMP_FILE_FLAGS)
-        self.temp_file = temp_file
-        self._files.pwrite(self.fd, self.inline, 0)
 
 
 def _accepted(hashed: Hashed, mode: int, source: Source, place: Place | None) -> Accepted:

@@ -69,10 +69,13 @@ def parts_of(record: Record) -> tuple[Part, ...]:
 class StagedBytes:
     """Reads and writes the data files from any thread. Callers must not read a range that is being written."""
 
-    def __init__(self, files: FileLayer, path: Path, record: Record) -> None:
-        """Open the artifact's staging files. Raises OSError; FileNotFoundError if one is missing."""
+    def __init__(self, files: FileLayer, path: Path, record: Record | None) -> None:
+        """Open the artifact's staging files. Raises OSError; FileNotFoundError if one is missing.
+
+        A stream that is being ingested has no record yet, and gets its parts from `add_part`.
+        """
         self._files = files
-        self.parts = parts_of(record)
+        self.parts = parts_of(record) if record else ()
         self._begins = [part.begin for part in self.parts]
         self._fds: list[int] = []
         self._direct: dict[int, DirectWrites] = {}  # by descriptor
@@ -89,6 +92,16 @@ class StagedBytes:
             self._direct[fd].end()
             self._files.close(fd)
         self._fds = []
+
+    def add_part(self, path: Path, part: Part) -> None:
+        """Create an empty part that follows all others. Other threads may write earlier chunks meanwhile."""
+        each = _paths(path, (*self.parts, part))[-1]
+        remove_if_there(self._files, each)
+        fd = self._files.open(each, os.O_RDWR | os.O_CREAT | os.O_EXCL)
+        self._direct[fd] = DirectWrites(self._files)
+        self._fds.append(fd)
+        self.parts += (part,)
+        self._begins.append(part.begin)  # last, because `_locate` starts from it
 
     def write_directly(self, path: Path, size_bytes_min: int) -> None:
         """Use direct I/O for staging files of at least `size_bytes_min`, until they are first read."""

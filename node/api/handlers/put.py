@@ -16,6 +16,7 @@ from typing import Any
 
 from node.agent.agent import Agent
 from node.api import responses as r
+from node.api.content import Content
 from node.api.handlers.policy import PolicyHandler
 from node.api.lookup import ask_core, deadline_ms, trash_logged
 from node.api.put_source import (
@@ -41,10 +42,11 @@ from protocol.replication.exposure import is_too_much
 from protocol.values import COPIES_ASKED, NO_DIGEST, SNAPSHOT_MARK, Digest, Place, Record
 from protocol.wire.fields import WireError, as_int, as_meta, as_name, as_node
 from storage.blobstore.ingest import INLINE_BYTES_MAX, Accepted
+from storage.blobstore.spooling import Stream
 from storage.blobstore.trash import TrashReason
 from storage.errors import StoreError
 
-LARGE_PUTS = 4  # streams ingested concurrently; each uses a thread and a block
+LARGE_PUTS = 4  # streams ingested concurrently; each uses up to three threads with a chunk each
 WAL_WAIT_SECONDS = 0.05  # between checks for WAL space, which receipts free batch by batch
 PRESSURE_SECONDS_MAX = 60.0  # the longest that back-pressure delays a put that waits for copies
 PRESSURE_POLL_SECONDS = 0.05
@@ -170,7 +172,11 @@ class PutHandler:
     async def _ingest(self, request: PutRequest, content: bytes | AsyncIterator[bytes]) -> Accepted:
         """Write a directory, or a file above 64 KiB, to a private copy while hashing it in a thread."""
         loop = asyncio.get_running_loop()
-        blocks = iter([content]) if isinstance(content, bytes) else _blocks(content, loop)
+        blocks: Stream
+        if isinstance(content, Content):
+            blocks = content
+        else:
+            blocks = [content] if isinstance(content, bytes) else _blocks(content, loop)
         blobstore = self.agent.blobstore
         try:
             if request.folder:

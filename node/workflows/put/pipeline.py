@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from node.ipc.address import widen
 from node.ipc.client import Client, request_line, response_error
 from node.ipc.errors import CommandError
 from node.workflows.put.sources import Opened, Source, SourceError, opened
@@ -120,6 +121,7 @@ class _Run:
                 self._flush()
             return True
         self._flush()
+        widen(self._client.sock)
         try:
             for block in found.blocks():
                 self._client.sock.sendall(block)
