@@ -12,14 +12,12 @@ import os
 import sys
 from contextlib import redirect_stdout
 
-from tests.benchmarks import bench_agents, bench_million, bench_peers, bench_speculative, bench_swarm, bench_weights
+from tests.benchmarks import bench_agents, bench_million, bench_speculative, bench_swarm, bench_weights
 
 ROWS = {
     "closed": bench_speculative.safe_after_close,
-    "large": bench_peers.large_file,
     "weights": bench_weights.changed_weights,
     "join": bench_million.joining,
-    "loose": bench_peers.loose_files,
     "eight": bench_swarm.one_to_eight,
     "trickle": bench_agents.four_a_second,
     "latency": bench_agents.one_mebibyte,

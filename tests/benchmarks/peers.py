@@ -1,7 +1,7 @@
-"""Runs the tools that spore is compared with, on loopback or across a link between two network namespaces.
+"""Runs rsync over SSH, which spore is compared with, on loopback or across a link between two network namespaces.
 
-Each tool is started for one measurement and then stopped. As with spore, a measurement ends when fsync has returned on
-the receiver.
+Its server is started for one measurement and then stopped. As with spore, a measurement ends when fsync has returned
+on the receiver.
 """
 
 from __future__ import annotations
@@ -9,19 +9,17 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import re
 import shutil
 import subprocess
 import sys
 import time
-import urllib.request
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
 import psutil
 
-from node.demo.local_fleet import LocalFleet, Node, free_ports
+from node.demo.local_fleet import LocalFleet, Node
 from tests.support.paths import ROOT
 from tests.support.sshd import Sshd, sshd_in
 
@@ -29,10 +27,6 @@ PACKAGES = {
     "rsync": "rsync",
     "sshd": "openssh-server",
     "ssh": "openssh-client",
-    "nginx": "nginx-light",
-    "curl": "curl",
-    "aria2c": "aria2",
-    "syncthing": "syncthing",
     "ip": "iproute2",
     "openssl": "openssl",
 }
@@ -164,35 +158,7 @@ class LinkedFleet(LocalFleet):
             )
 
 
-# --- other tools ---
-
-
-@contextlib.contextmanager
-def nginx(folder: Path, root: Path) -> Iterator[tuple[str, int]]:
-    """Serve `root` over TLS with nginx. Yields the base URL and the master's pid."""
-    folder.mkdir(parents=True)
-    key, certificate = folder / "key.pem", folder / "cert.pem"
-    subject = ["-subj", "/CN=localhost", "-addext", "subjectAltName=IP:127.0.0.1"]
-    curve = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes", "-days", "2"]
-    run_checked(["openssl", "req", "-x509", *curve, "-keyout", str(key), "-out", str(certificate), *subject])
-    (port,) = free_ports(1)
-    (folder / "nginx.conf").write_text(
-        f"worker_processes 2; pid {folder}/pid; error_log {folder}/errors; daemon off; user root;\n"
-        "events { worker_connections 64; }\n"
-        "http { access_log off; sendfile on; ssl_protocols TLSv1.3; ssl_buffer_size 16k;\n"
-        f"  client_body_temp_path {folder}/t1; proxy_temp_path {folder}/t2; fastcgi_temp_path {folder}/t3;\n"
-        f"  uwsgi_temp_path {folder}/t4; scgi_temp_path {folder}/t5;\n"
-        f"  server {{ listen 127.0.0.1:{port} ssl; ssl_certificate {certificate}; ssl_certificate_key {key};\n"
-        f"    root {root}; }} }}\n"
-    )
-    program = shutil.which("nginx", path=PATH) or "nginx"
-    process = subprocess.Popen([program, "-c", str(folder / "nginx.conf")], stderr=subprocess.DEVNULL)
-    try:
-        wait_until((folder / "pid").exists, "nginx listens")
-        yield f"https://127.0.0.1:{port}", process.pid
-    finally:
-        process.terminate()
-        process.wait(30)
+# --- SSH ---
 
 
 def ssh_command(daemon: Sshd, cipher: str = "aes128-gcm@openssh.com") -> str:
@@ -208,96 +174,6 @@ def sshd(folder: Path, link: Link | None = None) -> Iterator[Sshd]:
     else:
         with sshd_in(folder, link.addresses[1], link.far, port=7947) as daemon:
             yield daemon
-
-
-@dataclass
-class Syncthing:
-    """Two instances that share one folder over TLS; the receiver is paused until `go`."""
-
-    folder: Path
-    roots: tuple[Path, Path]
-    processes: list[subprocess.Popen[bytes]] = field(default_factory=list)
-    ids: list[str] = field(default_factory=list)
-    keys: list[str] = field(default_factory=list)
-    ports: list[int] = field(default_factory=list)
-
-    def __enter__(self) -> Syncthing:
-        self.ports = free_ports(4)
-        env = {**os.environ, "HOME": str(self.folder), "STNODEFAULTFOLDER": "1", "STNOUPGRADE": "1"}
-        for index in range(2):
-            home = self.folder / f"home{index}"
-            run_checked(["syncthing", "generate", "--home", str(home)], env=env)
-            text = (home / "config.xml").read_text()
-            self.ids.append(re.findall(r'<device id="([A-Z0-9-]+)"', text)[0])
-            self.keys.append(re.findall(r"<apikey>(.*?)</apikey>", text)[0])
-        for index in range(2):
-            self.roots[index].mkdir(parents=True, exist_ok=True)
-            (self.roots[index] / ".stfolder").mkdir(exist_ok=True)
-            (self.folder / f"home{index}" / "config.xml").write_text(self._config(index))
-            command = [
-                "syncthing",
-                "serve",
-                "--home",
-                str(self.folder / f"home{index}"),
-                "--no-browser",
-                "--no-restart",
-            ]
-            with (self.folder / f"log{index}").open("wb") as log:
-                self.processes.append(subprocess.Popen(command, env=env, stdout=log, stderr=log))
-        wait_until(lambda: all(self._answers(index) for index in range(2)), "Syncthing answers")
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        for process in self.processes:
-            process.terminate()
-        for process in self.processes:
-            process.wait(60)
-
-    def _config(self, index: int) -> str:
-        listen, gui = self.ports[index], self.ports[2 + index]
-        devices = "".join(
-            f'<device id="{device}" name="n{n}" paused="{"true" if n != index and index == 1 else "false"}">'
-            f"<address>tcp://127.0.0.1:{self.ports[n]}</address></device>"
-            for n, device in enumerate(self.ids)
-        )
-        members = "".join(f'<device id="{device}"></device>' for device in self.ids)
-        return (
-            f'<configuration version="36"><folder id="bench" path="{self.roots[index]}" type="sendreceive" '
-            f'rescanIntervalS="0" fsWatcherEnabled="false">{members}<minDiskFree unit="%">0</minDiskFree></folder>'
-            f'{devices}<gui enabled="true" tls="false"><address>127.0.0.1:{gui}</address>'
-            f"<apikey>{self.keys[index]}</apikey></gui>"
-            f"<options><listenAddress>tcp://127.0.0.1:{listen}</listenAddress>"
-            "<globalAnnounceEnabled>false</globalAnnounceEnabled><localAnnounceEnabled>false</localAnnounceEnabled>"
-            "<relaysEnabled>false</relaysEnabled><natEnabled>false</natEnabled><crashReportingEnabled>false"
-            "</crashReportingEnabled><urAccepted>-1</urAccepted><reconnectionIntervalS>1</reconnectionIntervalS>"
-            '<minHomeDiskFree unit="%">0</minHomeDiskFree><startBrowser>false</startBrowser></options></configuration>'
-        )
-
-    def rest(self, index: int, path: str, post: bool = False) -> bytes:
-        request = urllib.request.Request(
-            f"http://127.0.0.1:{self.ports[2 + index]}/rest/{path}",
-            headers={"X-API-Key": self.keys[index]},
-            method="POST" if post else "GET",
-        )
-        with urllib.request.urlopen(request, timeout=TIMEOUT_SECONDS) as answer:
-            return bytes(answer.read())
-
-    def _answers(self, index: int) -> bool:
-        with contextlib.suppress(OSError):
-            return bool(self.rest(index, "system/ping"))
-        return False
-
-    def scan(self) -> None:
-        """Make the sender index its files before the receiver connects."""
-        self.rest(0, "db/scan?folder=bench", post=True)
-
-    def go(self) -> None:
-        self.rest(1, f"system/resume?device={self.ids[0]}", post=True)
-
-    def done(self) -> bool:
-        """Return whether the receiver has everything. Syncthing fsyncs files itself."""
-        status = json.loads(self.rest(1, "db/status?folder=bench"))
-        return status["globalBytes"] > 0 and status["needBytes"] == 0 and status["state"] == "idle"
 
 
 def wait_until(true: object, what: str, seconds: float = TIMEOUT_SECONDS, every: float = 0.02) -> None:
