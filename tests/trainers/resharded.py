@@ -11,6 +11,7 @@ import tempfile
 import zlib
 
 import torch
+import torch._dynamo  # DCP imports it at first use, which would cost every rank a second
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 from torch.distributed.checkpoint.api import CheckpointException
