@@ -16,6 +16,7 @@ from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from protocol.effects import PrivateCopy
 from protocol.names import OWN_FOLDER, held_path
 from protocol.values import Digest, Place
 from storage.blobstore.file_io import TEMP_FILE_FLAGS, clone_hashed, hash_file
@@ -67,6 +68,17 @@ class PrivateFiles:
                 self._pin(relpath)
             discard_temp_file(self._files, temp_file)
             return existing
+
+    def keep(self, temp_file: Path, fd: int, digest: Digest) -> PrivateCopy:
+        """Durably turn an open temp file into a pinned private copy. Raises OSError."""
+        self._files.fsync(fd)  # not fdatasync: the location records the mtime, which must be durable too
+        place = self.adopt_temp_file(temp_file, digest, signature_of(self._files.fstat(fd)), pin=True)
+        try:
+            self.sync()
+        except BaseException:
+            self.unpin(place.path)
+            raise
+        return PrivateCopy(place)
 
     def link_to_temp(self, path: Path, stamp: StatSignature) -> Path | None:
         """Hard-link a user's file to a temp path, so that it survives deletion; None if impossible. Raises OSError."""
