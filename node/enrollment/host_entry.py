@@ -17,7 +17,7 @@ PORTS_MAX = 16  # offered by a joiner; more nodes than this on one machine state
 
 @dataclass(frozen=True, slots=True)
 class Whereabouts:
-    """Where a joiner can be reached.
+    """Where a joiner can be reached, and how fast it may upload.
 
     `address` is what the user stated. Otherwise `source` is the joiner's own address on the route to the issuer, and
     `ports` are its free ports. `seen_as` is the address from which the issuer received the request.
@@ -28,6 +28,7 @@ class Whereabouts:
     ports: tuple[int, ...] = ()
     laptop: bool = False
     seen_as: str = ""
+    limit: str = ""  # a value of `bandwidth_limit`; the issuer validates it with the rest of the hosts file
 
 
 def whereabouts_of(fields: Mapping[str, Any], seen_as: str) -> Whereabouts:
@@ -35,24 +36,32 @@ def whereabouts_of(fields: Mapping[str, Any], seen_as: str) -> Whereabouts:
     address, source, ports = fields.get("address", ""), fields.get("source", ""), fields.get("ports", [])
     if not (isinstance(address, str) and isinstance(source, str) and isinstance(ports, list)):
         raise TypeError("address, source or ports")
+    if not isinstance(limit := fields.get("limit", ""), str):
+        raise TypeError("limit")
     if not all(type(port) is int and 1 <= port <= 65535 for port in ports):
         raise ValueError("ports")
-    return Whereabouts(address, source, tuple(ports[:PORTS_MAX]), fields.get("laptop") is True, seen_as)
+    return Whereabouts(address, source, tuple(ports[:PORTS_MAX]), fields.get("laptop") is True, seen_as, limit)
 
 
 def entry_for(joiner: Whereabouts, taken: Collection[str | None]) -> str:
-    """Return the joiner's entry as YAML. `taken` are the addresses of the listed hosts.
+    """Return the joiner's entry as YAML. `taken` are the addresses of the listed hosts."""
+    limit = f"bandwidth_limit: {json.dumps(joiner.limit)}" if joiner.limit else ""
+    return f"{{{', '.join(filter(None, (_location(joiner, taken), limit)))}}}"
+
+
+def _location(joiner: Whereabouts, taken: Collection[str | None]) -> str:
+    """Return the setting that says where the joiner listens, or "".
 
     A joiner whose requests arrive from another address than its own is behind NAT. It gets no address, and dials out.
     """
     if joiner.laptop:
-        return "{excluded: true}"
+        return "excluded: true"
     if joiner.address not in ("", NO_ADDRESS):
-        return f"{{address: {json.dumps(joiner.address)}}}"
+        return f"address: {json.dumps(joiner.address)}"
     port = next((port for port in joiner.ports if f"{joiner.source}:{port}" not in taken), None)
     if port is not None and not joiner.address and _is_same_host(joiner.source, joiner.seen_as):
-        return f"{{address: {json.dumps(f'{joiner.source}:{port}')}}}"
-    return "{}" if port in (None, PORT_DEFAULT) else f'{{listen: "0.0.0.0:{port}"}}'
+        return f"address: {json.dumps(f'{joiner.source}:{port}')}"
+    return "" if port in (None, PORT_DEFAULT) else f'listen: "0.0.0.0:{port}"'
 
 
 def _is_same_host(source: str, seen_as: str) -> bool:

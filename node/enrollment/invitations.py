@@ -62,9 +62,10 @@ def create_token(
     }
 
 
-def join_command(token: str, node: str = "") -> str:
+def join_command(token: str, node: str = "", limit: str = "") -> str:
     """Return the shell command that adds a machine with this token."""
-    return shlex.join(["spore", "join", token, *(["--node", node] if node else []), "--start"])
+    options = [*(["--node", node] if node else []), *(["--limit", limit] if limit else [])]
+    return shlex.join(["spore", "join", token, *options, "--start"])
 
 
 def token_row(token_id: str, entry: TokenEntry, now: float, exposures: Mapping[str, int]) -> dict[str, Any]:

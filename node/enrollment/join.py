@@ -137,6 +137,7 @@ def _question(token: Token, node: str, csr: bytes, stated: Whereabouts) -> dict[
         "address": stated.address,
         "ports": stated.ports or [*filter(is_free_port, usual)],
         "laptop": stated.laptop,
+        "limit": stated.limit,
     }
     asked = {"token_id": token.token_id, "secret": token.secret.hex(), "node": node, "csr": csr.decode()}
     return {**asked, **where, "features": " ".join(FEATURES)}

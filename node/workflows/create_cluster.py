@@ -4,6 +4,7 @@ import time
 from pathlib import Path
 
 from node.config import ConfigError, load_fleet, starter_hosts_file
+from node.config.editing import with_value
 from node.host.addresses import source_address
 from node.host.atomic_files import make_node_folder, replace_file
 from node.ipc.errors import EXIT_USAGE, CommandError
@@ -18,14 +19,20 @@ DOCUMENTATION_ADDRESSES = ("192.0.2.1", "2001:db8::1")
 
 
 def create_cluster(
-    place: Path, cluster: str | None, node: str, address: str | None, others: tuple[str, ...], start: bool
+    place: Path,
+    cluster: str | None,
+    node: str,
+    address: str | None,
+    others: tuple[str, ...],
+    start: bool,
+    limit: str = "",
 ) -> Identity:
     """Create the first node of a cluster in the data directory `place`. Raises CommandError."""
     with usage_errors(ConfigError, IdentityError, InvalidNameError, CertificateError, writing=place):
         if (place / IDENTITY_FOLDER).exists():  # `init_identity` would notice only after the hosts file is written
             raise CommandError(f"{place} already has an identity; use another directory", EXIT_USAGE)
         hosts = _others(others)
-        name = _hosts_file(place, cluster, node, address or (_address_towards(hosts) if start else None), hosts)
+        name = _hosts_file(place, cluster, node, address or (_address_towards(hosts) if start else None), hosts, limit)
         return init_identity(place, name, node, now=time.time())
 
 
@@ -40,13 +47,17 @@ def _others(words: tuple[str, ...]) -> dict[str, str]:
     return others
 
 
-def _hosts_file(place: Path, cluster: str | None, node: str, address: str | None, others: dict[str, str]) -> str:
+def _hosts_file(
+    place: Path, cluster: str | None, node: str, address: str | None, others: dict[str, str], limit: str
+) -> str:
     """Write the starter hosts file, or validate the existing one. Return the cluster's name."""
     path = place / HOSTS_FILE
     if path.exists():
         fleet = load_fleet(path)
         if others:
             raise CommandError(f"{path} already exists; omit --host, and add the hosts to that file", EXIT_USAGE)
+        if limit:
+            raise CommandError(f"{path} already exists; omit --limit, and set bandwidth_limit in that file", EXIT_USAGE)
         if cluster not in (None, fleet.cluster):
             raise CommandError(f"{path} is for cluster {fleet.cluster}; omit --cluster, or edit the file", EXIT_USAGE)
         if node not in fleet.hosts:
@@ -54,6 +65,7 @@ def _hosts_file(place: Path, cluster: str | None, node: str, address: str | None
         return fleet.cluster
     name = cluster or CLUSTER_DEFAULT
     text = starter_hosts_file(name, node, address or f"{_own_address()}:{PORT_DEFAULT}", others)
+    text = with_value(text, ("sync_routing", "bandwidth_limit"), limit) if limit else text
     make_node_folder(place)
     replace_file(path, text.encode(), mode=0o644)  # not secret: users and Ansible read it
     return name

@@ -93,7 +93,7 @@ def test_a_change_reaches_every_node_and_can_be_undone(tmp_path: Path, monkeypat
 def test_a_token_adds_a_machine_at_any_issuer_and_a_fork_resolves(monkeypatch: pytest.MonkeyPatch) -> None:
     with running({"a": {}, "b": {"issuer": True}}) as fleet:
         on(fleet, "a", "issuer b")
-        invitation = on(fleet, "a", "invite --node d --uses 2").split()
+        invitation = spore("invite", "--node", "d", "--uses", "2", "--dir", fleet.folder / "a").stdout.split()
         assert invitation[:2] + invitation[3:] == ["spore", "join", "--node", "d", "--start"]
         token, unused = invitation[2], fleet.ask("a", "invite")
         fleet.until(lambda: len(fleet.ask("b", "tokens")) == 2, "b knows the tokens", GENEROUS_SECONDS)
@@ -109,7 +109,8 @@ def test_a_token_adds_a_machine_at_any_issuer_and_a_fork_resolves(monkeypatch: p
         fleet.kill("a")
         port, other_port = free_ports(2)
         monkeypatch.setenv("SPORE_LISTEN", f"127.0.0.1:{port}")
-        on(fleet, "d", f"join {token} --node d")
+        assert "its uploads are limited to 125 MB/s\n" in on(fleet, "d", f"join {token} --node d --limit '1 Gbit/s'")
+        assert load_fleet(file_of(fleet, "b")).egress_bytes_per_second("d") == 125_000_000
         monkeypatch.setenv("SPORE_LISTEN", f"127.0.0.1:{other_port}")
         assert "only dials out" not in on(fleet, "e", f"join {token} --node e --address none")
         hosts = load_fleet(file_of(fleet, "e")).hosts

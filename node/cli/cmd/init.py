@@ -20,6 +20,9 @@ from node.workflows import CLUSTER_DEFAULT, HOSTS_FILE, PORT_DEFAULT
 @click.option(
     "--host", "others", metavar="NAME=HOST:PORT", multiple=True, help="Another node of the cluster (repeatable)."
 )
+@click.option(
+    "--limit", metavar="RATE", help="Upload limit of nodes without a provider default: 50 (MB/s), '1 Gbit/s' or none."
+)
 @click.option("--start", is_flag=True, help="Start the agent in the background and print the join commands.")
 def init(
     folder: Path | None,
@@ -28,6 +31,7 @@ def init(
     cluster: str | None,
     address: str | None,
     others: tuple[str, ...],
+    limit: str | None,
     start: bool,
 ) -> None:
     """Create a cluster with this machine as its first node.
@@ -36,10 +40,12 @@ def init(
     existing hosts file in DIR is used unchanged.
     """
     from node.workflows.create_cluster import create_cluster
+    from node.workflows.rate_choice import limit_here, limit_setting
 
-    place, named = folder or directory, node or host_name()
-    identity = create_cluster(place, cluster, named, address, others, start)
+    place, named, rate = folder or directory, node or host_name(), limit_setting(limit)
+    identity = create_cluster(place, cluster, named, address, others, start, rate)
     print(f"{identity.node} created cluster {identity.cluster} in {place}")
+    print(limit_here(place, named, rate))
     if start:
         start_agent(place, peers_seconds=0)
         _print_joins(place, named)

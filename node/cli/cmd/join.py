@@ -3,6 +3,7 @@
 import os
 import sys
 import time
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -23,6 +24,7 @@ if TYPE_CHECKING:
 @click.option("--node", metavar="NAME", help="This node's name (default: the hostname; with `--anew`, its old name).")
 @click.option("--address", metavar="HOST:PORT", help="Where peers dial an unlisted node, or none (default: detected).")
 @click.option("--issuer", metavar="NAME=HOST:PORT", help="An issuer that the token does not name.")
+@click.option("--limit", metavar="RATE", help="The upload limit of an unlisted, persistent node, such as 50 (MB/s).")
 @click.option("--anew", is_flag=True, help="Replace an identity that expired, was revoked or was copied.")
 @click.option("--laptop", is_flag=True, help="Store no replicas, accept no connections, and start the agent.")
 @click.option("--start", is_flag=True, help="Start the agent in the background.")
@@ -33,6 +35,7 @@ def join(
     node: str | None,
     address: str | None,
     issuer: str | None,
+    limit: str | None,
     anew: bool,
     laptop: bool,
     start: bool,
@@ -45,16 +48,19 @@ def join(
     from node.enrollment.join import JoinError, join_cluster
     from node.workflows.certificates import former_name
     from node.workflows.join_options import read_issuer, read_whereabouts
+    from node.workflows.rate_choice import limit_here, limit_setting
 
     place = folder or directory
     word = sys.stdin.read() if word == "-" else word
     name = node or (former_name(place) if anew else "") or host_name()
     whereabouts, issuers = read_whereabouts(address, laptop, os.environ), read_issuer(issuer)
+    whereabouts = replace(whereabouts, limit=limit_setting(limit))
     try:
         joined = join_cluster(word, place, name, clock=time.time, anew=anew, whereabouts=whereabouts, issuers=issuers)
     except JoinError as error:
         raise CommandError(str(error), code=error.code) from error
     print(f"{joined.identity.node} joined cluster {joined.identity.cluster}")
+    print(limit_here(place, name, whereabouts.limit))
     if not (laptop or joined.identity.facts.ephemeral):
         _print_address(joined, whereabouts.address)
     if not (laptop or start):
