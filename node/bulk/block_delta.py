@@ -7,11 +7,12 @@ POST /v1/blocks/{digest}                     the block runs listed in the body, 
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 
 from node.bulk.client import Connection
-from node.bulk.http1 import BadHeadError
+from node.bulk.compression import BodyWriter
+from node.bulk.http1 import BadHeadError, Body, body_of
 from node.bulk.store import read_checked
 from node.bulk.stream import Stream, StreamBrokenError
 from protocol.chunks import CHUNK_BYTES, chunk_count, chunk_length
@@ -75,26 +76,25 @@ def runs_length(size: int, runs: Sequence[BlockRun]) -> int:
     return sum(min(size, (first + count) * BLOCK_BYTES) - first * BLOCK_BYTES for first, count in runs)
 
 
-def send_runs(
-    stream: Stream, blob: Blob, runs: Sequence[BlockRun], buffer: memoryview, allow: Callable[[int], int]
-) -> None:
+def send_runs(body: BodyWriter, blob: Blob, runs: Sequence[BlockRun], buffer: memoryview) -> None:
     """Send the requested block ranges, checking before each buffer is sent that the file has not changed."""
     filled = 0
     for first, count in runs:
         at, end = first * BLOCK_BYTES, min(blob.size, (first + count) * BLOCK_BYTES)
         while at < end:
             if filled == len(buffer):
-                filled = _sent(stream, blob, buffer, allow)
+                filled = _sent(body, blob, buffer)
             view = buffer[filled : filled + end - at]
             blob.read_into(view, at)
             at += len(view)
             filled += len(view)
-    _sent(stream, blob, buffer[:filled], allow)
+    _sent(body, blob, buffer[:filled])
+    body.end()
 
 
-def _sent(stream: Stream, blob: Blob, view: memoryview, allow: Callable[[int], int]) -> int:
+def _sent(body: BodyWriter, blob: Blob, view: memoryview) -> int:
     blob.check()
-    stream.send(view, allow)
+    body.send(view)
     return 0
 
 
@@ -106,6 +106,7 @@ class Delta:
         self._path = f"/v1/blocks/{digest.hex()}"
         self._size = size
         self._older = older
+        self._body: Body = connection.stream
         self.asked_bytes = 0
 
     def ask(self, run: ChunkRange, buffer: memoryview, headers: dict[str, str]) -> dict[int, list[BlockRun]]:
@@ -137,7 +138,7 @@ class Delta:
             with suppress(StoreError):
                 read_checked(self._older, view[:older_bytes], index * CHUNK_BYTES)
         for first, count in runs:
-            self._connection.stream.read_into(view[first * BLOCK_BYTES : (first + count) * BLOCK_BYTES])
+            self._body.read_into(view[first * BLOCK_BYTES : (first + count) * BLOCK_BYTES])
 
     def _hints(self, run: ChunkRange) -> bytes:
         length = hints_length(self._size, run.first, run.count)
@@ -165,3 +166,4 @@ class Delta:
             raise StreamBrokenError(self._connection.read_error(head))
         if head.length != self.asked_bytes:
             raise StreamBrokenError(f"{self._connection.peer} announces {head.length} bytes, not {self.asked_bytes}")
+        self._body = body_of(self._connection.stream, head)

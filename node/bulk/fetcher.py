@@ -14,6 +14,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
 
 from node.bulk.client import CircuitOpenError, Connection, Connections, Job
+from node.bulk.compression import ACCEPTED
 from node.bulk.inbox import payload_bytes
 from node.bulk.progress import CONNECTING, DISK, NETWORK, Meter
 from node.bulk.range_reader import RUN_CHUNKS, BadDataError, RunReader, SourceFailedError, get_leaves, require
@@ -75,8 +76,8 @@ class Fetcher:
     def _get_small(self, connection: Connection) -> None:
         record = self._record
         content = memoryview(bytearray(record.size))
-        require(connection, record, connection.get(f"/v1/blob/{record.digest.hex()}", self._headers), record.size, None)
-        connection.stream.read_into(content)
+        head = connection.get(f"/v1/blob/{record.digest.hex()}", {**ACCEPTED, **self._headers})
+        require(connection, record, head, record.size, None).read_into(content)
         if not list_matches(record.digest, record.size, [chunk_digest(content)] if record.size else []):
             raise WrongBytesError(f"{connection.peer} sent wrong bytes for {record.name}; they were dropped")
         self._meter.enter(DISK)

@@ -16,7 +16,8 @@ from collections.abc import Callable
 
 from node.bulk.block_delta import Delta, NoDeltaError
 from node.bulk.client import Connection, Job
-from node.bulk.http1 import BadHeadError, Head
+from node.bulk.compression import ACCEPTED
+from node.bulk.http1 import BadHeadError, Body, ChunkedBody, Head, body_of
 from node.bulk.progress import DISK, NETWORK, Meter
 from node.bulk.speeds import Speeds
 from node.bulk.store import BulkBlobStore
@@ -68,7 +69,7 @@ class RunReader:
         self._meter = meter
         self._job = job
         self._speeds = speeds
-        self._headers = headers or {}
+        self._headers = {**ACCEPTED, **(headers or {})}
         self._older: Blob | None = blobstore.older(partial)
         self._shares = True  # the blocks compared so far had enough in common
         self._compared_bytes = self._saved_bytes = 0
@@ -117,10 +118,10 @@ class RunReader:
         self._shares = enough or self._compared_bytes < COMPARED_BYTES_MIN
 
     def _get_chunks(self, connection: Connection, run: ChunkRange) -> None:
-        request_run(connection, self._record, run, self._headers)
-        self._take_run(connection.peer, run, lambda _, view: connection.stream.read_into(view))
+        body = request_run(connection, self._record, run, self._headers)
+        self._take_run(connection.peer, run, body, lambda _, view: body.read_into(view))
 
-    def _take_run(self, peer: NodeId, run: ChunkRange, fill: Fill) -> None:
+    def _take_run(self, peer: NodeId, run: ChunkRange, body: Body, fill: Fill) -> None:
         """Receive a range of chunks. If none was a delta and the disk kept up, record the link's speed."""
         began, waited = time.monotonic(), self._writer.waited_seconds
         made = [self._take(index, fill) for index in range(run.first, run.first + run.count)]
@@ -128,7 +129,8 @@ class RunReader:
         # After a long wait for the disk, much of the data was already buffered in the socket.
         if not any(made) and waited <= seconds * WAITED_SHARE_MAX:
             end = min((run.first + run.count) * CHUNK_BYTES, self._record.size)
-            self._speeds.seen(peer, end - run.first * CHUNK_BYTES, seconds - waited)
+            saved_bytes = body.saved_bytes if isinstance(body, ChunkedBody) else 0
+            self._speeds.seen(peer, end - run.first * CHUNK_BYTES - saved_bytes, seconds - waited)
 
     def _take(self, index: int, fill: Fill, blocks: bool = False) -> bool:
         """Receive one chunk. Return whether it was built from a delta."""
@@ -164,7 +166,7 @@ class RunReader:
         if body is None:
             self._speeds.disable_xor_delta(peer, self._record.digest)
             return False
-        self._take_run(peer, run, lambda index, view: reader.read_chunk(body, peer, index, view))
+        self._take_run(peer, run, body, lambda index, view: reader.read_chunk(body, peer, index, view))
         body.finish()
         if self._get_wrong(connection):
             self._speeds.disable_xor_delta(peer, self._record.digest)
@@ -284,8 +286,8 @@ class _Writer:
             self._meter.leave()
 
 
-def require(connection: Connection, record: Record, head: Head, length: int, content_range: str | None) -> None:
-    """Check that a response has exactly the requested range. Raises SourceFailedError and BadDataError."""
+def require(connection: Connection, record: Record, head: Head, length: int, content_range: str | None) -> Body:
+    """Check that a response has exactly the requested range. Return its body, or raise SourceFailedError."""
     if head.status not in (200, 206):
         raise SourceFailedError(connection.read_error(head))
     try:
@@ -294,12 +296,14 @@ def require(connection: Connection, record: Record, head: Head, length: int, con
         raise SourceFailedError(f"{connection.peer}: {error}") from error
     if announced != length or (content_range and head.headers.get("content-range") != content_range):
         raise BadDataError(f"{connection.peer} announces {announced} bytes of {record.name} instead of {length}")
+    return body_of(connection.stream, head)
 
 
-def request_run(connection: Connection, record: Record, run: ChunkRange, headers: dict[str, str]) -> None:
+def request_run(connection: Connection, record: Record, run: ChunkRange, headers: dict[str, str]) -> Body:
+    """Request whole chunks, and return the body to read them from. It may be compressed if `headers` accept that."""
     first, end = run.first * CHUNK_BYTES, min((run.first + run.count) * CHUNK_BYTES, record.size)
     head = connection.get(f"/v1/blob/{record.digest.hex()}", {"Range": f"bytes={first}-{end - 1}", **headers})
-    require(connection, record, head, end - first, f"bytes {first}-{end - 1}/{record.size}")
+    return require(connection, record, head, end - first, f"bytes {first}-{end - 1}/{record.size}")
 
 
 def get_leaves(connection: Connection, record: Record) -> tuple[Digest, ...]:

@@ -29,9 +29,11 @@ from functools import partial
 from typing import Protocol
 
 from node.bulk.block_delta import hints_length, read_runs, runs_length, send_hints, send_runs
+from node.bulk.compression import ACCEPTED, BodyWriter, Compressor, accepts
 from node.bulk.http1 import (
     BULK_ALPN,
     HASH_ONLY_HEADER,
+    LENGTH_HEADER,
     MIRROR_PATH,
     BadHeadError,
     ChunkedBody,
@@ -250,7 +252,7 @@ class _Connection:
             refusal = self._server.tunnel(self._stream, head)
             return bool(refusal) and self._refuse(503, refusal, keep=False)
         if method == "POST" and path in (GUESS_PATH, FORWARDED_PATH) and self._server.speculative_uploads:
-            return self._json(200, self._server.speculative_uploads(self._stream, head), keep)
+            return self._json(200, self._server.speculative_uploads(self._stream, head), keep, {**ACCEPTED})
         if method == "POST":
             push = _PUSH.fullmatch(path)
             return self._push(int(push[1]), head, keep) if push else self._refuse(404, "no such resource", keep=False)
@@ -304,14 +306,29 @@ class _Connection:
             self._head(200, len(hashed), "application/octet-stream", keep, {**headers, HASH_ONLY_HEADER: 1})
             self._stream.send(hashed)
             return keep
-        self._head(206 if part else 200, end - first, "application/octet-stream", keep, headers)
-        allow, buffer = self._pace(head, digest), self._chunk_buffer()
+        body = self._begin_body(206 if part else 200, end - first, head, digest, keep, headers)
+        buffer = self._chunk_buffer()
         while first < end:
             view = buffer[: min(CHUNK_BYTES, end - first)]
             read_checked(blob, view, first)
-            self._stream.send(view, allow)
+            body.send(view)
             first += len(view)
+        body.end()
         return keep
+
+    def _begin_body(
+        self, status: int, length: int, request: Head, digest: Digest, keep: bool, headers: dict[str, str | int]
+    ) -> BodyWriter:
+        """Send the head of a response with payload. The body is chunked if parts of it may be compressed."""
+        compressor = self._compressor(request)
+        if compressor is not None and compressor.may_help(length):
+            self._head(status, None, "application/octet-stream", keep, {**headers, LENGTH_HEADER: length})
+            return BodyWriter(self._stream, self._pace(request, digest), compressor)
+        self._head(status, length, "application/octet-stream", keep, headers)
+        return BodyWriter(self._stream, self._pace(request, digest), None)
+
+    def _compressor(self, request: Head) -> Compressor | None:
+        return Compressor(self._stream, self._server.throttle) if accepts(request) else None
 
     def _send_xor_delta(self, asked: re.Match[str], head: Head, keep: bool, blob: Blob) -> bool:
         run, node = ChunkRange(int(asked["first"]), int(asked["count"])), self._server.contexts.identity.node
@@ -327,7 +344,7 @@ class _Connection:
             self._xor_delta = self._xor_delta or XorDeltaWriter(self._stream)
             self._head(200, None, "application/octet-stream", keep)
             allow = self._pace(head, bytes.fromhex(asked["digest"]))
-            self._xor_delta.send(blob, older, run, int(asked["percent"]), allow)
+            self._xor_delta.send(blob, older, run, int(asked["percent"]), allow, self._compressor(head))
         return keep
 
     def _send_hints(self, blob: Blob, first: int, count: int, keep: bool) -> bool:
@@ -337,8 +354,8 @@ class _Connection:
 
     def _send_blocks(self, digest: Digest, blob: Blob, head: Head, keep: bool) -> bool:
         runs = read_runs(self._stream, head.length, blob.size)
-        self._head(200, runs_length(blob.size, runs), "application/octet-stream", keep)
-        send_runs(self._stream, blob, runs, self._chunk_buffer(), self._pace(head, digest))
+        body = self._begin_body(200, runs_length(blob.size, runs), head, digest, keep, {})
+        send_runs(body, blob, runs, self._chunk_buffer())
         return keep
 
     def _chunk_buffer(self) -> memoryview:
@@ -401,7 +418,7 @@ class _Connection:
         why = "the upload was interrupted"
         try:
             if waits:
-                self._stream.send(b"HTTP/1.1 100 Continue\r\n\r\n")
+                self._stream.send(response_head(100, {**ACCEPTED}))
             self._stream.flow()
             receiver.receive()
             why = f"{self._stream.peer} ended its upload without sending this artifact"

@@ -18,6 +18,7 @@ from typing import Protocol
 from urllib.parse import quote
 
 from node.bulk.client import Connection, Connections, Job
+from node.bulk.compression import Compressor, accepts
 from node.bulk.http1 import MESSAGE_BYTES_MAX, BadHeadError
 from node.bulk.speculative_receiver import FORWARD, FORWARDED_PATH, GUESS, GUESS_PATH, KEEP, NAME, ORIGIN, PROBED_CHUNKS
 from node.bulk.stream import StreamBrokenError
@@ -75,6 +76,7 @@ class _Answer:
     forwards: bool = False  # its release can forward
     wait: bool = False
     reusable: bool = False  # the connection
+    unpacks: bool = False  # it reads compressed chunks
 
 
 class SpeculativeSender:
@@ -88,6 +90,7 @@ class SpeculativeSender:
         self._wanted: tuple[UnfinishedFile, ...] = ()
         self._sent: dict[UnfinishedFile, _Sent] = {}  # used only by the sender thread
         self._job = Job()
+        self._unpacks = False  # as of the last response, and unknown after a failure
         self._regular_bytes = throttle.regular_bytes
         self._thread: threading.Thread | None = None
 
@@ -167,6 +170,7 @@ class SpeculativeSender:
             answer = _answer(connection)
         finally:
             (self._connections.give_back if answer.reusable else self._connections.drop)(connection, self._job)
+            self._unpacks = answer.unpacks
         for sent in live:
             sent.begun |= sent is due
             if sent.begun:
@@ -198,7 +202,8 @@ class SpeculativeSender:
 
     def _send(self, connection: Connection, due: _Sent | None) -> None:
         """Send the body. The request that starts an upload has no chunks, because it may be rejected."""
-        frames = FrameWriter(connection.stream, self._pace())
+        compressor = Compressor(connection.stream, self._throttle) if self._unpacks else None
+        frames = FrameWriter(connection.stream, self._pace(), compressor)
         try:
             if due is not None and due.begun:
                 self._send_chunks(frames, due)
@@ -244,6 +249,8 @@ def _answer(connection: Connection) -> _Answer:
         fields = json.loads(connection.stream.read(head.length))
         kept, forwards = list(map(int, fields["kept"])), "reached" in fields
         reached = dict(zip(kept, map(int, fields["reached"]), strict=True)) if forwards else dict.fromkeys(kept, 0)
-        return _Answer(reached, tuple(fields.get("cut", ())), forwards, bool(fields["wait"]), not head.closes)
+        return _Answer(
+            reached, tuple(fields.get("cut", ())), forwards, bool(fields["wait"]), not head.closes, accepts(head)
+        )
     except (BadHeadError, ValueError, KeyError, TypeError) as error:
         raise StreamBrokenError(f"{connection.peer} sent a malformed response to a speculative upload") from error

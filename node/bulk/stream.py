@@ -188,6 +188,10 @@ class Stream:
         if self._deadline is None:
             self._watch(count_bytes, time.monotonic() - began)
 
+    def credit(self, count_bytes: int) -> None:
+        """Count bytes that compression has saved as progress, so that a stream of zeros does not look stalled."""
+        self._watch(count_bytes, 0.0)
+
     def _watch(self, count_bytes: int, waited_seconds: float) -> None:
         """Raise if the peer is too slow. Only time spent waiting for the peer counts, not local disk time."""
         self._window_bytes += count_bytes
@@ -223,6 +227,10 @@ class Stream:
             with contextlib.suppress(OSError):  # an aborted socket fails at the next read or write
                 self._tls.settimeout(seconds)
             self._armed_seconds = seconds
+
+    def delivered(self) -> tuple[int, float]:
+        """Return the bytes that the link has carried to the peer since the last call, and the seconds that it took."""
+        return self._tls.delivered()
 
     def slowed_by_peer(self) -> bool:
         """Return whether the peer, rather than the link, has been the bottleneck so far."""

@@ -12,7 +12,8 @@ from contextlib import contextmanager
 from functools import partial
 
 from protocol.fleet import Priority
-from protocol.links.egress import WEIGHTS, Budgets, Egress, Flow
+from protocol.links.compression import LinkSpeeds
+from protocol.links.egress import UNLIMITED, WEIGHTS, Budgets, Egress, Flow
 from protocol.values import Digest, NodeId
 
 ANY = Flow()
@@ -34,8 +35,9 @@ class Throttle:
         self._timing: threading.Condition | None = None  # the condition of the thread that acts as the timer
         self._urgent: dict[Digest, list[str]] = {}  # bounded by users' requests, at a page of 1,000 each
         self._closed = False
+        self._links = LinkSpeeds()
         self.delayed_at: dict[NodeId, float] = {}  # by peer: when a rate limit last made a sender wait
-        self.sent_bytes = 0  # payload since startup
+        self.sent_bytes = 0  # payload since startup, after compression
         self.regular_bytes = 0  # the part of it that was not speculative
 
     @property
@@ -60,6 +62,14 @@ class Throttle:
             urgent = next((self._urgent[digest][-1] for digest in digests if self._urgent.get(digest)), "")
         stated = urgent or (priority if priority != "normal" else "")
         return partial(self.allow, flow=Flow(peer, provider, stated if stated in WEIGHTS else usual, transfer))
+
+    def speed_to(self, peer: NodeId, count_bytes: int, seconds: float) -> float | None:
+        """Record what a peer's link has just carried. Return its speed or a lower limit; None if both are unknown."""
+        limit = self.budgets.slowest(Flow(peer, self._describe(peer)[0]))
+        with self._lock:
+            self._links.note(peer, count_bytes, seconds)
+            measured = self._links.of(peer)
+        return measured if limit == UNLIMITED else min(limit, measured or limit)
 
     @contextmanager
     def urgent(self, wanted: Mapping[Digest, str]) -> Iterator[None]:

@@ -23,6 +23,7 @@ _TAKEN_BYTES = 256 << 10  # read from the socket at once; exceeding the CPU cach
 _SEALED_BYTES = 128 << 10  # encrypted at once, so that all three copies fit in the CPU cache
 _BEGUN_BYTES = RECORD_BYTES + 512  # this much of the expected data may already be buffered as a partial record
 _GATHER_MS = 100  # wait for a large read; then take what has arrived, so that a slow peer shows progress
+_DELIVERY = struct.Struct("=120xQ32xQQQ")  # tcpi_bytes_acked, tcpi_delivery_rate, tcpi_busy_time, tcpi_rwnd_limited
 _BUSY_AT, _TCP_INFO_BYTES = 168, 192  # offset of tcpi_busy_time, tcpi_rwnd_limited; size of struct tcp_info
 
 
@@ -37,6 +38,8 @@ class TlsSocket:
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side)
         self._taken = memoryview(bytearray(_TAKEN_BYTES))
+        self._acked_bytes, self._busy_seconds = 0, 0.0  # at the last call of `delivered`
+        self._is_local: bool | None = None
 
     @property
     def certificate(self) -> bytes | None:
@@ -145,6 +148,28 @@ class TlsSocket:
 
     def is_held_up(self) -> bool:
         return is_held_up(self._sock)
+
+    def delivered(self) -> tuple[int, float]:
+        """Return the bytes that the peer has acknowledged since the last call, and the seconds that the link needed.
+
+        The time is the lower of two estimates by the kernel, because delayed acknowledgements inflate each at times:
+        how long it had data to send and the peer's window was open, and its latest delivery rate. They are in struct
+        tcp_info (linux/tcp.h) since Linux 4.10; without them, nothing counts as delivered. Loopback takes no time.
+        """
+        try:
+            result = self._sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO_BYTES)
+            acked, rate, busy, window_shut = _DELIVERY.unpack_from(result)
+            self._is_local = _is_local(self._sock) if self._is_local is None else self._is_local
+        except (OSError, struct.error, AttributeError):
+            return 0, 0.0
+        count_bytes, seconds = acked - self._acked_bytes, (busy - window_shut) / 1e6 - self._busy_seconds
+        self._acked_bytes, self._busy_seconds = acked, self._busy_seconds + seconds
+        return count_bytes, 0.0 if self._is_local else min(seconds, count_bytes / max(rate, 1))
+
+
+def _is_local(sock: socket.socket) -> bool:
+    peer, own = str(sock.getpeername()[0]), str(sock.getsockname()[0])
+    return peer == own or peer.startswith(("127.", "::ffff:127."))
 
 
 def is_held_up(sock: socket.socket) -> bool:

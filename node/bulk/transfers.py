@@ -15,6 +15,7 @@ from typing import Protocol
 
 from node.bulk.breakers import CircuitBreakers
 from node.bulk.client import CircuitOpenError, Connections, Job, UnreachableError
+from node.bulk.compression import Compressor
 from node.bulk.fetcher import Fetcher
 from node.bulk.holder_reads import ChunkLists, HolderReads
 from node.bulk.inbox import asked_bytes
@@ -216,10 +217,12 @@ class Transfers:
             connection = self._connections.take(effect.peer, task.job, fresh)
             welcome = keep = False
             try:
-                begin_push(connection, effect.transfer)
+                unpacks = begin_push(connection, effect.transfer)
                 welcome = True
                 on_left_out = partial(self._left_out, effect.peer)
-                Uploader(self._blobstore, allow, connection, task.meter, task.job, on_left_out).send(effect.parcels)
+                compressor = Compressor(connection.stream, self._throttle, task.meter.moved) if unpacks else None
+                uploader = Uploader(self._blobstore, allow, connection, task.meter, task.job, on_left_out, compressor)
+                uploader.send(effect.parcels)
                 keep = end_push(connection)
                 return ""
             except UploadRejectedError as refusal:

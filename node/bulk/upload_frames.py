@@ -21,6 +21,7 @@ import struct
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
+from node.bulk.compression import Compressor
 from node.bulk.http1 import ChunkedBody
 from node.bulk.stream import Stream, StreamBrokenError, sentence_of
 from protocol.chunks import CHUNK_BYTES, LIST_PAGE_CHUNKS, split_leaves
@@ -143,8 +144,11 @@ class FrameWriter:
     _SPACE_BYTES = CHUNK_BYTES + _GATHER_BYTES + 1024
     _FIRST_BYTES = 80 << 10  # initial size: many uploads are one small file, and new memory is zeroed
 
-    def __init__(self, stream: Stream, pace: Callable[[int], int] | None = None) -> None:
+    def __init__(
+        self, stream: Stream, pace: Callable[[int], int] | None = None, compressor: Compressor | None = None
+    ) -> None:
         self._stream = stream
+        self._compressor = compressor
         self._pace = pace
         self._buffer = memoryview(bytearray(self._FIRST_BYTES))
         self._end = self._SIZE_LINE_BYTES
@@ -208,7 +212,9 @@ class FrameWriter:
         length = self._end - self._SIZE_LINE_BYTES
         if length <= fill_bytes:
             return
-        self._buffer[: self._SIZE_LINE_BYTES] = b"%08x\r\n" % length
-        self._buffer[self._end : self._end + 2] = b"\r\n"
-        self._stream.send(self._buffer[: self._end + 2], self._pace)
+        block = self._buffer[self._SIZE_LINE_BYTES : self._end]
+        if not (self._compressor and self._compressor.send(block, self._pace)):
+            self._buffer[: self._SIZE_LINE_BYTES] = b"%08x\r\n" % length
+            self._buffer[self._end : self._end + 2] = b"\r\n"
+            self._stream.send(self._buffer[: self._end + 2], self._pace)
         self._end = self._SIZE_LINE_BYTES

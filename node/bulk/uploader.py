@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import closing
 
 from node.bulk.client import Connection, Job
+from node.bulk.compression import Compressor, accepts
 from node.bulk.progress import DISK, LIMIT, LINK, PEER, Meter
 from node.bulk.store import BulkBlobStore, read_checked
 from node.bulk.stream import StreamBrokenError, sentence_of
@@ -28,14 +29,18 @@ class UploadRejectedError(StreamBrokenError):
     code = Code.PEER_REJECTED
 
 
-def begin_push(connection: Connection, transfer: int) -> None:
-    """Ask the receiver to accept the upload before sending it. Raises UploadRejectedError and StreamBrokenError."""
+def begin_push(connection: Connection, transfer: int) -> bool:
+    """Ask the receiver to accept the upload before sending it. Return whether the upload may be compressed.
+
+    Raises UploadRejectedError and StreamBrokenError.
+    """
     headers = {"Transfer-Encoding": "chunked", "Expect": "100-continue", "Content-Type": "application/x-spore-parcels"}
     connection.send_request("POST", f"/v1/push/{transfer}", headers)
     head = connection.read_response(connection.stream.timeouts.stall_seconds)
     if head.status != 100:
         message = connection.read_error(head)
         raise StreamBrokenError(message) if head.closes else UploadRejectedError(message)
+    return accepts(head)
 
 
 def end_push(connection: Connection) -> bool:
@@ -60,6 +65,7 @@ class Uploader:
         meter: Meter,
         job: Job,
         on_left_out: Callable[[OfferItem, str], None],
+        compressor: Compressor | None,
     ) -> None:
         self._blobstore = blobstore
         self._allow = allow
@@ -69,7 +75,7 @@ class Uploader:
         self._stream = connection.stream
         self._network = LINK
         self._reading = False  # many small artifacts are read before anything is sent
-        self._frames = FrameWriter(connection.stream, self._wait_for_turn)
+        self._frames = FrameWriter(connection.stream, self._wait_for_turn, compressor)
 
     def send(self, parcels: Sequence[OfferItem]) -> None:
         """Send all items, each digest once. Call it only once. Raises StreamBrokenError."""

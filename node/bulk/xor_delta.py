@@ -2,8 +2,9 @@
 
     GET /v1/difference/{digest}?from=F&count=N&older={digest}&by=place|path&percent=P
 
-The response is a chunked body with one frame per chunk: is a delta (u8), length (u32), bytes. A chunk that is built
-from a delta is verified by its digest like any other.
+The response is a chunked body with one frame per chunk: type (u8), length (u32), bytes. The bytes are the chunk, a
+zstd frame of the delta, or the delta's `byte_planes` if the request accepts compression. A chunk that is built from a
+delta is verified by its digest like any other.
 """
 
 from __future__ import annotations
@@ -12,18 +13,22 @@ import struct
 from collections.abc import Callable
 from contextlib import suppress
 
+from node.bulk.byte_planes import BadBlockError, pack, sample_of, shares_of, unpack, unzstd_into, zstd
 from node.bulk.client import Connection
+from node.bulk.compression import Compressor
 from node.bulk.http1 import ChunkedBody
 from node.bulk.store import read_checked
 from node.bulk.stream import Stream, StreamBrokenError
 from protocol.chunks import CHUNK_BYTES, chunk_length
-from protocol.links.xor_delta import sample_spans
+from protocol.links.compression import sample_spans
+from protocol.links.xor_delta import planes_for
 from protocol.values import ChunkRange, Digest
 from storage.blobstore.blobs import Blob
 from storage.blobstore.delta_base import DeltaBase
 from storage.errors import StoreError
 
-LEVEL = 1  # the fastest level with entropy coding; lower levels are no faster on zeros and compress far worse
+_WHOLE, _ZSTD, _PLANES = range(3)
+SPARSE_SHARE = 0.1  # a delta that compresses this well is not compared with other encodings
 _HEAD = struct.Struct("<BI")
 _SIZE_LINE_BYTES = 10  # of an HTTP chunk: eight hexadecimal digits and CRLF
 _FRONT_BYTES = _SIZE_LINE_BYTES + _HEAD.size
@@ -33,49 +38,67 @@ class XorDeltaWriter:
     """Sends chunks as compressed XOR deltas on one connection, using 3 MiB of buffers."""
 
     def __init__(self, stream: Stream) -> None:
-        import zstandard
-
         self._stream = stream
-        self._pack = zstandard.ZstdCompressor(level=LEVEL).compress
         self._frame = memoryview(bytearray(_FRONT_BYTES + CHUNK_BYTES + 2))
         self._spare = memoryview(bytearray(CHUNK_BYTES))
 
-    def send(self, blob: Blob, older: Blob, run: ChunkRange, percent: int, allow: Callable[[int], int]) -> None:
-        """Send chunks of `blob` as deltas against `older`, or whole if `older` is unreadable. Raises StoreError."""
+    def send(
+        self,
+        blob: Blob,
+        older: Blob,
+        run: ChunkRange,
+        percent: int,
+        allow: Callable[[int], int],
+        compressor: Compressor | None = None,
+    ) -> None:
+        """Send chunks of `blob` as deltas against `older`, or whole if `older` is unreadable. Raises StoreError.
+
+        Without a `compressor`, the peer can read only plain zstd deltas and raw chunks.
+        """
         for index in range(run.first, run.first + run.count):
             chunk = self._frame[_FRONT_BYTES : _FRONT_BYTES + chunk_length(blob.size, index)]
             read_checked(blob, chunk, index * CHUNK_BYTES)
-            packed = b""
+            kind, packed = _WHOLE, b""
             with suppress(StoreError):
-                packed = self._packed(chunk, older, index * CHUNK_BYTES, percent)
+                kind, packed = self._packed(chunk, older, index * CHUNK_BYTES, percent, compressor is not None)
             chunk[: len(packed)] = packed
-            self._send_frame(bool(packed), len(packed or chunk), allow)
+            self._send_frame(kind, len(packed or chunk), allow, None if packed else compressor)
         self._stream.send(b"0\r\n\r\n")
 
-    def _packed(self, chunk: memoryview, older: Blob, offset: int, percent: int) -> bytes:
-        """Return the compressed delta, or b"" if it is not worth computing or no shorter than the chunk."""
-        if offset >= older.size or not self._samples_compress(chunk, older, offset, percent):
-            return b""
+    def _packed(self, chunk: memoryview, older: Blob, offset: int, percent: int, unpacks: bool) -> tuple[int, bytes]:
+        """Return the frame type and the compressed delta, or b"" if it is not worth computing or saves nothing."""
+        planes = self._planes(chunk, older, offset, percent, unpacks) if offset < older.size else 0
+        if not planes:
+            return _WHOLE, b""
         difference = self._spare[: len(chunk)]
         _read_older(older, difference, offset)
         _xor(difference, chunk)
-        packed = self._pack(difference)
-        return packed if len(packed) < len(chunk) else b""
+        kind, packed = (_ZSTD, zstd(difference)) if planes == 1 else (_PLANES, pack(difference, planes))
+        return (kind, packed) if len(packed) < len(chunk) else (_WHOLE, b"")
 
-    def _samples_compress(self, chunk: memoryview, older: Blob, offset: int, percent: int) -> bool:
+    def _planes(self, chunk: memoryview, older: Blob, offset: int, percent: int, unpacks: bool) -> int:
+        """Return the number of byte planes for a chunk's delta, from a sample, or 0 to send the chunk itself."""
         filled = 0
         for span in sample_spans(len(chunk)):
             sample = self._spare[filled : filled + span.stop - span.start]
             _read_older(older, sample, offset + span.start)
             _xor(sample, chunk[span])
             filled += len(sample)
-        return 100 * len(self._pack(self._spare[:filled])) <= percent * filled
+        shares = {1: len(zstd(self._spare[:filled])) / filled}
+        compares = unpacks and shares[1] > SPARSE_SHARE
+        shares = shares_of(self._spare[:filled]) if compares else shares
+        planes = planes_for(shares)
+        if 100 * shares[planes] > percent:
+            return 0
+        # Text that has shifted compresses better by itself than as a delta.
+        return 0 if compares and min(shares_of(sample_of(chunk)).values()) < shares[planes] else planes
 
-    def _send_frame(self, packed: bool, length: int, allow: Callable[[int], int]) -> None:
+    def _send_frame(self, kind: int, length: int, allow: Callable[[int], int], compressor: Compressor | None) -> None:
         end = _FRONT_BYTES + length
-        self._frame[:_FRONT_BYTES] = b"%08x\r\n" % (_HEAD.size + length) + _HEAD.pack(packed, length)
-        self._frame[end : end + 2] = b"\r\n"
-        self._stream.send(self._frame[: end + 2], allow)
+        self._frame[:_FRONT_BYTES] = b"%08x\r\n" % (_HEAD.size + length) + _HEAD.pack(kind, length)
+        if not (compressor and compressor.send(self._frame[_SIZE_LINE_BYTES:end], allow)):
+            self._frame[end : end + 2] = b"\r\n"
+            self._stream.send(self._frame[: end + 2], allow)
 
 
 def request_xor_delta(
@@ -104,32 +127,23 @@ class XorDeltaReader:
         """
         head = bytearray(_HEAD.size)
         body.read_into(memoryview(head))
-        packed, length = _HEAD.unpack(head)
-        if (packed, length) == (0, len(view)):
+        kind, length = _HEAD.unpack(head)
+        if (kind, length) == (_WHOLE, len(view)):
             body.read_into(view)
             return False
-        if packed != 1 or not 0 < length < len(view):
+        if kind not in (_ZSTD, _PLANES) or not 0 < length < len(view):
             raise StreamBrokenError(f"{peer} announces {length} bytes for a chunk of {len(view)}: closed")
         self._spare = self._spare or memoryview(bytearray(CHUNK_BYTES))
         body.read_into(self._spare[:length])
-        unpack_into(view, self._spare[:length])
+        if kind == _ZSTD:
+            unzstd_into(view, self._spare[:length])
+        else:
+            with suppress(BadBlockError, ValueError):  # the latter if its length is wrong
+                view[:] = unpack(self._spare[:length])
         with suppress(StoreError):
             _read_older(self._older, self._spare[: len(view)], index * CHUNK_BYTES)
         _xor(view, self._spare[: len(view)])
         return True
-
-
-def unpack_into(view: memoryview, packed: memoryview) -> None:
-    """Decompress until the view is full or the data is invalid.
-
-    `decompress` would allocate any size that a frame declares (see its docstring in zstandard's backend_cffi module). A
-    stream reader allocates only its window, which is bounded.
-    """
-    import zstandard
-
-    unpacker = zstandard.ZstdDecompressor(max_window_size=CHUNK_BYTES)
-    with suppress(zstandard.ZstdError), unpacker.stream_reader(packed, read_size=len(packed)) as reader:
-        reader.readinto(view)
 
 
 def _read_older(older: Blob, view: memoryview, offset: int) -> None:

@@ -7,6 +7,8 @@ that pays off on its link, and the sender tests a sample of each chunk against i
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 from protocol.chunks import CHUNK_BYTES
 
 PERCENT_MAX = 70  # unrelated weights compress to 80% because their exponents are similar; skip those
@@ -14,7 +16,7 @@ PERCENT_MAX = 70  # unrelated weights compress to 80% because their exponents ar
 # extra time to compress and decompress incompressible data.
 LEAST_SECONDS = 0.0012
 PACKING_SECONDS = 0.008
-SAMPLES, SAMPLE_BYTES = 4, 4096  # 1/64 of the chunk, spread out because tensors begin and end anywhere
+PLANES_GAIN_MIN = 0.03  # of a chunk; plain zstd is several times faster on a delta that is nearly all zeros
 
 
 def percent_worth(bytes_per_second: float | None) -> int:
@@ -29,10 +31,7 @@ def percent_worth(bytes_per_second: float | None) -> int:
     return max(0, min(PERCENT_MAX, int(100 * share)))
 
 
-def sample_spans(length: int) -> list[slice]:
-    """Return the parts of a chunk to sample. A short chunk is sampled whole."""
-    if length <= SAMPLES * SAMPLE_BYTES:
-        return [slice(0, length)]
-    step = length // SAMPLES
-    firsts = (number * step + (step - SAMPLE_BYTES) // 2 for number in range(SAMPLES))
-    return [slice(first, first + SAMPLE_BYTES) for first in firsts]
+def planes_for(shares: Mapping[int, float]) -> int:
+    """Return the number of byte planes for a delta. `shares` is the compressed share of its sample with each."""
+    best = min(shares, key=shares.__getitem__)
+    return best if shares[1] - shares[best] >= PLANES_GAIN_MIN else 1

@@ -14,7 +14,7 @@ from tests.support.folders import read_folder, write_folder
 STEP = "checkpoints/run/checkpoint-500"
 NAME = f"checkpoint/{STEP}"
 FILES = COMPLETE["Hugging Face Trainer"][1] | {
-    "model.safetensors": safetensors({"w": 3_000_000}),
+    "model.safetensors": safetensors({"w": 3_000_000})[:-3_000_000] + os.urandom(3_000_000),  # zeros would compress
     "optimizer.pt": os.urandom(100_000),
 }
 

@@ -78,7 +78,7 @@ def test_a_later_save_transfers_a_small_fraction_of_its_bytes(fleet: LocalFleet,
             holds(fleet, node, path, content)
         fleet.until(lambda: not fleet.ask("a", "status")["at_risk"]["artifacts"], "it is durable", GENEROUS_SECONDS)
         costs.append((sent_bytes(fleet) - before) / (2 * SIZE))
-    assert costs[0] > 0.9
+    assert 0.6 < costs[0] < 0.9  # compressed, but no delta
     # a listing is sent in full, and a slow piece is sent twice
     assert costs[-1] < (0.25 if save is as_trainer else 0.1)
 

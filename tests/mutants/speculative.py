@@ -66,6 +66,22 @@ SPECULATIVE_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         FILLING,
+        "sends a speculative upload to every receiver although they forward it",
+        "node/bulk/speculative_sender.py",
+        "(sent.direct and sent.next_index < sent.file.settled)",
+        "sent.next_index < sent.file.settled",
+        f"{TESTS} -k sends_once",
+    ),
+    Mutant(
+        FILLING,
+        "relies on a receiver that has failed to forward",
+        "protocol/links/chain.py",
+        " and (node, following[0]) not in self._broken",
+        "",
+        f"{TESTS} -k closes_its_gaps",
+    ),
+    Mutant(
+        FILLING,
         "keeps the speculative uploads of a dead origin",
         BLOBSTORE,
         "                if self.clock() - upload.heard_seconds > LEASE_SECONDS:",

@@ -15,11 +15,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from node.bulk import xor_delta
+from node.bulk.byte_planes import unzstd_into
 from node.bulk.stream import StreamBrokenError
-from node.bulk.xor_delta import XorDeltaReader, XorDeltaWriter, unpack_into
+from node.bulk.xor_delta import XorDeltaReader, XorDeltaWriter
 from protocol.chunks import chunk_count
 from protocol.effects import Pull
-from protocol.links.xor_delta import PERCENT_MAX, percent_worth, sample_spans
+from protocol.links.compression import sample_spans
+from protocol.links.xor_delta import PERCENT_MAX, percent_worth
 from protocol.values import ChunkRange, OfferItem, Record
 from storage.blobstore.blobs import InlineBlob
 from tests.node.bulk.test_block_delta import ask, fetched, holds_older
@@ -264,7 +266,7 @@ def test_a_damaged_frame_makes_a_chunk_of_its_length_or_ends_the_stream(at: int,
         assert str(error).startswith(("b announces", "it ends"))  # noqa: PT017
 
 
-@pytest.mark.parametrize(("packed", "length"), [(1, 1000), (1, 1 << 31), (1, 0), (0, 999), (0, 1001), (2, 10)])
+@pytest.mark.parametrize(("packed", "length"), [(1, 1000), (1, 1 << 31), (1, 0), (0, 999), (0, 1001), (3, 10)])
 def test_an_invalid_frame_header_ends_the_stream_before_its_payload_is_read(packed: int, length: int) -> None:
     with pytest.raises(StreamBrokenError, match="b announces"):
         read(Body(struct.pack("<BI", packed, length) + bytes(2000)), OLD, 1000)
@@ -277,7 +279,7 @@ def test_decompression_is_limited_to_one_chunk_whatever_the_frame_declares(windo
     view = memoryview(bytearray(MIB))
     tracemalloc.start()
     try:
-        unpack_into(view, memoryview(packed))
+        unzstd_into(view, memoryview(packed))
         assert tracemalloc.get_traced_memory()[1] < MIB
     finally:
         tracemalloc.stop()
