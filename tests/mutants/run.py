@@ -39,6 +39,7 @@ from mirrors import MIRROR_MUTANTS
 from mutant import Mutant
 from names import NAME_MUTANTS
 from object_stores import OBJECT_STORE_MUTANTS
+from ranges import RANGE_MUTANTS
 from resources import RESOURCE_MUTANTS
 from rollout import ROLLOUT_MUTANTS
 from runs import RUN_MUTANTS
@@ -69,6 +70,7 @@ ALL = (
     *SWARM_MUTANTS,
     *SPECULATIVE_MUTANTS,
     *DATAPATH_MUTANTS,
+    *RANGE_MUTANTS,
     *DELTA_MUTANTS,
     *SIMULATED_UPLOAD_MUTANTS,
     *CONFLICT_MUTANTS,
