@@ -64,7 +64,7 @@ class Accepted:
     source: Source
     place: Place | None
     leaves: tuple[Digest, ...]
-    meta: tuple[tuple[str, str], ...] = ()  # metadata for the record
+    meta: tuple[tuple[str, str | int], ...] = ()  # metadata for the record
 
 
 @dataclass(eq=False)
@@ -226,15 +226,7 @@ class Spool:
         return copy_hashed(self._files, fd, temp_file_fd)
 
     def _keep(self, temp_file: Path, temp_file_fd: int, hashed: Hashed) -> PrivateCopy:
-        self._files.fsync(temp_file_fd)  # not fdatasync: the location records the mtime, which must be durable too
-        stamp = signature_of(self._files.fstat(temp_file_fd))
-        place = self._private.adopt_temp_file(temp_file, hashed.digest, stamp, pin=True)
-        try:
-            self._private.sync()
-        except BaseException:
-            self._private.unpin(place.path)
-            raise
-        return PrivateCopy(place)
+        return self._private.keep(temp_file, temp_file_fd, hashed.digest)
 
     def _require_unchanged(
         self, fd: int, relpath: str, stamp: StatSignature, hashed: Hashed, named: bool = True

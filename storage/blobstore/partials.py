@@ -159,6 +159,8 @@ class ChunkedPartial:
 
     def spare_cache(self) -> None:
         """Use direct I/O, except for data that is read back soon: small files of directories, database snapshots."""
+        if self.unpacking is not None:
+            self.unpacking.postpone()
         is_read = (is_folder(self.record.name) and not self.staged.parts) or SNAPSHOT_MARK in self.record.meta
         if not is_read:
             self.staged.write_directly(self._path, DIRECT_BYTES_MIN)
