@@ -29,7 +29,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-sys.path[:0] = [str(Path(__file__).resolve().parents[2] / each) for each in ("", "client")]
+sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
+sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "client"))
 
 import spore
 from node.demo.local_fleet import LocalFleet
@@ -140,7 +141,7 @@ class Bench:
         receiving = [*self.made.inside("h0"), *python, RECEIVE, *address, folders[0] / f"weights-{number}"]
         with subprocess.Popen(receiving, stdout=subprocess.PIPE) as receiver:
             try:
-                assert receiver.stdout and receiver.stdout.readline()
+                assert receiver.stdout.readline()
                 sending = [*self.made.inside(HOSTS[number]), *python, SEND, *address, folders[number] / "weights"]
                 subprocess.run(sending, check=True)
                 assert receiver.wait(SECONDS_MAX) == 0

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import io
+import os
 import random
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 import spore
 from node.demo.local_fleet import LocalFleet
+from spore.connection import Connection, ask
 from spore.hooks.filesystem import SporeFileSystem
 from spore.ranges import Reader
 from tests.support import released
@@ -55,7 +58,7 @@ def check_directory(name: str, directory: Path) -> None:
 
 @pytest.fixture(name="fleet", scope="module")
 def fleet_fixture() -> Iterator[LocalFleet]:
-    """Two holders, and a guest, which stores nothing and may read only `set`, `one` and the watch `run`."""
+    """Two holders, and a guest, which stores nothing and may read only three names."""
     with running(HOSTS) as fleet:
         enrol(fleet, "g", scope_of(read=["npz/set", "npz/one", "watch/run"]))
         fleet.start("g")
@@ -64,7 +67,7 @@ def fleet_fixture() -> Iterator[LocalFleet]:
 
 def test_ranges_of_a_directory_and_of_a_snapshot(fleet: LocalFleet, tmp_path: Path) -> None:
     a, guest, folder = fleet.nodes["a"].folder, fleet.nodes["g"].folder, write_folder(tmp_path / "run", FILES)
-    spore.put(folder, kind="npz", name="set", directory=a)
+    spore.put(folder, kind="npz", name="set", wait=1, directory=a)
     spore.put(b"secret", kind="npz", name="other", directory=a)
     until_known(fleet, "g", "npz/set")
     for directory in (guest, a):
@@ -73,7 +76,7 @@ def test_ranges_of_a_directory_and_of_a_snapshot(fleet: LocalFleet, tmp_path: Pa
         Reader("npz/other", directory=guest)
     for ranges in ([["large", -1, 1]], [["large", 0]], ["large"], [["large", 0.5, 1]], [["deep", 0, 0]]):
         with pytest.raises(spore.Refused):
-            spore.connection.ask(a, "read", name="npz/set", ranges=ranges)
+            ask(a, "read", name="npz/set", ranges=ranges)
 
     with (folder / "sparse").open("wb") as file:
         file.seek(2 * MIB)
@@ -87,9 +90,43 @@ def test_ranges_of_a_directory_and_of_a_snapshot(fleet: LocalFleet, tmp_path: Pa
     assert len(first.read([("", at, 1) for at in range(5000)])) == 5000  # more than one request's line holds
 
 
+def test_content_of_a_holder_that_cannot_be_dialled_is_fetched_once() -> None:
+    with running({"a": {"provider": "one", "excluded": True}, "c": {"provider": "two", "address": None}}) as fleet:
+        spore.put(LARGE, kind="npz", name="far", directory=fleet.nodes["c"].folder)
+        until_known(fleet, "a", "npz/far", holders=1)
+        reader = Reader("npz/far", directory=fleet.nodes["a"].folder)
+        for at in (5, 2 * MIB, MIB):
+            assert reader.read([("", at, 10)]) == [LARGE[at : at + 10]]
+        assert fleet.ask("c", "status")["sent_bytes"] == pytest.approx(len(LARGE), rel=0.1)
+
+
+@pytest.mark.root
+def test_another_user_cannot_read_ranges_of_private_files(fleet: LocalFleet, tmp_path: Path) -> None:
+    def codes(user: int) -> list[str]:
+        os.seteuid(user)  # the kernel records the credentials at connect time
+        try:
+            agent = Connection(fleet.nodes["a"].folder)
+        finally:
+            os.seteuid(0)
+        with closing(agent):
+            requests = [{"name": name, "ranges": [["", 0, 0]]} for name in names]
+            return [line.get("code", "") for _, line in agent.pipeline("read", requests) if not line.get("more")]
+
+    owner, names = 54_321, ("watch/mine/key.pt", "checkpoint/checkpoints/key.pt")
+    fleet.folder.chmod(0o755)
+    for folder in (tmp_path / "mine", fleet.nodes["a"].root / "checkpoints"):
+        write_folder(folder, {"key.part": b"private"})
+        os.chown(folder / "key.part", owner, owner)
+        (folder / "key.part").chmod(0o600)
+        (folder / "key.part").rename(folder / "key.pt")
+    fleet.ask("a", "watch", path=str(tmp_path / "mine"))
+    fleet.until(lambda: codes(0) == ["", ""], "both can be read", GENEROUS_SECONDS)
+    assert codes(owner + 1) == ["permission_denied"] * 2
+
+
 def test_a_reader_fetches_little_and_outlives_a_holder(fleet: LocalFleet) -> None:
     a, guest, content = fleet.nodes["a"].folder, fleet.nodes["g"].folder, LARGE[::-1]
-    spore.put(content, kind="npz", name="one", directory=a)
+    spore.put(content, kind="npz", name="one", wait=1, directory=a)
     until_known(fleet, "g", "npz/one")
     reader, before = Reader("npz/one", directory=guest), sum(sent_bytes(fleet))
     scattered, expected = [("", *each) for each in SCATTERED], [content[at : at + size] for at, size in SCATTERED]

@@ -25,7 +25,6 @@ def ranks_of(layers: int, rows: int) -> Iterator[Ranks]:
     with subprocess.Popen(command, env=env, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as program:
 
         def run(do: str, world: int, **arguments: Any) -> list[dict[str, Any]]:
-            assert program.stdin and program.stdout
             line = json.dumps({"do": do, "world": world, "layers": layers, "rows": rows, **arguments}, default=str)
             print(line, file=program.stdin, flush=True)
             results: list[dict[str, Any]] = json.loads(program.stdout.readline())
