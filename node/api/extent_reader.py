@@ -103,7 +103,7 @@ class ExtentReader:
     @asynccontextmanager
     async def _copy(self, record: Record) -> AsyncIterator[Copy]:
         """Yield this node's copy, fetched if necessary, to one user at a time."""
-        shared = self._shared[record.digest] = self._shared.pop(record.digest, None) or _Shared()
+        shared = self._shared[record.digest] = self._shared.pop(record.digest, _Shared())  # now the last used
         shared.users += 1
         if shared.timer:
             shared.timer.cancel()

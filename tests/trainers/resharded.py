@@ -1,7 +1,7 @@
 """Saves a sharded model with AdamW's state, and loads it with `SporeReader` at any world size.
 
-Each line of input is a JSON command, for which this process forks the ranks, so torch is imported only once. Each line
-of output is the list of the ranks' results.
+Each line of input is a JSON command, for which this process forks the ranks, so torch is imported only once. It prints
+a line with the ranks' results for each.
 """
 
 import json
