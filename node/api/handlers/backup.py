@@ -4,18 +4,21 @@ from __future__ import annotations
 
 import math
 import time
+from typing import TYPE_CHECKING
 
 from node.agent.agent import Agent
 from node.agent.safety.backups import verify
 from node.api import responses as r
 from node.backup.buckets import UploadResult
-from node.backup.uploads import Uploads
 from node.ipc.errors import EXIT_USAGE, ApiError
 from protocol.clock import SCANNED_MAX
 from protocol.composites import artifact_name
 from protocol.errors import Code, Reason, code_in
 from protocol.names import called, is_composite
 from protocol.values import OPEN_MARK, Record
+
+if TYPE_CHECKING:  # only an agent with a bucket loads the object store clients
+    from node.backup.uploads import Uploads
 
 MISSING_MAX = 10_000  # rows in a response; `missing_count` includes the rest
 FOUND_LATE = Reason(
