@@ -1,0 +1,89 @@
+"""Retires the old saves of checkpoints that several hosts write. A save is kept or retired as a whole.
+
+Saves replace each other within a series: the names in one directory that differ only in their step. Their jobs and
+world sizes do not matter, so any node can prune after the hosts have died.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from itertools import islice
+
+from protocol.clock import stamp_ms
+from protocol.events import Declare
+from protocol.replication.rotation import Rotation
+from protocol.replication.series import series_of
+from protocol.shares.saves import Save
+from protocol.streams.pruning import GRACE_MS, retire_save
+from protocol.streams.view import StreamView
+
+
+def series_in(view: StreamView, folder: str) -> list[list[Save]]:
+    """Return the saves of each series in a directory of names, newest first."""
+    series: dict[str, list[Save]] = {}
+    for save in view.saves_below(folder):
+        if save.name.rpartition("/")[0] == folder:
+            series.setdefault((series_of(save.name, True) or (save.name,))[0], []).append(save)
+    return list(series.values())
+
+
+def prune(view: StreamView, folder: str) -> list[Declare]:
+    """Return the retirements of the saves in a directory of names that are no longer needed."""
+    surplus = (save for saves in series_in(view, folder) for save in _surplus(view, saves))
+    return [retire_save(save.name, save.epoch, True) for save in surplus]
+
+
+def _surplus(view: StreamView, saves: Sequence[Save]) -> Iterator[Save]:
+    whole = [save for save in saves if save.is_whole]
+    keep_last = whole[0].terms.keep_last if whole else 0
+    durable = list(islice((save for save in whole if view.has_copies(save.records)), max(1, keep_last)))
+    kept = {_key(save) for save in (*durable, *_unfinished(view, whole, durable))}
+    kind = view.ctx.kind(saves[0].name)
+    versions, newer_whole = Counter[str](), 0
+    for save in saves:
+        is_replaced = bool(durable) and save.order < durable[0].order
+        if keep_last:
+            is_surplus = newer_whole >= keep_last
+        else:
+            is_surplus = is_replaced and kind is not None and versions[save.name] >= kind.versions
+        if not save.is_whole and (is_replaced or not save.indexes):
+            is_surplus |= view.ctx.now_ms - max(stamp_ms(record.hlc) for record in save.known.values()) > GRACE_MS
+        is_pinned = save.is_whole and not versions[save.name] and view.is_declared(save.name)
+        if is_surplus and not is_pinned and _key(save) not in kept:
+            yield save
+        newer_whole += save.is_whole
+        versions[save.name] += save.is_whole
+
+
+def _unfinished(view: StreamView, whole: Sequence[Save], durable: Sequence[Save]) -> list[Save]:
+    """Of the saves after the newest durable one, return the oldest and the newest that has a copy of everything."""
+    later = [save for save in whole if not durable or save.order > durable[0].order]
+    return [*later[-1:], *islice((save for save in later if all(map(view.backlog.receipts, save.records))), 1)]
+
+
+def make_space(view: StreamView, rotation: Rotation, folder: str) -> list[Declare]:
+    """Retire the oldest save of each series whose new parts find no space, if the kind's `keep` later ones are durable.
+
+    The caller lets the holders delete it before it asks again.
+    """
+    events = []
+    for saves in series_in(view, folder):
+        kind = view.ctx.kind(saves[0].name)
+        if kind is not None and kind.newest_kept and _lacks_space(view, rotation, saves):
+            durable = (save for save in saves if save.is_whole and view.has_copies(save.records))
+            last = next(islice(durable, kind.newest_kept - 1, None), None)
+            older = [save for save in saves if last and save.order < last.order and not view.is_declared(save.name)]
+            events += [retire_save(save.name, save.epoch, True) for save in older[-1:]]
+    return events
+
+
+def _lacks_space(view: StreamView, rotation: Rotation, saves: Sequence[Save]) -> bool:
+    records = [record for save in saves for record in save.known.values()]
+    waiting = (view.backlog.open[record.key] for record in records if record.key in view.backlog.open)
+    stuck = (pending for pending in waiting if pending.own and not pending.asked)
+    return any(rotation.full_nodes(pending, records) for pending in stuck)
+
+
+def _key(save: Save) -> tuple[str, str]:
+    return save.name, save.epoch

@@ -1,0 +1,96 @@
+"""Builds the events with which one host adds its share of a checkpoint."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from protocol.composites import NEEDS, PARTS_MAX, Meta, Numbers, Position, index_name, part_name, retirement_name
+from protocol.effects import Source
+from protocol.errors import Code, SporeError
+from protocol.events import Put
+from protocol.names import check_name
+from protocol.placement.lanes import mates_text
+from protocol.shares.records import HOST_NUMBERS, InvalidShareError, Job, Share, host_of, is_shared
+from protocol.streams.view import StreamView
+from protocol.streams.writer import MODE, TooManyPartsError
+from protocol.values import LANE, MATES, ROTATED_MARK, STAND_IN, Digest, State, number_in, text_in
+
+SMALL_BYTES = 1 << 20  # such a part goes to the first lane, where equal ones meet and cost no downlink much
+
+
+class RetiredSaveError(SporeError):
+    """The save was deleted, or newer ones have replaced it."""
+
+    code = Code.DELETED
+
+
+def series_key(name: str) -> str:
+    """Return the placement key of a checkpoint. All checkpoints in one directory go to the same stores."""
+    return name.rpartition("/")[0][-200:]
+
+
+class ShareWriter:
+    """Writes one share. The caller posts the event of each `add`, awaits the answers, and then posts that of `index`.
+
+    A second writer for the same job and save replaces the host's share. The two must not overlap.
+    """
+
+    def __init__(self, view: StreamView, name: str, job: Job, save: str) -> None:
+        """Raises InvalidShareError, InvalidNameError and RetiredSaveError."""
+        self.view, self.name, self.job, self.epoch = view, name, job, job.epoch(save)
+        check_name(index_name(name, Position(self.epoch, 0)))
+        kind = view.ctx.kind(name)
+        if kind is None or kind.namespace == "node":
+            raise InvalidShareError(f"{name} cannot be written by several hosts; use a kind whose namespace is cluster")
+        self.require_kept()
+        known = view.save(name, self.epoch)
+        own = {number: r for number, r in known.known.items() if host_of(r) == job.host} if known else {}
+        if other := next((record.origin for record in own.values() if record.origin != view.ctx.node), ""):
+            raise InvalidShareError(f"{other} is host {job.host} of this job already; give each host its own number")
+        self._next = max(own, default=job.host * HOST_NUMBERS - 1) + 1
+        self._numbers: dict[Digest, int] = {}
+        self._mates = mates_text({*job.nodes, view.ctx.node})
+
+    def require_kept(self) -> None:
+        if self.view.ctx.current(retirement_name(self.name, self.epoch)) is not None:
+            raise RetiredSaveError(f"this save of {self.name} was deleted, or newer ones have replaced it")
+
+    def has(self, digest: Digest) -> bool:
+        return digest in self._numbers
+
+    def _allocate(self) -> Position:
+        if self._next >= (self.job.host + 1) * HOST_NUMBERS or len(self._numbers) > PARTS_MAX:
+            raise TooManyPartsError(f"this host's share of {self.name} has too many parts; split the checkpoint up")
+        self._next += 1
+        return Position(self.epoch, self._next - 1)
+
+    def _meta(self, lane: int) -> Meta:
+        return (STAND_IN, series_key(self.name)), (LANE, lane), (MATES, self._mates)
+
+    def lane_of(self, digest: Digest) -> int | None:
+        """Return the lane in which this series already has some content, so that it is not stored in a second one."""
+        sharers = (r for r in self.view.ctx.catalog.sharers(digest) if r.state is State.LIVE and is_shared(r))
+        alike = [record for record in sharers if text_in(record.meta, STAND_IN) == series_key(self.name)]
+        return number_in(min(alike, key=lambda record: record.order).meta, LANE) if alike else None
+
+    def awaits_first_host(self, digest: Digest, size: int) -> bool:
+        """Whether the first host may yet record this content. Its `add` should then be delayed for a moment."""
+        if not self.job.host or size <= SMALL_BYTES or self.lane_of(digest) is not None:
+            return False
+        known = self.view.save(self.name, self.epoch)
+        return known is None or 0 not in known.indexes
+
+    def add(self, digest: Digest, blake3: Digest, size: int, source: Source) -> Put:
+        """Return the event that adds a part. This node deletes its copy once the part is durable."""
+        position, lane = self._allocate(), 0 if size <= SMALL_BYTES else self.lane_of(digest)
+        self._numbers[digest] = position.number
+        meta = (*self._meta(self.job.host if lane is None else lane), ROTATED_MARK)
+        return Put(0, part_name(self.name, position), digest, blake3, size, MODE, source, meta=meta)
+
+    def index(self, digest: Digest, blake3: Digest, size: int, source: Source, share: Share) -> Put:
+        """Return the event that commits the share, which needs all parts that were added. Raises RetiredSaveError."""
+        self.require_kept()
+        job = self.job
+        share = replace(share, job=job.id, hosts=job.hosts, world=job.world, ranks=str(Numbers.of(job.ranks)))
+        meta = (*share.meta(), (NEEDS, str(Numbers.of(self._numbers.values()))), *self._meta(0))
+        return Put(0, index_name(self.name, self._allocate()), digest, blake3, size, MODE, source, meta=meta)

@@ -1,0 +1,246 @@
+"""Checkpoints of several hosts in one core: completeness, placement, durability and retention."""
+
+from dataclasses import replace
+
+import pytest
+from hypothesis import given, seed, settings
+from hypothesis import strategies as st
+
+from protocol import effects as f
+from protocol import events as e
+from protocol import messages as m
+from protocol.composites import Numbers, Position, index_name, part_name
+from protocol.fleet import Host
+from protocol.placement.lanes import LaneCandidates, is_mate, mates_text
+from protocol.placement.ranking import PlacementCandidate, is_target, pool, targets
+from protocol.shares.records import HOST_NUMBERS, NO_PROOF, InvalidShareError, Job, Proof, Share
+from protocol.shares.saves import Save
+from protocol.streams import pruning, save_retention
+from protocol.streams.sharing import RetiredSaveError, ShareWriter
+from tests.support.cores import NOW, Bench, digest, fleet, holding, only, private, record, sent, store_of
+
+RUN = "watch/run7"
+STEP = f"{RUN}/step-1"
+JOB = Job("first", 0, 2, (0, 1), 4, ("alpha", "beta"))
+LARGE = 8 << 20
+
+
+def share_of(job, name=STEP, number=1, save="1", at_ms=NOW, proof=NO_PROOF, **facts):
+    """Return the part and the index of a host's share, whose contents are `number` and the one after it."""
+    epoch, first, origin = job.epoch(save), job.host * HOST_NUMBERS, job.nodes[job.host]
+    placed = (("rank", RUN), ("lane", job.host), ("mates", mates_text(job.nodes)))
+    terms = {"began_ms": at_ms, "saved_ms": at_ms, **facts}
+    share = Share(job.id, job.hosts, job.world, str(Numbers.of(job.ranks)), *proof, **terms)
+    meta = (*share.meta(), ("needs", f"{first:x}"), *placed)
+    part = record(part_name(name, Position(epoch, first)), number, origin, at_ms, meta=placed)
+    return [part, record(index_name(name, Position(epoch, first + 1)), number + 1, origin, at_ms, meta=meta)]
+
+
+def second(job=JOB):
+    return replace(job, host=1, ranks=(2, 3))
+
+
+def post(bench, event):
+    bench.now_ms += 1
+    (answer,) = only(bench.done(replace(event, request=1)), f.Answer)
+    assert not answer.error
+    return answer.record
+
+
+def content(number, size=1_000):
+    return digest(number), digest(number + 1_000_000), size, f.PrivateCopy(private(number))
+
+
+def test_a_save_is_whole_only_with_every_rank_and_part():
+    ours, theirs = share_of(JOB), share_of(second(), number=3)
+    assert Save.of(ours).lacks == "ranks 2-3 of 4 are missing"
+    assert list(Save.of([*ours, theirs[1]]).missing_ranks) == [2, 3]
+    assert Save.of(ours[:1]).lacks == "no host has finished its share"
+    assert Save.of([*theirs, *ours]).records == [*theirs, *ours]
+    assert Save.of([*theirs, *ours]).is_whole
+    assert "disagree" in Save.of([*ours, *share_of(replace(JOB, host=1, ranks=(1, 2, 3)))]).lacks
+
+
+def test_the_proof_needs_every_listed_file_with_its_size():
+    listed = {"__0_0.distcp": 10, "__2_0.distcp": 20}
+    ours = share_of(JOB, proof=Proof.of(listed, {"__0_0.distcp": 10, "__1_0.distcp": 0}))
+    for present, is_whole in (({"__2_0.distcp": 20}, True), ({"__2_0.distcp": 19}, False), ({}, False)):
+        assert Save.of([*ours, *share_of(second(), proof=Proof.of({}, present))]).is_whole == is_whole
+
+
+def test_shares_that_were_counted_apart_must_overlap_in_time():
+    ours = share_of(JOB, slack_ms=5_000)
+    assert Save.of([*ours, *share_of(second(), at_ms=NOW + 5_000)]).is_whole
+    assert "different times" in Save.of([*ours, *share_of(second(), at_ms=NOW + 5_001)]).lacks
+
+
+@pytest.mark.parametrize(
+    ("other", "save"), [(replace(second(), id="next"), "1"), (replace(second(), world=5), "1"), (second(), "2")]
+)
+def test_other_attempts_world_sizes_and_saves_are_never_combined(other, save):
+    bench = Bench().boot().has(*share_of(JOB), *share_of(other, number=3, save=save))
+    view = bench.core.streams
+    assert [each.is_whole for each in view.saves(STEP)] == [False, False]
+    assert [view.whole(index) for index in view.snapshots(STEP)] == [None, None]
+
+
+@seed(1)
+@settings(max_examples=60, database=None, deadline=None)
+@given(st.sampled_from([key for key, _ in share_of(JOB)[1].meta]), st.text(max_size=6) | st.integers(-9, 1 << 40))
+def test_malformed_metadata_raises_nothing(key, value):
+    part, index = share_of(JOB)
+    save = Save.of([part, replace(index, meta=tuple((dict(index.meta) | {key: value}).items()))])
+    assert not save.is_whole
+    assert save.size >= 0
+    assert save.order
+
+
+@pytest.mark.parametrize(
+    "wrong", [{"host": 2}, {"ranks": [4]}, {"ranks": 3}, {"id": ""}, {"nodes": "ab"}, {"world": "4"}]
+)
+def test_an_invalid_job_is_refused(wrong):
+    stated = {"id": "first", "host": 0, "hosts": 2, "ranks": [0, 1], "world": 4, "nodes": ["alpha", "beta"]}
+    assert Job.parse(stated) == JOB
+    with pytest.raises(InvalidShareError):
+        Job.parse(stated | wrong)
+
+
+def test_lanes_use_disjoint_holders_outside_the_job_and_span_domains():
+    hosts, holders = [f"gpu{n}" for n in range(8)], [f"disk{n}" for n in range(16)]
+    stores = [PlacementCandidate(node, store_of(node), f"rack{n % 2}", False) for n, node in enumerate(hosts + holders)]
+    mates, used = mates_text(hosts), []
+    assert [node for node in hosts + holders if is_mate(mates, node)] == hosts
+    for lane in range(8):
+        candidates = LaneCandidates(stores, mates, lane, 2)
+        chosen = targets(pool(b"run", candidates, 2).candidates, 2, 2)
+        assert {each.domain for each in chosen} == {"rack0", "rack1"}
+        assert {each for each in stores if is_target(each.store, b"run", candidates, 2)} == set(chosen)
+        used += [each.node for each in chosen]
+    assert sorted(used) == sorted(holders)
+
+
+@pytest.mark.parametrize(
+    ("outside", "too_few", "enough"),
+    [
+        (("epsilon", "zeta"), ("beta", "gamma", "zeta"), "epsilon"),
+        (("zeta",), ("beta", "gamma"), "zeta"),
+        ((), ("beta",), "gamma"),
+    ],
+)
+def test_hosts_count_as_copies_only_where_other_nodes_are_missing(outside, too_few, enough):
+    bench = Bench().boot().connect("beta", "gamma", *outside)
+    job = Job("first", 0, 3, (0,), 3, ("alpha", "beta", "gamma"))
+    part = post(bench, ShareWriter(bench.core.streams, STEP, job, "1").add(*content(1)))
+    asked = bench.core.backlog.open[part.key].asked
+    assert len(asked) == 2
+    assert set(outside) <= set(asked)
+    for peer in too_few:
+        bench.receipt(peer, part)
+    assert not bench.core.backlog.enough(part, 0, 0)
+    bench.receipt(enough, part)
+    assert bench.core.backlog.enough(part, 0, 0)
+
+
+def test_the_final_flush_sends_nothing_to_the_other_hosts():
+    bench = Bench().boot().connect("beta", "gamma", "epsilon", "zeta")
+    job = Job("first", 0, 3, (0,), 3, ("alpha", "beta", "gamma"))
+    for number in range(1, 5):
+        post(bench, ShareWriter(bench.core.streams, STEP, job, str(number)).add(*content(number, LARGE)))
+    bench.done(e.Flush(2, bench.now_ms + 30_000, leave=True))
+    for _ in range(10):
+        bench.tick()
+    assert bench.core.outbound.held
+    assert {peer for peer, _ in sent(bench.effects, m.Offer)} == {"epsilon", "zeta"}
+
+
+def test_an_equal_file_joins_the_lane_of_the_first_host_and_waits_for_its_holders():
+    bench = Bench("beta").boot().connect("gamma", "delta", "epsilon", "zeta")
+    writer = ShareWriter(bench.core.streams, STEP, second(), "1")
+    assert writer.awaits_first_host(digest(1), LARGE)
+    theirs = share_of(JOB)[0]
+    bench.told("gamma", theirs)
+    assert not writer.awaits_first_host(digest(1), LARGE)
+    equal, own = post(bench, writer.add(*content(1, LARGE))), post(bench, writer.add(*content(9, LARGE)))
+    holders = {each.node for each in bench.core.backlog.pool_of(theirs).candidates[:2]}
+    pending = bench.core.backlog.open
+    assert set(pending[equal.key].asked) == holders
+    assert holders.isdisjoint(pending[own.key].asked)
+    for peer in sorted(holders):
+        (transfer,) = bench.core.outbound.lanes[peer].offers
+        bench.hears(peer, m.Take(transfer, (m.BUSY,), ((),)))
+    bench.tick(100)
+    assert not pending[equal.key].asked
+    bench.tick()
+    assert set(pending[equal.key].asked) == holders
+
+
+class History:
+    """Saves of other nodes, as a holder knows them."""
+
+    def __init__(self, keep_last, of=None):
+        self.bench, self.keep_last, self.count = Bench("zeta", of).boot().connect("gamma", "delta"), keep_last, 0
+
+    def add(self, step, job=JOB, hosts=2, copies=("gamma", "delta"), folder=RUN):
+        self.count += 1
+        for each in (job, second(job))[:hosts]:
+            number = 10 * self.count + 2 * each.host
+            facts = {"at_ms": NOW + self.count, "keep_last": self.keep_last}
+            self.bench.has(*share_of(each, f"{folder}/{step}", number, str(self.count), **facts))
+            self.bench.has(*(holding(node, n) for node in copies for n in (number, number + 1)))
+        self.bench.tick()
+
+    def pruned(self, folder=RUN):
+        for event in save_retention.prune(self.bench.core.streams, folder):
+            post(self.bench, event)
+        self.bench.tick()
+        return [save.name.rpartition("/")[2] for save in self.bench.core.streams.saves_below(folder)]
+
+
+def test_retention_keeps_whole_saves_across_attempts():
+    history = History(2)
+    for step, hosts in (("best", 2), ("step-1", 2), ("step-2", 1), ("step-3", 2), ("step-4", 1)):
+        history.add(step, hosts=hosts)
+    assert history.pruned() == ["step-4", "step-3", "step-2", "step-1", "best"]
+    history.add("step-4", replace(JOB, id="next"))
+    assert history.pruned() == ["step-4", "step-4", "step-3", "best"]
+    history.bench.tick(pruning.GRACE_MS)
+    assert history.pruned() == ["step-4", "step-3", "best"]
+    assert len(history.bench.catalog.below("spore-part", 100)) == 6
+
+
+def test_retention_never_trades_copies_for_saves_that_have_fewer():
+    history = History(1)
+    for step, copies in enumerate([("gamma", "delta"), (), ("gamma",), (), ()]):
+        history.add(f"step-{step}", copies=copies)
+    assert history.pruned() == ["step-4", "step-2", "step-1", "step-0"]
+
+
+def test_without_a_limit_old_saves_stay_until_the_holders_are_full():
+    hosts = [Host(name, address=f"{name}:7946") for name in ("gamma", "delta")]
+    history, folder = History(0, fleet(*hosts)), "checkpoint/checkpoints/run"
+    for step in range(5):
+        history.add(f"step-{step}", folder=folder)
+    bench, view = history.bench, history.bench.core.streams
+    job = Job("next", 0, 1, (0,), 1, ("zeta",))
+    post(bench, ShareWriter(view, f"{folder}/step-9", job, "1").add(*content(1)))
+    assert len(history.pruned(folder)) == 6
+    assert not save_retention.make_space(view, bench.core.rotation, folder)
+    for peer in ("gamma", "delta"):
+        (transfer,) = bench.core.outbound.lanes[peer].offers
+        bench.hears(peer, m.Take(transfer, ("the disk is 91% used and its cap is 90%",), ((),)))
+    for _ in range(4):
+        for event in save_retention.make_space(view, bench.core.rotation, folder):
+            post(bench, event)
+    assert history.pruned(folder) == ["step-9", "step-4", "step-3", "step-2"]
+
+
+def test_a_deleted_save_takes_no_late_share_and_no_other_writer_prunes_one():
+    bench = Bench().boot().connect("gamma").has(*share_of(second()))
+    view = bench.core.streams
+    bench.tick(2 * pruning.GRACE_MS)
+    assert not pruning.collect_abandoned(view, STEP)
+    for event in pruning.delete_stream(view, STEP):
+        post(bench, event)
+    with pytest.raises(RetiredSaveError):
+        ShareWriter(view, STEP, JOB, "1")
+    assert all(map(view.retirements.covers, share_of(JOB)))
