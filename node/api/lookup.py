@@ -21,6 +21,7 @@ from protocol.fleet import WATCH_KIND
 from protocol.names import called, is_composite, is_folder, is_incomplete
 from protocol.replication.removals import standing
 from protocol.replication.save_times import save_order
+from protocol.shares.records import is_shared
 from protocol.values import Record
 from storage.blobstore.trash import Dropped, TrashReason
 
@@ -68,8 +69,9 @@ def require_plain(record: Record) -> Record:
     if not is_composite(record.name):
         return record
     name = called(record.name)
-    is_watched = record.kind == WATCH_KIND
+    is_watched = record.kind == WATCH_KIND and not is_shared(record)
     what = "a watched directory" if is_watched else "a live database or log"
+    what = "a checkpoint of several hosts" if is_shared(record) else what
     fetch = f"spore restore {name.partition('/')[2]}" if is_watched else f"spore get {name}"
     raise ApiError(
         f"{name} is {what}, which is stored in parts, so this does not apply to it; `{fetch}` downloads it, and "
@@ -92,7 +94,8 @@ async def kept_versions(agent: Agent, name: str) -> list[Record]:
     apart = [v for sibling in siblings for v in live_versions(agent, sibling.name) if v.conflict_of == name]
     is_visible = agent.fleet.kind_of(name) is not None and not is_composite(name)
     own = live_versions(agent, name) if is_visible else []
-    snapshots = agent.core.streams.snapshots(name) if is_visible and "/" in name else []
+    snapshots = agent.core.streams.snapshots(called(name)) if is_visible and "/" in name else []
+    snapshots = [index for index in snapshots if is_shared(index) or not is_folder(name)]
     kept = {(record.hlc, record.origin): record for record in [*snapshots, *own, *apart, *own[:1]]}
     if not kept:
         raise not_found(name)
@@ -134,8 +137,8 @@ async def newest_matching(agent: Agent, glob: str) -> str:
     newest: list[Record] = []
     rank = partial(_rank, agent, glob)
     async for page in visible_artifacts(agent, glob.rstrip("/")):
-        fit = (listed.record for listed in page if _is_whole(listed.record))
-        among = (record for record in fit if is_folder(record.name) or not glob.endswith("/"))
+        fit = (listed.record for listed in page if _is_whole(agent, listed.record))
+        among = (record for record in fit if is_folder(record.name) or is_shared(record) or not glob.endswith("/"))
         newest = nlargest(NEWEST_TRIED, [*newest, *among], key=rank)
     if not newest:
         raise ApiError(f"no artifact matches {glob}; `spore ls` lists the artifacts", code=Code.NOT_FOUND)
@@ -154,6 +157,8 @@ async def newest_matching(agent: Agent, glob: str) -> str:
 
 def _is_within_reach(agent: Agent, record: Record) -> bool:
     """Whether a node that is up stores this version or originally wrote it."""
+    if is_shared(record):  # `get` falls back to an earlier save of the name
+        return any(map(agent.core.streams.is_available, agent.core.streams.snapshots(called(record.name))))
     if is_composite(record.name):
         return agent.core.streams.is_available(record)
     holders = (held.node for held in agent.manifest.holdings(record.digest) if held.present)
@@ -165,7 +170,9 @@ def _rank(agent: Agent, glob: str, record: Record) -> tuple[int, object, object]
     return suitability(record, glob, bool(kind and kind.newest_kept)), save_order(record), record.order
 
 
-def _is_whole(record: Record) -> bool:
+def _is_whole(agent: Agent, record: Record) -> bool:
+    if is_shared(record):
+        return agent.core.streams.whole(record) is not None
     return not (record.conflict_of or is_incomplete(record.name))
 
 

@@ -4,16 +4,21 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Collection
 from typing import TYPE_CHECKING
 
 from node.api import responses as r
+from node.ipc.folder_names import record_name
 from node.live.marks import LARGE_MARK
 from node.watch.history import snapshots_of
+from protocol.clock import stamp_ms
 from protocol.composites import artifact_name, is_index
 from protocol.fleet import RESERVED_KIND, WATCH_KIND
-from protocol.names import INDEX_KIND, called, is_composite
-from protocol.values import Holding, Record, State, number_in, stores_of
+from protocol.names import INDEX_KIND, called, is_composite, is_folder
+from protocol.placement.lanes import is_mate
+from protocol.replication.user_files import IN_ROOT_MARK
+from protocol.shares.records import is_shared
+from protocol.values import MATES, Holding, Record, State, number_in, stores_of, text_in
 from storage.manifest.queries import Listed, check_glob
 
 if TYPE_CHECKING:
@@ -21,6 +26,7 @@ if TYPE_CHECKING:
 
 PAGE = 1_000  # records per query
 SIZE = "size"  # a meta field of an index: the size of what the snapshot restores
+HALF_MS = 60_000  # a host's directory that became an artifact this close to the time of a save is its share
 _POSITION = f"/{'?' * 16}/{'?' * 8}"  # matches the epoch and number of a part or an index, without another star
 
 
@@ -29,6 +35,7 @@ def newest_snapshot(agent: Agent, stream: str) -> Record | None:
     view = agent.core.streams
     if stream.startswith(f"{WATCH_KIND}/"):
         snapshots = snapshots_of(view, stream)  # in the order in which `spore restore` tries them
+        snapshots = snapshots or view.snapshots(stream)  # a checkpoint of several hosts
     else:
         snapshots = view.snapshots(stream) if "/" in stream else []
     return next((index for index in snapshots if view.whole(index)), next(iter(snapshots), None))
@@ -39,12 +46,33 @@ def newest_record(agent: Agent, name: str) -> Record | None:
     if is_composite(name):
         return None
     plain = [record for record in agent.manifest.versions(name)[:1] if record.state is State.LIVE]
-    return max(filter(None, [*plain, newest_snapshot(agent, name)]), key=lambda record: record.order, default=None)
+    snapshot = newest_snapshot(agent, called(name))
+    if snapshot is not None and is_shared(snapshot) and plain:
+        return snapshot if _outranks(agent, snapshot, plain[0]) else plain[0]
+    candidates = plain if is_folder(name) and (plain or not (snapshot and is_shared(snapshot))) else [*plain, snapshot]
+    return max(filter(None, candidates), key=lambda record: record.order, default=None)
+
+
+def _outranks(agent: Agent, share: Record, version: Record) -> bool:
+    """Whether a name means a save, and not its plain version. That may be one host's half, found in its root."""
+    is_found = is_folder(version.name) and IN_ROOT_MARK in version.meta
+    is_close = abs(stamp_ms(share.hlc) - stamp_ms(version.hlc)) < HALF_MS
+    if is_found and is_close and is_mate(text_in(share.meta, MATES), version.origin):
+        return True
+    return share.order > version.order and agent.core.streams.whole(share) is not None
+
+
+def save_facts(agent: Agent, record: Record) -> r.SaveFacts:
+    """Return the hosts of a multi-host checkpoint and what it lacks, or nothing for any other version."""
+    if (save := agent.core.streams.save_of(record)) is None:
+        return {}
+    return {"hosts": save.terms.hosts, "missing_ranks": list(save.missing_ranks), "incomplete": save.lacks}
 
 
 def in_one_piece(agent: Agent, record: Record) -> Record:
     """Return the newest plain version in place of a snapshot, if there is one. A small database has both."""
-    plain = agent.manifest.versions(called(record.name))[:1] if is_composite(record.name) else ()
+    has_both = is_composite(record.name) and not is_shared(record)
+    plain = agent.manifest.versions(called(record.name))[:1] if has_both else ()
     return plain[0] if plain and plain[0].state is State.LIVE else record
 
 
@@ -61,6 +89,8 @@ def records_of(agent: Agent, record: Record) -> list[Record]:
 def described(agent: Agent, record: Record) -> r.Version:
     """Return a version's name, digest and size. A snapshot has its index's digest and the size of its content."""
     size = number_in(record.meta, SIZE) if is_index(record.name) else record.size
+    if (save := agent.core.streams.save_of(record)) is not None:
+        size = save.size
     if size is None:
         size = sum(each.size for each in records_of(agent, record))
     return {"name": artifact_name(record.name), "digest": record.digest.hex(), "size": size}
@@ -104,10 +134,21 @@ async def stream_names(agent: Agent, glob: str | None, after: str = "", limit: i
     return sorted(names)[:limit]
 
 
+def is_save(agent: Agent, name: str) -> bool:
+    """Whether several hosts have written a checkpoint under this visible name."""
+    return any(map(is_shared, agent.core.streams.snapshots(name)))
+
+
+def is_replaced(agent: Agent, record: Record, streams: Collection[str]) -> bool:
+    """Whether `listed_streams` covers the name of a plain version."""
+    name = called(record.name)
+    return name in streams and (name == record.name or is_save(agent, name))
+
+
 async def listed_streams(agent: Agent, names: list[str]) -> AsyncIterator[Listed]:
     """Yield the newest version of each of these streams, which may be a plain version of the same name."""
     for name in names:
-        if (record := newest_record(agent, name)) is not None:
+        if record := newest_record(agent, record_name(agent.manifest, name) if is_save(agent, name) else name):
             yield Listed(record, copies_of(agent, record))
         await asyncio.sleep(0)  # a snapshot may have thousands of parts
 
@@ -117,7 +158,7 @@ async def visible_artifacts(agent: Agent, glob: str | None, page: int = PAGE) ->
     names = await stream_names(agent, glob)
     streams = set(names)
     async for listed in agent.manifest.queries.all_artifacts(glob, page):
-        yield [each for each in listed if is_plain(each.record) and each.record.name not in streams]
+        yield [each for each in listed if is_plain(each.record) and not is_replaced(agent, each.record, streams)]
     for first in range(0, len(names), page):
         yield [each async for each in listed_streams(agent, names[first : first + page])]
 

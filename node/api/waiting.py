@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
+import time
+
 from node.agent.agent import Agent
 from node.api import responses as r
 from node.api.handlers.backup import back_up_version
@@ -9,10 +12,12 @@ from node.api.lookup import ask_core, newest_of
 from node.api.snapshots import records_of
 from node.ipc.errors import ApiError
 from node.streams.writer import StreamError, ask_all
+from node.watch.shares.registry import pause_after
 from protocol import events as e
 from protocol.errors import Code, Reason, reason_of
 from protocol.fleet import WATCH_KIND
 from protocol.names import called, is_composite
+from protocol.shares.records import is_shared
 from protocol.values import Record
 
 
@@ -29,6 +34,8 @@ async def snapshot_if_watched(agent: Agent, name: str, seconds: float) -> dict[s
 
 async def wait_for_version(agent: Agent, record: Record, copies: int, domains: int, until_ms: int) -> r.Wait:
     """Wait until a version or a later one has its remote copies. Raises ApiError at the deadline (0: none)."""
+    if is_shared(record):
+        return await _wait_for_save(agent, called(record.name), copies, domains, until_ms)
     while is_composite(record.name):
         try:
             return await _wait_for_snapshot(agent, record, copies, domains, until_ms)
@@ -41,6 +48,22 @@ async def wait_for_version(agent: Agent, record: Record, copies: int, domains: i
     answer = await ask_core(agent, lambda number: e.Await(number, record.name, copies, domains, until_ms))
     stored = answer.record or record
     return {"name": stored.name, "digest": stored.digest.hex(), "copies": answer.copies, "durable": answer.durable}
+
+
+async def _wait_for_save(agent: Agent, name: str, copies: int, domains: int, until_ms: int) -> r.Wait:
+    """Wait until the newest save of a checkpoint has the shares of all hosts, and those have their copies."""
+    view, began = agent.core.streams, time.monotonic()
+    while save := next(iter(view.saves(name)), None):
+        if save.is_whole and save.head is not None:
+            try:
+                return await _wait_for_snapshot(agent, save.head, copies, domains, until_ms)
+            except StreamError as error:
+                raise ApiError(reason_of(error)) from error
+        if 0 < until_ms <= agent.now_ms():
+            # Released clients recognize a timeout by the end of the message.
+            raise ApiError(f"{name} is incomplete ({save.lacks}); it stays accepted here", code=Code.TIMEOUT)
+        await asyncio.sleep(min(0.5, pause_after(began)))
+    raise ApiError(f"{name} was deleted, or newer checkpoints have replaced it", code=Code.SUPERSEDED)
 
 
 async def _wait_for_snapshot(agent: Agent, index: Record, copies: int, domains: int, until_ms: int) -> r.Wait:
@@ -56,6 +79,8 @@ async def _wait_for_snapshot(agent: Agent, index: Record, copies: int, domains: 
 
 
 def _whole(agent: Agent, record: Record) -> list[Record]:
+    if (save := agent.core.streams.save_of(record)) is not None and save.lacks:
+        raise ApiError(f"{save.name} is incomplete: {save.lacks}", code=Code.CHECKPOINT_INCOMPLETE)
     if is_composite(record.name) and agent.core.streams.whole(record) is None:
         raise ApiError(f"some parts of {called(record.name)} are not known here yet; try again", code=Code.UNAVAILABLE)
     return records_of(agent, record)

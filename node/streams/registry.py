@@ -10,7 +10,7 @@ from node.runtime.context import AgentContext
 from node.streams.writer import StreamError, StreamWriter, ask_all
 from protocol.errors import Code, Reason
 from protocol.names import PART_KIND, called, is_composite
-from protocol.streams import pruning
+from protocol.streams import pruning, save_retention
 from protocol.streams.writer import KeepPolicy
 from protocol.values import Record
 
@@ -42,7 +42,7 @@ class Streams:
         await ask_all(self._context, pruning.delete_stream(self._context.core.streams, stream))
 
     async def collect_abandoned(self) -> None:
-        """Retire, about once an hour, the parts and snapshots that a dead writer left incomplete."""
+        """Retire, about once an hour, what a dead writer left incomplete, and the old saves of dead jobs."""
         while True:
             await asyncio.sleep(COLLECT_SECONDS * random.uniform(0.5, 1.5))
             streams = set(self._context.core.streams.names())
@@ -52,4 +52,9 @@ class Streams:
                 writing = self.writers[stream].state.epoch if stream in self.writers else ""
                 with suppress(StreamError):  # the disk takes no writes; the next round tries again
                     await ask_all(self._context, pruning.collect_abandoned(self._context.core.streams, stream, writing))
+                await asyncio.sleep(0)
+            for folder in sorted({stream.rpartition("/")[0] for stream in streams}):
+                with suppress(StreamError):
+                    if not self._context.core.anti_entropy.is_catching_up():
+                        await ask_all(self._context, save_retention.prune(self._context.core.streams, folder))
                 await asyncio.sleep(0)

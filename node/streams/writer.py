@@ -60,13 +60,14 @@ class StreamWriter:
         This node deletes its own copy of a `disposable` part once the part is durable.
         """
         try:
-            await self._wal_space()
+            await wal_space(self._context)
             if not self.state.reuse(content.digest):
-                await self._ask(
-                    self.state.add(content.digest, content.blake3, content.size, content.source, disposable)
+                await ask_put(
+                    self._context,
+                    self.state.add(content.digest, content.blake3, content.size, content.source, disposable),
                 )
         finally:
-            self._release(content)
+            release(self._context, content)
 
     async def commit(
         self, content: Accepted, needs: Collection[Digest], meta: Meta = (), *, disposable: bool = False
@@ -78,11 +79,11 @@ class StreamWriter:
         try:
             needs = dict.fromkeys(needs)
             await ask_all(self._context, self.state.prepare(needs))
-            await self._wal_space()
+            await wal_space(self._context)
             hashes = (content.digest, content.blake3, content.size)
-            index = await self._ask(self.state.index(*hashes, content.source, needs, meta, disposable))
+            index = await ask_put(self._context, self.state.index(*hashes, content.source, needs, meta, disposable))
         finally:
-            self._release(content)
+            release(self._context, content)
         self.state.committed(index)
         return index
 
@@ -90,23 +91,26 @@ class StreamWriter:
         """Retire the snapshots that a policy does not keep. Raises StreamError."""
         await ask_all(self._context, self.state.prune(policy, ended))
 
-    async def _wal_space(self) -> None:
-        while not self._context.committer.space():  # noqa: ASYNC110 - no event signals free space
-            await asyncio.sleep(WAL_WAIT_SECONDS)
 
-    async def _ask(self, put: e.Put) -> Record:
-        record = (await _ask(self._context, put)).record
-        assert record is not None, "the core answers an accepted put with its record"
-        return record
+async def wal_space(context: AgentContext) -> None:
+    while not context.committer.space():  # noqa: ASYNC110 - no event signals free space
+        await asyncio.sleep(WAL_WAIT_SECONDS)
 
-    def _release(self, content: Accepted) -> None:
-        """Unpin spooled content, and delete it if no record came to need it."""
-        if isinstance(content.source, f.Inline) or not content.source.place.private:
-            return
-        context, place = self._context, content.source.place
-        context.blobstore.unpin(place)
-        if context.core.ctx.place(place.path) is None:
-            context.spawn(asyncio.to_thread(context.blobstore.unlink, (place,)))
+
+async def ask_put(context: AgentContext, put: e.Put) -> Record:
+    record = (await _ask(context, put)).record
+    assert record is not None, "the core answers an accepted put with its record"
+    return record
+
+
+def release(context: AgentContext, content: Accepted) -> None:
+    """Unpin spooled content, and delete it if no record came to need it."""
+    if isinstance(content.source, f.Inline) or not content.source.place.private:
+        return
+    place = content.source.place
+    context.blobstore.unpin(place)
+    if context.core.ctx.place(place.path) is None:
+        context.spawn(asyncio.to_thread(context.blobstore.unlink, (place,)))
 
 
 async def wait_for_copies(context: AgentContext, index: Record, copies: int = 0, timeout_seconds: float = 0) -> None:

@@ -8,6 +8,7 @@ from dataclasses import asdict, dataclass, fields
 from protocol.clock import stamp_ms
 from protocol.composites import Meta, position_of
 from protocol.fleet import WATCH_KIND
+from protocol.shares.records import is_shared
 from protocol.streams.view import StreamView
 from protocol.values import Record
 
@@ -78,7 +79,7 @@ def taken_at(index: Record) -> float:
 
 
 def snapshots_of(view: StreamView, name: str) -> list[Record]:
-    return newest_first(view.snapshots(stream_of(name)))
+    return newest_first([index for index in view.snapshots(stream_of(name)) if not is_shared(index)])
 
 
 def newest_first(snapshots: Sequence[Record]) -> list[Record]:

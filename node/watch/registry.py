@@ -7,6 +7,7 @@ import os
 from collections.abc import Iterable
 from dataclasses import asdict, dataclass, field, fields
 from pathlib import Path
+from typing import Any
 
 from node.host.atomic_files import replace_file
 from protocol.errors import Code, SporeError
@@ -33,6 +34,9 @@ class Registration:
     generation: int = 0
     restored_ns: int = 0
     identity: list[int] = field(default_factory=list)  # the directory's device and inode at the last snapshot
+    job: dict[str, Any] | None = None  # see `protocol.shares.records.Job`; its checkpoints become shares
+    series: str = ""  # the run below whose name they are stored
+    job_ns: int = 0  # when the job began
     named: list[str] = field(default_factory=list)  # the exclusions that were logged
 
 

@@ -9,7 +9,7 @@ import time
 from contextlib import suppress
 from itertools import islice
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from node.ingest.unprotected import Category, Group
 from node.ipc.errors import EXIT_USAGE, ApiError
@@ -19,9 +19,11 @@ from node.streams.writer import StreamError
 from node.watch import registry
 from node.watch.history import Summary, short_name, snapshot_id, snapshots_of
 from node.watch.registry import Registration
+from node.watch.shares.registry import Shares
 from protocol.effects import Report
 from protocol.errors import Code, Reason, code_of
 from protocol.names import check_path
+from protocol.shares.records import Job
 from protocol.values import Digest, Record
 from storage.errors import storage_errors
 
@@ -31,6 +33,7 @@ if TYPE_CHECKING:
 WATCHES_MAX = 64  # each has an inotify instance, of which a user gets 128 by default
 NAME_BYTES_MAX = 200  # the placement of a stream depends on this much of its name
 STOP_SECONDS = 5.0  # for a running update; it may hang on its mount
+CLOCK_REALTIME_COARSE = 5  # linux/time.h; file times come from this clock, which lags the precise one
 GROUPS_MAX = 1_000  # per watch; one is enough to make the node unsafe
 _CATEGORIES: dict[Code, Category] = {
     Code.FILE_IN_USE: "open",
@@ -49,9 +52,11 @@ class Watches:
         self._changing, self._saving = asyncio.Lock(), asyncio.Lock()
         self._damage: Reason | None = None
         self.active: dict[str, Watch] = {}  # by short name
+        self.shares = Shares(context)
 
     async def start(self) -> None:
         """Resume the registered watches. Their first scans run in the background."""
+        await self.shares.start()
         try:
             self._registrations = await self._context.in_thread(registry.load, self._context.directory)
         except registry.RegistryError as error:
@@ -68,7 +73,8 @@ class Watches:
     def _start(self, registration: Registration) -> Watch:
         from node.watch.watch import Watch
 
-        watch = self.active[registration.name] = Watch(self._context, self._streams, registration, self._save)
+        watch = Watch(self._context, self._streams, self.shares, registration, self._save)
+        self.active[registration.name] = watch
         self._context.spawn(watch.run())
         return watch
 
@@ -100,11 +106,24 @@ class Watches:
             raise ApiError(message, EXIT_USAGE, code=Code.PERMISSION_DENIED)
         return watch
 
-    async def watch(self, path: str, name: str, keep_last: int, user: int, force: bool = False) -> Watch:
+    async def watch(
+        self,
+        path: str,
+        name: str,
+        keep_last: int,
+        user: int,
+        force: bool = False,
+        job: dict[str, Any] | None = None,
+        series: str = "",
+    ) -> Watch:
         """Start watching a directory, or change `keep_last` of its watch. Raises ApiError and StoreError.
 
-        With `force`, a directory that does not continue the name's snapshots adds its own beside them.
+        With `force`, a directory that does not continue the name's snapshots adds its own beside them. With a `job`,
+        the checkpoints that all its hosts write become shares below the name `series`.
         """
+        if job is not None:
+            Job.parse(job)
+            check_path(series or name)
         path = await asyncio.to_thread(self._checked_directory, path, user)
         async with self._changing:
             if any(watch.registration.path == path for watch in self.active.values()):
@@ -112,6 +131,8 @@ class Watches:
                 if short_name(name) not in ("", watch.registration.name):
                     message = f"{path} is already watched as {watch.registration.name}; `spore unwatch` it first"
                     raise ApiError(message, code=Code.CONFLICT)
+                if job not in (None, watch.registration.job):
+                    raise ApiError(f"{path} is watched for another job; `spore unwatch` it first", code=Code.CONFLICT)
                 if keep_last not in (0, watch.registration.keep_last):
                     watch.registration.keep_last = keep_last
                     await self._save()
@@ -122,6 +143,8 @@ class Watches:
             registration = self._registration_for(path, short_name(name), user, force)
             registration.active, registration.user = True, user
             registration.keep_last = keep_last or registration.keep_last
+            registration.job, registration.series = job, series or registration.name
+            registration.job_ns = time.clock_gettime_ns(CLOCK_REALTIME_COARSE) if job else 0
             self._registrations = [*(each for each in self._registrations if each is not registration), registration]
             watch = self._start(registration)
             try:
@@ -241,17 +264,20 @@ class Watches:
     def digests(self) -> list[Digest]:
         """Return the contents of the newest snapshots. This node has deleted its own copy of the durable ones."""
         view, heads = self._context.core.streams, [watch.writer.head for watch in self.active.values()]
-        return [record.digest for head in heads if head is not None for record in view.whole(head) or ()]
+        records = (record for head in heads if head is not None for record in view.whole(head) or ())
+        return [*(record.digest for record in records), *self.shares.digests()]
 
     async def snapshot_all(self, until: float, unfinished: bool) -> list[Group]:
         """Commit what was written so far, by loop time `until`, and return what is in no snapshot.
 
-        With `unfinished`, also wait for files that are open for writing.
+        With `unfinished`, also wait for files that are open for writing, and for the other hosts of a checkpoint.
         """
         patience = {Code.QUEUED: until, Code.FILE_CHANGING: until, Code.FILE_IN_USE: until * unfinished}
         watches = list(self.active.values())
         behind = await asyncio.gather(*(watch.snapshot_now(until, patience) for watch in watches))
-        return self._groups(list(zip(watches, behind, strict=True)))
+        others = await self.shares.wait(until) if unfinished else {}
+        waiting = [Group("", "waiting", why, name, 1, since=time.time()) for name, why in others.items()]
+        return self._groups(list(zip(watches, behind, strict=True))) + waiting
 
     def unprotected(self) -> list[Group]:
         """Return what was in no snapshot at the last scan."""

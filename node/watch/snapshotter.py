@@ -96,6 +96,7 @@ class Snapshotter:
         self.had_files = False  # an earlier snapshot had some, even if its listing could not be loaded
         self.lost: set[int] = set()  # parts whose content must be stored again; the caller adds to it
         self.links_out: set[str] = set()  # symlinks whose target is not in the directory
+        self.is_shared: Callable[[str, Settings], bool] = lambda unit, settings: False  # see `WatchedShares.take`
         self._update, self._until = Update(), 0.0
         self._waiting: list[_Batch] = []  # for the open pack
         self._quiet: dict[str, tuple[int, float]] = {}  # each unsettled checkpoint's mark, and since when it has it
@@ -243,6 +244,9 @@ class Snapshotter:
         self._stage(batch)
 
     def _take_checkpoint(self, unit: str, framework: Framework) -> None:
+        if self.is_shared(unit, self.capture.settings):
+            self.listing.remove(unit)  # its first files may have been listed before it was recognized
+            return
         self._check_time()
         folder = Path(self._access.root, unit)
         before = inspect(folder, framework)

@@ -27,6 +27,7 @@ from node.watch.checkpoints import step_of
 from node.watch.history import Summary, owners_text, shortened, snapshot_id, snapshots_of, stream_of
 from node.watch.parts import MODE, Parts
 from node.watch.registry import Registration
+from node.watch.shares.registry import Shares
 from node.watch.snapshotter import NO_FILES, Snapshotter, Update, with_parents
 from protocol.chunks import digest_of
 from protocol.effects import Report
@@ -67,8 +68,14 @@ class Watch:
     """One watched directory. Methods run on the event loop unless they say otherwise."""
 
     def __init__(
-        self, context: AgentContext, streams: Streams, registration: Registration, save: Callable[[], Awaitable[None]]
+        self,
+        context: AgentContext,
+        streams: Streams,
+        shares: Shares,
+        registration: Registration,
+        save: Callable[[], Awaitable[None]],
     ) -> None:
+        self._shares = shares
         self._context, self._streams, self.registration, self._save = context, streams, registration, save
         known = snapshots_of(context.core.streams, registration.name)
         own = [index for index in known if Summary.of(index).watch == registration.id]
@@ -122,7 +129,7 @@ class Watch:
     # --- the loop ---
 
     async def run(self) -> None:
-        self._events = await _in_thread(partial(Notifications, self.registration.path))
+        self._events = await in_thread(partial(Notifications, self.registration.path))
         try:
             self._snapshotter = await self._load()
             while not self._stopping:
@@ -156,7 +163,7 @@ class Watch:
         while self._has_events and not self._requests and time.monotonic() < latest:
             self._has_events = False
             await self._until(time.monotonic() + QUIET_SECONDS)
-            self._has_events = await _in_thread(self._read_events) and not self._stopping
+            self._has_events = await in_thread(self._read_events) and not self._stopping
         self._has_events = False
 
     def _on_events(self) -> None:
@@ -200,7 +207,7 @@ class Watch:
             if is_full:
                 self._find_lost()
             lazy = not (requests or self._snapshotter.lost) and began < self._allowed_at - BURST * REFILL_SECONDS
-            update = await _in_thread(partial(self._scan, is_full, settings, lazy))
+            update = await in_thread(partial(self._scan, is_full, settings, lazy))
             self._saved |= update.saved
             if not update.trouble and not self._stopping:
                 await self._commit(update)
@@ -272,7 +279,7 @@ class Watch:
         if records is not None:
             read = partial(self._read, {record.digest: record for record in records})
             try:
-                listing = await _in_thread(
+                listing = await in_thread(
                     lambda: Listing.load(parse_index(read(records[-1].digest)), lambda p: read(p.digest))
                 )
             except (SporeError, TimeoutError, *DISK_ERRORS) as error:
@@ -280,11 +287,15 @@ class Watch:
                 context.report(Report("warning", "watch_stalled", f"{registration.path} {why}"))
         listing.changed = head is not None and Summary.of(head).watch != registration.id
         tops = map(os.path.realpath, (context.directory, context.store.root))
-        own = await _in_thread(lambda: {os.path.relpath(top, registration.path) for top in tops})
+        own = await in_thread(lambda: {os.path.relpath(top, registration.path) for top in tops})
         parts = Parts(context.blobstore, listing, self._add)
         snapshotter = Snapshotter(self._access, listing, parts, own, self._events.watch, registration.restored_ns)
         snapshotter.identity = tuple(registration.identity)
         snapshotter.had_files = head is not None and Summary.of(head).files > 0
+        if registration.job is not None:
+            from node.watch.shares.watched import WatchedShares
+
+            snapshotter.is_shared = WatchedShares(context, self._shares, registration, self._access).take
         return snapshotter
 
     def _read(self, records: dict[Digest, Record], digest: Digest) -> bytes:
@@ -327,7 +338,7 @@ class Watch:
         before = Summary.of(head) if head else Summary(line=self.registration.id, private_to="")
         if not (listing.changed or head is None or (before.partial and not update.partial)):
             return
-        content, summary = await _in_thread(partial(self._seal, before, update))
+        content, summary = await in_thread(partial(self._seal, before, update))
         await self.writer.commit(content, [part.digest for part in listing.index.parts.values()], summary.meta())
         listing.changed = self._saved = False
         now = self._committed_at = time.monotonic()
@@ -386,7 +397,7 @@ def _still_pending(pending: dict[str, Reason], earlier: dict[str, Reason]) -> di
     }
 
 
-async def _in_thread(work: Callable[[], T]) -> T:
+async def in_thread(work: Callable[[], T]) -> T:
     """Run blocking work in a daemon thread, so that a hung mount occupies no shared thread and delays no exit."""
     future: Future[T] = Future()
     future.set_running_or_notify_cancel()

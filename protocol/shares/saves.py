@@ -85,7 +85,7 @@ class Save:
             return "its hosts disagree about their ranks"
         if sum(share.listed - share.present for share in shares) % SUM_MODULUS:
             return "the files of its hosts are not those that its metadata lists"
-        slack_ms = max(share.slack_ms for share in shares)
+        slack_ms = min((share.slack_ms for share in shares if share.slack_ms), default=0)
         if slack_ms and max(share.began_ms for share in shares) > min(share.saved_ms for share in shares) + slack_ms:
             return "its hosts saved at different times; check their clocks"
         return ""

@@ -84,7 +84,7 @@ class Evacuation:
         self.active = True
         self.flights.begin(self.ctx.now_ms)
         own = [pending for pending in self.backlog.own_open() if not pending.withheld]
-        self._counted = set()
+        self._counted, self._share = set(), next((p.record for p in own if is_shared(p.record)), None)
         self._began = (self._count("", (p.record for p in own)), sum(pending.record.size for pending in own))
         self._tell_records(own)
         self.outbound.hold()

@@ -11,6 +11,7 @@ from collections.abc import Iterator, Sequence
 from itertools import islice
 
 from protocol.clock import stamp_ms
+from protocol.composites import EPOCH_RECORDS_MAX, RETIRED, retired_epoch
 from protocol.events import Declare
 from protocol.replication.rotation import Rotation
 from protocol.replication.series import series_of
@@ -24,8 +25,19 @@ def series_in(view: StreamView, folder: str) -> list[list[Save]]:
     series: dict[str, list[Save]] = {}
     for save in view.saves_below(folder):
         if save.name.rpartition("/")[0] == folder:
-            series.setdefault((series_of(save.name, True) or (save.name,))[0], []).append(save)
+            series.setdefault(_series(save.name), []).append(save)
     return list(series.values())
+
+
+def _series(name: str) -> str:
+    return (series_of(name, True) or (name,))[0]
+
+
+def replaced_names(view: StreamView, name: str) -> list[str]:
+    """Return the other names in a checkpoint's series that have a retired save, the most recently retired first."""
+    records = view.ctx.catalog.below(f"{RETIRED}/{name.rpartition('/')[0]}", EPOCH_RECORDS_MAX)
+    retired = filter(None, (retired_epoch(r.name) for r in sorted(records, key=lambda r: r.order, reverse=True)))
+    return list(dict.fromkeys(other for other, _ in retired if other != name and _series(other) == _series(name)))
 
 
 def prune(view: StreamView, folder: str) -> list[Declare]:

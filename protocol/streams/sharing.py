@@ -2,9 +2,21 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import replace
 
-from protocol.composites import NEEDS, PARTS_MAX, Meta, Numbers, Position, index_name, part_name, retirement_name
+from protocol.clock import COUNTER_BITS
+from protocol.composites import (
+    NEEDS,
+    PARTS_MAX,
+    Meta,
+    Numbers,
+    Position,
+    index_name,
+    is_index,
+    part_name,
+    retirement_name,
+)
 from protocol.effects import Source
 from protocol.errors import Code, SporeError
 from protocol.events import Put
@@ -12,10 +24,12 @@ from protocol.names import check_name
 from protocol.placement.lanes import mates_text
 from protocol.shares.records import HOST_NUMBERS, InvalidShareError, Job, Share, host_of, is_shared
 from protocol.streams.view import StreamView
-from protocol.streams.writer import MODE, TooManyPartsError
-from protocol.values import LANE, MATES, ROTATED_MARK, STAND_IN, Digest, State, number_in, text_in
+from protocol.streams.writer import MODE, MissingPartsError, TooManyPartsError
+from protocol.values import LANE, MATES, ROTATED_MARK, SAVED, STAND_IN, Digest, State, number_in, text_in
 
+NEEDS_CHARACTERS_MAX = 100  # beside the ranks and the job's nodes
 SMALL_BYTES = 1 << 20  # such a part goes to the first lane, where equal ones meet and cost no downlink much
+SLACK_MS_MIN, SLACK_MS_MAX = 1_000, 60_000  # the differences between hosts' clocks and writes that one save may have
 
 
 class RetiredSaveError(SporeError):
@@ -27,6 +41,25 @@ class RetiredSaveError(SporeError):
 def series_key(name: str) -> str:
     """Return the placement key of a checkpoint. All checkpoints in one directory go to the same stores."""
     return name.rpartition("/")[0][-200:]
+
+
+def slack_ms(interval_ms: int | None) -> int:
+    """Return the `slack_ms` of a share, given the time since this host last saved under the same name, if it has."""
+    return SLACK_MS_MAX if interval_ms is None else max(SLACK_MS_MIN, min(SLACK_MS_MAX, interval_ms // 2))
+
+
+def next_count(view: StreamView, name: str, job: Job, last: int, share: Share) -> int:
+    """Return the id for a host's next save of a name, if the hosts count their saves separately.
+
+    A host that has missed a save skips the ids of those that were over before its share began.
+    """
+    while True:
+        last += 1
+        save = view.save(name, epoch := job.epoch(str(last)))
+        others = [other for host, other in save.shares.items() if host != job.host] if save else []
+        is_over = any(other.saved_ms + min(other.slack_ms, share.slack_ms) < share.began_ms for other in others)
+        if not (is_over or view.ctx.current(retirement_name(name, epoch))):
+            return last
 
 
 class ShareWriter:
@@ -48,7 +81,7 @@ class ShareWriter:
         if other := next((record.origin for record in own.values() if record.origin != view.ctx.node), ""):
             raise InvalidShareError(f"{other} is host {job.host} of this job already; give each host its own number")
         self._next = max(own, default=job.host * HOST_NUMBERS - 1) + 1
-        self._numbers: dict[Digest, int] = {}
+        self._numbers = {record.digest: number for number, record in own.items() if not is_index(record.name)}
         self._mates = mates_text({*job.nodes, view.ctx.node})
 
     def require_kept(self) -> None:
@@ -87,10 +120,18 @@ class ShareWriter:
         meta = (*self._meta(self.job.host if lane is None else lane), ROTATED_MARK)
         return Put(0, part_name(self.name, position), digest, blake3, size, MODE, source, meta=meta)
 
-    def index(self, digest: Digest, blake3: Digest, size: int, source: Source, share: Share) -> Put:
-        """Return the event that commits the share, which needs all parts that were added. Raises RetiredSaveError."""
+    def index(
+        self, digest: Digest, blake3: Digest, size: int, source: Source, needs: Collection[Digest], share: Share
+    ) -> Put:
+        """Return the event that commits the share. Raises RetiredSaveError and MissingPartsError."""
         self.require_kept()
+        if missing := [each for each in needs if each not in self._numbers]:
+            raise MissingPartsError(self.name, missing)
+        numbers = Numbers.of(self._numbers[each] for each in needs)
+        if len(str(numbers)) > NEEDS_CHARACTERS_MAX:  # few parts are spare, and the metadata must fit
+            numbers = Numbers.of(self._numbers.values()).widened(NEEDS_CHARACTERS_MAX)
         job = self.job
         share = replace(share, job=job.id, hosts=job.hosts, world=job.world, ranks=str(Numbers.of(job.ranks)))
-        meta = (*share.meta(), (NEEDS, str(Numbers.of(self._numbers.values()))), *self._meta(0))
+        saved = min(share.saved_ms, self.view.ctx.now_ms) << COUNTER_BITS
+        meta = (*share.meta(), (NEEDS, str(numbers)), (SAVED, saved), *self._meta(0))
         return Put(0, index_name(self.name, self._allocate()), digest, blake3, size, MODE, source, meta=meta)

@@ -86,7 +86,11 @@ class StreamView:
 
     def saves_below(self, prefix: str) -> list[Save]:
         """Return the saves of a name and of the names below it, newest first."""
-        return _saves([*self._below(INDEX_KIND, prefix), *self._below(PART_KIND, prefix)])
+        indexes, parts = self._below(INDEX_KIND, prefix), self._below(PART_KIND, prefix)
+        if len(parts) >= EPOCH_RECORDS_MAX // 2:  # the lookup may have been cut off, which would hide whole saves
+            epochs = dict.fromkeys(f"{called(index.name)}/{position_of(index.name).epoch}" for index in indexes)
+            parts = [part for epoch in epochs for part in self._below(PART_KIND, epoch)]
+        return _saves([*indexes, *parts])
 
     def saves(self, stream: str) -> list[Save]:
         return [save for save in self.saves_below(stream) if save.name == stream]

@@ -14,8 +14,10 @@ from node.api.snapshots import (
     copies_of,
     described,
     holdings_of,
+    is_replaced,
     listed_streams,
     newest_record,
+    save_facts,
     split_holders,
     stream_names,
     visible_artifacts,
@@ -46,7 +48,7 @@ class ListingHandler:
     async def browse(self, glob: str | None, after: str, limit: int) -> list[r.ListRow]:
         found = await listed_after(self.agent.manifest.queries, glob, after, limit)
         names = await stream_names(self.agent, glob, after, limit) if limit else []
-        found = [each for each in found if each.record.name not in names]
+        found = [each for each in found if not is_replaced(self.agent, each.record, names)]
         found += [each async for each in listed_streams(self.agent, names)]
         return [self._row(listed) for listed in _first_names(found, limit)]
 
@@ -87,7 +89,9 @@ class ListingHandler:
             "transfers": self.transport.choices(record.digest),
             "set_apart": await conflict_copies(agent, name),
         }
-        return {**facts, "stream": True, "partial": partial} if is_stream else facts
+        if (save := view.save_of(record)) is not None and not save.is_whole:
+            partial = sorted({held.node for each in save.records for held in agent.manifest.holdings(each.digest)})
+        return {**facts, "stream": True, "partial": partial, **save_facts(agent, record)} if is_stream else facts
 
     def _holder(self, holding: Holding) -> dict[str, str | int]:
         member = self.agent.manifest.member(holding.node)
@@ -102,6 +106,7 @@ class ListingHandler:
     def _version_row(self, record: Record) -> r.VersionRow:
         return {
             **described(self.agent, record),
+            **save_facts(self.agent, record),
             "origin": record.origin,
             "modified_at": modified_ns(record) / 1e9,
             "copies": copies_of(self.agent, record),
@@ -109,6 +114,7 @@ class ListingHandler:
 
     def _row(self, listed: Listed) -> r.ListRow:
         record, is_stream = listed.record, is_composite(listed.record.name)
+        save = save_facts(self.agent, record)
         row: r.ListRow = {
             "name": artifact_name(record.name),
             "digest": record.digest.hex(),
@@ -117,11 +123,11 @@ class ListingHandler:
             "modified_at": modified_ns(record) / 1e9,
             "copies": listed.copies,
             "kind": record.kind,
-            "state": record.state.name.lower(),
+            "state": "incomplete" if save.get("incomplete") else record.state.name.lower(),
             "set_apart_from": record.conflict_of,
-            "folder": is_folder(record.name) or (is_stream and record.kind == WATCH_KIND),
+            "folder": is_folder(record.name) or bool(save) or (is_stream and record.kind == WATCH_KIND),
         }
-        return {**row, "stream": True} if is_stream else row
+        return {**row, "stream": True, **save} if is_stream else row
 
 
 async def listed_after(queries: Queries, glob: str | None, after: str, limit: int) -> list[Listed]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import AsyncIterator, Awaitable
 from dataclasses import dataclass
 from functools import partial
@@ -13,7 +14,7 @@ from node.agent.agent import Agent
 from node.agent.trash import glob_matches, is_glob
 from node.api import responses as r
 from node.api.lookup import ask_core, conflict_copies, live_versions, not_found, trash_logged, version_by_digest
-from node.api.snapshots import described, is_plain, newest_record, newest_snapshot, visible_artifacts
+from node.api.snapshots import described, is_plain, is_save, newest_record, newest_snapshot, visible_artifacts
 from node.ipc.errors import EXIT_USAGE, ApiError
 from node.ipc.folder_names import record_names
 from node.live import marks
@@ -24,7 +25,8 @@ from protocol.composites import position_of
 from protocol.errors import NO_REASON, Code, Reason, reason_of
 from protocol.fleet import WATCH_KIND
 from protocol.names import called, folder_name, is_composite, is_folder, kind_in
-from protocol.streams.pruning import delete_snapshot, is_active
+from protocol.shares.records import is_shared
+from protocol.streams.pruning import delete_snapshot, is_active, retire_save
 from protocol.values import Record, State
 from storage.blobstore.trash import TrashReason
 
@@ -45,6 +47,8 @@ class RemovalHandler:
                 self.agent, [await version_by_digest(self.agent, names[0], version)], TrashReason.DELETED
             )
             return await self._rm_version(names[0], version)
+        if (plain := called(names[0])) not in names and is_save(self.agent, plain):
+            names.append(plain)
         for each in reversed(names):  # oldest first, so that an interruption never exposes the older one
             await self._remove(each)
         set_apart = [sibling for each in names for sibling in await conflict_copies(self.agent, each)]
@@ -54,7 +58,7 @@ class RemovalHandler:
         """Delete one version. If it was the newest, the previous version becomes the newest."""
         removed = await version_by_digest(self.agent, name, beginning)
         if is_composite(removed.name):
-            return await self._rm_snapshot(name, removed)
+            return await self._rm_snapshot(called(name), removed)
         if removed.name != name:
             raise ApiError(
                 f"this version is the conflict copy {removed.name}: `spore rm '{removed.name}'` removes it", EXIT_USAGE
@@ -73,9 +77,12 @@ class RemovalHandler:
         """Delete one snapshot of a database or log, unless it is the only one or a later one needs its pages."""
         agent, position = self.agent, position_of(index.name)
         others = [each for each in agent.core.streams.snapshots(name) if each != index]
-        may_go = marks.is_paged(index) and any(map(agent.core.streams.whole, others))
+        may_go = (marks.is_paged(index) or is_shared(index)) and any(map(agent.core.streams.whole, others))
         epoch = agent.core.streams.epochs(name)[position.epoch]
-        if not (may_go and (events := delete_snapshot(name, epoch, position.number))):
+        if is_shared(index):
+            self._check_stream(name)
+        events = [retire_save(name, epoch.name)] if is_shared(index) else delete_snapshot(name, epoch, position.number)
+        if not (may_go and events):
             message = (
                 f"this snapshot of {name} is its only one or later ones build on it, so it cannot be deleted alone"
             )
@@ -129,8 +136,12 @@ class RemovalHandler:
     def _outlives_expiry(self, record: Record) -> bool:
         """Whether a run would resume from this version. The newest snapshot of a watched directory always counts."""
         if is_composite(record.name):
-            return record.kind == WATCH_KIND
+            return record.kind == WATCH_KIND or (is_shared(record) and self._is_newest_save(record))
         return self.agent.core.policy.series.outlives_expiry(record)
+
+    def _is_newest_save(self, index: Record) -> bool:
+        saves = self.agent.core.streams.saves_below(called(index.name).rpartition("/")[0])
+        return next((save.name for save in saves if save.is_whole), "") == called(index.name)
 
     def _row(self, record: Record, match: str) -> r.MatchRow:
         facts = described(self.agent, record)
@@ -173,13 +184,21 @@ class RemovalHandler:
                 code=Code.SUPERSEDED,
             )
         has_parts = self._check_stream(stream)
+        below = [each for each in self._of_run(stream) if self._check_stream(each)] if has_parts else []
         if plain or not has_parts:  # first, because the core may refuse, and a retirement cannot be undone
             await ask_core(self.agent, partial(e.Remove, name=name, before_ms=before_ms))
         try:
-            if has_parts:
-                await self.agent.streams.delete(stream)
+            for each in [*below, stream] if has_parts else ():
+                await self.agent.streams.delete(each)
         except StreamError as error:
             raise ApiError(reason_of(error)) from error
+
+    def _of_run(self, stream: str) -> list[str]:
+        """Return the checkpoints of a run that had several hosts, and the watches of its other hosts."""
+        view = self.agent.core.streams
+        saves = {save.name for save in view.saves_below(stream)} - {stream} if kind_in(stream) == WATCH_KIND else ()
+        hosts = (name for name in view.names(stream) if re.fullmatch(r"/host-\d+", name.removeprefix(stream)))
+        return sorted({*saves, *hosts}) if saves else []
 
     def _check_stream(self, stream: str) -> bool:
         """Return whether a name has snapshots or parts. Raises ApiError if this node must not delete them now."""
@@ -194,7 +213,7 @@ class RemovalHandler:
         if writers and kind_in(stream) == WATCH_KIND:
             message = f"{stream} is still watched; run `spore unwatch {stream.partition('/')[2]}` on {writers[0]} first"
             raise ApiError(message, code=Code.CONFLICT)
-        others = sorted({epoch.origin for epoch in epochs} - {agent.node})
+        others = sorted({record.origin for epoch in epochs for record in epoch.records.values()} - {agent.node})
         if others and agent.core.members.own.ephemeral:
             message = f"{others[0]} wrote some of {stream}, so only a persistent host may remove it; run this there"
             raise ApiError(message, code=Code.PERMISSION_DENIED)

@@ -20,6 +20,7 @@ from node.api.snapshots import is_plain, newest_record, newest_snapshot, stream_
 from node.ipc.folder_names import record_name
 from protocol.fleet import BUILT_IN_KINDS, RESERVED_KIND, WATCH_KIND, Kind
 from protocol.names import NAME_BYTES_MAX, PEERS_FOLDER, called, folder_name
+from protocol.shares.records import is_shared
 from protocol.values import Record
 
 NAMED_MAX = 5  # names in an error message
@@ -61,7 +62,8 @@ class ResolveHandler:
 
     def _resolved(self, name: str, match: str) -> r.Resolved:
         plain = name.rstrip("/")
-        stream = newest_snapshot(self.agent, plain) is not None
+        snapshot = newest_snapshot(self.agent, plain)
+        stream = snapshot is not None and not is_shared(snapshot)
         return {"name": plain if stream else name, "match": match, "stream": stream, "names": [], "message": ""}
 
     def _kinds(self) -> Iterable[Kind]:

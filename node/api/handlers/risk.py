@@ -17,6 +17,7 @@ from protocol.fleet import RESERVED_KIND
 from protocol.gossip.members import REPAIR_GRACE_MS
 from protocol.names import PART_KIND, called, folder_name, is_composite, is_held
 from protocol.replication.pending import PendingReplication
+from protocol.shares.saves import Save
 from protocol.streams.pruning import is_active
 from protocol.values import Record
 
@@ -71,6 +72,8 @@ class RiskHandler:
         for stream in streams:
             writing = agent.streams.writers[stream].state.epoch if stream in agent.streams.writers else ""
             stopped = (e for e in view.epochs(stream).values() if e.name != writing and not is_active(view, e))
+            stopped = (epoch for epoch in stopped if not epoch.is_shared)
+            rows += [_incomplete_row(save) for save in view.saves(stream) if save.lacks]
             if parts := [part for epoch in stopped for part in epoch.unreferenced()]:
                 origin, size = parts[-1].origin, sum(part.size for part in parts)
                 why = f"{origin} stopped before it finished a snapshot; the parts are deleted after a day or more"
@@ -201,3 +204,10 @@ def _why(record: Record, away: list[str], *, there: bool, at_origin: bool) -> Re
     if away:
         return Reason(Code.LOST, f"lost unless {', '.join(away)} returns, or its disk does (`spore adopt`)")
     return Reason(Code.LOST, f"lost: {record.origin} is alive but no longer has it")
+
+
+def _incomplete_row(save: Save) -> r.RiskRow:
+    last = max(save.known.values(), key=lambda record: record.order)
+    row = _row(last, 0, 0, Reason(Code.CHECKPOINT_INCOMPLETE, f"this save is incomplete: {save.lacks}"))
+    size = sum(record.size for record in save.known.values())
+    return {**row, "name": save.name, "size": size, "origin": last.origin, "lost": False, "orphaned": True}

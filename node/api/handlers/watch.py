@@ -15,10 +15,12 @@ from node.ipc.interface import JsonObject
 from node.streams.writer import StreamError, wait_for_copies
 from node.watch.history import Summary, short_name, snapshot_id, snapshots_of, stream_of, taken_at
 from node.watch.retention import KEEP_LAST
+from node.watch.shares.registry import incompleteness
 from protocol.chunks import CHUNK_BYTES
 from protocol.composites import Position, is_index, needs_of, part_name, position_of
 from protocol.errors import NO_REASON, Code, Reason, reason_of
 from protocol.fleet import WATCH_KIND
+from protocol.shares.records import InvalidShareError, is_shared
 from protocol.values import Record
 from storage.errors import StoreError
 
@@ -37,9 +39,20 @@ class WatchHandler:
 
     agent: Agent
 
-    async def watch(self, path: str, name: str, keep_last: int, user: int, force: bool = False) -> JsonObject:
+    async def watch(
+        self,
+        path: str,
+        name: str,
+        keep_last: int,
+        user: int,
+        force: bool = False,
+        job: JsonObject | None = None,
+        series: str = "",
+    ) -> JsonObject:
         try:
-            watch = await self.agent.watches.watch(path, name, keep_last, user, force)
+            watch = await self.agent.watches.watch(path, name, keep_last, user, force, job, series)
+        except InvalidShareError as error:
+            raise ApiError(reason_of(error), EXIT_USAGE) from error
         except StoreError as error:
             raise ApiError(reason_of(error)) from error
         return self._row(watch.registration.name, user)
@@ -53,7 +66,7 @@ class WatchHandler:
 
     async def watches(self, user: int = 0) -> list[JsonObject]:
         """List the watched directories of the whole cluster, including those whose node is gone."""
-        names = {*map(short_name, self.agent.core.streams.names(WATCH_KIND)), *self.agent.watches.active}
+        names = {*map(short_name, self.agent.core.streams.names(WATCH_KIND, shared=False)), *self.agent.watches.active}
         rows = []
         for name in sorted(names):
             rows.append(self._row(name, user))
@@ -127,6 +140,12 @@ class WatchHandler:
             path: each for path, each in behind.items() if each.code not in _ABOUT_ONE_FILE or each is watch.trouble
         }
         why = _first_reason(stalled) or why
+        if watch.registration.job is not None:
+            prefix, shares = f"{stream_of(watch.registration.series)}/", agent.watches.shares
+            lacking = await shares.wait(now + seconds, prefix, own=True)
+            why = why or next((Reason(each.code, f"{name}: {each}") for name, each in lacking.items()), NO_REASON)
+            ours = (save for save in shares.newest(prefix) if save.terms.job == watch.registration.job["id"])
+            behind = {save.name.removeprefix(prefix): incompleteness(save) for save in ours if save.lacks} | behind
         # `spore run` excuses incomplete checkpoints, so they must not displace the other paths.
         ranked = sorted(behind.items(), key=lambda item: item[1].code is Code.CHECKPOINT_INCOMPLETE)
         pending = [{"path": path, "why": each} for path, each in ranked[:PENDING_MAX]]
@@ -179,7 +198,7 @@ class WatchHandler:
     def _readable(self, name: str, snapshot: str, user: int) -> Record:
         position = Position.parse(snapshot)
         index = self.agent.core.streams.at(stream_of(name), position) if position else None
-        if index is None or not is_index(index.name):
+        if index is None or not is_index(index.name) or is_shared(index):
             raise ApiError(f"this snapshot of {short_name(name)} is no longer kept", code=Code.SUPERSEDED)
         if not Summary.of(index).allows(user):
             message = f"{short_name(name)} has private files of another user; their owner or root may restore it"

@@ -14,6 +14,7 @@ from node.backup.streams.archive import BUNDLE_BYTES_MAX, BUNDLED_BYTES_MAX, Inv
 from node.backup.streams.layout import Snapshot, folder_of, part_key
 from node.backup.streams.targets import SshTarget, Target
 from node.objectstore.values import Source
+from protocol.streams.save_retention import replaced_names
 from protocol.values import Digest, Record
 from storage.errors import BlobChangedError
 
@@ -22,6 +23,7 @@ if TYPE_CHECKING:
 
 UPLOADS_AT_ONCE = 4
 SNAPSHOTS_MIN = 2  # per pass, before it ends for a newer one: the history advances although the writer never rests
+PREDECESSORS_MAX = 16  # checkpoints that are deleted when a later one has arrived; each costs a listing
 
 T = TypeVar("T")
 InThread = Callable[[Callable[[], Any]], Awaitable[Any]]
@@ -35,6 +37,7 @@ class StreamCopier:
         self.stream, self.archive = stream, StreamArchive(target, folder_of(stream))
         self.files = self.size_bytes = 0  # the snapshots and the bytes that were uploaded
         self._uploaded: set[str] = set()  # parts that no document lists yet
+        self._cleared = False  # the checkpoints that this one replaces were deleted
 
     async def survey(self) -> Inventory:
         inventory: Inventory = await self._in_thread(self.archive.survey)
@@ -99,17 +102,31 @@ class StreamCopier:
         self._uploaded.add(key)
         self.size_bytes += size_bytes
 
-    async def prune(self) -> None:
+    async def prune(self, has_successor: bool = False) -> None:
         """Delete retired snapshots and their parts. A deleted stream keeps its last snapshot, marked as removed."""
         epochs, inventory = self._view.epochs(self.stream), self.archive.inventory
-        documents = planning.surplus_documents(epochs, inventory)
+        documents = planning.surplus_documents(epochs, inventory, has_successor)
         parts = planning.surplus_parts(epochs, inventory, documents, self._uploaded, time.time())
         await self._in_thread(partial(self.archive.prune, documents, parts))
         self._uploaded.difference_update(parts)
         if not (any(epoch.records for epoch in epochs.values()) or self._context.core.anti_entropy.is_catching_up()):
             for key in inventory.verified.keys() - documents:
-                if planning.is_retired(epochs, inventory, key):
+                is_replaced = planning.is_replaced(epochs, inventory.verified[key].index)
+                if planning.is_retired(epochs, inventory, key) and not is_replaced:
                     await self._in_thread(partial(self.archive.mark_removed, key))
+        kept = {
+            key: each for key, each in inventory.verified.items() if not planning.is_retired(epochs, inventory, key)
+        }
+        if not (self._cleared or has_successor) and planning.whole_save(kept):
+            await self._prune_predecessors()
+
+    async def _prune_predecessors(self) -> None:
+        """Delete the retired steps of a multi-host checkpoint's series. Until now they were the backup's newest."""
+        for name in replaced_names(self._view, self.stream)[:PREDECESSORS_MAX]:
+            earlier = StreamCopier(self._context, name, self.archive.target, self._in_thread)
+            if (await earlier.survey()).objects:
+                await earlier.prune(has_successor=True)
+        self._cleared = True
 
 
 async def _each(work: Callable[[Record], Awaitable[T]], records: Sequence[Record]) -> list[T]:

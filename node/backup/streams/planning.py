@@ -7,6 +7,8 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from node.backup.streams.archive import Inventory, needed_by
 from node.backup.streams.layout import PARTS, Snapshot, part_key
 from protocol.composites import Numbers, needs_of, position_of, retirement_name
+from protocol.shares.records import is_shared
+from protocol.shares.saves import Save
 from protocol.streams import pruning
 from protocol.streams.view import Epoch, StreamView
 from protocol.values import Record
@@ -66,14 +68,33 @@ def is_retired(epochs: Epochs, inventory: Inventory, key: str) -> bool:
     return last <= epoch.retirement.through
 
 
-def surplus_documents(epochs: Epochs, inventory: Inventory) -> list[str]:
+def whole_save(documents: Mapping[str, Snapshot]) -> list[str]:
+    """Return the documents of the newest multi-host checkpoint for which those of all hosts are among `documents`."""
+    epochs: dict[str, list[str]] = {}
+    for key, each in documents.items():
+        if is_shared(each.index):
+            epochs.setdefault(position_of(each.index.name).epoch, []).append(key)
+    whole = (keys for keys in epochs.values() if Save.of(r for key in keys for r in documents[key].records).is_whole)
+    return next(whole, [])
+
+
+def is_replaced(epochs: Epochs, index: Record) -> bool:
+    """Whether an index belongs to a save that retention has retired, and not a user."""
+    epoch = epochs.get(position_of(index.name).epoch)
+    return is_shared(index) and epoch is not None and epoch.retirement is not None and epoch.retirement.ended
+
+
+def surplus_documents(epochs: Epochs, inventory: Inventory, has_successor: bool = False) -> list[str]:
     """Return the documents that are retired, or contained in a newer one.
 
-    The newest complete one always stays. So does a retired one that is the only description of a kept record.
+    The newest complete one stays, unless retention has retired it and the backup `has_successor` under another name.
+    So does a retired one that is the only description of a kept record.
     """
-    newest, staying, retired, surplus = next(iter(inventory.complete), None), dict[str, Snapshot](), [], []
+    newest = whole_save(inventory.complete) or [*inventory.complete][:1]
+    newest = [key for key in newest if not (has_successor and is_replaced(epochs, inventory.complete[key].index))]
+    staying, retired, surplus = dict[str, Snapshot](), [], []
     for key, each in inventory.snapshots.items():
-        if key != newest and (inventory.is_removed(key) or is_retired(epochs, inventory, key)):
+        if key not in newest and (inventory.is_removed(key) or is_retired(epochs, inventory, key)):
             retired.append(key)
         elif any(_contains(other.index, each.index) for k, other in staying.items() if k in inventory.verified):
             surplus.append(key)

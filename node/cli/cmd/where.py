@@ -7,7 +7,7 @@ import click
 
 from node.cli.options import ask, command
 from node.cli.views.artifacts import print_conflict_copies
-from node.render.text import ago, in_bytes, plain, print_json, print_table, short
+from node.render.text import ago, counted, in_bytes, plain, print_json, print_table, short
 from node.workflows.resolution import takes_short_names
 
 
@@ -25,13 +25,16 @@ def where(name: str, transfers: bool, directory: Path, as_json: bool) -> None:
     safe = "durable" if facts["durable"] else "not durable yet"
     print(f"{plain(facts['name'])}  {in_bytes(facts['size'])}, {copies}, {safe}")
     print(f"digest {facts['digest']}")
+    if "hosts" in facts:
+        lacks = f"; it is incomplete: {plain(facts['incomplete'])}" if facts["incomplete"] else ""
+        print(f"written by {counted(facts['hosts'], 'host')}{lacks}")
     rows = [
         (h["node"], short(h["store"]), h["domain"], h["state"], ago((h["verified_at"] or 0) / 1000))
         for h in facts["holders"]
     ]
     print_table(["node", "store", "domain", "state", "verified"], rows, spare=["store", "verified"])
     if partial := facts.get("partial"):
-        print(f"some of its parts are also on {plain(', '.join(partial))}")
+        print(f"{'some of its parts are also' if rows else 'its parts are'} on {plain(', '.join(partial))}")
     print_conflict_copies(facts.get("set_apart", ()))
     if transfers:
         print()

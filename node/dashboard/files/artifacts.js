@@ -31,7 +31,7 @@ function listed(found, text) {
   const rows = found.filter((row, at) => at < PAGE_ROWS || row.name === found[PAGE_ROWS - 1].name);
   const turn = (next) => () => ((starts = next), loadArtifacts());
   const cells = (row) => [
-    [button(name(row.name + (row.folder ? "/" : "")), () => openArtifact(row.name + (row.folder ? "/" : "")), ".link"), row.set_apart_from && chip("conflict copy", "warn")],
+    [button(name(row.name + (row.folder ? "/" : "")), () => openArtifact(row.name + (row.folder ? "/" : "")), ".link"), row.set_apart_from && chip("conflict copy", "warn"), row.incomplete && chip("incomplete", "warn")],
     row.origin,
     bytes(row.size),
     row.copies > 1 ? number(row.copies) : chip(String(row.copies), "warn"),
@@ -71,7 +71,8 @@ export function openArtifact(called) {
     ];
     const version = (each) => [[h("code", each.digest.slice(0, 12)), each.name !== found.name && chip("conflict copy", "warn")], clock(each.modified_at), each.origin, bytes(each.size), number(each.copies)];
     return [
-      h("p.chips", found.durable ? chip("durable", "good") : chip("not durable yet", "warn"), h("span.note", `${bytes(found.size)}, written on ${found.origin}`)),
+      h("p.chips", found.durable ? chip("durable", "good") : chip("not durable yet", "warn"), h("span.note", `${bytes(found.size)}, written on ${found.hosts ? counted(found.hosts, "host") : found.origin}`)),
+      found.incomplete && h("p.note", `It is incomplete: ${found.incomplete}.`),
       h("h3", "Holders"),
       found.holders.length ? table(["Node", "Domain.roomy", "State", "Pin.number"], found.holders.map(holder)) : calm(found.partial?.length ? "No node has all its parts." : "No node has reported a copy yet."),
       found.partial?.length > 0 && h("p.note", `Some of its parts are also on ${some(found.partial)}.`),

@@ -101,6 +101,7 @@ class CheckpointIngestor:
         self._waiting: dict[str, PendingFolder] = {}
         self._busy: set[str] = set()
         self.remainders: dict[str, Digest] = {}  # partly deleted directories, and their version's digest
+        self.shared: dict[str, int] = {}  # by real path: the marks of directories that are a host's share of a save
         self._settled: dict[str, float] = {}  # known directories, and when they were last inspected
         self._asked = 0.0  # the time of the latest safety check
         self._apart: set[str] = set()  # directory artifacts that too few members support
@@ -340,7 +341,8 @@ class CheckpointIngestor:
         watched = watcher is not None and bool(watcher.matcher.found.get(path))
         known = self._ingestor.blobstore.revalidator.revalidate_folder(known, tree, watched)
         is_same = known is not None and known.inode == mark
-        if (is_same and not (half or broken)) or self._is_kept_by_file(path, tree):
+        is_shared = bool(self.shared) and self.shared.get(os.path.realpath(folder)) == mark
+        if is_shared or (is_same and not (half or broken)) or self._is_kept_by_file(path, tree):
             return Inspection(tree, folders, known=True)
         if (rest_of := self._rest_of(tree, versions)) is not None:
             return Inspection(tree, folders, lacks="files were removed from it", rest_of=rest_of)

@@ -16,6 +16,8 @@ from node.workflows.errors import row_code
 from protocol.composites import Numbers, is_index, needs_of, position_of, retired_epoch
 from protocol.errors import NO_REASON, Code, Reason
 from protocol.names import called, is_composite
+from protocol.shares.records import is_shared
+from protocol.shares.saves import Save
 from protocol.values import Record, RecordKey
 
 INCOMPLETE = Reason(Code.FILE_MISSING, "no snapshot of it is whole yet; also adopt the disks of its other holders")
@@ -47,8 +49,8 @@ class StreamAdoption:
             is_last = self._standings[group[-1].key] == "retired"  # the cluster has lost all that replaced it
             if may_revive and is_last and _is_snapshot(group) and all(map(self._has_content, group)):
                 self._import(_in_new_epoch(group))
-                may_revive = False
-        self._report(groups[0][-1], any(_is_snapshot(group) and all(map(self._is_found, group)) for group in groups))
+                may_revive = is_shared(group[-1])  # the other hosts' shares follow
+        self._report(groups[0][-1], _has_whole([g for g in groups if _is_snapshot(g) and all(map(self._is_found, g))]))
 
     def _is_found(self, record: Record) -> bool:
         return self._standings[record.key] != "missing" or self._has_content(record)
@@ -101,9 +103,20 @@ def _is_snapshot(group: Group) -> bool:
     return needs is not None and list(needs) == [position_of(record.name).number for record in group[:-1]]
 
 
+def _has_whole(snapshots: Sequence[Group]) -> bool:
+    """Whether one of these can be restored. A host's share needs those of the other hosts."""
+    saves: dict[str, list[Record]] = {}
+    for group in snapshots:
+        if not is_shared(group[-1]):
+            return True
+        saves.setdefault(position_of(group[-1].name).epoch, []).extend(group)
+    return any(Save.of(records).is_whole for records in saves.values())
+
+
 def _in_new_epoch(group: Group) -> list[Record]:
     """Move a retired snapshot to an epoch that no retirement covers. The same snapshot always gets the same one."""
-    epoch = short_hash(group[-1].name.encode(), 8)
+    name = group[-1].name
+    epoch = short_hash((name.rpartition("/")[0] if is_shared(group[-1]) else name).encode(), 8)
     parts = (record.name.rsplit("/", 2) for record in group)
     return [replace(r, name=f"{stream}/{epoch}/{number}") for r, (stream, _, number) in zip(group, parts, strict=True)]
 

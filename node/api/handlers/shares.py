@@ -1,0 +1,207 @@
+"""The requests with which the hosts of a job store their shares of a checkpoint, and find the saves again."""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import json
+import os
+import time
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from node.agent.agent import Agent
+from node.api.lookup import not_found
+from node.api.saves import all_files, find_save
+from node.ipc.errors import EXIT_USAGE, ApiError
+from node.ipc.interface import JsonObject, PutRequest
+from node.watch.shares.registry import Shared, incompleteness
+from protocol.errors import Code, SporeError, reason_of
+from protocol.gossip.capabilities import STREAMS
+from protocol.names import called
+from protocol.shares.records import NO_PROOF, InvalidShareError, Job, Share
+from protocol.shares.saves import Save
+
+if TYPE_CHECKING:
+    from node.watch.shares.writing import ShareUpload
+
+SAVES_MAX = 1_000  # in one response, newest first; the copies of every part of each are looked up
+KEEP_LAST_MAX = 1_000
+
+
+@dataclass(frozen=True)
+class ShareHandler:
+    """Handles `share_host`, `share`, `saves`, `save_files`, and a `put` that has `share`."""
+
+    agent: Agent
+
+    async def share_host(self) -> JsonObject:
+        return {"node": self.agent.node, "usable": not self.agent.core.capabilities.lacking(STREAMS)}
+
+    async def share(
+        self, name: str, path: str, inode: int, job: Any, save: str, files: list[Any] | None, keep_last: int, user: int
+    ) -> JsonObject:
+        """Store this host's share from a directory that the agent reads itself."""
+        if not path.startswith("/") or "\0" in path or not all(type(each) is str for each in files or ()):
+            raise ApiError("share: 'path' must be absolute, and 'files' a list of relative paths", EXIT_USAGE)
+        name = called(name)
+        with _as_api_error(path):
+            parsed = Job.parse(job)
+            terms = (name, path, inode, parsed, save, files, keep_last, user)
+            real, mark = await _in_thread(lambda: self._from_directory(*terms))
+        return self._row(await self._added(real, Shared(name, parsed.epoch(save), mark), parsed))
+
+    def _from_directory(
+        self, name: str, path: str, inode: int, job: Job, save: str, files: list[str] | None, keep_last: int, user: int
+    ) -> tuple[str, int]:
+        """Return the directory's real path and its mark. Runs in a thread."""
+        from node.ingest.checkpoints.frameworks import Checkpoint
+        from node.ingest.checkpoints.proofs import proof_of
+        from node.watch.access import Access
+        from node.watch.history import owners_text
+        from node.watch.shares.watched import subset
+        from node.watch.shares.writing import ShareUpload
+        from storage.archive.tree import read_tree, with_link_targets
+
+        access = Access(os.path.realpath(path), user)
+        with access.opened() as status:
+            everything, wanted = with_link_targets(access.root, read_tree(access.root)), set(files or ())
+            tree = everything if files is None else subset(everything, lambda path, _: path in wanted)
+            absent = wanted.difference(entry.path for entry in tree.listing.entries)
+            if status.st_ino != inode or absent or (user and wanted & tree.linked.keys()):
+                raise ApiError(f"the agent does not see the same files in {path}; send them", code=Code.NOT_FOUND)
+            proof = proof_of(Checkpoint(Path(access.root), tree), job) if files is None else NO_PROOF
+            with ShareUpload.opened(self.agent, name, job, save) as upload:
+                upload.add_directory(access, "", tree)
+                _commit(upload, keep_last=keep_last, private_to=owners_text("", access.private_to), **proof._asdict())
+        return access.root, everything.mark
+
+    async def put_share(self, request: PutRequest, content: bytes | AsyncIterator[bytes]) -> JsonObject:
+        """Store this host's share from a tar archive."""
+        from node.watch.shares.writing import ShareUpload
+
+        name, stream = f"{request.kind}/{request.name}", _Blocks(content, asyncio.get_running_loop())
+
+        def store() -> None:
+            with ShareUpload.opened(self.agent, name, job, save) as upload:
+                upload.add_archive(io.BufferedReader(stream))
+                while stream.read(1 << 20):  # raises if the client leaves before the end
+                    pass
+                _commit(upload, keep_last=keep_last, private_to="")
+
+        with _as_api_error(name):
+            job, save, keep_last = _terms(request.share)
+            await _in_thread(store)
+        added = await self._added("", Shared(name, job.epoch(save)), job)
+        return {"name": name, "digest": added.digest.hex(), "size": added.size, "kind": request.kind, "copies": 1}
+
+    async def _added(self, path: str, shared: Shared, job: Job) -> Save:
+        await self.agent.watches.shares.add(path, shared, not job.host)
+        if (save := self.agent.core.streams.save(shared.name, shared.epoch)) is None:
+            raise ApiError(f"this save of {shared.name} was deleted meanwhile", code=Code.DELETED)
+        return save
+
+    async def saves(self, name: str) -> list[JsonObject]:
+        """List the saves of a checkpoint, or of all checkpoints below a prefix that ends in "/"."""
+        view, plain, rows = self.agent.core.streams, called(name).rstrip("/"), []
+        for save in (view.saves_below(plain) if name.endswith("/") else view.saves(plain))[:SAVES_MAX]:
+            rows.append(self._row(save))
+            await asyncio.sleep(0)
+        return rows
+
+    def _row(self, save: Save) -> JsonObject:
+        view, terms, records = self.agent.core.streams, save.terms, save.records if save.is_whole else []
+        reachable = (view.is_reachable(record.digest) or view.backlog.is_backed_up(record) for record in records)
+        return {
+            "name": save.name,
+            "save": save.epoch,
+            "digest": save.digest.hex() if save.is_whole else "",
+            "job": terms.job,
+            "hosts": terms.hosts,
+            "world": terms.world,
+            "nodes": [save.indexes[host].origin if host in save.shares else "" for host in range(terms.hosts)],
+            "whole": save.is_whole,
+            "missing_ranks": list(save.missing_ranks),
+            "why": incompleteness(save),
+            "available": save.is_whole and all(reachable),
+            "durable": save.is_whole and view.has_copies(records),
+            "copies": min((len(view.backlog.receipts(record)) for record in records), default=0),
+            "size": save.size,
+            "files": sum(share.files for share in save.shares.values()),
+            "time": save.order[0] / 1000,
+        }
+
+    async def save_files(self, name: str, version: str, user: int) -> list[JsonObject]:
+        """List every host's entries of a whole save."""
+        if (save := find_save(self.agent, name, version)) is None:
+            raise not_found(name)
+        ranks = {host: list(share.rank_numbers) for host, share in save.shares.items()}
+        return [
+            {"path": entry.path, "host": host, "ranks": ranks[host], "type": entry.type, "size": entry.size}
+            | {"mode": entry.mode, "mtime_ns": entry.mtime_ns}
+            | {"blake3": entry.text * (entry.type == "f"), "target": entry.text * (entry.type == "l")}
+            for entry, host, _, _ in await all_files(self.agent, save, user)
+        ]
+
+
+def _commit(upload: ShareUpload, **facts: Any) -> None:
+    now_ms = time.time_ns() // 10**6  # the caller has just finished the save
+    upload.commit(Share(began_ms=now_ms, saved_ms=now_ms, **facts))
+
+
+def _terms(text: str) -> tuple[Job, str, int]:
+    try:
+        terms = json.loads(text)
+        job, save, keep_last = terms["job"], terms["save"], terms.get("keep_last", 0)
+    except (ValueError, TypeError, KeyError, RecursionError):
+        raise InvalidShareError("put: 'share' must be a JSON object with job and save") from None
+    if type(keep_last) is not int or not 0 <= keep_last <= KEEP_LAST_MAX:
+        raise InvalidShareError(f"put: keep_last must be between 0 and {KEEP_LAST_MAX}")
+    return Job.parse(job), save, keep_last
+
+
+@contextmanager
+def _as_api_error(what: str) -> Iterator[None]:
+    try:
+        yield
+    except ApiError:
+        raise
+    except (PermissionError, FileNotFoundError, NotADirectoryError) as error:
+        message = f"the agent cannot read {what} ({error.strerror}); send its files"
+        raise ApiError(message, code=Code.NOT_FOUND) from error
+    except SporeError as error:
+        if error.code in (Code.INVALID_REQUEST, Code.INVALID_NAME):
+            raise ApiError(reason_of(error), EXIT_USAGE) from error
+        prefix = f"{what} is incomplete: " * (error.code is Code.CHECKPOINT_INCOMPLETE)
+        raise ApiError(f"{prefix}{error}", code=error.code) from error
+
+
+async def _in_thread(work: Callable[[], Any]) -> Any:
+    from node.watch.watch import in_thread
+
+    return await in_thread(work)
+
+
+class _Blocks(io.RawIOBase):
+    """Lets a thread read the content of a put."""
+
+    def __init__(self, content: bytes | AsyncIterator[bytes], loop: asyncio.AbstractEventLoop) -> None:
+        self._rest = memoryview(content if isinstance(content, bytes) else b"")
+        self._blocks, self._loop = None if isinstance(content, bytes) else content, loop
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, view: Any) -> int:
+        if not self._rest and self._blocks is not None:
+            self._rest = memoryview(asyncio.run_coroutine_threadsafe(self._next(self._blocks), self._loop).result())
+        count = min(len(view), len(self._rest))
+        view[:count], self._rest = self._rest[:count], self._rest[count:]
+        return count
+
+    @staticmethod
+    async def _next(blocks: AsyncIterator[bytes]) -> bytes:
+        return bytes(await anext(blocks, b""))

@@ -1,0 +1,283 @@
+"""Presents the shares of a multi-host checkpoint as one directory, and streams it or one of its files."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from typing import TYPE_CHECKING, NamedTuple
+
+from node.api import responses as r
+from node.api.reader import Copy, open_copy
+from node.api.snapshots import newest_record
+from node.ipc.errors import EXIT_USAGE, ApiError
+from protocol.chunks import CHUNK_BYTES
+from protocol.errors import Code, SporeError, reason_of
+from protocol.names import called, is_composite
+from protocol.shares.records import is_shared
+from protocol.shares.saves import Save
+from protocol.values import Digest, Record
+from storage.archive.layout import Layout, check_entries
+from storage.archive.layout import Listing as ArchiveListing
+from storage.portable.headers import ZEROS
+from storage.portable.headers import Entry as Member
+from storage.snapshots.entries import Entry, InvalidSnapshotError
+from storage.snapshots.index import parse_index
+from storage.snapshots.listing import PAGE_BYTES_MAX, Listing
+
+if TYPE_CHECKING:
+    from node.agent.agent import Agent
+
+INDEXES_AT_ONCE = 16
+PARTS_AHEAD = 4  # fetched while one is read; each occupies staging until then
+CACHED_MAX = 4  # saves whose files are remembered; a resuming job reads one of them many times
+
+_TYPES = {"f": "file", "d": "folder", "l": "link"}
+_cached: dict[tuple[Digest, ...], list[SharedFile]] = {}  # by the digests of a save's indexes
+
+
+class SharedFile(NamedTuple):
+    """One host's entry. A file's bytes begin at `offset` in `record`, which is None if it has no content."""
+
+    entry: Entry
+    host: int
+    record: Record | None
+    offset: int
+
+
+def find_save(agent: Agent, name: str, version: str = "") -> Save | None:
+    """Return a name's newest whole save that is available, or the one with a version, or None. Raises ApiError."""
+    view, name = agent.core.streams, called(name).rstrip("/")
+    saves = [save for save in view.saves(name) if save.head] if "/" in name and not is_composite(name) else []
+    saves = [save for save in saves if save.digest.hex().startswith(version.lower())]
+    whole = [save for save in saves if save.is_whole]
+    if saves and not whole:
+        message = f"{name} is incomplete: {saves[0].lacks}; `spore get --newest` finds a whole checkpoint"
+        raise ApiError(message, code=Code.CHECKPOINT_INCOMPLETE)
+    if version and len({save.digest for save in whole}) > 1:
+        raise ApiError(f"several versions of {name} begin with {version}; see `spore versions {name}`", EXIT_USAGE)
+    return next((save for save in whole if save.head and view.is_available(save.head)), next(iter(whole), None))
+
+
+def meant_save(agent: Agent, name: str, version: str = "") -> Save | None:
+    """Like `find_save`, but return None if the name's newest version is a plain one."""
+    record = None if version else newest_record(agent, name)
+    return find_save(agent, name, version) if version or (record and is_shared(record)) else None
+
+
+async def read_shared(
+    agent: Agent, name: str, version: str, user: int, host: int, only: list[object] | None
+) -> tuple[r.Get, AsyncIterator[bytes]] | None:
+    """Answer a `get` of a save or of one of its files. Returns None if the name means neither. Raises ApiError."""
+    if (save := meant_save(agent, name, version)) is not None:
+        facts, content = await _read_save(agent, save, user, host, only)
+        if not version and (newest := agent.core.streams.saves(save.name)[0]).epoch != save.epoch:
+            why = newest.lacks or "no node that is up has some of its parts"
+            facts["warning"] = f"this is not the last save of {save.name}, which cannot be assembled: {why}"
+        return facts, content
+    if newest_record(agent, name) is None and (around := save_around(agent, name, version)) is not None:
+        return await _read_file(agent, *around, user, host)
+    return None
+
+
+async def members_of(agent: Agent, save: Save) -> list[Member]:
+    return [_member_of(file.entry) for _, file in sorted((await files_of(agent, save)).items())]
+
+
+def save_around(agent: Agent, name: str, version: str = "") -> tuple[Save, str] | None:
+    """Return the save that would contain a name, and the path inside it. Raises ApiError."""
+    parts = name.split("/")
+    for count in range(len(parts) - 1, 1, -1):
+        above = "/".join(parts[:count])
+        if agent.core.streams.snapshots(above) and (save := find_save(agent, above, version)):
+            return save, "/".join(parts[count:])
+    return None
+
+
+async def all_files(agent: Agent, save: Save, user: int = 0) -> list[SharedFile]:
+    """Return the entries of all hosts of a whole save, in the order of the hosts. Raises ApiError."""
+    if not all(share.allows(user) for share in save.shares.values()):
+        message = f"{save.name} has private files of another user; their owner or root may get it"
+        raise ApiError(message, EXIT_USAGE, code=Code.PERMISSION_DENIED)
+    key = tuple(save.indexes[host].digest for host in save.shares)
+    if (files := _cached.get(key)) is None:
+        turns = asyncio.Semaphore(INDEXES_AT_ONCE)
+        listed = await asyncio.gather(*(_files_of_host(agent, save, host, turns) for host in save.shares))
+        files = _cached[key] = [file for some in listed for file in some]
+        for old in list(_cached)[:-CACHED_MAX]:
+            del _cached[old]
+    return files
+
+
+async def _files_of_host(agent: Agent, save: Save, host: int, turns: asyncio.Semaphore) -> list[SharedFile]:
+    records = {record.digest: record for record in save.records_of(host)}
+    try:
+        async with turns:
+            index = parse_index(await _content(agent, save.indexes[host]))
+            if not all(part.digest in records for part in index.parts.values()):
+                raise InvalidSnapshotError("its index refers to an unknown part")
+            wanted = (index.parts[number].digest for layer in index.layers for number in layer)
+            pages = {digest: await _content(agent, records[digest]) for digest in wanted}
+        listing = await asyncio.to_thread(Listing.load, index, lambda part: pages[part.digest])
+        files = []
+        for entry in listing.below():
+            number, offset, length = entry.extents[0] if entry.extents else (0, 0, 0)
+            record = records[index.parts[number].digest] if number else None
+            if entry.size != length or offset + length > (record.size if record else 0):
+                raise InvalidSnapshotError(f"{entry.path[:80]!r} is not one range of a part")
+            if entry.type != "d" or not listing.folders[entry.path]:
+                files.append(SharedFile(entry, host, record, offset))
+    except InvalidSnapshotError as error:
+        raise ApiError(f"the share of host {host} in {save.name} cannot be read: {error}", code=error.code) from error
+    return files
+
+
+async def _content(agent: Agent, record: Record) -> bytes:
+    if record.size > PAGE_BYTES_MAX:
+        raise InvalidSnapshotError("its index or a page of its listing is too large")
+    copy, content = await open_copy(agent, record), bytearray(record.size)
+    try:
+        await copy.read_into(memoryview(content), 0)
+    finally:
+        copy.close()
+    return bytes(content)
+
+
+async def files_of(agent: Agent, save: Save, user: int = 0, host: int = -1) -> dict[str, SharedFile]:
+    """Return the files, symlinks and empty directories of a whole save, by path. Raises ApiError."""
+    return merged(await all_files(agent, save, user), host)
+
+
+def merged(files: Sequence[SharedFile], host: int = -1) -> dict[str, SharedFile]:
+    """Merge the hosts' entries. Where they differ, a path has the file of `host`, or else that of the first host.
+
+    Without a `host`, the other files of that path are `PATH~hostN`.
+    """
+    folders = {file.entry.path[:at] for file in files for at, letter in enumerate(file.entry.path) if letter == "/"}
+    taken = folders | {file.entry.path for file in files}
+    found: dict[str, SharedFile] = {}
+    for file in sorted(files, key=lambda file: file.host != host):
+        path = file.entry.path
+        if path in folders and file.entry.type == "d":
+            continue
+        first = None if path in folders else found.setdefault(path, file)
+        differs = first is None or (first.entry.type, first.entry.text) != (file.entry.type, file.entry.text)
+        if differs and (first is None or host < 0):
+            path += f"~host{file.host}"
+            while path in taken:
+                path += "~"
+            found[path] = file._replace(entry=file.entry._replace(path=path))
+    return found
+
+
+def _member_of(entry: Entry) -> Member:
+    target = entry.text if entry.type == "l" else ""
+    return Member(entry.path, entry.mode & 0o777, entry.size, _TYPES[entry.type], target)  # type: ignore[arg-type]
+
+
+async def _read_save(
+    agent: Agent, save: Save, user: int, host: int = -1, only: Iterable[object] | None = None
+) -> tuple[r.Get, AsyncIterator[bytes]]:
+    """Return the metadata and the tar archive of a save, or of `only` some of its paths. Raises ApiError."""
+    files = await files_of(agent, save, user, host)
+    if only is not None:
+        files = {str(path): _file_in(save, files, str(path)) for path in only}
+    ordered = [files[path] for path in sorted(files, key=lambda path: path.encode(errors="surrogateescape"))]
+    members = tuple(_member_of(file.entry) for file in ordered)
+    try:
+        check_entries(members)
+    except SporeError as error:
+        raise ApiError(reason_of(error)) from error
+    layout = Layout(ArchiveListing(members))
+    facts: r.Get = {
+        "name": save.name,
+        "digest": save.digest.hex(),
+        "size": layout.size,
+        "blake3": "",  # no node has ever read the whole; every chunk is verified instead
+        "mode": 0o755,
+        "folder": True,
+    }
+    if apart := [file.entry.path for file in ordered if file.entry.path.rstrip("~").endswith(f"~host{file.host}")]:
+        facts["warning"] = f"the hosts of {save.name} wrote different files under one name; see {apart[0]}"
+    _require_reachable(agent, save, ordered)
+    return facts, _archive(agent, layout, ordered)
+
+
+async def _read_file(
+    agent: Agent, save: Save, path: str, user: int, host: int = -1
+) -> tuple[r.Get, AsyncIterator[bytes]]:
+    """Return the metadata and the content of one file of a save. Raises ApiError."""
+    files = await files_of(agent, save, user, host)
+    file = _file_in(save, files if path in files and files[path].entry.type == "f" else {}, path)
+    _require_reachable(agent, save, [file])
+    facts: r.Get = {
+        "name": f"{save.name}/{path}",
+        "digest": save.digest.hex(),
+        "size": file.entry.size,
+        "blake3": file.entry.text,
+        "mode": file.entry.mode & 0o777,
+        "folder": False,
+    }
+    return facts, _joined(agent, [file], lambda _: b"", lambda _: b"", b"")
+
+
+def _file_in(save: Save, files: dict[str, SharedFile], path: str) -> SharedFile:
+    if path not in files:
+        raise ApiError(f"{save.name} has no file {path}; `spore ls {save.name}/` lists it", code=Code.NOT_FOUND)
+    return files[path]
+
+
+def _require_reachable(agent: Agent, save: Save, files: Iterable[SharedFile]) -> None:
+    view = agent.core.streams
+    for file in files:
+        if file.record and not (view.is_reachable(file.record.digest) or view.backlog.is_backed_up(file.record)):
+            message = f"no node that is up has {file.entry.path} of {save.name}; see `spore where {save.name}`"
+            raise ApiError(message, code=Code.HOLDERS_DOWN)
+
+
+def _archive(agent: Agent, layout: Layout, files: Sequence[SharedFile]) -> AsyncIterator[bytes]:
+    def padding(at: int) -> bytes:
+        return ZEROS[: layout.begins[at + 1] - layout.contents[at] - files[at].entry.size]
+
+    return _joined(agent, files, layout.before, padding, layout.end)
+
+
+async def _joined(
+    agent: Agent, files: Sequence[SharedFile], before: Callable[[int], bytes], after: Callable[[int], bytes], end: bytes
+) -> AsyncIterator[bytes]:
+    """Yield the files' contents with the bytes around them. Each part is fetched once, ahead of its first use."""
+    uses = Counter(file.record.digest for file in files if file.record)
+    coming = iter({file.record.digest: file.record for file in files if file.record}.values())
+    opening: dict[Digest, asyncio.Task[Copy]] = {}
+    buffer, ahead = memoryview(bytearray(CHUNK_BYTES)), set[Digest]()
+    try:
+        for at, (entry, _, record, offset) in enumerate(files):
+            while len(ahead) < PARTS_AHEAD and (later := next(coming, None)):
+                opening[later.digest] = asyncio.create_task(open_copy(agent, later))
+                ahead.add(later.digest)
+            if piece := before(at):
+                yield piece
+            if record is not None:
+                ahead.discard(record.digest)
+                copy = await opening[record.digest]
+                for start in range(0, entry.size, CHUNK_BYTES):
+                    yield bytes(buffer[: await copy.read_into(buffer[: entry.size - start], offset + start)])
+                uses[record.digest] -= 1
+                if not uses[record.digest]:
+                    _discard(opening.pop(record.digest))
+            if piece := after(at):
+                yield piece
+        if end:
+            yield end
+    finally:
+        for task in opening.values():
+            _discard(task)
+
+
+def _discard(opening: asyncio.Task[Copy]) -> None:
+    def close(task: asyncio.Task[Copy]) -> None:
+        if not task.cancelled() and task.exception() is None:
+            task.result().close()
+
+    opening.add_done_callback(close)
+    opening.cancel()
