@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping, Sequence
-from functools import reduce
+from functools import cached_property, reduce
 from itertools import pairwise
 
 from protocol.errors import Code, SporeError
@@ -36,15 +36,22 @@ class KindPatterns:
     """
 
     def __init__(self, patterns: Mapping[str, Sequence[str]], usual: Mapping[str, Sequence[str]] = NO_GLOBS) -> None:
-        self._stated, self._usual = (
-            [(kind, re.compile(_files_expression(globs), flags)) for kind, globs in some.items() if globs]
-            for some, flags in ((patterns, re.NOFLAG), (usual, re.IGNORECASE))
-        )
+        self._patterns, self._usual_patterns = patterns, usual  # compiling is slow, so it waits for the first use
+        for globs in (*patterns.values(), *usual.values()):
+            _files_expression(globs)  # raises InvalidPatternError
         stated, others = (
             _either(_folder_expression(_parts(glob)) for globs in some.values() for glob in globs)
             for some in (patterns, usual)
         )
         self._folders = re.compile(f"{stated}|(?i:{others})")
+
+    @cached_property
+    def _stated(self) -> list[tuple[str, re.Pattern[str]]]:
+        return _compiled(self._patterns, re.NOFLAG)
+
+    @cached_property
+    def _usual(self) -> list[tuple[str, re.Pattern[str]]]:
+        return _compiled(self._usual_patterns, re.IGNORECASE)
 
     def kind_of(self, path: str) -> str | None:
         """Return the kind of the file at this relative path, or None if it is not watched."""
@@ -55,6 +62,10 @@ class KindPatterns:
     def may_hold(self, folder: str) -> bool:
         """Return whether a file below this relative directory ("" is the root) could match."""
         return not reserved(folder) and bool(self._folders.fullmatch("/" + folder if folder else ""))
+
+
+def _compiled(patterns: Mapping[str, Sequence[str]], flags: re.RegexFlag) -> list[tuple[str, re.Pattern[str]]]:
+    return [(kind, re.compile(_files_expression(globs), flags)) for kind, globs in patterns.items() if globs]
 
 
 def _is_temp_file(path: str) -> bool:

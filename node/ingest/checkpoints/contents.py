@@ -6,7 +6,6 @@ import os
 import time
 from collections.abc import Sequence
 from pathlib import Path
-from statistics import median_high
 
 from node.ingest.open_logs import stays_open
 from protocol.clock import modified_ns, saved_stamp
@@ -56,7 +55,7 @@ def save_time_ns(tree: Tree) -> int:
     largest = max(entry.size for entry, _ in files)
     weights = (mtime_ns for entry, mtime_ns in files if entry.size == largest or entry.path.endswith(WEIGHTS))
     links = (target.linked_ns for target in tree.linked.values())
-    return max(median_high(mtime_ns for _, mtime_ns in files), *weights, *links)
+    return max(sorted(mtime_ns for _, mtime_ns in files)[len(files) // 2], *weights, *links)
 
 
 def broken_link(tree: Tree, is_checkpoint: bool) -> str:
