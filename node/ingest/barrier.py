@@ -22,6 +22,8 @@ if TYPE_CHECKING:
     from node.ingest.ingestor import Ingestor
 
 POLL_SECONDS = 0.02  # the awaited state changes in four places, and a barrier is short
+POLL_SECONDS_PER_FILE = 30e-6  # a poll lists all waiting files, and ingesting them takes ten times as long as this
+POLL_SECONDS_MAX = 0.5
 OLD_SECONDS = 60.0  # an open file that is idle for this long is unlikely to be closed soon
 
 
@@ -46,7 +48,7 @@ async def _not_ingested(ingestor: Ingestor, until_seconds: float, path: str, unf
                 await _copy_open(ingestor, path, unfinished)
                 waiting = {found for found in _ingesting(ingestor, unfinished) if path in ("", found)}
                 while waiting or ingestor.databases.unanswered(asked_seconds, path):
-                    await asyncio.sleep(POLL_SECONDS)
+                    await asyncio.sleep(min(POLL_SECONDS + len(waiting) * POLL_SECONDS_PER_FILE, POLL_SECONDS_MAX))
                     waiting &= {*_ingesting(ingestor, unfinished)}
     except TimeoutError:
         behind = filter(ingestor.databases.has_changed, ingestor.databases.unanswered(asked_seconds, path))

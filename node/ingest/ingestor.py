@@ -12,7 +12,7 @@ import os
 import re
 import sqlite3
 import time
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from concurrent.futures import Executor
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -26,20 +26,23 @@ from node.ingest.found import Found
 from node.ingest.inventory import InventoryTask
 from node.ingest.live import LiveStreams
 from node.ingest.preexisting import FACT, PreexistingFiles
+from node.ingest.scan import FileSeen
 from node.ingest.sqlite.scheduler import SnapshotScheduler
-from node.ingest.stability import has_log
+from node.ingest.stability import FileIdentity, has_log
 from node.ingest.wall_clock import save_time_meta
 from node.ingest.watcher import Watcher
 from protocol.effects import Answer, PrivateCopy, Referenced, Report
 from protocol.errors import NO_REASON, Reason, code_of
-from protocol.events import Event, Put, RootKnown, Withdrawn
+from protocol.events import Event, Put, PutsAhead, RootKnown, Withdrawn
 from protocol.fleet import Fleet
 from protocol.names import InvalidNameError, is_folder_path, is_held, name_of
 from protocol.values import LINK_MARK, Digest, NodeId, Place, Record
 from storage.blobstore.blobstore import BlobStore
 from storage.blobstore.claims import RECORD_WAIT_SECONDS, Claims
 from storage.blobstore.ingest import INLINE_BYTES_MAX, Accepted
+from storage.blobstore.replica_links import ReplicaLinks
 from storage.blobstore.safe_paths import StatSignature, signature_of
+from storage.blobstore.small_files import accept_small_files
 from storage.errors import ClaimedElsewhereError, FileChangingError, FileGoneError, StoreError, storage_errors
 from storage.files import FileLayer
 from storage.manifest.manifest import Manifest
@@ -158,6 +161,8 @@ class Ingestor:
             on_scanned=self._scanned,
             stats_at=self.manifest.thread_catalog.stats_at,
             on_unchanged=self.preexisting.mark_ingested,
+            unknown_among=self._unknown_among,
+            is_queued=self._is_queued,
             is_own_link=self.blobstore.is_own_link,
             snapshot_kinds=frozenset(kind.name for kind in fleet.kinds if kind.snapshot),
             matcher=self.folders.matcher(),
@@ -241,6 +246,21 @@ class Ingestor:
         if known:
             self.preexisting.mark_ingested(path)
         return known
+
+    def _unknown_among(self, files: Mapping[str, os.stat_result]) -> set[str]:
+        """Return the files that have no location and no stream, so that `is_known` would return False."""
+        recent = self.blobstore.revalidator.places.is_recent
+        unknown = {path for path, status in files.items() if not (recent(path) or self.live.knows(path, status))}
+        try:
+            return unknown.difference(self.manifest.places_at(unknown))
+        except sqlite3.Error:
+            return set()  # `is_known` reports the error for each file
+
+    def _is_queued(self, seen: FileSeen) -> bool:
+        found = self.queue.get(seen.path)
+        if found is None or found.is_open or found.snapshot:
+            return False
+        return found.live and found.kind == seen.kind and found.identity == FileIdentity.of(seen.status)
 
     def _scanned(self) -> None:
         """After a full scan, record the pre-existing files and occasionally check for deleted ones."""
@@ -333,6 +353,10 @@ class Ingestor:
         asked = [(found, request) for found in batch if (request := self._request(found)) is not None]
         loop = asyncio.get_running_loop()
         answers = await loop.run_in_executor(self.threads, self._ingest_batch, [request for _, request in asked])
+        if len(answers) > 1:
+            names, paths = tuple(name for name, _ in answers), tuple(found.path for found, _ in asked)
+            digests = tuple(taken.accepted.digest for _, taken in answers if isinstance(taken, Ingested))
+            self.post(PutsAhead(names, digests, paths))
         for (found, _), (name, taken) in zip(asked, answers, strict=True):
             if isinstance(taken, Ingested):
                 self.troubles.pop(found.path, None)
@@ -342,7 +366,8 @@ class Ingestor:
                 self.put(name, taken, known)
                 if isinstance(taken.accepted.source, Referenced):
                     await self.committed()  # until the commit, a scan would find it unknown and hash it again
-                if self.queue.get(found.path) in (found, replace(found, live=False)):  # reported again in the meantime
+                again = self.queue.get(found.path)  # reported again in the meantime
+                if again is not None and again in (found, replace(found, live=False)):
                     del self.queue[found.path]
             else:
                 self._not_accepted(found, taken)
@@ -366,10 +391,14 @@ class Ingestor:
 
     def _ingest_batch(self, requests: list[FileRequest]) -> list[tuple[str, Ingested | Exception]]:
         """Ingest a batch, in a thread. One file's exception does not affect the others."""
+        plain = {each.path: each.stamp for each in requests if each.versions is None and not each.is_open}
+        links, places = ReplicaLinks(self.blobstore.store, FileLayer()), self.blobstore.revalidator.places
+        small = accept_small_files(links, places, plain) if len(plain) > 1 else {}
         answers: list[tuple[str, Ingested | Exception]] = []
         for asked in requests:
             try:
-                taken: Ingested | Exception = self._ingest_one(asked)
+                accepted = small.get(asked.path)
+                taken: Ingested | Exception = self._ingest_one(asked) if accepted is None else Ingested(accepted)
             except Exception as error:
                 taken = error
             answers.append((asked.name, taken))

@@ -144,10 +144,11 @@ def examine(root: str, path: str, checkpoint: str | None = None) -> State | Gone
     try:
         if checkpoint is not None:
             return InCheckpoint(checkpoint, os.stat(os.path.join(root, checkpoint)))
-        target = _regular_target(root, path)
-        if isinstance(target, Refused):
-            return target
-        with untouched(os.stat(target)) as free:
+        found = _regular_target(root, path)
+        if isinstance(found, Refused):
+            return found
+        target, status = found
+        with untouched(status) as free:
             if not free:  # a snapshot is running, so it is a database
                 return State(os.stat(target), OpenState.UNKNOWN, True, log_identity(target))
             status, writer, database = probe_file(target)
@@ -224,7 +225,7 @@ def _matching(root: str, path: str, kind: str, entry: os.DirEntry[str]) -> Itera
             yield _named(path, FileSeen(path, kind, entry.stat(follow_symlinks=False)))
             return
         target = _regular_target(root, path)
-        yield target if isinstance(target, Refused) else _named(path, FileSeen(path, kind, os.stat(target)))
+        yield target if isinstance(target, Refused) else _named(path, FileSeen(path, kind, target[1]))
     except FileNotFoundError:
         return
     except OSError as error:
@@ -241,8 +242,8 @@ def _named(path: str, seen: FileSeen | FolderSeen | CheckpointSeen) -> Entry:
     return seen
 
 
-def _regular_target(root: str, path: str) -> str | Refused:
-    """Return the absolute path of a file or of its symlink target. Raises OSError, also for a dangling symlink."""
+def _regular_target(root: str, path: str) -> tuple[str, os.stat_result] | Refused:
+    """Return the absolute path and stat of a file or its symlink target. Raises OSError, also for a dangling link."""
     full = os.path.join(root, path)
     status = os.lstat(full)
     if stat.S_ISLNK(status.st_mode):
@@ -252,7 +253,7 @@ def _regular_target(root: str, path: str) -> str | Refused:
         status = os.lstat(full)
     if not stat.S_ISREG(status.st_mode):
         return _unsupported(path, "is not a regular file; only regular files are replicated")
-    return full
+    return full, status
 
 
 def _is_watched(root: str, target: str) -> bool:

@@ -10,7 +10,7 @@ import asyncio
 import os
 import stat
 import time
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
@@ -18,7 +18,7 @@ from itertools import takewhile
 from typing import Literal
 
 from node.ingest.open_logs import stays_open
-from node.ingest.scan import Gone, Refused, State
+from node.ingest.scan import Gone, Refused, State, StatsAt
 from node.ingest.unmatched import Count, Folder, IsKnown, Unmatched, gathered
 from protocol.errors import NO_REASON, Code, Reason, code_of
 from storage.blobstore.leases import OpenState
@@ -63,13 +63,14 @@ class Group:
 
 
 class Unprotected:
-    """Tracks the files that are not replicated. The `is_known` and `is_kept` callbacks must be thread-safe."""
+    """Tracks the files that are not replicated. The callbacks must be thread-safe."""
 
-    def __init__(self, root: str, is_known: IsKnown, is_kept: Callable[[str], bool]) -> None:
+    def __init__(self, root: str, is_known: IsKnown, is_kept: Callable[[str], bool], stats_at: StatsAt) -> None:
         def knows(path: str, status: os.stat_result) -> bool:
             return _is_text(path) and is_known(path, status)
 
         self._root, self._is_known, self._is_kept = root, knows, is_kept
+        self._stats_at = stats_at
         self._blocked: dict[str, Blocked] = {}
         self.count = Count(root, knows, self._link_found)  # for the directories that scans read
         self._aside = Count(root, knows, self._link_found)  # for the directories that scans skip
@@ -185,8 +186,8 @@ class Unprotected:
 
     def _behind(self, asked_ns: int, reasons: Collection[str]) -> dict[str, Reason]:
         found = {}
-        for path, blocked in self._blocked.copy().items():
-            reason, size_bytes = self._now(path, blocked) or ("", 0)
+        for path, blocked, state in self._verified():
+            reason, size_bytes = state or ("", 0)
             if reason == "open" and stays_open(path):
                 continue
             with suppress(FileNotFoundError, NotADirectoryError):
@@ -210,8 +211,7 @@ class Unprotected:
 
     def _blocked_groups(self) -> Iterable[Group]:
         groups: dict[tuple[str, bool, Category], Group] = {}
-        for path, blocked in sorted(self._blocked.copy().items()):
-            found = self._now(path, blocked)
+        for path, blocked, found in self._verified():
             if found is None:
                 self.known(path)
                 continue
@@ -227,12 +227,22 @@ class Unprotected:
             group.since = min(group.since or blocked.since, blocked.since)
         return groups.values()
 
-    def _now(self, path: str, blocked: Blocked) -> tuple[Category, int] | None:
+    def _verified(self) -> Iterator[tuple[str, Blocked, tuple[Category, int] | None]]:
+        """Yield each blocked path with its current state. One query finds those that were ingested meanwhile."""
+        blocked = self._blocked.copy()
+        recorded = self._stats_at(list(blocked)) if blocked else ()
+        for path in sorted(blocked):
+            yield path, blocked[path], self._now(path, blocked[path], recorded)
+
+    def _now(
+        self, path: str, blocked: Blocked, recorded: Collection[tuple[str, int, int, int]]
+    ) -> tuple[Category, int] | None:
         """Return why a file is still not ingested, and its size, or None if it has been deleted or ingested."""
         full = os.path.join(self._root, path)
         try:
             status = os.lstat(full)
-            if self._is_known(path, os.stat(full)):
+            target = os.stat(full) if stat.S_ISLNK(status.st_mode) else status
+            if (path, target.st_ino, target.st_size, target.st_mtime_ns) in recorded or self._is_known(path, target):
                 return None
         except (FileNotFoundError, NotADirectoryError):
             return None

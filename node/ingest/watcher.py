@@ -13,9 +13,9 @@ import asyncio
 import logging
 import os
 import time
-from collections.abc import Callable, Coroutine, Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Coroutine, Generator, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from itertools import islice
 from pathlib import Path
@@ -74,6 +74,9 @@ class Watcher:
     stats in bulk, and files that match go to `on_unchanged` instead. These two run in threads too; all other callbacks
     run on the event loop. `on_gone` reports a deleted or moved path, `on_folder` a changed checkpoint directory,
     `on_open` a file with a writer, and `on_scanned` the end of a full scan, after which `provenance` is up to date.
+
+    Two callbacks only save work in a burst. `unknown_among` returns files for which `is_known` would return False.
+    `is_queued` says whether the caller is about to ingest a file in this state, and already takes it as live.
     """
 
     def __init__(
@@ -90,6 +93,8 @@ class Watcher:
         on_scanned: Callable[[], None] = lambda: None,
         stats_at: StatsAt = lambda paths: (),
         on_unchanged: Callable[[str], None] = lambda path: None,
+        unknown_among: Callable[[Mapping[str, os.stat_result]], Collection[str]] = lambda files: (),
+        is_queued: Callable[[FileSeen], bool] = lambda seen: False,
         is_own_link: Callable[[str], bool] = lambda path: False,
         snapshot_kinds: frozenset[str] = frozenset(),
         matcher: CheckpointMatcher | None = None,
@@ -105,12 +110,14 @@ class Watcher:
         self._rescan_seconds, self._settle_seconds = rescan_seconds, settle_seconds
         self._on_found, self._on_gone, self._on_scanned = on_found, on_gone, on_scanned
         self._stats_at, self._on_unchanged = stats_at, on_unchanged
+        self._unknown_among, self._is_queued = unknown_among, is_queued
+        self._unknown: Collection[str] = ()  # in the batch that the event loop is handling
         self._is_known, self._snapshot_kinds, self._clock = is_known, snapshot_kinds, clock
         self.matcher, self._on_folder, self._on_open = matcher or CheckpointMatcher(self._root), on_folder, on_open
         self._in_use: set[str] = set()  # open databases and their directories, where any write may be a commit
         self._candidates = Candidates(settle_seconds, clock)
         self.provenance = Provenance(time.time_ns())
-        self.unprotected = Unprotected(self._root, is_known, self.matcher.is_kept)
+        self.unprotected = Unprotected(self._root, is_known, self.matcher.is_kept, stats_at)
         self._watches = Watches(self._root, is_own_link)
         self._threads = ThreadPoolExecutor(2, "spore-watcher")  # so that a slow scan does not delay examinations
         self._running, self._tasks = set[Future[Any]](), list[asyncio.Task[None]]()
@@ -300,9 +307,11 @@ class Watcher:
         try:
             while True:
                 batch, unchanged = await self._in_thread(next_batch, entries, self._stats_at)
-                for entry in batch:
-                    if not (isinstance(entry, FileSeen) and entry.path in unchanged and self._skip(entry)):
-                        self._call_safely(self._enter, entry, waiting, live)
+                files = (entry for entry in batch if isinstance(entry, FileSeen) and entry.path not in unchanged)
+                with self._looked_up({file.path: file.status for file in files}):
+                    for entry in batch:
+                        if not (isinstance(entry, FileSeen) and entry.path in unchanged and self._skip(entry)):
+                            self._call_safely(self._enter, entry, waiting, live)
                 await self._candidates.space()
                 if len(batch) < BATCH_ENTRIES:
                     break
@@ -311,6 +320,18 @@ class Watcher:
             entries.close()
             raise
         self._listings.discard(entries)
+
+    @contextmanager
+    def _looked_up(self, files: Mapping[str, os.stat_result]) -> Iterator[None]:
+        """Look up a batch of files with one query. The block must not await, or the result would become stale."""
+        self._unknown = self._unknown_among(files) if len(files) > 1 else ()
+        try:
+            yield
+        finally:
+            self._unknown = ()
+
+    def _knows(self, path: str, status: os.stat_result) -> bool:
+        return path not in self._unknown and self._is_known(path, status)
 
     def _skip(self, unchanged: FileSeen) -> bool:
         """Mark an unchanged file as ingested and return True. Return False for a database, whose WAL may have
@@ -357,13 +378,15 @@ class Watcher:
             self._watches.watch(f"{checkpoint}/{folder}", modifications=False)
 
     def _consider(self, seen: FileSeen, live: bool) -> None:
-        known = self._is_known(seen.path, seen.status)
+        known = self._knows(seen.path, seen.status)
         if known:
             self.provenance.known(seen.path)
             self.unprotected.known(seen.path)
         if not known or seen.logged or seen.kind in self._snapshot_kinds:
             live = live or self.provenance.scanned(seen.path, seen.status, remember=not known)
-            self._queue(Candidate(seen.path, seen.kind, live), hurry=seen.path in self._open)  # it may be closed by now
+            was_open = seen.path in self._open  # it may be closed by now
+            if was_open or seen.logged or not self._is_queued(seen):
+                self._queue(Candidate(seen.path, seen.kind, live), hurry=was_open)
 
     def _queue(self, candidate: Candidate, *, hurry: bool) -> None:
         if not self._candidates.add(candidate, hurry=hurry):
@@ -372,8 +395,10 @@ class Watcher:
     async def _examine(self) -> None:
         batch = await self._candidates.due()
         states = await self._in_thread(examine_all, self._root, [candidate.path for candidate in batch], self.matcher)
-        for candidate, state in zip(batch, states, strict=True):
-            self._call_safely(self._decide, candidate, state)
+        examined = list(zip(batch, states, strict=True))
+        with self._looked_up({each.path: state.status for each, state in examined if isinstance(state, State)}):
+            for candidate, state in examined:
+                self._call_safely(self._decide, candidate, state)
 
     def _decide(self, candidate: Candidate, state: State | Gone | Refused | InCheckpoint) -> None:
         self._open.pop(candidate.path, None)
@@ -468,7 +493,7 @@ class Watcher:
             self._log_marks[path] = mark
 
     def _report(self, candidate: Candidate, status: os.stat_result) -> None:
-        if self._is_known(candidate.path, status):
+        if self._knows(candidate.path, status):
             self.provenance.known(candidate.path)
         else:
             self._watches.watch_next_save(candidate.path, status.st_size)

@@ -159,7 +159,7 @@ class AuditRun:
         return record.digest in self._represented or self._can_send(record)
 
     def _can_send(self, record: Record) -> bool:
-        return bool(self.ctx.places(record.digest)) or self.backlog.has_pending(record.digest)
+        return self.backlog.has_pending(record.digest) or bool(self.ctx.places(record.digest))
 
     def _is_replicating(self, item: Item) -> bool:
         """Whether ordinary replication of a version written here is still in progress."""

@@ -75,6 +75,11 @@ class Places:
             recent = self._recent.get(path)
         return recent or self._lookups.place_at(path)
 
+    def is_recent(self, path: str) -> bool:
+        """Return whether a path has a location that may not be committed yet."""
+        with self._lock:
+            return path in self._recent
+
     def is_in_folder(self, parts: Sequence[str]) -> bool:
         """Return whether a path is a directory artifact or is inside one."""
         return any(self.at("/".join(parts[:count]) + "/") for count in range(1, len(parts) + 1))

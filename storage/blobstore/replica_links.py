@@ -55,10 +55,10 @@ class ReplicaLinks:
 
     def link_of(self, path: str) -> Path:
         """Return the path of a replica's protective hard link; for a directory artifact, of its tree of links."""
-        return self.folder / f"{path_key(path)}{self.suffix}"
+        return self.store.root / f"{LINKS_FOLDER}/{path_key(path)}{self.suffix}"
 
     def has_link(self, path: str) -> bool:
-        return os.path.lexists(self.link_of(path))
+        return os.path.lexists(f"{self.store.root}/{LINKS_FOLDER}/{path_key(path)}{self.suffix}")
 
     def wait_for_record(self, path: str, mtime_ns: int) -> None:
         """Raise FileChangingError, so that the watcher retries, for an unindexed replica shortly after startup.
@@ -171,16 +171,16 @@ class ReplicaLinks:
 
     def _link_file(self, place: Place) -> None:
         replica, link = self.store.root / place.path, self.link_of(place.path)
+        with suppress(FileExistsError, FileNotFoundError):
+            self.files.link(replica, link)  # the usual case, with one system call
+            return
         status = entry_status(self.files, link)
         if status is not None:
             if same_file(place, signature_of(status)) or not same_file(place, signature_of(self.files.lstat(replica))):
                 return
             self._orphan(link)
-        try:
-            self.files.link(replica, link)
-        except FileNotFoundError:
-            self._make_folder()
-            self.files.link(replica, link)
+        self._make_folder()
+        self.files.link(replica, link)
 
     def _link_folder(self, place: Place) -> None:
         replica, link = self.store.root / place.path, self.link_of(place.path)

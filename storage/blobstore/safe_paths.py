@@ -9,7 +9,8 @@ from __future__ import annotations
 import errno
 import os
 import stat
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
@@ -91,6 +92,13 @@ def checked_parts(relpath: str) -> list[str]:
 
 def walk(files: FileLayer, root: Path, parts: list[str], make: bool = False) -> Folder:
     """Walk to a directory below the root. With `make`, durably create missing components."""
+    with opened_folder(files, root, parts, make) as (_, folder):
+        return folder
+
+
+@contextmanager
+def opened_folder(files: FileLayer, root: Path, parts: list[str], make: bool = False) -> Iterator[tuple[int, Folder]]:
+    """Walk to a directory like `walk`, and also yield a descriptor of it."""
     here = root
     fd = os.open(root, os.O_RDONLY | os.O_DIRECTORY)  # the operator may have made the root a symlink
     try:
@@ -99,7 +107,7 @@ def walk(files: FileLayer, root: Path, parts: list[str], make: bool = False) -> 
             os.close(fd)
             fd, here = below, here / part
         status = os.fstat(fd)
-        return Folder(here, (status.st_dev, status.st_ino))
+        yield fd, Folder(here, (status.st_dev, status.st_ino))
     finally:
         os.close(fd)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -64,6 +64,9 @@ class Memory:
 
     def place(self, path: str) -> Place | None:
         return self.places.get(path)
+
+    def places_at(self, paths: Collection[str]) -> dict[str, Place]:
+        return {path: self.places[path] for path in paths if path in self.places}
 
     def stats_at(self, paths: Sequence[str]) -> set[tuple[str, int, int, int]]:
         return {(p.path, p.inode, p.size, p.mtime_ns) for path in paths if (p := self.places.get(path))}

@@ -16,7 +16,7 @@ import pytest
 from node.ingest import ingestor
 from node.ingest.found import Found
 from node.ingest.ingestor import TOGETHER_MAX, Ingestor
-from protocol.effects import Answer, Inline, PrivateCopy, Report
+from protocol.effects import Answer, Inline, PrivateCopy, Publication, Report
 from protocol.events import Event, Put, Withdrawn
 from protocol.fleet import Fleet, Host, Kind, Routing
 from protocol.names import held_path
@@ -49,6 +49,9 @@ class Empty:
     def place(self, path: str) -> Place | None:
         return None
 
+    def places_at(self, paths: object) -> dict[str, Place]:
+        return {}
+
     def versions(self, name: str) -> Sequence[Record]:
         return ()
 
@@ -72,7 +75,7 @@ def test_small_files_are_batched_and_one_failure_does_not_block_the_others(tmp_p
     bench = Bench(tmp_path)
     for number in range(FILES):
         bench.write(f"runs/{number % 7}/{number}", b"%d" % number)
-    bench.write("runs/0/odd", b"odd")
+    bench.write("runs/0/odd", b"odd" * INLINE_BYTES_MAX)
     bench.write("runs/1/large", bytes(INLINE_BYTES_MAX + 1))
     accept_file = bench.blobstore.accept_file
 
@@ -224,3 +227,16 @@ def test_a_removed_hard_link_is_retracted_even_if_its_event_was_lost(tmp_path: P
 
     run(story)
     assert events == [Withdrawn(held, f"{held.path} was released by the agent", removed=False)]
+
+
+def test_a_bulk_lookup_takes_no_recorded_file_or_new_replica_for_unknown(tmp_path: Path) -> None:
+    node = ingestors.Node(tmp_path)
+    node.live()
+    for name in ("a", "b"):
+        node.old(f"runs/{name}")
+    node.live("run/runs/a", "run/runs/b")
+    replica = node.bench.arrive(b"not committed yet")
+    assert node.bench.blobstore.publish([Publication(replica, "runs/replica")]).done
+    node.old("runs/new")
+    node.live("run/runs/new")
+    assert list(node.puts) == ["run/runs/new"]

@@ -1,0 +1,42 @@
+"""Mutants of the batched ingestion of small files."""
+
+from __future__ import annotations
+
+from mutant import CORRUPTING, LOSING, Mutant
+
+SOURCE, TESTS = "storage/blobstore/small_files.py", "-x tests/storage/test_small_files.py"
+
+SMALL_FILE_MUTANTS: tuple[Mutant, ...] = (
+    Mutant(
+        CORRUPTING,
+        "accepts a small file that changed while it was read",
+        SOURCE,
+        " and signature_of(after) == stamp:",
+        ":",
+        TESTS,
+    ),
+    Mutant(
+        CORRUPTING,
+        "accepts small files under the old name of a moved directory",
+        SOURCE,
+        "walk(links.files, root, parts) == reached",
+        "True",
+        TESTS,
+    ),
+    Mutant(
+        LOSING,
+        "does not rescue a replica that a small file replaced",
+        SOURCE,
+        "if not links.has_link(path):",
+        "if True:",
+        TESTS,
+    ),
+    Mutant(
+        CORRUPTING,
+        "ingests a replica whose location is not committed yet",
+        "node/ingest/ingestor.py",
+        "recent(path) or self.live.knows(path, status)",
+        "self.live.knows(path, status)",
+        "-x tests/node/ingest/test_ingestor.py -k bulk_lookup",
+    ),
+)
