@@ -45,6 +45,7 @@ from rollout import ROLLOUT_MUTANTS
 from runs import RUN_MUTANTS
 from safety import SAFETY_MUTANTS
 from simulated_uploads import SIMULATED_UPLOAD_MUTANTS
+from small_files import SMALL_FILE_MUTANTS
 from speculative import SPECULATIVE_MUTANTS
 from spot import SPOT_MUTANTS
 from streams import STREAM_MUTANTS
@@ -65,6 +66,7 @@ ALL = (
     *GUEST_MUTANTS,
     *LIVE_MUTANTS,
     *SPOT_MUTANTS,
+    *SMALL_FILE_MUTANTS,
     *RUN_MUTANTS,
     *OBJECT_STORE_MUTANTS,
     *SWARM_MUTANTS,
