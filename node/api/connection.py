@@ -208,14 +208,14 @@ class Connection:
 
     async def _put(self, request_id: Id, put: PutRequest, content: bytes | AsyncIterator[bytes]) -> None:
         with self._answering(request_id):
-            self._answer(request_id, await self._api.route("put")(put, content))
+            self._answer(request_id, await self._api.route("put_share" if put.share else "put")(put, content))
 
     async def _perform(self, request: Request) -> None:
         await asyncio.sleep(0)  # do not overtake an earlier small put, which waits one loop iteration
         with self._answering(request.id):
             command, arguments = request.command, self._arguments(request)
             # `rm` resolves the name itself, and the name of a `take` does not include the kind.
-            if arguments.get("name") and command not in ("rm", "take"):
+            if arguments.get("name") and command not in ("rm", "take", "saves"):
                 arguments["name"] = self._api.record_name(arguments["name"])
             if command == "get":
                 await self._get(request.id, **arguments)
@@ -231,7 +231,7 @@ class Connection:
 
     async def _get(self, request_id: Id, check: bool, **arguments: Any) -> None:
         facts, blocks = await self._api.route("get")(**arguments)
-        await self._stream_out(request_id, facts, _checked(facts, blocks) if check else blocks)
+        await self._stream_out(request_id, facts, _checked(facts, blocks) if check and facts["blake3"] else blocks)
 
     async def _rows(self, request_id: Id, rows: AsyncIterator[JsonObject]) -> None:
         """Send each row as a JSON line with `"more": true`, then a final line without a row."""

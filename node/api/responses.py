@@ -95,7 +95,15 @@ class Here(Version):
 # --- listings ---
 
 
-class VersionRow(Version):
+class SaveFacts(TypedDict, total=False):
+    """Only a checkpoint of several hosts has these."""
+
+    hosts: int
+    missing_ranks: list[int]
+    incomplete: str  # what it lacks, or ""
+
+
+class VersionRow(Version, SaveFacts):
     origin: str
     modified_at: float
     copies: int
@@ -123,7 +131,7 @@ class ConflictCopy(TypedDict):
     origin: str
 
 
-class Where(Version):
+class Where(Version, SaveFacts):
     blake3: str
     version: int
     versions: int

@@ -24,6 +24,7 @@ from node.api.handlers.resolve import ResolveHandler
 from node.api.handlers.risk import RiskHandler
 from node.api.handlers.runs import RunsHandler
 from node.api.handlers.safety import SafetyHandler
+from node.api.handlers.shares import ShareHandler
 from node.api.handlers.status import StatusHandler
 from node.api.handlers.sync import SyncHandler
 from node.api.handlers.take import TakeHandler
@@ -69,6 +70,7 @@ class Service(AgentApi):
             "risk": risk,
             "runs": runs,
             "safety": safety,
+            "shares": ShareHandler(agent),
             "status": status,
             "sync": SyncHandler(agent),
             "take": TakeHandler(agent),
@@ -83,7 +85,8 @@ class Service(AgentApi):
         self.unprotected, self.age, self.where = unprotected.unprotected, policy.age, listing.where
 
     def route(self, command: str) -> Callable[..., Any]:
-        method: Callable[..., Any] = getattr(self._handlers[ROUTES[command].handler], command)
+        handler = "shares" if command == "put_share" else ROUTES[command].handler  # a variant of `put`
+        method: Callable[..., Any] = getattr(self._handlers[handler], command)
         return method
 
     def record_name(self, name: str) -> str:

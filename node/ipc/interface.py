@@ -27,6 +27,7 @@ class PutRequest:
     outside: bool = False  # ignored; released clients send it
     snapshot: bool = False  # the content is a snapshot of a live SQLite database, which receivers check
     folder: bool = False  # the content is a directory in the format of `storage.archive`
+    share: str = ""  # JSON; the directory is one host's share of a checkpoint
 
 
 class AgentApi(Protocol):

@@ -67,11 +67,20 @@ ROUTES: Mapping[str, Route] = {
             "outside": _FLAG,
             "snapshot": _FLAG,
             "folder": _FLAG,
+            "share": _WORD,
         },
     ),
     "get": Route(
         "get",
-        {"name": _TEXT, "version": _WORD, "newest": _FLAG, "check": _FLAG, "at": Argument(float, 0.0, SIZE_MAX)},
+        {
+            "name": _TEXT,
+            "version": _WORD,
+            "newest": _FLAG,
+            "check": _FLAG,
+            "at": Argument(float, 0.0, SIZE_MAX),
+            "host": Argument(int, -1),
+            "only": Argument(list, None),
+        },
         takes_user=True,
     ),
     "take": Route(
@@ -86,8 +95,33 @@ ROUTES: Mapping[str, Route] = {
         },
     ),
     "watch": Route(
-        "watch", {"path": _TEXT, "name": _WORD, "keep_last": Argument(int, 0, 1_000), "force": _FLAG}, takes_user=True
+        "watch",
+        {
+            "path": _TEXT,
+            "name": _WORD,
+            "keep_last": Argument(int, 0, 1_000),
+            "force": _FLAG,
+            "job": Argument(dict, None),
+            "series": _WORD,
+        },
+        takes_user=True,
     ),
+    "share_host": Route("shares", {}),
+    "share": Route(
+        "shares",
+        {
+            "name": _TEXT,
+            "path": _TEXT,
+            "inode": Argument(int),
+            "job": Argument(dict),
+            "save": _TEXT,
+            "files": Argument(list, None),
+            "keep_last": Argument(int, 0, 1_000),
+        },
+        takes_user=True,
+    ),
+    "saves": Route("shares", {"name": _TEXT}),
+    "save_files": Route("shares", {"name": _TEXT, "version": _WORD}, takes_user=True),
     "unwatch": Route("watch", {"name": _TEXT}, takes_user=True),
     "watches": Route("watch", {}, takes_user=True),
     "snapshot": Route(
@@ -284,4 +318,11 @@ def _read(command: Any, value: Any, name: str, argument: Argument) -> Any:
     return value
 
 
-_WORDS = {list: "a list", str: "a string", int: "an integer", float: "a number", bool: "true or false"}
+_WORDS = {
+    dict: "an object",
+    list: "a list",
+    str: "a string",
+    int: "an integer",
+    float: "a number",
+    bool: "true or false",
+}

@@ -23,9 +23,10 @@ WRITE_BACK_BYTES = 16 << 20
 def verified(blocks: Iterable[Block], header: dict[str, Any], hasher: Any) -> Iterator[Block]:
     """Pass blocks through, then raise DamagedError unless they have the header's size and BLAKE3 hash.
 
-    `hasher` is None if the agent checks the hash, or if the package `blake3` is missing.
+    `hasher` is None if the agent checks the hash, or if the package `blake3` is missing. A checkpoint of several hosts
+    has no hash as a whole; the agent verifies each of its chunks.
     """
-    size = 0
+    size, hasher = 0, hasher if header.get("blake3") != "" else None
     for block in blocks:
         size += len(block)
         if hasher is not None:

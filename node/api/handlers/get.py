@@ -18,6 +18,7 @@ from node.api.live_reader import is_skipped, read_snapshot, skipped_warning, ver
 from node.api.lookup import newest_matching, newest_of, newest_version, require_plain, version_by_digest
 from node.api.permissions import require_readable
 from node.api.reader import Copy, open_copy, other_holders
+from node.api.saves import meant_save, members_of, read_shared
 from node.bulk.range_reader import SourceFailedError
 from node.bulk.remote_ranges import RemoteReader
 from node.ipc.errors import ApiError
@@ -41,10 +42,21 @@ class GetHandler:
 
     agent: Agent
 
-    async def get(self, name: str, version: str, newest: bool, user: int, at: float = 0.0) -> tuple[r.Get, Blocks]:
+    async def get(
+        self,
+        name: str,
+        version: str,
+        newest: bool,
+        user: int,
+        at: float = 0.0,
+        host: int = -1,
+        only: list[object] | None = None,
+    ) -> tuple[r.Get, Blocks]:
         is_chosen = newest or (name.endswith("/latest") and not self.agent.manifest.versions(name))
         if is_chosen:
             name = await newest_matching(self.agent, name if newest else f"{escape(name.rpartition('/')[0])}/*")
+        if not at and (shared := await read_shared(self.agent, name, version, user, host, only)) is not None:
+            return shared
         if version:
             return await self._read(await version_by_digest(self.agent, name, version), user)
         if at:
@@ -98,6 +110,10 @@ class GetHandler:
 
     async def contents(self, name: str) -> AsyncIterator[JsonObject]:
         """List the entries of a directory artifact, sorted by path."""
+        if (save := meant_save(self.agent, name)) is not None:
+            for member in await members_of(self.agent, save):
+                yield member._asdict()
+            return
         record = newest_version(self.agent, name)
         if not is_folder(record.name):
             raise ApiError(f"{name} is a file, not a directory; see `spore where`", code=Code.INVALID_REQUEST)
