@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Mapping
 from math import inf
-from statistics import median_high
 
 from protocol.chunks import CHUNK_BYTES
 from protocol.values import NodeId
@@ -66,4 +65,5 @@ class LinkSpeeds:
             del self._recent[next(iter(self._recent))]
 
     def of(self, peer: NodeId) -> float | None:
-        return median_high(self._recent[peer]) if peer in self._recent else None
+        recent = sorted(self._recent.get(peer, ()))
+        return recent[len(recent) // 2] if recent else None
