@@ -103,10 +103,10 @@ class FileLayer:
     def futime_ns(self, fd: int, mtime_ns: int) -> None:
         os.utime(fd, ns=(mtime_ns, mtime_ns))
 
-    def drop_pages(self, fd: int) -> None:
-        """Drop a file's clean pages from the cache, so that the next read goes to the disk."""
+    def drop_pages(self, fd: int, offset: int = 0, size_bytes: int = 0) -> None:
+        """Drop clean pages from the cache, so that the next read goes to the disk. A size of 0 means up to EOF."""
         if hasattr(os, "posix_fadvise"):
-            os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
+            os.posix_fadvise(fd, offset, size_bytes, os.POSIX_FADV_DONTNEED)
 
     # Durability
 

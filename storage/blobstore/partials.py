@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import os
 import threading
+from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -29,6 +30,7 @@ MARK_CHUNKS = 64  # chunks between syncs: 64 MiB, or about a second on a fast di
 WRITE_BACK_CHUNKS = 8  # write-back starts this often, so that the next sync has little to do
 HINT_BYTES = 4  # a chunk index; 2^32 chunks are four pebibytes
 DIRECT_BYTES_MIN = 64 << 20  # smaller files are faster through the page cache
+CACHED_SHARE = 8  # other receivers copy a chunk before this fraction of the artifact has arrived after it
 BLANK = chunk_digest(bytes(CHUNK_BYTES))  # the digest of an all-zero chunk
 
 Chunk = bytes | bytearray | memoryview
@@ -114,6 +116,7 @@ class ChunkedPartial:
         self._unmarked: set[int] = set()
         self._write_back: list[int] = []
         self._hinted = 0
+        self._cached: deque[int] | None = None  # for a replica that no local program reads: marked chunks, oldest first
         self._name_durable = False
         self._leaves = self._load_leaves()
         self._marked = self._load_marks()
@@ -158,12 +161,16 @@ class ChunkedPartial:
             return self._reuse(self)
 
     def spare_cache(self) -> None:
-        """Use direct I/O, except for data that is read back soon: small files of directories, database snapshots."""
+        """Use direct I/O, except for data that is read back soon: small files of directories, database snapshots.
+
+        Once another receiver reads from staging, chunks are written through the page cache, and dropped from it later.
+        """
         if self.unpacking is not None:
             self.unpacking.postpone()
         is_read = (is_folder(self.record.name) and not self.staged.parts) or SNAPSHOT_MARK in self.record.meta
         if not is_read:
             self.staged.write_directly(self._path, DIRECT_BYTES_MIN)
+            self._cached = self._cached or deque()
 
     def missing(self) -> tuple[ChunkRange, ...]:
         with self._changed:
@@ -237,6 +244,15 @@ class ChunkedPartial:
             replace_file(self._files, sidecar(self._path, "map"), self._encoded())
             self._files.fsync_dir(self._path.parent)  # otherwise a crash could restore any older map
             self._drop_hints(pending)
+            self._drop_cached(pending)
+
+    def _drop_cached(self, marked: frozenset[int]) -> None:
+        """Recycle the page cache of older chunks, which costs less than fresh pages and spares a trainer's cache."""
+        if self._cached is not None:
+            self._cached.extend(sorted(marked))
+            excess = len(self._cached) - max(MARK_CHUNKS, self._total // CACHED_SHARE)
+            with suppress(OSError):  # an optimization
+                self.staged.drop_cached([self._cached.popleft() for _ in range(excess)])
 
     def sync(self, pending: frozenset[int] | None = None, data_only: bool = True) -> None:
         """Sync the data. On failure, unsynced chunks count as missing: the kernel may have dropped their pages."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 from contextlib import suppress
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Protocol, runtime_checkable
 
@@ -42,6 +43,17 @@ class Readable(Protocol):
         ...
 
 
+@dataclass(frozen=True, slots=True)
+class Followed:
+    """A stream whose caller reads the temp files while they grow. `paths` receives each that holds one whole file."""
+
+    source: Readable
+    paths: list[Path] = field(default_factory=list)
+
+    def read_into(self, view: memoryview) -> int:
+        return self.source.read_into(view)
+
+
 Stream = Iterable[bytes] | Readable
 
 
@@ -53,6 +65,7 @@ class SpooledStream:
     ) -> None:
         self._files, self._staging, self._space = files, staging, space
         self._in_memory_max, self._is_archive = in_memory_max, is_archive
+        self._paths: list[Path] = []
         self.inline = b""
         self.temp_file: Path | None = None
         self.staged: StagedBytes | None = None
@@ -61,6 +74,7 @@ class SpooledStream:
         """Store and hash the whole stream, without syncing it. Raises StoreError, or the stream's own error."""
         self._space.require_local(0)
         source = stream if isinstance(stream, Readable) else _Blocks(stream)
+        self._paths = stream.paths if isinstance(stream, Followed) else []
 
         def read_into(view: memoryview, offset: int) -> int:
             count = source.read_into(view)
@@ -90,6 +104,7 @@ class SpooledStream:
             self.temp_file = self._staging.temp_file()
             self._files.close(self._files.open(self.temp_file, TEMP_FILE_FLAGS))
             self.staged = StagedBytes(self._files, self.temp_file, None)
+            self._paths += [] if self._is_archive else [self.temp_file]
         elif not offset % SPACE_CHECK_BYTES:
             self._space.require_local(CHUNK_BYTES)
         parts, end = self.staged.parts, offset + CHUNK_BYTES
@@ -100,7 +115,8 @@ class SpooledStream:
         ):
             return
         if (size := announced_size(chunk)) >= ALIGNED_BYTES:
-            self.staged.add_part(self.temp_file, Part(end, size, end + chunk_count(size) * CHUNK_BYTES))
+            part = Part(end, size, end + chunk_count(size) * CHUNK_BYTES)
+            self._paths.append(self.staged.add_part(self.temp_file, part))
 
     def _write(self, chunk: Chunk, offset: int) -> None:
         if self.staged is None:

@@ -14,6 +14,7 @@ import os
 from bisect import bisect_right
 from collections.abc import Collection, Iterable
 from contextlib import suppress
+from itertools import groupby
 from pathlib import Path
 from typing import NamedTuple
 
@@ -93,8 +94,8 @@ class StagedBytes:
             self._files.close(fd)
         self._fds = []
 
-    def add_part(self, path: Path, part: Part) -> None:
-        """Create an empty part that follows all others. Other threads may write earlier chunks meanwhile."""
+    def add_part(self, path: Path, part: Part) -> Path:
+        """Create an empty part after all others and return its path. Other threads may write earlier chunks."""
         each = _paths(path, (*self.parts, part))[-1]
         remove_if_there(self._files, each)
         fd = self._files.open(each, os.O_RDWR | os.O_CREAT | os.O_EXCL)
@@ -102,6 +103,7 @@ class StagedBytes:
         self._fds.append(fd)
         self.parts += (part,)
         self._begins.append(part.begin)  # last, because `_locate` starts from it
+        return each
 
     def write_directly(self, path: Path, size_bytes_min: int) -> None:
         """Use direct I/O for staging files of at least `size_bytes_min`, until they are first read."""
@@ -155,6 +157,16 @@ class StagedBytes:
             fd, at, left = self._locate(offset)
             self._files.sync_file_range(fd, at, min(size, left))
             offset, size = offset + left, size - left
+
+    def drop_cached(self, chunks: Iterable[int]) -> None:
+        """Drop synced chunks from the page cache. Consecutive ones are dropped together, since a folio may span two."""
+        for _, run in groupby(enumerate(sorted(chunks)), key=lambda pair: pair[1] - pair[0]):
+            indexes = [index for _, index in run]
+            offset, size = indexes[0] * CHUNK_BYTES, len(indexes) * CHUNK_BYTES
+            while size > 0:
+                fd, at, left = self._locate(offset)
+                self._files.drop_pages(fd, at, min(size, left))
+                offset, size = offset + left, size - left
 
     def part(self, path: Path, size: int, offset: int) -> Path | None:
         """Return the separate staging file that holds exactly this range of the archive, or None."""

@@ -229,3 +229,18 @@ def test_nothing_is_written_to_another_file_at_the_same_path(tmp_path: Path, fil
         direct = DirectWrites(files)
         direct.begin(tmp_path / "other", ours.fileno())
         assert (direct.write(aligned(CHUNKS[0]), 0), files.fds) == (False, set())
+
+
+@pytest.mark.parametrize("spare", [True, False])
+def test_only_synced_older_chunks_of_a_spare_replica_leave_the_cache(
+    tmp_path: Path, files: Noting, monkeypatch: pytest.MonkeyPatch, spare: bool
+) -> None:
+    monkeypatch.setattr(partials, "MARK_CHUNKS", 2)
+    monkeypatch.setattr(files, "drop_pages", dropped := Mock())
+    bench = Bench(tmp_path, files)
+    bench.blobstore.reserve(1, [OfferItem(RECORD)])
+    partial = spared(bench) if spare else bench.blobstore.partial(RECORD)
+    partial.set_leaves(hashed(CONTENT)[2])
+    write(partial, 3, 2, 0, 1, 4)
+    assert [call.args[1:] for call in dropped.call_args_list] == [(2 * CHUNK_BYTES, 2 * CHUNK_BYTES)] * spare
+    assert published(bench, partial) == CONTENT
