@@ -101,7 +101,7 @@ ONLY = {
     "prometheus_client": "node/agent/metrics.py",
     # one for the agent's event loop, one for a user's thread
     "asyncinotify": "node/ingest/inotify.py node/mirror/inotify.py node/ingest/sqlite/activity.py",
-    "zstandard": "node/bulk/xor_delta.py",
+    "zstandard": "node/bulk/byte_planes.py",
     "cronsim": "node/config/cron.py",
 }
 
