@@ -22,12 +22,13 @@ from node.bulk.speculative_sender import SpeculativeSender, UnfinishedFile
 from node.bulk.stream import Timeouts
 from node.config.errors import ConfigError, Findings
 from node.ingest.checkpoints.frameworks import is_temp_file
+from node.ingest.incoming_puts import IncomingPuts, is_put_key
 from node.ingest.ingestor import NUMBER
 from node.ingest.open_files import SIZE_BYTES_MIN, GrowingFile, Identity, Sighting, sightings
 from node.ingest.open_logs import Meta, stays_open
 from protocol.effects import Report
 from protocol.fleet import MIB
-from protocol.names import InvalidNameError, folder_name, name_of
+from protocol.names import InvalidNameError, folder_name, is_folder, name_of
 from protocol.placement.ranking import wanted_by_role
 from protocol.replication.speculative import Waste, are_alike, followers, rank_alias, receivers
 from protocol.values import STAND_IN, Digest, NodeId
@@ -66,7 +67,9 @@ def _series_of(file: GrowingFile) -> str:
     name each time, so its header is used instead.
     """
     folder, _, own = file.seen.path.rpartition("/")
-    if own.startswith(".") and is_temp_file(own):
+    if is_put_key(file.seen.top):  # `own` is a temp name, whose suffix numbers the large files of a directory
+        folder, own = file.name, own.partition(".")[2]
+    elif own.startswith(".") and is_temp_file(own):
         own = file.heading()
     elif file.seen.path == file.seen.top:
         own = NUMBER.sub("", own)
@@ -80,6 +83,7 @@ class SpeculativeUploader:
         self._context = context
         self._on = is_switched_on(context.env) and context.contexts.identity.facts.scope is None
         self.files: dict[int, GrowingFile] = {}
+        self.puts = IncomingPuts()
         self._lanes: dict[Lane, SpeculativeSender] = {}
         self._receiver: SpeculativeReceiver | None = None
         self._connections: Connections | None = None
@@ -139,13 +143,16 @@ class SpeculativeUploader:
             context.ingestor.writing.clear()
             files, folders = self._being_written()
             found = await asyncio.to_thread(sightings, context.store.root, files, folders) if files or folders else []
+            if puts := {} if context.store.shared else self.puts.kinds():
+                found += await asyncio.to_thread(self.puts.sightings, context.store.root, list(puts))
             took_seconds = time.monotonic() - began
-            await self.update_files(found, files | folders)
+            await self.update_files(found, files | folders | puts)
             self._steer()
             await self._tidy()
-            grows = any(began - file.grown_seconds < GROWING_SECONDS for file in self.files.values())
+            grows = puts or any(began - file.grown_seconds < GROWING_SECONDS for file in self.files.values())
             await asyncio.sleep(POLL_SECONDS if grows else max(IDLE_SECONDS, min(POLL_SHARE * took_seconds, 2.0)))
-            if not (files or folders or self.files or self._lanes or context.blobstore.speculative_uploads.are_kept()):
+            busy = files or folders or puts or self.files or self._lanes
+            if not (busy or context.blobstore.speculative_uploads.are_kept()):
                 await context.ingestor.writing.wait()
 
     def _being_written(self) -> tuple[dict[str, str], dict[str, str]]:
@@ -203,8 +210,10 @@ class SpeculativeUploader:
         if kind is None or kind.snapshot or len(self.files) >= FILES_MAX or not self._waste.allows_more(now):
             return
         with suppress(InvalidNameError):
-            name = name_of(kind.name, seen.top, context.node, kind.namespace == "node")
-            if seen.path != seen.top and context.manifest.versions(name := folder_name(name)):
+            put = self.puts.by_key.get(seen.top)
+            name = put.name if put else name_of(kind.name, seen.top, context.node, kind.namespace == "node")
+            name = folder_name(name) if not put and seen.path != seen.top else name
+            if is_folder(name) and context.manifest.versions(name):
                 return  # only its changes will be transferred
             held = next((file.held for file in self.files.values() if not file.finished), None)
             if held is None:

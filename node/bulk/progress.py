@@ -12,6 +12,7 @@ import time
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from node.host.thread_clock import thread_seconds
 from protocol.errors import Code, Reason
 from protocol.transfers.outbound import RECEIPT_MS_MAX, UPLOAD_BYTES_PER_SECOND_MIN
 
@@ -82,14 +83,16 @@ class Meter:
 
     def enter(self, phase: str) -> None:
         """Attribute the calling thread's time from now on to `phase`, such as disk or network."""
+        cpu = thread_seconds()
         with self._lock:
-            self._clocks[threading.get_ident()] = _Clock(phase, *self._charge())
+            self._clocks[threading.get_ident()] = _Clock(phase, *self._charge(cpu))
             self._phase = phase
 
     def leave(self) -> None:
         """Stop counting the calling thread's time."""
+        cpu = thread_seconds()
         with self._lock:
-            self._charge()
+            self._charge(cpu)
             self._clocks.pop(threading.get_ident(), None)
 
     def moved(self, count_bytes: int) -> None:
@@ -113,9 +116,9 @@ class Meter:
             left_seconds=allowed_seconds(self.bytes_total) + self._started - now,
         )
 
-    def _charge(self) -> tuple[float, float]:
+    def _charge(self, cpu: float) -> tuple[float, float]:
         """Add this thread's elapsed time to the CPU and phase totals. Return the current monotonic and CPU time."""
-        now, cpu = time.monotonic(), time.thread_time()
+        now = time.monotonic()
         clock = self._clocks.get(threading.get_ident())
         if clock is not None:
             computed = min(cpu - clock.cpu, now - clock.entered)
