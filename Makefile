@@ -19,7 +19,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: help demo demo-conda test test-fast test-system requirements lint lint-deploy types bench bench-targets \
 	bench-swarm bench-peers bench-budgets bench-buckets bench-mirrors bench-watch mutants soak nightly bundle fleet-test \
-	fleet-test-short bench-live clean
+	fleet-test-short bench-race bench-live clean
 
 help:            ## list the targets
 	@grep -E '^[a-z-]+: .*##' $(MAKEFILE_LIST) | sed 's/:.*##/\t/' | expand -t 18
@@ -111,7 +111,7 @@ bench: $(SYSTEM)  ## run the microbenchmarks, then benchmarks of whole agents
 	$(BIN)/python tests/benchmarks/bench_agents.py
 	$(BIN)/python tests/benchmarks/bench_agreement.py
 
-bench-targets: $(SYSTEM) ## print the main performance figures as one table (root); TARGETS="join large" selects rows
+bench-targets: $(SYSTEM) ## print the main performance figures as one table (root); TARGETS="join eight" selects rows
 	$(BIN)/python -m tests.benchmarks.bench_targets $(TARGETS)
 
 bench-swarm: $(SYSTEM) ## broadcast over 200 Mbit/s links in network namespaces (root); SWARM="push many" selects parts
@@ -120,9 +120,11 @@ bench-swarm: $(SYSTEM) ## broadcast over 200 Mbit/s links in network namespaces 
 bench-budgets: $(SYSTEM) ## three priorities on one 200 Mbit/s uplink, then a critical transfer (root)
 	$(BIN)/python tests/benchmarks/bench_budgets.py
 
-bench-peers: $(SYSTEM) ## compare with rsync, nginx + curl, aria2 and Syncthing; PEERS="large --rounds 1" FOLDERS="few" is shorter
+bench-peers: $(SYSTEM) ## measure the bulk path, databases and resuming (root); PEERS="streams --rounds 1" is shorter
 	$(BIN)/python tests/benchmarks/bench_peers.py $(PEERS)
-	$(BIN)/python tests/benchmarks/bench_folders.py $(FOLDERS)
+
+bench-race: $(SYSTEM) ## compare with rsync over SSH end to end; RACE="file --receivers 1 --mbit 200 --scale 0.25" selects less
+	$(BIN)/python -m tests.benchmarks.bench_race $(RACE)
 
 bench-buckets: $(SYSTEM) ## compare `spore transfer` with rclone and s5cmd (root, minio); BUCKETS="large small" selects parts
 	$(BIN)/python -m tests.benchmarks.bench_buckets $(BUCKETS)

@@ -35,6 +35,7 @@ from gossip import GOSSIP_MUTANTS
 from guests import GUEST_MUTANTS
 from lifecycle import LIFECYCLE_MUTANTS
 from live import LIVE_MUTANTS
+from many_files import MANY_FILES_MUTANTS
 from mirrors import MIRROR_MUTANTS
 from mutant import Mutant
 from names import NAME_MUTANTS
@@ -76,6 +77,7 @@ ALL = (
     *DELTA_MUTANTS,
     *SIMULATED_UPLOAD_MUTANTS,
     *CONFLICT_MUTANTS,
+    *MANY_FILES_MUTANTS,
     *MIRROR_MUTANTS,
     *TRANSPORT_MUTANTS,
     *WATCH_MUTANTS,
