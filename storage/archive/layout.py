@@ -77,7 +77,8 @@ class Layout:
     def before(self, index: int) -> bytes:
         """Return the padding and header that precede an entry's content."""
         made = header(self.listing.entries[index])
-        return padding(self.contents[index] - self.begins[index] - len(made)) + made
+        gap = self.contents[index] - self.begins[index] - len(made)
+        return padding(gap) + made if gap else made
 
     def large_files(self) -> list[tuple[int, int]]:
         """Return the offset and size of each file that is aligned to a chunk boundary."""

@@ -330,7 +330,10 @@ def _require_ours(place: Place, folder: Path) -> None:
 def layout_of(kept: Path, tree: Tree) -> Layout:
     """Return the archive layout from the listing file `kept` if it has the same files as `tree`, else from `tree`."""
     with suppress(OSError, InvalidListingError):
-        listing = Listing.decode(kept.read_bytes())
+        packed = kept.read_bytes()
+        if packed == tree.listing.encode():  # the usual case; encoding is four times as fast as decoding
+            return Layout(tree.listing)
+        listing = Listing.decode(packed)
         if without_modes(listing) == without_modes(tree.listing):
             return Layout(listing)
     return Layout(tree.listing)

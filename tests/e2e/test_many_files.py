@@ -28,8 +28,8 @@ def test_a_directory_of_many_files_is_recovered_extracted_updated_and_undeleted(
 
         fleet.spore("a", "put", str(source), "--kind", "checkpoint")
         assert len(list((fleet.nodes["a"].root / ".spore/versions").iterdir())) == 1
-        fleet.spore("a", "get", f"{NAME}/1/1.npz", "-o", str(tmp_path / "one"))
-        assert (tmp_path / "one").read_bytes() == FILES["1/1.npz"]
+        fleet.spore("a", "get", NAME, "-o", str(tmp_path / "first"))
+        assert read_folder(tmp_path / "first") == FILES
         fleet.kill("a")
         started(fleet, "b", "c")
         fleet.spore("b", "adopt", str(fleet.nodes["a"].folder))
@@ -44,5 +44,5 @@ def test_a_directory_of_many_files_is_recovered_extracted_updated_and_undeleted(
         fleet.spore("b", "rm", NAME)
         fleet.until(lambda: not (fleet.nodes["c"].root / "set").exists(), "c deletes it", GENEROUS_SECONDS)
         fleet.spore("c", "undelete", NAME)
-        fleet.spore("c", "get", NAME, "-o", str(tmp_path / "back"))
-        assert read_folder(tmp_path / "back") == CHANGED
+        fleet.spore("c", "get", f"{NAME}/0/0.npz", "-o", str(tmp_path / "one"))
+        assert (tmp_path / "one").read_bytes() == CHANGED["0/0.npz"]
