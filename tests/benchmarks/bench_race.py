@@ -29,6 +29,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -41,6 +42,7 @@ from tests.support.sshd import Sshd, sshd_in
 LARGE_BYTES, SHARDS, FILES = 1 << 30, 8, 20_000
 AGENT_PORT, SSH_PORT = 7946, 7947  # in a namespace
 PATIENCE = str(int(peers.TIMEOUT_SECONDS) - 100)
+COMPARE_SECONDS = 60.0
 IDLE_SECONDS, IDLE_CPU_SECONDS = 1.0, 0.1  # agents are idle once they use less CPU than this for that long
 
 
@@ -83,7 +85,7 @@ class Track:
     def safe(self) -> None:
         """Run `spore safe` until it succeeds. It gives up on a scan that takes long."""
         command = self.fleet.command("a", "safe", "--deadline", PATIENCE)
-        peers.wait_until(lambda: not subprocess.run(command, capture_output=True, check=False).returncode, "it is safe")
+        peers.wait_until(partial(succeeds, command), "it is safe")
 
     def rsync(self, node: str, *copies: tuple[str, str, str]) -> None:
         """Run rsync on a node for each (remote node, source, target), and sync. `{}` stands for the remote address."""
@@ -113,8 +115,10 @@ class Track:
         return self.theirs(source, lambda: self.rsync_out(source)), ours or self.ours(source, work)
 
     def require_copies(self, source: Path, path: str) -> None:
+        """Wait until the receivers have the same files. An agent that waits for its disk may have seemed idle."""
         for name in self.receivers:
-            peers.run_checked(["diff", "-rq", str(source), str(self.fleet.nodes[name].root / path)])
+            command = ["diff", "-rq", str(source), str(self.fleet.nodes[name].root / path)]
+            peers.wait_until(partial(succeeds, command), f"{name} has {path}", COMPARE_SECONDS, every=1.0)
 
     def _agents(self) -> list[int]:
         return [process_id(self.fleet, name) for name in self.fleet.nodes]
@@ -133,6 +137,10 @@ class Track:
         if (made := self.machines) is None:
             return 0
         return sum(int(made.run(node, "cat", "/sys/class/net/eth0/statistics/tx_bytes")) for node in made.nodes)
+
+
+def succeeds(command: list[str]) -> bool:
+    return not subprocess.run(command, capture_output=True, check=False).returncode
 
 
 def cpu_seconds(servers: list[int]) -> float:
