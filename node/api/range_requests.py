@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from dataclasses import dataclass
+from functools import partial
 from glob import escape
 from typing import Any
 
@@ -13,8 +14,9 @@ from node.api.extent_reader import ExtentReader
 from node.api.live_reader import is_reachable, is_skipped, skipped_warning
 from node.api.lookup import newest_matching, newest_of, not_found, version_by_digest
 from node.api.permissions import require_readable
+from node.api.saves import all_files, meant_save
 from node.api.snapshots import newest_record
-from node.api.trees import Item, Tree, archive_tree, children, file_tree, snapshot_tree
+from node.api.trees import Item, Tree, archive_tree, children, file_tree, save_tree, snapshot_tree
 from node.ipc.errors import EXIT_USAGE, ApiError
 from node.ipc.folder_names import record_name
 from node.ipc.interface import JsonObject
@@ -24,6 +26,7 @@ from protocol.errors import Code
 from protocol.fleet import WATCH_KIND
 from protocol.links.ranges import Extent, within
 from protocol.names import NAME_BYTES_MAX, called, folder_name, is_composite, is_folder
+from protocol.shares.saves import Save
 from protocol.values import Record, RecordKey
 from storage.snapshots.listing import joined
 
@@ -57,7 +60,7 @@ class RangeRequests:
 
     def __init__(self, agent: Agent) -> None:
         self._agent, self._reader = agent, ExtentReader(agent)
-        self._trees: dict[RecordKey, asyncio.Task[Tree]] = {}
+        self._trees: dict[tuple[RecordKey, ...], asyncio.Task[Tree]] = {}
 
     async def read(
         self, name: str, version: str, ranges: list[Any], user: int
@@ -98,6 +101,8 @@ class RangeRequests:
         for stored, path in self._candidates(name):
             if (record := newest_record(agent, stored)) is None or (path and not _is_tree(record)):
                 continue
+            if (save := meant_save(agent, stored, version)) is not None:
+                return await self._in_save(save, path, user, is_pinned=bool(version))
             newest = newest_of(agent, stored)
             record = await version_by_digest(agent, stored, version) if version else self._in_reach(newest)
             facts: JsonObject = {"digest": record.digest.hex()}
@@ -105,6 +110,16 @@ class RangeRequests:
                 facts["warning"] = skipped_warning(newest, record)
             return Target(called(stored), record, await self._tree(record, user), path, facts)
         raise not_found(name)
+
+    async def _in_save(self, save: Save, path: str, user: int, is_pinned: bool) -> Target:
+        assert save.head is not None, "a whole save has every host's index"
+        files = await all_files(self._agent, save, user)
+        facts: JsonObject = {"digest": save.digest.hex(), "world": save.terms.world}
+        if not is_pinned and self._agent.core.streams.saves(save.name)[0].epoch != save.epoch:
+            facts["warning"] = "its last save cannot be assembled; this is an earlier one"
+        key = tuple(index.key for index in save.indexes.values())
+        tree = await self._cached(key, lambda: asyncio.to_thread(save_tree, files))
+        return Target(save.name, save.head, tree, path, facts)
 
     @staticmethod
     def _candidates(name: str) -> Iterator[tuple[str, str]]:
@@ -134,23 +149,22 @@ class RangeRequests:
         if is_composite(record.name) and not Summary.of(record).allows(user):
             message = f"{name} has private files of another user; their owner or root may read it"
             raise ApiError(message, EXIT_USAGE, code=Code.PERMISSION_DENIED)
-        return await asyncio.shield(self._loading(record))
+        return await self._cached((record.key,), partial(self._load, record))
 
-    def _loading(self, record: Record) -> asyncio.Task[Tree]:
-        """Return the task that reads a listing. All ranks of a host ask at once, and share it."""
-        if (task := self._trees.get(record.key)) is not None:
-            return task
+    async def _cached(self, key: tuple[RecordKey, ...], load: Callable[[], Coroutine[Any, Any, Tree]]) -> Tree:
+        """Return a tree, which is loaded only once although all ranks of a host ask at the same time."""
 
         def ended(loaded: asyncio.Task[Tree]) -> None:
             if loaded.cancelled() or loaded.exception():
-                self._trees.pop(record.key, None)
+                self._trees.pop(key, None)
 
-        task = self._trees[record.key] = asyncio.create_task(self._load(record))
-        task.add_done_callback(ended)
-        self._agent.loop.call_later(TREE_SECONDS, self._trees.pop, record.key, None)
-        for key in list(self._trees)[:-TREES_MAX]:
-            del self._trees[key]
-        return task
+        if (task := self._trees.get(key)) is None:
+            task = self._trees[key] = asyncio.create_task(load())
+            task.add_done_callback(ended)
+            self._agent.loop.call_later(TREE_SECONDS, self._trees.pop, key, None)
+            for old in list(self._trees)[:-TREES_MAX]:
+                del self._trees[old]
+        return await asyncio.shield(task)
 
     async def _load(self, record: Record) -> Tree:
         if not is_composite(record.name):

@@ -1,4 +1,4 @@
-"""Maps the paths in a file, a directory artifact or a snapshot to extents of stored records."""
+"""Maps the paths in a file, a directory artifact, a snapshot or a multi-host checkpoint to extents."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from typing import NamedTuple, Protocol
 
+from node.api.saves import SharedFile, merged
 from node.ipc.errors import ApiError
 from protocol.errors import Code, reason_of
 from protocol.links.ranges import Extent
@@ -133,6 +134,14 @@ async def snapshot_tree(records: Sequence[Record], read: Read) -> Tree:
         return _Snapshot(name, await asyncio.to_thread(Listing.load, index, pages.__getitem__), parts)
     except InvalidSnapshotError as error:
         raise ApiError(f"{called(name)} cannot be read: {error}", code=error.code) from error
+
+
+def save_tree(files: Sequence[SharedFile]) -> Tree:
+    """Merge the hosts' files of a multi-host checkpoint as `get` does."""
+    return Table(
+        (path, Item(TYPES[entry.type], (Extent(record, offset, offset + entry.size),)))
+        for path, (entry, _, record, offset) in merged(files).items()
+    )
 
 
 def _all_of(record: Record) -> Extent:

@@ -15,7 +15,8 @@ from functools import partial
 from typing import TypeVar
 
 from node.bulk.client import CircuitOpenError, Connection, Connections, Job
-from node.bulk.http1 import HASH_ONLY_HEADER
+from node.bulk.compression import ACCEPTED
+from node.bulk.http1 import HASH_ONLY_HEADER, Head
 from node.bulk.range_reader import BadDataError, SourceFailedError, get_leaves, require
 from node.bulk.stream import StreamBrokenError, sentence_of
 from protocol.chunks import CHUNK_BYTES, chunk_digest, list_matches, root_digest
@@ -198,16 +199,23 @@ def _get_chunks(record: Record, leaves: Leaves, span: Span, connection: Connecti
     return content
 
 
-def _get_span(record: Record, span: Span, connection: Connection, hash_only: bool = False) -> bytearray:
-    """Download a span, or with `hash_only` its hash. An older release ignores that header and sends the bytes."""
-    (start, end), more = span, {HASH_ONLY_HEADER: "1"} if hash_only else {}
-    head = connection.get(f"/v1/blob/{record.digest.hex()}", {"Range": f"bytes={start}-{end - 1}", **more})
-    is_hash = hash_only and HASH_ONLY_HEADER in head.headers
-    content = bytearray(DIGEST_BYTES if is_hash else end - start)
-    require(connection, record, head, len(content), f"bytes {start}-{end - 1}/{record.size}")
-    connection.stream.read_into(memoryview(content))
-    return bytearray(chunk_digest(content)) if hash_only and not is_hash else content
+def _request_span(record: Record, span: Span, connection: Connection, headers: dict[str, str]) -> Head:
+    return connection.get(f"/v1/blob/{record.digest.hex()}", {"Range": f"bytes={span[0]}-{span[1] - 1}", **headers})
+
+
+def _body(record: Record, span: Span, connection: Connection, head: Head, length: int) -> bytearray:
+    body = require(connection, record, head, length, f"bytes {span[0]}-{span[1] - 1}/{record.size}")
+    content = bytearray(length)
+    body.read_into(memoryview(content))
+    return content
+
+
+def _get_span(record: Record, span: Span, connection: Connection) -> bytearray:
+    return _body(record, span, connection, _request_span(record, span, connection, ACCEPTED), span[1] - span[0])
 
 
 def _get_hash(record: Record, span: Span, connection: Connection) -> Digest:
-    return bytes(_get_span(record, span, connection, hash_only=True))
+    head = _request_span(record, span, connection, {HASH_ONLY_HEADER: "1"})
+    if HASH_ONLY_HEADER in head.headers:
+        return bytes(_body(record, span, connection, head, DIGEST_BYTES))
+    return chunk_digest(_body(record, span, connection, head, span[1] - span[0]))  # an older release sends the bytes

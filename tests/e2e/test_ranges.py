@@ -58,9 +58,9 @@ def check_directory(name: str, directory: Path) -> None:
 
 @pytest.fixture(name="fleet", scope="module")
 def fleet_fixture() -> Iterator[LocalFleet]:
-    """Two holders, and a guest, which stores nothing and may read only three names."""
+    """Two holders, and a guest, which stores nothing and may read only some names."""
     with running(HOSTS) as fleet:
-        enrol(fleet, "g", scope_of(read=["npz/set", "npz/one", "watch/run"]))
+        enrol(fleet, "g", scope_of(read=["npz/set", "npz/one", "watch/run", "checkpoint/job/*"]))
         fleet.start("g")
         yield fleet
 
@@ -88,6 +88,24 @@ def test_ranges_of_a_directory_and_of_a_snapshot(fleet: LocalFleet, tmp_path: Pa
     first = Reader("watch/run/sparse", directory=guest)
     assert first.read([("", MIB - 1, MIB + 4)]) == [bytes(MIB + 1) + b"end"]
     assert len(first.read([("", at, 1) for at in range(5000)])) == 5000  # more than one request's line holds
+
+
+def test_ranges_of_a_multi_host_checkpoint_only_once_it_is_whole(fleet: LocalFleet, tmp_path: Path) -> None:
+    def share(host: int, files: dict[str, bytes]) -> None:
+        folder = write_folder(tmp_path / str(host), files)
+        job = {"id": "job", "host": host, "hosts": 2, "ranks": [host], "world": 2, "nodes": []}
+        fleet.ask("ab"[host], "share", name=name, path=str(folder), inode=folder.stat().st_ino, job=job, save="1")
+
+    name, a, guest = "checkpoint/job/step-1", fleet.nodes["a"].folder, fleet.nodes["g"].folder
+    share(0, {"large": LARGE, "seed": b"0"})
+    for path in (name, f"{name}/large"):
+        with pytest.raises(spore.SporeError, match="rank 1 of 2 is missing"):
+            Reader(path, directory=a)
+    share(1, {"deep/small": FILES["deep/small"], "deep/empty": b"", "seed": b"1"})
+    fleet.until(lambda: (fleet.where("g", name) or {}).get("copies"), "g knows all parts", GENEROUS_SECONDS)
+    check_directory(name, guest)
+    reader = Reader(name, directory=guest)
+    assert (reader.facts["world"], reader.read([("seed", 0, 1), ("seed~host1", 0, 1)])) == (2, [b"0", b"1"])
 
 
 def test_content_of_a_holder_that_cannot_be_dialled_is_fetched_once() -> None:
