@@ -18,12 +18,12 @@ from protocol.values import NodeId
 JOB_DOMAIN = "\0job"  # the failure domain of a job's hosts; no real one has this name
 HASHES = 8
 DIGITS_PER_NODE = 8  # 32 bits, with which one in 170,000 other nodes is taken for a host
-DIGITS_MIN, DIGITS_MAX = 16, 1_000  # half of a record's metadata; with 500 hosts, one in 40 other nodes is left out
+DIGITS_MIN, DIGITS_MAX = 16, 800  # a record's metadata is limited; with 400 hosts, one in 40 other nodes is left out
 
 
-def mates_text(nodes: Collection[NodeId]) -> str:
+def mates_text(nodes: Collection[NodeId], digits_max: int = DIGITS_MAX) -> str:
     """Return a Bloom filter of a job's nodes, in hexadecimal. A false positive only costs one possible holder."""
-    digits = min(DIGITS_MAX, max(DIGITS_MIN, DIGITS_PER_NODE * len(set(nodes))))
+    digits = min(digits_max, max(DIGITS_MIN, DIGITS_PER_NODE * len(set(nodes))))
     return f"{sum({1 << bit for node in nodes for bit in _bits(node, 4 * digits)}):0{digits}x}"
 
 
@@ -38,7 +38,7 @@ def is_mate(mates: str, node: NodeId) -> bool:
 
 
 def _bits(node: NodeId, count: int) -> list[int]:
-    hashed = blake2b(node.encode(), digest_size=4 * HASHES).digest()
+    hashed = blake2b(node.encode(errors="replace"), digest_size=4 * HASHES).digest()
     return [int.from_bytes(hashed[at : at + 4]) % count for at in range(0, len(hashed), 4)]
 
 

@@ -21,7 +21,7 @@ HOST_NUMBERS = 1 << 16  # the record numbers of one host in a save
 HOSTS_MAX = 4_096  # every node has a few rows for each host of each kept save
 WORLD_MAX = 1 << 20
 ID_CHARACTERS_MAX = 64
-RANKS_CHARACTERS_MAX = 400  # as ranges; the other fields of a record's metadata need the rest
+RANKS_CHARACTERS_MAX = 300  # as ranges; the other fields of a record's metadata need the rest
 SUM_MODULUS = 1 << 63  # a record's metadata has signed 64-bit integers
 
 
@@ -119,6 +119,7 @@ class Share:
     files: int = 0
     size: int = 0
     keep_last: int = 0
+    on_disk: str = ""  # a Bloom filter of the names beside it on the host's disk, which its trainer still keeps
     private_to: str = "*"  # the user ids that own content which not everybody could read; "*" if there are many
 
     @staticmethod

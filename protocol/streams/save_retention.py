@@ -13,6 +13,7 @@ from itertools import islice
 from protocol.clock import stamp_ms
 from protocol.composites import EPOCH_RECORDS_MAX, RETIRED, retired_epoch
 from protocol.events import Declare
+from protocol.placement.lanes import is_mate
 from protocol.replication.rotation import Rotation
 from protocol.replication.series import series_of
 from protocol.shares.saves import Save
@@ -48,7 +49,7 @@ def prune(view: StreamView, folder: str) -> list[Declare]:
 
 def _surplus(view: StreamView, saves: Sequence[Save]) -> Iterator[Save]:
     whole = [save for save in saves if save.is_whole]
-    keep_last = whole[0].terms.keep_last if whole else 0
+    keep_last, on_disk = (whole[0].terms.keep_last, whole[0].terms.on_disk) if whole else (0, "")
     durable = list(islice((save for save in whole if view.has_copies(save.records)), max(1, keep_last)))
     kept = {_key(save) for save in (*durable, *_unfinished(view, whole, durable))}
     kind = view.ctx.kind(saves[0].name)
@@ -61,8 +62,8 @@ def _surplus(view: StreamView, saves: Sequence[Save]) -> Iterator[Save]:
             is_surplus = is_replaced and kind is not None and versions[save.name] >= kind.versions
         if not save.is_whole and (is_replaced or not save.indexes):
             is_surplus |= view.ctx.now_ms - max(stamp_ms(record.hlc) for record in save.known.values()) > GRACE_MS
-        is_pinned = save.is_whole and not versions[save.name] and view.is_declared(save.name)
-        if is_surplus and not is_pinned and _key(save) not in kept:
+        is_wanted = view.is_declared(save.name) or is_mate(on_disk, save.name.rpartition("/")[2])
+        if is_surplus and not (is_wanted and save.is_whole and not versions[save.name]) and _key(save) not in kept:
             yield save
         newer_whole += save.is_whole
         versions[save.name] += save.is_whole

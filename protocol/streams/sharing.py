@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from dataclasses import replace
+from hashlib import blake2b
 
 from protocol.clock import COUNTER_BITS
 from protocol.composites import (
@@ -27,7 +28,7 @@ from protocol.streams.view import StreamView
 from protocol.streams.writer import MODE, MissingPartsError, TooManyPartsError
 from protocol.values import LANE, MATES, ROTATED_MARK, SAVED, STAND_IN, Digest, State, number_in, text_in
 
-NEEDS_CHARACTERS_MAX = 100  # beside the ranks and the job's nodes
+NEEDS_CHARACTERS_MAX, ON_DISK_DIGITS_MAX = 100, 300  # a record's metadata also has the ranks and the job's nodes
 SMALL_BYTES = 1 << 20  # such a part goes to the first lane, where equal ones meet and cost no downlink much
 SLACK_MS_MIN, SLACK_MS_MAX = 1_000, 60_000  # the differences between hosts' clocks and writes that one save may have
 
@@ -40,7 +41,12 @@ class RetiredSaveError(SporeError):
 
 def series_key(name: str) -> str:
     """Return the placement key of a checkpoint. All checkpoints in one directory go to the same stores."""
-    return name.rpartition("/")[0][-200:]
+    return blake2b(name.rpartition("/")[0].encode(), digest_size=8).hexdigest()
+
+
+def on_disk_text(names: Collection[str]) -> str:
+    """Return the `on_disk` of a share. A false positive keeps a save for longer."""
+    return mates_text(names, ON_DISK_DIGITS_MAX)
 
 
 def slack_ms(interval_ms: int | None) -> int:

@@ -80,7 +80,7 @@ class Shares:
         """Until a save is durable, make space for it. The first host also prunes whenever the save has advanced."""
         core, folder, began = self._context.core, shared.name.rpartition("/")[0], time.monotonic()
         state, space_at = None, began + 1.0
-        while self._newest.get(folder) is shared and (save := core.streams.save(shared.name, shared.epoch)):
+        while self._is_last(shared) and (save := core.streams.save(shared.name, shared.epoch)):
             before, state = state, (save.is_whole, save.is_whole and core.streams.has_copies(save.records))
             with suppress(StreamError):  # the disk takes no writes; the next save prunes again
                 if prunes and state != before:
@@ -91,6 +91,10 @@ class Shares:
             if state[1]:
                 return
             await asyncio.sleep(pause_after(began))
+
+    def _is_last(self, shared: Shared) -> bool:
+        last = self._newest.get(shared.name.rpartition("/")[0])  # another host of the job may use this agent too
+        return last is not None and (last.name, last.epoch) == (shared.name, shared.epoch)
 
     # --- safety ---
 

@@ -23,9 +23,10 @@ from node.watch.shares.registry import Shared, Shares
 from node.watch.shares.writing import ShareUpload, on_loop
 from protocol.errors import Code, Reason, SporeError, reason_of
 from protocol.shares.records import Job, Proof, Share
-from protocol.streams.sharing import RetiredSaveError, next_count, slack_ms
+from protocol.streams.sharing import RetiredSaveError, next_count, on_disk_text, slack_ms
 from storage.archive.tree import Tree, read_tree, with_link_targets
 from storage.errors import FileChangingError
+from storage.portable.shares import PARTIAL
 from storage.snapshots.listing import Listing
 
 UNFINISHED_MAX = 1_000  # directories whose first sighting is remembered
@@ -47,10 +48,11 @@ class WatchedShares:
         name, before = f"{stream_of(self._registration.series)}/{unit}", self._shares.directories.get(str(folder))
         everything = with_link_targets(folder, read_tree(folder))
         tree = self._written_by_job(folder, everything)
-        if not unit or not is_share(Checkpoint(folder, everything)):
+        old = Checkpoint(folder, everything)
+        if not unit or not (is_share(old) or old.has(PARTIAL)):
             return False
         if not is_share(Checkpoint(folder, tree)):
-            return self._is_old_save(folder, name, before, is_rewritten=tree.mtime_ns >= self._registration.job_ns)
+            return self._is_old_save(old, name, tree)
         files = subset(tree, lambda path, _: not is_log(path))
         before = before if before is not None and before.job == self._job.id else None
         if before is None or before.mark != files.mark:
@@ -77,15 +79,17 @@ class WatchedShares:
 
         return subset(tree, is_new)
 
-    def _is_old_save(self, folder: Path, name: str, before: Shared | None, is_rewritten: bool) -> bool:
+    def _is_old_save(self, checkpoint: Checkpoint, name: str, added: Tree) -> bool:
         """Whether a directory in which no rank of this job has written was shared here, or restored from a save."""
         view = self._context.core.streams
-        if before is None and not on_loop(self._context, lambda: any(save.is_whole for save in view.saves(name))):
-            return False
-        if before is None:
-            self._remember(folder, Shared(name))
-        if is_rewritten and time.time_ns() - read_tree(folder).mtime_ns < 60 * SECOND_NS:
-            raise Deferred(Reason(Code.CHECKPOINT_INCOMPLETE, "is incomplete: no rank has saved its files again"), 1.0)
+        if str(checkpoint.path) not in self._shares.directories and not checkpoint.has(PARTIAL):
+            if not on_loop(self._context, lambda: any(save.is_whole for save in view.saves(name))):
+                return False
+            self._remember(checkpoint.path, Shared(name))
+        for entry, mtime_ns in zip(added.listing.entries, added.mtimes_ns, strict=True):
+            if entry.type == "file" and mtime_ns >= self._registration.job_ns:
+                why = f"is incomplete: {entry.path!a} is new, but no rank has saved there again; move that file"
+                raise Deferred(Reason(Code.CHECKPOINT_INCOMPLETE, why), 2.0)
         return True
 
     def _require_ready(self, unit: str, checkpoint: Checkpoint, files: Tree, settings: Settings) -> Proof | None:
@@ -120,6 +124,8 @@ class WatchedShares:
         began_ms = min((each for each in times if each >= since_ns), default=since_ns) // 10**6
         slack = slack_ms(None if has_grown or not before else files.mtime_ns // 10**6 - last_ns // 10**6)
         share = Share(began_ms=began_ms, saved_ms=files.mtime_ns // 10**6, slack_ms=slack, **proof._asdict())
+        if not job.host:
+            share = replace(share, on_disk=on_disk_text(os.listdir(folder.parent)))
         count, view = before.count if before else 0, self._context.core.streams
         count = count if has_grown else on_loop(self._context, lambda: next_count(view, name, job, count, share))
         last, self._last = self._last, None

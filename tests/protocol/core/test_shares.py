@@ -16,7 +16,8 @@ from protocol.placement.ranking import PlacementCandidate, is_target, pool, targ
 from protocol.shares.records import HOST_NUMBERS, NO_PROOF, InvalidShareError, Job, Proof, Share
 from protocol.shares.saves import Save
 from protocol.streams import pruning, save_retention
-from protocol.streams.sharing import RetiredSaveError, ShareWriter
+from protocol.streams.sharing import RetiredSaveError, ShareWriter, next_count, on_disk_text, series_key
+from protocol.wire.fields import as_meta
 from tests.support.cores import NOW, Bench, digest, fleet, holding, only, private, record, sent, store_of
 
 RUN = "watch/run7"
@@ -28,7 +29,7 @@ LARGE = 8 << 20
 def share_of(job, name=STEP, number=1, save="1", at_ms=NOW, proof=NO_PROOF, **facts):
     """Return the part and the index of a host's share, whose contents are `number` and the one after it."""
     epoch, first, origin = job.epoch(save), job.host * HOST_NUMBERS, job.nodes[job.host]
-    placed = (("rank", RUN), ("lane", job.host), ("mates", mates_text(job.nodes)))
+    placed = (("rank", series_key(name)), ("lane", job.host), ("mates", mates_text(job.nodes)))
     terms = {"began_ms": at_ms, "saved_ms": at_ms, **facts}
     share = Share(job.id, job.hosts, job.world, str(Numbers.of(job.ranks)), *proof, **terms)
     meta = (*share.meta(), ("needs", f"{first:x}"), *placed)
@@ -180,11 +181,11 @@ class History:
     def __init__(self, keep_last, of=None):
         self.bench, self.keep_last, self.count = Bench("zeta", of).boot().connect("gamma", "delta"), keep_last, 0
 
-    def add(self, step, job=JOB, hosts=2, copies=("gamma", "delta"), folder=RUN):
+    def add(self, step, job=JOB, hosts=2, copies=("gamma", "delta"), folder=RUN, **more):
         self.count += 1
         for each in (job, second(job))[:hosts]:
             number = 10 * self.count + 2 * each.host
-            facts = {"at_ms": NOW + self.count, "keep_last": self.keep_last}
+            facts = {"at_ms": NOW + self.count, "keep_last": self.keep_last, **more}
             self.bench.has(*share_of(each, f"{folder}/{step}", number, str(self.count), **facts))
             self.bench.has(*(holding(node, n) for node in copies for n in (number, number + 1)))
         self.bench.tick()
@@ -206,6 +207,34 @@ def test_retention_keeps_whole_saves_across_attempts():
     history.bench.tick(pruning.GRACE_MS)
     assert history.pruned() == ["step-4", "step-3", "best"]
     assert len(history.bench.catalog.below("spore-part", 100)) == 6
+
+
+def test_retention_spares_the_checkpoints_that_the_trainer_keeps():
+    history = History(1)
+    for step in range(4):
+        history.add(f"step-{step}", on_disk=on_disk_text(["step-1", f"step-{step}"]))
+    assert history.pruned() == ["step-3", "step-1"]
+
+
+def test_a_host_that_missed_a_save_joins_the_next_one():
+    times = {"1": NOW, "2": NOW + 10_000}
+    bench = (
+        Bench()
+        .boot()
+        .has(*(r for save, at in times.items() for r in share_of(JOB, save=save, at_ms=at, slack_ms=5_000)))
+    )
+    for began_ms, expected in ((NOW, 1), (NOW + 9_000, 2), (NOW + 20_000, 3)):
+        assert next_count(bench.core.streams, STEP, second(), 0, Share(began_ms=began_ms, slack_ms=5_000)) == expected
+
+
+def test_the_largest_share_fits_into_a_record():
+    job = Job(
+        "j" * 64, 4095, 4096, tuple(range(1 << 19, (1 << 19) + 100, 2)), 1 << 20, tuple(f"n{n}" for n in range(200))
+    )
+    large = dict.fromkeys(("listed", "present", "began_ms", "saved_ms", "size"), (1 << 63) - 1)
+    share = Share(**large, on_disk=on_disk_text([*map(str, range(99))]), private_to=" ".join(["4294967295"] * 8))
+    put = ShareWriter(Bench().boot().core.streams, f"watch/{'é' * 100}/step-1", job, "1").index(*content(1), (), share)
+    assert as_meta([*map(list, put.meta), ["spare", "x" * 100]])
 
 
 def test_retention_never_trades_copies_for_saves_that_have_fewer():

@@ -1,0 +1,201 @@
+"""Checkpoints of two hosts on real agents: from requests, from watched directories, from a guest, and in a bucket."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import spore
+from node.demo.local_fleet import LocalFleet
+from node.ipc.client import Client
+from node.ipc.errors import CommandError
+from node.workflows.get.download import fetch
+from protocol.errors import Code
+from storage.archive.layout import Layout, Listing
+from storage.portable.headers import Entry
+from tests.e2e.test_buckets import ALONE, fleet_with
+from tests.e2e.test_stream_backups import has_part
+from tests.support.agents import GENEROUS_SECONDS, copies_below, running
+from tests.support.buckets import Store, served_fixture, store_fixture  # noqa: F401 - fixtures
+from tests.support.guests import enrol, scope_of
+from tests.support.trees import write
+
+pytestmark = pytest.mark.system
+HOSTS, HOLDERS = ("a", "b"), ("c", "d")
+RUN = "checkpoint/checkpoints/run"
+
+
+@pytest.fixture(scope="module")
+def fleet() -> Iterator[LocalFleet]:
+    with running({node: {} for node in (*HOSTS, *HOLDERS)}, min_copies=1) as cluster:
+        yield cluster
+
+
+def job(host: int, attempt: str = "first") -> dict[str, Any]:
+    return {"id": attempt, "host": host, "hosts": 2, "ranks": [host], "world": 2, "nodes": list(HOSTS)}
+
+
+def share(
+    fleet: LocalFleet, host: int, folder: Path, files: dict[str, bytes], node: str = "", **more: Any
+) -> dict[str, Any]:
+    for path, content in files.items():
+        write(folder / path, content)
+    terms = {"path": str(folder), "inode": folder.stat().st_ino, "job": job(host), "save": "1", "files": list(files)}
+    row: dict[str, Any] = fleet.ask(node or HOSTS[host], "share", name=f"{RUN}/{folder.name}", **terms | more)
+    return row
+
+
+def saves(fleet: LocalFleet, node: str, prefix: str, *expected: tuple[str, bool]) -> list[dict[str, Any]]:
+    """Wait until a node lists these names, each durable or incomplete."""
+
+    def listed() -> list[dict[str, Any]]:
+        rows = fleet.ask(node, "saves", name=f"{prefix}/")
+        found = [(row["name"].removeprefix(f"{prefix}/"), row["durable"]) for row in rows if row["hosts"]]
+        return rows if found == list(expected) and all(row["durable"] == row["whole"] for row in rows) else []
+
+    rows: list[dict[str, Any]] = fleet.until(listed, f"{node} lists {expected}", GENEROUS_SECONDS)
+    return rows
+
+
+def got(fleet: LocalFleet, node: str, target: Path, name: str, **more: Any) -> dict[str, bytes]:
+    fetch({"name": name, **more}, str(target), fleet.nodes[node].folder)
+    return {str(path.relative_to(target)): path.read_bytes() for path in target.rglob("*") if path.is_file()}
+
+
+def refusal(fleet: LocalFleet, node: str, request: str, **arguments: Any) -> CommandError:
+    with pytest.raises(CommandError) as raised, Client(fleet.nodes[node].folder) as client:
+        client.ask(request, **arguments)
+    return raised.value
+
+
+def test_shares_become_one_checkpoint(fleet: LocalFleet, tmp_path: Path) -> None:
+    equal, own = os.urandom(2 << 20), [os.urandom(2 << 20) for _ in HOSTS]
+    many = {f"small/{number}.json": b"%d" % number for number in range(270)}
+    halves = [
+        {"__0_0.distcp": own[0], "same.bin": equal, "state.bin": b"of a", "empty": b""},
+        {"__1_0.distcp": own[1], "same.bin": equal, "state.bin": b"of b"},
+    ]
+    name, in_root = f"{RUN}/step-1", fleet.nodes["b"].root / "checkpoints/run/step-1"
+    assert share(fleet, 0, tmp_path / "a/step-1", halves[0])["missing_ranks"] == [1]
+    saves(fleet, "c", RUN, ("step-1", False))
+    assert [(row["state"], row["missing_ranks"]) for row in fleet.rows("c", "ls")] == [("incomplete", [1])]
+    assert refusal(fleet, "c", "get", name=name).code is Code.CHECKPOINT_INCOMPLETE
+    assert refusal(fleet, "c", "get", name=f"{RUN}/*", newest=True).code is Code.NOT_FOUND
+    assert "rank 1 of 2 is missing" in str(refusal(fleet, "a", "wait", name=name, copies=1, timeout_seconds=0.2))
+    assert [row["name"] for row in fleet.ask("c", "risk", cluster=True) if row.get("orphaned")] == [name]
+
+    share(fleet, 1, in_root, halves[1])
+    assert fleet.ask("a", "wait", name=name, copies=1, timeout_seconds=GENEROUS_SECONDS)["durable"]
+    assert fleet.ask("b", "safe", deadline_seconds=GENEROUS_SECONDS)["safe"]
+    stored = [sorted(node for node in HOLDERS if copies_below(fleet, node, each)) for each in (*own, equal)]
+    assert sorted(stored[:2]) == [["c"], ["d"]]
+    assert stored[2] == stored[0]
+    saves(fleet, "c", RUN, ("step-1", True))
+    where = fleet.ask("c", "where", name=name)
+    assert (where["hosts"], where["durable"], where["size"]) == (2, True, 3 * len(equal) + 8)
+    whole = halves[1] | halves[0] | {"state.bin~host1": b"of b"}
+    assert got(fleet, "c", tmp_path / "whole", f"{RUN}/*", newest=True) == whole
+    assert got(fleet, "d", tmp_path / "b", name, host=1, only=["state.bin"]) == {"state.bin": b"of b"}
+    assert spore.read(f"{name}/__1_0.distcp", directory=fleet.nodes["a"].folder) == own[1]
+
+    share(fleet, 0, tmp_path / "a/step-2", many, keep_last=1)
+    layout = Layout(Listing((Entry("sent.bin", 0o644, 512),)))
+    archive = layout.before(0) + b"x" * 512 + layout.end
+    terms = {"kind": "checkpoint", "name": "checkpoints/run/step-2", "size": len(archive), "folder": True}
+    with Client(fleet.nodes["b"].folder) as client:
+        client.send("put", terms | {"share": json.dumps({"job": job(1), "save": "1"})})
+        client.sock.sendall(archive)
+        assert client.receive()["answer"]["name"] == f"{RUN}/step-2"
+    saves(fleet, "c", RUN, ("step-2", True))
+    spore.get(f"{RUN}/step-2", tmp_path / "second", directory=fleet.nodes["c"].folder)
+    assert len([*(tmp_path / "second").rglob("*.*")]) == len(many) + 1
+    assert fleet.ask("b", "safe", deadline_seconds=GENEROUS_SECONDS)["safe"]
+    fleet.ask("c", "rm", name=f"{RUN}/step-2")
+    assert fleet.ask("c", "saves", name=f"{RUN}/") == []
+    shutil.rmtree(in_root)
+
+
+def test_watches_share_the_checkpoints_of_their_job(fleet: LocalFleet, tmp_path: Path) -> None:
+    def save(host: int, step: str, content: bytes) -> dict[str, Any]:
+        write(tmp_path / HOSTS[host] / step / f"model-rank{host}.bin", content)
+        return flush(host)
+
+    def flush(host: int) -> dict[str, Any]:
+        watched = str(tmp_path / HOSTS[host])
+        taken: dict[str, Any] = fleet.ask(HOSTS[host], "snapshot", name=watched, ended=True, timeout_seconds=60)
+        assert taken["durable"], taken
+        return taken
+
+    for host, name in enumerate(("job", "job/host-1")):
+        write(tmp_path / HOSTS[host] / "train.log", name)
+        terms = {"name": name, "keep_last": 2, "job": job(host), "series": "job"}
+        fleet.ask(HOSTS[host], "watch", path=str(tmp_path / HOSTS[host]), **terms)
+    (lacking,) = save(0, "step-1", b"a1")["pending"]
+    assert (lacking["path"], lacking["why"]) == ("step-1", "is incomplete: rank 1 of 2 is missing")
+    assert save(1, "step-1", b"b1")["files"] == 1
+    (first,) = saves(fleet, "c", "watch/job", ("step-1", True))
+    write(tmp_path / "b/step-1/late-rank1.bin", b"late")
+    flush(1)
+    fleet.until(lambda: fleet.ask("c", "saves", name="watch/job/")[0]["files"] == 3, "it has grown", GENEROUS_SECONDS)
+    assert saves(fleet, "c", "watch/job", ("step-1", True))[0]["save"] == first["save"]
+
+    save(0, "step-1", b"a2")
+    saves(fleet, "c", "watch/job", ("step-1", False), ("step-1", True))
+    assert got(fleet, "c", tmp_path / "old", "watch/job/step-1")["model-rank0.bin"] == b"a1"
+    assert refusal(fleet, "c", "snapshots", name="job/step-1").code is Code.NOT_FOUND
+    assert [row["name"] for row in fleet.ask("c", "watches")] == ["job", "job/host-1"]
+    shutil.rmtree(tmp_path / "a/step-1")
+    for step in ("step-2", "step-3"):
+        save(0, step, b"a"), save(1, step, b"b")
+    saves(fleet, "c", "watch/job", ("step-3", True), ("step-2", True))
+    assert fleet.ask("b", "safe", deadline_seconds=GENEROUS_SECONDS)["safe"]
+
+    for node in HOSTS:
+        fleet.ask(node, "unwatch", name=str(tmp_path / node))
+
+    def is_removed() -> bool:
+        try:
+            return bool(fleet.ask("c", "rm", name="watch/job"))
+        except CommandError:  # it has not heard yet that the watches have ended
+            return False
+
+    fleet.until(is_removed, "the run is removed", GENEROUS_SECONDS)
+    assert (fleet.ask("c", "saves", name="watch/job/"), fleet.ask("c", "watches")) == ([], [])
+
+
+def test_a_guest_is_one_of_the_hosts(fleet: LocalFleet, tmp_path: Path) -> None:
+    enrol(fleet, "guest", scope_of(write=[f"{RUN}/*"]))
+    fleet.start("guest")
+    terms = {"job": job(0, "rented") | {"nodes": ["guest", "b"]}, "keep_last": 1}
+    for step in ("step-8", "step-9"):
+        share(fleet, 0, tmp_path / "guest" / step, {"rank0.bin": (ours := os.urandom(2 << 20))}, "guest", **terms)
+        share(
+            fleet, 1, tmp_path / "b" / step, {"rank1.bin": step.encode()}, job=terms["job"] | {"host": 1, "ranks": [1]}
+        )
+        assert fleet.ask("guest", "wait", name=f"{RUN}/{step}", copies=1, timeout_seconds=GENEROUS_SECONDS)["durable"]
+    saves(fleet, "guest", RUN, ("step-9", True))
+    assert got(fleet, "guest", tmp_path / "whole", f"{RUN}/step-9") == {"rank0.bin": ours, "rank1.bin": b"step-9"}
+
+
+def test_a_bucket_keeps_whole_checkpoints_that_another_node_adopts(store: Store, tmp_path: Path) -> None:
+    url, steps = store.new_bucket(), [[os.urandom(300_000) for _ in HOSTS] for _ in range(3)]
+    with fleet_with(store, {"url": url}, ALONE) as fleet:
+        for step, contents in enumerate(steps):
+            for host, content in enumerate(contents):
+                share(fleet, host, tmp_path / f"{host}/step-{step}", {f"rank{host}.bin": content}, "a", keep_last=1)
+            fleet.ask("a", "outside", name=f"{RUN}/step-{step}", timeout_seconds=GENEROUS_SECONDS)
+            assert all(has_part(store, url, content) for content in contents)
+            saves(fleet, "a", RUN, (f"step-{step}", True))
+        fleet.until(lambda: not any(has_part(store, url, c) for c in steps[0]), "it is pruned", GENEROUS_SECONDS)
+    with running({"x": {}}, env=store.env) as fleet, pytest.MonkeyPatch.context() as patch:
+        for name, value in store.env.items():
+            patch.setenv(name, value)
+        assert not any(row["why"] for row in json.loads(fleet.spore("x", "adopt", url, "--json").stdout))
+        newest = got(fleet, "x", tmp_path / "adopted", f"{RUN}/*", newest=True)
+        assert newest == {"rank0.bin": steps[2][0], "rank1.bin": steps[2][1]}

@@ -1,0 +1,59 @@
+"""Mutants for multi-host checkpoints: their completeness, placement and retention."""
+
+from __future__ import annotations
+
+from mutant import CORRUPTING, FILLING, LOSING, Mutant
+
+_SAVES, _RETENTION = "protocol/shares/saves.py", "protocol/streams/save_retention.py"
+_TESTS = "tests/protocol/core/test_shares.py"
+
+SHARE_MUTANTS: tuple[Mutant, ...] = (
+    Mutant(
+        CORRUPTING,
+        "combines the shares of different attempts",
+        "protocol/shares/records.py",
+        "json.dumps([self.id, save, self.hosts, self.world])",
+        "json.dumps([self.hosts])",
+        _TESTS,
+    ),
+    Mutant(
+        CORRUPTING,
+        "ignores the framework's proof",
+        _SAVES,
+        "if sum(share.listed - share.present for share in shares) % SUM_MODULUS:",
+        "if not SUM_MODULUS:",
+        _TESTS,
+    ),
+    Mutant(
+        CORRUPTING,
+        "returns the records of a save that lacks a host",
+        "protocol/streams/view.py",
+        "save.records if save is not None and save.is_whole else None",
+        "save.records if save is not None else None",
+        _TESTS,
+    ),
+    Mutant(
+        LOSING,
+        "counts the hosts of a job as copies for each other",
+        "protocol/placement/lanes.py",
+        "mates[: max(0, copies - self._outside)]",
+        "mates",
+        _TESTS,
+    ),
+    Mutant(
+        LOSING,
+        "retires the last durable save for later ones without copies",
+        _RETENTION,
+        "for save in (*durable, *_unfinished(view, whole, durable))}",
+        "for save in _unfinished(view, whole, durable)}",
+        _TESTS,
+    ),
+    Mutant(
+        FILLING,
+        "sends a file that another host is uploading to further stores",
+        "protocol/transfers/outbound.py",
+        "c.node not in busy - awaited and",
+        "c.node not in busy and",
+        _TESTS,
+    ),
+)
