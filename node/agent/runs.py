@@ -2,6 +2,7 @@
 
     spore/runs/watch/NAME         the lease: `state`, the writer's random `token`, and at the end its `exit` code
     spore/run-claims/watch/NAME   written by a node that wants the lease; a live writer answers by rewriting the lease
+    spore/runs/watch/NAME/seat-H  the lease of one host of a multi-host run, with its `note` for the other hosts
 
 The newest lease record wins on every node. A writer that finds another token in it stops its command, so two writers
 that start at the same time or on both sides of a partition become one as soon as their nodes can talk.
@@ -14,7 +15,7 @@ import time
 from typing import TYPE_CHECKING
 
 from node.ipc.errors import ApiError
-from node.ipc.runs import INTERRUPTED, RUNNING
+from node.ipc.runs import INTERRUPTED, RUNNING, SEAT
 from protocol.errors import Code
 from protocol.events import CatchUp, Declare
 from protocol.fleet import RESERVED_KIND
@@ -40,6 +41,8 @@ class RunLeases:
         self._context = context
         self._expiries: dict[str, asyncio.TimerHandle] = {}  # by the name of each run that is live here
         self._stopping: set[str] = set()  # the live runs whose command was asked to stop
+        self._notes: dict[str, tuple[str, str]] = {}  # the token and latest note of each seat that is live here
+        self._ending: set[str] = set()  # the runs whose end is being written
         self.preempted = False  # a notice with a deadline is in force, so every run is about to stop
         self.writers_ended = False  # `spore run` is about to stop this agent, and nothing else writes on this machine
 
@@ -121,7 +124,8 @@ class RunLeases:
                 return
             await asyncio.sleep(POLL_SECONDS)
         if text_in(newest.meta, "state") != INTERRUPTED:  # a writer that has just ended may have saved again
-            message = f"the run {run} is live on {newest.origin}; stop it there first, or use another --name"
+            what = f"this host of the run {run.partition(SEAT)[0]}" if SEAT in run else f"the run {run}"
+            message = f"{what} is live on {newest.origin}; stop it there first, or use another --name"
             raise ApiError(message, code=Code.CONFLICT)
 
     async def renew(self, run: str, token: str, stopping: bool) -> NodeId:
@@ -139,6 +143,14 @@ class RunLeases:
             await self._write(run, token, RUNNING)
         return ""
 
+    async def post(self, run: str, token: str, note: str) -> None:
+        """Put a note into a lease, unless it has ended or another writer has it. Raises ApiError."""
+        lease = self.lease(run)
+        ours = lease is not None and ("token", token) in lease.meta and ("state", RUNNING) in lease.meta
+        if lease is not None and ours and run not in self._ending and text_in(lease.meta, "note") != note:
+            self._notes[run] = token, note
+            await self._write(run, token, RUNNING)
+
     def is_claimed(self, run: str) -> bool:
         lease, claim = self.lease(run), self._context.core.ctx.current(CLAIMS + run)
         return lease is not None and claim is not None and ("lease", lease.hlc) in claim.meta
@@ -147,10 +159,12 @@ class RunLeases:
         """Record how a run ended, unless another writer has taken it over. Raises ApiError."""
         lease = self.lease(run)
         ours = lease is not None and text_in(lease.meta, "token") == token
+        self._ending.add(run)
         try:
             if ours:
                 await self._write(run, token, state, code)
         finally:
+            self._ending.discard(run)
             if ours or lease is None or lease.origin != self._context.node:
                 self._forget(run)
 
@@ -164,11 +178,17 @@ class RunLeases:
 
     def _forget(self, run: str) -> None:
         self._stopping.discard(run)
+        self._notes.pop(run, None)
         if (expiry := self._expiries.pop(run, None)) is not None:
             expiry.cancel()
 
     async def _write(self, run: str, token: str, state: str, code: int = -1) -> None:
-        await self._declare(LEASES + run, (("state", state), ("token", token), *[("exit", code)] * (code >= 0)))
+        """Write a lease. It keeps its note, which may be newer than the last committed record."""
+        meta = lease.meta if (lease := self.lease(run)) is not None else ()
+        writer, note = self._notes.get(run) or (text_in(meta, "token"), text_in(meta, "note"))
+        optional: list[tuple[str, str | int]] = [("exit", code)] if code >= 0 else []
+        optional += [("note", note)] if note and writer == token else []
+        await self._declare(LEASES + run, (("state", state), ("token", token), *optional))
 
     async def _declare(self, name: str, meta: tuple[tuple[str, str | int], ...]) -> None:
         answer = await self._context.ask(lambda number: Declare(number, name, meta))

@@ -9,6 +9,8 @@ RUNNING = "running"
 INTERRUPTED = "interrupted"  # its machine or its `spore run` disappeared
 FINISHED, FAILED, PREEMPTED, STOPPED, UNSAFE = "finished", "failed", "preempted", "stopped", "unsafe"
 END_STATES = (FINISHED, FAILED, PREEMPTED, STOPPED, UNSAFE)
+SEAT = "/seat-"  # between a run's name and a host's, in the name of that host's lease
+NOTE_BYTES_MAX = 1_800  # the metadata of a record has 2,048
 
 
 def require_run_name(name: str) -> str:
@@ -16,4 +18,11 @@ def require_run_name(name: str) -> str:
     if not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9_.=+-]{0,99}", name):
         message = f"{name[:120]!r} is not a valid run name; use up to 100 letters, digits and _.=+-, as in run7"
         raise ApiError(message, EXIT_USAGE, code=Code.INVALID_NAME)
+    return name
+
+
+def require_lease_name(name: str) -> str:
+    """Return the name of a run, or of a host's seat in it, if it is valid. Raises ApiError."""
+    run, _, seat = name.partition(SEAT)
+    require_run_name(run if re.fullmatch(r"[0-9a-f]{1,16}", seat) else name)
     return name

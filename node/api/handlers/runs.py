@@ -14,9 +14,10 @@ from node.agent.runs import LEASES, POLL_SECONDS
 from node.api.handlers.watch import WatchHandler
 from node.ipc.errors import EXIT_USAGE, ApiError
 from node.ipc.interface import JsonObject
-from node.ipc.runs import END_STATES, require_run_name
+from node.ipc.runs import END_STATES, NOTE_BYTES_MAX, SEAT, require_lease_name, require_run_name
+from node.watch.history import stream_of
 from protocol.clock import stamp_ms
-from protocol.values import number_in
+from protocol.values import number_in, text_in
 
 HOLD_SECONDS = 0.5  # the longest that `run_hold` waits for news
 
@@ -37,6 +38,16 @@ class RunNews(TypedDict):
     taken_by: str
     deadline: float | None
     notice: str
+
+
+class SeatRow(TypedDict):
+    """One host of a multi-host run, in the response to `run_meet`."""
+
+    seat: str
+    node: str
+    token: str
+    state: str
+    note: str
 
 
 class RunRow(TypedDict):
@@ -80,7 +91,21 @@ class RunsHandler:
                     "durable": stream["durable"],
                 }
             )
+            self._add_save(rows[-1])
         return rows
+
+    def _add_save(self, row: RunRow) -> None:
+        """Describe a multi-host run by its newest whole save, unless one host has continued it since."""
+        from node.watch.checkpoints import step_of
+
+        view, prefix = self.agent.core.streams, stream_of(row["name"])
+        save = next((save for save in view.saves_below(prefix) if save.is_whole), None)
+        if save is None or (row["step"] is not None and row["step"] >= (step_of(save.name) or 0)):
+            return
+        row["checkpoint"], row["step"] = save.name.removeprefix(f"{prefix}/"), step_of(save.name)
+        row["bytes"], row["time"] = row["bytes"] + save.size, max(row["time"], save.order[0] / 1000)
+        row["copies"] = min(row["copies"], *(len(view.backlog.receipts(record)) for record in save.records))
+        row["durable"] &= view.has_copies(save.records)
 
     async def run_state(self, run: str, timeout_seconds: float) -> RunState:
         """Catch up with the other nodes' records, and then report what is known of a run."""
@@ -92,7 +117,7 @@ class RunsHandler:
         return {"caught_up": caught_up, "absent": leases.absent(), "state": state, "node": node, "here": here}
 
     async def run_begin(self, run: str, token: str) -> JsonObject:
-        await self.agent.runs.acquire(require_run_name(run), _token(token))
+        await self.agent.runs.acquire(require_lease_name(run), _token(token))
         return {**self._news("")}
 
     async def run_hold(self, run: str, token: str, stopping: bool, deadline: float) -> RunNews:
@@ -101,18 +126,37 @@ class RunsHandler:
         Only a new request answers a claim, because the writer may have died while this one waits.
         """
         leases, until = self.agent.runs, time.monotonic() + HOLD_SECONDS
-        taken_by = await leases.renew(require_run_name(run), _token(token), stopping)
+        taken_by = await leases.renew(require_lease_name(run), _token(token), stopping)
         while not (taken_by or (self._news("")["deadline"] or 0.0) != deadline or time.monotonic() >= until):
             await asyncio.sleep(POLL_SECONDS * 2)
             if leases.is_claimed(run):
                 break
         return self._news(taken_by)
 
+    async def run_meet(self, run: str, token: str, note: str) -> list[SeatRow]:
+        """Put a note into the lease of the seat `run`, and list all seats of its run."""
+        if SEAT not in require_lease_name(run) or not note.isascii() or len(note) > NOTE_BYTES_MAX:
+            raise ApiError(
+                f"run_meet needs a seat, and a note of at most {NOTE_BYTES_MAX} ASCII characters", EXIT_USAGE
+            )
+        leases = self.agent.runs
+        await leases.post(run, _token(token), note)
+        return [
+            {
+                "seat": lease.name.removeprefix(LEASES),
+                "node": lease.origin,
+                "token": text_in(lease.meta, "token"),
+                "state": leases.state(lease),
+                "note": text_in(lease.meta, "note"),
+            }
+            for lease in await self.agent.manifest.queries.beginning(LEASES + run.partition(SEAT)[0] + SEAT)
+        ]
+
     async def run_end(self, run: str, token: str, state: str, exit_code: int, last: bool, user: int) -> JsonObject:
         """Release a lease. `last` announces that the caller stops the agent next, and that nothing else is running."""
         if state not in END_STATES:
             raise ApiError(f"run_end: 'state' must be one of {', '.join(END_STATES)}", EXIT_USAGE)
-        await self.agent.runs.end(require_run_name(run), _token(token), state, exit_code)
+        await self.agent.runs.end(require_lease_name(run), _token(token), state, exit_code)
         self.agent.runs.writers_ended = last and not user
         return {"state": state}
 

@@ -10,6 +10,7 @@ from node.cli.options import SECONDS, UserPath, command, default_folder
 from node.ipc.address import FOLDER_VARIABLE
 
 WAIT_SECONDS = 120.0
+HOSTS_SECONDS = 900.0  # as long as torchrun waits for the other hosts
 NOTICE_SIGNALS = ("TERM", "INT", "HUP", "QUIT", "USR1", "USR2", "NONE")
 
 
@@ -22,6 +23,7 @@ def _signal_name(_context: click.Context, _option: click.Parameter, text: str) -
 
 @command(
     "spore run --name run7 --dir outputs -- python -m train",
+    "spore run --name run7 --dir outputs -- torchrun --nnodes 4 --node-rank 1 train.py",
     "spore run --name run7 --dir outputs --to s3://bucket/runs -- ./train.sh",
 )
 @click.argument("words", metavar="-- COMMAND...", nargs=-1, required=True, type=click.UNPROCESSED)
@@ -39,8 +41,13 @@ def _signal_name(_context: click.Context, _option: click.Parameter, text: str) -
     help="Send this signal on a preemption notice, or NONE (default: TERM).",
 )
 @click.option(
-    "--wait", metavar="S", type=SECONDS, default=WAIT_SECONDS, help="Wait S for unreachable nodes (default: 120)."
+    "--wait", metavar="S", type=SECONDS, help="Wait S for unreachable nodes (default: 120) and other hosts (900)."
 )
+@click.option(
+    "--hosts", metavar="N", type=click.IntRange(1), help="The job's number of hosts (default: the launcher's)."
+)
+@click.option("--host-rank", metavar="K", type=click.IntRange(0), help="This host's number among them, from 0.")
+@click.option("--whole", is_flag=True, help="Restore the files of all hosts on this one.")
 @click.option("--again", is_flag=True, help="Run the command although the run has finished.")
 @click.option("--force", is_flag=True, help="Start even if newer checkpoints may be on unreachable nodes.")
 @click.option("--node", metavar="NAME", envvar="SPORE_NODE", help="The name to join as (default: $SPORE_NODE).")
@@ -60,7 +67,10 @@ def run(
     keep_last: int | None,
     to: str | None,
     notice_signal: int | None,
-    wait: float,
+    wait: float | None,
+    hosts: int | None,
+    host_rank: int | None,
+    whole: bool,
     again: bool,
     force: bool,
     node: str | None,
@@ -70,13 +80,18 @@ def run(
 
     Starts or finds the agent, joining with $SPORE_TOKEN if needed. Restores DIR, sets $SPORE_RESUME_FROM, and
     replicates DIR while the command runs and when it ends. Exits with the command's code, with 75 if the command was
-    preempted and DIR is safe, or with 74 if DIR is not safe.
+    preempted and DIR is safe, or with 74 if DIR is not safe. For a job on several hosts, run it on each of them.
     """
     from node.workflows.run.attempt import Options, run_command
+    from node.workflows.run.launcher import detect
 
     folder, node_folder = Path(os.path.realpath(outputs)), Path(os.path.abspath(data))
+    seconds, hosts_seconds = (WAIT_SECONDS, HOSTS_SECONDS) if wait is None else (wait, wait)
+    job = (detect(words, os.environ, hosts, host_rank), hosts_seconds, whole)
     return run_command(
-        Options(run_name, folder, node_folder, words, node, keep_last or 0, to, notice_signal, wait, again, force)
+        Options(
+            run_name, folder, node_folder, words, node, keep_last or 0, to, notice_signal, seconds, again, force, *job
+        )
     )
 
 

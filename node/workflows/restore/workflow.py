@@ -5,7 +5,7 @@ from __future__ import annotations
 import fcntl
 import os
 import shutil
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -60,16 +60,18 @@ def restore(
     node: str = "",
     keep_newer: bool = False,
     keep_extra: bool = False,
+    leave: Collection[str] = (),
     warn: Callable[[str], None] = lambda message: None,
 ) -> Restored:
     """Make `destination` equal to the newest snapshot that was taken by Unix time `at`, and on `node` if given.
 
     Local data that differs is moved to `.spore-aside`. With `keep_extra`, paths that the snapshot lacks stay. With
-    `keep_newer`, so do newer files and newer whole checkpoints, and torn checkpoints are moved aside.
+    `keep_newer`, so do newer files and newer whole checkpoints, and torn checkpoints are moved aside. The checkpoints
+    in `leave` stay as they are unless the snapshot has them.
 
     Raises CommandError: NOT_FOUND if there is no such snapshot, UNAVAILABLE if none can be assembled.
     """
-    job = _Job(directory, name.removeprefix("watch/").rstrip("/"), keep_newer, keep_extra, warn)
+    job = _Job(directory, name.removeprefix("watch/").rstrip("/"), keep_newer, keep_extra, leave, warn)
     rows = job.candidates(at, node)
     try:
         with job.working_in(destination):
@@ -94,6 +96,7 @@ class _Job:
     name: str
     keep_newer: bool
     keep_extra: bool
+    leave: Collection[str]
     warn: Callable[[str], None]
     root: str = ""
     lock: BinaryIO = field(init=False)
@@ -175,7 +178,10 @@ class _Job:
         listing, aside = source.listing(), Aside(self.root)
         unfinished = rename_unfinished(listing)
         own = {os.path.relpath(os.path.realpath(each), self.root) for each in source.agent_directories}
-        checkpoints = checkpoints_in(Path(self.root)) if self.keep_newer else []
+        own |= {path for path in self.leave if listing.get(path) is None}
+        checkpoints = (
+            [each for each in checkpoints_in(Path(self.root)) if each.path not in own] if self.keep_newer else []
+        )
         is_stale = self.root in source.superseded_directories and not row["partial"]
         stale_ns = int(row["time"] * 1e9) if is_stale else 0
         plan = Planner(self.root, listing, own, self.keep_newer, checkpoints, stale_ns).plan()

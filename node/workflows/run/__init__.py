@@ -2,6 +2,9 @@
 
 `attempt` has the sequence. `supervisor` and `processes` run the command, `lease` keeps other writers out, `resume`
 brings the directory back, and `nodes` and `bucket` provide the agent.
+
+For a job on several hosts, `launcher` finds this host's place, `meeting` the other hosts, and `wrappers` the other
+ranks of this host. `agreement` chooses the step, which `saves` or `unshared` restores.
 """
 
 EXIT_UNSAFE = 74  # EX_IOERR of sysexits.h: the command ended, but its last writes have too few copies

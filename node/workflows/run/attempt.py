@@ -9,23 +9,28 @@ import signal
 import sys
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import asdict, dataclass, field
+from hashlib import sha256
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from node.ipc import runs
 from node.ipc.address import FOLDER_VARIABLE
 from node.ipc.client import Client
-from node.ipc.errors import EXIT_NOT_ACHIEVED, CommandError
+from node.ipc.errors import EXIT_NOT_ACHIEVED, EXIT_USAGE, CommandError
 from node.render.text import plain
 from node.workflows.background import ensure_agent
 from node.workflows.errors import row_code, usage_errors
 from node.workflows.run import EXIT_PREEMPTED, EXIT_UNSAFE
+from node.workflows.run.agreement import Agreement, Start, await_all, marking, shares_disk, watch_name
+from node.workflows.run.launcher import ALONE, Launch
 from node.workflows.run.lease import ANSWER_SECONDS, Lease
+from node.workflows.run.meeting import Meeting, RegroupError, StopRequestedError
 from node.workflows.run.nodes import TOKEN_VARIABLE, join_if_needed
 from node.workflows.run.resume import Resumption, newest_checkpoint
-from node.workflows.run.supervisor import Ending, StoppedEarly, Supervisor
+from node.workflows.run.supervisor import Ending, StoppedEarly, StopRequest, Supervisor
+from node.workflows.run.wrappers import Others, address_of, follow
 from protocol.errors import NO_REASON, Code, Reason, SporeError, code_of
 
 if TYPE_CHECKING:
@@ -53,6 +58,9 @@ class Options:
     wait_seconds: float
     again: bool
     force: bool
+    launch: Launch = field(default_factory=Launch)
+    hosts_seconds: float = 0.0  # to wait for the job's other hosts and ranks
+    whole: bool = False
 
 
 def say(message: str) -> None:
@@ -66,34 +74,52 @@ def run_command(options: Options) -> int:
     if shutil.which(program := options.command[0]) is None:
         code = EXIT_CANNOT_EXECUTE if os.sep in program and os.path.exists(program) else EXIT_NOT_FOUND
         raise CommandError(f"{program} is not an executable program; check its path", code, code=Code.PROGRAM_FAILED)
-    attempt = _Attempt(options)
+    if options.launch.hosts > 1 and options.to is not None:
+        message = f"--to keeps the run of one host, but {options.launch.source} states {options.launch.hosts}"
+        raise CommandError(f"{message}; join the hosts to a cluster that has a bucket, or {ALONE}", EXIT_USAGE)
+    attempt, code = _Attempt(options), EXIT_NOT_ACHIEVED
     try:
-        with _only_writer(options.folder):
-            return attempt.run()
+        code = attempt.follow() if options.launch.wrapper else attempt.run()
     except StoppedEarly as stop:
         attempt.unwatch()
         say(f"{signal.Signals(stop.number).name} came before the command had started; run the same line again")
-        return 128 + stop.number if stop.number == signal.SIGINT and sys.stdin.isatty() else EXIT_PREEMPTED
-    except CommandError:
+        code = 128 + stop.number if stop.number == signal.SIGINT and sys.stdin.isatty() else EXIT_PREEMPTED
+    except CommandError as error:
+        code = error.exit_code
         raise
     except SporeError as error:
         raise CommandError(str(error), code=error.code) from error
     finally:
-        attempt.close()
+        attempt.close(code)
+    return code
 
 
 class _Attempt:
     def __init__(self, options: Options) -> None:
         self._options, self._name, self._folder = options, options.name, options.folder
         self._supervisor = Supervisor(options.notice_signal, say)
-        self._directory = options.data
+        self._directory, self._watch_name = options.data, options.name
         self._bucket: BucketLease | None = None
-        self._lease: Lease | None = None
-        self._leased_bucket = self._watching = self._stops_agent = False
+        self._leases: list[Lease] = []  # this host's seat if there are several hosts, and the run's on the first host
+        self._meeting: Meeting | None = None
+        self._others = Others(address_of(options.name, options.folder), options.launch.wrappers - 1)
+        self._locks = ExitStack()
+        self._leased_bucket = self._watching = self._stops_agent = self._is_locked = False
         self._outcome = (runs.STOPPED, EXIT_NOT_ACHIEVED)
+
+    def follow(self) -> int:
+        """Run the command of a rank other than this host's first, whose `spore run` does everything else."""
+        options, address = self._options, address_of(self._name, self._folder)
+        with self._starting():
+            return follow(address, options.command, _inherited(), self._supervisor, options.hosts_seconds)
 
     def run(self) -> int:
         options = self._options
+        with usage_errors(writing=self._folder):
+            self._folder.mkdir(parents=True, exist_ok=True)
+        if options.launch.hosts == 1:
+            self._lock_folder()
+        self._others.gather(options.hosts_seconds)
         self._find_agent()
         resumption = Resumption(self._directory, self._name, self._folder, options.wait_seconds, options.force, say)
         known = resumption.state()
@@ -102,23 +128,36 @@ class _Attempt:
             fetch = "" if self._bucket else f"`spore restore {self._name}` fetches its files, and "
             say(f"{self._name} has finished; {fetch}--again runs the command again")
             return 0
-        lease = self._acquire()
-        if lease.notice is None:
-            self._restore_and_watch(resumption, known)
-        if lease.taken is not None:
-            raise self._taken_over(lease.taken.why)
-        if lease.notice is not None:
+        agreement, start = Agreement(resumption, known, options.whole), None
+        with suppress(StopRequestedError):
+            start = self._prepare_alone(agreement) if options.launch.hosts == 1 else self._prepare_together(agreement)
+        self._check_not_taken()
+        if (notice := self._requested()) is not None or start is None:
             self.unwatch()
             self._outcome = (runs.PREEMPTED, EXIT_PREEMPTED)
-            say(f"{lease.notice.why}, so the command was not started; run the same line on another machine")
+            why = notice.why if notice else "there was a preemption notice"
+            say(f"{why}, so the command was not started; run the same line on another machine")
             return EXIT_PREEMPTED
+        variables = self._variables(start)
+        self._others.start(variables)
+        with self._starting():
+            ending = self._supervisor.run(options.command, _inherited() | variables, self._requested)
+        return self._conclude(self._others.joint(ending, self._requested))
+
+    @contextmanager
+    def _starting(self) -> Iterator[None]:
         try:
-            ending = self._supervisor.run(options.command, self._environment(), lease.requested)
+            yield
         except OSError as error:
             self.unwatch()
-            message = f"{options.command[0]} cannot be started: {error.strerror}"
+            message = f"{self._options.command[0]} cannot be started: {error.strerror}"
             raise CommandError(message, EXIT_CANNOT_EXECUTE, code=code_of(error)) from error
-        return self._conclude(ending, lease)
+
+    def _requested(self) -> StopRequest | None:
+        """Return the most pressing reason to stop the command, and pass it on to this host's other ranks."""
+        requests = [*(lease.requested() for lease in self._leases), self._meeting.stop if self._meeting else None]
+        first = min(filter(None, requests), key=lambda each: (not each.at_once, each.deadline), default=None)
+        return self._others.forward(first)
 
     def _find_agent(self) -> None:
         options = self._options
@@ -148,49 +187,101 @@ class _Attempt:
         if self._supervisor.agents:
             self._start_agent()
 
-    def _acquire(self) -> Lease:
-        lease = Lease(self._directory, self._name, say, self._revive_agent, self.unwatch)
+    def _lock_folder(self) -> None:
+        if not self._is_locked:
+            self._locks.enter_context(_only_writer(self._folder))
+        self._is_locked = True
+
+    def _acquire(self, name: str) -> Lease:
+        if held := next((lease for lease in self._leases if lease.run == name), None):
+            return held
+        lease = Lease(self._directory, name, say, self._revive_agent, self.unwatch)
         if self._bucket is not None:
             self._bucket.acquire()
             self._leased_bucket = True
             with self._supervisor.blocking():
                 self._bucket.keep(lease.lose)
         lease.acquire()
-        self._lease = lease
+        self._leases.append(lease)
         with self._supervisor.blocking():
             lease.keep(lambda: self._supervisor.stopping)
         return lease
 
-    def _restore_and_watch(self, resumption: Resumption, known: dict[str, Any]) -> None:
-        with suppress(CommandError):
-            self._ask("unwatch", name=self._name)  # an attempt that was killed or unsafe leaves its watch
+    def _prepare_alone(self, agreement: Agreement) -> Start:
+        """Restore and watch the directory as its only writer."""
+        self._lock_folder()
+        if self._acquire(self._name).notice is not None:
+            raise StopRequestedError
+        self._end_earlier_watch()
         if self._bucket is not None:
             from node.workflows.adopt import adopt_stream
 
             adopt_stream(self._directory, f"watch/{self._name}")
-        continued = resumption.restore(known["absent"], known["here"])
-        terms = {"keep_last": self._options.keep_last, "force": not continued}
-        self._ask("watch", path=str(self._folder), name=self._name, **terms)
+        start = agreement.alone()
+        self._watch(start)
+        return start
+
+    def _prepare_together(self, agreement: Agreement) -> Start:
+        """Meet the other hosts, and restore and watch the directory. If they share it, only the first host does."""
+        launch, here = self._options.launch, self._ask("share_host")
+        if not here["usable"]:
+            message = "a run on several hosts needs spore 0.3.0 on every node; upgrade those that `spore peers` shows"
+            raise CommandError(f"{message}, or {ALONE}", code=Code.UNSUPPORTED_REQUEST)
+        place = sha256(os.fsencode(f"{here['node']} {self._folder}")).hexdigest()[:16]
+        seat = self._acquire(f"{self._name}{runs.SEAT}{place if launch.host is None else launch.host}")
+        meeting = self._meeting = Meeting(self._directory, launch, seat, say)
+        while True:
+            with suppress(RegroupError):
+                start = self._agree(agreement, meeting, seat)
+                with self._supervisor.blocking():
+                    meeting.start()
+                return start
+
+    def _agree(self, agreement: Agreement, meeting: Meeting, seat: Lease) -> Start:
+        self._end_earlier_watch()
+        with usage_errors(writing=self._folder), marking(self._folder, seat.token):
+            job = meeting.gather(self._options.hosts_seconds)
+            is_shared = shares_disk(meeting, job, self._folder)
+        if is_shared:
+            start = Start() if job.host else self._prepare_alone(agreement)
+            await_all(meeting, job.id)
+            return start
+        self._lock_folder()
+        if not job.host:
+            self._acquire(self._name)
+        start, self._watch_name = agreement.together(meeting, job), watch_name(self._name, job.host)
+        self._watch(start, job=asdict(job), series=self._name)
+        say(f"this is host {job.host} of {job.hosts}")
+        return start
+
+    def _end_earlier_watch(self) -> None:
+        """An attempt that was killed or unsafe leaves its watch."""
+        for row in self._ask("watches"):
+            is_here = row["path"] == str(self._folder) or self._options.launch.hosts == 1  # hosts may share an agent
+            if row["watched"] and is_here and row["name"].partition("/host-")[0] == self._name:
+                with suppress(CommandError):
+                    self._ask("unwatch", name=row["name"])
+
+    def _watch(self, start: Start, **shared: object) -> None:
+        terms = {"keep_last": self._options.keep_last, "force": not start.continued}
+        self._ask("watch", path=str(self._folder), name=self._watch_name, **terms, **shared)
         self._watching = True
 
-    def _environment(self) -> dict[str, str]:
-        env = {key: value for key, value in os.environ.items() if key not in (TOKEN_VARIABLE, RESUME_VARIABLE)}
-        env[FOLDER_VARIABLE] = str(self._directory)
-        if (newest := newest_checkpoint(self._folder)) is None:
-            say(f"{self._name} starts without a checkpoint")
-        else:
-            env[RESUME_VARIABLE] = str(self._folder / newest.path)
-            say(f"{self._name} continues from {newest.path}")
-        return env
+    def _variables(self, start: Start) -> dict[str, str]:
+        path = start.checkpoint
+        if path is None and (newest := newest_checkpoint(self._folder)) is not None:
+            path = newest.path
+        say(f"{self._name} starts without a checkpoint" if path is None else f"{self._name} continues from {path}")
+        resume = {} if path is None else {RESUME_VARIABLE: str(self._folder / path)}
+        return {FOLDER_VARIABLE: str(self._directory), **resume}
 
-    def _conclude(self, ending: Ending, lease: Lease) -> int:
+    def _conclude(self, ending: Ending) -> int:
         """Flush the directory, and choose the run's state and the exit code."""
-        if lease.taken is not None:
-            raise self._taken_over(lease.taken.why)
+        self._check_not_taken()
         self._outcome = (runs.UNSAFE, EXIT_UNSAFE)
         try:
             with self._supervisor.interruptible():
-                why = self._flush(ending, lease)
+                why = self._flush(ending, self._leases[0]) if self._watching else NO_REASON
         except KeyboardInterrupt:
             why = Reason(Code.CANCELLED, "the flush was interrupted")
         except (CommandError, TimeoutError) as error:
@@ -208,7 +299,8 @@ class _Attempt:
             self._outcome = (runs.FAILED if ending.code else runs.FINISHED, ending.code)
         state, code = self._outcome
         again = "" if state == runs.FINISHED else "; the same line continues it on any machine"
-        say(f"{self._name} {'was ' * (state in (runs.PREEMPTED, runs.STOPPED))}{state}, and its files are safe{again}")
+        safe = ", and its files are safe" * self._watching
+        say(f"{self._name} {'was ' * (state in (runs.PREEMPTED, runs.STOPPED))}{state}{safe}{again}")
         return code
 
     def _flush(self, ending: Ending, lease: Lease) -> Reason:
@@ -221,7 +313,9 @@ class _Attempt:
             seconds = max(FLUSH_SECONDS_MIN, min(FLUSH_STEP_SECONDS, left))
             began = time.monotonic()
             succeeded = not (ending.code or ending.preempted or ending.interrupted)
-            taken = self._ask("snapshot", name=self._name, timeout_seconds=seconds, ended=True, succeeded=succeeded)
+            taken = self._ask(
+                "snapshot", name=self._watch_name, timeout_seconds=seconds, ended=True, succeeded=succeeded
+            )
             why = _unsafe(taken, ending)
             if not why:
                 for torn in taken["pending"]:
@@ -235,13 +329,15 @@ class _Attempt:
                 until = time.monotonic() + self._options.wait_seconds
             elif left <= time.monotonic() - began:
                 return why
-            elif why.code is Code.CHECKPOINT_INCOMPLETE and taken["durable"]:  # no process is left to complete it
+            elif why.code is Code.CHECKPOINT_INCOMPLETE and taken["durable"] and self._meeting is None:
+                # No process is left to complete it, whereas another host may still be storing its share.
                 until = min(until, time.monotonic() + FLUSH_STEP_SECONDS)
 
-    def _taken_over(self, why: str) -> CommandError:
-        self.unwatch()
-        message = f"{why}, so this one stopped; its last writes are only in {self._folder}"
-        return CommandError(message, EXIT_UNSAFE, code=Code.CONFLICT)
+    def _check_not_taken(self) -> None:
+        for taken in filter(None, (lease.taken for lease in self._leases)):
+            self.unwatch()
+            message = f"{taken.why}, so this one stopped; its last writes are only in {self._folder}"
+            raise CommandError(message, EXIT_UNSAFE, code=Code.CONFLICT)
 
     def unwatch(self) -> None:
         """Stop watching, so that a later cleanup of the directory does not become the run's newest state."""
@@ -253,17 +349,25 @@ class _Attempt:
         with Client(self._directory, ANSWER_SECONDS) as client:
             return client.ask(request, **arguments)
 
-    def close(self) -> None:
+    def close(self, code: int) -> None:
         self._supervisor.defer_signals()
+        if self._meeting is not None:
+            self._meeting.close()
         if self._bucket is not None and self._leased_bucket:
             self._bucket.release(*self._outcome)
-        if self._lease is not None:
-            self._lease.release(*self._outcome, last=self._stops_agent)
-        if self._stops_agent and (self._lease is not None or self._supervisor.agents):
+        for lease in reversed(self._leases):
+            lease.release(*self._outcome, last=self._stops_agent)
+        self._locks.close()
+        self._others.close(code)
+        if self._stops_agent and (self._leases or self._supervisor.agents):
             from node.workflows.lifecycle import stop_agent
 
             with suppress(CommandError):
                 stop_agent(self._directory)
+
+
+def _inherited() -> dict[str, str]:
+    return {key: value for key, value in os.environ.items() if key not in (TOKEN_VARIABLE, RESUME_VARIABLE)}
 
 
 def _unsafe(taken: dict[str, Any], ending: Ending) -> Reason:
@@ -279,9 +383,8 @@ def _unsafe(taken: dict[str, Any], ending: Ending) -> Reason:
 
 @contextmanager
 def _only_writer(folder: Path) -> Iterator[None]:
-    """Create the run's directory and lock it, because two runs in one directory would resume from each other."""
+    """Lock the run's directory, because two runs in one directory would resume from each other."""
     with usage_errors(writing=folder):
-        folder.mkdir(parents=True, exist_ok=True)
         descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
     try:
         try:

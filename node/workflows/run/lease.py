@@ -37,13 +37,13 @@ class Lease:
         self.token = secrets.token_hex(8)
         self.notice: StopRequest | None = None
         self.taken: StopRequest | None = None
-        self._directory, self._run, self._say, self._revive, self._on_taken = directory, run, say, revive, on_taken
+        self._directory, self.run, self._say, self._revive, self._on_taken = directory, run, say, revive, on_taken
         self._ended = threading.Event()
 
     def acquire(self) -> None:
         """Take the lease. Raises CommandError if the run has a live writer."""
         with Client(self._directory, ANSWER_SECONDS) as client:
-            self._hear(client.ask("run_begin", run=self._run, token=self.token))
+            self._hear(client.ask("run_begin", run=self.run, token=self.token))
 
     def keep(self, stopping: Callable[[], bool]) -> None:
         """Renew the lease in a thread until `release`."""
@@ -61,7 +61,7 @@ class Lease:
         """Record how the run ended. If the agent is gone, the run is listed as interrupted and can be run again."""
         self._ended.set()
         with suppress(CommandError, TimeoutError), Client(self._directory, ANSWER_SECONDS) as client:
-            client.ask("run_end", run=self._run, token=self.token, state=state, exit_code=code, last=last)
+            client.ask("run_end", run=self.run, token=self.token, state=state, exit_code=code, last=last)
 
     def _renew(self, stopping: Callable[[], bool]) -> None:
         lost_at = 0.0
@@ -70,7 +70,7 @@ class Lease:
                 with Client(self._directory, ANSWER_SECONDS) as client:
                     while not (self._ended.is_set() or self.taken):
                         known = {"stopping": stopping(), "deadline": self.notice.deadline if self.notice else 0}
-                        self._hear(client.ask("run_hold", run=self._run, token=self.token, **known))
+                        self._hear(client.ask("run_hold", run=self.run, token=self.token, **known))
                         if lost_at:
                             self._say("the agent is back, and new saves are protected again")
                         lost_at = 0.0

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -56,23 +56,26 @@ class Resumption:
                     self.say(f"waiting up to {self.seconds:g} s to learn whether {self.name} exists: {why}")
                 told = True
 
-    def restore(self, absent: list[str], wrote_last: bool) -> bool:
-        """Restore the newest snapshot that can be assembled. Returns whether one was restored. Raises CommandError."""
+    def restore(self, absent: list[str], wrote_last: bool, leave: Collection[str] = ()) -> bool:
+        """Restore the newest snapshot that can be assembled, and return whether there was one. Raises CommandError.
+
+        The checkpoints in `leave` are this host's shares, which no snapshot has.
+        """
         until = time.monotonic() + self.seconds
-        while snapshots := self._snapshots():
+        while snapshots := self.snapshots():
             if wrote_last and absent and self._has(snapshots[0]["checkpoint"]):
                 break  # the directory is still as this node left it, so its holders are not needed
             try:
-                done = restore(self.directory, self.name, self.folder, keep_newer=True, warn=self.say)
+                done = restore(self.directory, self.name, self.folder, keep_newer=True, leave=leave, warn=self.say)
             except CommandError as error:
                 if error.code not in (Code.UNAVAILABLE, Code.HOLDERS_DOWN):
                     raise
                 done = None
             if done is not None:
-                self._tell_set_aside(done.set_aside)
+                self.tell_set_aside(done.set_aside)
             if done is not None and not done.fell_back:
                 return True
-            doubt = self._doubt(self._snapshots() or snapshots, done.snapshot if done else "", absent)
+            doubt = self._doubt(self.snapshots() or snapshots, done.snapshot if done else "", absent)
             if not doubt or self.force:
                 self.say(f"the last writes of {self.name} on {snapshots[0]['node']} are on no reachable node")
                 if done is not None:
@@ -81,19 +84,24 @@ class Resumption:
             if time.monotonic() > until:
                 raise CommandError(f"{self.name} cannot be restored: {doubt}, {FORCE}", code=Code.UNAVAILABLE)
             time.sleep(RETRY_SECONDS)
-        self._tell_set_aside(set_aside_torn(self.folder))
+        self.tell_set_aside(set_aside_torn(self.folder, leave))
         return False
+
+    def absent(self) -> list[str]:
+        """Return the persistent nodes that are down now."""
+        with Client(self.directory) as client:
+            return list(client.ask("run_state", run=self.name, timeout_seconds=RETRY_SECONDS)["absent"])
 
     def exists(self) -> bool:
         """Whether the run has snapshots. After `spore rm` it has none, and its name is free again."""
-        return bool(self._snapshots())
+        return bool(self.snapshots())
 
     def _has(self, checkpoint: str) -> bool:
         if (self.folder / PUBLISHING).exists():  # an interrupted restore left only a part of the directory
             return False
         return any(found.whole and found.path == checkpoint for found in checkpoints_in(self.folder))
 
-    def _snapshots(self) -> list[dict[str, Any]]:
+    def snapshots(self) -> list[dict[str, Any]]:
         try:
             with Client(self.directory) as client:
                 return list(client.ask("snapshots", name=self.name))
@@ -117,7 +125,7 @@ class Resumption:
             return "every copy of its checkpoints is on a node that is gone; recover one with `spore adopt`"
         return ""
 
-    def _tell_set_aside(self, paths: list[str]) -> None:
+    def tell_set_aside(self, paths: list[str]) -> None:
         if paths:
             self.say(f"moved to {self.folder / '.spore-aside'}: {_listed(paths)}")
 

@@ -1,0 +1,210 @@
+"""Chooses among the saves of a multi-host run, and makes a host's directory resume from the chosen one.
+
+Trainers resume from the highest step in their directory, or from the one that a tracker file names. Later checkpoints
+are therefore moved aside, and the trackers are rewritten.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from blake3 import blake3
+
+from node.host.atomic_files import replace_file
+from node.ingest.checkpoints.formats import DamagedError, opened, read_whole
+from node.ingest.checkpoints.proofs import NAMES_A_RANK
+from node.ipc.client import Client
+from node.ipc.errors import CommandError
+from node.watch.checkpoints import checkpoints_in, step_of
+from node.workflows.restore.publication import Aside, private_folder
+from node.workflows.run.resume import BEST
+from protocol.errors import Code
+from storage.portable.errors import FileError
+from storage.portable.shares import PARTIAL, Download, Needs, Row, clashes, needs_of
+from storage.snapshots.entries import RESTORING
+
+SAVES_MAX = 16  # per step, such as `model/step-5` and `optimizer/step-5`; their ids must fit into a note
+
+
+def series_of(path: str) -> str:
+    """Return what a checkpoint's path has in common with those of the other steps."""
+    folder, _, name = path.rpartition("/")
+    return f"{folder}/{re.sub(r'[0-9]+(?:[.][0-9]+)?', '#', name)}"
+
+
+def newest_step(rows: Sequence[Row], without: Collection[str] = ()) -> list[Row]:
+    """Return the saves of the newest step at which all are whole and available. A best one counts only as the last."""
+    for row in sorted(rows, key=lambda row: bool(BEST.search(row["path"].rpartition("/")[2]))):
+        step = step_of(row["path"])
+        alike = (
+            each for each in rows if step is not None and (each["job"], step_of(each["path"])) == (row["job"], step)
+        )
+        saves = list(({each["path"]: each for each in reversed(list(alike))} | {row["path"]: row}).values())
+        if all(each["whole"] and each["available"] and each["save"] not in without for each in saves):
+            return [row, *(each for each in saves if each is not row)][:SAVES_MAX]
+    return []
+
+
+@dataclass(frozen=True, slots=True)
+class Saves:
+    """The saves of the run `name`, and its directory on this host. Methods raise CommandError and OSError."""
+
+    directory: Path
+    name: str
+    folder: Path
+
+    def rows(self) -> list[Row]:
+        """List the saves, newest first, each with its `path` in the directory."""
+        prefix = f"watch/{self.name}/"
+        with Client(self.directory) as client:
+            return [row | {"path": row["name"][len(prefix) :]} for row in client.ask("saves", name=prefix)]
+
+    def restore(self, rows: Sequence[Row], host: int, same_ranks: bool, trusted: bool, aside: Aside) -> None:
+        """Bring back what a host needs of one step. `trusted`: it may take over the files of the same host number."""
+        for row in rows:
+            self._restore(row, host, same_ranks, trusted, aside)
+        if (best := self._best_of(rows[0])) is not None:
+            self._restore(best, host, same_ranks, True, aside)
+        for row in rows:
+            aside.move(later_than(self.folder, row["path"]))
+            point_trackers(self.folder, row["path"])
+
+    def _best_of(self, row: Row) -> Row | None:
+        """Return the save that the Hugging Face Trainer loads at its end, if it is an earlier one."""
+        with suppress(DamagedError, ValueError, TypeError, KeyError):
+            state = json.loads(read_whole(self.folder / row["path"] / "trainer_state.json"))
+            path = str(Path(row["path"]).with_name(Path(state["best_model_checkpoint"]).name))
+            found = (each for each in self.rows() if each["path"] == path and each["whole"] and each["available"])
+            return next(found, None) if path != row["path"] else None
+        return None
+
+    def _restore(self, row: Row, host: int, same_ranks: bool, trusted: bool, aside: Aside) -> None:
+        with Client(self.directory) as client:
+            files = client.ask("save_files", name=row["name"], version=row["digest"])
+        if not trusted and (paths := clashes(files)):
+            raise CommandError(
+                f"each host of {self.name} saved its own {row['path']}/{paths[0]}, and it is not known which one "
+                f"belongs here; start {row['hosts']} hosts with fixed node ranks, or pass --force",
+                code=Code.CONFLICT,
+            )
+        needs, target = needs_of(files, host, same_ranks), self.folder / row["path"]
+        right, wrong = _compare(target, files, needs)
+        needs.whole |= {path: needs.sparse.pop(path) for path in right & needs.sparse.keys()}
+        staged = Path(private_folder(str(self.folder), RESTORING), "save")
+        shutil.rmtree(staged, ignore_errors=True)
+        staged.mkdir()
+        try:
+            download = Download(self._blocks, row["name"], row["digest"], host)
+            download.whole((each for path, each in needs.whole.items() if path not in right), staged)
+            download.sparse(needs, staged, lambda path: (target if path in right else staged) / path)
+            if needs.is_partial:
+                download.mark_partial(staged)
+            aside.move(str(Path(row["path"], path)) for path in wrong)
+            _merge(staged, target)
+        except FileError as error:
+            raise CommandError(f"{row['name']}: {error}", code=Code.DATA_DAMAGED) from error
+        finally:
+            shutil.rmtree(staged, ignore_errors=True)
+            with suppress(OSError):
+                staged.parent.rmdir()
+
+    def _blocks(self, request: str, arguments: dict[str, Any]) -> Iterator[bytes]:
+        with Client(self.directory) as client:
+            client.ask(request, **arguments)
+            while (line := client.receive()).get("more"):
+                yield client.read_block(line["bytes"])
+
+
+def _compare(target: Path, files: Sequence[Row], needs: Needs) -> tuple[set[str], list[str]]:
+    """Return the local files that are right already, and those that must be moved aside.
+
+    The sparse shards of an earlier restore of the same save are neither, and are replaced.
+    """
+    rows = {row["path"]: row for row in files} | needs.whole
+    right, wrong, was_partial = set(), [], (target / PARTIAL).exists()
+    for above, folders, names in os.walk(target):
+        for full in (Path(above, name) for name in (*names, *folders)):
+            path, status = str(full.relative_to(target)), full.lstat()
+            row = rows.get(path, {"type": ""})
+            if full.is_symlink():
+                is_right = row["type"] == "l" and os.readlink(full) == row["target"]
+            elif full.is_dir():
+                is_right = row["type"] in ("d", "")
+            elif row["type"] != "f" or row["size"] != status.st_size:
+                is_right = False
+            else:
+                is_right = _hash_of(full) == row["blake3"]
+                if was_partial and not is_right and path.endswith(".distcp") and status.st_mtime_ns == row["mtime_ns"]:
+                    continue
+            if is_right:
+                right.add(path)
+            elif path != PARTIAL:
+                wrong.append(path)
+    return right, wrong
+
+
+def _hash_of(path: Path) -> str:
+    hasher = blake3()
+    with opened(path) as file:
+        while block := file.read(1 << 20):
+            hasher.update(block)
+    return hasher.hexdigest()
+
+
+def _merge(staged: Path, target: Path) -> None:
+    """Move staged files into a checkpoint. Nothing is synced, because every start verifies the files again."""
+    target.mkdir(parents=True, exist_ok=True)
+    is_partial = (staged / PARTIAL).exists()
+    if is_partial:  # first, so that a directory with holes always has it
+        os.replace(staged / PARTIAL, target / PARTIAL)
+    for above, folders, names in os.walk(staged):
+        there = target / Path(above).relative_to(staged)
+        there.mkdir(exist_ok=True)
+        for name in (*names, *(name for name in folders if os.path.islink(f"{above}/{name}"))):
+            os.replace(f"{above}/{name}", there / name)
+    if not is_partial:
+        (target / PARTIAL).unlink(missing_ok=True)
+
+
+def later_than(folder: Path, path: str) -> list[str]:
+    """Return the checkpoints that a trainer would prefer to `path`, including directories that it has only created."""
+    step, parent = step_of(path), path.rpartition("/")[0]
+    if step is None or not (folder / parent).is_dir():
+        return []
+    beside = (str(Path(parent, name)) for name in os.listdir(folder / parent))
+    return sorted(each for each in beside if series_of(each) == series_of(path) and (step_of(each) or 0) > step)
+
+
+def point_trackers(folder: Path, path: str) -> None:
+    """Make the files that name the newest checkpoint name this one. Only the first host writes them, and too early.
+
+    See save_checkpoint in deepspeed/runtime/engine.py and megatron/training/checkpointing.py. verl uses Megatron's.
+    """
+    if not path:
+        return
+    target = folder / path
+    for link in (target.with_name(name) for name in ("latest", "last") if name != target.name):
+        if link.is_symlink() and series_of(os.path.basename(os.readlink(link))) == series_of(target.name):
+            link.unlink()
+            link.symlink_to(target.name)
+    if any(target.glob("*mp_rank_*_model_states.pt")) and not target.with_name("latest").is_dir():
+        replace_file(target.with_name("latest"), os.fsencode(target.name), mode=0o644)
+    if match := re.fullmatch(r"(?:iter|global_step)_([0-9]+)", target.name):
+        replace_file(target.with_name("latest_checkpointed_iteration.txt"), b"%d" % int(match[1]), mode=0o644)
+
+
+def shares_in(folder: Path) -> list[str]:
+    """Return the checkpoint directories that have files of single ranks."""
+    return [
+        found.path
+        for found in checkpoints_in(folder)
+        if any(NAMES_A_RANK.search(name) for _, _, names in os.walk(folder / found.path) for name in names)
+    ]
