@@ -209,6 +209,7 @@ ROUTES: Mapping[str, Route] = {
     "run_hold": Route(
         "runs", {"run": _TEXT, "token": _TEXT, "stopping": _FLAG, "deadline": Argument(float, 0.0, 1e12)}
     ),
+    "run_meet": Route("runs", {"run": _TEXT, "token": _TEXT, "note": _TEXT}),
     "run_end": Route(
         "runs",
         {"run": _TEXT, "token": _TEXT, "state": _TEXT, "exit_code": Argument(int, 0, 255), "last": _FLAG},
