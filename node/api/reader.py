@@ -18,12 +18,15 @@ from protocol.names import called
 from protocol.values import Record
 from storage.blobstore.blobs import Blob, FileBlob, PartialBlob
 from storage.blobstore.folder_blob import FolderBlob
+from storage.blobstore.partials import MARK_CHUNKS
 from storage.errors import BlobChangedError, StoreError
 
 PUBLISH_POLLS, PUBLISH_POLL_SECONDS = 100, 0.1  # publishing a directory of many files takes seconds
 OTHER_COPIES_MAX = 4  # each copy may be evicted while it is read
 AHEAD_CHUNKS = 3  # one is sent while two threads read and verify the next ones
 EARLY_BYTES_MIN = 32 << 20  # a smaller download ends too soon to gain from being read while it runs
+DROPPED_CHUNKS = MARK_CHUNKS // 2
+KEPT_CHUNKS = MARK_CHUNKS + DROPPED_CHUNKS  # older ones are synced; a second reader may follow this far behind
 ARRIVAL_POLL_SECONDS = (0.005, 0.1)  # the first and the longest pause while a reader waits for the download
 
 
@@ -151,6 +154,7 @@ class Copy:
         try:
             buffers = [memoryview(bytearray(CHUNK_BYTES)) for _ in range(AHEAD_CHUNKS if total > 1 else 0)]
             for index in range(total):
+                await self._drop_behind(index)
                 if index:  # the first chunk loads the chunk list, which one thread should do alone
                     for at in range(index + len(self._ahead), min(total, index + AHEAD_CHUNKS)):
                         self._ahead.append(loop.run_in_executor(None, self._try, at, buffers[at % AHEAD_CHUNKS]))
@@ -163,6 +167,11 @@ class Copy:
                 yield await self._chunk(index)
         finally:
             self.close()
+
+    async def _drop_behind(self, index: int) -> None:
+        """Free the cached pages of a new download that the client has, so that it is not cached twice."""
+        if self._download and isinstance(self.blob, PartialBlob) and index >= KEPT_CHUNKS and not index % DROPPED_CHUNKS:
+            await asyncio.to_thread(self.blob.drop_cached, index - KEPT_CHUNKS, DROPPED_CHUNKS)
 
     def _try(self, index: int, buffer: memoryview) -> memoryview | None:
         """Read a chunk ahead, in a thread. On None, the caller uses `_chunk`, which waits and handles errors."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Protocol
 
 from protocol.chunks import CHUNK_BYTES
@@ -143,6 +144,11 @@ class PartialBlob:
             return self._partial.staged.read_into(view[: max(0, self.size - offset)], offset)
         except OSError as error:
             raise failure(error, f"read {self._partial.record.name} in staging") from error
+
+    def drop_cached(self, first: int, count: int) -> None:
+        """Drop chunks from the page cache, as far as they are synced."""
+        with suppress(OSError):  # an optimization
+            self._partial.staged.drop_cached(range(first, first + count))
 
     def check(self) -> None:
         """Do nothing: verified chunks are never rewritten."""

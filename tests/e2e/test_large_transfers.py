@@ -7,8 +7,10 @@ from pathlib import Path
 import pytest
 
 from node.api.reader import EARLY_BYTES_MIN
+from node.ingest.incoming_puts import PUT_BYTES_MIN
 from node.ipc.client import Client, request_line
-from tests.support.agents import GENEROUS_SECONDS, running
+from storage.portable.sources import Archive
+from tests.support.agents import GENEROUS_SECONDS, logged, running
 from tests.support.blobstores import some_bytes
 from tests.support.folders import read_folder, write_folder
 
@@ -52,3 +54,23 @@ def test_large_puts_and_gets(tmp_path: Path) -> None:
         assert (getting.returncode, b"checksum" in complaint) == (1, False)
         assert 1 << 20 <= len(first + rest) < len(CONTENT)
         assert CONTENT.startswith(first + rest)
+
+
+def test_a_put_is_uploaded_while_it_is_copied(tmp_path: Path) -> None:
+    files = {"config.json": b"{}", "weights": some_bytes(PUT_BYTES_MIN, seed=2)}
+    write_folder(tmp_path / "step", files)
+    archive = b"".join(Archive(tmp_path / "step").blocks())
+    with (
+        running({"a": {}, "b": {}}, min_copies=1) as fleet,
+        Client(fleet.nodes["a"].folder, GENEROUS_SECONDS) as client,
+    ):
+        request = {"kind": "checkpoint", "name": "step", "size": len(archive), "folder": True, "wait_copies": 1}
+        client.sock.sendall(request_line(0, "put", request) + archive[:-1])
+        staging = fleet.nodes["b"].root / ".spore/staging/b"
+        fleet.until(lambda: any(path.stat().st_size > 40 << 20 for path in staging.glob("draft-*")), "b has most of it")
+        assert fleet.where("a", "checkpoint/step") is None
+        client.sock.sendall(archive[-1:])
+        assert client.receive()["answer"]["copies"] == 2
+        logged(fleet, "a", "sent_ahead")
+        assert read_folder(fleet.nodes["b"].root / "step") == files
+        assert fleet.ask("a", "status")["sent_bytes"] < 1.3 * len(archive)

@@ -9,7 +9,7 @@ import sqlite3
 import time
 from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -29,6 +29,7 @@ from node.api.put_source import (
     stated_meta,
     stated_source,
 )
+from node.ingest.incoming_puts import PUT_BYTES_MIN, IncomingPut
 from node.ipc.errors import EXIT_USAGE, ApiError
 from node.ipc.interface import JsonObject, PutRequest
 from protocol import effects as f
@@ -40,9 +41,9 @@ from protocol.fleet import FILE_KIND, Kind
 from protocol.names import folder_name, name_of
 from protocol.replication.exposure import is_too_much
 from protocol.values import COPIES_ASKED, NO_DIGEST, SNAPSHOT_MARK, Digest, Place, Record
-from protocol.wire.fields import WireError, as_int, as_meta, as_name, as_node
+from protocol.wire.fields import META_BYTES_MAX, WireError, as_int, as_meta, as_name, as_node
 from storage.blobstore.ingest import INLINE_BYTES_MAX, Accepted
-from storage.blobstore.spooling import Stream
+from storage.blobstore.spooling import Followed, Stream
 from storage.blobstore.trash import TrashReason
 from storage.errors import StoreError
 
@@ -50,6 +51,7 @@ LARGE_PUTS = 4  # streams ingested concurrently; each uses up to three threads w
 WAL_WAIT_SECONDS = 0.05  # between checks for WAL space, which receipts free batch by batch
 PRESSURE_SECONDS_MAX = 60.0  # the longest that back-pressure delays a put that waits for copies
 PRESSURE_POLL_SECONDS = 0.05
+META_SPARE_BYTES = 256  # for the fields that the core adds
 
 
 class PutHandler:
@@ -80,7 +82,7 @@ class PutHandler:
             await self._look_up_together(name, digest)  # before the space check: other puts run meanwhile
         while not self.agent.committer.space():  # noqa: ASYNC110 - no event signals free space
             await asyncio.sleep(WAL_WAIT_SECONDS)  # wait first, so that stored bytes never wait for the WAL
-        accepted = small or await self._ingest(request, content)
+        accepted = small or await self._ingest(request, name, content)
         if request.origin:
             return await self._adopt(request, accepted)
         meta: Meta = (SNAPSHOT_MARK,) if kind.snapshot or request.snapshot else ()
@@ -89,6 +91,8 @@ class PutHandler:
         meta += stated_meta(request) + accepted.meta
         source = stated_source(request)
         meta += source_meta(source) + located
+        if _is_sent_ahead(request):
+            meta = _extended(meta, self.agent.ingestor.rank_alias(name, accepted.digest, accepted.leaves))
         replaced = await self._replaced(request, name, accepted.digest, source)
         event = partial(
             e.Put,
@@ -169,21 +173,25 @@ class PutHandler:
         name = name_of(kind.name, request.name, self.agent.node, kind.namespace == "node")
         return kind, folder_name(name) if request.folder else name
 
-    async def _ingest(self, request: PutRequest, content: bytes | AsyncIterator[bytes]) -> Accepted:
+    async def _ingest(self, request: PutRequest, name: str, content: bytes | AsyncIterator[bytes]) -> Accepted:
         """Write a directory, or a file above 64 KiB, to a private copy while hashing it in a thread."""
-        loop = asyncio.get_running_loop()
-        blocks: Stream
-        if isinstance(content, Content):
-            blocks = content
-        else:
-            blocks = [content] if isinstance(content, bytes) else _blocks(content, loop)
-        blobstore = self.agent.blobstore
-        try:
-            if request.folder:
-                return await loop.run_in_executor(self._puts, blobstore.accept_archive, blocks)
-            return await loop.run_in_executor(self._puts, blobstore.accept_stream, blocks, request.mode)
-        except StoreError as error:
-            raise ApiError(reason_of(error)) from error
+        loop, blobstore = asyncio.get_running_loop(), self.agent.blobstore
+        with ExitStack() as stack:
+            blocks: Stream
+            if isinstance(content, Content):
+                blocks = followed = Followed(content)
+                if _is_sent_ahead(request):
+                    put = IncomingPut(name, request.kind, followed.paths)
+                    stack.enter_context(self.agent.speculative_uploader.puts.listed(put))
+                    self.agent.ingestor.writing.set()
+            else:
+                blocks = [content] if isinstance(content, bytes) else _blocks(content, loop)
+            try:
+                if request.folder:
+                    return await loop.run_in_executor(self._puts, blobstore.accept_archive, blocks)
+                return await loop.run_in_executor(self._puts, blobstore.accept_stream, blocks, request.mode)
+            except StoreError as error:
+                raise ApiError(reason_of(error)) from error
 
     async def _adopt(self, request: PutRequest, accepted: Accepted) -> r.Put:
         """Record an artifact under its original origin and timestamp. Its bytes are already stored here."""
@@ -237,6 +245,17 @@ async def apply_back_pressure(agent: Agent, timeout_seconds: float) -> None:
         if not is_too_much(core.backlog.own_bytes(), core.ctx.notice_seconds, core.outbound.uplink_rate()):
             return
         await asyncio.sleep(PRESSURE_POLL_SECONDS)
+
+
+def _is_sent_ahead(request: PutRequest) -> bool:
+    """Whether a put's chunks may be uploaded while it is copied. An adopted artifact already has its placement."""
+    return request.size >= PUT_BYTES_MIN and not (request.origin or request.snapshot)
+
+
+def _extended(meta: Meta, optional: Meta) -> Meta:
+    """Append fields if they fit into a record."""
+    fits = sum(len(f"{key}{value}".encode()) for key, value in meta + optional) <= META_BYTES_MAX - META_SPARE_BYTES
+    return meta + optional if fits else meta
 
 
 def _response(record: Record, copies: int) -> r.Put:
