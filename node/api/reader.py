@@ -170,7 +170,12 @@ class Copy:
 
     async def _drop_behind(self, index: int) -> None:
         """Free the cached pages of a new download that the client has, so that it is not cached twice."""
-        if self._download and isinstance(self.blob, PartialBlob) and index >= KEPT_CHUNKS and not index % DROPPED_CHUNKS:
+        if (
+            self._download
+            and isinstance(self.blob, PartialBlob)
+            and index >= KEPT_CHUNKS
+            and not index % DROPPED_CHUNKS
+        ):
             await asyncio.to_thread(self.blob.drop_cached, index - KEPT_CHUNKS, DROPPED_CHUNKS)
 
     def _try(self, index: int, buffer: memoryview) -> memoryview | None:

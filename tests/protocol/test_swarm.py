@@ -469,3 +469,15 @@ def test_two_receivers_on_a_fast_link_request_whole_stripes(domains: int) -> Non
     world = World(2, 1024 * MIB, domains, uplinks=dict.fromkeys([SOURCE, "n000", "n001"], 200 * MIB)).run()
     assert world.sent[SOURCE] <= 1.1 * world.size
     assert all(next(swarm._numbers) <= swarm.layout.pieces // 4 for swarm in world.swarms.values())
+
+
+@pytest.mark.parametrize("domains", [1, 2])
+def test_an_older_receiver_that_assigns_single_pieces_costs_little(
+    domains: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    world = World(2, domains=domains)
+    with monkeypatch.context() as older:
+        older.setattr("protocol.transfers.pieces.stripe_pieces", lambda pieces, downloaders: 1)
+        world.swarms["n001"]._share()
+    world.run()
+    assert max(world.makespan, world.sent[SOURCE] / world.size) <= 1.15

@@ -22,6 +22,7 @@ def test_reachable_ports_use_the_bulk_protocol_with_near_nodes_first() -> None:
 def test_a_large_artifact_on_several_reachable_nodes_uses_aria2_first() -> None:
     sources = (Source("b"), Source("c"))
     assert order(Situation(LARGE, sources)) == [("aria2", ("b", "c")), ("p2p_http", ("b", "c"))]
+    assert order(Situation(LARGE, sources, is_folder=True)) == [("p2p_http", ("b", "c")), ("aria2", ("b", "c"))]
     assert order(Situation(LARGE - 1, sources)) == [("p2p_http", ("b", "c"))]
     assert order(Situation(LARGE, sources[:1])) == [("p2p_http", ("b",))]
     assert order(Situation(LARGE, sources, missing={"aria2": "aria2c not installed"})) == [("p2p_http", ("b", "c"))]
