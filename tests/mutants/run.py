@@ -33,6 +33,7 @@ from enrollment import ENROLLMENT_MUTANTS
 from features import FEATURE_MUTANTS
 from gossip import GOSSIP_MUTANTS
 from guests import GUEST_MUTANTS
+from large_files import LARGE_FILE_MUTANTS
 from lifecycle import LIFECYCLE_MUTANTS
 from live import LIVE_MUTANTS
 from many_files import MANY_FILES_MUTANTS
@@ -74,6 +75,7 @@ ALL = (
     *SWARM_MUTANTS,
     *SPECULATIVE_MUTANTS,
     *DATAPATH_MUTANTS,
+    *LARGE_FILE_MUTANTS,
     *RANGE_MUTANTS,
     *DELTA_MUTANTS,
     *SIMULATED_UPLOAD_MUTANTS,
