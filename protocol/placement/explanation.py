@@ -12,8 +12,11 @@ from hashlib import blake2b
 
 from protocol.errors import NO_REASON, Code, Reason
 from protocol.fleet import PRIORITIES, Fleet, Kind, Priority
+from protocol.placement.lanes import LaneCandidates, is_mate
 from protocol.placement.ranking import PlacementCandidate, Pool, eligible, pool, targets, wanted_by_role
 from protocol.values import STORE_BYTES, Digest, Member, NodeId, StoreId
+
+OF_THE_JOB = Reason(Code.NOT_SELECTED, "it is a host of the job that wrote this checkpoint, and may end with it")
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,18 +69,31 @@ class Plan:
 
 
 def plan(
-    digest: Digest, kind: Kind, copies: int, views: Collection[NodeView], origin: NodeId, origin_store: StoreId
+    digest: Digest,
+    kind: Kind,
+    copies: int,
+    views: Collection[NodeView],
+    origin: NodeId,
+    origin_store: StoreId,
+    mates: str = "",
+    lane: int = 0,
 ) -> Plan:
-    """Return the nodes that should store an artifact, and the reason why each other node was skipped."""
+    """Return the nodes that should store an artifact, and the reason why each other node was skipped.
+
+    `mates` and `lane` are those of a part of a multi-host checkpoint.
+    """
     known = {view.member.node: view for view in views}
     can = [view.member for view in views if view.eligible and view.member.node != origin]
     candidates = eligible(can, origin_store)
-    around = pool(digest, candidates, copies, 0, kind)
+    around = pool(digest, LaneCandidates(candidates, mates, lane, copies) if mates else candidates, copies, 0, kind)
     first = targets(around.candidates, copies, around.domains)
     chosen = _own(known, origin, origin_store) + _targets(known, first, kind) + _further(known, candidates, first, kind)
     holding = {holder.node for holder in chosen}
     skipped = sorted(known.keys() - holding)
-    others = tuple(Refused(node, _why_not(known, node, around, first, chosen, kind)) for node in skipped)
+    others = tuple(
+        Refused(node, OF_THE_JOB if is_mate(mates, node) else _why_not(known, node, around, first, chosen, kind))
+        for node in skipped
+    )
     return Plan(tuple(chosen), others, copies, around.domains, around.enough)
 
 

@@ -99,6 +99,8 @@ def test_shares_become_one_checkpoint(fleet: LocalFleet, tmp_path: Path) -> None
     saves(fleet, "c", RUN, ("step-1", True))
     where = fleet.ask("c", "where", name=name)
     assert (where["hosts"], where["durable"], where["size"]) == (2, True, 3 * len(equal) + 8)
+    planned = {row["node"] for row in fleet.ask("c", "plan", name=name)["holders"]}
+    assert planned == {"a", *stored[0]}
     whole = halves[1] | halves[0] | {"state.bin~host1": b"of b"}
     assert got(fleet, "c", tmp_path / "whole", f"{RUN}/*", newest=True) == whole
     assert got(fleet, "d", tmp_path / "b", name, host=1, only=["state.bin"]) == {"state.bin": b"of b"}

@@ -102,8 +102,8 @@ DATA_LOSS_MUTANTS: tuple[Mutant, ...] = (
         LOSING,
         "counts receipts by the node that sent them: an NFS pair counts twice",
         "protocol/replication/pending.py",
-        "            pending.receipts[holding.store] = self._candidate(holding)",
-        "            pending.receipts[holding.node.encode()] = self._candidate(holding)",
+        "            pending.receipts[holding.store] = holder",
+        "            pending.receipts[holding.node.encode()] = holder",
         "tests/protocol/core/test_pushing.py -k two_nodes_of_one_store_are_one_receipt",
     ),
     Mutant(

@@ -57,8 +57,8 @@ GOSSIP_MUTANTS: tuple[Mutant, ...] = (
         GOSSIP,
         "computes durability by excluding its own store instead of the origin's",
         "protocol/replication/pending.py",
-        "        return self.members.candidates(self.origin_store(record), record.kind,",
-        "        return self.members.candidates(self.ctx.store, record.kind,",
+        "        eligible = self.members.candidates(self.origin_store(record), record.kind,",
+        "        eligible = self.members.candidates(self.ctx.store, record.kind,",
         "seeds crash",
     ),
     Mutant(

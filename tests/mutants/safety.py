@@ -874,7 +874,7 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
         OVERLAPS,
         "a pending replication keeps the origin's former store",
         "protocol/replication/pending.py",
-        "if store != pending.origin_store:",
+        "if store != pending.origin_store or is_shared(pending.record):",
         "if False:",
         "-x tests/protocol/core/test_adopting.py",
     ),

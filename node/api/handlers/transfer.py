@@ -16,6 +16,7 @@ from typing import Any, TypeVar
 
 from node.agent.agent import Agent
 from node.api.live_reader import SnapshotCopy
+from node.api.lookup import require_plain
 from node.api.permissions import require_readable
 from node.api.reader import Copy, open_copy
 from node.api.snapshots import as_file, described, visible_artifacts
@@ -33,6 +34,7 @@ from protocol.errors import Code, code_of
 from protocol.links.egress import UNLIMITED, Flow, budgets_of
 from protocol.names import called, is_folder
 from protocol.placement.prices import price, price_from, site_of
+from protocol.shares.records import is_shared
 from storage.manifest.queries import InvalidQueryError, Listed
 
 CONNECTIONS_MAX = 192  # each uses a thread; a job opens one for each artifact that it reads
@@ -160,6 +162,8 @@ class RpcConnection:
             found = [each for each in self._context.manifest.versions(record) if each.digest.hex() == digest]
             if not found:
                 raise ApiError(f"{called(record)} was replaced or deleted meanwhile", code=Code.SUPERSEDED)
+            if is_shared(found[0]):
+                require_plain(found[0])
             if self._user:
                 await require_readable(self._context, found[0], self._user)
             self._copy = await (SnapshotCopy.open if marks.is_paged(found[0]) else open_copy)(self._context, found[0])
