@@ -70,7 +70,7 @@ def _surplus(view: StreamView, saves: Sequence[Save]) -> Iterator[Save]:
 
 
 def _unfinished(view: StreamView, whole: Sequence[Save], durable: Sequence[Save]) -> list[Save]:
-    """Of the saves after the newest durable one, return the oldest and the newest that has a copy of everything."""
+    """Return the oldest save after the newest durable one, and the newest such save with a copy of everything."""
     later = [save for save in whole if not durable or save.order > durable[0].order]
     return [*later[-1:], *islice((save for save in later if all(map(view.backlog.receipts, save.records))), 1)]
 

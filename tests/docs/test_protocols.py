@@ -41,7 +41,7 @@ BOUNDS = {
     ("Ping", "claims"): PROBE_CLAIMS_MAX,
     ("Claims", "claims"): PAGE_CLAIMS_MAX,
 }
-TYPES = {str: "text", int: "integer", float: "number", bool: "flag", list: "list"}
+TYPES = {dict: "object", str: "text", int: "integer", float: "number", bool: "flag", list: "list"}
 
 
 def fields_of(kind: type) -> list[str]:
