@@ -47,16 +47,27 @@ class LaneCandidates(PlacementCandidates):
 
     - At least `copies` stores are outside the job. The job's hosts are no candidates, and their copies do not count.
     - Fewer are outside. The hosts make up the rest, as ephemeral stores of one failure domain.
-    - None is outside. The hosts are ordinary candidates.
+    - None is outside. The hosts are ordinary candidates. If a store outside is only down or full (`has_others`), their
+      copies are not durable without one there.
     """
 
     has_lanes = True
 
-    def __init__(self, eligible: Iterable[PlacementCandidate], mates: str, lane: int, copies: int) -> None:
+    def __init__(
+        self, eligible: Iterable[PlacementCandidate], mates: str, lane: int, copies: int, has_others: bool = False
+    ) -> None:
         everyone = list(eligible)
+        self._insufficient = mates if has_others else ""
         self._lane, self._outside = lane, sum(not is_mate(mates, candidate.node) for candidate in everyone)
         self._mates, self._needs_mates = mates if self._outside else "", self._outside < copies
         super().__init__(CandidateTable(filter(None, map(self.admitted, everyone))))
+
+    @property
+    def has_only_mates(self) -> bool:
+        return not self._outside
+
+    def survives_job(self, holders: Iterable[PlacementCandidate]) -> bool:
+        return not self._insufficient or not all(is_mate(self._insufficient, holder.node) for holder in holders)
 
     def admitted(self, holder: PlacementCandidate) -> PlacementCandidate | None:
         if not is_mate(self._mates, holder.node):
@@ -94,5 +105,5 @@ def _dealt(ranked: tuple[PlacementCandidate, ...], size: int) -> tuple[Placement
 
 
 @lru_cache(maxsize=16)  # each step of a part's replication asks again
-def in_lane(eligible: PlacementCandidates, mates: str, lane: int, copies: int) -> LaneCandidates:
-    return LaneCandidates(eligible, mates, lane, copies)
+def in_lane(eligible: PlacementCandidates, mates: str, lane: int, copies: int, has_others: bool) -> LaneCandidates:
+    return LaneCandidates(eligible, mates, lane, copies, has_others)

@@ -68,7 +68,7 @@ class CandidateTable:
 class PlacementCandidates:
     """An unordered view of the eligible stores that may omit one: the store of an artifact's origin."""
 
-    has_lanes = False  # see lanes.py, whose subclass overrides the last three methods
+    has_lanes = False  # see lanes.py, whose subclass overrides the last four methods
 
     def __init__(self, table: CandidateTable, but: PlacementCandidate | None = None) -> None:
         self._table, self._but = table, but
@@ -108,6 +108,10 @@ class PlacementCandidates:
     def countable(self, receipts: Iterable[PlacementCandidate], copies: int) -> Iterable[PlacementCandidate]:
         """Return the receipts that may count together towards a number of copies."""
         return receipts
+
+    def survives_job(self, holders: Iterable[PlacementCandidate]) -> bool:
+        """Whether these copies are enough with regard to the job that wrote them, whose hosts may die together."""
+        return True
 
     def arranged(
         self, ranked: list[PlacementCandidate], tier: Callable[[PlacementCandidate], object], copies: int
@@ -251,6 +255,8 @@ def durable(
 ) -> bool:
     """Whether these remote copies reach the number of copies and failure domains that `around` requires."""
     counting = counted(receipts, around, candidates)
+    if not candidates.survives_job(counting):
+        return False
     needed = explicit_domains or around.domains
     if not explicit_domains and len(candidates.persistent) < around.copies and not any(c.ephemeral for c in counting):
         # Full persistent stores make up K, so ephemeral receipts do not count. Then their domains are not required.

@@ -20,7 +20,7 @@ from protocol.errors import NO_REASON, Code, Reason, code_in
 from protocol.gossip.members import Membership
 from protocol.multimap import Multimap
 from protocol.names import called, is_composite
-from protocol.placement.lanes import in_lane
+from protocol.placement.lanes import in_lane, is_mate
 from protocol.placement.ranking import PlacementCandidate, PlacementCandidates, Pool, durable, pool, unranked
 from protocol.replication.backups import Backups
 from protocol.replication.conflicts import logged_as
@@ -29,6 +29,7 @@ from protocol.values import LANE, MATES, Digest, Holding, NodeId, Place, Record,
 
 RECOUNTS_PER_TICK = 1_000  # digests recounted per event: 30 ms of work
 NOT_RECORDED = Reason(Code.MANIFEST_ERROR, "its record could not be written to the manifest")
+ONLY_MATES = Reason(Code.NOT_ENOUGH_NODES, "only the hosts of its job have it; every other node is down or full")
 QUEUED = Reason(Code.QUEUED, "waiting for its turn")
 LOGGED_BYTES_MAX = 64 << 10  # the blob store puts no larger content into the WAL; its entry only names a file
 WAITS_MAX = 100_000  # waiting requests; each is a client's open connection or one put of a pipelined call
@@ -217,8 +218,21 @@ class ReplicationBacklog:
         eligible = self.members.candidates(self.origin_store(record), record.kind, is_composite(record.name))
         if not is_shared(record):
             return eligible
+        mates, copies = text_in(record.meta, MATES), self.ctx.min_copies(record)
         lane = number_in(record.meta, LANE) or 0
-        return in_lane(eligible, text_in(record.meta, MATES), lane, self.ctx.min_copies(record))
+        candidates = in_lane(eligible, mates, lane, copies, False)
+        if candidates.has_only_mates and self._has_others(record, mates):
+            return in_lane(eligible, mates, lane, copies, True)
+        return candidates
+
+    def _has_others(self, record: Record, mates: str) -> bool:
+        """Whether a store outside a share's job could hold it if it were up and had space."""
+        members, fleet = self.members, self.ctx.fleet
+        rows = [members.own, *filter(None, map(members.row, members.peers))]
+        inside = {row.store for row in rows if is_mate(mates, row.node)}
+        others = (row.node for row in rows if not (row.store in inside or row.excluded or row.node in members.removed))
+        allowed = (node for node in others if fleet.receives(node, record.kind) and not fleet.host(node).excluded)
+        return any(members.is_around(node) or not members.is_ephemeral(node) for node in allowed)
 
     def own_bytes(self) -> int:
         """Return the total size of the artifacts accepted here that have no remote copy."""
@@ -382,7 +396,8 @@ class ReplicationBacklog:
             return False
         receipts = self.counting(receipts)
         lasting = [candidate for candidate in receipts.values() if not candidate.ephemeral]
-        if len(lasting) >= needed and len({candidate.domain for candidate in lasting}) >= max(domains, needed):
+        is_spread = len(lasting) >= needed and len({candidate.domain for candidate in lasting}) >= max(domains, needed)
+        if is_spread and not is_shared(record):
             return True
         candidates = self.candidates_of(record)
         return durable(receipts, unranked(candidates, needed, domains), candidates, domains)
@@ -432,6 +447,8 @@ class ReplicationBacklog:
             )
         if pending.asked:
             return Reason(Code.IN_PROGRESS, f"being sent to {', '.join(sorted(pending.asked))}")
+        if pending.receipts and not self.candidates_of(pending.record).survives_job(pending.receipts.values()):
+            return ONLY_MATES
         return pending.last_refusal() if pending.refused else QUEUED
 
     def _too_late(self, wait: Wait) -> Reason:

@@ -142,6 +142,18 @@ def test_hosts_count_as_copies_only_where_other_nodes_are_missing(outside, too_f
     assert bench.core.backlog.enough(part, 0, 0)
 
 
+def test_hosts_hold_copies_while_the_only_other_store_is_full_but_are_not_enough():
+    bench = Bench().boot().connect("beta", "gamma").connect("zeta", accepting=False)
+    job = Job("first", 0, 3, (0,), 3, ("alpha", "beta", "gamma"))
+    part = post(bench, ShareWriter(bench.core.streams, STEP, job, "1").add(*content(1)))
+    backlog = bench.core.backlog
+    assert set(backlog.open[part.key].asked) == {"beta", "gamma"}
+    for peer in ("beta", "gamma"):
+        bench.receipt(peer, part)
+    assert not backlog.enough(part, 0, 0)
+    assert "only the hosts of its job" in backlog.why(backlog.open[part.key], backlog.pool_of(part))
+
+
 def test_the_final_flush_sends_nothing_to_the_other_hosts():
     bench = Bench().boot().connect("beta", "gamma", "epsilon", "zeta")
     job = Job("first", 0, 3, (0,), 3, ("alpha", "beta", "gamma"))
