@@ -114,16 +114,22 @@ class Machine:
         (self.disk / "notice.tmp").write_text(f"{seconds}\n")
         (self.disk / "notice.tmp").rename(self.disk / "notice")
 
-    def destroy(self) -> None:
-        """Freeze and then kill all processes of this machine, so that none reacts to another's death."""
+    def freeze(self) -> list[psutil.Process]:
+        """Suspend all processes of this machine, and return them."""
         processes = []
         for pid in [*(each.pid for each in self._started if each.poll() is None), *self._own_agents()]:
             with suppress(psutil.NoSuchProcess):
                 processes += [psutil.Process(pid), *psutil.Process(pid).children(recursive=True)]
-        for act in (psutil.Process.suspend, psutil.Process.kill):
-            for process in processes:
-                with suppress(psutil.NoSuchProcess):
-                    act(process)
+        for process in processes:
+            with suppress(psutil.NoSuchProcess):
+                process.suspend()
+        return processes
+
+    def destroy(self) -> None:
+        """Freeze and then kill all processes of this machine, so that none reacts to another's death."""
+        for process in self.freeze():
+            with suppress(psutil.NoSuchProcess):
+                process.kill()
         for each in self._started:
             each.wait(SECONDS_MAX)
         while self.disk.exists():

@@ -104,7 +104,7 @@ class Agreement:
             why = self._attempt(lambda aside: self._saves.restore(saves, 0, False, resumption.force, aside))
             if not why:
                 return Start(continued, saves[0]["path"])
-            self._after_failure([row["save"] for row in saves], why, until)
+            self._after_failure([row["id"] for row in saves], why, until)
         resumption.tell_set_aside(set_aside_torn(resumption.folder))
         return Start(continued)
 
@@ -142,7 +142,7 @@ class Agreement:
                 source = Source(resumption.directory, resumption.name, snapshot["snapshot"])
                 plain = source.listing().index.checkpoints
         if saves := self._choose_saves(plain):
-            return {"saves": [row["save"] for row in saves]}
+            return {"saves": [row["id"] for row in saves]}
         names_ranks = any(NAMES_A_RANK.search(path.rpartition("/")[2]) for path in plain)
         if names_ranks or any(offer.steps for offer in offers[1:]):
             return self._common_step([offer.steps for offer in offers if offer.steps or names_ranks])
@@ -221,7 +221,7 @@ class Agreement:
         return ""
 
     def _rows_of(self, choice: Choice) -> list[Row]:
-        known = {row["save"]: row for row in self._saves.rows() if row["whole"]}
+        known = {row["id"]: row for row in self._saves.rows() if row["whole"]}
         if not known.keys() >= {*choice["saves"]}:
             raise CommandError("its node does not have the records of the chosen save", code=Code.UNAVAILABLE)
         return [known[save] for save in choice["saves"]]

@@ -102,16 +102,17 @@ class _Attempt:
         self._bucket: BucketLease | None = None
         self._leases: list[Lease] = []  # this host's seat if there are several hosts, and the run's on the first host
         self._meeting: Meeting | None = None
-        self._others = Others(address_of(options.name, options.folder), options.launch.wrappers - 1)
+        self._address = address_of(options.name, options.launch.host, options.folder)
+        self._others = Others(self._address, options.launch.wrappers - 1)
         self._locks = ExitStack()
         self._leased_bucket = self._watching = self._stops_agent = self._is_locked = False
         self._outcome = (runs.STOPPED, EXIT_NOT_ACHIEVED)
 
     def follow(self) -> int:
         """Run the command of a rank other than this host's first, whose `spore run` does everything else."""
-        options, address = self._options, address_of(self._name, self._folder)
+        options = self._options
         with self._starting():
-            return follow(address, options.command, _inherited(), self._supervisor, options.hosts_seconds)
+            return follow(self._address, options.command, _inherited(), self._supervisor, options.hosts_seconds)
 
     def run(self) -> int:
         options = self._options

@@ -48,7 +48,7 @@ def newest_step(rows: Sequence[Row], without: Collection[str] = ()) -> list[Row]
             each for each in rows if step is not None and (each["job"], step_of(each["path"])) == (row["job"], step)
         )
         saves = list(({each["path"]: each for each in reversed(list(alike))} | {row["path"]: row}).values())
-        if all(each["whole"] and each["available"] and each["save"] not in without for each in saves):
+        if all(each["whole"] and each["available"] and each["id"] not in without for each in saves):
             return [row, *(each for each in saves if each is not row)][:SAVES_MAX]
     return []
 
@@ -62,10 +62,12 @@ class Saves:
     folder: Path
 
     def rows(self) -> list[Row]:
-        """List the saves, newest first, each with its `path` in the directory."""
+        """List the saves, newest first, each with its `path` in the directory and an `id` that fits into a note."""
         prefix = f"watch/{self.name}/"
         with Client(self.directory) as client:
-            return [row | {"path": row["name"][len(prefix) :]} for row in client.ask("saves", name=prefix)]
+            rows = client.ask("saves", name=prefix)
+        ids = (blake3(os.fsencode(f"{row['name']} {row['save']} {row['digest']}")).hexdigest(8) for row in rows)
+        return [row | {"path": row["name"][len(prefix) :], "id": id_} for row, id_ in zip(rows, ids, strict=True)]
 
     def restore(self, rows: Sequence[Row], host: int, same_ranks: bool, trusted: bool, aside: Aside) -> None:
         """Bring back what a host needs of one step. `trusted`: it may take over the files of the same host number."""

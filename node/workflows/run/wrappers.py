@@ -29,8 +29,8 @@ LINE_BYTES_MAX = 1 << 16  # a message has two paths at most
 ORPHAN_SECONDS = 30.0  # for a command to exit once the first wrapper is gone
 
 
-def address_of(name: str, folder: Path) -> str:
-    return f"\0spore-run-{sha256(os.fsencode(f'{os.geteuid()} {name} {folder}')).hexdigest()[:32]}"
+def address_of(name: str, host: int | None, folder: Path) -> str:
+    return f"\0spore-run-{sha256(os.fsencode(f'{os.geteuid()} {name} {host} {folder}')).hexdigest()[:32]}"
 
 
 class _Peer:

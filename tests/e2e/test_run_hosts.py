@@ -1,0 +1,149 @@
+"""Tests `spore run` on two hosts with real agents. The trainers are scripts that write each framework's files."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+import pytest
+
+from node.demo.local_fleet import LocalFleet
+from tests.support.agents import running
+from tests.support.checkpoints import saved
+from tests.support.folders import write_folder
+from tests.support.layouts import LAYOUTS, Files
+from tests.support.rented import Machine
+
+pytestmark = pytest.mark.processes
+WAITING = "echo started; exec sleep 600"
+
+
+@pytest.fixture(scope="module")
+def fleet() -> Iterator[LocalFleet]:
+    with running({"keeper": {"provider": "one"}, "a": {"ephemeral": True}, "b": {"ephemeral": True}}) as started:
+        yield started
+
+
+@pytest.fixture
+def hosts(fleet: LocalFleet, tmp_path: Path) -> Iterator[list[Machine]]:
+    a, b = ({"SPORE_DIR": str(fleet.nodes[node].folder)} for node in "ab")
+    with Machine(tmp_path / "a", a) as first, Machine(tmp_path / "b", b) as second:
+        yield [first, second]
+
+
+def start(machine: Machine, host: int, name: str, script: str) -> Machine:
+    """Start a script in the run's directory, as Slurm would start a host's only task."""
+    machine.env |= {"SLURM_STEP_NUM_NODES": "2", "SLURM_STEP_NUM_TASKS": "2", "SLURM_NODEID": str(host)}
+    return machine.start(name, ["sh", "-c", f"cd $0; {script}", machine.outputs], "--host-rank", host, "--again")
+
+
+def saves(hosts: Sequence[Machine], name: str, shares: Sequence[Files], code: int = 0) -> None:
+    """Run a job in which each host writes some files and exits."""
+    for host, (machine, files) in enumerate(zip(hosts, shares, strict=True)):
+        shutil.rmtree(machine.disk / "next", ignore_errors=True)
+        (machine.disk / "next").mkdir()
+        write_folder(machine.disk / "next", files)
+        start(machine, host, name, f'echo "from $SPORE_RESUME_FROM."; cp -r ../../next/. .; exit {code}')
+    assert [machine.wait() for machine in hosts] == [code] * 2, [machine.said() for machine in hosts]
+
+
+def resumes_on_empty_disks(hosts: Sequence[Machine], name: str) -> list[Files]:
+    for machine in hosts:
+        shutil.rmtree(machine.outputs)
+    saves(hosts, name, [{}, {}])
+    return [files_of(machine) for machine in hosts]
+
+
+def files_of(machine: Machine) -> Files:
+    found = (path for path in machine.outputs.rglob("*") if path.is_file())
+    named = {str(path.relative_to(machine.outputs)): path for path in found}
+    return {name: path.read_bytes() for name, path in named.items() if ".spore-" not in name}
+
+
+def below(folder: str, files: Files) -> Files:
+    return {f"{folder}/{name}": content for name, content in files.items()}
+
+
+def test_each_host_gets_what_its_ranks_load_of_the_newest_whole_step(fleet: LocalFleet, hosts: list[Machine]) -> None:
+    """One run saves every layout at step 100. At step 200 only the first host finishes, and writes its trackers."""
+    layouts = {name.lower(): LAYOUTS[name] for name in ("DCP", "DeepSpeed", "Megatron", "verl")}
+    shares: list[Files] = [{"log.txt": b"first"}, {"log.txt": b"second"}]
+    for folder, layout in layouts.items():
+        for files, share in zip(shares, layout.shares(), strict=True):
+            files.update(below(f"{folder}/{layout.name}", share))
+    saves(hosts, "layouts", shares)
+    later = {path.replace("100/", "200/"): content for path, content in shares[0].items()}
+    later |= {"deepspeed/latest": b"global_step200", "megatron/latest_checkpointed_iteration.txt": b"200"}
+    saves(hosts, "layouts", [later, {}], code=3)
+    saves(hosts, "layouts", [{}, {}])
+    assert not [path for path in files_of(hosts[0]) if "200/" in path]
+    assert list(hosts[0].outputs.glob(".spore-aside/*/verl/global_step_200/actor"))
+    assert not list(hosts[0].outputs.glob(".spore-aside/*/*/*100"))
+
+    trackers = {f"{folder}/latest_checkpointed_iteration.txt": b"100" for folder in ("megatron", "verl")}
+    trackers["deepspeed/latest"] = b"global_step100"
+    for host, files in enumerate(resumes_on_empty_disks(hosts[::-1], "layouts")):
+        other = shares[1 - host]
+        common = {path: other[path] for path in other if "_rank_" not in path or "model_states" in path}
+        sparse = {path: bytes(80) + other[path][80:] for path in other if path.startswith("dcp/step-100/__")}
+        assert files == common | sparse | shares[host] | trackers
+    (row,) = (row for row in fleet.ask("a", "runs") if row["name"] == "layouts")
+    assert (row["step"], row["durable"]) == (100, True)
+
+    alone = hosts[0]
+    shutil.rmtree(alone.outputs)
+    assert alone.run("layouts", ["true"], "--hosts", 1, "--again") == 0, alone.said()
+    assert files_of(alone) == shares[1] | shares[0] | trackers
+
+
+def test_hosts_agree_on_files_of_their_own_and_copy_those_that_only_the_first_writes(hosts: list[Machine]) -> None:
+    own = [{"step-1/state.pt": saved(host)} for host in range(2)]
+    saves(hosts, "own", [own[0] | {"step-2/state.pt": saved(2)}, own[1]])
+    assert resumes_on_empty_disks(hosts, "own") == own
+
+    for machine in hosts:
+        shutil.rmtree(machine.outputs)
+    for step in (1, 2, 3):
+        saves(hosts, "first", [last := {f"step-{step}.pt": saved(step)}, {}])
+    assert resumes_on_empty_disks(hosts, "first")[1] == last
+
+
+def test_a_host_that_starts_again_stops_the_other(hosts: list[Machine]) -> None:
+    first, second = hosts
+    start(second, 1, "stops", WAITING).heard(r"waiting up to 900 s for the other hosts.*not host 0")
+    start(first, 0, "stops", "echo started").heard("started")
+    assert first.wait() == 0, first.said()
+    second.heard("started")
+    start(first, 0, "stops", WAITING)
+    assert second.wait() == 75, second.said()
+    assert "host 0 has started again" in second.said()
+    start(second, 1, "stops", WAITING).heard("started")
+    first.heard("started")
+    for machine in hosts:
+        machine.process.terminate()
+    assert [machine.wait() for machine in hosts] == [75, 75]
+
+
+def test_under_a_launcher_each_rank_has_a_wrapper_and_hosts_may_share_the_directory(
+    fleet: LocalFleet, tmp_path: Path
+) -> None:
+    def job(script: str) -> list[str]:
+        ranks = []
+        for rank in range(4):
+            env = {"SPORE_DIR": str(fleet.nodes["ab"[rank // 2]].folder), "RANK": str(rank)}
+            env |= {"GROUP_WORLD_SIZE": "2", "GROUP_RANK": str(rank // 2), "LOCAL_WORLD_SIZE": "2"}
+            shutil.rmtree(tmp_path / str(rank), ignore_errors=True)
+            ranks.append(machine := Machine(tmp_path / str(rank), env))
+            machine.outputs = tmp_path / "shared"
+            machine.start("ranks", ["sh", "-c", f"cd $0; {script}", machine.outputs], "--again", "--wait", 90)
+        try:
+            assert [machine.wait() for machine in ranks] == [0] * 4, [machine.said() for machine in ranks]
+            return [machine.said() for machine in ranks]
+        finally:
+            for machine in ranks:
+                machine.destroy()
+
+    job("[ $RANK != 1 ] || { sleep 1; echo late >step-1.pt; }")
+    shutil.rmtree(tmp_path / "shared")
+    assert all("from late\n" in said for said in job('echo from $(cat "$SPORE_RESUME_FROM")'))
