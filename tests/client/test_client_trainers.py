@@ -165,6 +165,10 @@ def test_ranks_without_a_shared_disk_store_complete_checkpoints(
                 "save [20, 21]",
                 "async_save checkpoint/checkpoints/sharded/step-30 [30, 31]",
                 "fsspec [30, 31]",
+                "own files 1",
+                *["is its own True"] * 3,
+                "through rank 0 [50, 51]",
+                "refused to mix files",
                 "raised on this rank",
             ]
         )

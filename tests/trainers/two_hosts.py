@@ -7,6 +7,7 @@ import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 
+import spore
 from spore.hooks import Run, slime
 
 rank = int(sys.argv[1])
@@ -24,13 +25,32 @@ def loaded(path):
     return [int(tensor.mean()) for tensor in both.values()]
 
 
-for step in (10, 20):  # at the second save, the first rank has a stale shard from the other rank
+for step in (10, 20):
     dcp.save(state(step), checkpoint_id="last")
     run.after_save("last")
     print("save", loaded(run.resume("cache")))
 kept = run.after_async_save(dcp.async_save(state(30), checkpoint_id="step-30"), "step-30")
 print("async_save", kept.result().name, loaded(run.resume("cache")))
 print("fsspec", loaded(f"spore://{run.saved.name}"))
+print("own files", len(list(Path("last").glob("*.distcp"))))
+
+Path("own").mkdir()
+for path, file in ((f"rank-{rank}.pt",) * 2, ("same.pt",) * 2, ("own", "own/state.pt")):
+    torch.save(rank, file)
+    separate = Run(f"separate-{file[0]}", required=True)
+    separate.after_save(path)
+    resumed = Path(separate.resume("cache"))
+    print("is its own", torch.load(resumed / "state.pt" if resumed.is_dir() else resumed) == rank)
+
+without_agent = Run("gathered", required=True, directory="no-agent" if rank else None)
+for step in (40, 50):  # at the second save, the first rank has a stale shard from the other rank
+    dcp.save(state(step), checkpoint_id="last")
+    without_agent.after_save("last")
+print("through rank 0", loaded(Run("gathered").resume("cache")))
+try:
+    without_agent.after_save("own")
+except spore.Refused:
+    print("refused to mix files")
 try:
     run.after_save("nowhere")
 except FileNotFoundError:

@@ -17,6 +17,7 @@ from typing import Any
 from transformers import Trainer, TrainerCallback
 
 from spore import api
+from spore.hooks import shares
 from spore.hooks.ranks import Ranks
 from spore.hooks.runs import LOGGER, Run
 
@@ -43,9 +44,19 @@ class SporeCallback(Run, TrainerCallback):  # type: ignore[misc]  # checked with
 
     def on_save(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         path = Path(args.output_dir, f"checkpoint-{state.global_step}")
-        self.after_save(path)
+        saved, ranks = self.after_save(path), Ranks()
         self._known = _saves(path.parent)
-        if _best_step(state) == state.global_step and state.is_world_process_zero:
+
+        def is_spread_best() -> bool:
+            with suppress(api.SporeError):
+                return is_best and saved is not None and shares.save_of(saved, self.directory) is not None
+            return False
+
+        is_best = _best_step(state) == state.global_step
+        if ranks.count > 1 and ranks.now(lambda: ranks.first(is_spread_best)):
+            ranks.now(lambda: self._store(ranks, path.absolute(), BEST))
+            self.saved = saved
+        elif is_best and state.is_world_process_zero and (saved is not None or ranks.count == 1):
             self._store_files(BEST, path, os.listdir(path), path.parent)
 
     def on_epoch_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:

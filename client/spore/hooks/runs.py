@@ -18,7 +18,9 @@ from typing import Any
 
 from spore import api
 from spore.connection import Location, ask, pause
+from spore.hooks import shares
 from spore.hooks.ranks import Ranks
+from spore.values import JsonObject
 
 CAUGHT_UP_SECONDS = 60.0  # an agent with a longer uptime has caught up with its peers
 SETTLE_SECONDS = 2.0  # a newer agent has caught up once its catalog is unchanged for this long
@@ -92,17 +94,22 @@ class Run:
 
         return ranks.later(work)
 
-    def resume(self, cache: Location | None = None) -> str | None:
+    def resume(self, cache: Location | None = None, *, whole: bool = False) -> str | None:
         """Download the run's newest checkpoint and return its path, or None if the run has no checkpoint yet.
 
-        It stays in `cache` (default ~/.cache/spore) until a newer one is downloaded. Every host needs an agent.
+        It stays in `cache` (default ~/.cache/spore) until a newer one is downloaded. Every host needs an agent. Of a
+        checkpoint that several hosts saved, a host gets only what its ranks load, unless `whole` is set or the world
+        size has changed.
         """
         ranks = Ranks()
         below = Path(cache or Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "spore"))
 
         def attempt() -> str | None:
             newest = ranks.first(self._newest)
-            return ranks.each(lambda: self._fetched(newest, below))[ranks.rank] if newest else None
+            if newest is None:
+                return None
+            spread = ranks.first(lambda: shares.save_of(newest, self.directory))
+            return ranks.each(lambda: self._fetched(newest, spread, below, ranks, whole))[ranks.rank]
 
         def work() -> str | None:
             """Retry, because a node that has just died counts as a holder for a few more seconds.
@@ -120,11 +127,12 @@ class Run:
 
         return ranks.now(work)
 
-    def _store(self, ranks: Ranks, path: Path) -> api.Saved | None:
+    def _store(self, ranks: Ranks, path: Path, alias: str = "") -> api.Saved | None:
         try:
             self.saved = None
-            ranks.assemble(path)
-            self.saved = saved = ranks.first(lambda: self._put(path))
+            name = ranks.first(lambda: f"checkpoints/{self.run}/{alias or path.name}")
+            saved = shares.store(ranks, path, f"{self.kind}/{name}", lambda: self._put(path, name), self.directory)
+            self.saved = saved
             self.fits_bytes = ranks.first(lambda: self._space(saved))
             if self.wait:
                 self.saved = ranks.first(lambda: self._waited_for(saved))
@@ -135,9 +143,8 @@ class Run:
                 LOGGER.error("spore: %s is not safe, but training continues: %s", path, error)
         return self.saved
 
-    def _put(self, path: Path) -> api.Saved:
+    def _put(self, path: Path, name: str) -> api.Saved:
         """Store a checkpoint. Passing `wait=` here would make the agents keep all its copies after newer ones exist."""
-        name = f"checkpoints/{self.run}/{path.name}"
         saved = api.put(path, kind=self.kind, name=name, rotated=True, directory=self.directory)
         if saved.name != f"{self.kind}/{name}":
             raise api.Refused(f"resume() would not find {saved.name}; use a kind whose namespace is cluster")
@@ -151,11 +158,16 @@ class Run:
 
     def _give_up_if_too_few(self, saved: api.Saved) -> None:
         """Raise TimedOut if every store that can accept the checkpoint has it, and they are fewer than `wait`."""
-        origin = api.where(saved, directory=self.directory).origin
-        others = [each for each in api.plan(saved, directory=self.directory) if each.node != origin]
-        if len(others) < self.wait and all(each.holds for each in others):
+        if (save := shares.save_of(saved, self.directory)) is not None:
+            stores = api.status(directory=self.directory).nodes_alive - len({*save["nodes"]})
+            receipts, are_all = save["copies"], save["copies"] >= stores and (stores > 0 or save["durable"])
+        else:
+            origin = api.where(saved, directory=self.directory).origin
+            others = [each for each in api.plan(saved, directory=self.directory) if each.node != origin]
+            receipts, are_all = len(others), all(each.holds for each in others)
+        if receipts < self.wait and are_all:
             raise api.TimedOut(
-                f"{saved.name} has {len(others)} of {self.wait} receipts, and no other store can accept it now; "
+                f"{saved.name} has {receipts} of {self.wait} receipts, and no other store can accept it now; "
                 "it stays accepted here"
             )
 
@@ -163,6 +175,9 @@ class Run:
         status = api.status(directory=self.directory)
         at_risk = status.facts["survival"]["lost_bytes"]
         if status.fits_bytes is not None and not self.wait and status.fits_bytes + at_risk < saved.size:
+            save = shares.save_of(saved, self.directory)
+            if save is not None and status.fits_bytes + at_risk >= saved.size / save["hosts"]:
+                return status.fits_bytes
             LOGGER.warning(
                 "spore: %s has %d bytes, more than this node can upload within a preemption notice; wait=1 pauses "
                 "training until another node has it",
@@ -215,17 +230,20 @@ class Run:
             known = now
             pause(SETTLE_SECONDS)
 
-    def _fetched(self, newest: api.Artifact, cache: Path) -> str:
+    def _fetched(self, newest: api.Artifact, spread: JsonObject | None, cache: Path, ranks: Ranks, whole: bool) -> str:
         """Download into a directory named by the digest. An existing one is complete, so each host downloads once."""
         folder = cache.expanduser().absolute() / self.run.replace("/", "%2F")
-        path = folder / newest.digest[:16] / newest.name.rpartition("/")[2]
+        version = folder / newest.digest[:16]
+        path = version / newest.name.rpartition("/")[2]
         with locked(folder):
-            if not path.exists():
+            if spread:
+                path = shares.fetch(spread, ranks, whole, version, self.directory)
+            elif not path.exists():
                 try:
                     api.get(newest, path, version=newest.digest, directory=self.directory)
                 except api.OldAgent:  # it can serve only the newest version
                     api.get(newest, path, directory=self.directory)
-            for older in set(folder.glob("[0-9a-f]" * 16)) - {path.parent}:
+            for older in set(folder.glob("[0-9a-f]" * 16)) - {version}:
                 shutil.rmtree(older, ignore_errors=True)
         return str(path)
 

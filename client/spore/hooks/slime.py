@@ -19,6 +19,7 @@ from typing import Any
 
 from spore import api
 from spore.connection import pause
+from spore.hooks import shares
 from spore.hooks.ranks import Ranks
 from spore.hooks.runs import locked
 
@@ -30,7 +31,7 @@ MARKERS = ".spore-fetched"  # in the engine's directory: one marker file per ver
 
 
 def post_write(args: Any, version_dir: str, rollout_engines: Any) -> None:
-    """Store the version that the ranks have just written as one directory artifact."""
+    """Store the version that the ranks have just written under one name."""
     folder = Path(os.path.abspath(_path("post_write", version_dir)))
     if not re.fullmatch(VERSION, folder.name):
         if not any(folder.glob("[!.]*")):
@@ -39,8 +40,9 @@ def post_write(args: Any, version_dir: str, rollout_engines: Any) -> None:
     name, ranks = f"{_prefix()}/{folder.name}", Ranks()
 
     def work() -> None:
-        ranks.assemble(folder)
-        ranks.first(lambda: _put(folder, name))
+        kind, _, below = name.partition("/")
+        ranks.first(lambda: _require_new(name))
+        shares.store(ranks, folder, name, lambda: api.put(folder, kind=kind, name=below, rotated=True), None)
 
     ranks.now(work)
 
@@ -85,12 +87,10 @@ def _prefix() -> str:
     return prefix
 
 
-def _put(folder: Path, name: str) -> None:
-    """Store a weights directory. Reject an existing name: runs count from 1, so an engine could load an old run's."""
+def _require_new(name: str) -> None:
+    """Reject an existing name: runs count from 1, so an engine could load an old run's."""
     if api.ls(escape(name)):
         raise api.Refused(f"{name} already exists from an earlier run; give each run its own ${VARIABLE}")
-    kind, _, below = name.partition("/")
-    api.put(folder, kind=kind, name=below, rotated=True)
 
 
 def _is_here(folder: Path, prefix: str) -> bool:

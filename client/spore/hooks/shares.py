@@ -1,0 +1,213 @@
+"""Stores what the ranks of a job have saved under one name, and brings back what one rank needs of it.
+
+If rank 0 sees every file, it stores an ordinary artifact. Otherwise each host stores its own share through its own
+agent. Only if a host has no agent, or a node is older than 0.3.0, are the files sent to rank 0 first.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import re
+import secrets
+import time
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from contextlib import closing, suppress
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import NamedTuple
+
+from spore import api
+from spore.connection import Connection, Deadline, Location, ask, call, node_folder, pause
+from spore.hooks.gathering import File, files_in, gather
+from spore.hooks.ranks import Ranks
+from spore.portable.destination import new_folder
+from spore.portable.errors import FileError
+from spore.portable.shares import Download, clashes, needs_of
+from spore.portable.sources import Archive
+from spore.values import JsonObject
+
+RECORDS_SECONDS = 20.0  # for the other hosts' records to reach the first; that usually takes a fraction of a second
+POLL_SECONDS = 0.05
+OF_RANK = ".spore-rank-{}"  # the directory with one rank's file, if the ranks save files and not a directory
+
+# One rank of the job writes each of these. A copy on another host is left over from an earlier save.
+_ONE_WRITER = re.compile(
+    r"(?:.*/)?(?:__\d+[_.].*|\.metadata|(?:rng_state|random_states)_\d+\.\w+|.*(?:zero_pp|_world_size_\d+)_rank_\d.*)"
+)
+
+
+class _View(NamedTuple):
+    """What one rank sees at the path that it has saved."""
+
+    path: Path
+    inode: int
+    files: dict[str, File]  # a single file has the path ""
+
+
+def store(ranks: Ranks, path: Path, name: str, put: Callable[[], api.Saved], directory: Location | None) -> api.Saved:
+    """Store a checkpoint as `name`, which begins with its kind. `put` stores an ordinary artifact on rank 0."""
+    if ranks.count == 1:
+        return put()
+    ranks.each(lambda: None)  # all ranks have finished writing
+    views = _without_stale(ranks.each(lambda: _View(path, _inode_of(path), files_in(path))))
+    if _first_has_all(ranks, views):
+        return ranks.first(put)
+    nodes = ranks.each(lambda: _node(directory))
+    if not all(nodes):
+        _refuse_clashes(ranks, views)
+        gather(ranks, path, [view.files for view in views])
+        return ranks.first(put)
+    hosts: dict[object, list[int]] = defaultdict(list)
+    for rank, view in enumerate(views):
+        hosts[nodes[rank], (view.path, view.inode) if view.files else None].append(rank)
+    host, own = next((at, group) for at, group in enumerate(hosts.values()) if ranks.rank in group)
+    save = ranks.first(lambda: secrets.token_hex(8))
+    job = {"id": save, "host": host, "hosts": len(hosts), "ranks": own, "world": ranks.count}
+    terms = {"job": {**job, "nodes": [nodes[group[0]] for group in hosts.values()]}, "save": save}
+    ranks.each(lambda: _share(name, views[own[0]], terms, directory) if ranks.rank == own[0] else None)
+    return ranks.first(lambda: _whole(name, save, directory))
+
+
+def _inode_of(path: Path) -> int:
+    with suppress(FileNotFoundError):
+        return path.stat().st_ino
+    return 0
+
+
+def _node(directory: Location | None) -> str:
+    """Return the name of this rank's node, or "" if it cannot store shares."""
+    with suppress(api.NoAgent, api.OldAgent, api.NotAllowed):
+        here = ask(directory, "share_host")
+        return str(here["node"]) if here["usable"] else ""
+    return ""
+
+
+def _without_stale(views: list[_View]) -> list[_View]:
+    newest_ns: dict[str, int] = defaultdict(int)
+    for view in views:
+        for path in filter(_ONE_WRITER.fullmatch, view.files):
+            newest_ns[path] = max(newest_ns[path], view.files[path].mtime_ns)
+    fresh = ({path: file for path, file in view.files.items() if file.mtime_ns >= newest_ns[path]} for view in views)
+    return [view._replace(files=next(fresh)) for view in views]
+
+
+def _first_has_all(ranks: Ranks, views: list[_View]) -> bool:
+    """Whether the other ranks have nothing that rank 0 lacks. Equal files need not have equal times."""
+    first = views[0]
+    if any("" in view.files and view.path.name != first.path.name for view in views):
+        return False
+    if all(view.files.items() <= first.files.items() for view in views):
+        return True
+    return all(view.files.keys() <= {""} <= first.files.keys() for view in views) and not _differing(ranks, views)
+
+
+def _differing(ranks: Ranks, views: list[_View]) -> list[str]:
+    """Return the paths at which ranks have different content."""
+    versions: dict[str, set[File]] = defaultdict(set)
+    for view in views:
+        for path, file in view.files.items():
+            versions[path].add(file)
+    own, suspects = views[ranks.rank], sorted(path for path, files in versions.items() if len(files) > 1)
+    hashes = ranks.each(lambda: {path: _hash_of(own.path / path) for path in suspects if path in own.files})
+    return [path for path in suspects if len({each[path] for each in hashes if path in each}) > 1]
+
+
+def _hash_of(path: Path) -> bytes:
+    hasher = hashlib.blake2b()
+    with path.open("rb") as file:
+        while block := file.read(1 << 20):
+            hasher.update(block)
+    return hasher.digest()
+
+
+def _refuse_clashes(ranks: Ranks, views: list[_View]) -> None:
+    """Refuse what one artifact cannot hold, because every rank would resume from the same rank's file."""
+    are_files = any("" in view.files for view in views)
+    if are_files or ("trainer_state.json" not in views[0].files and _differing(ranks, views)):
+        raise api.Refused(
+            f"the ranks saved different files as {views[0].path.name}, which needs an agent of 0.3.0 or later on every "
+            "host and node; upgrade them, or save one directory in which each rank's files have names of their own"
+        )
+
+
+def _share(name: str, view: _View, terms: JsonObject, directory: Location | None) -> None:
+    """Store one host's share. The agent reads a directory itself if it can, which costs no copy."""
+    if view.files and "" not in view.files:
+        with suppress(api.NotFound):
+            ask(directory, "share", name=name, path=view.path, inode=view.inode, files=sorted(view.files), **terms)
+            return
+    with TemporaryDirectory(prefix="spore-share-") as links:
+        own_file = f"{OF_RANK.format(terms['job']['ranks'][0])}/{view.path.name}"
+        for path in view.files:
+            link = Path(links, path or own_file)
+            link.parent.mkdir(parents=True, exist_ok=True)
+            link.symlink_to(view.path / path)
+        call(directory, lambda agent: _send(agent, name, Archive(Path(links)), terms), Deadline(None))
+
+
+def _send(agent: Connection, name: str, archive: Archive, terms: JsonObject) -> None:
+    kind, _, below = name.partition("/")
+    agent.request(
+        "put", {"kind": kind, "name": below, "size": archive.size, "folder": True, "share": json.dumps(terms)}
+    )
+    for block in archive.blocks():
+        agent.send(block)
+    agent.receive()
+
+
+def _whole(name: str, job: str, directory: Location | None) -> api.Saved:
+    until = time.monotonic() + RECORDS_SECONDS
+    while True:
+        row = next((row for row in ask(directory, "saves", name=name) if row["job"] == job), None)
+        if row is not None and row["whole"]:
+            return api.Saved(name, name.partition("/")[0], row["digest"], row["size"], row["copies"] + 1)
+        if time.monotonic() > until:
+            why = "each host has stored its share, but their agents have not heard from each other"
+            raise api.TimedOut(f"{name} is not whole yet: {why}; see `spore peers`")
+        pause(POLL_SECONDS)
+
+
+def save_of(artifact: api.Artifact | api.Saved, directory: Location | None) -> JsonObject | None:
+    """Describe a version that consists of shares. Returns None for an ordinary artifact."""
+    with suppress(api.OldAgent):
+        return next(
+            (row for row in ask(directory, "saves", name=artifact.name) if row["digest"] == artifact.digest), None
+        )
+    return None
+
+
+def fetch(save: JsonObject, ranks: Ranks, whole: bool, below: Path, directory: Location | None) -> Path:
+    """Download what this rank needs of a save, unless a rank of its host has done so. Return the path to load."""
+    name, same = str(save["name"]), save["world"] == ranks.count
+    rows = ask(directory, "save_files", name=name, version=save["digest"])
+    own = [row for row in rows if same and ranks.rank in row["ranks"]]
+    host, per_rank = own[0]["host"] if own else -1, all(row["path"].startswith(OF_RANK[:-2]) for row in rows)
+    if not same and (per_rank or clashes(rows)):
+        raise api.Refused(
+            f"each host saved a file of its own in {name}, so it needs {save['world']} ranks and not {ranks.count}; "
+            "`spore get` fetches all of them"
+        )
+    rows = (own or rows[:1]) if per_rank else rows
+    needs = needs_of(rows, host, same and not whole)
+    path = below / f"{'all' if whole or not same else 'host'}-{host + 1}" / name.rpartition("/")[2]
+
+    def blocks(request: str, arguments: JsonObject) -> Iterator[bytearray]:
+        with closing(Connection(node_folder(directory), Deadline(None))) as agent:
+            agent.ask(request, **arguments)
+            while "bytes" in (line := agent.receive()):
+                yield agent.block(line["bytes"])
+
+    if not path.exists():
+        path.parent.mkdir(parents=True, exist_ok=True)
+        download = Download(blocks, name, save["digest"], max(0, host))
+        try:
+            with new_folder(path) as temp_folder:
+                download.whole(needs.whole.values(), temp_folder)
+                download.sparse(needs, temp_folder, temp_folder.joinpath)
+                if needs.is_partial:
+                    download.mark_partial(temp_folder)
+        except FileError as error:
+            raise api.Damaged(f"{name}: {error}", code=error.code) from None
+    return path / str(rows[0]["path"]) if per_rank else path
