@@ -15,10 +15,10 @@ from protocol.clock import stamp_ms
 from protocol.composites import artifact_name, is_index
 from protocol.fleet import RESERVED_KIND, WATCH_KIND
 from protocol.names import INDEX_KIND, called, is_composite, is_folder
-from protocol.placement.lanes import is_mate
+from protocol.placement.lanes import in_filter
 from protocol.replication.user_files import IN_ROOT_MARK
 from protocol.shares.records import is_shared
-from protocol.values import MATES, Holding, Record, State, number_in, stores_of, text_in
+from protocol.values import JOB_NODES, Holding, Record, State, number_in, stores_of, text_in
 from storage.manifest.queries import Listed, check_glob
 
 if TYPE_CHECKING:
@@ -57,7 +57,7 @@ def _outranks(agent: Agent, share: Record, version: Record) -> bool:
     """Whether a name means a save, and not its plain version. That may be one host's half, found in its root."""
     is_found = is_folder(version.name) and IN_ROOT_MARK in version.meta
     is_close = abs(stamp_ms(share.hlc) - stamp_ms(version.hlc)) < HALF_MS
-    if is_found and is_close and is_mate(text_in(share.meta, MATES), version.origin):
+    if is_found and is_close and in_filter(text_in(share.meta, JOB_NODES), version.origin):
         return True
     return share.order > version.order and agent.core.streams.whole(share) is not None
 

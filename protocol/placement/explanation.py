@@ -12,7 +12,7 @@ from hashlib import blake2b
 
 from protocol.errors import NO_REASON, Code, Reason
 from protocol.fleet import PRIORITIES, Fleet, Kind, Priority
-from protocol.placement.lanes import LaneCandidates, is_mate
+from protocol.placement.lanes import LaneCandidates, in_filter
 from protocol.placement.ranking import PlacementCandidate, Pool, eligible, pool, targets, wanted_by_role
 from protocol.values import STORE_BYTES, Digest, Member, NodeId, StoreId
 
@@ -75,23 +75,25 @@ def plan(
     views: Collection[NodeView],
     origin: NodeId,
     origin_store: StoreId,
-    mates: str = "",
+    job_nodes: str = "",
     lane: int = 0,
 ) -> Plan:
     """Return the nodes that should store an artifact, and the reason why each other node was skipped.
 
-    `mates` and `lane` are those of a part of a multi-host checkpoint.
+    `job_nodes` and `lane` are those of a part of a multi-host checkpoint.
     """
     known = {view.member.node: view for view in views}
     can = [view.member for view in views if view.eligible and view.member.node != origin]
     candidates = eligible(can, origin_store)
-    around = pool(digest, LaneCandidates(candidates, mates, lane, copies) if mates else candidates, copies, 0, kind)
+    around = pool(
+        digest, LaneCandidates(candidates, job_nodes, lane, copies) if job_nodes else candidates, copies, 0, kind
+    )
     first = targets(around.candidates, copies, around.domains)
     chosen = _own(known, origin, origin_store) + _targets(known, first, kind) + _further(known, candidates, first, kind)
     holding = {holder.node for holder in chosen}
     skipped = sorted(known.keys() - holding)
     others = tuple(
-        Refused(node, OF_THE_JOB if is_mate(mates, node) else _why_not(known, node, around, first, chosen, kind))
+        Refused(node, OF_THE_JOB if in_filter(job_nodes, node) else _why_not(known, node, around, first, chosen, kind))
         for node in skipped
     )
     return Plan(tuple(chosen), others, copies, around.domains, around.enough)

@@ -13,7 +13,6 @@ from hashlib import blake2b
 from itertools import groupby
 
 from protocol.placement.ranking import CandidateTable, PlacementCandidate, PlacementCandidates, targets
-from protocol.values import NodeId
 
 JOB_DOMAIN = "\0job"  # the failure domain of a job's hosts; no real one has this name
 HASHES = 8
@@ -21,24 +20,24 @@ DIGITS_PER_NODE = 8  # 32 bits, with which one in 170,000 other nodes is taken f
 DIGITS_MIN, DIGITS_MAX = 16, 800  # a record's metadata is limited; with 400 hosts, one in 40 other nodes is left out
 
 
-def mates_text(nodes: Collection[NodeId], digits_max: int = DIGITS_MAX) -> str:
-    """Return a Bloom filter of a job's nodes, in hexadecimal. A false positive only costs one possible holder."""
-    digits = min(digits_max, max(DIGITS_MIN, DIGITS_PER_NODE * len(set(nodes))))
-    return f"{sum({1 << bit for node in nodes for bit in _bits(node, 4 * digits)}):0{digits}x}"
+def filter_of(names: Collection[str], digits_max: int = DIGITS_MAX) -> str:
+    """Return a Bloom filter of names, in hexadecimal. For a job's nodes, a false positive only costs one holder."""
+    digits = min(digits_max, max(DIGITS_MIN, DIGITS_PER_NODE * len(set(names))))
+    return f"{sum({1 << bit for name in names for bit in _bits(name, 4 * digits)}):0{digits}x}"
 
 
 @lru_cache(maxsize=4096)  # placement asks about every member for every part
-def is_mate(mates: str, node: NodeId) -> bool:
-    """Whether a result of `mates_text` has a node. Malformed text has none."""
+def in_filter(text: str, name: str) -> bool:
+    """Whether a result of `filter_of` has a name. Malformed text has none."""
     try:
-        bits = int(mates, 16)
+        bits = int(text, 16)
     except ValueError:
         return False
-    return bits > 0 and all(bits >> bit & 1 for bit in _bits(node, 4 * len(mates)))
+    return bits > 0 and all(bits >> bit & 1 for bit in _bits(name, 4 * len(text)))
 
 
-def _bits(node: NodeId, count: int) -> list[int]:
-    hashed = blake2b(node.encode(errors="replace"), digest_size=4 * HASHES).digest()
+def _bits(name: str, count: int) -> list[int]:
+    hashed = blake2b(name.encode(errors="replace"), digest_size=4 * HASHES).digest()
     return [int.from_bytes(hashed[at : at + 4]) % count for at in range(0, len(hashed), 4)]
 
 
@@ -54,30 +53,30 @@ class LaneCandidates(PlacementCandidates):
     has_lanes = True
 
     def __init__(
-        self, eligible: Iterable[PlacementCandidate], mates: str, lane: int, copies: int, has_others: bool = False
+        self, eligible: Iterable[PlacementCandidate], job_nodes: str, lane: int, copies: int, has_others: bool = False
     ) -> None:
         everyone = list(eligible)
-        self._insufficient = mates if has_others else ""
-        self._lane, self._outside = lane, sum(not is_mate(mates, candidate.node) for candidate in everyone)
-        self._mates, self._needs_mates = mates if self._outside else "", self._outside < copies
+        self._insufficient = job_nodes if has_others else ""
+        self._lane, self._outside = lane, sum(not in_filter(job_nodes, candidate.node) for candidate in everyone)
+        self._job_nodes, self._needs_hosts = job_nodes if self._outside else "", self._outside < copies
         super().__init__(CandidateTable(filter(None, map(self.admitted, everyone))))
 
     @property
-    def has_only_mates(self) -> bool:
+    def has_only_hosts(self) -> bool:
         return not self._outside
 
     def survives_job(self, holders: Iterable[PlacementCandidate]) -> bool:
-        return not self._insufficient or not all(is_mate(self._insufficient, holder.node) for holder in holders)
+        return not self._insufficient or not all(in_filter(self._insufficient, holder.node) for holder in holders)
 
     def admitted(self, holder: PlacementCandidate) -> PlacementCandidate | None:
-        if not is_mate(self._mates, holder.node):
+        if not in_filter(self._job_nodes, holder.node):
             return holder
-        return holder._replace(domain=JOB_DOMAIN, ephemeral=True) if self._needs_mates else None
+        return holder._replace(domain=JOB_DOMAIN, ephemeral=True) if self._needs_hosts else None
 
     def countable(self, receipts: Iterable[PlacementCandidate], copies: int) -> list[PlacementCandidate]:
         admitted = list(filter(None, map(self.admitted, receipts)))
-        mates = [candidate for candidate in admitted if candidate.domain == JOB_DOMAIN]
-        return [c for c in admitted if c.domain != JOB_DOMAIN] + mates[: max(0, copies - self._outside)]
+        hosts = [candidate for candidate in admitted if candidate.domain == JOB_DOMAIN]
+        return [c for c in admitted if c.domain != JOB_DOMAIN] + hosts[: max(0, copies - self._outside)]
 
     def arranged(
         self, ranked: list[PlacementCandidate], tier: Callable[[PlacementCandidate], object], copies: int
@@ -105,5 +104,5 @@ def _dealt(ranked: tuple[PlacementCandidate, ...], size: int) -> tuple[Placement
 
 
 @lru_cache(maxsize=16)  # each step of a part's replication asks again
-def in_lane(eligible: PlacementCandidates, mates: str, lane: int, copies: int, has_others: bool) -> LaneCandidates:
-    return LaneCandidates(eligible, mates, lane, copies, has_others)
+def in_lane(eligible: PlacementCandidates, job_nodes: str, lane: int, copies: int, has_others: bool) -> LaneCandidates:
+    return LaneCandidates(eligible, job_nodes, lane, copies, has_others)

@@ -20,16 +20,28 @@ from protocol.errors import NO_REASON, Code, Reason, code_in
 from protocol.gossip.members import Membership
 from protocol.multimap import Multimap
 from protocol.names import called, is_composite
-from protocol.placement.lanes import in_lane, is_mate
+from protocol.placement.lanes import in_filter, in_lane
 from protocol.placement.ranking import PlacementCandidate, PlacementCandidates, Pool, durable, pool, unranked
 from protocol.replication.backups import Backups
 from protocol.replication.conflicts import logged_as
 from protocol.shares.records import is_shared
-from protocol.values import LANE, MATES, Digest, Holding, NodeId, Place, Record, RecordKey, StoreId, number_in, text_in
+from protocol.values import (
+    JOB_NODES,
+    LANE,
+    Digest,
+    Holding,
+    NodeId,
+    Place,
+    Record,
+    RecordKey,
+    StoreId,
+    number_in,
+    text_in,
+)
 
 RECOUNTS_PER_TICK = 1_000  # digests recounted per event: 30 ms of work
 NOT_RECORDED = Reason(Code.MANIFEST_ERROR, "its record could not be written to the manifest")
-ONLY_MATES = Reason(Code.NOT_ENOUGH_NODES, "only the hosts of its job have it; every other node is down or full")
+ONLY_HOSTS = Reason(Code.NOT_ENOUGH_NODES, "only the hosts of its job have it; every other node is down or full")
 QUEUED = Reason(Code.QUEUED, "waiting for its turn")
 LOGGED_BYTES_MAX = 64 << 10  # the blob store puts no larger content into the WAL; its entry only names a file
 WAITS_MAX = 100_000  # waiting requests; each is a client's open connection or one put of a pipelined call
@@ -218,18 +230,18 @@ class ReplicationBacklog:
         eligible = self.members.candidates(self.origin_store(record), record.kind, is_composite(record.name))
         if not is_shared(record):
             return eligible
-        mates, copies = text_in(record.meta, MATES), self.ctx.min_copies(record)
+        job_nodes, copies = text_in(record.meta, JOB_NODES), self.ctx.min_copies(record)
         lane = number_in(record.meta, LANE) or 0
-        candidates = in_lane(eligible, mates, lane, copies, False)
-        if candidates.has_only_mates and self._has_others(record, mates):
-            return in_lane(eligible, mates, lane, copies, True)
+        candidates = in_lane(eligible, job_nodes, lane, copies, False)
+        if candidates.has_only_hosts and self._has_others(record, job_nodes):
+            return in_lane(eligible, job_nodes, lane, copies, True)
         return candidates
 
-    def _has_others(self, record: Record, mates: str) -> bool:
+    def _has_others(self, record: Record, job_nodes: str) -> bool:
         """Whether a store outside a share's job could hold it if it were up and had space."""
         members, fleet = self.members, self.ctx.fleet
         rows = [members.own, *filter(None, map(members.row, members.peers))]
-        inside = {row.store for row in rows if is_mate(mates, row.node)}
+        inside = {row.store for row in rows if in_filter(job_nodes, row.node)}
         others = (row.node for row in rows if not (row.store in inside or row.excluded or row.node in members.removed))
         allowed = (node for node in others if fleet.receives(node, record.kind) and not fleet.host(node).excluded)
         return any(members.is_around(node) or not members.is_ephemeral(node) for node in allowed)
@@ -448,7 +460,7 @@ class ReplicationBacklog:
         if pending.asked:
             return Reason(Code.IN_PROGRESS, f"being sent to {', '.join(sorted(pending.asked))}")
         if pending.receipts and not self.candidates_of(pending.record).survives_job(pending.receipts.values()):
-            return ONLY_MATES
+            return ONLY_HOSTS
         return pending.last_refusal() if pending.refused else QUEUED
 
     def _too_late(self, wait: Wait) -> Reason:

@@ -13,7 +13,7 @@ from itertools import islice
 from protocol.clock import stamp_ms
 from protocol.composites import EPOCH_RECORDS_MAX, RETIRED, retired_epoch
 from protocol.events import Declare
-from protocol.placement.lanes import is_mate
+from protocol.placement.lanes import in_filter
 from protocol.replication.rotation import Rotation
 from protocol.replication.series import series_of
 from protocol.shares.saves import Save
@@ -62,7 +62,7 @@ def _surplus(view: StreamView, saves: Sequence[Save]) -> Iterator[Save]:
             is_surplus = is_replaced and kind is not None and versions[save.name] >= kind.versions
         if not save.is_whole and (is_replaced or not save.indexes):
             is_surplus |= view.ctx.now_ms - max(stamp_ms(record.hlc) for record in save.known.values()) > GRACE_MS
-        is_wanted = view.is_declared(save.name) or is_mate(on_disk, save.name.rpartition("/")[2])
+        is_wanted = view.is_declared(save.name) or in_filter(on_disk, save.name.rpartition("/")[2])
         if is_surplus and not (is_wanted and save.is_whole and not versions[save.name]) and _key(save) not in kept:
             yield save
         newer_whole += save.is_whole

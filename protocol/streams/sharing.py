@@ -22,11 +22,11 @@ from protocol.effects import Source
 from protocol.errors import Code, SporeError
 from protocol.events import Put
 from protocol.names import check_name
-from protocol.placement.lanes import mates_text
+from protocol.placement.lanes import filter_of
 from protocol.shares.records import HOST_NUMBERS, InvalidShareError, Job, Share, host_of, is_shared
 from protocol.streams.view import StreamView
 from protocol.streams.writer import MODE, MissingPartsError, TooManyPartsError
-from protocol.values import LANE, MATES, ROTATED_MARK, SAVED, STAND_IN, Digest, State, number_in, text_in
+from protocol.values import JOB_NODES, LANE, ROTATED_MARK, SAVED, STAND_IN, Digest, State, number_in, text_in
 
 NEEDS_CHARACTERS_MAX, ON_DISK_DIGITS_MAX = 100, 300  # a record's metadata also has the ranks and the job's nodes
 SMALL_BYTES = 1 << 20  # such a part goes to the first lane, where equal ones meet and cost no downlink much
@@ -46,7 +46,7 @@ def series_key(name: str) -> str:
 
 def on_disk_text(names: Collection[str]) -> str:
     """Return the `on_disk` of a share. A false positive keeps a save for longer."""
-    return mates_text(names, ON_DISK_DIGITS_MAX)
+    return filter_of(names, ON_DISK_DIGITS_MAX)
 
 
 def slack_ms(interval_ms: int | None) -> int:
@@ -88,7 +88,7 @@ class ShareWriter:
             raise InvalidShareError(f"{other} is host {job.host} of this job already; give each host its own number")
         self._next = max(own, default=job.host * HOST_NUMBERS - 1) + 1
         self._numbers = {record.digest: number for number, record in own.items() if not is_index(record.name)}
-        self._mates = mates_text({*job.nodes, view.ctx.node})
+        self._job_nodes = filter_of({*job.nodes, view.ctx.node})
 
     def require_kept(self) -> None:
         if self.view.ctx.current(retirement_name(self.name, self.epoch)) is not None:
@@ -104,7 +104,7 @@ class ShareWriter:
         return Position(self.epoch, self._next - 1)
 
     def _meta(self, lane: int) -> Meta:
-        return (STAND_IN, series_key(self.name)), (LANE, lane), (MATES, self._mates)
+        return (STAND_IN, series_key(self.name)), (LANE, lane), (JOB_NODES, self._job_nodes)
 
     def lane_of(self, digest: Digest) -> int | None:
         """Return the lane in which this series already has some content, so that it is not stored in a second one."""

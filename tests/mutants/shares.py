@@ -36,8 +36,8 @@ SHARE_MUTANTS: tuple[Mutant, ...] = (
         LOSING,
         "counts the hosts of a job as copies for each other",
         "protocol/placement/lanes.py",
-        "mates[: max(0, copies - self._outside)]",
-        "mates",
+        "hosts[: max(0, copies - self._outside)]",
+        "hosts",
         _TESTS,
     ),
     Mutant(

@@ -25,7 +25,7 @@ from protocol.names import called, check_name, check_node, is_composite, kind_in
 from protocol.placement.explanation import NodeView, Plan, plan
 from protocol.placement.ranking import eligible
 from protocol.replication.control_records import pin_name
-from protocol.values import LANE, MATES, Member, NodeId, Record, StoreId, number_in, stores_of, text_in
+from protocol.values import JOB_NODES, LANE, Member, NodeId, Record, StoreId, number_in, stores_of, text_in
 from storage.manifest.queries import check_glob
 
 if TYPE_CHECKING:
@@ -61,7 +61,7 @@ class PolicyHandler:
             self.candidates(record, kind),
             record.origin,
             origin.store if origin else b"",
-            text_in(record.meta, MATES),
+            text_in(record.meta, JOB_NODES),
             number_in(record.meta, LANE) or 0,
         )
 

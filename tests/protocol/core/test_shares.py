@@ -11,7 +11,7 @@ from protocol import events as e
 from protocol import messages as m
 from protocol.composites import Numbers, Position, index_name, part_name
 from protocol.fleet import Host
-from protocol.placement.lanes import LaneCandidates, is_mate, mates_text
+from protocol.placement.lanes import LaneCandidates, filter_of, in_filter
 from protocol.placement.ranking import PlacementCandidate, is_target, pool, targets
 from protocol.shares.records import HOST_NUMBERS, NO_PROOF, InvalidShareError, Job, Proof, Share
 from protocol.shares.saves import Save
@@ -29,7 +29,7 @@ LARGE = 8 << 20
 def share_of(job, name=STEP, number=1, save="1", at_ms=NOW, proof=NO_PROOF, **facts):
     """Return the part and the index of a host's share, whose contents are `number` and the one after it."""
     epoch, first, origin = job.epoch(save), job.host * HOST_NUMBERS, job.nodes[job.host]
-    placed = (("rank", series_key(name)), ("lane", job.host), ("mates", mates_text(job.nodes)))
+    placed = (("rank", series_key(name)), ("lane", job.host), ("job_nodes", filter_of(job.nodes)))
     terms = {"began_ms": at_ms, "saved_ms": at_ms, **facts}
     share = Share(job.id, job.hosts, job.world, str(Numbers.of(job.ranks)), *proof, **terms)
     meta = (*share.meta(), ("needs", f"{first:x}"), *placed)
@@ -109,10 +109,10 @@ def test_an_invalid_job_is_refused(wrong):
 def test_lanes_use_disjoint_holders_outside_the_job_and_span_domains():
     hosts, holders = [f"gpu{n}" for n in range(8)], [f"disk{n}" for n in range(16)]
     stores = [PlacementCandidate(node, store_of(node), f"rack{n % 2}", False) for n, node in enumerate(hosts + holders)]
-    mates, used = mates_text(hosts), []
-    assert [node for node in hosts + holders if is_mate(mates, node)] == hosts
+    job_nodes, used = filter_of(hosts), []
+    assert [node for node in hosts + holders if in_filter(job_nodes, node)] == hosts
     for lane in range(8):
-        candidates = LaneCandidates(stores, mates, lane, 2)
+        candidates = LaneCandidates(stores, job_nodes, lane, 2)
         chosen = targets(pool(b"run", candidates, 2).candidates, 2, 2)
         assert {each.domain for each in chosen} == {"rack0", "rack1"}
         assert {each for each in stores if is_target(each.store, b"run", candidates, 2)} == set(chosen)
