@@ -101,3 +101,10 @@ def _defer_dataclass_methods() -> None:
     create = getattr(dataclasses, "_create_fn", None)
     if sys.version_info < (3, 13) and create is not None and not isinstance(create, partial):
         vars(dataclasses)["_create_fn"] = partial(_DeferredMethod, create)
+        vars(dataclasses)["_process_class"] = partial(_documented, vars(dataclasses)["_process_class"])
+
+
+def _documented(process: Callable[..., type], cls: type, *options: Any) -> type:
+    """Give a dataclass a docstring, because `dataclasses` would compile `__init__` to derive one from its signature."""
+    cls.__doc__ = cls.__doc__ or cls.__name__
+    return process(cls, *options)
