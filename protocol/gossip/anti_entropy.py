@@ -35,7 +35,8 @@ from protocol.gossip.members import Membership
 from protocol.gossip.snapshot_sync import MANY_ROWS, SnapshotReader
 from protocol.sketch.cells import CELLS_MAX, PREFIX_CELLS
 from protocol.sketch.differences import DIFFERENCES_MAX, cells_for, decode, estimate
-from protocol.values import NodeId
+from protocol.sketch.fingerprints import cluster_key, record_fingerprint
+from protocol.values import NodeId, Record
 
 QUIET_MS = 1_000  # compare only after this long without changes, so that rows in flight are no difference
 GOSSIP_INTERVALS_MAX = 3  # under constant load, a difference is exchanged anyway after this many intervals
@@ -71,6 +72,7 @@ class AntiEntropy:
         self._met_ms: dict[NodeId, int] = {}  # when a session began with different rows, until they first agree
         self._level_ms: dict[NodeId, int] = {}  # we have all the rows that the peer had at this time
         self._awaited: dict[NodeId, tuple[int, frozenset[int]]] = {}  # when a peer had these rows, which we lacked
+        self._obsolete: set[int] = set()  # the fingerprints of received records that retention drops
 
     def changed(self) -> None:
         """Delay the next comparison, because rows were just received or committed."""
@@ -100,13 +102,20 @@ class AntiEntropy:
         """Return the connected peers of which we have every row that they had at some time after `since_ms`."""
         return {peer for peer in self.members.sessions if self._level_ms.get(peer, -1) >= since_ms}
 
+    def on_obsolete(self, record: Record) -> None:
+        """Note a received record that retention drops. Catching up need not wait until the peer has dropped it too."""
+        if len(self._obsolete) >= TRIED_MAX:
+            self._obsolete.clear()
+        self._obsolete.add(record_fingerprint(cluster_key(self.ctx.fleet.cluster), record))
+
     def _note_lacking(self, peer: NodeId, fingerprints: Iterable[int]) -> None:
         """Record which of a peer's rows we lack. Its later rows do not count, nor rows that we reject."""
         now, before = self.ctx.now_ms, self._awaited.pop(peer, None)
         if now >= self._hurry_until_ms:
             return
         tries_max = 1 if self._keeps_retired(peer) else POISON_TRIES
-        lacking = frozenset(each for each in fingerprints if self._tried.get((peer, each), (0, 0))[0] <= tries_max)
+        wanted = (each for each in fingerprints if each not in self._obsolete)
+        lacking = frozenset(each for each in wanted if self._tried.get((peer, each), (0, 0))[0] <= tries_max)
         if not lacking:
             self._level_ms[peer] = now
         elif before is not None and not lacking.isdisjoint(before[1]):
@@ -155,6 +164,7 @@ class AntiEntropy:
         now = self.ctx.now_ms
         if now >= self._forget_due_ms:
             self._forget_due_ms = now + RETRY_MS_MAX
+            self._obsolete.clear()
             self._tried = {key: tried for key, tried in self._tried.items() if now < tried[1] + RETRY_MS_MAX}
         if self.tables.is_reading():
             self._due_ms = now  # compare as soon as the snapshot sync ends

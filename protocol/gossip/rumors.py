@@ -102,7 +102,12 @@ class Rumors:
         if is_administrative(record.name) and not self._may_administer(record):
             return False
         versions = self.ctx.versions(record.name)
-        return not self.ctx.knows_among(record, versions) and not self.beyond(record, versions)
+        if self.ctx.knows_among(record, versions):
+            return False
+        if self.beyond(record, versions):
+            self.anti_entropy.on_obsolete(record)
+            return False
+        return True
 
     def _may_administer(self, record: Record) -> bool:
         """Whether to accept a revocation or removal. An older release relays those of ephemeral nodes too."""

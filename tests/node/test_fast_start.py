@@ -25,7 +25,6 @@ assert not unwanted & set(sys.modules), unwanted & set(sys.modules)
 for slots in (False, True):
     @dataclasses.dataclass(frozen=True, slots=slots, order=True)
     class Point:
-        "A documented class is not inspected, so all of its methods are deferred."
         x: int
         y: tuple = dataclasses.field(default_factory=tuple)
 
