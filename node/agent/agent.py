@@ -72,6 +72,7 @@ from storage.wal.entries import EntryUnreadableError, decode_entry
 from storage.wal.log import Wal
 
 STOP_SECONDS = 2.0  # for threads and connections to finish after the final flush
+FIRST_TICK_MS = 100  # the first tick dials the peers; the local socket opens meanwhile
 PROBE_SECONDS = 1.0  # between probes of the store
 LOST_PROBES = 3  # in a row before a restart: a recursive removal or a swap of directories may still be running
 
@@ -137,6 +138,7 @@ class Agent(AgentContext):
         self.spawn(self.persist(self.streams.collect_abandoned), permanent="periodic: collect_abandoned")
         if declaration := self.core.capabilities.declaration():
             self.post(declaration)
+        self.perform(f.SetTimer("tick", self.now_ms() + FIRST_TICK_MS))
 
     async def want(self, record: Record) -> Reason:
         why = await super().want(record)
