@@ -1,6 +1,7 @@
 """Benchmarks multi-host checkpoints. Each agent has its own network namespace and a 200 Mbit/s uplink. Needs root.
 
-Four hosts save a real torch.distributed.checkpoint of 256 MiB each, with AdamW's state, and eight other nodes hold it.
+Four hosts save 256 MiB each, and eight other nodes hold it. With `resume`, that is a real torch.distributed.checkpoint
+with AdamW's state, and otherwise a random file per host.
 
     one       one host's 256 MiB: seconds to the first remote copy and to the second
     four      all four hosts at once. The bound for both copies is size / uplink, because the holders can forward
@@ -25,7 +26,7 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -60,7 +61,7 @@ class Bench:
 
     fleet: LocalFleet
     made: Machines
-    ranks: Ranks
+    ranks: Ranks | None
     saved: Sequence[Path]
     size: int
     bits: int
@@ -69,7 +70,7 @@ class Bench:
         return self._shared("one", [self._random("one/weights")])
 
     def four(self) -> Figures:
-        figures = self._shared("four", self.saved)
+        figures = self._shared("four", self.saved or [self._random(f"four-{host}/{host}") for host in HOSTS])
         return figures | {"four: two copies / bound": figures["four: two copies"] / (self.size * 8 / self.bits)}
 
     def rank0(self) -> Figures:
@@ -177,6 +178,7 @@ def measured(bench: Bench, what: Sequence[str]) -> Figures:
         if name in what or (name == "four" and "resume" in what):
             figures |= (found := part())
             print(json.dumps({key: round(value, 3) for key, value in found.items()}), flush=True)
+            print(f"load {os.getloadavg()[0]:.1f}", flush=True)
     for run in ("four", "rank0"):
         if {"one: first copy", f"{run}: first copy"} <= figures.keys():
             figures[f"{run} / one"] = figures[f"{run}: first copy"] / figures["one: first copy"]
@@ -196,9 +198,10 @@ def main() -> None:
     size, bits, runs = chosen.mib << 20, chosen.mbit * 1_000_000, []
     print(f"{os.cpu_count()} cores, load {os.getloadavg()[0]:.1f}; size / uplink is {size * 8 / bits:.2f} s")
     rows = max(1, size // (LAYERS * ROW_BYTES)) * len(HOSTS)
-    with tempfile.TemporaryDirectory(prefix="spore-shares-", dir=chosen.base) as base, ranks_of(LAYERS, rows) as ranks:
-        saved = [Path(base, host, "step-1") for host in HOSTS]
-        if {"four", "resume"} & set(chosen.what):
+    program = ranks_of(LAYERS, rows) if "resume" in chosen.what else nullcontext()
+    with tempfile.TemporaryDirectory(prefix="spore-shares-", dir=chosen.base) as base, program as ranks:
+        saved = [Path(base, host, "step-1") for host in HOSTS] if ranks else []
+        if ranks:
             ranks("save", len(HOSTS), folders=saved)
         for _ in range(chosen.runs):
             with cluster(Path(base, "cluster"), bits) as (fleet, made):
