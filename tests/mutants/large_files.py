@@ -27,6 +27,6 @@ LARGE_FILE_MUTANTS: tuple[Mutant, ...] = (
         "node/api/content.py",
         "        self.is_cut |= not count\n",
         "        self.left *= bool(count)\n",
-        "-x tests/e2e/test_large_transfers.py::test_large_puts_and_gets",
+        "-x tests/node/api/test_content.py",
     ),
 )
