@@ -11,13 +11,13 @@ from node.config.schema import (
     FileSettings,
     HostSettings,
     KindSettings,
-    Section,
     SharedSettings,
     SyncRoutingSettings,
     TargetSettings,
     read_section,
     stated,
 )
+from node.config.sections import Section
 from node.config.storages import check_storages, read_storages, with_outputs
 from node.config.values import read_kind_name, read_node
 from protocol.fleet import (

@@ -72,7 +72,7 @@ class Section:
 
 
 @cache
-def _types(model: type[Section]) -> dict[str, Any]:
+def _types(model: Any) -> dict[str, Any]:
     return get_type_hints(model, include_extras=True)
 
 
