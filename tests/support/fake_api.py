@@ -132,7 +132,7 @@ class FakeApi:
         return b"".join(blocks)
 
     async def get(
-        self, name: str, version: str, newest: bool, at: float = 0, user: int = 0, host: int | None = None
+        self, name: str, version: str, newest: bool, at: float = 0, user: int = 0, host: int = -1, only: object = None
     ) -> tuple[JsonObject, AsyncIterator[bytes]]:
         self._enter("get", (name, version))
         name = next(each for each in self.held if fnmatch.fnmatch(each, name)) if newest else name
