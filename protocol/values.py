@@ -26,7 +26,6 @@ LINK_MARK = ("link", "file")  # in a record's meta: at its origin, its path is a
 OPEN_MARK = ("open", "file")  # likewise: at its origin, the file was still being written
 CONFLICT_OF = "sibling"  # a meta field: see `Record.conflict_of`
 ROTATED_MARK = ("rotated", 1)  # likewise: the user has the original elsewhere, so the origin may evict its copy
-MANY_FILES_MARK = ("many_files", 1)  # likewise: a holder may acknowledge this directory before it extracts it
 MODIFIED = "mtime"  # a meta field: see `clock.modified_ns`
 STAND_IN = "rank"  # a meta field: see `Record.ranked_by`
 LANE, JOB_NODES = "lane", "job_nodes"  # meta fields of a multi-host checkpoint's records: see placement/lanes.py

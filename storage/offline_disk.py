@@ -8,7 +8,6 @@ that is unreadable is reported in `troubles`, and the other parts are still used
 
 from __future__ import annotations
 
-import os
 import shutil
 import sqlite3
 from collections.abc import Iterator
@@ -99,7 +98,7 @@ class OfflineDisk:
     def contents(self, record: Record) -> Iterator[Path | bytes | FolderBlob]:
         """Yield the possible sources of a record's content, most likely first. Unreadable directories are skipped."""
         for content in self._contents(record):
-            if isinstance(content, bytes) or not is_folder(record.name) or os.path.isfile(content):
+            if isinstance(content, bytes) or not is_folder(record.name):
                 yield content
             else:
                 with suppress(OSError):

@@ -23,7 +23,8 @@ from protocol.replication.rotation import LISTED_DIRECTORY, ON_DISK, ON_DISK_MAX
 from protocol.replication.user_files import PUT_FROM_ROOT_MARK
 from protocol.values import MODIFIED, ROTATED_MARK, Record, State, number_in, text_in
 from protocol.wire.fields import as_meta
-from storage.blobstore.access import CLOSED_META, folder_umask_meta, real_root, umask_meta
+from storage.archive.tree import read_tree
+from storage.blobstore.access import CLOSED_META, real_root, umask_meta
 
 SOURCE_FIELD = "source"
 DIGEST_DIGITS = 12  # as the command line's tables show a digest
@@ -51,7 +52,7 @@ def put_meta(root: Path, source: Path, name: str, per_node: bool) -> Meta:
     Blocks on the file system of the source.
     """
     try:
-        umask = (folder_umask_meta if is_folder(name) and source.is_dir() else umask_meta)(root, source)
+        umask = umask_meta(root, source, read_tree(source).listing if is_folder(name) and source.is_dir() else None)
     except PermissionError:
         umask = CLOSED_META
     except OSError:

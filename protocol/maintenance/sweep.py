@@ -20,7 +20,7 @@ from protocol.replication.repair import Repair
 from protocol.replication.retention import Retention
 from protocol.transfers.inbound import Inbound
 from protocol.transfers.outbound import SMALL_BYTES
-from protocol.values import MANY_FILES_MARK, Digest, Holding, NodeId, Record, State
+from protocol.values import Digest, Holding, NodeId, Record, State
 
 PAGE = 500  # records per event: 10 ms of work if none needs attention
 PAGE_IN_DISORDER = 25  # under-replicated records cost ten times as much; on an isolated node, all are
@@ -140,8 +140,6 @@ class Sweep:
         if record.state is State.LIVE and record.kind != RESERVED_KIND:
             self.series.read(record, holdings)
             self.eviction.consider(record, holdings)
-            if MANY_FILES_MARK in record.meta and not self._is_gone(record):
-                self.inbound.publications.extract(record)  # after a restart, or a failed extraction
             return self._in_order(record, holdings)
         return True
 
@@ -171,12 +169,9 @@ class Sweep:
             return False
         return not self.ctx.holds(record.digest) and not self.inbound.publications.is_due(record)
 
-    def _is_gone(self, record: Record) -> bool:
-        return self.retention.has_dropped(record) or self.retention.beyond(record)
-
     def _examine(self, record: Record, holdings: tuple[Holding, ...]) -> None:
         """Announce, publish, fetch or repair one committed record, as needed."""
-        if self._is_gone(record):
+        if self.retention.has_dropped(record) or self.retention.beyond(record):
             return
         if self._has_unannounced_copy(record.digest):
             self.inbound.publications.announce_holding(record.digest)

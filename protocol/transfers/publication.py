@@ -2,8 +2,6 @@
 
 The steps are: fsync, rename, fsync the directory, commit the file's location to the manifest, and announce the copy to
 peers. Files that were moved aside, overwritten or left unreferenced are recorded in the same commit or right after it.
-
-A directory of many files may take these steps twice: as its archive, which is acknowledged, and then as its files.
 """
 
 from __future__ import annotations
@@ -15,13 +13,12 @@ from protocol.context import Context
 from protocol.effects import Answer, Publication, Publish
 from protocol.errors import NO_REASON, Code, Reason, code_in
 from protocol.events import Follow, Published
-from protocol.names import is_folder, is_folder_path
 from protocol.replication.deletion import Deletions
 from protocol.replication.policy import Policy
 from protocol.replication.removals import names_removed
 from protocol.replication.user_files import PUT_FROM_ROOT_MARK, was_rescued
 from protocol.transfers.inbound_state import Incoming
-from protocol.values import MANY_FILES_MARK, ROTATED_MARK, Batch, Digest, NodeId, Place, Record, RecordKey, Rows, State
+from protocol.values import ROTATED_MARK, Batch, Digest, NodeId, Place, Record, RecordKey, Rows, State
 
 PUBLISH_COUNT = 1_000  # own artifacts published together, with one sync of the file system
 FOUND = 0  # the `op` of a `Published` that answers no `Publish`: the inventory found these copies on the disk
@@ -49,7 +46,6 @@ class Publications:
         self._op = 0
         self._settled: list[Record] = []
         self._own_published: Callable[[Record], None] = lambda record: None
-        self._spare: Callable[[Digest], None] = lambda digest: None
 
     def tell(self, rows: Rows) -> None:
         self._tell(rows, ())
@@ -61,10 +57,6 @@ class Publications:
     def when_own_published(self, then: Callable[[Record], None]) -> None:
         """Register the callback for an artifact accepted here that has reached its final path."""
         self._own_published = then
-
-    def when_extracted(self, then: Callable[[Digest], None]) -> None:
-        """Register the callback for a directory that is stored both at its path and as its archive."""
-        self._spare = then
 
     def is_under_way(self, incoming: Incoming) -> bool:
         """Whether a transfer's artifacts are being published."""
@@ -116,40 +108,6 @@ class Publications:
         if places and not self.ctx.is_naming(record) and self.lacks_name(record, places):
             self.publish([record])
 
-    def extract(self, record: Record) -> None:
-        """Publish a directory that is stored as its archive, or have the archive deleted if that is done.
-
-        The versions of a name take turns, so that an older one does not finish last.
-        """
-        places = self.ctx.places(record.digest) if MANY_FILES_MARK in record.meta else []
-        if not any(place.private and not is_folder_path(place.path) for place in places):
-            return
-        if not any(map(self.ctx.is_naming, self.ctx.versions(record.name))):
-            self.name_held(record)
-        if not all(place.private for place in places):
-            self._spare(record.digest)
-
-    def _extracts_later(self, record: Record, incoming: Incoming) -> bool:
-        """Whether to acknowledge a directory's archive first: it is at risk, and no program here waits for its files.
-
-        Nodes that share a root find each other's copies by their paths, so they extract at once.
-        """
-        if MANY_FILES_MARK not in record.meta or not is_folder(record.name) or self.ctx.host.nfs_group:
-            return False
-        is_offered = bool(incoming.offers) or incoming.peer != self.ctx.node
-        is_ours = self.policy.backlog.origin_store(record) == self.ctx.store
-        return is_offered and not (is_ours or self.policy.wants(record) or self.policy.enough(record))
-
-    def _extract_next(self, event: Published, received: bool) -> None:
-        """Continue with the archives that waited for this publication. The sweep retries a failed extraction."""
-        extracted = {record.key for record, place in event.done if not place.private}
-        for record in (record for record, _ in (*event.done, *event.failed) if is_folder(record.name)):
-            newest = self.ctx.current(record.name)
-            if newest is not None and (received or newest.key != record.key):
-                self.extract(newest)
-            if record.key in extracted and MANY_FILES_MARK in record.meta:
-                self._spare(record.digest)
-
     def expect_repair(self, record: Record) -> None:
         """Let the fetched copy of a damaged file take that file's path, even if a user wrote the file."""
         self._repairs[record.key] = None
@@ -186,10 +144,8 @@ class Publications:
                 self.ctx.emit(Answer(request, NO_REASON if path == wished else error, record))
 
     def _name(self, op: int, records: list[Record]) -> None:
-        incoming = self._publishing.get(op)
-        wished = [self._allowed_paths(record, incoming is not None) for record in records]
-        if incoming is not None:
-            wished = [[] if self._extracts_later(r, incoming) else w for r, w in zip(records, wished, strict=True)]
+        received = self._publishing.get(op) is not None
+        wished = [self._allowed_paths(record, received) for record in records]
         self.ctx.catalog.expect(paths=[path for paths in wished for path in paths])
         items = tuple(map(self.policy.publication, records, wished))
         self._taking[op] = items
@@ -289,7 +245,6 @@ class Publications:
             self._answer_followed(event)
             self._drop_left_over(left_over)
             self._clear_beside(items, event)
-            self._extract_next(event, incoming is not None)
 
         self.ctx.commit(batch, done, lambda error: self._uncommitted(event, incoming, error))
 

@@ -31,7 +31,6 @@ class Releases:
         self._protected: dict[Digest, None] = {}  # private copies kept for another pending replication
         self._check_due_ms = 0
         publications.when_own_published(self.on_published)
-        publications.when_extracted(self.on_spare)
 
     def on_settled(self, record: Record, removed: Place | None = None) -> None:
         """Clean up after a version has become durable.

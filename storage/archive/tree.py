@@ -124,19 +124,6 @@ def make_tree(files: FileLayer, source: Source, layout: Layout, folder: Path, mt
     return TreeMaker(files, layout, folder, mtime_ns).finish(source)
 
 
-def check_archive(source: Source, layout: Layout, size: int) -> None:
-    """Raise WrongBytesError unless an archive of this size can be extracted: `TreeMaker` requires the same."""
-    if size != layout.size or source.read(len(layout.end), layout.begins[-1]) != layout.end:
-        raise WrongBytesError("the archive's trailer does not match its listing")
-    read, after = _SmallPieces(source).read, 0
-    for index, entry in enumerate(layout.listing.entries):
-        between = ZEROS[: layout.begins[index] - after] + layout.before(index)
-        _require(read(len(between), after) == between, entry)
-        after = layout.contents[index] + entry.size
-    if any(read(layout.begins[-1] - after, after)):
-        raise WrongBytesError("the padding of the archive's last file does not match its listing")
-
-
 class TreeMaker:
     """Creates a directory from its archive, without syncing it.
 

@@ -32,27 +32,13 @@ def umask_meta(root: Path, original: Path, listing: Listing | None = None) -> tu
     For a directory artifact, pass its `listing`. An archive has no modes for directories that contain files, so a
     private subdirectory makes the whole replica private.
     """
-    inner = {entry.path.rpartition("/")[0] for entry in listing.entries} - {""} if listing is not None else set()
-    return _umask_meta(root, original, {parent for path in inner for parent in (Path(path), *Path(path).parents[:-1])})
-
-
-def folder_umask_meta(root: Path, original: Path) -> tuple[tuple[str, str], ...]:
-    """Return `umask_meta` for a directory that has no listing yet, without a stat for each file. Raises OSError."""
-    inner, waiting = set[Path](), [Path()]
-    while waiting:
-        folder = waiting.pop()
-        with suppress(FileNotFoundError), os.scandir(original / folder) as scanned:
-            entries = list(scanned)
-            waiting += [folder / entry.name for entry in entries if entry.is_dir(follow_symlinks=False)]
-            inner.update([folder] if entries and folder.name else ())
-    return _umask_meta(root, original, inner)
-
-
-def _umask_meta(root: Path, original: Path, inner: Iterable[Path]) -> tuple[tuple[str, str], ...]:
     above_root = set(real_root(root).parents)
     original = Path(os.path.realpath(original))
-    above = (parent for parent in original.parents if parent not in above_root)
-    umask = _denied_by([*above, *(original / path for path in inner)])
+    directories = {parent for parent in original.parents if parent not in above_root}
+    if listing is not None:
+        inner = {entry.path.rpartition("/")[0] for entry in listing.entries} - {""}
+        directories.update(original / parent for path in inner for parent in (Path(path), *Path(path).parents[:-1]))
+    umask = _denied_by(directories)
     return ((UMASK, f"{umask:03o}"),) if umask else ()
 
 

@@ -44,7 +44,6 @@ from storage.blobstore.spooling import Stream
 from storage.blobstore.staged_bytes import parts_of
 from storage.blobstore.staging import NOTHING_MISSING, Reservation, Staging
 from storage.blobstore.store import Store
-from storage.blobstore.stored_archives import LAYOUTS
 from storage.blobstore.trash import Dropped, Trash
 from storage.blobstore.trees import Trees, hash_blob
 from storage.blobstore.unpacking import Unpacking
@@ -379,10 +378,9 @@ class BlobStore:
 
     def publish(self, items: Sequence[Publication]) -> Outcome:
         """Durably move verified content to its final paths, never replacing a user's file. Return the results."""
-        extracted = {at for at, item in enumerate(items) if self._folder_publisher.extracts(item)}
-        outcome = self._publisher.publish([item for at, item in enumerate(items) if at not in extracted])
-        for at, item in enumerate(items):
-            if at in extracted:
+        outcome = self._publisher.publish([item for item in items if not is_folder(item.record.name)])
+        for item in items:
+            if is_folder(item.record.name):
                 outcome += self._folder_publisher.publish(item)
         self.space.published({r.digest: r.size for r, _ in outcome.done if r.origin != self.store.node})
         return outcome
@@ -469,7 +467,6 @@ class BlobStore:
             with storage_errors("delete leftover directories in .spore/folders"):
                 self.trees.sweep(keep)
         self.trees.forget_opened()
-        LAYOUTS.forget_unused()
         return freed_bytes + self._removal.unlink_again()
 
     def close(self) -> None:

@@ -18,10 +18,9 @@ from protocol.replication.series import series_of
 from protocol.values import Digest
 from storage.blobstore.blobs import Blob, OpenBlob, PartialBlob
 from storage.blobstore.delta_base_cache import DeltaBaseCache
-from storage.blobstore.folder_blob import RearrangedBlob
+from storage.blobstore.folder_blob import FolderBlob, RearrangedBlob
 from storage.blobstore.locations import BlobStoreLookups
 from storage.blobstore.partials import Partial
-from storage.blobstore.stored_archives import LAYOUTS
 from storage.errors import StoreError
 
 SERIES_BYTES_MIN = 8 << 20  # smaller artifacts are not worth the milliseconds that searching a series takes
@@ -56,11 +55,10 @@ class DeltaBases:
         """Open the delta base that the receiver chose. `by_path` aligns its files with the archive `newer`."""
         if not by_path:
             return self.saves.open(digest) or try_open(self._open_blob, digest)
-        archive = newer if isinstance(newer, PartialBlob) else LAYOUTS.archive_in(newer)
-        layout = archive.layout if archive is not None else None
+        layout = newer.layout if isinstance(newer, FolderBlob | PartialBlob) else None
         blob = try_open(self._open_blob, digest)
-        if blob is not None and layout is not None and (older := LAYOUTS.archive_in(blob)) is not None:
-            return RearrangedBlob(older, layout)
+        if isinstance(blob, FolderBlob) and layout is not None:
+            return RearrangedBlob(blob, layout)
         if blob is not None:
             blob.close()
         return None
@@ -92,8 +90,8 @@ def open_base(open_blob: OpenBlob, partial: Partial, digests: Iterable[Digest]) 
     """Open the first of these digests that is stored here and usable as a delta base for an incoming artifact."""
     for digest in digests:
         blob = try_open(open_blob, digest) if digest != partial.record.digest else None
-        if blob is not None and partial.layout is not None and (older := LAYOUTS.archive_in(blob)) is not None:
-            return DeltaBase(digest, RearrangedBlob(older, partial.layout), by_path=True)
+        if isinstance(blob, FolderBlob) and partial.layout is not None:
+            return DeltaBase(digest, RearrangedBlob(blob, partial.layout), by_path=True)
         if blob is not None and blob.size > CHUNK_BYTES:
             return DeltaBase(digest, blob, by_path=False)
         if blob is not None:

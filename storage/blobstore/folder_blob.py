@@ -117,15 +117,9 @@ class FolderBlob(ArchiveBlob):
 class RearrangedBlob(ArchiveBlob):
     """A delta base: an older directory version's files at the newer archive's offsets, padded with zeros."""
 
-    def __init__(self, older: ArchiveBlob, layout: Layout) -> None:
+    def __init__(self, older: FolderBlob, layout: Layout) -> None:
         self.layout = layout
         self._older = older
-
-    def check(self) -> None:
-        self._older.check()
-
-    def close(self) -> None:
-        self._older.close()
 
     def has_moved(self, offset: int) -> bool:
         """Return whether the entry at this offset exists in the older version with another chunk alignment."""

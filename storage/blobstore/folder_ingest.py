@@ -16,9 +16,8 @@ from pathlib import Path
 
 from protocol.effects import PrivateCopy, Referenced, Source
 from protocol.names import held_path
-from protocol.values import MANY_FILES_MARK
 from storage.archive.layout import Layout, read_listing
-from storage.archive.tree import Tree, check_archive, make_parents, make_tree, read_tree, sync_tree
+from storage.archive.tree import Tree, make_parents, make_tree, read_tree, sync_tree
 from storage.blobstore.access import umask_meta
 from storage.blobstore.claims import Claims
 from storage.blobstore.disk_space import DiskSpace
@@ -30,7 +29,6 @@ from storage.blobstore.safe_paths import FILE_FLAGS, refuse_own
 from storage.blobstore.spooling import SpooledStream, Stream
 from storage.blobstore.staged_bytes import parts_meta
 from storage.blobstore.staging import Staging
-from storage.blobstore.stored_archives import has_many_files
 from storage.blobstore.trees import Trees, without_modes
 from storage.errors import BlobChangedError, FileChangingError, FileGoneError, StoreError, storage_errors
 from storage.files import FileLayer, opened
@@ -190,11 +188,6 @@ class FolderSpool:
             source = StagedSource(self.trees.files, spooled.temp_file, spooled.staged)
             with storage_errors("store the directory of a put"):
                 layout = Layout(read_listing(hashed.size, source.read))
-                if has_many_files(layout) and not spooled.staged.parts:
-                    check_archive(source, layout, hashed.size)
-                    kept = self.private.keep(spooled.temp_file, spooled.staged.locate(0)[0], hashed.digest)
-                    mode, marks = layout.listing.mode, (MANY_FILES_MARK,)
-                    return Accepted(hashed.digest, hashed.blake3, hashed.size, mode, kept, None, hashed.leaves, marks)
                 make_tree(self.trees.files, source, layout, temp_file, time.time_ns())
                 sync_tree(self.trees.files, temp_file, layout.listing)
                 self.trees.save_listing(hashed.digest, layout.listing)

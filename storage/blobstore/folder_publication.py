@@ -2,8 +2,7 @@
 
 The archive is extracted into a temp directory, synced and renamed. If the path has an unmodified older replica, the two
 are exchanged in one system call, which leaves the older one at its private path. Anything else at the path belongs to a
-user, and the artifact is published at its next alternative path. A directory that is stored as its archive stays so if
-it gets no path.
+user, and the artifact is published at its next alternative path.
 """
 
 from __future__ import annotations
@@ -11,7 +10,7 @@ from __future__ import annotations
 import errno
 import os
 import stat
-from contextlib import closing, suppress
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from threading import Lock
@@ -19,12 +18,11 @@ from typing import NamedTuple
 
 from protocol.effects import Publication
 from protocol.errors import reason_of
-from protocol.names import is_folder, is_folder_path
-from protocol.values import MANY_FILES_MARK, Place, Record
+from protocol.values import Place, Record
 from storage.archive.layout import Layout
 from storage.archive.tree import ArchiveFile, Source, Tree, TreeMaker, read_tree, sync_tree
 from storage.blobstore.access import umask_of
-from storage.blobstore.blobs import FileBlob, OpenBlob
+from storage.blobstore.blobs import OpenBlob
 from storage.blobstore.claims import Claims
 from storage.blobstore.disk_space import DiskSpace
 from storage.blobstore.folder_blob import FolderBlob
@@ -32,7 +30,7 @@ from storage.blobstore.locations import BlobStoreLookups
 from storage.blobstore.publication import Outcome
 from storage.blobstore.replica_links import ReplicaLinks
 from storage.blobstore.safe_paths import checked_parts, entry_status, refuse_own, walk
-from storage.blobstore.staged_bytes import StagedBytes, are_there, parts_of, remove_parts
+from storage.blobstore.staged_bytes import StagedBytes, are_there, remove_parts
 from storage.blobstore.staging import Staging
 from storage.blobstore.trees import Trees
 from storage.blobstore.unpacking import begin_tree
@@ -105,12 +103,6 @@ class FolderPublisher:
     open_blob: OpenBlob
     _naming: Lock = field(default_factory=Lock)
 
-    def extracts(self, item: Publication) -> bool:
-        """Return whether an item is published as a directory. A received archive that gets no path may stay a file."""
-        record = item.record
-        may_stay = item.path is None and MANY_FILES_MARK in record.meta and not parts_of(record)
-        return is_folder(record.name) and not (may_stay and self.staging.here(record))
-
     def publish(self, item: Publication) -> Outcome:
         """Publish one directory. A failure is returned in the outcome, not raised."""
         record = item.record
@@ -142,33 +134,17 @@ class FolderPublisher:
                 older = self._unmodified(relpath)
                 if older is not None and older.digest == record.digest:
                     return _Named(older)
-                if older is not None and self._has_overtaken(older, item):
-                    break
                 if temp_file is not None and (free or (older and (older.published or older.digest == item.over))):
                     with suppress(FileExistsError):
                         named = self._take(temp_file, relpath, record, None if free else older)
                         links.published(record, named.place, replaced=not free)
                         return named
-            existing = self.trees.existing(record.digest, record.size) or self._stored_archive(record)
+            existing = self.trees.existing(record.digest, record.size)
             if existing is not None or temp_file is None:
                 return _Named(existing) if existing is not None else None
             kept = self.trees.private_path(record.digest)
             self.trees.discard(self.trees.store.root / kept)  # remove any invalid directory at this path
             return _Named(self._move_into_place(temp_file, kept, record))
-
-    def _has_overtaken(self, there: Place, item: Publication) -> bool:
-        """Return whether a newer version took the path while this one was being extracted."""
-        versions = self.lookups.versions_of(item.record.name) if there.digest != item.over else ()
-        return item.record.digest in versions and there.digest in versions[: versions.index(item.record.digest)]
-
-    def _stored_archive(self, record: Record) -> Place | None:
-        """Return the location of a directory's archive file, if it has an unmodified one."""
-        if all(is_folder_path(place.path) for place in self.trees.places.of(record.digest)):
-            return None
-        blob = self.open_blob(record.digest)
-        if blob is not None:
-            blob.close()
-        return blob.place if isinstance(blob, FileBlob) and blob.place.private else None
 
     def _unmodified(self, relpath: str) -> Place | None:
         """Return the recorded location of a path if the directory there is unmodified."""
@@ -202,11 +178,6 @@ class FolderPublisher:
             if staged:
                 return self._make_of_staged(record, path, maker)
             blob = self.open_blob(record.digest)
-            if isinstance(blob, FileBlob):
-                with closing(blob):
-                    extracted = self._unpack(record, ArchiveFile(self.trees.files, blob.fileno()), path)
-                    blob.check()
-                return self._sync(record, extracted)
             if not isinstance(blob, FolderBlob):
                 raise StoreError(f"the bytes of {record.name} are incomplete on this node and will be fetched again")
             return self._sync(record, self._unpack(record, BlobSource(self.trees, blob), path))

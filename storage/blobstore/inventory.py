@@ -183,7 +183,7 @@ class Inventory:
             return
         self.unknown += 1
         self.unknown_private += 1
-        record = self._record_of(digest, is_folder_path(path)) or self._record_of(digest, is_tree=True)  # its archive
+        record = self._record_of(digest, is_folder_path(path))
         if record is not None and (place := self._verify(path, digest, record.size)) is not None:
             yield record, place
 

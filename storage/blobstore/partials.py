@@ -165,8 +165,6 @@ class ChunkedPartial:
 
         Once another receiver reads from staging, chunks are written through the page cache, and dropped from it later.
         """
-        if self.unpacking is not None:
-            self.unpacking.postpone()
         is_read = (is_folder(self.record.name) and not self.staged.parts) or SNAPSHOT_MARK in self.record.meta
         if not is_read:
             self.staged.write_directly(self._path, DIRECT_BYTES_MIN)

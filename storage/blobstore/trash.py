@@ -392,7 +392,7 @@ class Trash:
     def _open(self, entry: _Entry) -> Blob:
         path = self.folder / entry.id
         relpath = path.relative_to(self._store.root).as_posix()
-        if is_folder(self._read(entry).record.name) and path.is_dir():  # else it is stored as its archive
+        if is_folder(self._read(entry).record.name):
             tree = read_tree(path)
             layout = layout_of(path.with_suffix(".listing"), tree)
             place = place_of(

@@ -2,7 +2,7 @@
 
 The listing at the end of the archive is requested first. After that, each chunk yields the files that it contains
 completely. Files that cross a chunk boundary are extracted at publication. Staging keeps all data until then, so the
-extracted files may be discarded at any time. Nothing is extracted from an archive that will be acknowledged first.
+extracted files may be discarded at any time.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from pathlib import Path
 
 from protocol.chunks import CHUNK_BYTES, chunk_count
 from protocol.clock import modified_ns
-from protocol.values import MANY_FILES_MARK, ChunkRange, Record
+from protocol.values import ChunkRange, Record
 from storage.archive.layout import Layout, Read, find_listing, read_listing
 from storage.archive.tree import TreeMaker
 from storage.blobstore.disk_space import DiskSpace
@@ -34,18 +34,14 @@ class Unpacking:
         self._busy = 0  # threads that are extracting
         self._maker: TreeMaker | None = None
         self.layout: Layout | None = None  # set once the listing has arrived
-        self._ended = self._failed = self._postponed = False
+        self._ended = self._failed = False
         last = chunk_count(record.size) - 1
         self._listing = ChunkRange(last, 1)  # the listing's chunks, as far as known
-
-    def postpone(self) -> None:
-        """Only read the listing of a directory of many files, because its receipt does not wait for its files."""
-        self._postponed = MANY_FILES_MARK in self._record.meta
 
     def wanted(self) -> tuple[ChunkRange, ...]:
         """Return the missing chunks of the listing, which should be fetched first."""
         with self._changed:
-            if self._ended or self.layout is not None:
+            if self._ended or self._maker is not None:
                 return ()
             try:
                 return self._lacking(self._listing) or self._find()
@@ -100,11 +96,8 @@ class Unpacking:
         self._listing = ChunkRange(first, chunk_count(size) - first)
         if lacking := self._lacking(self._listing):
             return lacking
-        if self._postponed:
-            self.layout = Layout(read_listing(size, read))
-        else:
-            self._maker = begin_tree(self._trees, self._space, self._record, read, self._trees.temp_file())
-            self.layout = self._maker.layout
+        self._maker = begin_tree(self._trees, self._space, self._record, read, self._trees.temp_file())
+        self.layout = self._maker.layout
         return ()
 
 

@@ -36,7 +36,6 @@ from guests import GUEST_MUTANTS
 from large_files import LARGE_FILE_MUTANTS
 from lifecycle import LIFECYCLE_MUTANTS
 from live import LIVE_MUTANTS
-from many_files import MANY_FILES_MUTANTS
 from mirrors import MIRROR_MUTANTS
 from mutant import Mutant
 from names import NAME_MUTANTS
@@ -80,7 +79,6 @@ ALL = (
     *DELTA_MUTANTS,
     *SIMULATED_UPLOAD_MUTANTS,
     *CONFLICT_MUTANTS,
-    *MANY_FILES_MUTANTS,
     *MIRROR_MUTANTS,
     *TRANSPORT_MUTANTS,
     *WATCH_MUTANTS,
