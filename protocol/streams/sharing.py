@@ -49,8 +49,13 @@ def on_disk_text(names: Collection[str]) -> str:
     return filter_of(names, ON_DISK_DIGITS_MAX)
 
 
-def slack_ms(interval_ms: int | None) -> int:
-    """Return the `slack_ms` of a share, given the time since this host last saved under the same name, if it has."""
+def slack_ms(interval_ms: int | None, was_down: bool = False) -> int:
+    """Return the `slack_ms` of a share, given the time since this host last saved under the same name, if it has.
+
+    If its agent `was_down` meanwhile, that time may span any number of saves.
+    """
+    if was_down:
+        return SLACK_MS_MIN
     return SLACK_MS_MAX if interval_ms is None else max(SLACK_MS_MIN, min(SLACK_MS_MAX, interval_ms // 2))
 
 

@@ -15,7 +15,7 @@ from node.ingest.checkpoints.proofs import NAMES_A_RANK, is_share, proof_of
 from node.runtime.context import AgentContext
 from node.watch.access import Access
 from node.watch.capture import CHANGING, SECOND_NS, Deferred, Settings
-from node.watch.checkpoints import has_writer, is_log
+from node.watch.checkpoints import has_writer, is_log, step_of
 from node.watch.history import owners_text, stream_of
 from node.watch.registry import Registration
 from node.watch.retention import KEEP_LAST
@@ -37,7 +37,8 @@ class WatchedShares:
 
     def __init__(self, context: AgentContext, shares: Shares, registration: Registration, access: Access) -> None:
         self._context, self._shares, self._registration, self._access = context, shares, registration, access
-        self._job = Job.parse(registration.job)
+        self._job, self._started_ns = Job.parse(registration.job), time.time_ns()
+        self._finished: dict[str, int] = {}  # the mark of a save whose files were complete, until it is stored
         self._seen_ns: dict[str, int] = {}  # when the save that is being written was first seen
         self._quiet: dict[str, tuple[int, float]] = {}  # its mark, and since when it has had it
         self._last: tuple[Shared, Listing] | None = None  # spares reading the files again if the last share grows
@@ -67,6 +68,7 @@ class WatchedShares:
                 raise Deferred(reason_of(error), 5.0) from None
         self._seen_ns.pop(unit, None)
         self._quiet.pop(unit, None)
+        self._finished.pop(unit, None)
         return True
 
     def _written_by_job(self, folder: Path, tree: Tree) -> Tree:
@@ -95,7 +97,9 @@ class WatchedShares:
     def _require_ready(self, unit: str, checkpoint: Checkpoint, files: Tree, settings: Settings) -> Proof | None:
         """Raise Deferred unless this host's files are closed, at rest and finished. None if they were abandoned."""
         if len(self._seen_ns) > UNFINISHED_MAX:
-            self._seen_ns, self._quiet = {}, {}
+            self._seen_ns, self._quiet, self._finished = {}, {}, {}
+        if self._finished.get(unit, files.mark) != files.mark:  # this may be the next save, which began only now
+            del self._finished[unit], self._seen_ns[unit]
         self._seen_ns.setdefault(unit, time.time_ns())
         if self._quiet.get(unit, (None,))[0] != files.mark:
             self._quiet[unit] = files.mark, time.monotonic()
@@ -110,6 +114,7 @@ class WatchedShares:
             if quiet_seconds >= settings.incomplete_seconds:
                 return None
             raise Deferred(Reason(error.code, f"is incomplete: {ascii(str(error))[1:-1]}"), pause) from None
+        self._finished[unit] = files.mark
         if quiet_seconds < settings.settle_seconds:
             raise Deferred(CHANGING, settings.settle_seconds - quiet_seconds)
         return proof
@@ -122,7 +127,8 @@ class WatchedShares:
         times = [self._seen_ns[unit], folder.lstat().st_mtime_ns, *files.mtimes_ns]
         since_ns = max(self._registration.job_ns, 0 if has_grown else last_ns + 1)
         began_ms = min((each for each in times if each >= since_ns), default=since_ns) // 10**6
-        slack = slack_ms(None if has_grown or not before else files.mtime_ns // 10**6 - last_ns // 10**6)
+        was_down = step_of(name) is None and not has_grown and self._started_ns > (last_ns or files.mtime_ns)
+        slack = slack_ms(None if has_grown or not before else files.mtime_ns // 10**6 - last_ns // 10**6, was_down)
         share = Share(began_ms=began_ms, saved_ms=files.mtime_ns // 10**6, slack_ms=slack, **proof._asdict())
         if not job.host:
             share = replace(share, on_disk=on_disk_text(os.listdir(folder.parent)))
