@@ -41,6 +41,7 @@ SCENARIOS: dict[str, str] = {
     "safety": "as swarm, with every operator command; nodes are destroyed right after `spore safe` answers yes",
     "streams": "watched directories and live databases move between nodes, fork and are deleted, under all faults",
     "streams-half-upgraded": "streams while a third of the nodes runs the released version; needs the history",
+    "shards": "jobs save checkpoints from several hosts, die with their machines and resume on others, under faults",
     "broadcast": "100 GB from one node to all, over unequal uplinks, while some receivers die",
     "rehearsal": "a what-if run: a normal workload, with only the faults of --kill, --partition and --fill",
 }
@@ -62,6 +63,7 @@ _OPTIONS: dict[str, Callable[[Random, int | None], Options]] = {
     "safety": o.safety,
     "streams": o.streams,
     "streams-half-upgraded": o.streams_half_upgraded,
+    "shards": o.shards,
     "broadcast": o.broadcast,
     "rehearsal": o.what_if,
 }

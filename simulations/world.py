@@ -32,6 +32,7 @@ from simulations.inspection.invariants import Inspection
 from simulations.workloads.broadcast import Broadcast
 from simulations.workloads.clients import Clients
 from simulations.workloads.faults import Faults
+from simulations.workloads.jobs import Jobs
 from simulations.workloads.operators import Operators
 from simulations.workloads.options import Options
 from simulations.workloads.savers import Savers
@@ -71,7 +72,7 @@ class World:
         network = Network(self.schedule, links, chance, bites)
         self.env = Environment(fleet, self.schedule, Trace(keep_trace), network, self.oracle, bites)
         self.nodes: dict[NodeId, SimNode] = {}
-        self.env.folders = bool(options.trainers or options.directories or options.databases)
+        self.env.folders = bool(options.trainers or options.directories or options.databases or options.jobs)
         self.env.many_rows, self.env.has_bucket = options.many_rows, options.bucket
         self.env.optimizations = OptimizationRules(self.oracle)
         self.env.streams = Streams(network, Random(f"{seed}/streams"), self.nodes)
@@ -82,6 +83,7 @@ class World:
         self.clients: Clients | Workers | Broadcast = users(self.env, self.nodes, options, seed)
         self.trainers = Trainers(self.clients) if isinstance(self.clients, Clients) else None
         self.writers = StreamWriters(self.env, self.nodes, options, seed)
+        self.jobs = Jobs(self.env, self.nodes, options, seed)
         self.faults = Faults(self.env, self.nodes, options, seed)
         self.operators = Operators(self.env, self.nodes, options, seed)
         self.script = Script(self.env, self.nodes, options.script)
@@ -155,6 +157,7 @@ class World:
             self.trainers.schedule()
             Savers(self.trainers.clients).schedule()
         self.writers.schedule()
+        self.jobs.schedule()
         self.faults.schedule()
         self.operators.schedule()
         self.script.schedule()
@@ -166,6 +169,7 @@ class World:
             self.settle()
         self.verdict.judge()
         self.writers.judge(self.verdict.living())
+        self.jobs.judge(self.verdict.living())
         self.operators.destruction.judge()
         if isinstance(self.clients, Broadcast):
             self.clients.judge()
@@ -197,4 +201,5 @@ class World:
 
     def _unconverged(self) -> list[str]:
         living = self.verdict.living()
-        return self.verdict.unconverged() or self.inspection.membership(living) or self.writers.unconverged(living)
+        problems = self.verdict.unconverged() or self.inspection.membership(living)
+        return problems or self.writers.unconverged(living) or self.jobs.unconverged(living)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from random import Random
 
@@ -54,6 +55,13 @@ def generate_fleet(random: Random, count: int, shape: Shape = USUAL) -> Fleet:
     return Fleet(
         "simulated", _routing(shape), kinds=_kinds(shape), hosts=hosts, min_copies_stated=not shape.default_copies
     )
+
+
+def storage_and_gpus(nodes: Iterable[str]) -> tuple[tuple[str, ...], tuple[str, ...]]:
+    """Split a cluster into the first one to three nodes, which only store, and the others, on which jobs run."""
+    names = tuple(sorted(nodes))
+    count = max(1, min(3, len(names) - 3))
+    return names[:count], names[count:]
 
 
 def _kinds(shape: Shape) -> tuple[Kind, ...]:

@@ -32,6 +32,8 @@ class Options:
     savers: int = 0  # programs that repeatedly save weights, slowly
     directories: int = 0  # watched directories (see stream_writers.py)
     databases: int = 0  # live databases that are replicated as streams
+    jobs: int = 0  # training runs on several hosts (see jobs.py)
+    share_bytes: int = 0  # the size of each host's share in runs that keep every checkpoint; 0: drawn from the seed
     broadcasts: bool = True  # users also write kinds that are replicated to every node
     large_share: float = 0.15  # the share of large artifacts; a fifth of those are ingested by reference
     capacity_bytes: int = 40 * GIB
@@ -217,7 +219,7 @@ STORE_FAULTS = (
     "replace",
     "wipe",
     "lose_backup",
-)  # they destroy persistent copies; only `safety` and `streams` draw them
+)  # they destroy persistent copies; only `safety`, `streams` and `shards` draw them
 
 
 def swarm(random: Random, nodes: int | None) -> Options:
@@ -301,6 +303,35 @@ def streams(random: Random, nodes: int | None) -> Options:
 def streams_half_upgraded(random: Random, nodes: int | None) -> Options:
     options = swarm(random, nodes or random.randint(6, 9))
     return replace(options, directories=1, databases=random.randint(0, 1), operations=10, savers=0, released=0.3)
+
+
+def shards(random: Random, nodes: int | None) -> Options:
+    """One short training run on a small cluster. Few faults per seed keep thousands of seeds cheap."""
+    faults = (*SWARM_WEIGHTS, ("replace", 1), ("wipe", 1))
+    weights = tuple((kind, weight) for kind, weight in faults if random.random() < 0.3)
+    options = Options(
+        nodes=nodes or random.choice((4, 4, 5, 5, 5, 6, 7)),
+        busy_ms=random.choice((10_000, 14_000)),
+        operations=0,
+        jobs=1,
+        settled=True,
+        capacity_bytes=2 * GIB,
+        faults_per_second=random.choice((0.0, 0.2, 0.5)),
+        loss=random.choice((0.0, 0.0, 0.003)),
+        stream_breaks=random.choice((0.0, 0.05)),
+        stream_lies=random.choice((0.0, 0.0, 0.03)),
+        disk_trouble=random.choice((0.0, 0.0, 0.05)),
+        weights=weights,
+        clock_ms_max=random.choice((0, 0, 0, 10 * 60_000)),
+        skew_ms_max=random.choice((0, 0, 0, 0, 60_000)),
+        shape=Shape(ephemeral_share=random.choice((0.0, 0.6)), domains=random.randint(1, 3)),
+    )
+    variant = random.random()
+    if variant < 0.1:  # the jobs take the nodes that only store for dead
+        return replace(options, busy_ms=22_000, script=(Action("isolate", 4_000, 20_000),))
+    if variant < 0.2:  # the stores have space for about four checkpoints
+        return replace(options, busy_ms=24_000, capacity_bytes=288 * MIB, share_bytes=16 * MIB)
+    return options
 
 
 def _with_partition(options: Options) -> Options:

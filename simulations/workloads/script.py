@@ -12,6 +12,7 @@ from simulations.checks.further_failures import count_copies
 from simulations.engine.links import Cut
 from simulations.fakes.environment import Environment
 from simulations.fakes.node import SimNode
+from simulations.workloads.fleets import storage_and_gpus
 
 PARTITION_SECONDS = "10-40"  # the default, which outlasts the heartbeat timeout
 SECONDS_MAX = 3_600  # an hour of virtual time takes minutes in a large cluster
@@ -125,6 +126,10 @@ class Script:
         cut = Cut(dict.fromkeys(action.here), dict.fromkeys(action.there))
         self.env.network.cut(cut)
         self.env.schedule.after(action.until_ms - action.at_ms, self.env.network.mend, cut)
+
+    def _isolate(self, action: Action) -> None:
+        """Partition the nodes that only store from those on which jobs run."""
+        self._part(Action("part", action.at_ms, action.until_ms, *storage_and_gpus(self.nodes)))
 
     def _halve(self, action: Action) -> None:
         """Partition the even from the odd nodes, which mixes domains and roles."""

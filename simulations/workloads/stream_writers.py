@@ -1,42 +1,32 @@
 """Programs whose data is a stream. They drive `EpochWriter` as `node.streams` does, and move between machines.
 
-Each program is a generator that yields events, and receives their answers, or yields a pause in milliseconds. It ends
-with its agent's process, and a new one continues the stream when the agent is back.
+A program ends with its agent's process, and a new one continues the stream when the agent is back.
 """
 
 from __future__ import annotations
 
-from collections.abc import Generator, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from random import Random
 
-from protocol.effects import Answer, Referenced, Source
-from protocol.events import Await, CatchUp, Declare, Inherit, Put
+from protocol.effects import Referenced, Source
+from protocol.events import Await, CatchUp, Declare, Put
 from protocol.names import held_path
 from protocol.streams import pruning
 from protocol.streams.writer import EpochWriter, MissingPartsError
 from protocol.values import Digest, NodeId, Record
-from simulations.checks.oracle import Request
 from simulations.checks.snapshots import SnapshotRules
 from simulations.engine.disks import LocalDisk
 from simulations.fakes.environment import Environment
 from simulations.fakes.node import SimNode
 from simulations.workloads.options import Options
+from simulations.workloads.programs import WAIT_MS, Program, RefusedError, accepted, declare, run_program
 from simulations.workloads.sources import Database, Directory, Piece
 
 POLL_MS = 1_000  # between checks of the disks, of restarted agents, and of an idle writer's snapshot
 FIRST_MS = 3_000  # a node waits this long to hear of a stream before it writes
 COLLECT_MS = 15_000  # the agent waits an hour
-WAIT_MS = 20_000
 MOVES_MAX = 4  # per stream
 DELETION_CHANCE = 0.25  # per stream
-
-Event = Put | Inherit | Declare | Await
-Program = Generator[Sequence[Event] | int, list[Answer], None]
-
-
-class RefusedError(Exception):
-    """The core refused an event."""
 
 
 @dataclass(slots=True, eq=False)
@@ -124,7 +114,7 @@ class StreamWriters:
         for node in self.random.sample(ready := self._ready(), min(1, len(ready))):
             self.rules.deleting(stream, node.disk)
             node.count_hit("stream_deleted")
-            self._run(node, self._declare(pruning.delete_stream(node.core.streams, stream)))
+            run_program(node, declare(pruning.delete_stream(node.core.streams, stream)))
 
     def _collect(self) -> None:
         """Let one node retire what dead writers have left, as each agent does from time to time."""
@@ -133,7 +123,7 @@ class StreamWriters:
             for stream in self._sources:
                 jobs = (job for job in self.jobs if (job.node, job.stream) == (node, stream) and self._is_running(job))
                 writing = next((job.writer.epoch for job in jobs if job.writer), "")
-                self._run(node, self._declare(pruning.collect_abandoned(node.core.streams, stream, writing)))
+                run_program(node, declare(pruning.collect_abandoned(node.core.streams, stream, writing)))
 
     def _poll(self) -> None:
         self.env.schedule.after(POLL_MS, self._poll)
@@ -151,31 +141,7 @@ class StreamWriters:
         if job.head is not None and job.writer is not None and job.node.disk.catalog.record(job.head.key) is None:
             job.head = None  # it was deleted, or the machine was restored from an older image
         job.writer = EpochWriter(job.node.core.streams, job.stream, self.random, job.head)
-        self._run(job.node, self._write(job, job.writer))
-
-    def _run(self, node: SimNode, program: Program, answers: list[Answer] | None = None) -> None:
-        try:
-            step = next(program) if answers is None else program.send(answers)
-        except StopIteration:
-            return
-        if isinstance(step, int) or not step:
-            node.later(step if isinstance(step, int) else 0, self._run, node, program, [])
-            return
-        count, collected = len(step), list[Answer]()
-
-        def answered(answer: Answer) -> None:
-            collected.append(answer)
-            if len(collected) == count:
-                node.later(0, self._run, node, program, collected)
-
-        for event in step:
-            if node.up:
-                what, deadline_ms = type(event).__name__.lower(), self.env.schedule.now_ms + 2 * WAIT_MS
-                request = Request(node.name, what, event.name, None, 0, deadline_ms, answered)
-                node.handle(replace(event, request=self.oracle.ask(request)))
-
-    def _declare(self, events: Sequence[Declare]) -> Program:
-        yield events
+        run_program(job.node, self._write(job, job.writer))
 
     # --- one writer ---
 
@@ -212,22 +178,22 @@ class StreamWriters:
                 piece = source.read_again(listed) if listed.digest in job.stored else listed
                 if listed.digest in job.stored:
                     node.count_hit("part_added_again")
-                _check((yield [writer.add(*self._content(node, piece), piece.disposable)]))
+                accepted((yield [writer.add(*self._content(node, piece), piece.disposable)]))
         needs = [piece.digest for piece in source.pieces]
         inherits = writer.prepare(needs)
         if inherits:
             node.count_hit("parts_inherited")
-        _check((yield inherits))
+        accepted((yield inherits))
         index = source.index()
         put = writer.index(*self._content(node, index), needs, disposable=index.disposable)
         self.rules.committing(put.name, node.name, (*needs, index.digest), self._parent(writer, put))
-        (answer,) = _check((yield [put]))
+        (answer,) = accepted((yield [put]))
         assert answer.record is not None
         writer.committed(answer.record)
         job.head, job.stored = answer.record, {*needs, index.digest}
         source.committed(index)
         if self.random.random() < 0.3:
-            self._run(node, self._wait(node, answer.record))
+            run_program(node, self._wait(node, answer.record))
 
     def _parent(self, writer: EpochWriter, put: Put) -> str:
         """Return the previous index of an epoch, even one whose commit was refused, or else the one it continues."""
@@ -294,9 +260,3 @@ class StreamWriters:
     def judge(self, living: list[SimNode]) -> None:
         if self._sources:
             self.rules.judge({node.name: node.disk for node in living})
-
-
-def _check(answers: list[Answer]) -> list[Answer]:
-    if any(answer.error for answer in answers):
-        raise RefusedError
-    return answers

@@ -1,0 +1,56 @@
+"""Runs a program inside an agent's process, which ends with that process.
+
+A program is a generator that yields events, and receives their answers, or yields a pause in milliseconds.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Sequence
+from dataclasses import replace
+
+from protocol.effects import Answer
+from protocol.events import Await, Declare, Inherit, Put
+from simulations.checks.oracle import Request
+from simulations.fakes.node import SimNode
+
+WAIT_MS = 20_000  # the longest that a program waits for copies
+
+Event = Put | Inherit | Declare | Await
+Program = Generator[Sequence[Event] | int, list[Answer], None]
+
+
+class RefusedError(Exception):
+    """The core refused an event."""
+
+
+def run_program(node: SimNode, program: Program, answers: list[Answer] | None = None) -> None:
+    try:
+        step = next(program) if answers is None else program.send(answers)
+    except StopIteration:
+        return
+    if isinstance(step, int) or not step:
+        node.later(step if isinstance(step, int) else 0, run_program, node, program, [])
+        return
+    count, collected = len(step), list[Answer]()
+
+    def answered(answer: Answer) -> None:
+        collected.append(answer)
+        if len(collected) == count:
+            node.later(0, run_program, node, program, collected)
+
+    for event in step:
+        if node.up:
+            what, deadline_ms = type(event).__name__.lower(), node.env.schedule.now_ms + 2 * WAIT_MS
+            request = Request(node.name, what, event.name, None, 0, deadline_ms, answered)
+            node.handle(replace(event, request=node.env.oracle.ask(request)))
+
+
+def declare(events: Sequence[Declare]) -> Program:
+    yield events
+
+
+def accepted(answers: list[Answer]) -> list[Answer]:
+    """Return the answers. Raises RefusedError if one is an error."""
+    if any(answer.error for answer in answers):
+        raise RefusedError
+    return answers
