@@ -310,8 +310,8 @@ def shards(random: Random, nodes: int | None) -> Options:
     faults = (*SWARM_WEIGHTS, ("replace", 1), ("wipe", 1))
     weights = tuple((kind, weight) for kind, weight in faults if random.random() < 0.3)
     options = Options(
-        nodes=nodes or random.choice((4, 4, 5, 5, 5, 6, 7)),
-        busy_ms=random.choice((10_000, 14_000)),
+        nodes=nodes or random.choice((4, 4, 4, 4, 5, 5, 5, 6)),
+        busy_ms=random.choice((8_000, 11_000)),
         operations=0,
         jobs=1,
         settled=True,
@@ -328,9 +328,9 @@ def shards(random: Random, nodes: int | None) -> Options:
     )
     variant = random.random()
     if variant < 0.1:  # the jobs take the nodes that only store for dead
-        return replace(options, busy_ms=22_000, script=(Action("isolate", 4_000, 20_000),))
+        return replace(options, busy_ms=19_000, script=(Action("isolate", 3_000, 18_000),))
     if variant < 0.2:  # the stores have space for about four checkpoints
-        return replace(options, busy_ms=24_000, capacity_bytes=288 * MIB, share_bytes=16 * MIB)
+        return replace(options, busy_ms=18_000, capacity_bytes=288 * MIB, share_bytes=20 * MIB)
     return options
 
 
