@@ -5,8 +5,10 @@ from __future__ import annotations
 from protocol.clock import stamp_ms
 from protocol.composites import retired_epoch
 from protocol.names import is_composite, publication_path, publishable
+from protocol.placement.lanes import is_mate
 from protocol.replication.retention import TOMBSTONE_MS
-from protocol.values import NO_DIGEST, ROTATED_MARK, Digest, NodeId, Record, RecordKey, State, StoreId
+from protocol.shares.records import is_shared
+from protocol.values import MATES, NO_DIGEST, ROTATED_MARK, Digest, NodeId, Record, RecordKey, State, StoreId, text_in
 from simulations.checks.oracle import Promise
 from simulations.checks.retention import has_expired, is_outgrown
 from simulations.fakes.environment import Environment
@@ -144,6 +146,10 @@ class Verdict:
         if self.oracle.lost_with_root(record.origin, record.digest) or has_expired(self.oracle, record):
             return True
         taking, eligible, needed = self._taking(record), self._eligible(record), self._needed(record)
+        if is_shared(record):  # a job's hosts do not stand in for the stores outside it that lack space
+            outside = {node.store.store for node in self.living() if not _is_mate(record, node.name)}
+            if len(outside.intersection(eligible)) < min(needed, max(1, len(outside.intersection(taking)))):
+                return True
         domains = {node.store.store: self.env.fleet.domain(node.name) for node in self.living()}
         domains_needed = min(needed, len({domains[store] for store in taking}))
         return len(eligible) < needed or len({domains[store] for store in eligible}) < domains_needed
@@ -164,6 +170,9 @@ class Verdict:
         ephemeral: dict[StoreId, bool] = {}
         taking = [n for n in self.living() if n.blobstore.accepting and not self.env.fleet.host(n.name).excluded]
         taking = [node for node in taking if node.is_recent or not is_composite(record.name)]
+        outside = [node for node in taking if not _is_mate(record, node.name)]
+        if len({node.store.store for node in outside} - {own}) >= self._needed(record):
+            taking = outside
         holding = {node.store.store for node in taking if node.store.holds(record.digest)}
         # Cloned disks have one UUID, and the core offers to only one of them: it may be the full one.
         full = {node.store.store for node in taking if not node.blobstore.has_space(record.size)}
@@ -351,6 +360,11 @@ class Verdict:
     def _per_node(self, name: str) -> bool:
         kind = self.oracle.kind(name)
         return kind is not None and kind.namespace == "node"
+
+
+def _is_mate(record: Record, node: NodeId) -> bool:
+    """Whether a record is part of a share, and the node is a host of its job."""
+    return is_mate(text_in(record.meta, MATES), node)
 
 
 def _only(records: list[Record], digests: set[Digest]) -> bool:

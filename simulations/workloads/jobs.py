@@ -31,13 +31,14 @@ FOLLOW_MS = 400  # between a host's checks of its last save
 SPACE_MS = 5_000  # between deletions for space; the agent waits twice as long
 COLLECT_POLLS = 4  # between prunings by any node; the agent waits an hour
 INTERVAL_MS = (2_000, 3_500)
+FILLING_MS = 1_200  # the interval of a job that fills the disks
 SPREAD_MS = 300  # from the first host's save to the last one's
 FIRST_HOST_POLLS = 5  # how long a file that all hosts have waits for the first host's record of it
 RESTART_MS = (300, 2_000)
 REPLACE_MS = (500, 5_000)
 HOSTS_MAX = 3
 INDEX_BYTES = 400
-DEATH_CHANCE = 0.3  # per save, and again when it is reported as durable
+DEATH_CHANCE = 0.4  # per save at the longest interval, and a quarter of that when it is reported as durable
 TORN_CHANCE = 0.1
 
 
@@ -75,7 +76,7 @@ class Jobs:
         self._polls = 0
 
     def _draw_run(self, number: int) -> Run:
-        if self.options.share_bytes:
+        if self.options.save_bytes:
             return Run(f"checkpoint/checkpoints/run{number}", 0)
         if self.random.random() < 0.3 and not (self.options.skew_ms_max or self.options.clock_ms_max):
             return Run(f"watch/run{number}", self.random.randint(1, 2), is_counted=True)
@@ -107,7 +108,7 @@ class Jobs:
             nodes[0].count_hit("job_restarted" if world == run.hosts[0].job.world else "job_resized")
         newest = self._newest(nodes[0], run)
         run.step = int(newest.name.rpartition("-")[2]) if newest and not run.is_counted else 0
-        self._save(run, run.hosts, self.random.randint(*INTERVAL_MS))
+        self._save(run, run.hosts, FILLING_MS if self.options.save_bytes else self.random.randint(*INTERVAL_MS))
 
     def _save(self, run: Run, hosts: list[Host], interval_ms: int) -> None:
         if not hosts or run.hosts is not hosts or not self._is_busy():
@@ -122,14 +123,16 @@ class Jobs:
         save = self._draw_save(f"{run.folder}/{'last' if run.is_counted else f'step-{run.step}'}", hosts)
         for host in hosts:
             self.env.schedule.after(self.random.randint(0, SPREAD_MS), self._written, run, host, save)
-        if self.random.random() < DEATH_CHANCE:
+        if self.random.random() < DEATH_CHANCE * interval_ms / INTERVAL_MS[1]:
             delay_ms = self.random.randint(0, self.random.choice((SPREAD_MS, interval_ms)))
             self.env.schedule.after(delay_ms, self._die, run, hosts, self.random.choice((0, 1, 1, len(hosts))))
 
     def _draw_save(self, name: str, hosts: list[Host]) -> TrueSave:
-        random, size = self.random, self.options.share_bytes
-        equal = random.choice(({}, {}, {self._common: 900}, {random.randbytes(32): 2 * MIB}))
-        files = [{**equal, random.randbytes(32): size or random.choice((5_000, 2 * MIB, 12 * MIB))} for _ in hosts]
+        random, size = self.random, self.options.save_bytes // len(hosts)
+        equal = random.choice(({}, {}, {self._common: 900}, {random.randbytes(32): 900 if size else 2 * MIB}))
+        files = [
+            {**equal, random.randbytes(32): size or random.choice((5_000, 5_000, 2 * MIB, 9 * MIB))} for _ in hosts
+        ]
         saved_ms = min(self._clock_ms(host.node) for host in hosts)
         if any(save.name == name for save in self.rules.saves):
             hosts[0].node.count_hit("step_saved_again")
@@ -187,9 +190,9 @@ class Jobs:
                 yield from self.store(host.node, writer, save, share)
             host.shared, host.count = written, count
         except (RefusedError, InvalidShareError):
+            host.busy_life = -1
             return
-        finally:
-            host.busy_life = -1 if host.node.lives(host.busy_life) else host.busy_life
+        host.busy_life = -1
         yield from self._follow(run, host, save.name, host.job.epoch(str(count)))
 
     def store(self, node: SimNode, writer: ShareWriter, save: TrueSave, share: Share) -> Program:
@@ -212,7 +215,9 @@ class Jobs:
         node, shared, state = host.node, host.shared, (False, False)
         core, space_ms, pause_ms = node.core, node.clock_ms() + POLL_MS, FOLLOW_MS
         while host.shared is shared and not state[1] and (save := core.streams.save(name, epoch)):
-            before, state = state, (save.is_whole, self._is_durable(node, run, save))
+            before, state = state, (save.is_whole, save.is_whole and core.streams.has_copies(save.records))
+            if state[1]:
+                self._promise(node, run, save)
             if state != before and not host.job.host:
                 self._prune(node, run)
             if node.clock_ms() >= space_ms and any(r.key in core.backlog.open for r in save.known.values()):
@@ -245,7 +250,8 @@ class Jobs:
         """Return the save from which a job would resume, and let the oracle check everything that a node lists."""
         view, available = node.core.streams, []
         for save in view.saves_below(run.folder):
-            self._is_durable(node, run, save)
+            if save.head is not None and view.is_durable(save.head):
+                self._promise(node, run, save)
             if save.head is not None and view.is_available(save.head):
                 self.rules.reported_available(node.name, save)
                 available.append(save)
@@ -253,14 +259,11 @@ class Jobs:
                 node.count_hit("save_incomplete")
         return next(iter(available), None)
 
-    def _is_durable(self, node: SimNode, run: Run, save: Save) -> bool:
-        if save.head is None or not node.core.streams.is_durable(save.head):
-            return False
+    def _promise(self, node: SimNode, run: Run, save: Save) -> None:
         if self.rules.reported_durable(node.name, save):
             node.count_hit("save_durable")
-            if self.random.random() < DEATH_CHANCE / 2:
+            if self.random.random() < DEATH_CHANCE / 4:
                 self.env.schedule.after(0, self._die, run, run.hosts, len(run.hosts))
-        return True
 
     def _prune(self, node: SimNode, run: Run) -> None:
         events = save_retention.prune(node.core.streams, run.folder)

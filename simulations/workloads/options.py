@@ -33,7 +33,7 @@ class Options:
     directories: int = 0  # watched directories (see stream_writers.py)
     databases: int = 0  # live databases that are replicated as streams
     jobs: int = 0  # training runs on several hosts (see jobs.py)
-    share_bytes: int = 0  # the size of each host's share in runs that keep every checkpoint; 0: drawn from the seed
+    save_bytes: int = 0  # the size of each save of jobs that keep them all and fill the disks; 0: drawn from the seed
     broadcasts: bool = True  # users also write kinds that are replicated to every node
     large_share: float = 0.15  # the share of large artifacts; a fifth of those are ingested by reference
     capacity_bytes: int = 40 * GIB
@@ -330,7 +330,7 @@ def shards(random: Random, nodes: int | None) -> Options:
     if variant < 0.1:  # the jobs take the nodes that only store for dead
         return replace(options, busy_ms=19_000, script=(Action("isolate", 3_000, 18_000),))
     if variant < 0.2:  # the stores have space for about four checkpoints
-        return replace(options, busy_ms=18_000, capacity_bytes=288 * MIB, share_bytes=20 * MIB)
+        return replace(options, busy_ms=14_000, capacity_bytes=96 * MIB, save_bytes=7 * MIB)
     return options
 
 

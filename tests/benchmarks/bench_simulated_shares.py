@@ -26,7 +26,7 @@ from simulations.world import World, gc_disabled
 
 NAME = "checkpoint/checkpoints/run/step-1"
 UPLINK_MEGABYTES = 125
-RANKS = 8  # per host, with one file each
+RANKS = 8  # per host
 BEGIN_MS, STEP_MS = 2_000, 1_000
 TIMES_MAX = 1.3
 
@@ -38,21 +38,21 @@ def build(hosts: int, holders: int, size: int, seed: int) -> World:
         name: Host(name, f"10.0.{at // 250}.{at % 250 + 1}:7946", "nebius", f"zone{at % 2}", bandwidth_limit=limit)
         for at, name in enumerate(names)
     }
-    options = Options(len(names), capacity_bytes=4 * size, settled=True, budgets=True)
+    options = Options(len(names), capacity_bytes=4 * size, settled=True)
     world = World(options, Fleet("simulated", Routing(), hosts=machines), seed)
     world.env.folders = True
     return world
 
 
 @gc_disabled()
-def measure(hosts: int, holders: int, size: int, seed: int = 1) -> tuple[dict[str, float], list[str]]:
+def measure(hosts: int, holders: int, size: int, files: int = 1, seed: int = 1) -> tuple[dict[str, float], list[str]]:
     """Return the times in virtual seconds with their ratios to the bound, and the oracle's violations."""
     world, random = build(hosts, holders, size, seed), Random(seed)
     world.start()
     world.schedule.run_until(BEGIN_MS)
     nodes = [node for _, node in sorted(world.nodes.items())]
-    files = [{random.randbytes(32): size // hosts // RANKS for _ in range(RANKS)} for _ in range(hosts)]
-    true = TrueSave(NAME, [node.store for node in nodes[:hosts]], files, 0)
+    shares = [{random.randbytes(32): size // hosts // files for _ in range(files)} for _ in range(hosts)]
+    true = TrueSave(NAME, [node.store for node in nodes[:hosts]], shares, 0)
     for host in hosts_of("attempt", nodes[:hosts], RANKS):
         writer = ShareWriter(host.node.core.streams, NAME, host.job, "1")
         run_program(host.node, world.jobs.store(host.node, writer, true, Share(saved_ms=host.node.clock_ms())))
@@ -76,8 +76,8 @@ def measure(hosts: int, holders: int, size: int, seed: int = 1) -> tuple[dict[st
     return figures | {"ratio": max(seconds.values()) / bound}, world.oracle.violations
 
 
-def main(hosts: int = 64, holders: int = 0, gigabytes: int = 1_000) -> int:
-    figures, violations = measure(hosts, holders or 2 * hosts, gigabytes * 10**9)
+def main(hosts: int = 64, holders: int = 0, gigabytes: int = 1_000, files: int = 1) -> int:
+    figures, violations = measure(hosts, holders or 2 * hosts, gigabytes * 10**9, files)
     measured = ", ".join(f"{what} {figure:.2f}" for what, figure in figures.items())
     print(f"{hosts} hosts, {gigabytes} GB: {measured}", *violations, sep="\n", flush=True)
     return int(bool(violations) or figures["ratio"] > TIMES_MAX)
@@ -88,4 +88,5 @@ if __name__ == "__main__":
     parser.add_argument("--hosts", type=int, default=64)
     parser.add_argument("--holders", type=int, default=0, help="default: two for each host")
     parser.add_argument("--gigabytes", type=int, default=1_000)
+    parser.add_argument("--files", type=int, default=1, help="per host; the CPU time grows in proportion")
     sys.exit(main(**vars(parser.parse_args())))

@@ -46,6 +46,7 @@ from rollout import ROLLOUT_MUTANTS
 from runs import RUN_MUTANTS
 from safety import SAFETY_MUTANTS
 from shares import SHARE_MUTANTS
+from simulated_shares import SIMULATED_SHARE_MUTANTS
 from simulated_uploads import SIMULATED_UPLOAD_MUTANTS
 from small_files import SMALL_FILE_MUTANTS
 from speculative import SPECULATIVE_MUTANTS
@@ -83,6 +84,7 @@ ALL = (
     *TRANSPORT_MUTANTS,
     *WATCH_MUTANTS,
     *STREAM_MUTANTS,
+    *SIMULATED_SHARE_MUTANTS,
     *SHARE_MUTANTS,
     *SAFETY_MUTANTS,
     *NAME_MUTANTS,

@@ -16,6 +16,7 @@ SEEDS = {
     **{"disk-full": (4,), "rolling-restart": (12,), "rehearsal": (4,)},
     "half-upgraded": (4,),
     "streams": (32,),
+    "shards": (2,),
 }
 PROGRAM = f"""
 from simulations import run

@@ -23,11 +23,11 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 from simulations import Case, run, run_case
 from simulations.shrink import shrink
 from simulations.world import gc_disabled
-from tests.benchmarks import bench_agreement, bench_swim
+from tests.benchmarks import bench_agreement, bench_simulated_shares, bench_swim
 
 SEEDS, FIRST = 2_000, 100_001  # far from the seeds that the test suite uses
 CHUNK = 20  # seeds per task
-MAIN_SCENARIOS = ("swarm", "safety", "streams")  # each runs all the seeds
+MAIN_SCENARIOS = ("swarm", "safety", "streams", "shards")  # each runs all the seeds
 SCENARIOS = (
     "partition",
     "spot-storm",
@@ -106,6 +106,7 @@ def run_ten_thousand() -> None:
 
 LONG: dict[str, tuple[Callable[[], int | None], ...]] = {  # the longest first
     "figures": (
+        partial(bench_simulated_shares.main, files=8),
         *(partial(bench_agreement.parted, *case) for case in reversed(bench_agreement.PARTITIONS)),
         *(
             partial(bench_agreement.main, (name,), large=True)

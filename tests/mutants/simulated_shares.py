@@ -1,0 +1,59 @@
+"""Mutants for multi-host checkpoints that the oracle of the scenario `shards` must notice."""
+
+from __future__ import annotations
+
+from mutant import CORRUPTING, FILLING, LOSING, Mutant
+
+_SAVES, _RETENTION = "protocol/shares/saves.py", "protocol/streams/save_retention.py"
+_SEEDS = "seeds shards"
+
+SIMULATED_SHARE_MUTANTS: tuple[Mutant, ...] = (
+    Mutant(
+        CORRUPTING,
+        "hands out a checkpoint of which a host is missing",
+        _SAVES,
+        "        return not self.lacks\n",
+        "        return bool(self.shares)\n",
+        _SEEDS,
+    ),
+    Mutant(
+        CORRUPTING,
+        "hands out a checkpoint with a truncated shard",
+        _SAVES,
+        "if sum(share.listed - share.present for share in shares) % SUM_MODULUS:",
+        "if not SUM_MODULUS:",
+        _SEEDS,
+    ),
+    Mutant(
+        LOSING,
+        "calls a checkpoint durable when the first host's index is",
+        "protocol/streams/view.py",
+        "return all(map(self._has_copies, reversed(records)))",
+        "return self._has_copies(records[-1])",
+        _SEEDS,
+    ),
+    Mutant(
+        LOSING,
+        "calls a checkpoint durable that only its job's hosts have",
+        "protocol/streams/sharing.py",
+        "mates_text({*job.nodes, view.ctx.node})",
+        "mates_text({view.ctx.node})",
+        _SEEDS,
+    ),
+    Mutant(
+        LOSING,
+        "keeps only the newest whole checkpoints, whether or not they have copies",
+        _RETENTION,
+        "{_key(save) for save in (*durable, *_unfinished(view, whole, durable))}",
+        "{_key(save) for save in whole[:1]}",
+        _SEEDS,
+    ),
+    Mutant(
+        FILLING,
+        "retires only the first host's share of a checkpoint",
+        "protocol/streams/pruning.py",
+        "Retirement(NUMBERS, through=NUMBERS, ended=is_replaced)",
+        "Retirement(1 << 16, through=NUMBERS, ended=is_replaced)",
+        _SEEDS,
+    ),
+)
