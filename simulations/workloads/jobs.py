@@ -40,6 +40,7 @@ HOSTS_MAX = 3
 INDEX_BYTES = 400
 DEATH_CHANCE = 0.4  # per save at the longest interval, and a quarter of that when it is reported as durable
 TORN_CHANCE = 0.1
+OUTAGE_CHANCE = 0.2  # per save into the same directory
 
 
 @dataclass(slots=True, eq=False)
@@ -60,6 +61,7 @@ class Host:
 
     node: SimNode
     job: Job
+    shared_life: int  # of the agent process that stored the last share, or saw the job begin
     written: tuple[TrueSave, Share] | None = None  # what its directory has now
     shared: tuple[TrueSave, Share] | None = None
     count: int = 0
@@ -123,9 +125,18 @@ class Jobs:
         save = self._draw_save(f"{run.folder}/{'last' if run.is_counted else f'step-{run.step}'}", hosts)
         for host in hosts:
             self.env.schedule.after(self.random.randint(0, SPREAD_MS), self._written, run, host, save)
+        if run.is_counted and self.random.random() < OUTAGE_CHANCE:
+            self.env.schedule.after(interval_ms // 2, self._stop_agents, hosts, interval_ms)
         if self.random.random() < DEATH_CHANCE * interval_ms / INTERVAL_MS[1]:
             delay_ms = self.random.randint(0, self.random.choice((SPREAD_MS, interval_ms)))
             self.env.schedule.after(delay_ms, self._die, run, hosts, self.random.choice((0, 1, 1, len(hosts))))
+
+    def _stop_agents(self, hosts: list[Host], interval_ms: int) -> None:
+        """Kill the agents of a job that goes on, so that each misses another number of saves."""
+        for node in (host.node for host in hosts if self._is_busy()):
+            node.count_hit("agent_missed_saves")
+            node.crash(power=False)
+            self.env.schedule.after(interval_ms * self.random.randint(1, 3), node.start)
 
     def _draw_save(self, name: str, hosts: list[Host]) -> TrueSave:
         random, size = self.random, self.options.save_bytes // len(hosts)
@@ -180,7 +191,8 @@ class Jobs:
         written, view, count = host.written, host.node.core.streams, self.rules.saves.index(host.written[0])
         save, share = written
         if run.is_counted:
-            share = replace(share, slack_ms=slack_ms(share.saved_ms - host.shared[1].saved_ms if host.shared else None))
+            interval_ms = share.saved_ms - host.shared[1].saved_ms if host.shared else None
+            share = replace(share, slack_ms=slack_ms(interval_ms, host.shared_life != host.node.life))
             count = next_count(view, save.name, host.job, host.count, share)
             if count > host.count + 1:
                 host.node.count_hit("save_skipped")
@@ -188,7 +200,7 @@ class Jobs:
             with suppress(RetiredSaveError):
                 writer = ShareWriter(view, save.name, host.job, str(count))
                 yield from self.store(host.node, writer, save, share)
-            host.shared, host.count = written, count
+            host.shared, host.count, host.shared_life = written, count, host.node.life
         except (RefusedError, InvalidShareError):
             host.busy_life = -1
             return
@@ -302,7 +314,7 @@ def hosts_of(attempt: str, nodes: list[SimNode], ranks: int) -> list[Host]:
     """Return the hosts of a job with this many ranks on each node."""
     names, world = tuple(node.name for node in nodes), ranks * len(nodes)
     return [
-        Host(node, Job(attempt, at, len(nodes), tuple(range(at * ranks, (at + 1) * ranks)), world, names))
+        Host(node, Job(attempt, at, len(nodes), tuple(range(at * ranks, (at + 1) * ranks)), world, names), node.life)
         for at, node in enumerate(nodes)
     ]
 

@@ -20,7 +20,7 @@ from protocol.shares.records import Share
 from protocol.streams.sharing import ShareWriter
 from simulations.checks.saves import TrueSave
 from simulations.workloads.jobs import hosts_of
-from simulations.workloads.options import Options
+from simulations.workloads.options import GIB, Options
 from simulations.workloads.programs import run_program
 from simulations.world import World, gc_disabled
 
@@ -38,7 +38,7 @@ def build(hosts: int, holders: int, size: int, seed: int) -> World:
         name: Host(name, f"10.0.{at // 250}.{at % 250 + 1}:7946", "nebius", f"zone{at % 2}", bandwidth_limit=limit)
         for at, name in enumerate(names)
     }
-    options = Options(len(names), capacity_bytes=4 * size, settled=True)
+    options = Options(len(names), capacity_bytes=4 * size + 40 * GIB, settled=True)
     world = World(options, Fleet("simulated", Routing(), hosts=machines), seed)
     world.env.folders = True
     return world
