@@ -5,10 +5,21 @@ from __future__ import annotations
 from protocol.clock import stamp_ms
 from protocol.composites import retired_epoch
 from protocol.names import is_composite, publication_path, publishable
-from protocol.placement.lanes import is_mate
+from protocol.placement.lanes import in_filter
 from protocol.replication.retention import TOMBSTONE_MS
 from protocol.shares.records import is_shared
-from protocol.values import MATES, NO_DIGEST, ROTATED_MARK, Digest, NodeId, Record, RecordKey, State, StoreId, text_in
+from protocol.values import (
+    JOB_NODES,
+    NO_DIGEST,
+    ROTATED_MARK,
+    Digest,
+    NodeId,
+    Record,
+    RecordKey,
+    State,
+    StoreId,
+    text_in,
+)
 from simulations.checks.oracle import Promise
 from simulations.checks.retention import has_expired, is_outgrown
 from simulations.fakes.environment import Environment
@@ -364,7 +375,7 @@ class Verdict:
 
 def _is_mate(record: Record, node: NodeId) -> bool:
     """Whether a record is part of a share, and the node is a host of its job."""
-    return is_mate(text_in(record.meta, MATES), node)
+    return in_filter(text_in(record.meta, JOB_NODES), node)
 
 
 def _only(records: list[Record], digests: set[Digest]) -> bool:

@@ -36,8 +36,8 @@ SIMULATED_SHARE_MUTANTS: tuple[Mutant, ...] = (
         LOSING,
         "calls a checkpoint durable that only its job's hosts have",
         "protocol/streams/sharing.py",
-        "mates_text({*job.nodes, view.ctx.node})",
-        "mates_text({view.ctx.node})",
+        "filter_of({*job.nodes, view.ctx.node})",
+        "filter_of({view.ctx.node})",
         _SEEDS,
     ),
     Mutant(
