@@ -158,7 +158,7 @@ class Verdict:
             return True
         taking, eligible, needed = self._taking(record), self._eligible(record), self._needed(record)
         if is_shared(record):  # a job's hosts do not stand in for the stores outside it that lack space
-            outside = {node.store.store for node in self.living() if not _is_mate(record, node.name)}
+            outside = {node.store.store for node in self.living() if not _is_host(record, node.name)}
             if len(outside.intersection(eligible)) < min(needed, max(1, len(outside.intersection(taking)))):
                 return True
         domains = {node.store.store: self.env.fleet.domain(node.name) for node in self.living()}
@@ -181,7 +181,7 @@ class Verdict:
         ephemeral: dict[StoreId, bool] = {}
         taking = [n for n in self.living() if n.blobstore.accepting and not self.env.fleet.host(n.name).excluded]
         taking = [node for node in taking if node.is_recent or not is_composite(record.name)]
-        outside = [node for node in taking if not _is_mate(record, node.name)]
+        outside = [node for node in taking if not _is_host(record, node.name)]
         if len({node.store.store for node in outside} - {own}) >= self._needed(record):
             taking = outside
         holding = {node.store.store for node in taking if node.store.holds(record.digest)}
@@ -373,7 +373,7 @@ class Verdict:
         return kind is not None and kind.namespace == "node"
 
 
-def _is_mate(record: Record, node: NodeId) -> bool:
+def _is_host(record: Record, node: NodeId) -> bool:
     """Whether a record is part of a share, and the node is a host of its job."""
     return in_filter(text_in(record.meta, JOB_NODES), node)
 
