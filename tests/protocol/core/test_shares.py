@@ -154,6 +154,15 @@ def test_hosts_hold_copies_while_the_only_other_store_is_full_but_are_not_enough
     assert "only the hosts of its job" in backlog.why(backlog.open[part.key], backlog.pool_of(part))
 
 
+def test_a_wait_for_one_copy_needs_the_other_node_even_if_it_is_ephemeral():
+    bench = Bench().boot().connect("beta").connect("zeta", ephemeral=True)
+    part = post(bench, ShareWriter(bench.core.streams, STEP, JOB, "1").add(*content(1)))
+    bench.receipt("beta", part)
+    assert not bench.core.backlog.enough(part, 1, 0)
+    bench.receipt("zeta", part)
+    assert bench.core.backlog.enough(part, 1, 0)
+
+
 def test_the_final_flush_sends_nothing_to_the_other_hosts():
     bench = Bench().boot().connect("beta", "gamma", "epsilon", "zeta")
     job = Job("first", 0, 3, (0,), 3, ("alpha", "beta", "gamma"))
