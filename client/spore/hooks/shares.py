@@ -39,7 +39,7 @@ _ONE_WRITER = re.compile(
 
 
 class _View(NamedTuple):
-    """What one rank sees at the path that it has saved."""
+    """The files at the path that one rank has saved."""
 
     path: Path
     inode: int

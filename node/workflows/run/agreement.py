@@ -85,6 +85,7 @@ class Agreement:
     known: dict[str, Any]
     whole: bool  # restore the files of all hosts
     _failed: set[str] = field(default_factory=set)  # the saves that --force gives up
+    _retry_until: float = 0.0  # set at the first failure
 
     @property
     def _saves(self) -> Saves:
@@ -99,12 +100,11 @@ class Agreement:
         shared = {row["path"]: row["time"] + LATER_SECONDS for row in reversed(rows)}
         found = (each for each in checkpoints_in(resumption.folder) if each.whole)
         local = {each.path: each.saved_ns for each in found if each.saved_ns / 1e9 > shared.get(each.path, 0)}
-        until = time.monotonic() + resumption.seconds
         while saves := self._choose_saves(local):
             why = self._attempt(lambda aside: self._saves.restore(saves, 0, False, resumption.force, aside))
             if not why:
                 return Start(continued, saves[0]["path"])
-            self._after_failure([row["id"] for row in saves], why, until)
+            self._after_failure([row["id"] for row in saves], why)
         resumption.tell_set_aside(set_aside_torn(resumption.folder))
         return Start(continued)
 
@@ -112,10 +112,11 @@ class Agreement:
         """Restore this host's directory to the step that all hosts resume from. Also raises RegroupError."""
         folder, own = self.resumption.folder, replace(self.resumption, name=watch_name(self.resumption.name, job.host))
         shares = shares_in(folder)
+        self._attempt(lambda aside: unshared.become(folder, job.host, shares, aside))
         continued = own.restore(self.known["absent"], False, shares)
         steps = unshared.steps_of(unshared.own_checkpoints(folder, shares_in(folder)))
         meeting.post(offered=True, steps=steps, earlier=own.exists())
-        until, choice = time.monotonic() + self.resumption.seconds, Choice()
+        choice = Choice()
         while True:
             if not job.host:
                 offers = meeting.wait(lambda notes: all(note.offered for note in notes))
@@ -128,7 +129,7 @@ class Agreement:
                 return Start(continued, self._rows_of(choice)[0]["path"] if "saves" in choice else None)
             for host, note in enumerate(() if job.host else notes):
                 if note.failed == choice["id"]:
-                    self._after_failure(choice.get("saves", ()), f"host {host}: {note.why}", until)
+                    self._after_failure(choice.get("saves", ()), f"host {host}: {note.why}")
                     break
 
     # --- choosing ---
@@ -191,9 +192,10 @@ class Agreement:
             told = True
             time.sleep(RETRY_SECONDS)
 
-    def _after_failure(self, saves: list[str], why: str, until: float) -> None:
+    def _after_failure(self, saves: list[str], why: str) -> None:
         """Pause before the next choice. A destroyed node counts as a holder for a few more seconds."""
-        if time.monotonic() > until:
+        self._retry_until = self._retry_until or time.monotonic() + self.resumption.seconds
+        if time.monotonic() > self._retry_until:
             if not (self.resumption.force and saves):
                 raise self._cannot(why)
             self._failed.update(saves)

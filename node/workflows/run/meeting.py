@@ -33,7 +33,7 @@ TEXT_MAX = 200  # characters of an address or a reason in a note
 
 @dataclass(frozen=True, slots=True)
 class Note:
-    """What a host tells the others. The fields are filled in this order."""
+    """The state that a host announces to the others. The fields are filled in this order."""
 
     hosts: int = 0
     host: int = -1  # if the launcher has numbered it
@@ -45,7 +45,9 @@ class Note:
     offered: bool = False  # it has restored its own snapshot, and `steps` describes that
     steps: list[int] = field(default_factory=list)
     earlier: bool = False  # it has a snapshot from an earlier attempt
-    choice: dict[str, Any] = field(default_factory=dict)  # from the first host: what to resume from, with an `id`
+    choice: dict[str, Any] = field(
+        default_factory=dict
+    )  # from the first host: the checkpoint to resume from, with an `id`
     failed: str = ""  # the id of a choice that this host could not restore, and why
     why: str = ""
     ready: str = ""  # the id of the choice that it has restored

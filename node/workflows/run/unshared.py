@@ -24,7 +24,7 @@ from node.workflows.run.saves import later_than, point_trackers
 from storage.snapshots.entries import RESTORING
 from storage.snapshots.listing import Listing
 
-COPIES = ".spore-copies"
+COPIES, HOST = ".spore-copies", ".spore-host"
 UNNUMBERED = -1  # in place of a step
 STEPS_MAX = 16  # in a note; hosts that lag further behind each other have no step in common
 
@@ -33,6 +33,17 @@ def own_checkpoints(folder: Path, shares: Collection[str]) -> list[Found]:
     copies = _copies(folder)
     found = (each for each in checkpoints_in(folder) if each.whole and each.path not in shares)
     return [each for each in found if copies.get(each.path) != each.saved_ns]
+
+
+def become(folder: Path, host: int, shares: Collection[str], aside: Aside) -> None:
+    """Note which host a directory serves. If it served another, that one's checkpoints must not pass for its own."""
+    before = number = b"%d\n" % host
+    with suppress(DamagedError):
+        before = read_whole(folder / HOST)
+    if before != number:
+        aside.move([*(each.path for each in own_checkpoints(folder, shares) if each.path), HOST])
+    if not (folder / HOST).exists():
+        replace_file(folder / HOST, number, mode=0o644)
 
 
 def _copies(folder: Path) -> dict[str, object]:

@@ -1,0 +1,59 @@
+"""Mutants of runs on several hosts."""
+
+from __future__ import annotations
+
+from mutant import LOSING, Mutant
+
+PROOFS, UNIT = "-x tests/node/ingest/test_checkpoint_proofs.py", "-x tests/node/cli/test_run_launchers.py"
+E2E = "-x tests/e2e/test_run_hosts.py -k "
+
+HOST_MUTANTS: tuple[Mutant, ...] = (
+    Mutant(
+        LOSING,
+        "calls a save whole although every host lacks a rank",
+        "node/ingest/checkpoints/proofs.py",
+        "for rank in range(min(world, RANKS_MAX))}",
+        "for rank in range(2 * len(ranks)) if rank in ranks or rank == 2}",
+        PROOFS,
+    ),
+    Mutant(
+        LOSING,
+        "takes one rank's half of a save without collectives for a checkpoint",
+        "node/ingest/checkpoints/frameworks.py",
+        "if sum(chunks[name].values()) < count:",
+        "if False:",
+        PROOFS,
+    ),
+    Mutant(
+        LOSING,
+        "counts a host of the previous attempt as a member",
+        "node/workflows/run/meeting.py",
+        "if seat.is_live and not seat.note.started and seat.note.hosts == hosts",
+        "if seat.is_live and seat.note.hosts == hosts",
+        UNIT,
+    ),
+    Mutant(
+        LOSING,
+        "gives a host the first host's file of the same name",
+        "storage/portable/shares.py",
+        '(row["host"] != host, row["host"])',
+        'row["host"]',
+        UNIT,
+    ),
+    Mutant(
+        LOSING,
+        "leaves a later half in the directory of a resumed host",
+        "node/workflows/run/saves.py",
+        'aside.move(later_than(self.folder, row["path"]))',
+        "pass",
+        E2E + "newest_whole_step",
+    ),
+    Mutant(
+        LOSING,
+        "lets a machine keep its checkpoints when it becomes another host",
+        "node/workflows/run/unshared.py",
+        "if before != number:",
+        "if False:",
+        E2E + "files_of_their_own",
+    ),
+)
