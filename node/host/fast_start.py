@@ -9,7 +9,6 @@ import atexit
 import dataclasses
 import gc
 import os
-import re
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -29,41 +28,23 @@ def prepare_process() -> None:
 
 @contextmanager
 def importing_agent() -> Iterator[None]:
-    """Import without garbage collections, without compiling regexes, and without the system's trust store.
+    """Import without garbage collections and without the system's trust store.
 
     `aiohttp.connector` loads the trust store twice at import, for default TLS contexts. spore passes the cluster's own
     context for every connection. The default contexts stay empty, and all later contexts are unaffected.
     """
-    trusted, compile_now = os.environ.get(TRUST_STORE), re.compile
+    trusted = os.environ.get(TRUST_STORE)
     os.environ[TRUST_STORE] = os.devnull
-    vars(re)["compile"] = partial(_DeferredPattern, compile_now)
     gc.disable()
     try:
         yield
     finally:
         gc.freeze()  # imported objects are permanent, so the collector can skip them
         gc.enable()
-        vars(re)["compile"] = compile_now
         if trusted is None:
             del os.environ[TRUST_STORE]
         else:
             os.environ[TRUST_STORE] = trusted
-
-
-class _DeferredPattern:
-    """Stands in for a regex that a module compiles at import, until its first use. Most are never used."""
-
-    def __init__(self, create: Callable[..., Any], *args: Any, **keywords: Any) -> None:
-        self._create = partial(create, *args, **keywords)
-
-    @property  # type: ignore[misc]
-    def __class__(self) -> Any:
-        return re.Pattern  # functions such as `re.sub` check this, and then call the method of the same name
-
-    def __getattr__(self, name: str) -> Any:
-        value = getattr(self._create(), name)  # `re` caches the compiled pattern
-        setattr(self, name, value)
-        return value
 
 
 class _DeferredMethod:

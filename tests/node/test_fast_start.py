@@ -6,17 +6,15 @@ import sys
 from tests.support.paths import ROOT
 
 SCRIPT = """
-import copy, dataclasses, gc, os, re, sys
+import copy, dataclasses, gc, os, sys
 from node.host.fast_start import importing_agent, prepare_process
 
 os.environ["SSL_CERT_FILE"] = "the user's"
 prepare_process()
 with importing_agent():
     import node.daemon
-    digits = re.compile(r"x(\\d+)", re.IGNORECASE)
 
-assert gc.isenabled() and os.environ["SSL_CERT_FILE"] == "the user's" and type(re.compile("a")) is re.Pattern
-assert digits.fullmatch("X12")[1] == "12" and re.sub(digits, "-", "ax1b") == "a-b" and digits.groups == 1
+assert gc.isenabled() and os.environ["SSL_CERT_FILE"] == "the user's"
 
 # `requests` creates a TLS context at import, which would trust nobody. The others are slow.
 unwanted = {"requests", "numpy", "prometheus_client", "psutil", "rich", "importlib.metadata", "node.objectstore.s3"}
