@@ -19,8 +19,9 @@ from node.api import responses as r
 from node.api.handlers.backup import back_up_all, require_bucket
 from node.api.handlers.policy import PolicyHandler
 from node.api.handlers.unprotected import ROWS_MAX, UnprotectedHandler
-from node.api.lookup import as_file, deadline_ms, newest_of
+from node.api.lookup import deadline_ms, newest_of
 from node.api.responses import totals
+from node.api.snapshots import as_file
 from node.api.waiting import snapshot_if_watched, wait_for_backup, wait_for_version
 from node.ingest.barrier import ingest_barrier
 from node.ipc.errors import EXIT_USAGE, ApiError
