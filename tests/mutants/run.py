@@ -33,6 +33,7 @@ from enrollment import ENROLLMENT_MUTANTS
 from features import FEATURE_MUTANTS
 from gossip import GOSSIP_MUTANTS
 from guests import GUEST_MUTANTS
+from hosts import HOST_MUTANTS
 from large_files import LARGE_FILE_MUTANTS
 from lifecycle import LIFECYCLE_MUTANTS
 from live import LIVE_MUTANTS
@@ -71,6 +72,7 @@ ALL = (
     *SPOT_MUTANTS,
     *SMALL_FILE_MUTANTS,
     *RUN_MUTANTS,
+    *HOST_MUTANTS,
     *OBJECT_STORE_MUTANTS,
     *SWARM_MUTANTS,
     *SPECULATIVE_MUTANTS,
