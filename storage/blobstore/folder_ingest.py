@@ -190,6 +190,8 @@ class FolderSpool:
                 layout = Layout(read_listing(hashed.size, source.read))
                 make_tree(self.trees.files, source, layout, temp_file, time.time_ns())
                 sync_tree(self.trees.files, temp_file, layout.listing)
+                # Write-back began during the copy. Only descriptors that were open then are sure to report its errors.
+                spooled.staged.sync(data_only=True)
                 self.trees.save_listing(hashed.digest, layout.listing)
                 kept = self._keep(temp_file, hashed, read_tree(temp_file))
                 self.trees.files.fsync_dir(self.trees.folder)

@@ -2,9 +2,17 @@
 
 from __future__ import annotations
 
-from mutant import CORRUPTING, FILLING, Mutant
+from mutant import CORRUPTING, FILLING, LOSING, Mutant
 
 LARGE_FILE_MUTANTS: tuple[Mutant, ...] = (
+    Mutant(
+        LOSING,
+        "accepts a directory whose write-back failed during the copy",
+        "storage/blobstore/folder_ingest.py",
+        "                spooled.staged.sync(data_only=True)\n",
+        "",
+        "-x tests/storage/test_spooling.py -k write_back_error",
+    ),
     Mutant(
         CORRUPTING,
         "accepts a stream while another thread still has its last chunks",

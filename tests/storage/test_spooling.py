@@ -89,6 +89,26 @@ def test_a_failure_in_any_thread_leaves_no_file_and_no_thread(tmp_path: Path, ca
     assert "hash" not in [thread.name for thread in threading.enumerate()]
 
 
+def test_a_write_back_error_that_another_sync_has_seen_fails_the_put(tmp_path: Path) -> None:
+    class LostPages(FileLayer):
+        """Reports a failed write-back as Linux does once it has been seen: only to descriptors that were open."""
+
+        failed = -1
+
+        def sync_file_range(self, fd: int, offset: int, size_bytes: int) -> None:
+            self.failed = fd
+
+        def fdatasync(self, fd: int) -> None:
+            if fd == self.failed:
+                raise OSError(errno.EIO, "a bad block")
+
+    bench = Bench(tmp_path, LostPages())
+    write_folder(tmp_path / "in", {"a": LARGE})
+    with pytest.raises(StoreError, match="input.output error"):
+        bench.blobstore.accept_archive(Archive(tmp_path / "in").blocks())
+    assert (bench.staged(), os.listdir(bench.store.versions)) == ([], [])
+
+
 def test_a_slow_write_of_the_last_chunks_is_awaited(tmp_path: Path) -> None:
     class Slow(FileLayer):
         def pwrite(self, fd: int, payload: Bytes, offset: int) -> int:
