@@ -50,7 +50,7 @@ async def _open_arriving(agent: Agent, record: Record) -> Copy | None:
     download, pause, copy = asyncio.ensure_future(agent.want(record)), ARRIVAL_POLL_SECONDS[0], None
     try:
         while not download.done():
-            if blob := await asyncio.to_thread(_open_begun, agent, record):
+            if blob := await _open_begun(agent, record):
                 copy = Copy(agent, record, blob, staged=True, download=download)
                 return copy
             pause = await _pause(download, pause)
@@ -62,12 +62,26 @@ async def _open_arriving(agent: Agent, record: Record) -> Copy | None:
     return None
 
 
-def _open_begun(agent: Agent, record: Record) -> PartialBlob | None:
-    blob = agent.blobstore.open_partial(record.digest)
-    if blob is None or blob.covers(0, CHUNK_BYTES):
-        return blob
-    blob.close()
-    return None
+async def _open_begun(agent: Agent, record: Record) -> PartialBlob | None:
+    """Open the staging files if they have the first chunk. Left open, they would count as a running download."""
+
+    def opened() -> PartialBlob | None:
+        blob = agent.blobstore.open_partial(record.digest)
+        if blob is None or blob.covers(0, CHUNK_BYTES):
+            return blob
+        blob.close()
+        return None
+
+    def close(done: asyncio.Future[PartialBlob | None]) -> None:
+        if not done.cancelled() and (blob := done.result()):
+            agent.close_later(blob.close)
+
+    opening = asyncio.get_running_loop().run_in_executor(None, opened)
+    try:
+        return await asyncio.shield(opening)
+    except asyncio.CancelledError:
+        opening.add_done_callback(close)
+        raise
 
 
 async def _pause(download: asyncio.Future[Reason], seconds: float) -> float:
