@@ -74,6 +74,14 @@ SPECULATIVE_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         FILLING,
+        "lets a forwarding node start and end the origin's uploads",
+        "node/bulk/speculative_receiver.py",
+        "        if origin == stream.peer:\n            staging.keep(origin, keep)\n",
+        "        if True:\n            staging.keep(origin, keep)\n",
+        f"{TESTS} -k neither_start",
+    ),
+    Mutant(
+        FILLING,
         "relies on a receiver that has failed to forward",
         "protocol/links/chain.py",
         " and (node, following[0]) not in self._broken",

@@ -16,9 +16,12 @@ from typing import Any
 import pytest
 
 from node.agent.speculative_upload import SpeculativeUploader, is_switched_on
-from node.bulk.speculative_receiver import SpeculativeReceiver
+from node.bulk.client import Job
+from node.bulk.speculative_receiver import FORWARD, FORWARDED_PATH, GUESS, KEEP, NAME, SpeculativeReceiver
+from node.bulk.speculative_receiver import ORIGIN as ORIGIN_HEADER
 from node.bulk.speculative_sender import SpeculativeSender, _Sent
 from node.bulk.throttle import Throttle
+from node.bulk.upload_frames import FrameWriter
 from node.config.errors import ConfigError
 from node.ingest.open_files import SIZE_BYTES_MIN, GrowingFile, Sighting, sightings
 from protocol.chunks import CHUNK_BYTES, chunk_digest
@@ -534,6 +537,19 @@ def test_the_origin_sends_once_unless_its_receivers_cannot_reach_each_other(
     finally:
         for lane in (*lanes, *(lane for relay in relays for lane in relay.lanes)):
             lane.stop()
+
+
+def test_a_forwarding_node_can_neither_start_nor_end_nor_redirect_uploads(world: World, a: Node) -> None:
+    relay = Relay(world.node("b"))
+    relay.staging.begin("origin", 1)
+    connection = a.connections.take("b", job := Job())
+    headers = {ORIGIN_HEADER: "origin", KEEP: "2", GUESS: "2", NAME: "model/x", FORWARD: "1=a,2=a"}
+    connection.send_request("POST", FORWARDED_PATH, {"Transfer-Encoding": "chunked", **headers})
+    FrameWriter(connection.stream).end()
+    status = connection.read_response(GENEROUS_SECONDS).status
+    a.connections.drop(connection, job)
+    assert (status, relay.staging.reached("origin", 1), relay.staging.reached("origin", 2)) == (200, 0, None)
+    assert relay.receiver.forwarded() == []
 
 
 def test_a_chunk_that_arrives_from_two_nodes_is_stored_once(tmp_path: Path) -> None:
