@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from node.agent.agent import Agent
+from node.api.content import Content
 from node.api.lookup import not_found
 from node.api.saves import all_files, find_save
 from node.ipc.errors import EXIT_USAGE, ApiError
@@ -196,6 +197,8 @@ class _Blocks(io.RawIOBase):
         return True
 
     def readinto(self, view: Any) -> int:
+        if isinstance(self._blocks, Content):  # directly, or a slow client would hold one of the shared threads
+            return self._blocks.read_into(memoryview(view))
         if not self._rest and self._blocks is not None:
             self._rest = memoryview(asyncio.run_coroutine_threadsafe(self._next(self._blocks), self._loop).result())
         count = min(len(view), len(self._rest))

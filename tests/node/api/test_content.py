@@ -5,6 +5,7 @@ import socket
 import pytest
 
 from node.api.content import Content
+from node.api.handlers.shares import _Blocks
 from node.ipc.errors import ApiError
 
 
@@ -15,6 +16,13 @@ def test_the_next_request_stays_in_the_socket() -> None:
         content, view = Content(b"head", 4, ours, lambda: None), memoryview(bytearray(100))
         assert bytes(view[: content.read_into(view)]) == b"headtail"
         assert (content.read_into(view), ours.recv(100)) == (0, b"next")
+
+
+def test_a_share_is_read_without_the_event_loop() -> None:
+    ours, theirs = socket.socketpair()
+    with ours, theirs:
+        theirs.sendall(b"tail")
+        assert _Blocks(Content(b"head", 4, ours, lambda: None), None).readall() == b"headtail"
 
 
 def test_a_client_that_leaves_early_fails_the_read() -> None:
