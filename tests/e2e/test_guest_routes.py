@@ -216,6 +216,7 @@ BULK_ROUTES: dict[str, dict[str, tuple[int, int]]] = {
     "_RELAY": {"POST /v1/relay/{digest}": SCOPED, "POST /v1/relay/{digest}/done": SCOPED},
     "_PUSH": {"POST /v1/push/1": (411, 411)},  # without a body; the test of uploads sends one
     "GUESS_PATH": {"POST /v1/guess": CLOSED},
+    "FORWARDED_PATH": {"POST /v1/guess/forwarded": CLOSED},
     "MIRROR_PATH": {"POST /v1/mirror": CLOSED},
 }
 
