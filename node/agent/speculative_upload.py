@@ -203,7 +203,8 @@ class SpeculativeUploader:
     def _has_grown(self, seen: Sighting) -> bool:
         """Whether a file has grown since the last poll, or has newly appeared with enough data to upload."""
         before = self._seen.get(seen.identity)
-        return seen.is_beyond(before) if before else seen.top in self._tops and seen.filled_bytes >= SIZE_BYTES_MIN
+        is_new = seen.top in self._tops or seen.top in self.puts.by_key
+        return seen.is_beyond(before) if before else is_new and seen.filled_bytes >= SIZE_BYTES_MIN
 
     async def _begin(self, seen: Sighting, kind_name: str, now: float) -> None:
         context, kind = self._context, self._context.fleet.kind(kind_name)

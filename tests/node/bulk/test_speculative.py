@@ -23,6 +23,7 @@ from node.bulk.speculative_sender import SpeculativeSender, _Sent
 from node.bulk.throttle import Throttle
 from node.bulk.upload_frames import FrameWriter
 from node.config.errors import ConfigError
+from node.ingest.incoming_puts import IncomingPut
 from node.ingest.open_files import SIZE_BYTES_MIN, GrowingFile, Sighting, sightings
 from protocol.chunks import CHUNK_BYTES, chunk_digest
 from protocol.fleet import MIB, Kind
@@ -327,6 +328,15 @@ def test_a_growing_file_is_sent_whole_if_its_block_count_lags(tmp_path: Path) ->
             guessing.update_files([Sighting("x.pth", "x.pth", (1, 1), size_bytes, size_bytes)], {"x.pth": "model"})
         )
     assert [file.settled for file in guessing.files.values()] == [40]
+
+
+def test_a_put_is_followed_even_if_it_pauses_before_the_first_poll(tmp_path: Path) -> None:
+    bench = Bench(tmp_path)
+    guessing, _ = looking(bench)
+    with guessing.puts.listed(IncomingPut("model/x", "model", [bench.write("draft", CONTENT * 4)])):
+        kinds = guessing.puts.kinds()
+        asyncio.run(guessing.update_files(guessing.puts.sightings(bench.root, list(kinds)), kinds))
+    assert [(file.name, file.settled) for file in guessing.files.values()] == [("model/x", 21)]
 
 
 def test_shards_under_temporary_names_are_compared_with_their_last_save(tmp_path: Path) -> None:
