@@ -23,7 +23,7 @@ def _signal_name(_context: click.Context, _option: click.Parameter, text: str) -
 
 @command(
     "spore run --name run7 --dir outputs -- python -m train",
-    "spore run --name run7 --dir outputs -- torchrun --nnodes 4 --node-rank 1 train.py",
+    "spore run --name run7 --dir outputs -- torchrun --nnodes 4 --node-rank 1 -m train",
     "spore run --name run7 --dir outputs --to s3://bucket/runs -- ./train.sh",
 )
 @click.argument("words", metavar="-- COMMAND...", nargs=-1, required=True, type=click.UNPROCESSED)

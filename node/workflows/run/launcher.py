@@ -1,6 +1,6 @@
 """Learns this host's place in a job from the launcher's arguments and environment variables.
 
-The sources are torch/distributed/run.py and argparse_util.py for torchrun, "Output environment variables" in srun(1),
+The sources are torch/distributed/run.py for torchrun, "Output environment variables" in srun(1),
 and SkyPilot's "Environment Variables and Secrets".
 """
 
