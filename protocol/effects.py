@@ -304,6 +304,13 @@ class Index:
 
 
 @dataclass(frozen=True, slots=True)
+class ListPrivate:
+    """List the private files of these nodes in our root that our manifest lacks. Answered by `PrivateListed`."""
+
+    nodes: tuple[NodeId, ...]
+
+
+@dataclass(frozen=True, slots=True)
 class SetTimer:
     """Post `Timer(token)` at `at_ms`. Setting a token again replaces its earlier timer."""
 
@@ -391,6 +398,7 @@ Effect = (
     | LookForMark
     | ClaimFiles
     | Index
+    | ListPrivate
     | SetTimer
     | Answer
     | Scan

@@ -357,6 +357,15 @@ class Indexed:
 
     record: Record
     place: Place | None
+    path: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class PrivateListed:
+    """The unverified private files of other nodes in our root. Unless `complete`, the listing failed or was cut off."""
+
+    places: tuple[Place, ...]
+    complete: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -493,6 +502,7 @@ Event = (
     | HeldChecked
     | MarkSeen
     | Indexed
+    | PrivateListed
     | RootKnown
     | PutsAhead
     | BackupVerified

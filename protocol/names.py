@@ -20,6 +20,8 @@ NODE_PATTERN = re.compile(r"[a-z0-9](?:[a-z0-9._-]{0,61}[a-z0-9])?")
 KIND_PATTERN = re.compile(r"[a-z][a-z0-9_-]{0,31}")
 OWN_FOLDER = ".spore"  # below every root: store UUID, staging, versions
 REMOVED_FOLDER = f"{OWN_FOLDER}/removed"  # replicas that a user deleted from the root, and that the node still holds
+PRIVATE_FOLDERS = (f"{OWN_FOLDER}/versions", f"{OWN_FOLDER}/folders", REMOVED_FOLDER)
+PRIVATE_NAME = re.compile(r"([0-9a-f]{64})(?:\+(.+)\+[0-9a-f]+|(?:-[0-9a-f]{32})?(\..+)?)")  # digest, holder, suffix
 CHECKPOINT_INDEX = ".metadata"  # the index file of torch.distributed.checkpoint; no shard loads without it
 PEERS_FOLDER = "peers"  # below every root: other nodes' files
 NOT_PARTS = frozenset(("", ".", ".."))  # path components with a special meaning
@@ -88,6 +90,12 @@ def held_facts(path: str) -> tuple[bytes, str, int]:
     """Parse the digest, node and creation time (Unix nanoseconds) from the path of a protective hard link."""
     digest, node, since = path.rstrip("/").rpartition("/")[2].split("+")
     return bytes.fromhex(digest), node, int(since, 16)
+
+
+def private_facts(name: str) -> tuple[bytes, str] | None:
+    """Parse the digest and the owning node, if there is one, from the name of an entry in `PRIVATE_FOLDERS`."""
+    parsed = PRIVATE_NAME.fullmatch(name)
+    return (bytes.fromhex(parsed[1]), parsed[2] or (parsed[3] or "")[1:]) if parsed else None
 
 
 def path_key(path: str) -> str:

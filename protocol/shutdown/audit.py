@@ -244,7 +244,8 @@ class AuditRun:
 
     def _ranked(self, holdings: Iterable[Holding]) -> list[PlacementCandidate]:
         """Return one live node per surviving store that has a copy, persistent and connected nodes first."""
-        candidates = {c.store: c for c in map(self._holder, holdings) if c is not None}
+        ordered = sorted(holdings, key=lambda h: h.node in self.members.alive)  # a live holder comes last and wins
+        candidates = {c.store: c for c in map(self._holder, ordered) if c is not None}
         return sorted(candidates.values(), key=lambda c: (c.ephemeral, c.node not in self.members.sessions))
 
     def _holder(self, holding: Holding) -> PlacementCandidate | None:
