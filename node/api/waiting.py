@@ -9,7 +9,6 @@ from node.agent.agent import Agent
 from node.api import responses as r
 from node.api.handlers.backup import back_up_version
 from node.api.lookup import ask_core, newest_of
-from node.api.snapshots import records_of
 from node.ipc.errors import ApiError
 from node.streams.writer import StreamError, ask_all
 from node.watch.shares.registry import pause_after
@@ -81,9 +80,10 @@ async def _wait_for_snapshot(agent: Agent, index: Record, copies: int, domains: 
 def _whole(agent: Agent, record: Record) -> list[Record]:
     if (save := agent.core.streams.save_of(record)) is not None and save.lacks:
         raise ApiError(f"{save.name} is incomplete: {save.lacks}", code=Code.CHECKPOINT_INCOMPLETE)
-    if is_composite(record.name) and agent.core.streams.whole(record) is None:
+    records = agent.core.streams.whole(record) if is_composite(record.name) else [record]
+    if records is None:
         raise ApiError(f"some parts of {called(record.name)} are not known here yet; try again", code=Code.UNAVAILABLE)
-    return records_of(agent, record)
+    return records
 
 
 async def wait_for_backup(agent: Agent, record: Record, timeout_seconds: float) -> r.BackedUp:

@@ -17,6 +17,7 @@ from protocol.composites import (
     part_name,
     position_of,
     retired_epoch,
+    retirement_name,
     retirement_of,
 )
 from protocol.names import INDEX_KIND, PART_KIND, called, is_composite
@@ -117,8 +118,12 @@ class StreamView:
 
     def at(self, stream: str, position: Position) -> Record | None:
         """Return the part or index at a position, unless it is unknown or retired."""
+        record = self._known_at(stream, position)
+        return record if record and not self.retirements.covers(record) else None
+
+    def _known_at(self, stream: str, position: Position) -> Record | None:
         record = self.ctx.current(part_name(stream, position)) or self.ctx.current(index_name(stream, position))
-        return record if record and record.state is State.LIVE and not self.retirements.covers(record) else None
+        return record if record and record.state is State.LIVE else None
 
     def whole(self, index: Record) -> list[Record] | None:
         """Return the records of a snapshot's parts, followed by its index. None if a record is missing or retired."""
@@ -128,9 +133,10 @@ class StreamView:
         stream, position, needs = called(index.name), position_of(index.name), needs_of(index)
         if needs is None:
             return None
-        records = []
+        records, retirement = [], retirement_of(self.ctx.current(retirement_name(stream, position.epoch)))
         for number in (*needs, position.number):
-            record = self.at(stream, Position(position.epoch, number))
+            at = self.at if retirement is not None and retirement.lists(number) else self._known_at
+            record = at(stream, Position(position.epoch, number))
             if record is None:
                 return None
             records.append(record)

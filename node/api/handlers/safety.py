@@ -52,7 +52,7 @@ class SafetyHandler:
     async def wait(self, name: str, copies: int, domains: int, timeout_seconds: float) -> r.Wait:
         record, late = await self._just_written(name, timeout_seconds)
         asked = max(copies, domains)
-        if asked > (expected := self.policy.expected_copies(record)) and asked > self.agent.core.ctx.min_copies(record):
+        if asked > self.agent.core.ctx.min_copies(record) and asked > (expected := self.policy.expected_copies(record)):
             raise ApiError(
                 f"{record.name} will get only {expected} remote copies, so {asked} copies will never come: "
                 f"`spore put --wait {asked}` it again, `spore pin` it to more nodes, or raise min_copies",
