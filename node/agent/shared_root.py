@@ -6,8 +6,9 @@ import asyncio
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from protocol.effects import ClaimFiles, Index, LookForMark, Mark, Report
-from protocol.events import Indexed, MarkSeen
+from protocol.effects import ClaimFiles, Index, ListPrivate, LookForMark, Mark, Report
+from protocol.events import Indexed, MarkSeen, PrivateListed
+from protocol.names import OWN_FOLDER
 from protocol.values import Place
 from storage.errors import StoreError
 
@@ -18,7 +19,7 @@ INDEX_SECONDS = 3.0  # between checks for a file that a shared-root peer has pub
 INDEX_POLLS = 25  # in total longer than an NFS client caches a directory
 
 
-def perform(context: AgentContext, effect: Mark | LookForMark | ClaimFiles | Index) -> None:
+def perform(context: AgentContext, effect: Mark | LookForMark | ClaimFiles | Index | ListPrivate) -> None:
     match effect:
         case Mark():
             context.spawn(_mark(context, effect))
@@ -28,6 +29,8 @@ def perform(context: AgentContext, effect: Mark | LookForMark | ClaimFiles | Ind
             context.blobstore.root_peers.share()
         case Index():
             context.spawn(_index(context, effect))
+        case ListPrivate():
+            context.spawn(_list_private(context, effect))
 
 
 async def _mark(context: AgentContext, effect: Mark) -> None:
@@ -50,7 +53,21 @@ async def _index(context: AgentContext, effect: Index) -> None:
     for _ in range(INDEX_POLLS):
         with suppress(StoreError):
             place = await context.in_thread(context.blobstore.root_peers.index, effect.record, effect.path)
-        if place is not None:
+        if place is not None or effect.path.startswith(f"{OWN_FOLDER}/"):  # a private file has been listed already
             break
         await asyncio.sleep(INDEX_SECONDS)
-    context.post(Indexed(effect.record, place))
+    context.post(Indexed(effect.record, place, effect.path))
+
+
+async def _list_private(context: AgentContext, effect: ListPrivate) -> None:
+    def is_known(path: str) -> bool:
+        return context.manifest.thread_catalog.place(path) is not None
+
+    places: list[Place] = []
+    complete = False
+    try:
+        with suppress(StoreError):  # the core lists again
+            peers = context.blobstore.root_peers
+            places, complete = await context.in_thread(peers.private_files, effect.nodes, is_known)
+    finally:
+        context.post(PrivateListed(tuple(places), complete))

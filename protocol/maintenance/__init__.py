@@ -1,6 +1,7 @@
 """Periodic work that reacts to time, full disks and configuration changes.
 
 `sweep` reconciles every record, `eviction` deletes surplus replicas, and `former_stores` retracts the holdings of a
-replaced root. `shared_root` detects nodes on the same root, `snapshot_apply` applies the rows of a snapshot sync,
-`scrub_round` paces the scrubber, and `recommendations` computes `spore recommend`.
+replaced root. `shared_root` detects nodes on the same root, and `takeover` serves their copies while they are down.
+`snapshot_apply` applies the rows of a snapshot sync, `scrub_round` paces the scrubber, and `recommendations` computes
+`spore recommend`.
 """

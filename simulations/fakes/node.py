@@ -22,6 +22,7 @@ from protocol.events import (
     HeldChecked,
     Indexed,
     MarkSeen,
+    PrivateListed,
     Published,
     Reserved,
     Scanned,
@@ -30,6 +31,7 @@ from protocol.events import (
 )
 from protocol.gossip.rumors import pages
 from protocol.messages import Hello, Lacking, Message, RowsMessage
+from protocol.names import OWN_FOLDER, private_facts
 from protocol.swim.view import NOTHING, Base
 from protocol.values import STORE_BYTES, Batch, Digest, NodeId, OfferItem, Place, RecordKey
 from simulations.engine.disks import EPOCH_MS, LocalDisk, SimFile, StoreDisk
@@ -366,6 +368,7 @@ class SimNode:
             f.LookForMark: lambda effect: self.later(RESERVE_MS, self._mark_seen, effect),
             f.ClaimFiles: lambda effect: None,
             f.Index: lambda effect: self.later(between(self.random, 0, PUBLISH_MS), self._index, effect),
+            f.ListPrivate: lambda effect: self.later(between(self.random, 0, PUBLISH_MS), self._list_private, effect),
             f.SetTimer: self._set_timer,
             f.Answer: self._answer,
             f.Scan: self._scan,
@@ -475,7 +478,18 @@ class SimNode:
         place = None
         if known and file is not None:
             place = replace(self.store.place(effect.path, False), published=not file.users)
-        self.handle(Indexed(effect.record, place))
+        if is_intact and effect.path.startswith(f"{OWN_FOLDER}/"):
+            place = self.store.place(effect.path, True)
+        self.handle(Indexed(effect.record, place, effect.path))
+
+    def _list_private(self, effect: f.ListPrivate) -> None:
+        owners = (*effect.nodes, "") if self.store.shared else effect.nodes
+        places = []
+        for path, file in self.store.files.items():
+            facts = private_facts(path.rpartition("/")[2]) if path.startswith(f"{OWN_FOLDER}/") else None
+            if facts and facts[1] in owners and not file.synced_by and self.disk.catalog.place(path) is None:
+                places.append(self.store.place(path, True))
+        self.handle(PrivateListed(tuple(places), not self.store.gone))
 
     def _check_held(self, effect: f.CheckHeld) -> None:
         self.later(between(self.random, 0, RESERVE_MS), self._held_checked, effect)

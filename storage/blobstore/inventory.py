@@ -19,7 +19,8 @@ from typing import Protocol
 from protocol.names import (
     OWN_FOLDER,
     PEERS_FOLDER,
-    REMOVED_FOLDER,
+    PRIVATE_FOLDERS,
+    PRIVATE_NAME,
     InvalidNameError,
     check_path,
     folder_name,
@@ -38,8 +39,6 @@ from storage.files import opened
 
 UNRECORDED_SECONDS = 24 * 3600  # a link or marker without a record is kept this long: its record may still arrive
 HASHED_MAX = 50_000  # files whose digest or mismatch is remembered, so that the next pass does not hash them again
-_PRIVATE_FOLDERS = (f"{OWN_FOLDER}/versions", f"{OWN_FOLDER}/folders", REMOVED_FOLDER)
-_PRIVATE_NAME = re.compile(r"([0-9a-f]{64})(?:\+(.+)\+[0-9a-f]+|(?:-[0-9a-f]{32})?(\..+)?)")
 _LINK_NAME = re.compile(r"([0-9a-f]{32})(-[0-9a-f]+)?(\..+)?")
 _DIGEST = re.compile(f"[0-9a-f]{{{2 * DIGEST_BYTES}}}")
 
@@ -85,7 +84,7 @@ class Inventory:
             if entry.is_dir(follow_symlinks=False) and _is_nameable(entry.name):
                 prefixes = [entry.name, *(f"{kind}/{entry.name}" for kind, per_node in kinds.items() if per_node)]
                 yield from self._walk(f"{PEERS_FOLDER}/{entry.name}/", prefixes)
-        for folder in _PRIVATE_FOLDERS:
+        for folder in PRIVATE_FOLDERS:
             for entry in _entries(self.trees.store.root / folder):
                 with suppress(OSError, StoreError):
                     yield from self._private(folder, entry, keep_unrecorded)
@@ -169,7 +168,7 @@ class Inventory:
 
     def _private(self, folder: str, entry: os.DirEntry[str], keep_unrecorded: bool) -> Iterator[Copy]:
         self.pace(0)
-        parsed = _PRIVATE_NAME.fullmatch(entry.name)
+        parsed = PRIVATE_NAME.fullmatch(entry.name)
         if parsed is None:
             return
         digest, holder, suffix = bytes.fromhex(parsed[1]), parsed[2], parsed[3] or ""

@@ -7,18 +7,20 @@ check reopens it, which makes an NFS client ask the server once its directory ca
 from __future__ import annotations
 
 import os
+import stat
 import time
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from protocol.names import NODE_PATTERN, is_folder_path
-from protocol.values import NodeId, Place, Record
-from storage.archive.layout import Layout
+from protocol.names import NODE_PATTERN, PRIVATE_FOLDERS, is_folder_path, private_facts
+from protocol.values import Digest, NodeId, Place, Record
 from storage.archive.tree import read_tree
 from storage.blobstore.claims import Claims
 from storage.blobstore.file_io import hash_file
 from storage.blobstore.locations import Places
+from storage.blobstore.replica_links import MARKER_SUFFIX, saved_layout
 from storage.blobstore.safe_paths import (
     ensure_folder,
     entry_status,
@@ -34,6 +36,7 @@ from storage.errors import BlobChangedError, FileGoneError, storage_errors
 from storage.files import FileLayer, opened, write_synced
 
 NONCE_BYTES_MAX = 64
+LISTED_MAX = 100_000  # private files per listing, some 30 MB; the next listing omits those that were recorded
 MARK_SECONDS_MAX = 30 * 86_400  # a node that has not started for this long no longer counts as sharing the root
 
 
@@ -70,8 +73,36 @@ class SharedRoot:
         """Mark the root as shared. From now on, a lock file decides which node ingests each file."""
         self.store.shared = True
 
+    def private_files(self, nodes: Collection[NodeId], is_known: Callable[[str], bool]) -> tuple[list[Place], bool]:
+        """Return the unverified private copies of these nodes, except known paths, and whether that is all of them.
+
+        Copies from before the root was shared have no owner in their name, and are included. A directory has size 0.
+        """
+        found: list[Place] = []
+        if not self.store.present(self.files):
+            return found, False
+        for folder in PRIVATE_FOLDERS:
+            with storage_errors(f"list {folder}"), suppress(FileNotFoundError):
+                for name in self.files.listdir(self.store.root / folder):
+                    facts, path = private_facts(name), f"{folder}/{name}"
+                    if facts is None or not (facts[1] in nodes or (self.store.shared and not facts[1])):
+                        continue
+                    if name.endswith(MARKER_SUFFIX) or is_known(path) or is_known(f"{path}/"):
+                        continue
+                    if len(found) >= LISTED_MAX:
+                        return found, False
+                    with suppress(FileNotFoundError):
+                        found.append(self._unverified(path, facts[0]))
+        return found, True
+
+    def _unverified(self, relpath: str, digest: Digest) -> Place:
+        status = self.files.lstat(self.store.root / relpath)
+        if stat.S_ISDIR(status.st_mode):
+            return self.trees.place_at(f"{relpath}/", digest, 0, read_tree(self.store.root / relpath))
+        return place_of(relpath, digest, signature_of(status))
+
     def index(self, record: Record, relpath: str) -> Place | None:
-        """Return the location of a file that a shared-root peer published or ingested, if it has the record's content.
+        """Return the location of a file that a shared-root peer stored, if it has the record's content.
 
         The file is hashed unless a claim states its digest. Older releases write no digest, and a mount that rounds
         mtimes to seconds hides the claim.
@@ -98,7 +129,7 @@ class SharedRoot:
             claims, state = Claims(self.store, self.files), (relpath, record.size, tree.mtime_ns)
             if (
                 claims.proves(*state, record.digest)
-                or self.trees.hash(folder, tree, Layout(tree.listing)).digest == record.digest
+                or self.trees.hash(folder, tree, saved_layout(self.trees, record.digest, tree)).digest == record.digest
             ):
                 place = self.trees.place_at(relpath, record.digest, record.size, tree)
                 place = replace(place, published=claims.published(*state))
