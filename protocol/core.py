@@ -121,7 +121,7 @@ class NodeCore:
         self.members.lacks_streams = self.capabilities.lacks_streams
         self.drain = NodeDrain(ctx, self.members, self.backlog, self._stop_accepting, self._enqueue)
         self.repair = Repair(ctx, self.members, self.backlog, self.policy, self._can_send, self._enqueue)
-        self.root_peers = SharedRootPeers(ctx, self.members, self.policy, random)
+        self.root_peers = SharedRootPeers(ctx, self.members, self.publications, random)
         self.eviction = Eviction(ctx, self.members, self.backlog, self.inbound, self.deletions)
         self.sweep = Sweep(ctx, self.members, self.backlog, self.retention, self.inbound, self.repair, self.eviction)
         self.audits = Audits(self.policy, self.retention, self.outbound, self.inbound)
@@ -178,6 +178,7 @@ class NodeCore:
             e.HeldChecked: lambda event: (self.audits if event.audit else self.eviction).on_held_checked(event),
             e.MarkSeen: self.root_peers.on_mark_seen,
             e.Indexed: self.root_peers.on_indexed,
+            e.PrivateListed: self.root_peers.takeover.on_listed,
             e.Flush: self._on_flush_or_notice,
             e.Notice: self._on_flush_or_notice,
             e.Drain: self.drain.start,
@@ -586,6 +587,7 @@ class NodeCore:
         """Pass a page of records to the periodic sweep and to the drain; each ignores the other's pages."""
         if event.op > 0:
             withdraw_former(self.ctx, self.members, (h for _, held in event.page for h in held), self._tell)
+            self.root_peers.takeover.on_scanned(event.page)
         self.sweep.on_scanned(event)
         self.drain.on_scanned(event)
         self.walks.on_scanned(event)

@@ -96,7 +96,7 @@ class EffectExecutor:
                 self.context.spawn(self._publish(effect))
             case f.Unlink():
                 self.context.spawn(self._unlink(effect))
-            case f.Mark() | f.LookForMark() | f.ClaimFiles() | f.Index():
+            case f.Mark() | f.LookForMark() | f.ClaimFiles() | f.Index() | f.ListPrivate():
                 shared_root.perform(self.context, effect)
             case f.CheckHeld():
                 self.context.spawn(check_held(self.context, effect))

@@ -6,7 +6,8 @@ directory. If the file appears, the root is shared, whatever the hosts file says
 error is logged; the two still count as one store, which is the safe error. A declared shared-root peer with a different
 store is also logged.
 
-A file that a shared-root peer holds is indexed at once from its claim file, so that this node can serve it too.
+A file that a shared-root peer holds is indexed at once from its claim file, so that this node can serve it too. Its
+private files are indexed only while it is down (takeover.py).
 """
 
 from __future__ import annotations
@@ -20,8 +21,10 @@ from protocol.effects import ClaimFiles, Index, LookForMark, Mark
 from protocol.errors import Code, Reason
 from protocol.events import Indexed, MarkSeen
 from protocol.gossip.members import Membership
+from protocol.maintenance.takeover import Takeover
 from protocol.messages import RootPeerHello
-from protocol.replication.policy import Policy
+from protocol.names import OWN_FOLDER
+from protocol.transfers.publication import Publications
 from protocol.values import Batch, Holding, NodeId, State
 
 CHECK_MS = 5_000  # between checks for a marker file
@@ -45,10 +48,11 @@ class RootPeer:
 class SharedRootPeers:
     """Verifies which peers share our root directory, reports misconfigurations, and indexes those peers' files."""
 
-    def __init__(self, ctx: Context, members: Membership, policy: Policy, random: Random) -> None:
+    def __init__(self, ctx: Context, members: Membership, publications: Publications, random: Random) -> None:
         self.ctx = ctx
         self.members = members
-        self.policy = policy
+        self.policy = publications.policy
+        self.takeover = Takeover(publications)
         self.nonce = random.getrandbits(NONCE_BITS).to_bytes(NONCE_BITS // 8, "big")
         self.root_peers: dict[NodeId, RootPeer] = {}
         self._greeted: dict[NodeId, None] = {}  # peers that got our nonce over the current session
@@ -56,6 +60,7 @@ class SharedRootPeers:
 
     def boot(self) -> None:
         self.ctx.emit(Mark(self.nonce))
+        self.takeover.boot()
 
     def session_down(self, peer: NodeId) -> None:
         self._greeted.pop(peer, None)
@@ -68,6 +73,7 @@ class SharedRootPeers:
             if not (root_peer.seen or root_peer.looking) and root_peer.next_ms <= self.ctx.now_ms:
                 self._check_mark(node, root_peer)
         self._compare_with_the_hosts_file()
+        self.takeover.tick()
 
     def _tell(self, node: NodeId) -> None:
         if self.members.connect(node):
@@ -136,9 +142,10 @@ class SharedRootPeers:
 
     def on_holdings(self, holdings: Iterable[Holding]) -> None:
         """Index the files that shared-root peers hold in our store."""
-        for holding in holdings:
-            theirs = holding.store == self.ctx.store and holding.node != self.ctx.node and holding.present
-            if not theirs or self.ctx.places(holding.digest):
+        theirs = [holding for holding in holdings if holding.store == self.ctx.store and holding.node != self.ctx.node]
+        self.takeover.on_holdings(theirs)
+        for holding in theirs:
+            if not holding.present or self.ctx.places(holding.digest):
                 continue
             for record in self.ctx.catalog.sharers(holding.digest):
                 for path in self.policy.paths(record) if record.state is State.LIVE else ():
@@ -146,6 +153,9 @@ class SharedRootPeers:
 
     def on_indexed(self, event: Indexed) -> None:
         """Record the path of a file that a peer wrote to our shared root. The peer remains its holder."""
+        if event.path.startswith(f"{OWN_FOLDER}/"):
+            self.takeover.on_indexed(event)
+            return
         if event.place is None or self.ctx.places(event.record.digest):
             return
         if not self.ctx.holds(event.record.digest) or self.ctx.place(event.place.path) is not None:
