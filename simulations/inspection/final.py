@@ -22,6 +22,7 @@ from protocol.values import (
 )
 from simulations.checks.oracle import Promise
 from simulations.checks.retention import has_expired, is_outgrown
+from simulations.checks.shared_roots import unserved_copies
 from simulations.fakes.environment import Environment
 from simulations.fakes.node import SimNode
 
@@ -48,7 +49,7 @@ class Verdict:
         folds = {node.disk.catalog.sketch().fold(): node.name for node in living}
         if len(folds) > 1 and not (self.may_differ() and self._agree(living)):
             return [f"{' and '.join(sorted(folds.values()))} do not have the same rows"]
-        problems = [problem for node in living for problem in self._open_in(node)]
+        problems = [problem for node in living for problem in self._open_in(node)] + unserved_copies(living)
         return problems or (self._few_copies() + self._undeleted(living[0]) if living else [])
 
     def _undeleted(self, node: SimNode) -> list[str]:
