@@ -106,7 +106,7 @@ def run_ten_thousand() -> None:
 
 LONG: dict[str, tuple[Callable[[], int | None], ...]] = {  # the longest first
     "figures": (
-        partial(bench_simulated_shares.main, files=8),
+        bench_simulated_shares.main,
         *(partial(bench_agreement.parted, *case) for case in reversed(bench_agreement.PARTITIONS)),
         *(
             partial(bench_agreement.main, (name,), large=True)
