@@ -311,7 +311,7 @@ class NodeCore:
     def _tick(self) -> None:
         now = self.ctx.now_ms
         self.ctx.emit(SetTimer("tick", now + TICK_MS))
-        self.members.tick()
+        self.members.tick(self.outbound.receivers() | self.inbound.senders())
         if self.members.count_holders():
             self._replan()
         self.backlog.tick()

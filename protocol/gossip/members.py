@@ -516,7 +516,10 @@ class Membership:
     def on_swim_message(self, peer: NodeId, message: SwimMessage) -> None:
         self._follow(self.swim.on_message(peer, message, self.ctx.now_ms))
 
-    def tick(self) -> None:
+    def tick(self, in_use: Iterable[NodeId] = ()) -> None:
+        """`in_use` are the peers of running transfers, which end with their session but send no messages over it."""
+        for node in filter(self.sessions.__contains__, in_use):
+            self.peers[node].used_ms = self.ctx.now_ms
         self._follow(self.swim.tick(self.ctx.now_ms))
         if self._trouble_since_ms and self.ctx.now_ms - self._trouble_since_ms >= STORE_FAILED_MS:
             self.state(capacity_bytes=FAILED_STORE[0], used_bytes=FAILED_STORE[1])

@@ -323,6 +323,10 @@ class Inbound:
         self.ctx.catalog.expect(digests=due)
         return due
 
+    def senders(self) -> set[NodeId]:
+        """Return the nodes whose offers we are receiving."""
+        return {node for incoming in self.incoming.values() for node in (incoming.peer, *incoming.offers)}
+
     def pushing(self) -> set[NodeId]:
         """Return the peers that are pushing batches of small artifacts to us."""
         return {incoming.peer for incoming in self.incoming.values() if incoming.brings_small_ones()}

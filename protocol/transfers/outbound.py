@@ -495,6 +495,10 @@ class Outbound:
             peer, transfer = self._abandoned.popleft()
             self.ctx.send(peer, Unreachable(transfer))
 
+    def receivers(self) -> set[NodeId]:
+        """Return the peers with an open offer."""
+        return {peer for peer, lane in self.lanes.items() if lane.offers}
+
     def busy(self) -> bool:
         return any(lane.offers or lane.small or lane.large for lane in self.lanes.values())
 

@@ -9,6 +9,7 @@ from protocol import effects as f
 from protocol import events as e
 from protocol import messages as m
 from protocol.fleet import Bandwidth, Host, Kind, Routing
+from protocol.gossip.members import UNUSED_MS
 from protocol.transfers.outbound import ASKED_PER_PEER, BATCH_COUNT, OFFERS_PER_PEER, SMALL_BYTES, TAKE_MS_MAX
 from protocol.values import ChunkRange, Holding, OfferItem, Record
 from tests.support.cores import (
@@ -442,3 +443,18 @@ def test_many_identical_files_create_one_holding() -> None:
         stated += [holding for commit in only(out, f.Commit) for holding in commit.batch.rows.holdings]
         alpha.settle()
     assert [(holding.digest, holding.present) for holding in stated] == [(digest(7), True)]
+
+
+def test_a_session_is_not_idle_while_a_long_transfer_runs_in_either_direction(monkeypatch: pytest.MonkeyPatch) -> None:
+    alpha = Bench().boot().connect("beta", "gamma")
+    monkeypatch.setattr(type(alpha.core.members.swim), "kept", lambda _: ())
+    alpha.accepted("checkpoint/checkpoints/sent", 9_000_000)
+    take(alpha, "beta")
+    take(alpha, "gamma")
+    alpha.connect("delta", "zeta")
+    alpha.offer("delta", record("checkpoint/checkpoints/received", 9_000_001, "delta"))
+    (reserve,) = only(alpha.effects, f.Reserve)
+    alpha.handle(e.Reserved(reserve.peer, reserve.transfer, ((),), ("",)))
+    for _ in range(UNUSED_MS // 5_000 + 1):
+        alpha.tick(5_000)
+    assert {hangup.peer for hangup in only(alpha.effects, f.Hangup)} == {"zeta"}
