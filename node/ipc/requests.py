@@ -106,7 +106,7 @@ ROUTES: Mapping[str, Route] = {
         },
         takes_user=True,
     ),
-    "share_host": Route("shares", {}),
+    "share_host": Route("shares", {"name": _WORD}),
     "share": Route(
         "shares",
         {

@@ -6,7 +6,7 @@ from collections.abc import Collection
 from dataclasses import replace
 from hashlib import blake2b
 
-from protocol.clock import COUNTER_BITS
+from protocol.clock import COUNTER_BITS, saved_stamp, stamp_ms
 from protocol.composites import (
     NEEDS,
     PARTS_MAX,
@@ -94,6 +94,7 @@ class ShareWriter:
         self._next = max(own, default=job.host * HOST_NUMBERS - 1) + 1
         self._numbers = {record.digest: number for number, record in own.items() if not is_index(record.name)}
         self._job_nodes = filter_of({*job.nodes, view.ctx.node})
+        self._replaced = known.indexes.get(job.host) if known else None
 
     def require_kept(self) -> None:
         if self.view.ctx.current(retirement_name(self.name, self.epoch)) is not None:
@@ -143,6 +144,22 @@ class ShareWriter:
             numbers = Numbers.of(self._numbers.values()).widened(NEEDS_CHARACTERS_MAX)
         job = self.job
         share = replace(share, job=job.id, hosts=job.hosts, world=job.world, ranks=str(Numbers.of(job.ranks)))
-        saved = min(share.saved_ms, self.view.ctx.now_ms) << COUNTER_BITS
+        saved = saved_stamp(self._replaced) if self._replaced else self._ordered_ms(share.saved_ms) << COUNTER_BITS
         meta = (*share.meta(), (NEEDS, str(numbers)), (SAVED, saved), *self._meta(0))
         return Put(0, index_name(self.name, self._allocate()), digest, blake3, size, MODE, source, meta=meta)
+
+    def _ordered_ms(self, saved_ms: int) -> int:
+        """Return the time by which a share is ordered: this host's, plus the lead of the clocks that it has seen.
+
+        A known share that is dated in the future was saved earlier, by a faster clock, so this one must rank above it.
+        The host keeps that lead for the job's other saves, which may be recorded in any order.
+        """
+        ctx, saved_ms = self.view.ctx, min(saved_ms, self.view.ctx.now_ms)
+        leads, dates = [], []
+        for index in self.view.shares_beside(self.name):
+            share, date_ms = Share.of(index), stamp_ms(saved_stamp(index))
+            if share is not None and (share.job != self.job.id or host_of(index) == self.job.host):
+                dates.append(date_ms)
+                leads += [max(0, date_ms - share.saved_ms)] if share.job == self.job.id else []
+        lead_ms = max(leads, default=stamp_ms(ctx.clock.stamp_at(saved_ms)) - saved_ms)
+        return max([saved_ms + lead_ms, *(date_ms + 1 for date_ms in dates if date_ms > ctx.now_ms + lead_ms)])

@@ -82,8 +82,15 @@ class StreamView:
     def snapshots(self, stream: str) -> list[Record]:
         """Return the indexes of a stream, newest first. Some may lack parts; see `is_available`."""
         indexes = [record for record in self._below(INDEX_KIND, stream) if called(record.name) == stream]
-        heads = (save.head for save in _saves(indexes) if save.head is not None)
-        return sorted([*heads, *(r for r in indexes if not is_shared(r))], key=lambda r: r.order, reverse=True)
+        heads = [save.head for save in _saves(indexes) if save.head is not None]
+        others = [record for record in indexes if not is_shared(record)]
+        return sorted([*heads, *others], key=lambda r: r.order, reverse=True) if others else heads
+
+    def shares_beside(self, name: str) -> list[Record]:
+        """Return the indexes of all shares in the directory of a name."""
+        folder = name.rpartition("/")[0]
+        shares = filter(is_shared, self._below(INDEX_KIND, folder))
+        return [index for index in shares if called(index.name).rpartition("/")[0] == folder]
 
     def saves_below(self, prefix: str) -> list[Save]:
         """Return the saves of a name and of the names below it, newest first."""
