@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import cache
 from types import NoneType, UnionType
-from typing import Annotated, Any, ClassVar, Self, Union, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, ClassVar, Self, Union, cast, get_args, get_origin, get_type_hints
 
 from node.config.errors import BadValueError, Path, shown
 
@@ -87,7 +87,7 @@ class _Reader:
         for name, declared in model.model_fields.items():
             if name in content:
                 before = len(self.faults)
-                value = self._value(_types(model)[name], content[name], (*path, name), declared.max_length)
+                value = self._value(_types(cast(Any, model))[name], content[name], (*path, name), declared.max_length)
                 if len(self.faults) == before:
                     yield name, value
             elif declared.required:

@@ -104,7 +104,7 @@ def test_a_write_back_error_that_another_sync_has_seen_fails_the_put(tmp_path: P
 
     bench = Bench(tmp_path, LostPages())
     write_folder(tmp_path / "in", {"a": LARGE})
-    with pytest.raises(StoreError, match="input.output error"):
+    with pytest.raises(StoreError, match=r"input.output error"):
         bench.blobstore.accept_archive(Archive(tmp_path / "in").blocks())
     assert (bench.staged(), os.listdir(bench.store.versions)) == ([], [])
 
