@@ -5,12 +5,13 @@ The group receives each artifact once, every member serves it, and another membe
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import shutil
 import subprocess
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +20,7 @@ import pytest
 from node.demo.local_fleet import LocalFleet
 from node.ipc.errors import CommandError
 from tests.support.agents import GENEROUS_SECONDS, durable, plain, running, started, written
+from tests.support.live_files import dump_of, program
 from tests.support.sshd import Sshd, sshd_in
 
 pytestmark = pytest.mark.processes
@@ -136,3 +138,36 @@ def serves_locally(fleet: LocalFleet, name: str, digest: str) -> bool:
 def staged(folder: Path, node: str) -> bool:
     """Return whether this member has a partial download in the shared staging directory."""
     return any((folder / ".spore/staging" / node).glob("*.leaves"))
+
+
+def test_a_live_database_is_streamed_by_its_writers_host_only_and_outlives_the_member_that_stored_it(
+    sshd: Sshd, tmp_path: Path
+) -> None:
+    create = "PRAGMA journal_mode=WAL; CREATE TABLE games(moves); INSERT INTO games VALUES (randomblob(9000000))"
+    with group(sshd, tmp_path, listed=True) as (fleet, folder), ExitStack() as writers:
+        dumps = {}
+        for node, root in (("a", fleet.nodes["a"].root), ("b", folder)):
+            (root / "games").mkdir(exist_ok=True)
+            writer = writers.enter_context(program(root / "games/live.db"))
+            for sql in (create, "INSERT INTO games VALUES (1)"):
+                writer.run(sql)
+                name = f"game/{node}/games/live.db"
+                assert fleet.ask(node, "wait", name=name, copies=1, timeout_seconds=GENEROUS_SECONDS)["durable"]
+            dumps[node] = writer.run("dump")
+        replica = folder / "peers/a/games/live.db"
+        fleet.until(lambda: replica.exists() and dump_of(replica) == dumps["a"], "the plain file", GENEROUS_SECONDS)
+        fleet.spore("c", "flush", check=False)  # makes it scan the shared root
+        listed = json.loads(fleet.spore("c", "ls", "--json").stdout)
+        assert [row["name"] for row in listed] == ["game/a/games/live.db", "game/b/games/live.db"]
+        assert [path.name for path in (folder / "peers").rglob("*") if path.is_file()] == ["live.db"]
+        fleet.kill("b")
+
+        def fetched(reader: str, node: str) -> str:
+            target = tmp_path / f"{reader}-from-{node}"
+            done = fleet.spore(reader, "get", f"game/{node}/games/live.db", "-o", str(target), check=False)
+            return "" if done.returncode else dump_of(target)
+
+        assert fetched("a", "b") == dumps["b"]
+        fleet.until(lambda: fetched("c", "a") == dumps["a"], "c's mount shows the last segment", GENEROUS_SECONDS)
+        fleet.kill("a")  # its parts are now only in the shared root, under b's name
+        fleet.until(lambda: fetched("d", "a") == dumps["a"], "c serves them to d", GENEROUS_SECONDS)

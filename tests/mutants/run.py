@@ -46,6 +46,7 @@ from resources import RESOURCE_MUTANTS
 from rollout import ROLLOUT_MUTANTS
 from runs import RUN_MUTANTS
 from safety import SAFETY_MUTANTS
+from shared_roots import SHARED_ROOT_MUTANTS
 from shares import SHARE_MUTANTS
 from simulated_shares import SIMULATED_SHARE_MUTANTS
 from simulated_uploads import SIMULATED_UPLOAD_MUTANTS
@@ -88,6 +89,7 @@ ALL = (
     *STREAM_MUTANTS,
     *SIMULATED_SHARE_MUTANTS,
     *SHARE_MUTANTS,
+    *SHARED_ROOT_MUTANTS,
     *SAFETY_MUTANTS,
     *NAME_MUTANTS,
 )

@@ -204,6 +204,7 @@ def test_a_shared_root_outlives_its_machines() -> None:
     world.run()
     assert world.nodes["a"].gone
     assert not world.nodes["b"].store.gone
+    assert not world.oracle.violations  # which requires that b serves the copies of a
 
 
 def test_the_workload_does_not_depend_on_the_settings() -> None:

@@ -1,0 +1,24 @@
+"""Mutants for the takeover of a dead node's copies in a shared root."""
+
+from __future__ import annotations
+
+from mutant import CORRUPTING, FILLING, LOSING, Mutant
+
+_TAKEOVER, _TESTS = "protocol/maintenance/takeover.py", "tests/protocol/core/test_takeover.py"
+
+SHARED_ROOT_MUTANTS: tuple[Mutant, ...] = (
+    Mutant(
+        LOSING,
+        "never takes over the copies of a dead node",
+        _TAKEOVER,
+        "if absent and not self._is_successor():",
+        "if absent:",
+        "tests/simulations/test_what_if.py::test_a_shared_root_outlives_its_machines",
+    ),
+    Mutant(
+        LOSING, "deletes a file that only a dead node's WAL knows", _TAKEOVER, "if not announced or (", "if (", _TESTS
+    ),
+    Mutant(LOSING, "hands back a promised copy", _TAKEOVER, " and not self._is_needed(held.digest):", ":", _TESTS),
+    Mutant(CORRUPTING, "trusts a hard link to a user's file", _TAKEOVER, " or is_held(place.path)", "", _TESTS),
+    Mutant(FILLING, "keeps a dead node's dropped files", _TAKEOVER, "self._delete_if_dropped(place)", "pass", _TESTS),
+)
