@@ -1,6 +1,6 @@
 """Exponential backoff."""
 
-from typing import TypeVar
+from typing import Any, TypeVar
 
 Duration = TypeVar("Duration", int, float)
 
@@ -9,4 +9,5 @@ DOUBLINGS_MAX = 32  # reaches every cap in use, and keeps a long run of failures
 
 def backoff(first: Duration, cap: Duration, doublings: int) -> Duration:
     """Return `first` doubled `doublings` times, at most `cap`. The caller chooses the unit and adds any jitter."""
-    return min(first * (1 << min(doublings, DOUBLINGS_MAX)), cap)
+    doubled: Any = first * (1 << min(doublings, DOUBLINGS_MAX))  # mypyc takes the product for `int | float`
+    return cap if doubled > cap else doubled
