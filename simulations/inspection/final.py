@@ -22,9 +22,9 @@ from protocol.values import (
 )
 from simulations.checks.oracle import Promise
 from simulations.checks.retention import has_expired, is_outgrown
-from simulations.checks.shared_roots import unserved_copies
 from simulations.fakes.environment import Environment
 from simulations.fakes.node import SimNode
+from simulations.inspection.shared_roots import unserved_copies
 
 
 class Verdict:
