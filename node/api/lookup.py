@@ -15,6 +15,7 @@ from node.ipc.errors import EXIT_USAGE, ApiError
 from node.live import marks
 from protocol import effects as f
 from protocol import events as e
+from protocol.clock import COUNTER_BITS
 from protocol.composites import artifact_name
 from protocol.errors import Code
 from protocol.fleet import WATCH_KIND
@@ -167,7 +168,9 @@ def _is_within_reach(agent: Agent, record: Record) -> bool:
 
 def _rank(agent: Agent, glob: str, record: Record) -> tuple[int, object, object]:
     kind = agent.fleet.kind_of(record.name)
-    return suitability(record, glob, bool(kind and kind.newest_kept)), save_order(record), record.order
+    order, save = save_order(record), agent.core.streams.save_of(record)
+    order = order if save is None else (save.order[0] << COUNTER_BITS, *order[1:])
+    return suitability(record, glob, bool(kind and kind.newest_kept)), order, record.order
 
 
 def _is_whole(agent: Agent, record: Record) -> bool:

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from functools import cached_property
 
-from protocol.clock import stamp_ms
+from protocol.clock import saved_stamp, stamp_ms
 from protocol.composites import Numbers, is_index, needs_of, position_of
 from protocol.names import called
 from protocol.shares.records import SUM_MODULUS, Share, host_of
@@ -60,10 +60,9 @@ class Save:
 
     @cached_property
     def order(self) -> tuple[int, int, str]:
-        """The sort key among the saves of a series. A host that catches up records its older saves last."""
+        """The sort key among the saves of a series. The earliest host counts, because another may have been late."""
         first = min(record.hlc for record in self.known.values())
-        saved_ms = min((share.saved_ms for share in self.shares.values()), default=stamp_ms(first))
-        return min(saved_ms, stamp_ms(first)), first, self.epoch
+        return stamp_ms(min(map(saved_stamp, self.indexes.values()), default=first)), first, self.epoch
 
     @cached_property
     def missing_ranks(self) -> Numbers:

@@ -23,7 +23,7 @@ class TrueSave:
     name: str
     stores: list[StoreDisk]  # of the hosts
     files: list[dict[Digest, int]]  # each host's contents, with their sizes
-    saved_ms: int  # on the slowest clock of the hosts, which is all that nodes can order saves by
+    job: str
     is_torn: bool = False  # a file is shorter than the framework's metadata says
     records: list[Record] = field(default_factory=list)  # as they were promised
     outside: dict[Digest, int] = field(default_factory=dict)  # the copies outside the job at that time
@@ -35,8 +35,8 @@ class TrueSave:
 
 
 class SaveRules:
-    def __init__(self, oracle: Oracle) -> None:
-        self.oracle = oracle
+    def __init__(self, oracle: Oracle, clocks_differ: bool = False) -> None:
+        self.oracle, self._clocks_differ = oracle, clocks_differ
         self.saves: list[TrueSave] = []
         self._shares: dict[Digest, tuple[TrueSave, int]] = {}  # by the digest of the index: the save and the host
         self._retired: set[tuple[str, str]] = set()  # names and epochs
@@ -44,6 +44,11 @@ class SaveRules:
 
     def committing(self, index: Digest, save: TrueSave, host: int) -> None:
         self._shares[index] = save, host
+
+    def may_outrank(self, save: TrueSave, other: TrueSave) -> bool:
+        """Whether nodes may take a save for the later one. A job may not have heard of the previous job's last save."""
+        is_unordered = self._clocks_differ and save.job != other.job
+        return is_unordered or self.saves.index(save) > self.saves.index(other)
 
     # --- what nodes report ---
 
@@ -96,7 +101,7 @@ class SaveRules:
         if true is None or true.is_retired:
             return
         true.is_retired = True
-        later = (each for each in self.saves if each.folder == true.folder and each.saved_ms > true.saved_ms)
+        later = (each for each in self.saves if each.folder == true.folder and self.may_outrank(each, true))
         needed = self.oracle.needed(true.records[0])
         if not any(self._was_replicated(each, needed) for each in later) and not self._has_lost(true, 1):
             self.oracle.violation(f"{node} retired {true.name}, which is the newest durable checkpoint")

@@ -72,7 +72,8 @@ class Jobs:
     def __init__(self, env: Environment, nodes: dict[NodeId, SimNode], options: Options, seed: int) -> None:
         self.env, self.nodes, self.options = env, nodes, options
         self.random = Random(f"{seed}/jobs")
-        self.rules, self._stream_rules = SaveRules(env.oracle), SnapshotRules(env.oracle)
+        self.rules = SaveRules(env.oracle, bool(options.skew_ms_max or options.clock_ms_max))
+        self._stream_rules = SnapshotRules(env.oracle)
         self.runs = [self._draw_run(number) for number in range(options.jobs)]
         self._common = self.random.randbytes(32)  # a file that is the same in every save, such as a tokenizer
         self._polls = 0
@@ -144,10 +145,10 @@ class Jobs:
         files = [
             {**equal, random.randbytes(32): size or random.choice((5_000, 5_000, 2 * MIB, 9 * MIB))} for _ in hosts
         ]
-        saved_ms = min(self._clock_ms(host.node) for host in hosts)
         if any(save.name == name for save in self.rules.saves):
             hosts[0].node.count_hit("step_saved_again")
-        save = TrueSave(name, [host.node.store for host in hosts], files, saved_ms, random.random() < TORN_CHANCE)
+        is_torn = random.random() < TORN_CHANCE
+        save = TrueSave(name, [host.node.store for host in hosts], files, hosts[0].job.id, is_torn)
         self.rules.saves.append(save)
         self._stream_rules.digests.update(digest for each in files for digest in each)
         return save
@@ -306,7 +307,8 @@ class Jobs:
             for node in (node for node in living if node.is_recent):
                 newest = self._newest(node, run)
                 true = self.rules.handed_out(node.name, newest) if newest else None
-                for save in (save for save in kept if true is None or save.saved_ms > true.saved_ms + SPREAD_MS):
+                others = (save for save in kept if save is not true)
+                for save in (save for save in others if true is None or not self.rules.may_outrank(true, save)):
                     self.env.oracle.violation(f"{save.name} was durable and is kept, and {node.name} does not offer it")
 
 

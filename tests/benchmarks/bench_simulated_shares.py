@@ -52,7 +52,7 @@ def measure(hosts: int, holders: int, size: int, files: int = 1, seed: int = 1) 
     world.schedule.run_until(BEGIN_MS)
     nodes = [node for _, node in sorted(world.nodes.items())]
     shares = [{random.randbytes(32): size // hosts // files for _ in range(files)} for _ in range(hosts)]
-    true = TrueSave(NAME, [node.store for node in nodes[:hosts]], shares, 0)
+    true = TrueSave(NAME, [node.store for node in nodes[:hosts]], shares, "")
     for host in hosts_of("attempt", nodes[:hosts], RANKS):
         writer = ShareWriter(host.node.core.streams, NAME, host.job, "1")
         run_program(host.node, world.jobs.store(host.node, writer, true, Share(saved_ms=host.node.clock_ms())))

@@ -578,7 +578,7 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
         RESTORE,
         "returns the checkpoint that was ingested last as the newest",
         "node/api/lookup.py",
-        "save_order(record), record.order",
+        "order, record.order",
         "record.hlc, record.order",
         "-x tests/e2e/test_folders_in_use.py -k survives",
     ),

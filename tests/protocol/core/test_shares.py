@@ -10,7 +10,7 @@ from protocol import effects as f
 from protocol import events as e
 from protocol import messages as m
 from protocol.composites import Numbers, Position, index_name, part_name
-from protocol.fleet import Host
+from protocol.fleet import Host, Kind
 from protocol.placement.lanes import LaneCandidates, filter_of, in_filter
 from protocol.placement.ranking import PlacementCandidate, is_target, pool, targets
 from protocol.shares.records import HOST_NUMBERS, NO_PROOF, InvalidShareError, Job, Proof, Share
@@ -228,6 +228,52 @@ def test_retention_keeps_whole_saves_across_attempts():
     history.bench.tick(pruning.GRACE_MS)
     assert history.pruned() == ["step-4", "step-3", "best"]
     assert len(history.bench.catalog.below("spore-part", 100)) == 6
+
+
+def commit(bench, job, step, number, saved_ms):
+    """Commit a share without files on the bench's node, and return its index."""
+    writer = ShareWriter(bench.core.streams, f"{RUN}/{step}", job, "1")
+    return post(bench, writer.index(*content(number), (), Share(saved_ms=saved_ms, keep_last=1)))
+
+
+@pytest.mark.parametrize("ahead_ms", [60_000, 24 * 3_600_000])
+@pytest.mark.parametrize("recorded", [(2, 3, 4), (2, 4, 3)])
+def test_a_job_on_slower_clocks_replaces_the_saves_of_the_previous_one(ahead_ms, recorded):
+    history, job = History(1), Job("next", 0, 1, (0,), 1, ("zeta",))
+    history.add("step-1", at_ms=NOW + ahead_ms)
+    bench = history.bench
+    bench.tick(5_000)
+    for step in recorded:
+        index = commit(bench, job, f"step-{step}", 100 + step, NOW + 1_000 * step)
+        for node in ("gamma", "delta"):
+            bench.receipt(node, index)
+    assert [save.name[-1] for save in bench.core.streams.saves_below(RUN)] == ["4", "3", "2", "1"]
+    assert history.pruned() == ["step-4"]
+
+
+def test_a_name_means_its_last_save_although_an_earlier_one_has_a_later_timestamp():
+    bench = Bench("zeta").boot().has(*(r for job in (JOB, second()) for r in share_of(job, at_ms=NOW + 3_600_000)))
+    index = commit(bench, Job("next", 0, 1, (0,), 1, ("zeta",)), "step-1", 100, NOW)
+    assert bench.core.streams.snapshots(STEP)[0] == index
+
+
+def test_a_late_file_or_a_late_share_does_not_make_an_old_save_the_newest():
+    history, job = History(1), Job("old", 0, 1, (0,), 1, ("zeta",))
+    bench = history.bench
+    commit(bench, job, "step-1", 100, NOW - 2_000)
+    history.add("step-3")
+    commit(bench, job, "step-1", 101, bench.now_ms)
+    commit(bench, job, "step-2", 102, NOW - 1_000)
+    assert [save.name[-1] for save in bench.core.streams.saves_below(RUN)] == ["3", "2", "1"]
+
+
+def test_saves_expire_except_for_the_newest_durable_one_and_later_ones():
+    history = History(0, fleet(kinds=(Kind("weights", expire_after_seconds=5),)))
+    for step, copies in enumerate([("gamma", "delta"), ("gamma", "delta"), (), ()]):
+        history.add(f"step-{step}", copies=copies, folder="weights/run")
+    assert len(history.pruned("weights/run")) == 4
+    history.bench.tick(6_000)
+    assert history.pruned("weights/run") == ["step-3", "step-2", "step-1"]
 
 
 def test_retention_spares_the_checkpoints_that_the_trainer_keeps():
