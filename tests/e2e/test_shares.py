@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import shutil
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -12,18 +13,21 @@ from typing import Any
 import pytest
 
 import spore
+from node.config import HOSTS_FILE_NAME
 from node.demo.local_fleet import LocalFleet
 from node.ipc.client import Client
 from node.ipc.errors import CommandError
+from node.watch.service import CLOCK_REALTIME_COARSE
 from node.workflows.get.download import fetch
 from protocol.errors import Code
 from storage.archive.layout import Layout, Listing
 from storage.portable.headers import Entry
 from tests.e2e.test_buckets import ALONE, fleet_with
 from tests.e2e.test_stream_backups import has_part
-from tests.support.agents import GENEROUS_SECONDS, copies_below, running
+from tests.support.agents import GENEROUS_SECONDS, copies_below, running, started
 from tests.support.buckets import Store, served_fixture, store_fixture  # noqa: F401 - fixtures
 from tests.support.guests import enrol, scope_of
+from tests.support.sshd import sshd_in
 from tests.support.trees import write
 
 pytestmark = pytest.mark.system
@@ -171,6 +175,19 @@ def test_watches_share_the_checkpoints_of_their_job(fleet: LocalFleet, tmp_path:
     assert (fleet.ask("c", "saves", name="watch/job/"), fleet.ask("c", "watches")) == ([], [])
 
 
+def test_restored_files_from_a_faster_clock_are_not_shared_again(fleet: LocalFleet, tmp_path: Path) -> None:
+    restored, later = tmp_path / "step-1/model-rank1.bin", time.time() + 3_600
+    write(restored, b"of the previous job")
+    os.utime(restored, (later, later))
+    changed_ns = restored.stat().st_ctime_ns
+    fleet.until(lambda: time.clock_gettime_ns(CLOCK_REALTIME_COARSE) > changed_ns, "a tick", GENEROUS_SECONDS)
+    fleet.ask("a", "watch", path=str(tmp_path), name="slow", job=job(0), series="slow")
+    write(tmp_path / "step-1/model-rank0.bin", b"new")
+    fleet.ask("a", "snapshot", name=str(tmp_path), ended=True, timeout_seconds=GENEROUS_SECONDS)
+    fleet.ask("a", "unwatch", name=str(tmp_path))
+    assert [(row["files"], row["size"]) for row in fleet.ask("a", "saves", name="watch/slow/")] == [(1, 3)]
+
+
 def test_a_guest_is_one_of_the_hosts(fleet: LocalFleet, tmp_path: Path) -> None:
     enrol(fleet, "guest", scope_of(write=[f"{RUN}/*"]))
     fleet.start("guest")
@@ -183,6 +200,23 @@ def test_a_guest_is_one_of_the_hosts(fleet: LocalFleet, tmp_path: Path) -> None:
         assert fleet.ask("guest", "wait", name=f"{RUN}/{step}", copies=1, timeout_seconds=GENEROUS_SECONDS)["durable"]
     saves(fleet, "guest", RUN, ("step-9", True))
     assert got(fleet, "guest", tmp_path / "whole", f"{RUN}/step-9") == {"rank0.bin": ours, "rank1.bin": b"step-9"}
+
+
+def test_an_ssh_backup_has_a_whole_checkpoint_that_another_node_adopts(tmp_path: Path) -> None:
+    there, contents = tmp_path / "backup", {f"rank{host}.bin": os.urandom(300_000) for host in range(2)}
+    with sshd_in(tmp_path / "sshd") as sshd, running(ALONE) as fleet:
+        for host, (path, content) in enumerate(contents.items()):
+            share(fleet, host, tmp_path / f"{host}/step-1", {path: content}, "a")
+        share(fleet, 0, tmp_path / "0/step-2", {"rank0.bin": b"without the other host"}, "a")
+        fleet.stop()
+        over_ssh = {"host": "127.0.0.1", "path": str(there), "schedule": "0 0 1 1 *", "ssh": sshd.section()}
+        (fleet.nodes["a"].folder / HOSTS_FILE_NAME).write_text(fleet.hosts_file(allowed_external_storage=[over_ssh]))
+        started(fleet)
+        fleet.until(lambda: fleet.ask("a", "status")["external"][0]["done_for"], "it is done", GENEROUS_SECONDS)
+    with running({"x": {}}) as fleet:
+        rows = json.loads(fleet.spore("x", "adopt", str(there), "--json", check=False).stdout)
+        assert {row["name"]: bool(row["why"]) for row in rows} == {f"{RUN}/step-1": False, f"{RUN}/step-2": True}
+        assert got(fleet, "x", tmp_path / "adopted", f"{RUN}/*", newest=True) == contents
 
 
 def test_a_bucket_keeps_whole_checkpoints_that_another_node_adopts(store: Store, tmp_path: Path) -> None:

@@ -72,12 +72,18 @@ class WatchedShares:
         return True
 
     def _written_by_job(self, folder: Path, tree: Tree) -> Tree:
-        """Leave out what was there before the job began, such as restored files of other hosts."""
+        """Leave out what was there before the job began, such as restored files of other hosts.
+
+        A restored file has its writer's mtime, which is in the future if that host's clock was faster.
+        """
         since_ns = self._registration.job_ns
 
         def is_new(path: str, mtime_ns: int) -> bool:
             may_be_copy = not NAMES_A_RANK.search(path.rpartition("/")[2])  # a copy can have its original's mtime
-            return mtime_ns >= since_ns or (may_be_copy and os.lstat(folder / path).st_ctime_ns >= since_ns)
+            if mtime_ns < since_ns and not may_be_copy:
+                return False
+            is_linked = mtime_ns >= since_ns and path in tree.linked  # it has the mtime of its target
+            return (os.stat if is_linked else os.lstat)(folder / path).st_ctime_ns >= since_ns
 
         return subset(tree, is_new)
 
