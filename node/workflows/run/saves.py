@@ -41,7 +41,22 @@ def series_of(path: str) -> str:
 
 
 def newest_step(rows: Sequence[Row], without: Collection[str] = ()) -> list[Row]:
-    """Return the saves of the newest step at which all are whole and available. A best one counts only as the last."""
+    """Return the saves of the newest step at which all are whole and available. A best one counts only as the last.
+
+    A job can die between `model/step-6` and `optimizer/step-6`. The step before is chosen if it has more directories.
+    """
+    steps = _usable_steps(rows, without)
+    newest = next(steps, [])
+    before = next((saves for saves in steps if saves[0] not in newest), [])
+    is_torn = before and before[0]["job"] == newest[0]["job"] and _series_in(newest) < _series_in(before)
+    return before if is_torn else newest
+
+
+def _series_in(saves: Sequence[Row]) -> set[str]:
+    return {series_of(row["path"]) for row in saves if not BEST.search(row["path"].rpartition("/")[2])}
+
+
+def _usable_steps(rows: Sequence[Row], without: Collection[str]) -> Iterator[list[Row]]:
     for row in sorted(rows, key=lambda row: bool(BEST.search(row["path"].rpartition("/")[2]))):
         step = step_of(row["path"])
         alike = (
@@ -49,8 +64,7 @@ def newest_step(rows: Sequence[Row], without: Collection[str] = ()) -> list[Row]
         )
         saves = list(({each["path"]: each for each in reversed(list(alike))} | {row["path"]: row}).values())
         if all(each["whole"] and each["available"] and each["id"] not in without for each in saves):
-            return [row, *(each for each in saves if each is not row)][:SAVES_MAX]
-    return []
+            yield [row, *(each for each in saves if each is not row)][:SAVES_MAX]
 
 
 @dataclass(frozen=True, slots=True)

@@ -133,3 +133,11 @@ def test_items_that_one_rank_saved_are_common_and_a_cut_metadata_is_damaged(leng
     assert common_items(REAL_METADATA, 2) == [("__0_0.distcp", 0, 1577), ("__1_0.distcp", 0, 1577)]
     with pytest.raises(DamagedError):
         common_items(REAL_METADATA[:length], 2)
+
+
+def test_a_step_is_skipped_if_the_job_died_between_its_directories() -> None:
+    paths = ("model/step-6", "optimizer/step-5", "model/step-5", "best-step-4", "optimizer/step-4", "model/step-4")
+    rows = [{"path": path, "id": path, "job": "first", "whole": True, "available": True} for path in paths]
+    assert newest_step(rows) == newest_step(rows[1:]) == rows[1:3]
+    assert newest_step(rows[:1]) == rows[:1]
+    assert newest_step([rows[0] | {"job": "next"}, *rows[1:]])[0]["path"] == "model/step-6"
