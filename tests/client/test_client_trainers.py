@@ -167,11 +167,15 @@ def test_ranks_without_a_shared_disk_store_complete_checkpoints(
                 "fsspec [30, 31]",
                 "own files 1",
                 *["is its own True"] * 3,
+                "only rank 0 saved 1",
                 "through rank 0 [50, 51]",
                 "refused to mix files",
                 "raised on this rank",
             ]
         )
+    shards = [fleet.nodes["c"].root / f"checkpoints/published/last/__{rank}_0.distcp" for rank in range(2)]
+    fleet.until(lambda: all(map(Path.exists, shards)), "a broadcast kind is published", GENEROUS_SECONDS)
+    assert [each.stream for each in spore.ls("everywhere/checkpoints/published/own*")] == [True]
     version = spore.get("npz/run/weight_v000001").path
     assert (version / "model-00001-of-00002.safetensors").read_bytes() == b"\1" * (17 << 20)
     assert len(os.listdir(version)) == 4

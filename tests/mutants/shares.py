@@ -56,4 +56,20 @@ SHARE_MUTANTS: tuple[Mutant, ...] = (
         "c.node not in busy and",
         _TESTS,
     ),
+    Mutant(
+        LOSING,
+        "ranks the saves of a job on slow clocks below those that it resumed from",
+        "protocol/streams/sharing.py",
+        "date_ms + 1 for date_ms in dates if",
+        "0 for date_ms in dates if",
+        _TESTS,
+    ),
+    Mutant(
+        CORRUPTING,
+        "takes a leftover of an earlier save for a rank's own file",
+        "client/spore/hooks/leftovers.py",
+        "return versions[key][file] == newest[key]",
+        "return key in newest",
+        "tests/client/test_client_leftovers.py",
+    ),
 )

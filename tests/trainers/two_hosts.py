@@ -1,5 +1,6 @@
 """Runs one of two ranks without a shared disk: two_hosts.py RANK MEETING_FILE. Each saves in its working directory."""
 
+import os
 import sys
 from pathlib import Path
 
@@ -42,6 +43,14 @@ for path, file in ((f"rank-{rank}.pt",) * 2, ("same.pt",) * 2, ("own", "own/stat
     resumed = Path(separate.resume("cache"))
     print("is its own", torch.load(resumed / "state.pt" if resumed.is_dir() else resumed) == rank)
 
+torch.save(0, "first.pt")  # on the second host, a download from before the job
+os.utime("first.pt", (0, 0))
+if not rank:
+    torch.save(1, "first.pt")
+first_only = Run("first-only", required=True)
+first_only.after_save("first.pt")
+print("only rank 0 saved", torch.load(first_only.resume("cache")))
+
 without_agent = Run("gathered", required=True, directory="no-agent" if rank else None)
 for step in (40, 50):  # at the second save, the first rank has a stale shard from the other rank
     dcp.save(state(step), checkpoint_id="last")
@@ -55,6 +64,10 @@ try:
     run.after_save("nowhere")
 except FileNotFoundError:
     print("raised on this rank")
+
+published = Run("published", required=True, kind="everywhere")
+published.after_save("last")
+published.after_save("own")  # one artifact cannot hold these files
 
 version = Path("shared/weight_v000001")
 version.mkdir(parents=True)

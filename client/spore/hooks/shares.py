@@ -1,14 +1,15 @@
 """Stores what the ranks of a job have saved under one name, and brings back what one rank needs of it.
 
 If rank 0 sees every file, it stores an ordinary artifact. Otherwise each host stores its own share through its own
-agent. Only if a host has no agent, or a node is older than 0.3.0, are the files sent to rank 0 first.
+agent. The files are sent to rank 0 first if a host has no agent, a node is older than 0.3.0, or other nodes must
+publish the checkpoint at a path.
 """
 
 from __future__ import annotations
 
 import hashlib
 import json
-import re
+import logging
 import secrets
 import time
 from collections import defaultdict
@@ -21,6 +22,7 @@ from typing import NamedTuple
 from spore import api
 from spore.connection import Connection, Deadline, Location, ask, call, node_folder, pause
 from spore.hooks.gathering import File, files_in, gather
+from spore.hooks.leftovers import dated, note_stored, without_leftovers
 from spore.hooks.ranks import Ranks
 from spore.portable.destination import new_folder
 from spore.portable.errors import FileError
@@ -32,10 +34,7 @@ RECORDS_SECONDS = 20.0  # for the other hosts' records to reach the first; that 
 POLL_SECONDS = 0.05
 OF_RANK = ".spore-rank-{}"  # the directory with one rank's file, if the ranks save files and not a directory
 
-# One rank of the job writes each of these. A copy on another host is left over from an earlier save.
-_ONE_WRITER = re.compile(
-    r"(?:.*/)?(?:__\d+[_.].*|\.metadata|(?:rng_state|random_states)_\d+\.\w+|.*(?:zero_pp|_world_size_\d+)_rank_\d.*)"
-)
+LOGGER = logging.getLogger("spore")
 
 
 class _View(NamedTuple):
@@ -50,15 +49,30 @@ def store(ranks: Ranks, path: Path, name: str, put: Callable[[], api.Saved], dir
     """Store a checkpoint as `name`, which begins with its kind. `put` stores an ordinary artifact on rank 0."""
     if ranks.count == 1:
         return put()
+    try:
+        return _store(ranks, path, name, put, directory)
+    finally:
+        note_stored(name)
+
+
+def _store(ranks: Ranks, path: Path, name: str, put: Callable[[], api.Saved], directory: Location | None) -> api.Saved:
     ranks.each(lambda: None)  # all ranks have finished writing
-    views = _without_stale(ranks.each(lambda: _View(path, _inode_of(path), files_in(path))))
+    views = _views(ranks, path, name)
     if _first_has_all(ranks, views):
         return ranks.first(put)
-    nodes = ranks.each(lambda: _node(directory))
-    if not all(nodes):
-        _refuse_clashes(ranks, views)
-        gather(ranks, path, [view.files for view in views])
-        return ranks.first(put)
+    nodes, in_one_piece = zip(*ranks.each(lambda: _node(name, directory)))
+    if any(in_one_piece) or not all(nodes):
+        if not _clash(ranks, views):
+            gather(ranks, path, [view.files for view in views])
+            return ranks.first(put)
+        if not all(nodes):
+            raise api.Refused(
+                f"the ranks saved different files as {views[0].path.name}, which needs an agent of 0.3.0 or later on "
+                "every host and node; upgrade them, or save one directory in which each rank's files have names of "
+                "their own"
+            )
+        if not ranks.rank:
+            LOGGER.warning("spore: no node publishes %s, because its ranks saved different files under one name", name)
     hosts: dict[object, list[int]] = defaultdict(list)
     for rank, view in enumerate(views):
         hosts[nodes[rank], (view.path, view.inode) if view.files else None].append(rank)
@@ -76,21 +90,18 @@ def _inode_of(path: Path) -> int:
     return 0
 
 
-def _node(directory: Location | None) -> str:
-    """Return the name of this rank's node, or "" if it cannot store shares."""
+def _node(name: str, directory: Location | None) -> tuple[str, bool]:
+    """Return this rank's node, or "" if it cannot store shares, and whether the name's policy needs one artifact."""
     with suppress(api.NoAgent, api.OldAgent, api.NotAllowed):
-        here = ask(directory, "share_host")
-        return str(here["node"]) if here["usable"] else ""
-    return ""
+        here = ask(directory, "share_host", name=name)
+        return str(here["node"]) if here["usable"] else "", here["in_one_piece"]
+    return "", False
 
 
-def _without_stale(views: list[_View]) -> list[_View]:
-    newest_ns: dict[str, int] = defaultdict(int)
-    for view in views:
-        for path in filter(_ONE_WRITER.fullmatch, view.files):
-            newest_ns[path] = max(newest_ns[path], view.files[path].mtime_ns)
-    fresh = ({path: file for path, file in view.files.items() if file.mtime_ns >= newest_ns[path]} for view in views)
-    return [view._replace(files=next(fresh)) for view in views]
+def _views(ranks: Ranks, path: Path, name: str) -> list[_View]:
+    seen = ranks.each(lambda: (path, _inode_of(path), dated(name, files_in(path))))
+    current = without_leftovers([(top.name, files) for top, _, files in seen])
+    return [_View(top, inode, files) for (top, inode, _), files in zip(seen, current)]
 
 
 def _first_has_all(ranks: Ranks, views: list[_View]) -> bool:
@@ -122,14 +133,10 @@ def _hash_of(path: Path) -> bytes:
     return hasher.digest()
 
 
-def _refuse_clashes(ranks: Ranks, views: list[_View]) -> None:
-    """Refuse what one artifact cannot hold, because every rank would resume from the same rank's file."""
+def _clash(ranks: Ranks, views: list[_View]) -> bool:
+    """Whether one artifact cannot hold the ranks' files, because every rank would resume from the same rank's file."""
     are_files = any("" in view.files for view in views)
-    if are_files or ("trainer_state.json" not in views[0].files and _differing(ranks, views)):
-        raise api.Refused(
-            f"the ranks saved different files as {views[0].path.name}, which needs an agent of 0.3.0 or later on every "
-            "host and node; upgrade them, or save one directory in which each rank's files have names of their own"
-        )
+    return are_files or ("trainer_state.json" not in views[0].files and bool(_differing(ranks, views)))
 
 
 def _share(name: str, view: _View, terms: JsonObject, directory: Location | None) -> None:

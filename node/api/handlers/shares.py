@@ -21,6 +21,7 @@ from node.ipc.errors import EXIT_USAGE, ApiError
 from node.ipc.interface import JsonObject, PutRequest
 from node.watch.shares.registry import Shared, incompleteness
 from protocol.errors import Code, SporeError, reason_of
+from protocol.fleet import Kind
 from protocol.gossip.capabilities import STREAMS
 from protocol.names import called
 from protocol.shares.records import NO_PROOF, InvalidShareError, Job, Share
@@ -39,8 +40,10 @@ class ShareHandler:
 
     agent: Agent
 
-    async def share_host(self) -> JsonObject:
-        return {"node": self.agent.node, "usable": not self.agent.core.capabilities.lacking(STREAMS)}
+    async def share_host(self, name: str = "") -> JsonObject:
+        core = self.agent.core
+        in_one_piece = bool(name) and needs_one_piece(core.ctx.kind(name), core.streams.is_declared(name))
+        return {"node": self.agent.node, "usable": not core.capabilities.lacking(STREAMS), "in_one_piece": in_one_piece}
 
     async def share(
         self, name: str, path: str, inode: int, job: Any, save: str, files: list[Any] | None, keep_last: int, user: int
@@ -146,6 +149,13 @@ class ShareHandler:
             | {"blake3": entry.text * (entry.type == "f"), "target": entry.text * (entry.type == "l")}
             for entry, host, _, _ in await all_files(self.agent, save, user)
         ]
+
+
+def needs_one_piece(kind: Kind | None, is_declared: bool) -> bool:
+    """Whether a policy applies only to ordinary artifacts. Most such policies publish them at a path on other nodes."""
+    if kind is None:
+        return False
+    return is_declared or kind.strategy == "broadcast" or bool(kind.roles or kind.send_to) or kind.namespace == "node"
 
 
 def _commit(upload: ShareUpload, **facts: Any) -> None:
