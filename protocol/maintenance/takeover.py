@@ -189,9 +189,9 @@ class Takeover:
                 if held.digest in stated and not self._is_needed(held.digest):
                     self._hand_back(held.digest, held.node)
             elif held.node in self._absent and held.digest not in stated:
-                self._stand_in(held)
+                self._announce_or_retract(held)
 
-    def _stand_in(self, held: Holding) -> None:
+    def _announce_or_retract(self, held: Holding) -> None:
         """Announce an absent node's copy if we have indexed its file, or retract it if no listing has shown one."""
         digest, since_ms = held.digest, self._absent[held.node]
         if self.ctx.now_ms - since_ms < PUBLISHED_MS or self._is_served(digest) or not self._stays(digest):
