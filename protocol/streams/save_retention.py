@@ -19,6 +19,7 @@ from protocol.replication.series import series_of
 from protocol.shares.saves import Save
 from protocol.streams.pruning import GRACE_MS, retire_save
 from protocol.streams.view import StreamView
+from protocol.values import JOB_NODES, Record, text_in
 
 
 def series_in(view: StreamView, folder: str) -> list[list[Save]]:
@@ -73,9 +74,22 @@ def _surplus(view: StreamView, saves: Sequence[Save]) -> Iterator[Save]:
 
 
 def _unfinished(view: StreamView, whole: Sequence[Save], durable: Sequence[Save]) -> list[Save]:
-    """Return the oldest save after the newest durable one, and the newest such save with a copy of everything."""
+    """Return the saves to keep among those after the newest durable one.
+
+    They are the oldest, the newest with a copy of everything, and the newest that may have been reported as durable.
+    """
     later = [save for save in whole if not durable or save.order > durable[0].order]
-    return [*later[-1:], *islice((save for save in later if all(map(view.backlog.receipts, save.records))), 1)]
+    copied = (save for save in later if all(map(view.backlog.receipts, save.records)))
+    replicated = (save for save in later if all(_was_replicated(view, record) for record in save.records))
+    return [*later[-1:], *islice(copied, 1), *islice(replicated, 1)]
+
+
+def _was_replicated(view: StreamView, record: Record) -> bool:
+    """Whether a part has its copies, one of them outside its job, if hosts and nodes that are down count too."""
+    origin_store, job_nodes = view.backlog.origin_store(record), text_in(record.meta, JOB_NODES)
+    copies = [h for h in view.backlog.copies_of(record.digest) if h.node != record.origin and h.store != origin_store]
+    is_outside = any(not in_filter(job_nodes, held.node) for held in copies)
+    return is_outside and len({held.store for held in copies}) >= view.ctx.min_copies(record)
 
 
 def make_space(view: StreamView, rotation: Rotation, folder: str) -> list[Declare]:
