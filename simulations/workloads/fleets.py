@@ -82,9 +82,9 @@ def _more_priorities(hosts: dict[str, Host], names: list[str], shape: Shape) -> 
 
 
 def _more_ephemeral(hosts: dict[str, Host], names: list[str], shape: Shape) -> None:
-    """Make the last hosts ephemeral, skipping the excluded one."""
+    """Make the last hosts ephemeral, skipping the excluded one and the NFS pair, which must not mix both sorts."""
     wanted = int(len(names) * shape.ephemeral_share)
-    for name in [name for name in reversed(names) if not hosts[name].excluded][:wanted]:
+    for name in [name for name in reversed(names) if not (hosts[name].excluded or hosts[name].nfs_group)][:wanted]:
         hosts[name] = replace(hosts[name], ephemeral=True)
 
 
