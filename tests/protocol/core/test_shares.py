@@ -129,7 +129,8 @@ def test_lanes_use_disjoint_holders_outside_the_job_and_span_domains():
     ],
 )
 def test_hosts_count_as_copies_only_where_other_nodes_are_missing(outside, too_few, enough):
-    bench = Bench().boot().connect("beta", "gamma", *outside)
+    listed = {name: Host(name, address=f"{name}:7946") for name in ("alpha", "beta", "gamma", *outside)}
+    bench = Bench(of=replace(fleet(), hosts=listed)).boot().connect("beta", "gamma", *outside)
     job = Job("first", 0, 3, (0,), 3, ("alpha", "beta", "gamma"))
     part = post(bench, ShareWriter(bench.core.streams, STEP, job, "1").add(*content(1)))
     asked = bench.core.backlog.open[part.key].asked
