@@ -238,11 +238,18 @@ class ReplicationBacklog:
         return candidates
 
     def _has_others(self, record: Record, job_nodes: str) -> bool:
-        """Whether a store outside a share's job could hold it if it were up and had space."""
+        """Whether a store outside a share's job could hold it if it were up and had space.
+
+        A listed host counts without a member row, because a job's new machines may never have reached it.
+        """
         members, fleet = self.members, self.ctx.fleet
-        rows = [members.own, *filter(None, map(members.row, members.peers))]
-        inside = {row.store for row in rows if in_filter(job_nodes, row.node)}
-        others = (row.node for row in rows if not (row.store in inside or row.excluded or row.node in members.removed))
+        rows = {node: members.row(node) for node in (*fleet.hosts, *members.peers)} | {self.ctx.node: members.own}
+        hosts = {node: row for node, row in rows.items() if in_filter(job_nodes, node)}
+        stores = {row.store for row in hosts.values() if row}
+        groups = {fleet.host(node).nfs_group for node in hosts} - {None}
+        outside = (node for node in rows if node not in hosts and fleet.host(node).nfs_group not in groups)
+        known = ((node, rows[node]) for node in outside if node not in members.removed)
+        others = (node for node, row in known if row is None or not (row.store in stores or row.excluded))
         allowed = (node for node in others if fleet.receives(node, record.kind) and not fleet.host(node).excluded)
         return any(members.is_around(node) or not members.is_ephemeral(node) for node in allowed)
 

@@ -1,0 +1,40 @@
+"""Durability and retention of multi-host checkpoints while their holders are down or come back."""
+
+from dataclasses import replace
+
+import pytest
+
+from protocol.fleet import Fleet, Host
+from protocol.gossip.members import REPAIR_GRACE_MS
+from protocol.shares.records import Job
+from protocol.streams.sharing import ShareWriter
+from tests.protocol.core.test_shares import JOB, STEP, History, content, post
+from tests.support.cores import Bench
+
+WIDE = replace(JOB, nodes=("alpha", "beta", "kappa", "sigma"))
+
+
+@pytest.mark.parametrize("second_holder", ["epsilon", "kappa"], ids=["a node that is down", "a host"])
+def test_a_save_that_was_durable_stays_until_a_later_one_has_as_many_copies(second_holder):
+    history = History(1)
+    history.bench.connect("kappa", "sigma").tick(REPAIR_GRACE_MS)
+    for step, copies in enumerate([(), ("gamma", second_holder), ("kappa", "sigma"), ("gamma",), ()]):
+        history.add(f"step-{step}", WIDE, copies=copies)
+    assert history.pruned() == ["step-4", "step-3", "step-1", "step-0"]
+    history.add("step-5", WIDE, copies=("gamma", second_holder))
+    assert history.pruned() == ["step-5", "step-0"]
+
+
+@pytest.mark.parametrize(
+    ("facts", "is_durable"),
+    [({}, False), ({"excluded": True}, True), ({"ephemeral": True}, True), ({"nfs_group": "beta"}, True)],
+)
+def test_hosts_are_not_enough_while_a_listed_store_has_never_been_reached(facts, is_durable):
+    hosts = [Host("alpha"), Host("beta", nfs_group="beta"), Host("gamma"), Host("zeta", "zeta:7946", **facts)]
+    bench = Bench(of=Fleet("test", hosts={host.name: host for host in hosts})).boot().connect("beta", "gamma")
+    bench.tick(REPAIR_GRACE_MS)
+    job = Job("first", 0, 3, (0,), 3, ("alpha", "beta", "gamma"))
+    part = post(bench, ShareWriter(bench.core.streams, STEP, job, "1").add(*content(1)))
+    for peer in ("beta", "gamma"):
+        bench.receipt(peer, part)
+    assert bench.core.backlog.enough(part, 0, 0) == is_durable
