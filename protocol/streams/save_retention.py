@@ -21,6 +21,8 @@ from protocol.streams.pruning import GRACE_MS, retire_save
 from protocol.streams.view import StreamView
 from protocol.values import JOB_NODES, Record, text_in
 
+LATE_SHARE_MS = 15 * 60_000  # rows that gossip has missed arrive within this time, even after five failed exchanges
+
 
 def series_in(view: StreamView, folder: str) -> list[list[Save]]:
     """Return the saves of each series in a directory of names, newest first."""
@@ -58,7 +60,8 @@ def _surplus(view: StreamView, saves: Sequence[Save]) -> Iterator[Save]:
     for save in saves:
         is_replaced = bool(durable) and save.order < durable[0].order
         if keep_last:
-            is_surplus = newer_whole >= keep_last
+            is_outranked = len(durable) >= keep_last and save.order < durable[-1].order
+            is_surplus = newer_whole >= keep_last and (is_outranked or not _may_be_whole(view, save, whole))
         else:
             is_surplus = is_replaced and kind is not None and versions[save.name] >= kind.versions
         age_ms = view.ctx.now_ms - max(stamp_ms(record.hlc) for record in save.known.values())
@@ -71,6 +74,14 @@ def _surplus(view: StreamView, saves: Sequence[Save]) -> Iterator[Save]:
             yield save
         newer_whole += save.is_whole
         versions[save.name] += save.is_whole
+
+
+def _may_be_whole(view: StreamView, save: Save, whole: Sequence[Save]) -> bool:
+    """Whether a save lacks shares whose rows may still arrive, so that another node may have reported it as durable."""
+    if save.terms.world and not save.missing_ranks:
+        return False
+    later_ms = (stamp_ms(each.records[-1].hlc) for each in whole if each.order > save.order)
+    return all(view.ctx.now_ms - at_ms < LATE_SHARE_MS for at_ms in later_ms)
 
 
 def _unfinished(view: StreamView, whole: Sequence[Save], durable: Sequence[Save]) -> list[Save]:
