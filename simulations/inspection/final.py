@@ -273,9 +273,15 @@ class Verdict:
         return not answers and record.digest in self.oracle.stores[node].by_user
 
     def _once_held(self, record: Record) -> bool:
-        """Whether a disk that still exists has held this content, and no user deleted it there."""
+        """Whether a disk that still exists has held this content, and no user deleted it there.
+
+        The origin deletes a rotated part once it is durable. Its disk does not count if faults destroyed those copies.
+        """
         keeping = [n for n in sorted(self.oracle.stores) if not self.env.fleet.host(n).excluded]
-        stores = [self.oracle.stores[node] for node in keeping]
+        stores, own = [self.oracle.stores[node] for node in keeping], self.oracle.written_on(record)
+        destroyed = {store for _, store in self.oracle.destroyed.get(record.digest, ())} - {own}
+        if ROTATED_MARK in record.meta and is_composite(record.name) and len(destroyed) >= self.oracle.needed(record):
+            stores = [store for store in stores if store is not own and store not in destroyed]
         return any(record.digest in s.held_since and record.digest not in s.by_user and not s.gone for s in stores)
 
     def _judge_name(self, name: str) -> None:
