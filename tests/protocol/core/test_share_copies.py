@@ -7,6 +7,7 @@ import pytest
 from protocol.fleet import Fleet, Host
 from protocol.gossip.members import REPAIR_GRACE_MS
 from protocol.shares.records import Job
+from protocol.streams.save_retention import LATE_SHARE_MS
 from protocol.streams.sharing import ShareWriter
 from tests.protocol.core.test_shares import JOB, STEP, History, content, post
 from tests.support.cores import Bench
@@ -38,3 +39,16 @@ def test_hosts_are_not_enough_while_a_listed_store_has_never_been_reached(facts,
     for peer in ("beta", "gamma"):
         bench.receipt(peer, part)
     assert bench.core.backlog.enough(part, 0, 0) == is_durable
+
+
+@pytest.mark.parametrize("is_replaced", [True, False])
+def test_a_save_whose_other_share_may_be_late_is_not_traded_for_one_without_copies(is_replaced):
+    history = History(1)
+    history.add("step-1", hosts=1)
+    history.add("step-2", copies=())
+    assert history.pruned() == ["step-2", "step-1"]
+    if is_replaced:
+        history.add("step-3")
+    else:
+        history.bench.tick(LATE_SHARE_MS)
+    assert history.pruned() == ["step-3" if is_replaced else "step-2"]
