@@ -412,6 +412,8 @@ class Oracle(retention.History):
         for record in self.required(digest) if not taken else ():
             if (record.origin == node and ROTATED_MARK not in record.meta) or self.fleet.host(node).excluded:
                 continue
+            if record.origin == node and any(digest in lost for lost in self.forgotten.values()):
+                continue  # the origin relies on receipts, and a holder was restored to an older image since
             if self.disks[node].catalog.record(record.key) is None:
                 continue  # it was put again elsewhere, which this node does not know yet
             own = self.stores[record.origin].store
