@@ -71,6 +71,7 @@ class Releases:
         self._release(record)
         sharers = self.ctx.catalog.sharers(record.digest)
         ours = all(r.origin == self.ctx.node and is_composite(r.name) and ROTATED_MARK in r.meta for r in sharers)
+        ours = ours and not self.ctx.coming(record.digest)  # such as another host's record of an equal file
         if (private := _spooled(places)) and (ours or self.ctx.excluded):
             self._delete_removed(record, None, private)
 

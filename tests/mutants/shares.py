@@ -6,6 +6,7 @@ from mutant import CORRUPTING, FILLING, LOSING, Mutant
 
 _SAVES, _RETENTION = "protocol/shares/saves.py", "protocol/streams/save_retention.py"
 _TESTS = "tests/protocol/core/test_shares.py"
+_COPIES = "tests/protocol/core/test_share_copies.py"
 
 SHARE_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
@@ -71,5 +72,37 @@ SHARE_MUTANTS: tuple[Mutant, ...] = (
         "return versions[key][file] == newest[key]",
         "return key in newest",
         "tests/client/test_client_leftovers.py",
+    ),
+    Mutant(
+        LOSING,
+        "retires a save that was durable before a holder went down",
+        _RETENTION,
+        ", *islice(replicated, 1)]",
+        "]",
+        _COPIES,
+    ),
+    Mutant(
+        LOSING,
+        "retires a save whose other shares are only late",
+        _RETENTION,
+        "(is_outranked or not _may_be_whole(view, save, whole))",
+        "True",
+        _COPIES,
+    ),
+    Mutant(
+        LOSING,
+        "ignores a listed store that it has never reached",
+        "protocol/replication/pending.py",
+        "if row is None or not (row.store in stores",
+        "if row and not (row.store in stores",
+        _COPIES,
+    ),
+    Mutant(
+        LOSING,
+        "deletes its part while another host's record of it arrives",
+        "protocol/transfers/release.py",
+        "ours = ours and not self.ctx.coming(record.digest)",
+        "ours = bool(ours)",
+        _COPIES,
     ),
 )

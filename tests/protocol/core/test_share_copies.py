@@ -4,13 +4,15 @@ from dataclasses import replace
 
 import pytest
 
+from protocol import effects as f
+from protocol import messages as m
 from protocol.fleet import Fleet, Host
 from protocol.gossip.members import REPAIR_GRACE_MS
 from protocol.shares.records import Job
 from protocol.streams.save_retention import LATE_SHARE_MS
 from protocol.streams.sharing import ShareWriter
-from tests.protocol.core.test_shares import JOB, STEP, History, content, post
-from tests.support.cores import Bench
+from tests.protocol.core.test_shares import JOB, STEP, History, content, post, second, share_of
+from tests.support.cores import Bench, holding, only, rows_of
 
 WIDE = replace(JOB, nodes=("alpha", "beta", "kappa", "sigma"))
 
@@ -52,3 +54,15 @@ def test_a_save_whose_other_share_may_be_late_is_not_traded_for_one_without_copi
     else:
         history.bench.tick(LATE_SHARE_MS)
     assert history.pruned() == ["step-3" if is_replaced else "step-2"]
+
+
+@pytest.mark.parametrize("is_equal", [True, False])
+def test_a_host_keeps_its_part_while_it_commits_another_hosts_record_of_an_equal_file(is_equal):
+    bench = Bench().boot().connect("gamma", "delta")
+    part = post(bench, ShareWriter(bench.core.streams, STEP, JOB, "1").add(*content(1)))
+    bench.receipt("gamma", part)
+    bench.told("delta", holding("delta", 1))
+    bench.hears("gamma", m.RowsMessage(rows_of(share_of(second(), number=1 if is_equal else 5)[0])))
+    bench.has_already("delta", part)
+    assert part.key not in bench.core.backlog.open
+    assert any(unlink.places for unlink in only(bench.effects, f.Unlink)) != is_equal
