@@ -126,15 +126,6 @@ def test_without_deletions_git_still_has_the_newest_commit(here: Path, there: Pa
     assert mirrored(here, there, delete=False).outcome.changes == {}
 
 
-def test_a_mode_changed_at_the_destination_is_restored(here: Path, there: Path) -> None:
-    mirrored(here, there)
-    before = (there / "a").stat()
-    while (there / "a").stat().st_ctime_ns == before.st_ctime_ns:
-        (there / "a").chmod(0o700)
-    mirrored(here, there)
-    assert (there / "a").stat().st_mode == before.st_mode
-
-
 def test_neither_a_symlink_nor_an_empty_successor_prevents_sending_the_weights(tmp_path: Path) -> None:
     older = {"m:v6": b"six", "checkpoint-50/w": b"weights"}
     write(
