@@ -242,8 +242,9 @@ def test_every_command_is_answered(tmp_path: Path) -> None:
             "counts",
         }
         elsewhere |= {"read", "files"}  # tests/e2e/test_ranges.py
-        # The end-to-end tests of watched directories, runs, the configuration and tokens send these.
-        elsewhere |= {name for name, route in ROUTES.items() if route.handler in ("watch", "runs", "config", "tokens")}
+        # The end-to-end tests of watched directories, runs, shares, the configuration and tokens send these.
+        handlers = ("watch", "runs", "shares", "config", "tokens")
+        elsewhere |= {name for name, route in ROUTES.items() if route.handler in handlers}
         assert set(asked) | elsewhere | {"take", "latest", "transfer", "matching", "trash", "undelete"} == set(COMMANDS)
 
     run(tmp_path, body)
