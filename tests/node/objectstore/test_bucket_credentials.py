@@ -192,7 +192,8 @@ def test_a_profiles_role_precedes_the_web_identity_and_survives_throttling(issue
 def test_plain_keys_load_no_library(issuer: Issuer, home: Path) -> None:
     program = """if True:
         import os, sys
-        from node.objectstore.opening import aws, google, microsoft
+        import node.objectstore.opening
+        from node.objectstore.credentials import aws, google, microsoft
         aws.credential(aws.Settings(os.environ, "keys")), aws.credential(aws.Settings(os.environ))
         google.credential(os.environ), microsoft.Settings(os.environ, "firm").credential()
         print(*(name for name in ("botocore", "google.auth", "azure.identity", "requests") if name in sys.modules))"""
