@@ -87,12 +87,20 @@ def _may_be_whole(view: StreamView, save: Save, whole: Sequence[Save]) -> bool:
 def _unfinished(view: StreamView, whole: Sequence[Save], durable: Sequence[Save]) -> list[Save]:
     """Return the saves to keep among those after the newest durable one.
 
-    They are the oldest, the newest with a copy of everything, and the newest that may have been reported as durable.
+    They are the oldest, the newest with a copy of everything, and two that may have been reported as durable: the
+    newest that has had its copies, and the newest beyond `keep_last` whose other copies may only be unknown here.
     """
     later = [save for save in whole if not durable or save.order > durable[0].order]
-    copied = (save for save in later if all(map(view.backlog.receipts, save.records)))
-    replicated = (save for save in later if all(_was_replicated(view, record) for record in save.records))
-    return [*later[-1:], *islice(copied, 1), *islice(replicated, 1)]
+    copied = [save for save in later if all(map(view.backlog.receipts, save.records))]
+    replicated = list(islice((s for s in later if all(_was_replicated(view, record) for record in s.records)), 1))
+    beyond = {_key(save) for save in whole[whole[0].terms.keep_last :]} if whole else ()
+    newer = (save for save in copied if _key(save) in beyond and all(save.order > old.order for old in replicated))
+    nearly = (save for save in newer if _has_replicated_share(view, save))
+    return [*later[-1:], *islice(copied, 1), *islice(nearly, 1), *islice(replicated, 1)]
+
+
+def _has_replicated_share(view: StreamView, save: Save) -> bool:
+    return any(all(_was_replicated(view, record) for record in save.records_of(host)) for host in save.shares)
 
 
 def _was_replicated(view: StreamView, record: Record) -> bool:
