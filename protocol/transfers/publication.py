@@ -231,7 +231,8 @@ class Publications:
         stated = [record.digest for record in records] + self._adopted(event)
         holdings = tuple(self.ctx.holding(digest, True) for digest in dict.fromkeys(stated))
         holdings += tuple(self.ctx.holding(digest, False) for digest in self._displaced(event))
-        unknown = tuple(record for record in records if not self.ctx.knows_record(record))
+        # A record that was dropped meanwhile is committed again, so that retention finds its file and deletes both.
+        unknown = tuple(r for r in records if r.key in self.deletions.dropping or not self.ctx.knows_record(r))
         rows = Rows(unknown, holdings)
         batch = Batch(rows, tuple(places), forget_places=_left(event.moved, places))
         ended = records + [record for record, _ in event.failed]

@@ -105,4 +105,12 @@ SHARE_MUTANTS: tuple[Mutant, ...] = (
         "ours = bool(ours)",
         _COPIES,
     ),
+    Mutant(
+        FILLING,
+        "keeps a part that arrives while its record is dropped",
+        "protocol/transfers/publication.py",
+        "r.key in self.deletions.dropping or not self.ctx.knows_record(r)",
+        "not self.ctx.knows_record(r)",
+        _COPIES,
+    ),
 )

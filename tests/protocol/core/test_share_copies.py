@@ -5,12 +5,15 @@ from dataclasses import replace
 import pytest
 
 from protocol import effects as f
+from protocol import events as e
 from protocol import messages as m
 from protocol.fleet import Fleet, Host
 from protocol.gossip.members import REPAIR_GRACE_MS
 from protocol.shares.records import Job
+from protocol.streams.pruning import retire_save
 from protocol.streams.save_retention import LATE_SHARE_MS
 from protocol.streams.sharing import ShareWriter
+from tests.protocol.core.test_series import swept
 from tests.protocol.core.test_shares import JOB, STEP, History, content, post, second, share_of
 from tests.support.cores import Bench, holding, only, rows_of
 
@@ -66,3 +69,20 @@ def test_a_host_keeps_its_part_while_it_commits_another_hosts_record_of_an_equal
     bench.has_already("delta", part)
     assert part.key not in bench.core.backlog.open
     assert any(unlink.places for unlink in only(bench.effects, f.Unlink)) != is_equal
+
+
+def test_a_part_that_arrives_while_its_retired_record_is_dropped_is_deleted():
+    bench, part = Bench("zeta").boot().connect("gamma"), share_of(JOB)[0]
+    bench.done(e.RootKnown())
+    bench.told("gamma", part)
+    bench.offer("gamma", part)
+    bench.handle(e.Reserved("gamma", 7, ((),), ("",)))
+    post(bench, retire_save(STEP, JOB.epoch("1"), True))
+    bench.core.retention.tick()
+    assert part.key in bench.core.retention.deletions.dropping
+    (publish,) = only(bench.handle(e.Arrived("gamma", 7, (part,))), f.Publish)
+    place = bench.published_at(publish.items[0])
+    bench.done(e.Published(publish.op, ((part, place),)))
+    swept(bench)
+    assert [each.path for unlink in only(bench.effects, f.Unlink) for each in unlink.places] == [place.path]
+    assert not bench.catalog.sharers(part.digest)
