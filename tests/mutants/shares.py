@@ -113,4 +113,5 @@ SHARE_MUTANTS: tuple[Mutant, ...] = (
         "not self.ctx.knows_record(r)",
         _COPIES,
     ),
+    Mutant(LOSING, "retires a save whose copies it has not heard of", _RETENTION, "*islice(nearly, 1), ", "", _COPIES),
 )

@@ -86,3 +86,12 @@ def test_a_part_that_arrives_while_its_retired_record_is_dropped_is_deleted():
     swept(bench)
     assert [each.path for unlink in only(bench.effects, f.Unlink) for each in unlink.places] == [place.path]
     assert not bench.catalog.sharers(part.digest)
+
+
+def test_a_save_stays_if_only_the_announcement_of_one_shares_second_copy_may_be_missing():
+    history = History(1)
+    for step in range(5):
+        history.add(f"step-{step}", copies=("gamma",))
+        if step in (1, 2, 4):
+            history.bench.has(*(holding("delta", 10 * history.count + number) for number in (0, 1)))
+    assert history.pruned() == ["step-4", "step-2", "step-0"]
