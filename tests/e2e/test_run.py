@@ -16,6 +16,7 @@ import pytest
 
 from node.demo import trainer
 from node.demo.local_fleet import LocalFleet, free_ports
+from node.ipc.client import Client
 from node.pki.identity import Identity
 from tests.support.agents import GENEROUS_SECONDS, running, stopped
 from tests.support.buckets import Store, served_fixture, store_fixture  # noqa: F401 - fixtures
@@ -107,6 +108,8 @@ def test_a_writer_that_was_replaced_while_it_was_frozen_stops(fleet: LocalFleet,
         first.start("replaced", training(first)).heard("saved 10")
         first.process.send_signal(signal.SIGSTOP)
         second.start("replaced", ["sh", "-c", "echo started; exec sleep 600"]).heard("started")
+        with Client(first.data) as client:  # a writer that wakes before its node knows this wins the lease back
+            first.until(lambda: client.ask("run_state", run="replaced")["node"] == "next", "the new lease arrives")
         first.process.send_signal(signal.SIGCONT)
         assert first.wait() == 74
         assert "next has taken over the run" in first.said()
