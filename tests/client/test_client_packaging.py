@@ -25,6 +25,7 @@ OPTIONAL = {
     "download.py": {"blake3"},
     "aio.py": {"typing_extensions"},
     "ranks.py": {"torch"},
+    "dcp.py": {"torch"},
     "huggingface.py": {"transformers"},
     "filesystem.py": {"fsspec"},
 }
