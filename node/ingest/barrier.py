@@ -40,10 +40,12 @@ async def ingest_barrier(
 
 
 async def _not_ingested(ingestor: Ingestor, until_seconds: float, path: str, unfinished: bool) -> dict[str, Reason]:
-    asked_seconds, watcher = ingestor.databases.ask(path), None
+    asked_seconds, watcher, splits = ingestor.databases.ask(path), None, 0
     try:
         async with asyncio.timeout_at(until_seconds):
-            while watcher is None or watcher is not ingestor.watcher:  # a config reload replaces the watcher
+            # A config reload replaces the watcher, and a scan skips the files of a directory that is split up later.
+            while watcher is None or watcher is not ingestor.watcher or splits != ingestor.folders.split_count:
+                splits = ingestor.folders.split_count
                 watcher = await _read(ingestor, path)
                 await _copy_open(ingestor, path, unfinished)
                 waiting = {found for found in _ingesting(ingestor, unfinished) if path in ("", found)}

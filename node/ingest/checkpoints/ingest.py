@@ -106,6 +106,7 @@ class CheckpointIngestor:
         self._asked = 0.0  # the time of the latest safety check
         self._apart: set[str] = set()  # directory artifacts that too few members support
         self._split: dict[str, int] = {}  # the change tokens of directories that are no longer artifacts
+        self.split_count = 0  # how often directories were split up; only a later scan sees their files
         self._wake = asyncio.Event()
 
     def matcher(self) -> CheckpointMatcher:
@@ -140,6 +141,7 @@ class CheckpointIngestor:
             matcher.forget(path[:-1])
             self._waiting.pop(path[:-1], None)
         if self._apart:
+            self.split_count += 1
             self._ingestor.spawn(watcher.rescan())
 
     def _is_safe(self, path: str) -> bool:
@@ -281,6 +283,7 @@ class CheckpointIngestor:
 
     def _split_up(self, path: str, why: str) -> None:
         """Stop treating a directory as one artifact, so that its contents are ingested separately."""
+        self.split_count += 1
         place = self._ingestor.manifest.place(f"{path}/")
         if place is not None:
             self._ingestor.post(Withdrawn(place, why))

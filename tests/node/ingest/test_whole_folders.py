@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from node.ingest import barrier
 from node.ingest.barrier import ingest_barrier
 from node.ingest.checkpoints import frameworks, ingest
 from protocol.events import Put
@@ -381,3 +382,25 @@ def test_a_configured_directory_is_ingested_when_its_marker_appears(node: Node) 
 
     node.live(until_then=write)
     assert list(node.puts) == [folder_name("run/runs/1")]
+
+
+def test_a_barrier_scans_again_after_a_directory_was_split_up(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Until that scan, the directory's files are neither ingested nor counted as unprotected."""
+    scans, read = [], barrier._read
+
+    async def read_then_split(ingestor, path):
+        scans.append(await read(ingestor, path))
+        if len(scans) == 1:
+            ingestor.folders._split_up("given", "it was changed")
+        return scans[-1]
+
+    def done() -> bool:
+        if not asked:
+            loop = asyncio.get_running_loop()
+            asked.append(loop.create_task(ingest_barrier(node.ingestor, loop.time() + 60)))
+        return asked[0].done()
+
+    asked: list[asyncio.Task[object]] = []
+    monkeypatch.setattr(barrier, "_read", read_then_split)
+    node.live(until_then=done)
+    assert (asked[0].result(), len(scans)) == ({}, 2)
