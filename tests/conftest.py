@@ -27,7 +27,6 @@ os.environ.update(
 )
 
 LocalFleet.popen = forkserver.popen
-LONGEST = "test_a_thousand_nodes_agree"
 
 # Files in which every test is a system test. The quick tier does not import them, because their libraries may be
 # absent.
@@ -77,14 +76,14 @@ def pytest_ignore_collect(collection_path, config):
 
 
 def pytest_collection_modifyitems(config, items):
-    """Deselect other tiers, and soak tests unless `-m` names them. The longest test runs first, beside the others."""
+    """Deselect other tiers, and soak tests unless `-m` names them."""
     if "soak" in config.option.markexpr:
         return
     others = {
         item for item in items if item.get_closest_marker("soak") or config.option.tier not in (None, tier_of(item))
     }
     config.hook.pytest_deselected(items=[*others])
-    items[:] = sorted((item for item in items if item not in others), key=lambda item: item.name != LONGEST)
+    items[:] = [item for item in items if item not in others]
 
 
 @pytest.hookimpl(wrapper=True)

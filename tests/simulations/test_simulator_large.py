@@ -49,11 +49,12 @@ def test_every_node_of_a_converged_cluster_detects_a_failure() -> None:
 
 @pytest.mark.system
 @pytest.mark.timeout(1_800)
-def test_a_thousand_nodes_agree() -> None:
-    report = run("convergence", 1_000, seed=1)
-    assert report.nodes == 1_000 > LARGE_FLEET
+@pytest.mark.parametrize("nodes", [250, pytest.param(1_000, marks=pytest.mark.soak)])
+def test_a_large_cluster_agrees(nodes: int) -> None:
+    report = run("convergence", nodes, seed=1)
+    assert report.nodes == nodes > LARGE_FLEET
     assert report.violations == ()
     assert report.coverage == 1.0
     assert report.accepted >= 10
     assert report.seconds_to_full <= 60
-    assert report.hops <= 2 * log2(1_000) + 1  # the worst case over all records and nodes
+    assert report.hops <= 2 * log2(nodes) + 1  # the worst case over all records and nodes
