@@ -164,15 +164,13 @@ class Connection:
     async def _stream_in(self, request_id: Id, put: PutRequest) -> None:
         """Start a large put, and leave the socket to its thread until the content has arrived or the put has failed."""
         transport, loop = cast(asyncio.Transport, self._writer.transport), asyncio.get_running_loop()
-        head = await self._reader.read(put.size)  # takes all that is buffered, unless it includes the next request
-        if not head:
-            raise ConnectionResetError
+        head = await self._buffered(transport, put.size)
         sock, wake = self._writer.get_extra_info("socket"), partial(loop.call_soon_threadsafe, self._ended.set)
         content = Content(head, put.size - len(head), sock, wake)
         task = self._begin(self._put(request_id, put, content), 0)
         if not content.left:
+            transport.resume_reading()
             return
-        transport.pause_reading()
         try:
             await self._until(lambda: not content.left or content.is_cut or task.done())
         except BaseException:
@@ -183,6 +181,18 @@ class Connection:
                 await content.cut()
         transport.resume_reading()
         await self._skip(content.left)
+
+    async def _buffered(self, transport: asyncio.Transport, size_max: int) -> bytes:
+        """Pause the socket, and take what was already read from it. A put may be refused before its first byte."""
+        transport.pause_reading()
+        try:
+            async with asyncio.timeout(0):  # the read does not suspend unless the buffer is empty
+                if not (head := await self._reader.read(size_max)):
+                    raise ConnectionResetError
+        except TimeoutError:
+            return b""
+        transport.pause_reading()  # the reader resumes a transport that it had paused itself
+        return head
 
     async def _skip(self, size: int) -> None:
         while size:
