@@ -21,8 +21,6 @@ from node.objectstore.values import BucketUnusableError
 
 STALL_SECONDS = 30.0  # without a byte in either direction
 KEPT_SECONDS = 4.0  # servers close idle connections, the quickest (Node.js) after 5 s
-DIRECT_SECONDS = 3.0  # for a direct connection to a plain HTTP store, before HTTP_PROXY is used instead
-PROXIED_SECONDS = 60.0  # until the next direct attempt: the store may only have been down
 
 
 class Connection:
@@ -60,7 +58,6 @@ class Connections:
         self._env = env
         self._lock = threading.Lock()
         self._idle: list[Connection] = []
-        self._proxied_until: dict[tuple[str, int], float] = {}  # by plain HTTP server; 0 if it accepts connections
 
     def take(self, origin: str) -> Connection:
         with self._lock:
@@ -85,8 +82,6 @@ class Connections:
         parts = urlsplit(origin)
         host, port = parts.hostname or "", parts.port or (80 if parts.scheme == "http" else 443)
         named = _proxy_for(self._env, parts.scheme, host, port)
-        if named and parts.scheme == "http" and self._is_direct(host, port):
-            named = ""
         proxy, headers = urlsplit(named if "://" in named else f"http://{named}"), {}
         if proxy.username:
             login = f"{unquote(proxy.username)}:{unquote(proxy.password or '')}"
@@ -98,18 +93,6 @@ class Connections:
         if named:
             http.set_tunnel(host, port, headers)
         return Connection(origin, http)
-
-    def _is_direct(self, host: str, port: int) -> bool:
-        """Whether a server can be reached without HTTP_PROXY, which is often set for other programs."""
-        until = self._proxied_until.get((host, port))
-        if until is None or 0 < until < time.monotonic():
-            try:
-                socket.create_connection((host, port), DIRECT_SECONDS).close()
-                until = 0.0
-            except OSError:
-                until = time.monotonic() + PROXIED_SECONDS
-            self._proxied_until[host, port] = until
-        return not until
 
     @cached_property
     def _context(self) -> ssl.SSLContext:

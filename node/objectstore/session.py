@@ -342,8 +342,8 @@ def _error_text(answer: Reply) -> str:
 
 
 def _proxy_hint(request: Request, store_code: str) -> str:
-    """Name the proxy if it may have caused a failure."""
-    hint = f" (through the proxy {request.proxy}, because a direct connection failed)"
+    """Name the proxy if it may have caused a failure. HTTP_PROXY is often set for other programs."""
+    hint = f" (through the proxy {request.proxy}; list the store in NO_PROXY to connect directly)"
     return hint if request.proxy and not store_code else ""
 
 

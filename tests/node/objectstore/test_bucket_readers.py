@@ -205,7 +205,7 @@ def test_directory_markers_are_recognized_in_any_order(rows: list[tuple[str, int
 )
 def test_no_proxy_lists_domains_ports_and_networks(spared: str, host: str, is_direct: bool) -> None:
     """The connection is built but not opened."""
-    connection = Connections({"HTTPS_PROXY": "proxy.test:3128", "NO_PROXY": spared}).take(f"https://{host}:9000")
+    connection = Connections({"HTTP_PROXY": "proxy.test:3128", "NO_PROXY": spared}).take(f"http://{host}:9000")
     assert connection.http.host == (host if is_direct else "proxy.test")
 
 

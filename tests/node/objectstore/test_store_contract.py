@@ -22,7 +22,6 @@ from node.backup.streams import planning
 from node.backup.streams.archive import StreamArchive, StreamReader
 from node.backup.streams.layout import part_key
 from node.backup.streams.targets import BucketTarget
-from node.demo.local_fleet import free_ports
 from node.mirror.endpoint.access import login_access
 from node.objectstore import s3, uploads
 from node.objectstore.bucket import LABEL_BYTES
@@ -298,17 +297,10 @@ def test_the_options_reach_the_store_through_a_plain_proxy(store: Store, tmp_pat
 @pytest.mark.parametrize("status", [403, 503])
 def test_a_failure_of_a_plain_proxy_names_the_proxy(store: Store, status: int) -> None:
     env = store.env | {"http_proxy": store.gate.url, "no_proxy": "", "NO_PROXY": ""}
-    store.gate.rule, closed = lambda asked, _: Reply(status), f"http://127.0.0.1:{free_ports(1)[0]}"
-    bucket = open_bucket(read_location("s3://b", closed), RequestControl(patience_seconds=0), env)
-    with bucket, pytest.raises(BucketError, match=r"proxy 127\.0\.0\.1, because a direct connection failed"):
+    store.gate.rule = lambda asked, _: Reply(status)
+    bucket = open_bucket(read_location("s3://b", store.gate.url), RequestControl(patience_seconds=0), env)
+    with bucket, pytest.raises(BucketError, match=r"proxy 127\.0\.0\.1; list the store in NO_PROXY"):
         bucket.stat("a")
-
-
-def test_a_plain_store_that_accepts_connections_is_not_sent_to_the_proxy(store: Store) -> None:
-    """Release 0.2.0 ignored HTTP_PROXY."""
-    env = store.env | {"http_proxy": f"127.0.0.1:{free_ports(1)[0]}", "no_proxy": "", "NO_PROXY": ""}
-    with open_bucket(read_location(store.new_bucket()), RequestControl(patience_seconds=0), env) as bucket:
-        assert bucket.stat("a") is None
 
 
 def test_an_append_only_bucket_holds_a_backup(store: Store) -> None:
