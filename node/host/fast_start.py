@@ -48,7 +48,7 @@ def importing_agent() -> Iterator[None]:
 
 
 class _DeferredMethod:
-    """Stands in for a generated method of a dataclass. The first use compiles the method and installs it."""
+    """A placeholder for a generated dataclass method. The first use compiles the method and installs it."""
 
     def __init__(self, create: Callable[..., Any], name: str, *args: Any, **keywords: Any) -> None:
         self.__name__ = name

@@ -16,7 +16,7 @@ from protocol.placement.lanes import LaneCandidates, in_filter
 from protocol.placement.ranking import PlacementCandidate, Pool, eligible, pool, targets, wanted_by_role
 from protocol.values import STORE_BYTES, Digest, Member, NodeId, StoreId
 
-OF_THE_JOB = Reason(Code.NOT_SELECTED, "it is a host of the job that wrote this checkpoint, and may end with it")
+OF_THE_JOB = Reason(Code.NOT_SELECTED, "it is a host of the job that wrote this checkpoint; such hosts fail together")
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,7 +18,7 @@ from simulations.engine.disks import StoreDisk
 
 @dataclass(slots=True, eq=False)
 class TrueSave:
-    """What the hosts of a job wrote at one step, whether or not their agents stored it."""
+    """The files that a job's hosts wrote at one step, whether or not their agents stored it."""
 
     name: str
     stores: list[StoreDisk]  # of the hosts

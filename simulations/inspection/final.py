@@ -158,7 +158,7 @@ class Verdict:
         if self.oracle.lost_with_root(record.origin, record.digest) or has_expired(self.oracle, record):
             return True
         taking, eligible, needed = self._taking(record), self._eligible(record), self._needed(record)
-        if is_shared(record):  # a job's hosts do not stand in for the stores outside it that lack space
+        if is_shared(record):  # copies on a job's hosts do not count when the other stores are full
             outside = {node.store.store for node in self.living() if not _is_host(record, node.name)}
             if len(outside.intersection(eligible)) < min(needed, max(1, len(outside.intersection(taking)))):
                 return True

@@ -61,7 +61,7 @@ class Host:
 
     node: SimNode
     job: Job
-    shared_life: int  # of the agent process that stored the last share, or saw the job begin
+    shared_life: int  # the agent's `life` at the last share, or at the job's start
     written: tuple[TrueSave, Share] | None = None  # what its directory has now
     shared: tuple[TrueSave, Share] | None = None
     count: int = 0
