@@ -11,6 +11,7 @@ from contextlib import closing, suppress
 from pathlib import Path
 
 import pytest
+from blake3 import blake3
 
 from node.demo.local_fleet import LocalFleet
 from tests.support.agents import GENEROUS_SECONDS, HOSTS, lines, logged, running, started, stopped
@@ -227,3 +228,21 @@ def test_wait_is_about_this_nodes_commits_when_another_node_writes_the_same_name
             lambda: fleet.ask("a", "where", name=name)["digest"] == digests[1], "b's is the newest", GENEROUS_SECONDS
         )
         assert fleet.ask("a", "wait", name=name, copies=2, timeout_seconds=GENEROUS_SECONDS)["digest"] == digests[0]
+
+
+def test_where_and_ls_describe_the_holders_file_of_a_small_database_that_has_later_snapshots() -> None:
+    with running(snapshot_seconds_min=600) as fleet, program(fleet.nodes["a"].root / PATH) as writer:
+        writer.path.parent.mkdir()
+        writer.run(f"{CREATE}; {PLAY}")
+        replica = fleet.nodes["b"].root / f"peers/a/{PATH}"
+        fleet.until(replica.exists, "b has a whole version", GENEROUS_SECONDS)
+
+        def has_later_snapshot() -> bool:
+            writer.run(PLAY)
+            digest = fleet.ask("a", "versions", name=NAME)[0]["digest"]
+            return digest != fleet.ask("a", "where", name=NAME)["digest"]
+
+        fleet.until(has_later_snapshot, "a snapshot is newer than the whole version", GENEROUS_SECONDS)
+        found, (row,) = fleet.ask("a", "where", name=NAME), fleet.rows("a", "ls")
+        assert found["blake3"] == blake3(replica.read_bytes()).hexdigest()
+        assert (row["digest"], row.get("stream"), found.get("stream")) == (found["digest"], None, None)

@@ -11,6 +11,7 @@ from node.api import responses as r
 from node.api.handlers.transport import TransportHandler
 from node.api.lookup import conflict_copies, kept_versions, live_versions, newest_matching, newest_of, not_found
 from node.api.snapshots import (
+    as_file,
     copies_of,
     described,
     holdings_of,
@@ -68,9 +69,9 @@ class ListingHandler:
 
     async def where(self, name: str) -> r.Where:
         agent, members = self.agent, self.agent.core.members
-        record = newest_record(agent, name)
-        if record is None:
+        if (newest := newest_record(agent, name)) is None:
             raise not_found(name)
+        record = as_file(agent, newest)
         parts = [[h for h in some if not members.is_replaced(h.node, h.store)] for some in holdings_of(agent, record)]
         holders, partial = split_holders(parts)
         is_stream, view = is_composite(record.name), agent.core.streams
@@ -83,7 +84,7 @@ class ListingHandler:
             "versions": len(live_versions(agent, name)) + len(view.snapshots(name)),
             "origin": record.origin,
             "copies": min(len(stores_of(holdings)) for holdings in parts),
-            "durable": view.is_durable(record) if is_stream else agent.core.backlog.enough(record, 0, 0),
+            "durable": self._is_durable(record) and self._is_durable(newest),
             "logged": record.key in agent.pending,
             "holders": [self._holder(holding) for holding in holders],
             "transfers": self.transport.choices(record.digest),
@@ -92,6 +93,10 @@ class ListingHandler:
         if (save := view.save_of(record)) is not None and not save.is_whole:
             partial = sorted({held.node for each in save.records for held in agent.manifest.holdings(each.digest)})
         return {**facts, "stream": True, "partial": partial, **save_facts(agent, record)} if is_stream else facts
+
+    def _is_durable(self, record: Record) -> bool:
+        core = self.agent.core
+        return core.streams.is_durable(record) if is_composite(record.name) else core.backlog.enough(record, 0, 0)
 
     def _holder(self, holding: Holding) -> dict[str, str | int]:
         member = self.agent.manifest.member(holding.node)
@@ -113,7 +118,8 @@ class ListingHandler:
         }
 
     def _row(self, listed: Listed) -> r.ListRow:
-        record, is_stream = listed.record, is_composite(listed.record.name)
+        record = as_file(self.agent, listed.record)
+        is_stream = is_composite(record.name)
         save = save_facts(self.agent, record)
         row: r.ListRow = {
             "name": artifact_name(record.name),
@@ -121,7 +127,7 @@ class ListingHandler:
             "size": described(self.agent, record)["size"],
             "origin": record.origin,
             "modified_at": modified_ns(record) / 1e9,
-            "copies": listed.copies,
+            "copies": listed.copies if record is listed.record else copies_of(self.agent, record),
             "kind": record.kind,
             "state": "incomplete" if save.get("incomplete") else record.state.name.lower(),
             "set_apart_from": record.conflict_of,
